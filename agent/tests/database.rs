@@ -13,7 +13,8 @@ use std::process::{Child, Command, Stdio};
 
 use muster::core::{Known, Secret};
 use muster::database::{
-    DatabaseSeen, Fault, Founder, Keys, Kind, Place, Trust, free, hold, is_restored, look, note_backup, raise,
+    DatabaseAddress, DatabaseKind, DatabaseSeen, DatabaseTrust, Fault, Founder, Keys, free, hold, inspect,
+    is_restored, note_backup, raise,
 };
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, Uid};
@@ -31,7 +32,7 @@ const UID: &str = "0f8fad5b-d9cb-469f-a165-70867728950e";
 
 /// A server in a directory of its own, which ends with the test.
 struct Server {
-    kind: Kind,
+    kind: DatabaseKind,
     child: Child,
     port: u16,
     directory: tempfile::TempDir,
@@ -40,7 +41,7 @@ struct Server {
 impl Drop for Server {
     fn drop(&mut self) {
         // Of PostgreSQL's many processes the first ends the others with it.
-        let signal = if self.kind == Kind::Postgres { Signal::SIGQUIT } else { Signal::SIGKILL };
+        let signal = if self.kind == DatabaseKind::Postgres { Signal::SIGQUIT } else { Signal::SIGKILL };
         let _ = kill(Pid::from_raw(self.child.id().cast_signed()), signal);
         let _ = self.child.wait();
     }
@@ -93,7 +94,7 @@ fn give(path: &Path, content: &str) {
 }
 
 impl Server {
-    fn start(kind: Kind) -> Self {
+    fn start(kind: DatabaseKind) -> Self {
         let holder = tempfile::tempdir().unwrap();
         let directory = holder.path();
         if Uid::effective().is_root() {
@@ -112,7 +113,7 @@ impl Server {
         let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
         let data = directory.join("data");
         let (mut command, ready) = match kind {
-            Kind::Postgres => {
+            DatabaseKind::Postgres => {
                 let arguments =
                     ["--auth-local=trust", "--auth-host=scram-sha-256", "--no-sync", "--username=postgres"];
                 give(&directory.join("password"), "admin");
@@ -135,7 +136,7 @@ impl Server {
                 }
                 (command, "ready to accept connections")
             }
-            Kind::Mysql => {
+            DatabaseKind::Mysql => {
                 run(
                     program(&find("mariadb-install-db", "mariadb-server"), directory)
                         .args(["--no-defaults", "--auth-root-authentication-method=normal", "--skip-test-db"])
@@ -175,8 +176,8 @@ impl Server {
         server.sql(
             "",
             &match kind {
-                Kind::Postgres => format!("CREATE ROLE k3s LOGIN CREATEDB PASSWORD '{quoted}'"),
-                Kind::Mysql => format!(
+                DatabaseKind::Postgres => format!("CREATE ROLE k3s LOGIN CREATEDB PASSWORD '{quoted}'"),
+                DatabaseKind::Mysql => format!(
                     "CREATE USER k3s IDENTIFIED BY '{}'; GRANT ALL ON *.* TO k3s",
                     quoted.replace('\\', "\\\\")
                 ),
@@ -189,7 +190,7 @@ impl Server {
     fn sql(&self, database: &str, statements: &str) -> String {
         let directory = self.directory.path();
         match self.kind {
-            Kind::Postgres => run(
+            DatabaseKind::Postgres => run(
                 Command::new(find("psql", "postgresql-client"))
                     .args(["-X", "-q", "-A", "-t", "-v", "ON_ERROR_STOP=1", "-U", "postgres", "-h"])
                     .arg(directory)
@@ -197,7 +198,7 @@ impl Server {
                     .arg(if database.is_empty() { "postgres" } else { database }),
                 statements,
             ),
-            Kind::Mysql => run(
+            DatabaseKind::Mysql => run(
                 Command::new(find("mariadb", "mariadb-client"))
                     .args(["--no-defaults", "-N", "-B", "-u", "root", "--default-character-set=utf8mb4"])
                     .arg(format!("--socket={}", directory.join("socket").display()))
@@ -207,15 +208,15 @@ impl Server {
         }
     }
 
-    fn place(&self, database: &str) -> Place {
-        Place {
+    fn place(&self, database: &str) -> DatabaseAddress {
+        DatabaseAddress {
             kind: self.kind,
             host: "127.0.0.1".to_owned(),
             port: self.port,
             database: database.to_owned(),
             user: "k3s".to_owned(),
             password: Secret::new(PASSWORD.to_owned()),
-            trust: Trust::Authorities(Some(self.directory.path().join("ca.pem"))),
+            trust: DatabaseTrust::Authorities(Some(self.directory.path().join("ca.pem"))),
             client: None,
         }
     }
@@ -223,7 +224,7 @@ impl Server {
     /// A database with kine's table, as k3s's user makes it.
     fn kine(&self, database: &str) {
         match self.kind {
-            Kind::Postgres => {
+            DatabaseKind::Postgres => {
                 self.sql("", &format!("CREATE DATABASE {database} OWNER k3s"));
                 self.sql(
                     database,
@@ -232,7 +233,7 @@ impl Server {
                     value bytea, old_value bytea)",
                 );
             }
-            Kind::Mysql => {
+            DatabaseKind::Mysql => {
                 self.sql("", &format!("CREATE DATABASE {database}"));
                 self.sql(
                     database,
@@ -279,8 +280,8 @@ fn cause<T: std::fmt::Debug>(found: Known<T>) -> String {
     text
 }
 
-async fn seen(place: &Place) -> DatabaseSeen {
-    known(look(place, TOKEN).await)
+async fn seen(place: &DatabaseAddress) -> DatabaseSeen {
+    known(inspect(place, TOKEN).await)
 }
 
 /// A missing database is empty, and the first of many machines makes it and may found in it.
@@ -345,7 +346,7 @@ async fn cluster(server: &Server) {
     assert_eq!(seen(&place).await.keys, Keys::Begun);
     server.put("cluster", OWN, 0, "salt:keys");
     assert_eq!(seen(&place).await.keys, Keys::Saved);
-    assert_eq!(known(look(&place, "other").await).keys, Keys::Foreign);
+    assert_eq!(known(inspect(&place, "other").await).keys, Keys::Foreign);
 
     let name = "/registry/namespaces/kube-system";
     assert_eq!(seen(&place).await.cluster, None);
@@ -353,7 +354,7 @@ async fn cluster(server: &Server) {
     server.put("cluster", name, 0, &format!(r#"{{"metadata":{{"uid":"{UID}"}}}}"#));
     assert_eq!(seen(&place).await.cluster.as_deref(), Some(UID));
     server.put("cluster", name, 0, "k8s:enc:unread");
-    assert!(cause(look(&place, TOKEN).await).contains("kube-system"));
+    assert!(cause(inspect(&place, TOKEN).await).contains("kube-system"));
     server.put("cluster", name, 1, "");
     assert_eq!(seen(&place).await.cluster, None);
 
@@ -418,32 +419,35 @@ async fn restored(server: &Server) {
 /// Each reason for which nothing can be told has its own words.
 async fn refusals(server: &Server) {
     let place = server.place("cluster");
-    let look = async |place: Place| cause(look(&place, TOKEN).await);
-    let wrong = Place { password: Secret::new(format!("{PASSWORD}x")), ..place.clone() };
-    assert!(look(wrong).await.contains("the user k3s: the password is wrong"));
+    let inspect = async |place: DatabaseAddress| cause(inspect(&place, TOKEN).await);
+    let wrong = DatabaseAddress { password: Secret::new(format!("{PASSWORD}x")), ..place.clone() };
+    assert!(inspect(wrong).await.contains("the user k3s: the password is wrong"));
 
     let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-    let refused = look(Place { port: free, ..place.clone() }).await;
+    let refused = inspect(DatabaseAddress { port: free, ..place.clone() }).await;
     assert!(refused.contains("Connection refused"), "{refused}");
-    let nowhere = Place { host: "no..host".to_owned(), trust: Trust::Plain, ..place.clone() };
-    let unknown = look(nowhere).await;
+    let nowhere =
+        DatabaseAddress { host: "no..host".to_owned(), trust: DatabaseTrust::Plain, ..place.clone() };
+    let unknown = inspect(nowhere).await;
     assert!(unknown.contains("the name no..host is unknown"), "{unknown}");
 
-    let other = look(Place { host: "localhost".to_owned(), ..place.clone() }).await;
+    let other = inspect(DatabaseAddress { host: "localhost".to_owned(), ..place.clone() }).await;
     assert!(other.contains("its certificate is not for localhost"), "{other}");
     let ca = server.directory.path().join("stranger.pem");
     let mut params = CertificateParams::new(Vec::new()).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     give(&ca, &params.self_signed(&KeyPair::generate().unwrap()).unwrap().pem());
-    let stranger = look(Place { trust: Trust::Authorities(Some(ca)), ..place.clone() }).await;
+    let stranger =
+        inspect(DatabaseAddress { trust: DatabaseTrust::Authorities(Some(ca)), ..place.clone() }).await;
     assert!(stranger.contains("signed its certificate"), "{stranger}");
     let missing = PathBuf::from("/nowhere/ca.pem");
-    let missing = look(Place { trust: Trust::Authorities(Some(missing)), ..place.clone() }).await;
+    let missing =
+        inspect(DatabaseAddress { trust: DatabaseTrust::Authorities(Some(missing)), ..place.clone() }).await;
     assert!(missing.contains("/nowhere/ca.pem does not exist"), "{missing}");
 
-    let plain = Place { trust: Trust::Plain, ..place.clone() };
+    let plain = DatabaseAddress { trust: DatabaseTrust::Plain, ..place.clone() };
     assert_eq!(seen(&plain).await.keys, Keys::None);
-    assert!(cause(muster::database::look(&place, "abcdef.0123456789abcdef").await).contains("token"));
+    assert!(cause(muster::database::inspect(&place, "abcdef.0123456789abcdef").await).contains("token"));
 }
 
 /// PgBouncer in front of a server.
@@ -494,7 +498,7 @@ impl Pooler {
 /// k3s prepares its statements once for a connection: a pooler may share the server's processes if it knows them everywhere.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pooler_must_keep_prepared_statements() {
-    let server = Server::start(Kind::Postgres);
+    let server = Server::start(DatabaseKind::Postgres);
     server.kine("pooled");
     // Before 1.21 it keeps none.
     let knows = Pooler::version() >= (1, 21);
@@ -507,7 +511,8 @@ async fn a_pooler_must_keep_prepared_statements() {
         ("statement", 100, true),
     ] {
         let pooler = Pooler::start(&server, &format!("pool_mode = {mode}\n{}", kept(number)));
-        let place = Place { port: pooler.port, trust: Trust::Plain, ..server.place("pooled") };
+        let place =
+            DatabaseAddress { port: pooler.port, trust: DatabaseTrust::Plain, ..server.place("pooled") };
         for _ in 0..3 {
             let faults = seen(&place).await.faults;
             assert_eq!(faults.contains(&Fault::Pooled), forgets, "{mode} {number}: {faults:?}");
@@ -517,7 +522,7 @@ async fn a_pooler_must_keep_prepared_statements() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn postgresql() {
-    let server = Server::start(Kind::Postgres);
+    let server = Server::start(DatabaseKind::Postgres);
     assert!(seen(&server.place("postgres")).await.release.starts_with("PostgreSQL "));
     founders(&server).await;
     backups(&server).await;
@@ -556,7 +561,7 @@ async fn postgresql() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mariadb() {
-    let server = Server::start(Kind::Mysql);
+    let server = Server::start(DatabaseKind::Mysql);
     founders(&server).await;
     backups(&server).await;
     cluster(&server).await;
@@ -583,17 +588,17 @@ async fn mariadb() {
 #[tokio::test(start_paused = true)]
 async fn a_silent_server_is_given_up() {
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
-    for kind in [Kind::Postgres, Kind::Mysql] {
-        let place = Place {
+    for kind in [DatabaseKind::Postgres, DatabaseKind::Mysql] {
+        let place = DatabaseAddress {
             kind,
             host: "127.0.0.1".to_owned(),
             port: silent.local_addr().unwrap().port(),
             database: "k3s".to_owned(),
             user: "k3s".to_owned(),
             password: Secret::new(PASSWORD.to_owned()),
-            trust: Trust::Plain,
+            trust: DatabaseTrust::Plain,
             client: None,
         };
-        assert!(cause(look(&place, TOKEN).await).contains("it gave no answer for 5 s"));
+        assert!(cause(inspect(&place, TOKEN).await).contains("it gave no answer for 5 s"));
     }
 }

@@ -99,7 +99,7 @@ impl Page {
 }
 
 /// A bucket: where its tree begins.
-pub struct Bucket {
+pub struct BoltBucket {
     pub name: Vec<u8>,
     sequence: u64,
     root: Root,
@@ -170,7 +170,7 @@ impl Bolt {
     ///
     /// # Errors
     /// When the database is damaged, or the disk fails.
-    pub fn buckets(&self) -> Result<Vec<Bucket>, BoltError> {
+    pub fn buckets(&self) -> Result<Vec<BoltBucket>, BoltError> {
         let mut found = Vec::new();
         self.walk(self.page(self.root)?, &mut |element| {
             let (true, name, value) = element else { return Ok(()) };
@@ -178,7 +178,7 @@ impl Bolt {
             let (root, sequence) =
                 (u64_at(value, 0).ok_or_else(broken)?, u64_at(value, 8).ok_or_else(broken)?);
             let root = if root == 0 { Root::Inline(value[16..].to_vec()) } else { Root::Page(root) };
-            found.push(Bucket { name: name.to_vec(), sequence, root });
+            found.push(BoltBucket { name: name.to_vec(), sequence, root });
             Ok(())
         })?;
         Ok(found)
@@ -188,7 +188,7 @@ impl Bolt {
     ///
     /// # Errors
     /// An error of that function, a damaged database, or a disk error.
-    pub fn each(&self, bucket: &Bucket, each: Each<'_>) -> Result<(), BoltError> {
+    pub fn each(&self, bucket: &BoltBucket, each: Each<'_>) -> Result<(), BoltError> {
         let root = match &bucket.root {
             Root::Page(id) => self.page(*id)?,
             Root::Inline(bytes) => Page(bytes.clone()),
@@ -196,7 +196,7 @@ impl Bolt {
         self.walk(root, &mut |(_, key, value)| each(key, value))
     }
 
-    fn walk(&self, root: Page, each: &mut Found<'_>) -> Result<(), BoltError> {
+    fn walk(&self, root: Page, each: &mut LeafVisitor<'_>) -> Result<(), BoltError> {
         let mut path = vec![(root, 0)];
         let mut pages = 0;
         let mut last: Option<Vec<u8>> = None;
@@ -232,7 +232,7 @@ impl Bolt {
 }
 
 /// What is done with each element of a leaf: whether it is a bucket, its key, its value.
-type Found<'a> = dyn FnMut((bool, &[u8], &[u8])) -> Result<(), BoltError> + 'a;
+type LeafVisitor<'a> = dyn FnMut((bool, &[u8], &[u8])) -> Result<(), BoltError> + 'a;
 
 /// Writes a database from its beginning to its end: every key once, in order.
 pub struct Writer {
@@ -242,7 +242,7 @@ pub struct Writer {
 }
 
 /// The bucket that is being written.
-pub struct Tree<'a> {
+pub struct TreeWriter<'a> {
     writer: &'a mut Writer,
     name: Vec<u8>,
     sequence: u64,
@@ -270,8 +270,8 @@ impl Writer {
     }
 
     /// The next bucket: their names come in order.
-    pub fn bucket(&mut self, like: &Bucket) -> Tree<'_> {
-        Tree { name: like.name.clone(), sequence: like.sequence, leaf: Leaf::default(), writer: self }
+    pub fn bucket(&mut self, like: &BoltBucket) -> TreeWriter<'_> {
+        TreeWriter { name: like.name.clone(), sequence: like.sequence, leaf: Leaf::default(), writer: self }
     }
 
     /// Writes a page and returns its number.
@@ -322,7 +322,7 @@ impl Writer {
     }
 }
 
-impl Tree<'_> {
+impl TreeWriter<'_> {
     /// Writes a key with its value. Keys must come in order.
     ///
     /// # Errors
@@ -421,8 +421,8 @@ pub(super) mod testing {
     use super::*;
 
     /// A bucket to write one like it.
-    pub fn named(name: &str) -> Bucket {
-        Bucket { name: name.as_bytes().to_vec(), sequence: 7, root: Root::Page(0) }
+    pub fn named(name: &str) -> BoltBucket {
+        BoltBucket { name: name.as_bytes().to_vec(), sequence: 7, root: Root::Page(0) }
     }
 }
 

@@ -26,7 +26,7 @@ const PATH: &str = "/backups/";
 /// Longest transfer, whatever its size.
 pub const AT_MOST: Duration = Duration::from_secs(1_800);
 /// Bytes between two checks of the free disk space.
-const LOOK: u64 = 64 << 20;
+const CHECK_EVERY_BYTES: u64 = 64 << 20;
 /// The most bytes per second, because etcd uses the same disk.
 const PACE: u64 = 40 << 20;
 
@@ -85,8 +85,8 @@ pub async fn fetch(
     let mut take = |part: &[u8]| {
         bytes += part.len() as u64;
         if bytes >= looked {
-            looked = bytes + LOOK;
-            backup_dir.has_room(LOOK).map_err(std::io::Error::other)?;
+            looked = bytes + CHECK_EVERY_BYTES;
+            backup_dir.has_room(CHECK_EVERY_BYTES).map_err(std::io::Error::other)?;
         }
         to.write_all(part)?;
         let taken = clock::since_boot().saturating_sub(began);

@@ -9,7 +9,7 @@ use super::pack::{self, About, Manifest, Reason};
 use super::{BackupDir, rule, snapshot};
 use crate::config::{DatastoreSettings, Settings};
 use crate::core::{Known, Secret};
-use crate::database::Place;
+use crate::database::DatabaseAddress;
 use crate::edge::http::Http;
 use crate::edge::{clock, fs};
 use crate::founding::Certificate;
@@ -144,7 +144,7 @@ impl BackupMaker {
         // A short password may occur in any file by chance. So only its own file is left out, and files with
         // the whole endpoint.
         let place = self.datastore.as_ref().map(DatastoreSettings::place).transpose()?;
-        secrets.extend(place.as_ref().map(Place::endpoint));
+        secrets.extend(place.as_ref().map(DatabaseAddress::endpoint));
         let is_password = |content: &[u8]| {
             place.as_ref().is_some_and(|place| content.trim_ascii() == place.password.expose().as_bytes())
         };

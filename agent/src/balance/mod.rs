@@ -6,6 +6,6 @@ mod pool;
 mod proxy;
 mod ready;
 
-pub use pool::{Look, Pool};
+pub use pool::{CheckResult, Pool};
 pub use proxy::Proxy;
 pub use ready::{BY_MUSTER, LOOKS_ONLY, Ready};

@@ -13,7 +13,7 @@ const MISSES: u32 = 2;
 
 /// The result of a health check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Look {
+pub enum CheckResult {
     /// Its API takes requests.
     Ready,
     /// It reports that it takes no more.
@@ -23,7 +23,7 @@ pub enum Look {
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-struct Server {
+struct Backend {
     /// Whether it belongs to the cluster now.
     member: bool,
     good: bool,
@@ -31,14 +31,14 @@ struct Server {
     open: usize,
 }
 
-impl Server {
+impl Backend {
     fn takes(self) -> bool {
         self.member && self.good
     }
 }
 
 #[derive(Debug, Default)]
-struct Servers(BTreeMap<SocketAddr, Server>);
+struct Servers(BTreeMap<SocketAddr, Backend>);
 
 impl Servers {
     fn set(&mut self, members: &[SocketAddr]) {
@@ -51,12 +51,12 @@ impl Servers {
         self.0.retain(|_, server| server.member || server.open > 0);
     }
 
-    fn take(&mut self, at: SocketAddr, look: Look) {
+    fn take(&mut self, at: SocketAddr, look: CheckResult) {
         let Some(server) = self.0.get_mut(&at) else { return };
         match look {
-            Look::Ready => (server.good, server.misses) = (true, 0),
-            Look::Leaves => server.good = false,
-            Look::Silent => {
+            CheckResult::Ready => (server.good, server.misses) = (true, 0),
+            CheckResult::Leaves => server.good = false,
+            CheckResult::Silent => {
                 server.misses = server.misses.saturating_add(1);
                 server.good &= server.misses < MISSES;
             }
@@ -108,7 +108,7 @@ impl Pool {
     }
 
     /// Records the result of a health check.
-    pub fn take(&self, at: SocketAddr, look: Look) {
+    pub fn take(&self, at: SocketAddr, look: CheckResult) {
         let mut servers = self.servers();
         let takes = |servers: &Servers| servers.0.get(&at).is_some_and(|server| server.takes());
         let before = takes(&servers);
@@ -122,22 +122,22 @@ impl Pool {
     }
 
     /// Counts a connection to a server, until what this gives is dropped.
-    pub(super) fn open(self: &Arc<Self>, at: SocketAddr) -> Place {
+    pub(super) fn open(self: &Arc<Self>, at: SocketAddr) -> ConnectionSlot {
         if let Some(server) = self.servers().0.get_mut(&at) {
             server.open += 1;
         }
-        Place { pool: Arc::clone(self), at }
+        ConnectionSlot { pool: Arc::clone(self), at }
     }
 }
 
 /// A connection's place with a server.
 #[derive(Debug)]
-pub(super) struct Place {
+pub(super) struct ConnectionSlot {
     pool: Arc<Pool>,
     at: SocketAddr,
 }
 
-impl Place {
+impl ConnectionSlot {
     /// Ends when another server should have this connection.
     pub(super) async fn left(&self) {
         let mut changed = self.pool.changed.subscribe();
@@ -148,7 +148,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         let mut servers = self.pool.servers();
         if let Some(server) = servers.0.get_mut(&self.at) {
@@ -172,7 +172,7 @@ mod tests {
         let mut servers = Servers::default();
         servers.set(&[at(1), at(2), at(3)]);
         for one in 1..=3 {
-            servers.take(at(one), Look::Ready);
+            servers.take(at(one), CheckResult::Ready);
         }
         servers
     }
@@ -184,20 +184,20 @@ mod tests {
             servers.0.get_mut(&at(one)).unwrap().open = open;
         }
         assert_eq!(servers.order(), [at(2), at(3), at(1)]);
-        servers.take(at(2), Look::Leaves);
+        servers.take(at(2), CheckResult::Leaves);
         assert_eq!(servers.order(), [at(3), at(1), at(2)]);
     }
 
     #[test]
     fn one_missed_answer_moves_nothing_and_a_second_one_does() {
         let mut servers = three();
-        servers.take(at(1), Look::Silent);
+        servers.take(at(1), CheckResult::Silent);
         assert!(!servers.is_left(at(1)));
-        servers.take(at(1), Look::Silent);
+        servers.take(at(1), CheckResult::Silent);
         assert!(servers.is_left(at(1)));
-        servers.take(at(1), Look::Ready);
+        servers.take(at(1), CheckResult::Ready);
         assert!(!servers.is_left(at(1)));
-        servers.take(at(1), Look::Silent);
+        servers.take(at(1), CheckResult::Silent);
         assert!(!servers.is_left(at(1)), "it begins anew after a good answer");
     }
 
@@ -205,11 +205,11 @@ mod tests {
     fn connections_stay_where_they_are_while_no_other_server_is_better() {
         let mut servers = three();
         for one in 1..=3 {
-            servers.take(at(one), Look::Leaves);
+            servers.take(at(one), CheckResult::Leaves);
         }
         assert!(!servers.is_left(at(1)));
         assert_eq!(servers.order().len(), 3);
-        servers.take(at(3), Look::Ready);
+        servers.take(at(3), CheckResult::Ready);
         assert!(servers.is_left(at(1)) && !servers.is_left(at(3)));
     }
 
@@ -217,8 +217,8 @@ mod tests {
     async fn a_server_that_is_no_member_any_more_is_forgotten_with_its_last_connection() {
         let pool = Arc::new(Pool::default());
         pool.set(&[at(1), at(2)]);
-        pool.take(at(1), Look::Ready);
-        pool.take(at(2), Look::Ready);
+        pool.take(at(1), CheckResult::Ready);
+        pool.take(at(2), CheckResult::Ready);
         let place = pool.open(at(1));
         pool.set(&[at(2)]);
         place.left().await;
@@ -226,7 +226,7 @@ mod tests {
         drop(place);
         assert_eq!(pool.servers().0.len(), 1);
         // A late result names a server that is no longer there.
-        pool.take(at(1), Look::Ready);
+        pool.take(at(1), CheckResult::Ready);
         assert_eq!(pool.members(), [at(2)]);
     }
 }

@@ -14,7 +14,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::{JoinHandle, JoinSet};
 
-use super::pool::{Look, Place, Pool};
+use super::pool::{CheckResult, ConnectionSlot, Pool};
 use crate::edge::clock;
 
 /// How long a server may take to accept a connection.
@@ -24,7 +24,7 @@ const QUIET: Duration = Duration::from_millis(30);
 /// After so long a connection moves even if it is busy.
 const BUSY: Duration = Duration::from_secs(2);
 /// How often it checks for that.
-const LOOKS: Duration = Duration::from_millis(5);
+const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// Seconds without a sign of life after which the other side counts as dead.
 const DEAD: u32 = 30;
 /// Most connections at one time.
@@ -132,7 +132,7 @@ impl Proxy {
     pub async fn end(mut self, patience: Duration) {
         let until = clock::since_boot() + patience;
         while !self.talk.is_quiet() && clock::since_boot() < until {
-            tokio::time::sleep(LOOKS).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
         drop(self.end.take());
         let _ = (&mut self.task).await;
@@ -205,12 +205,12 @@ async fn carry(client: &TcpStream, pool: &Arc<Pool>, all: &Talk) {
 }
 
 /// A connection to the best server that takes one.
-async fn dial(pool: &Arc<Pool>) -> Option<(TcpStream, Place)> {
+async fn dial(pool: &Arc<Pool>) -> Option<(TcpStream, ConnectionSlot)> {
     for at in pool.members() {
         let place = pool.open(at);
         match tokio::time::timeout(DIAL, TcpStream::connect(at)).await {
             Ok(Ok(server)) => return Some((server, place)),
-            Ok(Err(_)) | Err(_) => pool.take(at, Look::Silent),
+            Ok(Err(_)) | Err(_) => pool.take(at, CheckResult::Silent),
         }
     }
     None
@@ -228,11 +228,11 @@ fn prepare(stream: &TcpStream) -> io::Result<()> {
 }
 
 /// Ends when another server should have the connection, and nobody waits for an answer on it.
-async fn left(place: &Place, talk: &Talk) {
+async fn left(place: &ConnectionSlot, talk: &Talk) {
     place.left().await;
     let until = clock::since_boot() + BUSY;
     while !talk.is_quiet() && clock::since_boot() < until {
-        tokio::time::sleep(LOOKS).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
@@ -311,7 +311,7 @@ mod tests {
     fn pool(members: &[SocketAddr]) -> Arc<Pool> {
         let pool = Arc::new(Pool::default());
         pool.set(members);
-        members.iter().for_each(|at| pool.take(*at, Look::Ready));
+        members.iter().for_each(|at| pool.take(*at, CheckResult::Ready));
         pool
     }
 
@@ -365,7 +365,7 @@ mod tests {
         let (first, mut stream) = client(&proxy).await;
         let (_, mut other) = client(&proxy).await;
         let (leaves, stays) = if first == 1 { (one, 2) } else { (two, 1) };
-        pool.take(leaves, Look::Leaves);
+        pool.take(leaves, CheckResult::Leaves);
         assert_eq!(stream.read(&mut [0; 8]).await.unwrap(), 0, "the client is told");
         assert_eq!(client(&proxy).await.0, stays);
         other.write_all(b"x").await.unwrap();
@@ -383,8 +383,8 @@ mod tests {
         let (mut serves, _) = slow.accept().await.unwrap();
         assert_eq!(serves.read(&mut [0; 8]).await.unwrap(), 4);
         pool.set(&[one, two]);
-        pool.take(two, Look::Ready);
-        pool.take(one, Look::Leaves);
+        pool.take(two, CheckResult::Ready);
+        pool.take(one, CheckResult::Leaves);
         // Far longer than a connection that waits for nothing stays.
         tokio::time::sleep(5 * QUIET).await;
         serves.write_all(b"told").await.unwrap();

@@ -21,10 +21,10 @@ const OWN: Duration = Duration::from_secs(4);
 /// How long others need: two checks, 5 s apart.
 const OTHERS: Duration = Duration::from_secs(12);
 /// After so long a server that wanted to stop, and still runs, takes requests again.
-const LAPSES: Duration = Duration::from_secs(30);
+const EXPIRES: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
-struct State {
+struct ReadyState {
     /// None until this agent has checked: after a restart it must not send connections away.
     serves: Option<bool>,
     /// Since when this machine has been leaving the cluster: it takes no new connections.
@@ -35,16 +35,16 @@ struct State {
     asked_by_others: Option<Duration>,
 }
 
-impl State {
+impl ReadyState {
     fn is_ready(&self, now: Duration) -> bool {
         self.serves == Some(true)
             && self.goes.is_none()
-            && self.leaves.is_none_or(|until| now >= until + LAPSES)
+            && self.leaves.is_none_or(|until| now >= until + EXPIRES)
     }
 
     /// Whether it may stop now. The first call announces that it wants to.
     fn may_stop(&mut self, now: Duration) -> bool {
-        if let Some(until) = self.leaves.filter(|until| now < *until + LAPSES) {
+        if let Some(until) = self.leaves.filter(|until| now < *until + EXPIRES) {
             return now >= until;
         }
         let lately = |at: Option<Duration>| at.is_some_and(|at| now.saturating_sub(at) < LATELY);
@@ -65,10 +65,10 @@ impl State {
 
 /// Whether this server's API takes requests.
 #[derive(Debug, Default)]
-pub struct Ready(Mutex<State>);
+pub struct Ready(Mutex<ReadyState>);
 
 impl Ready {
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, ReadyState> {
         lock(&self.0)
     }
 
@@ -127,11 +127,11 @@ mod tests {
         for (by_muster, by_others, seconds) in
             [(None, None, 0), (Some(98), None, 4), (Some(98), Some(95), 12), (Some(98), Some(20), 4)]
         {
-            let mut state = State {
+            let mut state = ReadyState {
                 serves: Some(true),
                 asked_by_muster: by_muster.map(at),
                 asked_by_others: by_others.map(at),
-                ..State::default()
+                ..ReadyState::default()
             };
             assert!(state.is_ready(at(100)));
             assert_eq!(state.may_stop(at(100)), seconds == 0);
@@ -143,7 +143,8 @@ mod tests {
 
     #[test]
     fn a_server_that_does_not_stop_after_all_takes_requests_again() {
-        let mut state = State { serves: Some(true), asked_by_muster: Some(at(99)), ..State::default() };
+        let mut state =
+            ReadyState { serves: Some(true), asked_by_muster: Some(at(99)), ..ReadyState::default() };
         assert!(!state.may_stop(at(100)));
         assert!(!state.is_ready(at(133)));
         assert!(state.is_ready(at(134)));
@@ -155,15 +156,20 @@ mod tests {
     #[test]
     fn a_server_on_its_way_out_says_so_at_once_and_waits_from_then_on() {
         let asked = Some(at(99));
-        let mut state =
-            State { serves: Some(true), goes: Some(at(100)), asked_by_others: asked, ..State::default() };
+        let mut state = ReadyState {
+            serves: Some(true),
+            goes: Some(at(100)),
+            asked_by_others: asked,
+            ..ReadyState::default()
+        };
         assert!(!state.is_ready(at(100)));
         assert!(!state.may_stop(at(111)) && state.may_stop(at(112)));
     }
 
     #[test]
     fn a_server_that_does_not_serve_waits_for_nobody() {
-        let mut state = State { serves: Some(false), asked_by_others: Some(at(99)), ..State::default() };
+        let mut state =
+            ReadyState { serves: Some(false), asked_by_others: Some(at(99)), ..ReadyState::default() };
         assert!(state.may_stop(at(100)));
     }
 

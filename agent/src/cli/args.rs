@@ -83,7 +83,7 @@ pub(super) enum Command {
     Doctor {
         /// Also test whether the ports of this other machine can be reached: 6443, 2379, 2380 and 10250, or the one given.
         #[arg(long = "peer", value_name = "ADDR[:PORT]", value_delimiter = ',')]
-        peers: Vec<crate::host::Peer>,
+        peers: Vec<crate::host::ProbeTarget>,
     },
     /// Show the state of the cluster and of this machine.
     #[command(after_help = "Examples:\n  muster status\n  muster status --output json")]

@@ -73,7 +73,7 @@ pub(super) enum BackupCommand {
 }
 
 #[derive(Serialize)]
-struct Row<'a> {
+struct BackupRow<'a> {
     #[serde(flatten)]
     about: &'a About,
     bytes: u64,
@@ -92,7 +92,7 @@ pub(super) fn backup(flags: &Flags, command: BackupCommand, json: bool) -> anyho
         BackupCommand::Note => note(&settings),
         BackupCommand::List => list(flags, &settings, json),
         BackupCommand::Show { id } => {
-            let found = Found::get(flags, &settings, &id)?;
+            let found = LocalBackup::get(flags, &settings, &id)?;
             let (about, manifest) = found.open(None)?;
             if json {
                 print_json(&serde_json::json!({ "about": about, "manifest": manifest }))?;
@@ -108,7 +108,7 @@ pub(super) fn backup(flags: &Flags, command: BackupCommand, json: bool) -> anyho
         BackupCommand::Drill { id } => tried(flags, &settings, &id),
         BackupCommand::Count { .. } => Ok(FAILED),
         BackupCommand::Get { id, to } => {
-            let found = Found::get(flags, &settings, &id)?;
+            let found = LocalBackup::get(flags, &settings, &id)?;
             std::fs::DirBuilder::new()
                 .create(&to)
                 .with_context(|| format!("cannot create {}", to.display()))?;
@@ -147,7 +147,7 @@ fn note(settings: &Settings) -> anyhow::Result<u8> {
     let place = datastore.place().map_err(|cause| anyhow!(cause))?;
     let noted = runtime()?.block_on(async {
         // Nothing is written into the database of somebody else.
-        match database::look(&place, Passwords::of(settings).server.expose()).await {
+        match database::inspect(&place, Passwords::of(settings).server.expose()).await {
             Known::Unknown(unread) => Known::Unknown(unread),
             Known::Yes(seen)
                 if seen.cluster.as_deref().is_some_and(|uid| cluster_of(uid) == certificate.cluster_id) =>
@@ -201,8 +201,11 @@ fn list(flags: &Flags, settings: &Settings, json: bool) -> anyhow::Result<u8> {
     let newest = status::read(flags).ok().and_then(|status| status.backup);
     let on =
         |id: &str| newest.as_ref().filter(|one| one.id == id).map(|one| one.on.clone()).unwrap_or_default();
-    let rows: Vec<Row> =
-        found.iter().rev().map(|(about, bytes)| Row { about, bytes: *bytes, on: on(&about.id) }).collect();
+    let rows: Vec<BackupRow> = found
+        .iter()
+        .rev()
+        .map(|(about, bytes)| BackupRow { about, bytes: *bytes, on: on(&about.id) })
+        .collect();
     if json {
         print_json(&rows)?;
         return Ok(DONE);
@@ -318,7 +321,7 @@ pub(super) fn bring_back(
 }
 
 fn verify(flags: &Flags, settings: &Settings, id: &str) -> anyhow::Result<u8> {
-    let found = Found::get(flags, settings, id)?;
+    let found = LocalBackup::get(flags, settings, id)?;
     let room = found.backup_dir.scratch_dir()?;
     let checked = found.open(Some(room.path())).and_then(|(about, manifest)| {
         if !manifest.has_cluster() {
@@ -345,7 +348,7 @@ fn verify(flags: &Flags, settings: &Settings, id: &str) -> anyhow::Result<u8> {
 }
 
 /// A backup that is on this machine, at least for now.
-pub(super) struct Found {
+pub(super) struct LocalBackup {
     pub(super) backup_dir: BackupDir,
     id: String,
     path: PathBuf,
@@ -354,7 +357,7 @@ pub(super) struct Found {
     _scratch: tempfile::TempDir,
 }
 
-impl Found {
+impl LocalBackup {
     /// Finds it here, or fetches it from a machine that has it, or from the store.
     pub(super) fn get(flags: &Flags, settings: &Settings, id: &str) -> anyhow::Result<Self> {
         let backup_dir = BackupDir::new(&settings.state_dir);

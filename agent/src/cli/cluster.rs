@@ -23,7 +23,7 @@ use crate::report::{Status, headline, span};
 const ANSWERS: Duration = Duration::from_millis(1_500);
 
 /// The cluster as this machine knows it.
-pub(super) struct Looked {
+pub(super) struct ClusterHealth {
     pub(super) status: Status,
     /// Whether the agent has written nothing for long.
     pub(super) old: bool,
@@ -33,7 +33,7 @@ pub(super) struct Looked {
 }
 
 /// Looks for everything that is wrong.
-pub(super) async fn look(flags: &Flags) -> anyhow::Result<Looked> {
+pub(super) async fn check_cluster(flags: &Flags) -> anyhow::Result<ClusterHealth> {
     let status = status::read(flags)?;
     let now_unix = clock::wall_seconds();
     let old = now_unix.saturating_sub(status.written_unix).abs() > status::OLD;
@@ -46,11 +46,11 @@ pub(super) async fn look(flags: &Flags) -> anyhow::Result<Looked> {
     let unsure = servers.map(|peer| peer.name.clone());
     let unsure = unsure.filter(|name| takes_requests.get(name) != Some(&true)).collect();
     let found = findings(&status, &FindingContext { now_unix, takes_requests });
-    Ok(Looked { status, old, found, unsure })
+    Ok(ClusterHealth { status, old, found, unsure })
 }
 
 pub(super) fn cluster(flags: &Flags, json: bool) -> anyhow::Result<u8> {
-    let Looked { status, old, found, .. } = runtime()?.block_on(look(flags))?;
+    let ClusterHealth { status, old, found, .. } = runtime()?.block_on(check_cluster(flags))?;
     let now_unix = clock::wall_seconds();
     let code = if old { FAILED } else { code(&found) };
     if json {

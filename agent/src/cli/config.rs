@@ -6,12 +6,12 @@ use super::{DONE, FAILED, print_json};
 use crate::config::{ConfigError, Env, Flags, FoundingMode, Settings, load, load_without_token, table};
 use crate::core::{Known, Why};
 use crate::edge::clock;
-use crate::engine::real::door::today;
+use crate::engine::real::permission::today;
 use crate::gossip::WantedRole;
 use crate::host::before_start;
 use crate::identity::Birth;
 use crate::k3s::own::with_users_keys;
-use crate::k3s::unsettled::hinders_founding;
+use crate::k3s::unsettled::blocks_founding;
 use crate::k3s::{Paths, release};
 
 pub(super) fn show(flags: &Flags, json: bool) -> anyhow::Result<u8> {
@@ -138,7 +138,7 @@ fn unsettled(settings: &Settings) -> Option<Why> {
     let founds = settings.founding == FoundingMode::Auto && settings.role != WantedRole::Agent;
     let record = crate::ledger::peek(&settings.state_dir).ok()?;
     let paths = Paths::new(&settings.k3s.data_dir, &settings.state_dir);
-    hinders_founding(record.as_ref(), &settings.k3s, &paths, &|host| settings.names_host(host))
+    blocks_founding(record.as_ref(), &settings.k3s, &paths, &|host| settings.names_host(host))
         .filter(|_| founds)
 }
 

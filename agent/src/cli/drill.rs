@@ -10,12 +10,12 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use before::hindered;
 
-use super::cluster::look;
+use super::cluster::check_cluster;
 use super::{DONE, FAILED, backup, print_json, runtime, settings_here, state_dir};
 use crate::config::{Flags, Settings};
 use crate::core::{Known, Phase, Rule};
 use crate::decide::heal::{Hold, Off};
-use crate::drill::{Client, Gathering, Outcome, Record, Seen, shortfall};
+use crate::drill::{ClientReport, DrillClient, DrillOutcome, DrillRecord, Gathering, shortfall};
 use crate::edge::http::Http;
 use crate::edge::{clock, exec, fs, systemd};
 use crate::engine::requests;
@@ -43,9 +43,9 @@ const LATER: u64 = 10;
 /// How long systemd may take to answer.
 const ASK: Duration = Duration::from_secs(5);
 /// How often is looked.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// What the client sees before and after an outage is measured for so long.
-const CALM: Duration = Duration::from_secs(2);
+const STEADY: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, clap::Subcommand)]
 pub(super) enum DrillCommand {
@@ -130,12 +130,12 @@ pub(super) fn drill(flags: &Flags, command: DrillCommand, json: bool) -> anyhow:
         bail!(cause);
     }
     let runtime = runtime()?;
-    let looked = runtime.block_on(look(flags))?;
-    let record = Record {
+    let looked = runtime.block_on(check_cluster(flags))?;
+    let record = DrillRecord {
         drill: command.name().to_owned(),
         node: looked.status.node.name.clone(),
         began_unix: clock::wall_seconds(),
-        outcome: Outcome::Refused,
+        outcome: DrillOutcome::Refused,
         said: Vec::new(),
         client: None,
         well_after_seconds: None,
@@ -158,7 +158,7 @@ pub(super) fn drill(flags: &Flags, command: DrillCommand, json: bool) -> anyhow:
 }
 
 fn last(flags: &Flags, json: bool) -> anyhow::Result<u8> {
-    let record = Record::last(&state_dir(flags))?;
+    let record = DrillRecord::last(&state_dir(flags))?;
     match &record {
         _ if json => print_json(&record)?,
         Some(record) => print!("{}", record.text(clock::wall_seconds())),
@@ -171,7 +171,7 @@ struct Drill<'a> {
     flags: &'a Flags,
     settings: Settings,
     json: bool,
-    record: Record,
+    record: DrillRecord,
     /// Whether a person ended it before its time.
     cut_short: bool,
 }
@@ -203,7 +203,7 @@ impl Drill<'_> {
                 false
             }
         };
-        self.record.outcome = if passed { Outcome::Passed } else { Outcome::Failed };
+        self.record.outcome = if passed { DrillOutcome::Passed } else { DrillOutcome::Failed };
         self.record.keep(&self.settings.state_dir)?;
         if self.json {
             print_json(&self.record)?;
@@ -215,7 +215,7 @@ impl Drill<'_> {
     }
 
     fn begins(&mut self) -> anyhow::Result<()> {
-        self.record.outcome = Outcome::Running;
+        self.record.outcome = DrillOutcome::Running;
         Ok(self.record.keep(&self.settings.state_dir)?)
     }
 
@@ -234,7 +234,7 @@ impl Drill<'_> {
         let paths = Paths::new(&self.settings.k3s.data_dir, &self.settings.state_dir);
         let stamp = clock::random::<4>()?.map(|byte| format!("{byte:02x}")).concat();
         let holder = format!("{} {} {stamp}", command.name(), status.node.name);
-        let mut client = Client::new(&paths, self.doors(status), holder);
+        let mut client = DrillClient::new(&paths, self.endpoints(status), holder);
         let mut stop = Stop::new()?;
         let taken = match command {
             DrillCommand::Quorum { .. } => self.gather(&mut client, status, &mut stop).await,
@@ -244,13 +244,13 @@ impl Drill<'_> {
             return self.refuse(&format!("Nothing was done: {cause:#}."));
         }
         // Nobody else begins one from here on; another one may just have ended.
-        let looked = look(self.flags).await?;
+        let looked = check_cluster(self.flags).await?;
         if let Some(cause) = hindered(&looked, command) {
             client.end().await;
             return self.refuse(&cause);
         }
         self.begins()?;
-        let mut seen = Seen::default();
+        let mut seen = ClientReport::default();
         let went = tokio::select! {
             never = client.use_api(&mut seen) => match never {},
             went = self.fail(command, status, &mut stop) => went,
@@ -267,14 +267,14 @@ impl Drill<'_> {
     }
 
     /// Where the cluster's users find the API: at its own addresses, else at the other servers.
-    fn doors(&self, status: &Status) -> Vec<String> {
+    fn endpoints(&self, status: &Status) -> Vec<String> {
         if !self.settings.api_addresses.is_empty() {
             return self.settings.api_addresses.clone();
         }
         let servers = status.peers.iter().filter(|peer| peer.live && peer.role == Role::Server);
-        let doors: Vec<String> = servers.map(|peer| server_url(peer.address)).collect();
+        let endpoints: Vec<String> = servers.map(|peer| server_url(peer.address)).collect();
         let own = status.node.address.map(server_url);
-        if doors.is_empty() { own.into_iter().collect() } else { doors }
+        if endpoints.is_empty() { own.into_iter().collect() } else { endpoints }
     }
 
     fn hold(&self, off: Off, lasts: Duration) -> anyhow::Result<Hold> {
@@ -290,7 +290,7 @@ impl Drill<'_> {
         before: &Status,
         stop: &mut Stop,
     ) -> anyhow::Result<bool> {
-        ensure!(!stop.within(CALM).await, "it was ended before anything stopped");
+        ensure!(!stop.within(STEADY).await, "it was ended before anything stopped");
         let passed = match command {
             DrillCommand::Server { seconds, .. } => self.pause(Off::K3s, *seconds, stop).await?,
             DrillCommand::Quorum { seconds, .. } => {
@@ -308,7 +308,7 @@ impl Drill<'_> {
             "the servers are not the same as before: {}",
             names(&after).into_iter().collect::<Vec<_>>().join(", ")
         );
-        tokio::time::sleep(CALM).await;
+        tokio::time::sleep(STEADY).await;
         Ok(passed)
     }
 
@@ -332,7 +332,7 @@ impl Drill<'_> {
                 fs::remove(&path)?;
                 return Err(anyhow!(cause));
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         let left = hold.left(clock::since_boot());
         self.say(format!("k3s is stopped for {} s. To end it sooner: Ctrl-C", left.as_secs()));
@@ -345,7 +345,7 @@ impl Drill<'_> {
     }
 
     /// Whether nothing could be written meanwhile, as it must be without a quorum.
-    fn had_no_quorum(&mut self, seen: &Seen, seconds: u64) -> bool {
+    fn had_no_quorum(&mut self, seen: &ClientReport, seconds: u64) -> bool {
         let lost = seen.writes.longest_wait_ms / 1_000;
         if self.cut_short || lost * 2 >= seconds {
             self.say(format!(
@@ -364,7 +364,7 @@ impl Drill<'_> {
         let paths = Paths::new(&self.settings.k3s.data_dir, &self.settings.state_dir);
         let own = before.node.address.map(server_url).context("this machine has no address")?;
         let http = Http::new();
-        while !hold.left(clock::since_boot()).is_zero() && !stop.within(LOOK).await {
+        while !hold.left(clock::since_boot()).is_zero() && !stop.within(POLL_INTERVAL).await {
             let Known::Yes(api) = KubeApi::through(&http, K3sRole::Server, &paths, &own) else { continue };
             let Known::Yes(lease) = api.lease(FLOATING).await else { continue };
             if lease.holder.is_empty() || lease.holder == before.node.id {
@@ -373,7 +373,7 @@ impl Drill<'_> {
             let by = before.peers.iter().find(|peer| peer.id == lease.holder);
             let by = by.map_or(lease.holder.as_str(), |peer| &peer.name);
             self.say(format!("{by} has the address now, and keeps it."));
-            tokio::time::sleep(CALM).await;
+            tokio::time::sleep(STEADY).await;
             fs::remove(&requests::path::<Hold>(&self.settings.run_dir))?;
             return Ok(true);
         }
@@ -387,7 +387,7 @@ impl Drill<'_> {
         let began = clock::since_boot();
         self.say("Waiting until the cluster is well again.");
         loop {
-            let looked = look(self.flags).await?;
+            let looked = check_cluster(self.flags).await?;
             let waited = clock::since_boot().saturating_sub(began);
             let hindered = hindered(&looked, &DrillCommand::Last);
             if hindered.is_none() && looked.status.phase == Phase::Serving {
@@ -396,18 +396,23 @@ impl Drill<'_> {
             }
             let cause = hindered.unwrap_or_default();
             ensure!(waited < HEALS, "the cluster is not well {} s later. {cause}", waited.as_secs());
-            ensure!(!stop.within(LOOK).await, "nobody waited until the cluster was well. {cause}");
+            ensure!(!stop.within(POLL_INTERVAL).await, "nobody waited until the cluster was well. {cause}");
         }
     }
 
     /// Waits for the other machines of a drill that costs the quorum. Nothing is off before all of them have said so.
-    async fn gather(&mut self, client: &mut Client, status: &Status, stop: &mut Stop) -> anyhow::Result<()> {
+    async fn gather(
+        &mut self,
+        client: &mut DrillClient,
+        status: &Status,
+        stop: &mut Stop,
+    ) -> anyhow::Result<()> {
         let (name, needed) = (&status.node.name, shortfall(status.k3s.voters.len()));
         let began = clock::since_boot();
         let mut told = 0;
         client.join(name, needed).await.map_err(|cause| anyhow!(cause))?;
         loop {
-            let seen = client.look().await.map_err(|cause| anyhow!(cause))?;
+            let seen = client.read_lease().await.map_err(|cause| anyhow!(cause))?;
             let found = seen.as_ref().and_then(|seen| Gathering::read(&seen.holder));
             let found = found.filter(|found| found.nodes.contains(name));
             let mut joined = found.context("another drill has taken the place of this one")?;
@@ -425,7 +430,7 @@ impl Drill<'_> {
                 ));
             }
             let late = clock::since_boot().saturating_sub(began) >= GATHERS;
-            if late || stop.within(LOOK).await {
+            if late || stop.within(POLL_INTERVAL).await {
                 joined.nodes.remove(name);
                 let left = if joined.nodes.is_empty() { String::new() } else { joined.text() };
                 let _ = client.write(seen.as_ref(), &left).await;

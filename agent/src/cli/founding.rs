@@ -8,7 +8,7 @@ use super::{DONE, FAILED, print_json, record, settings, state_dir, status};
 use crate::config::Flags;
 use crate::core::Rule;
 use crate::decide::AnnulRequest;
-use crate::decide::founding::annul::Against;
+use crate::decide::founding::annul::Objectors;
 use crate::edge::clock;
 use crate::engine::requests;
 use crate::ledger::{Data, Record};
@@ -96,7 +96,12 @@ pub(super) fn annul(flags: &Flags, reason: &str, destroyed: Vec<String>, yes: bo
     }
     // The next era is founded on this request, whatever the token's age.
     let run_dir = status::path(flags).parent().map(std::path::Path::to_owned).unwrap_or_default();
-    crate::engine::real::door::request_opening(&run_dir, record.era.saturating_add(1), reason.trim(), None)?;
+    crate::engine::real::permission::request_opening(
+        &run_dir,
+        record.era.saturating_add(1),
+        reason.trim(),
+        None,
+    )?;
     let request = AnnulRequest { era: record.era, reason: reason.trim().to_owned(), destroyed };
     requests::leave(&state_dir, &request)?;
     if against.is_none()
@@ -110,7 +115,7 @@ pub(super) fn annul(flags: &Flags, reason: &str, destroyed: Vec<String>, yes: bo
 }
 
 /// What leads on after a refusal.
-fn next_steps(against: &Against, destroyed: &BTreeSet<String>) -> Vec<String> {
+fn next_steps(against: &Objectors, destroyed: &BTreeSet<String>) -> Vec<String> {
     let Some(command) = against.command(destroyed) else {
         let place = match against.live.iter().map(String::as_str).collect::<Vec<_>>().join(" and on ") {
             _ if against.own => "here".to_owned(),
@@ -137,11 +142,15 @@ fn next_steps(against: &Against, destroyed: &BTreeSet<String>) -> Vec<String> {
 
 /// Who stands against it by the agent's judgement, without those that are called destroyed. None where the agent is of an older version, which
 /// judges when it is asked.
-fn against(flags: &Flags, record: &Record, destroyed: &BTreeSet<String>) -> anyhow::Result<Option<Against>> {
+fn against(
+    flags: &Flags,
+    record: &Record,
+    destroyed: &BTreeSet<String>,
+) -> anyhow::Result<Option<Objectors>> {
     // What this machine's own ledger says needs no agent.
     let in_use = matches!(record.data, Data::Member { .. }) && record.served;
     if in_use || matches!(record.data, Data::Recovering { .. }) {
-        return Ok(Some(Against { own: true, ..Against::default() }));
+        return Ok(Some(Objectors { own: true, ..Objectors::default() }));
     }
     let start = "nobody can tell who holds the cluster's data; nothing was changed. Start Muster first: systemctl start muster";
     let status = status::read(flags).context(start)?;

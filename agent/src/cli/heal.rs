@@ -16,7 +16,7 @@ use crate::ledger::Data;
 /// Bound on systemd's answer.
 const ASK: Duration = Duration::from_secs(10);
 /// How often the agent's word is read.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a machine that goes down may take to leave: less than its unit's own bound.
 const LEAVES: Duration = Duration::from_secs(220);
 
@@ -51,7 +51,7 @@ async fn leaves_on_poweroff(flags: &Flags) -> anyhow::Result<u8> {
             println!("this machine has left the cluster");
             return Ok(DONE);
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     println!(
         "this machine goes down as a member: it was not out of the cluster after {} s",

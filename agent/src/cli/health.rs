@@ -15,13 +15,13 @@ use crate::edge::{clock, fs};
 use crate::report::status::StatusSummary;
 
 /// How often a wait looks again.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A cause of parking that mends itself within this time is not worth the end of a wait.
 const BRIEF: Duration = Duration::from_secs(15);
 
 /// What is asked.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Asked {
+pub(super) struct HealthQuery {
     /// Whether the node must serve, and not only be on its way.
     pub(super) ready: bool,
     /// How long a yes is waited for; none looks once.
@@ -30,7 +30,7 @@ pub(super) struct Asked {
 
 /// What the status file gave.
 #[derive(Debug, Clone, PartialEq)]
-enum Seen {
+enum StatusRead {
     /// No status, or none that can be read.
     Nothing(String),
     /// There is no status, and no room for one.
@@ -46,12 +46,12 @@ struct Health {
     line: String,
 }
 
-pub(super) fn health(flags: &Flags, asked: Asked, json: bool) -> anyhow::Result<u8> {
+pub(super) fn health(flags: &Flags, asked: HealthQuery, json: bool) -> anyhow::Result<u8> {
     let (seen, health) = runtime()?.block_on(awaited(&path(flags), asked));
     if json {
         let (phase, age) = match &seen {
-            Seen::Nothing(_) | Seen::Full(_) => (None, None),
-            Seen::Status { word, age, .. } => (Some(word), Some(*age)),
+            StatusRead::Nothing(_) | StatusRead::Full(_) => (None, None),
+            StatusRead::Status { word, age, .. } => (Some(word), Some(*age)),
         };
         let healthy = health.code == DONE;
         print_json(&serde_json::json!({
@@ -64,7 +64,7 @@ pub(super) fn health(flags: &Flags, asked: Asked, json: bool) -> anyhow::Result<
 }
 
 /// Looks until the answer is yes or the wait is over.
-async fn awaited(path: &Path, asked: Asked) -> (Seen, Health) {
+async fn awaited(path: &Path, asked: HealthQuery) -> (StatusRead, Health) {
     let began = clock::since_boot();
     let mut parked_since = None;
     loop {
@@ -76,7 +76,7 @@ async fn awaited(path: &Path, asked: Asked) -> (Seen, Health) {
         if health.code == DONE || !goes_on(asked.wait, now.saturating_sub(began), parked) {
             return (seen, health);
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -86,36 +86,36 @@ fn goes_on(wait: Option<Duration>, waited: Duration, parked: Option<Duration>) -
 }
 
 /// Looks; once more when the text is none, for an agent without room for a new status writes over the old one.
-async fn seen(path: &Path) -> Seen {
-    let seen = look(path);
-    if !matches!(seen, Seen::Nothing(_)) {
+async fn seen(path: &Path) -> StatusRead {
+    let seen = read_status(path);
+    if !matches!(seen, StatusRead::Nothing(_)) {
         return seen;
     }
     tokio::time::sleep(Duration::from_millis(50)).await;
-    look(path)
+    read_status(path)
 }
 
-fn look(path: &Path) -> Seen {
+fn read_status(path: &Path) -> StatusRead {
     let text = match fs::read_text(path) {
         Ok(Some(text)) => text,
         Ok(None) if path.parent().is_some_and(is_full) => {
             let line = "there is no space for the status file: free some. systemctl status muster says \
                         whether the agent runs";
-            return Seen::Full(format!("{}: {line}", path.display()));
+            return StatusRead::Full(format!("{}: {line}", path.display()));
         }
         Ok(None) => {
-            return Seen::Nothing(NOT_RUNNING.to_owned());
+            return StatusRead::Nothing(NOT_RUNNING.to_owned());
         }
-        Err(error) => return Seen::Nothing(error.to_string()),
+        Err(error) => return StatusRead::Nothing(error.to_string()),
     };
     let Some(summary) = StatusSummary::read(&text) else {
-        return Seen::Nothing(format!("{} is not a status", path.display()));
+        return StatusRead::Nothing(format!("{} is not a status", path.display()));
     };
     let why = summary.why.map(|(rule, detail)| format!(": {rule}: {detail}")).unwrap_or_default();
     let written = summary.written_unix.or_else(|| std::fs::metadata(path).ok().map(|file| file.mtime()));
-    Seen::Status {
+    StatusRead::Status {
         phase: summary.phase,
-        word: summary.phase_word,
+        word: summary.phase_name,
         name: summary.name,
         why,
         age: clock::wall_seconds().saturating_sub(written.unwrap_or(0)),
@@ -128,12 +128,14 @@ fn is_full(directory: &Path) -> bool {
 }
 
 /// The rule. A machine that waits is kept: replacing it would only make it wait anew.
-fn judge(seen: &Seen, ready: bool) -> Health {
+fn judge(seen: &StatusRead, ready: bool) -> Health {
     let (phase, word, name, why, age) = match seen {
-        Seen::Nothing(line) => return Health { code: FAILED, line: line.clone() },
+        StatusRead::Nothing(line) => return Health { code: FAILED, line: line.clone() },
         // Nobody knows whether it runs: that is no reason to replace the machine.
-        Seen::Full(line) => return Health { code: if ready { WAITING } else { DONE }, line: line.clone() },
-        Seen::Status { phase, word, name, why, age } => (*phase, word, name, why, *age),
+        StatusRead::Full(line) => {
+            return Health { code: if ready { WAITING } else { DONE }, line: line.clone() };
+        }
+        StatusRead::Status { phase, word, name, why, age } => (*phase, word, name, why, *age),
     };
     // An agent that runs writes every few seconds, also after the clock was set back.
     if age.abs() > OLD {
@@ -150,9 +152,9 @@ mod tests {
     use super::*;
     use crate::report::status::stuck;
 
-    fn word(phase: Phase, age: i64) -> Seen {
+    fn word(phase: Phase, age: i64) -> StatusRead {
         let (word, why) = (phase.word().into(), ": some-rule: detail".into());
-        Seen::Status { phase, word, name: "node1".into(), why, age }
+        StatusRead::Status { phase, word, name: "node1".into(), why, age }
     }
 
     #[test]
@@ -185,7 +187,10 @@ mod tests {
         for age in [-30, 0, 30] {
             assert_eq!(judge(&word(Phase::Serving, age), true).code, DONE, "{age}");
         }
-        assert_eq!(judge(&Seen::Nothing("gone".into()), false), Health { code: FAILED, line: "gone".into() });
+        assert_eq!(
+            judge(&StatusRead::Nothing("gone".into()), false),
+            Health { code: FAILED, line: "gone".into() }
+        );
     }
 
     #[test]
@@ -215,13 +220,13 @@ mod tests {
     fn a_status_that_is_not_there_or_not_one_is_said_by_its_path() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("status.json");
-        let nothing = |seen: Seen| match seen {
-            Seen::Nothing(line) => line,
+        let nothing = |seen: StatusRead| match seen {
+            StatusRead::Nothing(line) => line,
             other => panic!("{other:?}"),
         };
-        assert!(nothing(look(&path)).contains("is not running here"));
+        assert!(nothing(read_status(&path)).contains("is not running here"));
         crate::edge::fs::write_atomic(&path, b"{\"version\"", 0o644).unwrap();
-        assert!(nothing(look(&path)).contains("is not a status"));
+        assert!(nothing(read_status(&path)).contains("is not a status"));
     }
 
     #[test]
@@ -241,7 +246,7 @@ mod tests {
                     value[field] = serde_json::json!({ "of": "a later version" });
                 }
                 crate::edge::fs::write_atomic(&path, value.to_string().as_bytes(), 0o644).unwrap();
-                let seen = look(&path);
+                let seen = read_status(&path);
                 assert_eq!(judge(&seen, false).code, DONE, "{field} {change}: {seen:?}");
                 assert_ne!(judge(&seen, true).code, FAILED, "{field} {change}: {seen:?}");
             }
@@ -250,7 +255,7 @@ mod tests {
 
     #[test]
     fn a_machine_without_room_for_a_status_is_not_replaced() {
-        let full = Seen::Full("no room".into());
+        let full = StatusRead::Full("no room".into());
         assert_eq!((judge(&full, false).code, judge(&full, true).code), (DONE, WAITING));
     }
 }

@@ -12,7 +12,9 @@ use crate::edge::floating::{NetworkCard, address_in_use};
 use crate::edge::http::Http;
 use crate::edge::netif::AddressError;
 use crate::engine::real::start::node_address;
-use crate::host::{self, Fit, HostFacts, HostWanted, LocalMachine, Peer, Prepared, Scope, StepReport, Tree};
+use crate::host::{
+    self, Fit, HostFacts, HostWanted, LocalMachine, Prepared, ProbeTarget, Scope, StepReport, Tree,
+};
 use crate::k3s::spec::server_url;
 use crate::k3s::supervisor::SupervisorApi;
 use crate::ledger::{self, Data};
@@ -23,7 +25,7 @@ const LIVE: &str = "/";
 pub(super) fn plan(flags: &Flags, root: &Path, json: bool) -> anyhow::Result<u8> {
     let root = &image(root)?;
     let (wanted, _) = wanted(flags, root)?;
-    let plan = host::plan(&look(root, &wanted), &wanted);
+    let plan = host::plan(&read_facts(root, &wanted), &wanted);
     if json {
         print_json(&plan)?;
     } else {
@@ -135,7 +137,7 @@ impl Depends {
 /// What to do where no address can be chosen.
 const SET_AN_ADDRESS: &str = "set interface or node-ip in /etc/muster/muster.toml, or give the machine the address; Muster looks again by itself";
 
-pub(super) fn doctor(flags: &Flags, peers: &[Peer], json: bool) -> anyhow::Result<u8> {
+pub(super) fn doctor(flags: &Flags, peers: &[ProbeTarget], json: bool) -> anyhow::Result<u8> {
     let root = Path::new(LIVE);
     let env = Env::of_process();
     // A single machine makes a token of its own.
@@ -177,7 +179,7 @@ pub(super) fn doctor(flags: &Flags, peers: &[Peer], json: bool) -> anyhow::Resul
     (wanted.shared, wanted.voters) = super::status::said_of_host(flags);
     let aside = discarded::sum(&data_dir).ok().filter(discarded::Discarded::is_large);
     wanted.aside = aside.map(|aside| discarded::words(aside.count, aside.bytes));
-    let mut facts = look(root, &wanted);
+    let mut facts = read_facts(root, &wanted);
     let ports: Vec<u16> = host::PEER_PORTS.into_iter().chain([6444]).collect();
     host::name_owners(&Tree::new(root), &mut facts, &ports);
     let mut examined = host::examine(&data_dir);
@@ -232,7 +234,7 @@ fn code(fit: Fit, suffices: bool) -> u8 {
 const REMEMBERED: usize = 8;
 
 /// The peers whose way is measured: those that were given, else those that the agent remembers.
-fn ways(peers: &[Peer], state_dir: &Path) -> Vec<String> {
+fn ways(peers: &[ProbeTarget], state_dir: &Path) -> Vec<String> {
     let mut ways: Vec<String> = peers.iter().map(|peer| peer.host.clone()).collect();
     if ways.is_empty()
         && let Ok(Some(record)) = ledger::peek(state_dir)
@@ -266,7 +268,7 @@ fn image(root: &Path) -> anyhow::Result<PathBuf> {
     Ok(real)
 }
 
-fn look(root: &Path, wanted: &HostWanted) -> HostFacts {
+fn read_facts(root: &Path, wanted: &HostWanted) -> HostFacts {
     let scope = if root == Path::new(LIVE) { Scope::Live } else { Scope::Image };
     host::probe_with(&Tree::new(root), scope, wanted.data_dir.as_deref())
 }
@@ -321,8 +323,8 @@ mod tests {
             what: "mask x".into(),
             outcome,
         };
-        let bad = || report(host::Outcome::Failed("Read-only file system".into()));
-        let good = || report(host::Outcome::Done);
+        let bad = || report(host::StepOutcome::Failed("Read-only file system".into()));
+        let good = || report(host::StepOutcome::Done);
         for (reports, image, live) in
             [(vec![], 0, 0), (vec![good()], 0, 0), (vec![bad(), good()], 1, 0), (vec![bad(), bad()], 2, 2)]
         {

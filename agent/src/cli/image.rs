@@ -2,11 +2,11 @@
 
 use super::args::ImageArgs;
 use super::{DONE, FAILED, print_json};
-use crate::image::{self, Order};
+use crate::image::{self, ImageOptions};
 
 impl ImageArgs {
-    fn order(&self, this_machine: bool) -> Order {
-        Order {
+    fn order(&self, this_machine: bool) -> ImageOptions {
+        ImageOptions {
             root: self.root.clone(),
             keep: self.keep.clone(),
             secret_file: self.secret_file.clone(),

@@ -58,7 +58,7 @@ pub(super) fn kubeconfig(flags: &Flags, args: &KubeconfigArgs) -> anyhow::Result
         Some(user) => (user.as_str(), args.group.as_deref()),
         None => ("muster-admin", Some(MASTERS)),
     };
-    let authority = Authority {
+    let authority = CaFiles {
         certificate: read(&tls.join("client-ca.crt"))?,
         key: read(&tls.join("client-ca.key"))?,
         server: read(&tls.join("server-ca.crt"))?,
@@ -88,21 +88,21 @@ fn url_of(address: IpAddr) -> String {
 }
 
 /// What k3s keeps under `server/tls`, as text.
-struct Authority {
+struct CaFiles {
     certificate: String,
     key: String,
     server: String,
 }
 
 /// A certificate and its key, both PEM.
-struct Client {
+struct UserCertificate {
     certificate: String,
     key: String,
 }
 
-impl Authority {
+impl CaFiles {
     /// Signs a client certificate for a new key.
-    fn sign(&self, user: &str, group: Option<&str>, now: i64, days: i64) -> anyhow::Result<Client> {
+    fn sign(&self, user: &str, group: Option<&str>, now: i64, days: i64) -> anyhow::Result<UserCertificate> {
         for name in group.into_iter().chain([user]) {
             ensure!(
                 !name.is_empty() && !name.chars().any(char::is_control),
@@ -134,7 +134,7 @@ impl Authority {
         wanted.use_authority_key_identifier_extension = true;
         let key = KeyPair::generate().context("no key can be made")?;
         let signed = wanted.signed_by(&key, &issuer).context("the certificate cannot be signed")?;
-        Ok(Client { certificate: signed.pem(), key: key.serialize_pem() })
+        Ok(UserCertificate { certificate: signed.pem(), key: key.serialize_pem() })
     }
 }
 
@@ -191,7 +191,7 @@ fn wrapped(tag: u8, content: &[u8]) -> Vec<u8> {
 }
 
 /// The file, with every text as JSON writes it: YAML takes that as it is meant.
-fn render(cluster: &str, user: &str, server: &str, ca: &str, client: &Client) -> String {
+fn render(cluster: &str, user: &str, server: &str, ca: &str, client: &UserCertificate) -> String {
     let text = |value: &str| serde_json::Value::from(value).to_string();
     let data = |pem: &str| STANDARD.encode(pem);
     format!(
@@ -217,7 +217,7 @@ mod tests {
     const NOW: i64 = 1_800_000_000;
 
     /// A CA as k3s makes it, its key as k3s writes it or as PKCS #8.
-    fn authority(days: i64, sec1: bool) -> Authority {
+    fn authority(days: i64, sec1: bool) -> CaFiles {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::default();
         params.not_before = rcgen::date_time_ymd(2020, 1, 1);
@@ -237,7 +237,7 @@ mod tests {
         } else {
             key.serialize_pem()
         };
-        Authority { server: "the server's CA\n".to_owned(), certificate, key }
+        CaFiles { server: "the server's CA\n".to_owned(), certificate, key }
     }
 
     #[test]
@@ -264,7 +264,7 @@ mod tests {
         for key in
             ["", "nonsense", "-----BEGIN EC PRIVATE KEY-----\ncanary==\n-----END EC PRIVATE KEY-----\n"]
         {
-            let bad = Authority { key: key.to_owned(), ..authority(10, true) };
+            let bad = CaFiles { key: key.to_owned(), ..authority(10, true) };
             let error = format!("{:?}", bad.sign("jane", None, NOW, 30).err().unwrap());
             assert!(!error.contains("canary"), "{error}");
         }
@@ -272,7 +272,7 @@ mod tests {
 
     #[test]
     fn names_stay_text_in_the_file() {
-        let client = Client { certificate: "c".to_owned(), key: "k".to_owned() };
+        let client = UserCertificate { certificate: "c".to_owned(), key: "k".to_owned() };
         let text = render("no", "a: b #\"c", "https://[fd00::1]:6443", "ca", &client);
         let read: serde_json::Value = serde_saphyr::from_str(&text).unwrap();
         assert_eq!(read["current-context"], "no");

@@ -12,7 +12,7 @@ use crate::core::brief;
 use crate::core::columns;
 use crate::edge::{clock, fs, lines};
 use crate::report::Status;
-use crate::report::decisions::chain::{CheckedLog, Entry, Fault, Part, read, walk};
+use crate::report::decisions::chain::{ChainFault, ChainFile, CheckedLog, Entry, read, walk};
 use crate::report::decisions::{Kind, files};
 
 /// What is wanted.
@@ -73,8 +73,8 @@ pub(super) fn log(flags: &Flags, args: &LogArgs, json: bool) -> anyhow::Result<u
     if older.is_none() && newer.is_none() {
         bail!("there is no decision log in {}: the agent has not run here", directory.display());
     }
-    let older = older.as_deref().map(|bytes| Part { name: files::OLDER, bytes });
-    let newer = Part { name: files::NEWER, bytes: newer.as_deref().unwrap_or_default() };
+    let older = older.as_deref().map(|bytes| ChainFile { name: files::OLDER, bytes });
+    let newer = ChainFile { name: files::NEWER, bytes: newer.as_deref().unwrap_or_default() };
     if args.verify {
         return verify(older, newer, told.as_ref(), json);
     }
@@ -106,29 +106,32 @@ pub(super) fn log(flags: &Flags, args: &LogArgs, json: bool) -> anyhow::Result<u
 }
 
 /// One decision as it is shown.
-struct Shown {
+struct ShownDecision {
     line: String,
     row: [String; 6],
 }
 
 /// The wanted decisions behind a number.
 fn select(
-    older: Option<Part<'_>>,
-    newer: Part<'_>,
+    older: Option<ChainFile<'_>>,
+    newer: ChainFile<'_>,
     behind: u64,
     wanted: impl Fn(&Entry) -> bool,
-) -> (Vec<Shown>, CheckedLog) {
+) -> (Vec<ShownDecision>, CheckedLog) {
     let mut shown = Vec::new();
     let walked = walk(older, newer, |line, entry| {
         if entry.n > behind && wanted(&entry) {
-            shown.push(Shown { line: String::from_utf8_lossy(line).into_owned(), row: row(&entry, line) });
+            shown.push(ShownDecision {
+                line: String::from_utf8_lossy(line).into_owned(),
+                row: row(&entry, line),
+            });
         }
     });
     (shown, walked)
 }
 
 /// How often a log that is followed is looked at.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Shows what comes. Files that begin anew are followed by the numbers of their lines.
 async fn follow(
@@ -143,8 +146,8 @@ async fn follow(
         if state != seen {
             seen = state;
             let [older, newer] = read_files(directory)?;
-            let older = older.as_deref().map(|bytes| Part { name: files::OLDER, bytes });
-            let newer = Part { name: files::NEWER, bytes: newer.as_deref().unwrap_or_default() };
+            let older = older.as_deref().map(|bytes| ChainFile { name: files::OLDER, bytes });
+            let newer = ChainFile { name: files::NEWER, bytes: newer.as_deref().unwrap_or_default() };
             let (shown, walked) = select(older, newer, last, &wanted);
             for one in shown {
                 if json {
@@ -155,7 +158,7 @@ async fn follow(
             }
             last = walked.head.n;
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -171,7 +174,7 @@ fn read_files(directory: &Path) -> anyhow::Result<[Option<Vec<u8>>; 2]> {
 
 /// What `--verify` found.
 #[derive(Debug, PartialEq, Eq, serde::Serialize)]
-struct Verdict {
+struct VerifyResult {
     whole: bool,
     lines: u64,
     first: Option<u64>,
@@ -179,10 +182,15 @@ struct Verdict {
     head: String,
     /// Bytes of a last line without its end.
     unfinished_bytes: usize,
-    faults: Vec<Fault>,
+    faults: Vec<ChainFault>,
 }
 
-fn verify(older: Option<Part<'_>>, newer: Part<'_>, told: Option<&Status>, json: bool) -> anyhow::Result<u8> {
+fn verify(
+    older: Option<ChainFile<'_>>,
+    newer: ChainFile<'_>,
+    told: Option<&Status>,
+    json: bool,
+) -> anyhow::Result<u8> {
     let verdict = judged(older, newer, told);
     if json {
         print_json(&verdict)?;
@@ -191,7 +199,7 @@ fn verify(older: Option<Part<'_>>, newer: Part<'_>, told: Option<&Status>, json:
             println!("{fault}");
         }
         let first = verdict.first.unwrap_or(0);
-        let Verdict { lines, last, head, .. } = &verdict;
+        let VerifyResult { lines, last, head, .. } = &verdict;
         if verdict.whole {
             println!("whole: {lines} lines, numbers {first} to {last}, the last hash is {head}");
         } else {
@@ -211,7 +219,7 @@ fn verify(older: Option<Part<'_>>, newer: Part<'_>, told: Option<&Status>, json:
 }
 
 /// The chain itself, and whether its end is the one that a running agent tells of.
-fn judged(older: Option<Part<'_>>, newer: Part<'_>, told: Option<&Status>) -> Verdict {
+fn judged(older: Option<ChainFile<'_>>, newer: ChainFile<'_>, told: Option<&Status>) -> VerifyResult {
     let told = told.map(|status| &status.decisions).filter(|told| told.last > 0);
     let mut said = None;
     let CheckedLog { lines, first, head, torn, mut faults } = walk(older, newer, |line, entry| {
@@ -220,7 +228,7 @@ fn judged(older: Option<Part<'_>>, newer: Part<'_>, told: Option<&Status>) -> Ve
         }
     });
     let end = newer.bytes.iter().filter(|&&byte| byte == b'\n').count();
-    let fault = |what| Fault { file: newer.name.to_owned(), line: end, what };
+    let fault = |what| ChainFault { file: newer.name.to_owned(), line: end, what };
     match (told, said) {
         (Some(told), None) if told.last > head.n => faults.push(fault(format!(
             "(number {}) is the last, and the agent wrote number {}: lines at the end are missing",
@@ -231,7 +239,7 @@ fn judged(older: Option<Part<'_>>, newer: Part<'_>, told: Option<&Status>) -> Ve
         }
         _ => {}
     }
-    Verdict {
+    VerifyResult {
         whole: faults.is_empty(),
         lines,
         first,
@@ -326,7 +334,7 @@ mod tests {
         }
         let bytes = fs::read(&state.path().join(files::NEWER)).unwrap().unwrap();
         let rules = |behind| {
-            let part = Part { name: files::NEWER, bytes: &bytes };
+            let part = ChainFile { name: files::NEWER, bytes: &bytes };
             let (shown, walked) = select(None, part, behind, |entry| entry.decision.kind == Kind::Verdict);
             assert_eq!(walked.head.n, 4);
             shown.into_iter().map(|one| one.row[4].clone()).collect::<Vec<_>>()
@@ -347,7 +355,7 @@ mod tests {
         let mut status = stuck("lab", "node1", Vec::new(), 0);
         (status.decisions.last, status.decisions.head) = (log.head().n, log.head().hash.clone());
         let whole = fs::read(&state.path().join(files::NEWER)).unwrap().unwrap();
-        let part = |bytes| Part { name: files::NEWER, bytes };
+        let part = |bytes| ChainFile { name: files::NEWER, bytes };
         assert!(judged(None, part(&whole), Some(&status)).whole);
         let cut = whole[..whole.len() - 1].iter().rposition(|&byte| byte == b'\n').unwrap() + 1;
         assert!(judged(None, part(&whole[..cut]), None).whole);

@@ -160,7 +160,7 @@ pub fn main() -> ExitCode {
         Command::Health { all: true, .. } => cluster::cluster(&flags, json),
         Command::Health { ready, wait, .. } => {
             let wait = wait.map(std::time::Duration::from_secs);
-            health::health(&flags, health::Asked { ready, wait }, json)
+            health::health(&flags, health::HealthQuery { ready, wait }, json)
         }
         Command::Recover { survivor, destroyed, although_they_may_return, reason, from, yes } => {
             let may_return = although_they_may_return;

@@ -7,17 +7,17 @@ use crate::backup::store::Store;
 use crate::config::{Flags, FoundingMode, Settings};
 use crate::core::Known;
 use crate::database::{self, Keys};
-use crate::engine::real::door::{HOLDS, request_opening, today};
+use crate::engine::real::permission::{HOLDS, request_opening, today};
 use crate::engine::real::start::node_name;
-use crate::founding::{Backed, Door};
+use crate::founding::{NewestBackup, Permission};
 use crate::k3s::spec::Passwords;
 
 /// What the store says: an empty cluster beside its backups is founded by a person's word alone.
-fn backups(settings: &Settings) -> anyhow::Result<Known<Backed>> {
+fn backups(settings: &Settings) -> anyhow::Result<Known<NewestBackup>> {
     let Some(store) = Store::new(settings).map_err(|cause| anyhow!(cause))? else { return Ok(Known::Absent) };
     Ok(match runtime()?.block_on(store.list()) {
         Ok(all) => all.into_iter().last().map_or(Known::Absent, |newest| {
-            Known::Yes(Backed { id: newest.id, era: 0, silent_for: Known::Absent })
+            Known::Yes(NewestBackup { id: newest.id, era: 0, silent_for: Known::Absent })
         }),
         Err(error) => Known::unknown("the store", error.to_string()),
     })
@@ -29,7 +29,7 @@ fn founder_in_database(settings: &Settings) -> anyhow::Result<Option<String>> {
     let place = datastore.place().map_err(|cause| anyhow!(cause))?;
     let token = Passwords::of(settings).server;
     let own = node_name(settings).ok();
-    match runtime()?.block_on(database::look(&place, token.expose())) {
+    match runtime()?.block_on(database::inspect(&place, token.expose())) {
         Known::Yes(seen) if seen.keys != Keys::Saved => {
             Ok(seen.founder.filter(|founder| Some(&founder.name) != own.as_ref()).map(|founder| founder.name))
         }
@@ -63,7 +63,7 @@ pub(super) fn open(flags: &Flags, reason: &str, yes: bool) -> anyhow::Result<u8>
         );
     }
     let minutes = HOLDS.as_secs() / 60;
-    let closed = Door::of(loaded.founds, &today(), false, &backups(&loaded)?).why();
+    let closed = Permission::of(loaded.founds, &today(), false, &backups(&loaded)?).why();
     let founder = founder_in_database(&loaded)?;
     if closed.is_none() && founder.is_none() {
         println!("This machine can already create a cluster. Nothing was changed; see muster why.");

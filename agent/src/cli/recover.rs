@@ -26,7 +26,7 @@ use crate::report::{Status, StatusPeer};
 
 /// How long `muster fold` waits for the machine that stays, and how often it looks.
 const HEARD_WITHIN: Duration = Duration::from_secs(30);
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Reasons that tell of another cluster beside the one that serves here.
 const DISPUTES: [Rule; 3] = [Rule::RecoveryAgainstQuorum, Rule::RecoveryUnproven, Rule::RecoveryDisputed];
 
@@ -355,14 +355,14 @@ fn heard(flags: &Flags, mut status: Status, into: &str) -> anyhow::Result<Option
         if waited >= HEARD_WITHIN {
             return Ok(None);
         }
-        if waited < LOOK {
+        if waited < POLL_INTERVAL {
             println!(
                 "{into} is not live in gossip yet. Waiting for it, {} s at most.",
                 HEARD_WITHIN.as_secs()
             );
         }
         // Within the runtime: a sleep that is made outside of one panics.
-        runtime.block_on(async { tokio::time::sleep(LOOK).await });
+        runtime.block_on(async { tokio::time::sleep(POLL_INTERVAL).await });
         status = status::read(flags)?;
     }
 }

@@ -21,8 +21,8 @@ use crate::edge::systemd::{self, Init};
 use crate::edge::{fs, netif};
 use crate::engine::requests;
 use crate::gossip::{Role, WantedRole};
-use crate::k3s::discard::{self, Move};
-use crate::k3s::facts::Member;
+use crate::k3s::discard::{self, Rename};
+use crate::k3s::facts::ListedMember;
 use crate::k3s::spec::server_url;
 use crate::k3s::supervisor::SupervisorApi;
 use crate::k3s::{K3sRole, Paths, TokenFile, TokenForm, own, probe};
@@ -45,7 +45,7 @@ pub(super) struct ResetArgs {
 
 /// What this machine holds of a cluster, and what that cluster's other servers say at this moment.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Seen {
+struct ResetFacts {
     /// The cluster's CA; none where nothing here tells of a cluster.
     ca: Option<CaHash>,
     /// Whether a database of the cluster is on this disk, or may be.
@@ -59,7 +59,7 @@ struct Seen {
 }
 
 /// Whether this machine may forget what it was.
-fn judge(seen: &Seen, gives_up: bool) -> Result<(), String> {
+fn judge(seen: &ResetFacts, gives_up: bool) -> Result<(), String> {
     // What holds nothing of a cluster has nothing to lose.
     if gives_up || seen.ca.is_none() && !seen.data {
         return Ok(());
@@ -98,11 +98,11 @@ fn founds_alone(settings: &Settings) -> bool {
 }
 
 /// What the disk says, and whom to ask.
-fn look(paths: &Paths, record: Option<&Record>) -> (Seen, BTreeSet<IpAddr>, Option<Secret>) {
+fn read_facts(paths: &Paths, record: Option<&Record>) -> (ResetFacts, BTreeSet<IpAddr>, Option<Secret>) {
     let (disk, config) = (probe::disk(paths), probe::config(paths));
     if config.yes().is_some_and(|config| config.datastore == Datastore::Database) {
         // The cluster is in that database, and a new node finds it there.
-        return (Seen::default(), BTreeSet::new(), None);
+        return (ResetFacts::default(), BTreeSet::new(), None);
     }
     let token = config.yes().and_then(|config| fs::known_text(config.token_file.as_ref()?).yes().cloned());
     let pinned = token.as_deref().and_then(|token| match TokenFile::parse(token).form {
@@ -115,11 +115,11 @@ fn look(paths: &Paths, record: Option<&Record>) -> (Seen, BTreeSet<IpAddr>, Opti
     let mut ask: BTreeSet<IpAddr> =
         record.into_iter().flat_map(|record| record.voters.values().copied()).collect();
     ask.extend(config.yes().and_then(|config| url_host(config.server.as_deref()?).parse::<IpAddr>().ok()));
-    (Seen { ca, data, ..Seen::default() }, ask, token.map(|token| TokenFile::password(&token)))
+    (ResetFacts { ca, data, ..ResetFacts::default() }, ask, token.map(|token| TokenFile::password(&token)))
 }
 
 /// Asks the other servers, and those that they name.
-async fn ask(seen: &mut Seen, mut ask: BTreeSet<IpAddr>, password: Option<&Secret>) {
+async fn ask(seen: &mut ResetFacts, mut ask: BTreeSet<IpAddr>, password: Option<&Secret>) {
     let Some(ca) = &seen.ca else { return };
     let http = Http::new();
     let api = SupervisorApi::new(&http);
@@ -136,8 +136,9 @@ async fn ask(seen: &mut Seen, mut ask: BTreeSet<IpAddr>, password: Option<&Secre
         seen.others.insert(address);
         let Some(password) = password else { continue };
         let Known::Yes(members) = api.members(&base, &bundle, Some(password)).await else { continue };
-        let at =
-            |member: &Member| member.peer_urls.iter().find_map(|url| url_host(url).parse::<IpAddr>().ok());
+        let at = |member: &ListedMember| {
+            member.peer_urls.iter().find_map(|url| url_host(url).parse::<IpAddr>().ok())
+        };
         let voters = || members.iter().filter(|member| !member.is_learner);
         seen.alive += voters().filter(|member| at(member) == Some(address)).count();
         lists.insert(voters().map(|member| member.name.clone()).collect::<BTreeSet<_>>());
@@ -147,7 +148,7 @@ async fn ask(seen: &mut Seen, mut ask: BTreeSet<IpAddr>, password: Option<&Secre
 }
 
 /// What is moved, the database first.
-fn moves(paths: &Paths, mounts: &Mounts) -> anyhow::Result<Vec<Move>> {
+fn moves(paths: &Paths, mounts: &Mounts) -> anyhow::Result<Vec<Rename>> {
     let mut moves = discard::plan(paths, mounts)?;
     let names = match fs::known_names(&paths.state_dir) {
         Known::Yes(names) => names,
@@ -161,7 +162,7 @@ fn moves(paths: &Paths, mounts: &Mounts) -> anyhow::Result<Vec<Move>> {
         .chain(requests::FILES.iter().copied())
         .filter(|name| names.iter().any(|one| one == name))
     {
-        moves.push(Move { from: paths.state_dir.join(name), to: aside.join(name) });
+        moves.push(Rename { from: paths.state_dir.join(name), to: aside.join(name) });
     }
     Ok(moves)
 }
@@ -196,7 +197,7 @@ async fn resets(flags: &Flags, args: ResetArgs) -> anyhow::Result<u8> {
         Known::Unknown(unread) => bail!("{unread}. Nothing was changed"),
     };
     let look_again = async || {
-        let (mut seen, mut whom, password) = look(&paths, record.as_ref());
+        let (mut seen, mut whom, password) = read_facts(&paths, record.as_ref());
         whom.extend(&heard);
         ask(&mut seen, whom, password.as_ref()).await;
         seen
@@ -261,7 +262,7 @@ async fn gives_up(
     paths: &Paths,
     mounts: &Mounts,
     allowed: impl AsyncFn() -> Result<(), String>,
-) -> anyhow::Result<Result<Vec<Move>, String>> {
+) -> anyhow::Result<Result<Vec<Rename>, String>> {
     let mut ran = Vec::new();
     for role in [K3sRole::Server, K3sRole::Agent] {
         if init.states(&[role.service()]).await.first().is_none_or(|state| !state.is_absent()) {
@@ -285,7 +286,7 @@ async fn gives_up(
     Ok(Ok(moves))
 }
 
-fn show(moves: &[Move]) {
+fn show(moves: &[Rename]) {
     println!("Moved aside:");
     for step in moves {
         println!("  {} -> {}", step.from.display(), step.to.display());

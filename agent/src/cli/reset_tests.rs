@@ -3,8 +3,8 @@ use std::path::PathBuf;
 use super::*;
 use crate::core::CaHash;
 
-fn seen(data: bool, others: usize, voters: Option<usize>, alive: usize) -> Seen {
-    Seen {
+fn seen(data: bool, others: usize, voters: Option<usize>, alive: usize) -> ResetFacts {
+    ResetFacts {
         ca: Some(CaHash::from_digest(&[7; 32])),
         data,
         others: (1..=others as u8).map(|n| IpAddr::from([10, 0, 0, n])).collect(),
@@ -15,7 +15,7 @@ fn seen(data: bool, others: usize, voters: Option<usize>, alive: usize) -> Seen 
 
 #[test]
 fn a_machine_that_may_have_the_only_data_forgets_nothing() {
-    assert_eq!(judge(&Seen::default(), false), Ok(()), "it holds nothing of a cluster");
+    assert_eq!(judge(&ResetFacts::default(), false), Ok(()), "it holds nothing of a cluster");
     assert_eq!(judge(&seen(false, 1, None, 0), false), Ok(()), "an agent has no database");
     assert_eq!(judge(&seen(true, 2, Some(3), 2), false), Ok(()));
     let refused = [

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context, anyhow, bail};
 
-use super::backup::{Found, WORKS_ONLY, describe};
+use super::backup::{LocalBackup, WORKS_ONLY, describe};
 use super::recover::RecoverArgs;
 use super::{DONE, FAILED, runtime};
 use crate::backup::pack::SNAPSHOT;
@@ -16,7 +16,7 @@ use crate::core::recovery::number;
 use crate::decide::recover::RecoverRequest;
 use crate::edge::clock;
 use crate::edge::http::Http;
-use crate::engine::real::door::{HOLDS, request_opening};
+use crate::engine::real::permission::{HOLDS, request_opening};
 use crate::engine::requests;
 use crate::k3s::etcd::EtcdApi;
 use crate::k3s::reset::restored;
@@ -38,7 +38,7 @@ pub(super) fn living(
     if let Some(name) = args.survivor.as_ref().filter(|name| *name != own) {
         bail!("--survivor {name}: this machine is {own}; run it there");
     }
-    let found = Found::get(flags, &settings, id)?;
+    let found = LocalBackup::get(flags, &settings, id)?;
     let room = found.backup_dir.scratch_dir()?;
     let (about, manifest) = found.open(Some(room.path()))?;
     let certificate = record.certificate.as_ref().context("no certificate is known here")?;

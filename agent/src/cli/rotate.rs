@@ -16,7 +16,7 @@ use crate::ledger::Data;
 /// How long the command waits for all machines.
 const PATIENCE: Duration = Duration::from_secs(120);
 /// How often it looks.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const WORKS_ONLY: &str =
     "this machine has a worker token, and no cluster token. Run this on a server. Nothing was changed";
 
@@ -59,7 +59,7 @@ pub(super) fn rotate(flags: &Flags, json: bool) -> anyhow::Result<u8> {
     }
     let (until, mut said, runtime) = (clock::since_boot() + PATIENCE, String::new(), runtime()?);
     while begun().is_some() {
-        runtime.block_on(async { tokio::time::sleep(LOOK).await });
+        runtime.block_on(async { tokio::time::sleep(POLL_INTERVAL).await });
         let all = status::read(flags).map(|status| [status.why, status.host].concat()).unwrap_or_default();
         let waits = all.iter().find(|why| why.rule == Rule::TokenChanging);
         if let Some(why) = waits.filter(|why| *why.detail != said) {

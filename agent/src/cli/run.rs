@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::DONE;
-use crate::config::{Env, Flags, Loaded, Settings, Watch, load_making_token};
+use crate::config::{ConfigWatcher, Env, Flags, Loaded, Settings, load_making_token};
 use crate::core::{Rule, Why};
 use crate::edge::clock;
 use crate::engine::real::metrics::Metrics;
@@ -39,7 +39,7 @@ pub(super) fn run(flags: &Flags) -> anyhow::Result<u8> {
 async fn serve(flags: &Flags, made: &mut Option<real::Real>) -> anyhow::Result<()> {
     super::boot::fetched(flags).await;
     let loaded = configured(flags).await;
-    let watch = Watch::of(Path::new("/"), Env::of_process(), flags, &loaded);
+    let watch = ConfigWatcher::of(Path::new("/"), Env::of_process(), flags, &loaded);
     for why in loaded.why() {
         tracing::warn!(rule = %why.rule, next = %why.next, "{}", why.detail);
     }
@@ -111,7 +111,7 @@ async fn configured(flags: &Flags) -> Loaded {
 }
 
 /// What a node that cannot tick has shown.
-pub(super) struct Shown {
+pub(super) struct ShownFailure {
     /// Since when it has stood still, since boot.
     since: Duration,
     why: Vec<Why>,
@@ -124,7 +124,7 @@ pub(super) fn park(
     name: Option<&str>,
     why: &[Why],
     metrics: &Metrics,
-    shown: &mut Option<Shown>,
+    shown: &mut Option<ShownFailure>,
 ) {
     let now = clock::since_boot();
     let before = shown.take();
@@ -134,7 +134,7 @@ pub(super) fn park(
         }
     }
     let since = before.map_or(now, |shown| shown.since);
-    *shown = Some(Shown { since, why: why.to_vec() });
+    *shown = Some(ShownFailure { since, why: why.to_vec() });
     let host = nix::unistd::gethostname().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
     let mut status = stuck(cluster, name.unwrap_or(&host), why.to_vec(), clock::wall_seconds());
     status.since_seconds = now.saturating_sub(since).as_secs_f64();
@@ -167,7 +167,7 @@ mod tests {
     fn a_node_that_cannot_tick_says_for_how_long() {
         let run_dir = tempfile::tempdir().unwrap();
         let minute = Duration::from_secs(60);
-        let since = |mut shown: Option<Shown>| {
+        let since = |mut shown: Option<ShownFailure>| {
             let why = [Why::new(Rule::ConfigurationRefused, "a slip", "")];
             park(run_dir.path(), "lab", Some("node1"), &why, &Metrics::begin(None), &mut shown);
             let text = fs::read_text(&crate::report::file::status_path(run_dir.path())).unwrap().unwrap();
@@ -175,7 +175,7 @@ mod tests {
             status["since_seconds"].as_f64().unwrap()
         };
         assert!(since(None) < 1.0);
-        let before = Shown { since: clock::since_boot().saturating_sub(minute), why: Vec::new() };
+        let before = ShownFailure { since: clock::since_boot().saturating_sub(minute), why: Vec::new() };
         assert!(since(Some(before)) >= 60.0);
     }
 }

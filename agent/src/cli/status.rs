@@ -63,13 +63,13 @@ pub(super) fn read(flags: &Flags) -> anyhow::Result<Status> {
         Some(summary) if summary.short => format!(
             "{}: {}. The status is incomplete, because there is no space in {}: free some",
             summary.name,
-            summary.phase_word,
+            summary.phase_name,
             path.parent().unwrap_or(Path::new("/")).display()
         ),
         Some(summary) => format!(
             "{}: {}. The agent is version {}, this program is {}, and cannot read the rest of {}: run the agent's version, or restart it",
             summary.name,
-            summary.phase_word,
+            summary.phase_name,
             summary.version,
             env!("CARGO_PKG_VERSION"),
             path.display()

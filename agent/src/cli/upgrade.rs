@@ -57,27 +57,27 @@ const ABOUT: [Rule; 8] = [
 
 /// A machine with k3s.
 #[derive(Debug, Serialize)]
-struct Machine<'a> {
+struct UpgradeRow<'a> {
     name: &'a str,
     role: Role,
     runs: Option<&'a str>,
     next: Option<&'a str>,
 }
 
-fn machines(status: &Status) -> Vec<Machine<'_>> {
-    let own = Machine {
+fn machines(status: &Status) -> Vec<UpgradeRow<'_>> {
+    let own = UpgradeRow {
         name: &status.node.name,
         role: status.node.role,
         runs: Some(&*status.k3s.version),
         next: status.k3s.next.as_deref(),
     };
-    let others = status.peers.iter().filter(|peer| peer.live).map(|peer| Machine {
+    let others = status.peers.iter().filter(|peer| peer.live).map(|peer| UpgradeRow {
         name: &peer.name,
         role: peer.role,
         runs: peer.k3s_version.as_deref(),
         next: peer.k3s_next.as_deref(),
     });
-    let mut all: Vec<Machine> = std::iter::once(own).chain(others).collect();
+    let mut all: Vec<UpgradeRow> = std::iter::once(own).chain(others).collect();
     all.retain(|one| matches!(one.role, Role::Server | Role::Agent));
     all.sort_by_key(|one| (one.role != Role::Server, one.name));
     all
@@ -130,7 +130,7 @@ fn k3s(flags: &Flags, release: String, yes: bool) -> anyhow::Result<u8> {
         );
     }
     let machines = machines(&status);
-    let servers: Vec<&Machine> = machines.iter().filter(|one| one.role == Role::Server).collect();
+    let servers: Vec<&UpgradeRow> = machines.iter().filter(|one| one.role == Role::Server).collect();
     for server in &servers {
         if let Some(reason) = server.runs.and_then(|runs| upgrades(runs, &release).err()) {
             bail!("{reason}. Nothing was changed");

@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::fingerprint::Fingerprint;
+use super::fingerprint::SourceStamps;
 use super::flags::Flags;
 use super::keys::Key;
 use super::load::{Loaded, load};
-use super::show::Shown;
+use super::show::ShownSetting;
 use super::sources::Env;
 use crate::core::{Rule, Why};
 
@@ -25,13 +25,13 @@ const FIXED: [Key; 6] = [
 ];
 
 /// Watches the sources of the settings that an agent was started with.
-pub struct Watch {
+pub struct ConfigWatcher {
     root: PathBuf,
     env: Env,
     flags: Flags,
-    started_with: Vec<Shown>,
+    started_with: Vec<ShownSetting>,
     standing: Vec<Why>,
-    fingerprint: Fingerprint,
+    fingerprint: SourceStamps,
     looked: Option<Duration>,
     changed: Option<Why>,
     /// Whether the cluster's own values are in force instead of some in the files.
@@ -40,7 +40,7 @@ pub struct Watch {
     differs: bool,
 }
 
-impl Watch {
+impl ConfigWatcher {
     /// Of an agent that starts with these settings now.
     #[must_use]
     pub fn of(root: &Path, env: Env, flags: &Flags, loaded: &Loaded) -> Self {
@@ -62,7 +62,7 @@ impl Watch {
     pub fn why(&mut self, now: Duration) -> Vec<Why> {
         if self.looked.is_none_or(|looked| now.saturating_sub(looked) >= EVERY) {
             self.looked = Some(now);
-            self.look();
+            self.check();
         }
         self.changed.iter().chain(&self.standing).cloned().collect()
     }
@@ -74,7 +74,7 @@ impl Watch {
         self.kept || parked && self.differs
     }
 
-    fn look(&mut self) {
+    fn check(&mut self) {
         if self.fingerprint.holds() {
             return;
         }
@@ -100,7 +100,7 @@ impl Watch {
 }
 
 /// What another configuration means for an agent that runs with the first one.
-fn changed(before: &[Shown], now: &[Shown]) -> Option<Why> {
+fn changed(before: &[ShownSetting], now: &[ShownSetting]) -> Option<Why> {
     let names: Vec<&str> = before
         .iter()
         .zip(now)
@@ -143,7 +143,7 @@ mod tests {
         mode(0o666);
         let env = Env::of(&[("MUSTER_TOKEN", "a-token-for-tests-only-0123456789")]);
         let loaded = load(root.path(), &env, &Flags::default()).unwrap_or_else(|errors| panic!("{errors}"));
-        let mut watch = Watch::of(root.path(), env, &Flags::default(), &loaded);
+        let mut watch = ConfigWatcher::of(root.path(), env, &Flags::default(), &loaded);
         assert_eq!(watch.why(EVERY)[0].rule, "configuration-unprotected");
         mode(0o644);
         assert_eq!(watch.why(2 * EVERY), Vec::new());
@@ -161,7 +161,7 @@ mod tests {
         let env = Env::of(&[("MUSTER_TOKEN", "a-token-for-tests-only-0123456789")]);
         write("founding = \"never\"\nseeds = [\"10.0.0.1\"]\n");
         let loaded = load(root.path(), &env, &Flags::default()).unwrap_or_else(|errors| panic!("{errors}"));
-        let mut watch = Watch::of(root.path(), env, &Flags::default(), &loaded);
+        let mut watch = ConfigWatcher::of(root.path(), env, &Flags::default(), &loaded);
         let mut now = Duration::ZERO;
         for (text, anew) in [
             ("founding = \"never\"\nseeds = [\"10.0.0.1\"]\n", false),
@@ -187,7 +187,7 @@ mod tests {
         let env = Env::of(&[("MUSTER_TOKEN", "a-token-for-tests-only-0123456789")]);
         write("founding = \"never\"\nseeds = [\"10.0.0.1\"]\n");
         let loaded = load(root.path(), &env, &Flags::default()).unwrap_or_else(|errors| panic!("{errors}"));
-        let mut watch = Watch::of(root.path(), env, &Flags::default(), &loaded);
+        let mut watch = ConfigWatcher::of(root.path(), env, &Flags::default(), &loaded);
         let mut now = Duration::ZERO;
         let mut said = |text: Option<&str>| {
             text.into_iter().for_each(write);

@@ -4,18 +4,18 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::keys::{Key, Kind, Value};
+use super::keys::{Key, Value, ValueKind};
 use super::merge::Merged;
 use super::problem::ConfigError;
 use super::settings::{
-    Backups, Engine, FoundingMode, Healing, HealingMode, HostSettings, K3sSettings, Limits, Seed, Settings,
-    StoreSettings, Timing,
+    BackupSettings, Engine, FoundingMode, Healing, HealingMode, HostSettings, K3sSettings, Limits, Seed,
+    Settings, StoreSettings, Timing,
 };
 use super::show::{key_of, masked_text};
 use super::{k3s_keys, names, node_labels};
 use crate::core::Secret;
-use crate::core::labels::{self, Wanted};
-use crate::founding::Window;
+use crate::core::labels::{self, WantedLabels};
+use crate::founding::FoundingDays;
 use crate::gossip::WantedRole;
 use crate::identity::birth::parse_day;
 use crate::identity::successor::follows;
@@ -44,7 +44,7 @@ pub(super) fn settings(
     merged: &Merged,
     secrets: Option<Secrets>,
 ) -> (Result<Settings, Vec<ConfigError>>, Vec<ConfigError>) {
-    let mut check = Check { merged, problems: Vec::new(), doubts: Vec::new() };
+    let mut check = Checker { merged, problems: Vec::new(), doubts: Vec::new() };
     let settings = match check.all(secrets) {
         Some(settings) if check.problems.is_empty() => Ok(settings),
         _ => Err(check.problems),
@@ -101,13 +101,13 @@ fn names_peers(merged: &Merged) -> bool {
     !merged.list(Key::Seeds).is_empty() || !merged.list(Key::Founders).is_empty()
 }
 
-pub(super) struct Check<'a> {
+pub(super) struct Checker<'a> {
     pub(super) merged: &'a Merged,
     problems: Vec<ConfigError>,
     doubts: Vec<ConfigError>,
 }
 
-impl Check<'_> {
+impl Checker<'_> {
     fn all(&mut self, secrets: Option<Secrets>) -> Option<Settings> {
         let cluster = self.text(Key::Cluster, names::cluster);
         let servers = self.servers();
@@ -173,7 +173,7 @@ impl Check<'_> {
         }
         let discovery = self.discovery(is_lone(self.merged));
         let timing = self.timing();
-        let labels = Wanted {
+        let labels = WantedLabels {
             server: self.list(Key::LabelsServer, labels::parse).into_iter().collect(),
             agent: self.list(Key::LabelsAgent, labels::parse).into_iter().collect(),
         };
@@ -197,8 +197,8 @@ impl Check<'_> {
             founding: founding?,
             founds: match secrets.token.cluster() {
                 // Its cluster exists.
-                Some(token) if follows(token) => Some(Window::NEVER),
-                token => Window::of(token.and_then(Birth::of), founding_until),
+                Some(token) if follows(token) => Some(FoundingDays::NEVER),
+                token => FoundingDays::of(token.and_then(Birth::of), founding_until),
             },
             seeds,
             discovery: discovery?,
@@ -354,7 +354,7 @@ impl Check<'_> {
         Some(Healing { mode: mode?, grace: grace?, patience: patience?, drain: drain?, notices })
     }
 
-    fn backups(&mut self) -> Option<Backups> {
+    fn backups(&mut self) -> Option<BackupSettings> {
         let on = self.text(Key::BackupMode, |text| match text {
             "auto" => Ok(true),
             "off" => Ok(false),
@@ -368,7 +368,7 @@ impl Check<'_> {
         };
         let minutes = bounded(Key::BackupEveryMin, 5, 10_080, "minutes");
         let copies = bounded(Key::BackupCopies, 0, 16, "machines");
-        Some(Backups {
+        Some(BackupSettings {
             on: on?,
             every: Duration::from_secs(60 * minutes?),
             copies: usize::try_from(copies?).ok()?,
@@ -415,7 +415,7 @@ impl Check<'_> {
 
     fn k3s(&mut self, secrets: Option<&Secrets>) -> Option<K3sSettings> {
         let version = self.text(Key::K3sVersion, names::k3s_version);
-        let version_named = self.merged.origin(Key::K3sVersion) != super::merge::Origin::Default;
+        let version_named = self.merged.origin(Key::K3sVersion) != super::merge::SetBy::Default;
         let sources = self.list(Key::K3sSources, names::source);
         if self.merged.list(Key::K3sSources).is_empty() {
             self.refuse(Key::K3sSources, "[]", "at least one path or URL is needed to get k3s from".into());
@@ -518,8 +518,8 @@ impl Check<'_> {
         if super::words::is_unreplaced(value) {
             reason = NOT_REPLACED.into();
         }
-        let number = key.kind() == Kind::WholeOrList && value.parse::<u64>().is_ok();
-        let plain = key.kind() == Kind::Whole || number || ["***", "[]"].contains(&value);
+        let number = key.kind() == ValueKind::WholeOrList && value.parse::<u64>().is_ok();
+        let plain = key.kind() == ValueKind::Whole || number || ["***", "[]"].contains(&value);
         let value = match masked_text(key, value) {
             value if plain || value == "***" => value,
             value => format!("\"{value}\""),

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::{Check, Key, names};
+use super::{Checker, Key, names};
 use crate::config::settings::DatastoreSettings;
-use crate::database::{Kind, Trust};
+use crate::database::{DatabaseKind, DatabaseTrust};
 
 /// Those that mean nothing without a kind.
 const OTHERS: [Key; 6] = [
@@ -17,12 +17,12 @@ const OTHERS: [Key; 6] = [
     Key::DatastoreKeyFile,
 ];
 
-impl Check<'_> {
+impl Checker<'_> {
     /// The database that keeps the cluster; none where k3s's own etcd does. The outer one is none where something was refused.
     pub(super) fn datastore(&mut self) -> Option<Option<DatastoreSettings>> {
         let kind = self.text(Key::DatastoreKind, |text| match text {
-            "postgres" | "postgresql" => Ok(Kind::Postgres),
-            "mysql" | "mariadb" => Ok(Kind::Mysql),
+            "postgres" | "postgresql" => Ok(DatabaseKind::Postgres),
+            "mysql" | "mariadb" => Ok(DatabaseKind::Mysql),
             "etcd" => Err("k3s's own etcd is used without this section; another one is not supported".into()),
             _ => Err("allowed are postgres and mysql".into()),
         });
@@ -61,7 +61,7 @@ impl Check<'_> {
             _ => Err("allowed are 0 to 8760 hours".into()),
         });
         let kind = kind?;
-        let trust = if tls? { Trust::Authorities(authority) } else { Trust::Plain };
+        let trust = if tls? { DatabaseTrust::Authorities(authority) } else { DatabaseTrust::Plain };
         let port = if self.merged.get(Key::DatastorePort).is_some() { port? } else { kind.port() };
         Some(Some(DatastoreSettings {
             kind,

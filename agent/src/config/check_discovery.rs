@@ -3,11 +3,11 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::{Check, Key, Merged, names};
+use super::{Checker, Key, Merged, names};
 use crate::config::discovery::{
     CloudKind, CloudSettings, DiscoverySettings, DnsSettings, ExecSettings, Find, SweepNetwork, SweepSettings,
 };
-use crate::config::names::Network;
+use crate::config::names::Cidr;
 
 /// Whether any key other than the seeds says where to look.
 pub(in crate::config) fn is_told(merged: &Merged) -> bool {
@@ -27,7 +27,7 @@ const FINDS: [(CloudKind, Key); 6] = [
     (CloudKind::DigitalOcean, Key::DiscoveryDigitaloceanFind),
 ];
 
-impl Check<'_> {
+impl Checker<'_> {
     pub(super) fn discovery(&mut self, lone: bool) -> Option<DiscoverySettings> {
         let names = self.list(Key::DiscoveryDnsNames, service_name);
         let servers = self.list(Key::DiscoveryDnsServers, name_server);
@@ -76,7 +76,7 @@ impl Check<'_> {
                 return Ok(SweepNetwork::Local);
             }
             let network =
-                Network::parse(text).map_err(|reason| format!("{reason}; allowed are local and networks"))?;
+                Cidr::parse(text).map_err(|reason| format!("{reason}; allowed are local and networks"))?;
             match network.unfit_for_sweep() {
                 Some(reason) => Err(reason.to_owned()),
                 None => Ok(SweepNetwork::Of(network)),
@@ -252,7 +252,7 @@ mod tests {
         assert_eq!(all.dns.unwrap().names.len(), 2);
         assert_eq!(
             all.sweep.unwrap().networks[1],
-            super::SweepNetwork::Of(super::Network::parse("10.1.0.0/20").unwrap())
+            super::SweepNetwork::Of(super::Cidr::parse("10.1.0.0/20").unwrap())
         );
         assert_eq!(all.exec.unwrap().command.len(), 2);
         let clouds: Vec<_> = all.clouds.iter().map(|cloud| (cloud.kind.word(), cloud.find.clone())).collect();

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use super::Check;
+use super::Checker;
 use crate::config::keys::{Key, Value};
 use crate::config::merge::Merged;
 use crate::config::names;
@@ -32,7 +32,7 @@ pub(in crate::config) fn by_default(merged: &Merged) -> (Option<u64>, &'static s
     }
 }
 
-impl Check<'_> {
+impl Checker<'_> {
     /// The founders, if they and the number of servers are valid.
     pub(super) fn founders(&mut self, servers: Option<usize>) -> Option<Founders> {
         if let Some(Value::List(_)) = self.merged.get(Key::Founders).map(|set| &set.value) {

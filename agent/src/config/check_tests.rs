@@ -1,8 +1,8 @@
 //! Every refusal of a value, as text in and line out.
 
 use super::*;
-use crate::config::merge::Origin;
-use crate::config::settings::{Seed, Source};
+use crate::config::merge::SetBy;
+use crate::config::settings::{BinarySource, Seed};
 
 const CANARY: &str = "canary-0123456789abcdef";
 
@@ -289,7 +289,7 @@ fn the_defaults_are_those_of_the_documentation() {
     assert_eq!(settings.state_dir.to_str(), Some("/var/lib/muster"));
     assert_eq!(settings.run_dir.to_str(), Some("/run/muster"));
     assert_eq!((&*settings.k3s.version, settings.k3s.version_named), ("v1.36.3+k3s1", false));
-    assert_eq!(settings.k3s.sources[0], Source::Path("/opt/muster/k3s".into()));
+    assert_eq!(settings.k3s.sources[0], BinarySource::Path("/opt/muster/k3s".into()));
     assert_eq!(settings.k3s.cluster_cidr, "10.42.0.0/16");
     assert_eq!(settings.k3s.service_cidr, "10.43.0.0/16");
     assert_eq!(settings.timing, Timing::default());
@@ -446,6 +446,6 @@ fn a_lone_machine_has_one_server_one_vote_and_no_seed() {
 
 #[test]
 fn values_that_nobody_set_have_the_default_as_origin() {
-    assert_eq!(merged("").origin(Key::Servers), Origin::Default);
-    assert_eq!(merged("").origin(Key::Founders), Origin::Default);
+    assert_eq!(merged("").origin(Key::Servers), SetBy::Default);
+    assert_eq!(merged("").origin(Key::Founders), SetBy::Default);
 }

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-pub use super::names::Network;
+pub use super::names::Cidr;
 
 /// Where to look for peers in addition to the seeds.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub struct DnsSettings {
 pub enum SweepNetwork {
     /// The one of this node's address.
     Local,
-    Of(Network),
+    Of(Cidr),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -115,7 +115,7 @@ impl DiscoverySettings {
     }
 }
 
-impl Network {
+impl Cidr {
     /// Addresses that machines can have in it; none for IPv6.
     #[must_use]
     pub fn hosts(self) -> u64 {
@@ -162,7 +162,7 @@ mod tests {
 
     #[test]
     fn a_networks_machines_are_counted_and_named() {
-        let network = |ip: &str, prefix| Network::around(ip.parse().unwrap(), prefix);
+        let network = |ip: &str, prefix| Cidr::around(ip.parse().unwrap(), prefix);
         let small = network("10.0.0.77", 29);
         assert_eq!((small.to_string(), small.hosts()), ("10.0.0.72/29".to_owned(), 6));
         assert_eq!(small.host(0).unwrap().to_string(), "10.0.0.73");

@@ -25,7 +25,7 @@ enum Stamp {
 ///
 /// Taken just before the sources are read, so that a change while they are read is noticed.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Fingerprint {
+pub struct SourceStamps {
     directories: Vec<PathBuf>,
     files: Vec<PathBuf>,
     stamps: Stamps,
@@ -34,7 +34,7 @@ pub struct Fingerprint {
 /// By path, and whether a link there was followed.
 type Stamps = BTreeMap<(PathBuf, bool), Stamp>;
 
-impl Fingerprint {
+impl SourceStamps {
     /// Looks at these files, and at these directories with everything in them that could be a drop-in.
     pub(super) fn take(directories: Vec<PathBuf>, files: Vec<PathBuf>) -> Self {
         let mut stamps = Stamps::new();
@@ -52,11 +52,11 @@ impl Fingerprint {
                 }
             };
             for path in names {
-                look(&path, &mut stamps);
+                add_stamp(&path, &mut stamps);
             }
         }
         for path in &files {
-            look(path, &mut stamps);
+            add_stamp(path, &mut stamps);
         }
         Self { directories, files, stamps }
     }
@@ -75,7 +75,7 @@ impl Fingerprint {
 
     /// One more file that the configuration depends on, looked at now: call it before the file is read.
     pub(super) fn watch(&mut self, path: &Path) {
-        look(path, &mut self.stamps);
+        add_stamp(path, &mut self.stamps);
         self.files.push(path.to_owned());
     }
 }
@@ -87,7 +87,7 @@ pub(super) fn is_drop_in(path: &Path) -> bool {
     name.is_some_and(|name| name.ends_with(".toml") && !name.starts_with('.'))
 }
 
-fn look(path: &Path, stamps: &mut Stamps) {
+fn add_stamp(path: &Path, stamps: &mut Stamps) {
     // Both the link and what it leads to: either may be exchanged.
     let stamp = |metadata: std::io::Result<std::fs::Metadata>| match metadata {
         Ok(at) if at.is_file() || at.is_symlink() => Stamp::There {

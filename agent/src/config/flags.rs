@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use serde::Serialize;
 use serde_json::Value as Json;
 
-use super::keys::{Key, Kind, Value};
+use super::keys::{Key, Value, ValueKind};
 
 /// Settings on the command line, above the environment and the files. There is none for a token: `ps` shows every command line to
 /// everybody.
@@ -85,7 +85,7 @@ impl Flags {
             Json::Array(items) => {
                 let items: Vec<&str> = items.iter().filter_map(Json::as_str).collect();
                 match (key.kind(), items.as_slice()) {
-                    (Kind::WholeOrList, [one]) => Some(Value::whole_or_listed(one)),
+                    (ValueKind::WholeOrList, [one]) => Some(Value::whole_or_listed(one)),
                     _ => Some(Value::List(items.into_iter().map(str::to_owned).collect())),
                 }
             }

@@ -6,8 +6,8 @@ use std::path::Path;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::keys::{Key, Kind, Value};
-use super::merge::Origin;
+use super::keys::{Key, Value, ValueKind};
+use super::merge::SetBy;
 use super::problem::ConfigError;
 use super::syntax;
 
@@ -83,8 +83,8 @@ impl Reader<'_> {
         self.text.as_bytes()[..at.min(self.text.len())].iter().filter(|&&byte| byte == b'\n').count() + 1
     }
 
-    fn place(&self, at: usize) -> Origin {
-        Origin::File { path: self.path.to_owned(), line: self.line(at) }
+    fn place(&self, at: usize) -> SetBy {
+        SetBy::File { path: self.path.to_owned(), line: self.line(at) }
     }
 
     fn section(&self, section: &str, table: &DeTable<'_>, into: &mut Fragment, problems: &mut Problems) {
@@ -125,18 +125,18 @@ impl Reader<'_> {
 
 /// The value in its kind, or the name of the kind that was found. Values of the wrong kind are never quoted: nobody knows what
 /// they hold.
-fn take(kind: Kind, value: &Spanned<DeValue<'_>>) -> Result<Value, String> {
+fn take(kind: ValueKind, value: &Spanned<DeValue<'_>>) -> Result<Value, String> {
     let value = value.get_ref();
     match (kind, value) {
-        (Kind::Text, DeValue::String(text)) => Ok(Value::Text(text.to_string())),
+        (ValueKind::Text, DeValue::String(text)) => Ok(Value::Text(text.to_string())),
         // A day needs no quotes in TOML.
-        (Kind::Text, DeValue::Datetime(moment)) => Ok(Value::Text(moment.to_string())),
-        (Kind::Whole | Kind::WholeOrList, DeValue::Integer(number)) => {
+        (ValueKind::Text, DeValue::Datetime(moment)) => Ok(Value::Text(moment.to_string())),
+        (ValueKind::Whole | ValueKind::WholeOrList, DeValue::Integer(number)) => {
             u64::from_str_radix(number.as_str(), number.radix())
                 .map(Value::Whole)
                 .map_err(|_| "a number below zero or too large".to_owned())
         }
-        (Kind::List | Kind::WholeOrList, DeValue::Array(items)) => items
+        (ValueKind::List | ValueKind::WholeOrList, DeValue::Array(items)) => items
             .iter()
             .map(|item| match item.get_ref() {
                 DeValue::String(text) => Ok(text.to_string()),
@@ -144,7 +144,7 @@ fn take(kind: Kind, value: &Spanned<DeValue<'_>>) -> Result<Value, String> {
             })
             .collect::<Result<_, _>>()
             .map(Value::List),
-        (Kind::Table, DeValue::Table(table)) => table
+        (ValueKind::Table, DeValue::Table(table)) => table
             .iter()
             .map(|(name, value)| Ok((name.get_ref().to_string(), json(value)?)))
             .collect::<Result<BTreeMap<String, serde_json::Value>, String>>()

@@ -10,10 +10,10 @@ use std::path::Path;
 use serde_json::Value;
 
 use super::k3s_flags::{group_setting, plain_key};
-use super::names::{self, Network};
+use super::names::{self, Cidr};
 use super::settings::{DatastoreSettings, K3sSettings};
 use crate::core::url_host;
-use crate::database::Kind;
+use crate::database::DatabaseKind;
 
 /// A key of k3s's that Muster's settings do not have, or have with another value.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,7 +59,7 @@ pub(crate) fn unsettled(keys: &BTreeMap<String, Value>, settings: &K3sSettings) 
             _ if plain_key(key) != "datastore-endpoint" => None,
             // k3s's word for its own.
             _ if told == ["etcd"] && settings.datastore.is_none() => None,
-            _ => match Place::of(&told.join(","), keys) {
+            _ => match EndpointParts::of(&told.join(","), keys) {
                 Err(reason) => {
                     found.push(Unsettled { key: key.clone(), line: Err(reason) });
                     None
@@ -93,17 +93,17 @@ fn texts(value: &Value) -> Vec<String> {
 /// As Muster spells them: k3s takes an address inside the network for the network.
 fn networks(told: &[String]) -> String {
     let plain =
-        |text: &String| Network::containing(text).map_or_else(|| text.clone(), |network| network.to_string());
+        |text: &String| Cidr::containing(text).map_or_else(|| text.clone(), |network| network.to_string());
     told.iter().map(plain).collect::<Vec<_>>().join(",")
 }
 
 /// What k3s takes without a word: the tenth address of each service network.
 fn usual_dns(services: &str) -> String {
-    let tenth = |network: Network| match network.first() {
+    let tenth = |network: Cidr| match network.first() {
         IpAddr::V4(first) => IpAddr::from(Ipv4Addr::from(u32::from(first).saturating_add(10))),
         IpAddr::V6(first) => IpAddr::from(Ipv6Addr::from(u128::from(first).saturating_add(10))),
     };
-    let all = services.split(',').filter_map(Network::containing).map(tenth);
+    let all = services.split(',').filter_map(Cidr::containing).map(tenth);
     all.map(|address| address.to_string()).collect::<Vec<_>>().join(",")
 }
 
@@ -130,8 +130,8 @@ fn quoted(text: &str) -> String {
 }
 
 /// Where a `datastore-endpoint` of k3s's leads. Its password is not kept.
-struct Place {
-    kind: Kind,
+struct EndpointParts {
+    kind: DatabaseKind,
     host: String,
     port: Option<u16>,
     database: String,
@@ -141,13 +141,13 @@ struct Place {
     files: Vec<(&'static str, String)>,
 }
 
-impl Place {
+impl EndpointParts {
     fn of(endpoint: &str, keys: &BTreeMap<String, Value>) -> Result<Self, &'static str> {
         const OTHERS: &str = "Muster keeps a cluster in k3s's own etcd, in PostgreSQL or in MySQL";
         let (scheme, rest) = endpoint.split_once("://").ok_or(OTHERS)?;
         let kind = match scheme {
-            "postgres" | "postgresql" => Kind::Postgres,
-            "mysql" => Kind::Mysql,
+            "postgres" | "postgresql" => DatabaseKind::Postgres,
+            "mysql" => DatabaseKind::Mysql,
             _ => return Err(OTHERS),
         };
         // A password may have any character: the last @ ends it.
@@ -167,9 +167,9 @@ impl Place {
         let port = authority.rsplit_once(':').filter(|(host, _)| !host.contains(':') || host.ends_with(']'));
         let or_k3s = |text: &str| if text.is_empty() { "k3s".to_owned() } else { text.to_owned() };
         let encrypted = match kind {
-            Kind::Postgres => !query.split('&').any(|part| part == "sslmode=disable"),
+            DatabaseKind::Postgres => !query.split('&').any(|part| part == "sslmode=disable"),
             // k3s encrypts its connections to MySQL only with one of these files.
-            Kind::Mysql => !files.is_empty(),
+            DatabaseKind::Mysql => !files.is_empty(),
         };
         Ok(Self {
             kind,
@@ -189,7 +189,7 @@ impl Place {
     }
 
     fn line(&self) -> String {
-        let kind = if self.kind == Kind::Postgres { "postgres" } else { "mysql" };
+        let kind = if self.kind == DatabaseKind::Postgres { "postgres" } else { "mysql" };
         let mut parts = vec![assign("kind", kind), assign("host", &self.host)];
         parts.extend(self.port.map(|port| format!("port = {port}")));
         parts.push(assign("database", &self.database));

@@ -9,8 +9,8 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 
 use super::fragment::{inline_secret, unknown_hint};
-use super::keys::{Key, Kind, Value};
-use super::merge::Origin;
+use super::keys::{Key, Value, ValueKind};
+use super::merge::SetBy;
 use super::names;
 use super::problem::ConfigError;
 use crate::core::url_host;
@@ -85,7 +85,7 @@ fn is_private(address: IpAddr) -> bool {
 #[derive(Default)]
 pub(super) struct CommandLine {
     /// Keys in their order; a later one counts.
-    pub(super) values: Vec<(Key, Value, Origin)>,
+    pub(super) values: Vec<(Key, Value, SetBy)>,
     pub(super) config_url: Option<BootUrl>,
     pub(super) token_url: Option<BootUrl>,
     pub(super) problems: Vec<ConfigError>,
@@ -102,7 +102,7 @@ impl CommandLine {
             }
         }
         if line.token_url.is_some() {
-            let origin = Origin::Kernel(format!("{PREFIX}{TOKEN_URL}"));
+            let origin = SetBy::Kernel(format!("{PREFIX}{TOKEN_URL}"));
             line.values.push((Key::TokenFile, Value::Text(FETCHED_TOKEN.to_owned()), origin));
         }
         line
@@ -111,7 +111,7 @@ impl CommandLine {
     fn take(&mut self, name: &str, value: &str) {
         // The kernel's own parameters take either.
         let name = name.replace('_', "-");
-        let origin = || Origin::Kernel(format!("{PREFIX}{name}"));
+        let origin = || SetBy::Kernel(format!("{PREFIX}{name}"));
         let key = || format!("{PREFIX}{name}");
         let url = match name.as_str() {
             CONFIG_URL => Some(&mut self.config_url),
@@ -144,19 +144,19 @@ impl CommandLine {
             place: origin(),
             key: key(),
             wanted: match known.kind() {
-                Kind::Table => "a section in a file".to_owned(),
-                Kind::Text => "text".to_owned(),
+                ValueKind::Table => "a section in a file".to_owned(),
+                ValueKind::Text => "text".to_owned(),
                 kind => kind.words().to_owned(),
             },
             found: found.to_owned(),
         };
         let value = match known.kind() {
-            Kind::Text if value.is_empty() => Err(wrong("nothing")),
-            Kind::Text => Ok(Value::Text(value.to_owned())),
-            Kind::Whole => value.parse().map(Value::Whole).map_err(|_| wrong("other characters")),
-            Kind::List => Ok(Value::listed(value)),
-            Kind::WholeOrList => Ok(Value::whole_or_listed(value)),
-            Kind::Table => Err(wrong("a parameter of the kernel")),
+            ValueKind::Text if value.is_empty() => Err(wrong("nothing")),
+            ValueKind::Text => Ok(Value::Text(value.to_owned())),
+            ValueKind::Whole => value.parse().map(Value::Whole).map_err(|_| wrong("other characters")),
+            ValueKind::List => Ok(Value::listed(value)),
+            ValueKind::WholeOrList => Ok(Value::whole_or_listed(value)),
+            ValueKind::Table => Err(wrong("a parameter of the kernel")),
         };
         match value {
             Ok(value) => self.values.push((known, value, origin())),

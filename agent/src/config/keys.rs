@@ -4,11 +4,11 @@
 
 use std::collections::BTreeMap;
 
-use super::settings::{Backups, Healing, Limits, Timing};
+use super::settings::{BackupSettings, Healing, Limits, Timing};
 
 /// What a key takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum ValueKind {
     Text,
     Whole,
     List,
@@ -17,15 +17,15 @@ pub(super) enum Kind {
     Table,
 }
 
-impl Kind {
+impl ValueKind {
     /// As an error names it.
     pub(super) fn words(self) -> &'static str {
         match self {
-            Kind::Text => "text in quotes",
-            Kind::Whole => "a whole number",
-            Kind::List => "a list of texts",
-            Kind::WholeOrList => "a whole number or a list of addresses",
-            Kind::Table => "a section",
+            ValueKind::Text => "text in quotes",
+            ValueKind::Whole => "a whole number",
+            ValueKind::List => "a list of texts",
+            ValueKind::WholeOrList => "a whole number or a list of addresses",
+            ValueKind::Table => "a section",
         }
     }
 }
@@ -68,8 +68,8 @@ macro_rules! keys {
                 match self { $(Key::$key => $name,)* }
             }
 
-            pub(super) fn kind(self) -> Kind {
-                match self { $(Key::$key => Kind::$kind,)* }
+            pub(super) fn kind(self) -> ValueKind {
+                match self { $(Key::$key => ValueKind::$kind,)* }
             }
 
             /// What it is for, and how to choose it: Markdown with links as from a page in docs.
@@ -316,9 +316,9 @@ keys! {
         "What to do when the cloud says that it will end this machine: `leave` moves its pods and removes it from the cluster, `ignore` does nothing.";
     BackupMode "backup.mode" Text text("auto"),
         "Whether this machine makes and keeps [backups](backups.md): `auto` or `off`.";
-    BackupEveryMin "backup.every-min" Whole whole(Backups::default().every.as_secs() / 60),
+    BackupEveryMin "backup.every-min" Whole whole(BackupSettings::default().every.as_secs() / 60),
         "How often a backup is made, 5 to 10,080 minutes.";
-    BackupCopies "backup.copies" Whole whole(Backups::default().copies as u64),
+    BackupCopies "backup.copies" Whole whole(BackupSettings::default().copies as u64),
         "How many other machines keep a copy of the newest backup, up to 16.";
     BackupBucket "backup.bucket" Text None,
         "A [bucket](backups.md#a-store) for copies of the backups, optionally with a folder: `bucket/folder`.";
@@ -422,10 +422,10 @@ mod tests {
             assert_eq!(Key::named(key.name()), Some(key));
             match key.default() {
                 None => {}
-                Some(Value::Text(_)) => assert_eq!(key.kind(), Kind::Text),
-                Some(Value::Whole(_)) => assert_eq!(key.kind(), Kind::Whole),
-                Some(Value::List(_)) => assert_eq!(key.kind(), Kind::List),
-                Some(Value::Table(_)) => assert_eq!(key.kind(), Kind::Table),
+                Some(Value::Text(_)) => assert_eq!(key.kind(), ValueKind::Text),
+                Some(Value::Whole(_)) => assert_eq!(key.kind(), ValueKind::Whole),
+                Some(Value::List(_)) => assert_eq!(key.kind(), ValueKind::List),
+                Some(Value::Table(_)) => assert_eq!(key.kind(), ValueKind::Table),
             }
             if let Some((section, _)) = key.name().split_once('.') {
                 assert!(SECTIONS.contains(&section), "{section}");
@@ -444,7 +444,8 @@ mod tests {
             let (name, kind) = line.split_once(' ').unwrap();
             let key = Key::named(name).unwrap_or_else(|| panic!("{name} was a key of cc5b38d"));
             // A key may take more than it did.
-            let kinds = if key.kind() == Kind::WholeOrList { "Whole" } else { &format!("{:?}", key.kind()) };
+            let kinds =
+                if key.kind() == ValueKind::WholeOrList { "Whole" } else { &format!("{:?}", key.kind()) };
             assert_eq!(kinds, kind, "{name}");
         }
         assert_eq!(released.lines().count(), 82);

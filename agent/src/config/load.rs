@@ -6,23 +6,23 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::check::{self, Secrets};
-use super::fingerprint::Fingerprint;
+use super::fingerprint::SourceStamps;
 use super::flags::Flags;
 use super::keys::Key;
 use super::keys::Value;
-use super::merge::{Merged, Origin};
+use super::merge::{Merged, SetBy};
 use super::next_token::NextToken;
 use super::problem::{ConfigError, ConfigErrors};
 use super::settings::Settings;
-use super::show::{Shown, masked_text, shown, token_row};
-use super::sources::{CREDENTIAL, Env, Places, Said};
-use super::token_file::{self, Unread, around};
+use super::show::{ShownSetting, masked_text, shown, token_row};
+use super::sources::{CREDENTIAL, Env, Places, SourceValues};
+use super::token_file::{self, TokenUnread, around};
 use super::trust::Loose;
 use crate::core::{Rule, Secret, Why};
 use crate::edge::fs;
 use crate::identity::GroupToken;
 use crate::identity::token::{self, K3sUser, TokenError};
-use crate::k3s::lasting::Lasting;
+use crate::k3s::permanent::Permanent;
 
 /// Where the cluster token came from: the name of the source, never its content.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,11 +53,11 @@ impl fmt::Display for TokenSource {
 pub struct Loaded {
     pub settings: Settings,
     /// Every key with value and origin, secrets masked.
-    pub shown: Vec<Shown>,
+    pub shown: Vec<ShownSetting>,
     /// Where the cluster token came from.
     pub token_source: TokenSource,
     /// The sources as they were just before they were read.
-    pub fingerprint: Fingerprint,
+    pub fingerprint: SourceStamps,
     /// Probable mistakes, one line each. The agent accepts them.
     pub notes: Vec<String>,
     /// What the settings have otherwise than the cluster of this machine, which keeps it for life. The settings here are the cluster's.
@@ -96,12 +96,12 @@ impl Loaded {
 pub fn load(root: &Path, env: &Env, flags: &Flags) -> Result<Loaded, ConfigErrors> {
     let places = Places::of(root, env, flags);
     let mut fingerprint = places.fingerprint();
-    let Said { mut merged, mut problems, mut doubts, mut notes, emptied } =
+    let SourceValues { mut merged, mut problems, mut doubts, mut notes, emptied } =
         places.merge(env, flags, &mut fingerprint);
     let past = Past::of(&places, &merged);
     for (key, name) in emptied {
         let counts = if past == Past::Ran {
-            merged.set(key, Value::List(Vec::new()), Origin::Environment(name.clone()));
+            merged.set(key, Value::List(Vec::new()), SetBy::Environment(name.clone()));
             format!(
                 "as an empty {}, as in Muster 0.1.0. Remove it, and what the files set counts",
                 key.name()
@@ -157,8 +157,8 @@ pub fn load(root: &Path, env: &Env, flags: &Flags) -> Result<Loaded, ConfigError
     notes.extend(taken.iter().filter(|doubt| doubt.unprotected().is_none()).map(ConfigError::note));
     match (checked, source) {
         (Ok(mut settings), Some(token_source)) if token_problems.is_empty() => {
-            let lasting = (past == Past::Ran).then(|| lasting(&places, &settings)).flatten();
-            if lasting.as_ref().is_some_and(|lasting| lasting.misses_database(&settings.k3s)) {
+            let permanent = (past == Past::Ran).then(|| permanent(&places, &settings)).flatten();
+            if permanent.as_ref().is_some_and(|permanent| permanent.misses_database(&settings.k3s)) {
                 let reason = "this machine's cluster is in an external database, for life. Put the section \
                               [k3s.datastore] back. k3s keeps running";
                 let problem = ConfigError::Refused {
@@ -169,7 +169,7 @@ pub fn load(root: &Path, env: &Env, flags: &Flags) -> Result<Loaded, ConfigError
                 };
                 return Err(ConfigErrors { problems: vec![problem], shown: rows, fingerprint });
             }
-            let kept = lasting.and_then(|lasting| lasting.hold(&mut settings.k3s));
+            let kept = permanent.and_then(|permanent| permanent.hold(&mut settings.k3s));
             Ok(Loaded { settings, shown: rows, token_source, fingerprint, notes, kept, unprotected })
         }
         (checked, _) => {
@@ -195,10 +195,10 @@ fn followed(
 }
 
 /// What this machine's cluster keeps for life, as far as it is known.
-fn lasting(places: &Places, settings: &Settings) -> Option<Lasting> {
+fn permanent(places: &Places, settings: &Settings) -> Option<Permanent> {
     let state = places.beneath(&settings.state_dir);
     let certificate = crate::ledger::peek(&state).ok().flatten()?.certificate?;
-    Some(Lasting::read(&state, &certificate.ca_hash))
+    Some(Permanent::read(&state, &certificate.ca_hash))
 }
 
 /// What a machine has done so far. It decides whether settings that the previous version accepted are errors.
@@ -295,7 +295,7 @@ pub fn load_without_token(root: &Path, env: &Env, flags: &Flags) -> Result<Setti
 struct Tokens<'a> {
     places: &'a Places,
     merged: &'a Merged,
-    fingerprint: &'a mut Fingerprint,
+    fingerprint: &'a mut SourceStamps,
     problems: Vec<ConfigError>,
     doubts: Vec<ConfigError>,
 }
@@ -408,12 +408,12 @@ impl Tokens<'_> {
                 self.doubts.extend(loose.map(|loose| open_to_others(what(), path, &beneath, loose)));
                 self.judge(&text, &what, parse)
             }
-            Err(Unread::Absent) => Read::Absent,
-            Err(Unread::Loose(loose)) => {
+            Err(TokenUnread::Absent) => Read::Absent,
+            Err(TokenUnread::Loose(loose)) => {
                 self.problems.push(open_to_others(what(), path, &beneath, loose));
                 Read::Failed
             }
-            Err(Unread::Failed(source)) => {
+            Err(TokenUnread::Failed(source)) => {
                 self.problems.push(ConfigError::TokenUnreadable { what: what(), source });
                 Read::Failed
             }

@@ -61,7 +61,7 @@ fn lines(errors: &ConfigErrors) -> Vec<String> {
     errors.problems.iter().map(ConfigError::line).collect()
 }
 
-fn row<'a>(rows: &'a [Shown], key: &str) -> &'a Shown {
+fn row<'a>(rows: &'a [ShownSetting], key: &str) -> &'a ShownSetting {
     rows.iter().find(|row| row.key == key).expect("a row")
 }
 

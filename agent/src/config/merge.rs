@@ -10,7 +10,7 @@ use super::words::spelt;
 
 /// Who set a value.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Origin {
+pub enum SetBy {
     File {
         path: PathBuf,
         /// The line of the key, counted from 1.
@@ -25,14 +25,14 @@ pub enum Origin {
     Default,
 }
 
-impl fmt::Display for Origin {
+impl fmt::Display for SetBy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Origin::File { path, line } => write!(f, "{}:{line}", path.display()),
-            Origin::Kernel(name) => write!(f, "kernel parameter {name}"),
-            Origin::Environment(name) => write!(f, "environment {name}"),
-            Origin::Flag(name) => write!(f, "flag {name}"),
-            Origin::Default => f.write_str("default"),
+            SetBy::File { path, line } => write!(f, "{}:{line}", path.display()),
+            SetBy::Kernel(name) => write!(f, "kernel parameter {name}"),
+            SetBy::Environment(name) => write!(f, "environment {name}"),
+            SetBy::Flag(name) => write!(f, "flag {name}"),
+            SetBy::Default => f.write_str("default"),
         }
     }
 }
@@ -40,7 +40,7 @@ impl fmt::Display for Origin {
 #[derive(Clone, PartialEq)]
 pub(super) struct Set {
     pub(super) value: Value,
-    pub(super) origin: Origin,
+    pub(super) origin: SetBy,
 }
 
 #[derive(Clone, PartialEq)]
@@ -49,7 +49,7 @@ pub(super) struct Merged(BTreeMap<Key, Set>);
 impl Merged {
     /// Built in.
     pub(super) fn defaults() -> Self {
-        let set = |key: &Key| Some((*key, Set { value: key.default()?, origin: Origin::Default }));
+        let set = |key: &Key| Some((*key, Set { value: key.default()?, origin: SetBy::Default }));
         Self(Key::ALL.iter().filter_map(set).collect())
     }
 
@@ -62,12 +62,12 @@ impl Merged {
     /// holds can be read off one place.
     pub(super) fn lay_file(&mut self, path: &Path, fragment: Fragment) {
         for (key, (value, line)) in fragment {
-            self.set(key, value, Origin::File { path: path.to_owned(), line });
+            self.set(key, value, SetBy::File { path: path.to_owned(), line });
         }
     }
 
     /// Sets one value, without the blanks around it that nobody sees, and a word in its own letter case.
-    pub(super) fn set(&mut self, key: Key, value: Value, origin: Origin) {
+    pub(super) fn set(&mut self, key: Key, value: Value, origin: SetBy) {
         let value = match value {
             Value::Text(text) => Value::Text(spelt(key, trimmed(text))),
             // Arguments of a program are its own.
@@ -113,8 +113,8 @@ impl Merged {
         }
     }
 
-    pub(super) fn origin(&self, key: Key) -> Origin {
-        self.0.get(&key).map_or(Origin::Default, |set| set.origin.clone())
+    pub(super) fn origin(&self, key: Key) -> SetBy {
+        self.0.get(&key).map_or(SetBy::Default, |set| set.origin.clone())
     }
 }
 

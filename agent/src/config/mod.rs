@@ -14,7 +14,7 @@
 //! is given, never from TOML text, a command line or the kernel's.
 //!
 //! [`load`] is the whole of it. What it refuses, it refuses in one line for each file, with the place and what is allowed; an
-//! agent that is running parks with that reason and loads again when the [`Fingerprint`] has changed.
+//! agent that is running parks with that reason and loads again when the [`SourceStamps`] has changed.
 
 mod changes;
 mod check;
@@ -47,13 +47,13 @@ mod token_file;
 mod trust;
 mod words;
 
-pub use changes::Watch;
+pub use changes::ConfigWatcher;
 pub use describe::{all_keys, key_of_flag, with_texts};
 pub use discovery::{
-    CloudKind, CloudSettings, DiscoverySettings, DnsSettings, ExecSettings, Find, Network, SweepNetwork,
+    Cidr, CloudKind, CloudSettings, DiscoverySettings, DnsSettings, ExecSettings, Find, SweepNetwork,
     SweepSettings,
 };
-pub use fingerprint::Fingerprint;
+pub use fingerprint::SourceStamps;
 pub use flags::Flags;
 pub(crate) use group_keys::{Unsettled, is_for_group, is_for_life, unsettled};
 pub(crate) use k3s_flags::{decides_cluster, is_for_agents, plain_key};
@@ -62,7 +62,7 @@ pub(crate) use k3s_keys::can_be_flag;
 pub(crate) use k3s_keys::{deciding_argument, refused as refused_k3s_keys};
 pub use kernel::{BootUrl, ToFetch};
 pub use load::{Loaded, TokenSource, load, load_making_token, load_without_token};
-pub use merge::Origin;
+pub use merge::SetBy;
 #[cfg(any(test, fuzzing))]
 pub(crate) use names::is_flag;
 pub(crate) use names::{k3s_version, node_name};
@@ -70,11 +70,11 @@ pub(crate) use networks::other_networks;
 pub use next_token::{NextToken, Stage};
 pub use problem::{ConfigError, ConfigErrors};
 pub use settings::{
-    Backups, DatastoreSettings, Engine, FoundingMode, Healing, HealingMode, HostSettings, K3sSettings,
-    Limits, Seed, Settings, Source, StoreSettings, Timing,
+    BackupSettings, BinarySource, DatastoreSettings, Engine, FoundingMode, Healing, HealingMode,
+    HostSettings, K3sSettings, Limits, Seed, Settings, StoreSettings, Timing,
 };
 pub(crate) use show::key_of;
-pub use show::{Shown, table};
+pub use show::{ShownSetting, table};
 pub use sources::{Env, to_fetch};
 pub(crate) use token_file::{TokenText, read_token};
 pub(crate) use words::is_variable;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use ipnet::IpNet;
 
-use super::settings::{Seed, Source};
+use super::settings::{BinarySource, Seed};
 
 const API_PORT: u16 = 6443;
 
@@ -224,9 +224,9 @@ pub(super) fn family(is_ipv4: bool) -> &'static str {
 
 /// A network: its first address and a prefix length of at least 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Network(IpNet);
+pub struct Cidr(IpNet);
 
-impl Network {
+impl Cidr {
     /// The network in which an address with this prefix length lies.
     pub(crate) fn containing(text: &str) -> Option<Self> {
         let (ip, prefix) = text.split_once('/')?;
@@ -277,21 +277,21 @@ impl Network {
 
     /// Whether the two share an address.
     #[must_use]
-    pub fn overlaps(self, other: Network) -> bool {
+    pub fn overlaps(self, other: Cidr) -> bool {
         self.0.contains(&other.0) || other.0.contains(&self.0)
     }
 }
 
-impl std::fmt::Display for Network {
+impl std::fmt::Display for Cidr {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.0.fmt(f)
     }
 }
 
 /// One network, or one of IPv4 and one of IPv6 with a comma between them.
-pub(super) fn networks(text: &str) -> Result<Vec<Network>, String> {
-    let networks: Vec<Network> =
-        text.split(',').map(|part| Network::parse(part.trim())).collect::<Result<_, _>>()?;
+pub(super) fn networks(text: &str) -> Result<Vec<Cidr>, String> {
+    let networks: Vec<Cidr> =
+        text.split(',').map(|part| Cidr::parse(part.trim())).collect::<Result<_, _>>()?;
     match networks.as_slice() {
         [_] => Ok(networks),
         [one, two] if one.is_ipv4() != two.is_ipv4() => Ok(networks),
@@ -337,11 +337,13 @@ pub(super) fn absolute(text: &str) -> Result<PathBuf, String> {
 }
 
 /// Where an artefact comes from.
-pub(super) fn source(text: &str) -> Result<Source, String> {
+pub(super) fn source(text: &str) -> Result<BinarySource, String> {
     if text.contains("://") {
-        return url(text, &["https", "http"]).map(Source::Url);
+        return url(text, &["https", "http"]).map(BinarySource::Url);
     }
-    absolute(text).map(Source::Path).map_err(|_| "it needs a full path, which begins with /, or a URL".into())
+    absolute(text)
+        .map(BinarySource::Path)
+        .map_err(|_| "it needs a full path, which begins with /, or a URL".into())
 }
 
 /// A URL of one of the schemes, without anything that could be a secret: what is configured is shown and logged. A slash at the
@@ -599,7 +601,7 @@ mod tests {
         fn two_networks_overlap_as_their_addresses_do(a in 0u32.., b in 0u32.., p in 1u8..=32, q in 1u8..=32) {
             let net = |ip: u32, prefix: u8| {
                 let mask = u32::MAX << (32 - u32::from(prefix));
-                (Network::around(Ipv4Addr::from(ip).into(), prefix), ip & mask, (ip & mask) | !mask)
+                (Cidr::around(Ipv4Addr::from(ip).into(), prefix), ip & mask, (ip & mask) | !mask)
             };
             let ((one, from, to), (two, first, last)) = (net(a, p), net(b, q));
             prop_assert_eq!(one.overlaps(two), from <= last && first <= to);

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use super::check::Check;
+use super::check::Checker;
 use super::k3s_flags::plain_key;
 use super::keys::Key;
 use super::names;
@@ -17,7 +17,7 @@ pub(crate) fn other_networks(is_ipv4: bool) -> &'static str {
     }
 }
 
-impl Check<'_> {
+impl Checker<'_> {
     /// The node's own addresses, each of a family that pods have: k3s takes the first for its own, and refuses to start when it is
     /// not of the family of the first network.
     pub(super) fn node_ips(&mut self) -> Vec<IpAddr> {
@@ -106,9 +106,8 @@ impl Check<'_> {
 
     /// Pod and service networks and the address of the DNS, in one spelling so that equal parameters have an equal hash.
     pub(super) fn networks(&mut self) -> (Option<String>, Option<String>, Option<String>) {
-        let spelt = |networks: &[names::Network]| {
-            networks.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
-        };
+        let spelt =
+            |networks: &[names::Cidr]| networks.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
         let pods = self.text(Key::K3sClusterCidr, names::networks);
         let services = self.text(Key::K3sServiceCidr, |text| {
             let services = names::networks(text)?;
@@ -117,7 +116,7 @@ impl Check<'_> {
             {
                 return Err(format!("overlaps the pod network {pod} of k3s.cluster-cidr"));
             }
-            let families = |networks: &[names::Network]| {
+            let families = |networks: &[names::Cidr]| {
                 networks
                     .iter()
                     .map(|network| names::family(network.is_ipv4()))

@@ -38,7 +38,7 @@ pub struct NextToken {
 
 /// The same as text, on the disk and sealed between two machines.
 #[derive(Serialize, Deserialize)]
-struct Text<T> {
+struct NextTokenText<T> {
     token: T,
     stage: Stage,
     #[serde(default)]
@@ -50,7 +50,8 @@ impl NextToken {
     /// Reads its text.
     #[must_use]
     pub fn parse(text: &[u8]) -> Option<Self> {
-        let Text::<String> { token, stage, members, made_unix } = serde_json::from_slice(text).ok()?;
+        let NextTokenText::<String> { token, stage, members, made_unix } =
+            serde_json::from_slice(text).ok()?;
         let token = token::parse(Secret::new(token).expose()).ok().filter(successor::follows)?;
         Some(Self { token, stage, members, made_unix })
     }
@@ -58,7 +59,7 @@ impl NextToken {
     /// Its text, which is as secret as the token.
     #[must_use]
     pub fn text(&self) -> Zeroizing<Vec<u8>> {
-        let text = Text {
+        let text = NextTokenText {
             token: self.token.expose(),
             stage: self.stage,
             members: self.members.clone(),

@@ -4,9 +4,9 @@ use std::error::Error;
 use std::fmt;
 use std::path::PathBuf;
 
-use super::fingerprint::Fingerprint;
-use super::merge::Origin;
-use super::show::Shown;
+use super::fingerprint::SourceStamps;
+use super::merge::SetBy;
+use super::show::ShownSetting;
 use super::token_file::Around;
 use super::trust::Loose;
 use crate::core::{Rule, Why, chain};
@@ -27,13 +27,13 @@ pub enum ConfigError {
     #[error("{place}: {message}")]
     Syntax {
         /// File and line.
-        place: Origin,
+        place: SetBy,
         /// What to write instead; no secret is in it.
         message: String,
     },
     /// A directory of configuration that was named and is not there.
     #[error("{place}: there is no directory {}. Name the one that holds muster.toml", path.display())]
-    NoDirectory { place: Origin, path: PathBuf },
+    NoDirectory { place: SetBy, path: PathBuf },
     /// A file with settings whose name keeps it from being read.
     #[error("{} is not read, because its name does not end in .toml. Run: mv {} {}", path.display(), path.display(), to.display())]
     Misnamed {
@@ -58,7 +58,7 @@ pub enum ConfigError {
     /// A key that does not exist.
     #[error("{place}: unknown key `{key}`; {hint}")]
     UnknownKey {
-        place: Origin,
+        place: SetBy,
         /// Its name with its section, or the variable.
         key: String,
         /// The nearest key, or the ones that there are.
@@ -67,7 +67,7 @@ pub enum ConfigError {
     /// A secret where everybody can read it.
     #[error("{place}: a secret does not belong there: `{key}`; {hint}")]
     InlineSecret {
-        place: Origin,
+        place: SetBy,
         key: String,
         /// What to do instead.
         hint: &'static str,
@@ -75,7 +75,7 @@ pub enum ConfigError {
     /// A value of another kind than the key takes.
     #[error("{place}: `{key}` must be {wanted}. Here it is {found}")]
     Kind {
-        place: Origin,
+        place: SetBy,
         key: String,
         /// The kind that it takes.
         wanted: String,
@@ -86,7 +86,7 @@ pub enum ConfigError {
     Unfit {
         key: String,
         value: String,
-        place: Origin,
+        place: SetBy,
         /// What is allowed, and why.
         reason: String,
     },
@@ -96,13 +96,13 @@ pub enum ConfigError {
         key: String,
         /// The value, masked where it could be a secret.
         value: String,
-        place: Origin,
+        place: SetBy,
         /// What is allowed, and why.
         reason: String,
     },
     /// A file named in the configuration that must hold a token and is not there.
     #[error("{key} = {} ({place}): there is no such file", path.display())]
-    TokenAbsent { key: &'static str, path: PathBuf, place: Origin },
+    TokenAbsent { key: &'static str, path: PathBuf, place: SetBy },
     /// A file that must hold a token and cannot be read.
     #[error("cannot read {what}")]
     TokenUnreadable {
@@ -124,7 +124,7 @@ pub enum ConfigError {
     #[error("k3s.cluster-cidr = \"{value}\" ({place}): {fact}. Take a larger network, such as {larger}")]
     NoRoom {
         value: String,
-        place: Origin,
+        place: SetBy,
         /// How many nodes find room.
         fact: String,
         larger: &'static str,
@@ -203,9 +203,9 @@ pub struct ConfigErrors {
     /// At least one, in the order of precedence of their sources.
     pub problems: Vec<ConfigError>,
     /// The merged values, for `muster config show`.
-    pub shown: Vec<Shown>,
+    pub shown: Vec<ShownSetting>,
     /// The sources as they were just before they were read: when they change it is time to read them again.
-    pub fingerprint: Fingerprint,
+    pub fingerprint: SourceStamps,
 }
 
 impl ConfigErrors {

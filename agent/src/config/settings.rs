@@ -9,10 +9,10 @@ use std::time::Duration;
 use super::discovery::DiscoverySettings;
 use super::k3s_flags::{Whose, whose};
 use super::token_file::{TokenText, read_token};
-use crate::core::labels::Wanted;
+use crate::core::labels::WantedLabels;
 use crate::core::{Secret, url_host};
-use crate::database::{Kind, Place, Trust, authority};
-use crate::founding::{Parameters, Window};
+use crate::database::{DatabaseAddress, DatabaseKind, DatabaseTrust, authority};
+use crate::founding::{FoundingDays, Parameters};
 use crate::gossip::WantedRole;
 use crate::identity::{BackupKey, ClusterKeys, GroupToken, WorkerKeys};
 
@@ -49,7 +49,7 @@ pub enum Seed {
 
 /// Where the k3s binary may come from, tried in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Source {
+pub enum BinarySource {
     /// A file (the binary), or a directory that holds `k3s` or `k3s-arm64` and `sha256sum-<arch>.txt`.
     Path(PathBuf),
     /// A base URL with release layout: `<base>/<version>/k3s`, `<base>/<version>/sha256sum-<arch>.txt`.
@@ -60,7 +60,7 @@ pub enum Source {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DatastoreSettings {
     /// What speaks there.
-    pub kind: Kind,
+    pub kind: DatabaseKind,
     /// A name or an address.
     pub host: String,
     /// The port.
@@ -72,7 +72,7 @@ pub struct DatastoreSettings {
     /// File with the password, read whenever it is needed.
     pub password: PathBuf,
     /// How the server's certificate is checked.
-    pub trust: Trust,
+    pub trust: DatabaseTrust,
     /// Certificate and key of this machine.
     pub client: Option<(PathBuf, PathBuf)>,
     /// How old its last backup may be; zero where nobody notes them.
@@ -84,7 +84,7 @@ impl DatastoreSettings {
     ///
     /// # Errors
     /// With what is wrong with that file.
-    pub fn place(&self) -> Result<Place, String> {
+    pub fn place(&self) -> Result<DatabaseAddress, String> {
         let file = self.password.display();
         let password = match read_token(&self.password) {
             TokenText::Text(text) => text.trim_end_matches(['\r', '\n']).to_owned(),
@@ -97,7 +97,7 @@ impl DatastoreSettings {
         if password.is_empty() || password.contains(['\r', '\n']) {
             return Err(format!("{file} must hold the password alone, on one line"));
         }
-        let place = Place {
+        let place = DatabaseAddress {
             kind: self.kind,
             host: self.host.clone(),
             port: self.port,
@@ -114,7 +114,7 @@ impl DatastoreSettings {
     /// Which database it is, for comparing machines and for people: nothing of it is secret.
     #[must_use]
     pub fn address(&self) -> String {
-        let kind = if self.kind == Kind::Postgres { "postgres" } else { "mysql" };
+        let kind = if self.kind == DatabaseKind::Postgres { "postgres" } else { "mysql" };
         format!("{kind}://{}/{}", authority(&self.host, self.port), self.database)
     }
 }
@@ -127,9 +127,9 @@ pub struct K3sSettings {
     /// Whether the configuration names it; else it is this program's default, which is for new clusters.
     pub version_named: bool,
     /// Artefact sources in order.
-    pub sources: Vec<Source>,
+    pub sources: Vec<BinarySource>,
     /// Checksum file to use instead of the one beside the artefact.
-    pub checksums: Option<Source>,
+    pub checksums: Option<BinarySource>,
     /// SHA-256 of the binary, in hexadecimal; no checksum file is read then.
     pub sha256: Option<String>,
     /// k3s's data directory.
@@ -280,7 +280,7 @@ impl Default for Healing {
 
 /// Backups of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Backups {
+pub struct BackupSettings {
     /// Whether this machine makes and keeps them.
     pub on: bool,
     /// How often one is made.
@@ -310,7 +310,7 @@ pub struct StoreSettings {
     pub restores: bool,
 }
 
-impl Default for Backups {
+impl Default for BackupSettings {
     /// One costs a second or two and some megabytes.
     fn default() -> Self {
         Self { on: true, every: Duration::from_secs(3_600), copies: 2, store: None }
@@ -339,7 +339,7 @@ pub struct Settings {
     /// Whether this node may found.
     pub founding: FoundingMode,
     /// The days on which its token founds; none when neither the token nor the configuration says so.
-    pub founds: Option<Window>,
+    pub founds: Option<FoundingDays>,
     /// Where to look for peers.
     pub seeds: Vec<Seed>,
     /// Where else.
@@ -375,9 +375,9 @@ pub struct Settings {
     /// Healing of the membership.
     pub healing: Healing,
     /// Backups.
-    pub backups: Backups,
+    pub backups: BackupSettings,
     /// Labels that the healer sets on Nodes.
-    pub labels: Wanted,
+    pub labels: WantedLabels,
 }
 
 impl Settings {

@@ -15,7 +15,7 @@ const MASK: &str = "***";
 
 /// One key with the value in force.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Shown {
+pub struct ShownSetting {
     /// The key with its section: `k3s.version`.
     pub key: String,
     /// Its value, masked where it is or could be a secret; null when there is none.
@@ -25,7 +25,7 @@ pub struct Shown {
 }
 
 /// Every key, in the order of the table of keys.
-pub(super) fn shown(merged: &Merged) -> Vec<Shown> {
+pub(super) fn shown(merged: &Merged) -> Vec<ShownSetting> {
     Key::ALL
         .iter()
         .map(|&key| {
@@ -37,13 +37,13 @@ pub(super) fn shown(merged: &Merged) -> Vec<Shown> {
                 }
                 None => (Json::Null, "default".into()),
             };
-            Shown { key: key.name().to_owned(), value, origin }
+            ShownSetting { key: key.name().to_owned(), value, origin }
         })
         .collect()
 }
 
 /// The row of the token: masked when it is there. A worker token is said to be one.
-pub(super) fn token_row(token: Option<(&GroupToken, String)>) -> Shown {
+pub(super) fn token_row(token: Option<(&GroupToken, String)>) -> ShownSetting {
     let (value, origin) = match token {
         Some((GroupToken::Cluster(_), source)) => (MASK.into(), source),
         Some((token @ GroupToken::Worker(_), source)) => {
@@ -51,7 +51,7 @@ pub(super) fn token_row(token: Option<(&GroupToken, String)>) -> Shown {
         }
         None => (Json::Null, "none".to_owned()),
     };
-    Shown { key: "token".to_owned(), value, origin }
+    ShownSetting { key: "token".to_owned(), value, origin }
 }
 
 /// A text as it may be shown for this key.
@@ -114,8 +114,8 @@ fn is_secret(name: &str) -> bool {
 
 /// The rows as a table for people: key, value, origin.
 #[must_use]
-pub fn table(rows: &[Shown]) -> String {
-    let value = |row: &Shown| match &row.value {
+pub fn table(rows: &[ShownSetting]) -> String {
+    let value = |row: &ShownSetting| match &row.value {
         Json::Null => "-".to_owned(),
         Json::String(text) => text.clone(),
         Json::Array(items) => {

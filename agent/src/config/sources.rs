@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 
 use nix::sys::statvfs::{FsFlags, statvfs};
 
-use super::fingerprint::{Fingerprint, is_drop_in};
+use super::fingerprint::{SourceStamps, is_drop_in};
 use super::flags::Flags;
 use super::fragment::{self, inline_secret, unknown_hint};
 use super::kernel::{self, CommandLine, ToFetch};
-use super::keys::{Key, Kind, Value};
-use super::merge::{Merged, Origin};
+use super::keys::{Key, Value, ValueKind};
+use super::merge::{Merged, SetBy};
 use super::problem::ConfigError;
 use super::trust::Trusted;
 use crate::core::{Known, Secret};
@@ -107,21 +107,21 @@ impl fmt::Debug for Env {
 #[derive(Debug, Clone)]
 pub(super) struct Places {
     root: PathBuf,
-    places: Vec<Place>,
+    places: Vec<SourceFile>,
     /// The one directory that is read, and who named it.
-    only: Option<(PathBuf, Origin)>,
+    only: Option<(PathBuf, SetBy)>,
     trusted: Trusted,
 }
 
 #[derive(Debug, Clone)]
-enum Place {
+enum SourceFile {
     File(PathBuf),
     /// A directory of drop-ins.
     Directory(PathBuf),
 }
 
 /// What the sources say, and what is wrong with them.
-pub(super) struct Said {
+pub(super) struct SourceValues {
     pub(super) merged: Merged,
     /// The first problem of each file and of the environment.
     pub(super) problems: Vec<ConfigError>,
@@ -136,21 +136,21 @@ pub(super) struct Said {
 impl Places {
     /// The four places, or the one directory that the command line or the environment names.
     pub(super) fn of(root: &Path, env: &Env, flags: &Flags) -> Self {
-        let flag = flags.config_dir.as_ref().map(|path| (path, Origin::Flag("--config-dir".into())));
-        let variable = || Some((env.config_dir.as_ref()?, Origin::Environment("MUSTER_CONFIG_DIR".into())));
+        let flag = flags.config_dir.as_ref().map(|path| (path, SetBy::Flag("--config-dir".into())));
+        let variable = || Some((env.config_dir.as_ref()?, SetBy::Environment("MUSTER_CONFIG_DIR".into())));
         // A path without a slash in front begins where the command was typed, as everywhere else.
         let only = flag
             .or_else(variable)
             .map(|(path, place)| (std::path::absolute(path).unwrap_or_else(|_| path.clone()), place));
         let places = match &only {
             Some((only, _)) => {
-                vec![Place::File(only.join("muster.toml")), Place::Directory(only.join("conf.d"))]
+                vec![SourceFile::File(only.join("muster.toml")), SourceFile::Directory(only.join("conf.d"))]
             }
             None => vec![
-                Place::Directory("/usr/lib/muster/conf.d".into()),
-                Place::File("/etc/muster/muster.toml".into()),
-                Place::Directory("/etc/muster/conf.d".into()),
-                Place::Directory("/run/muster/conf.d".into()),
+                SourceFile::Directory("/usr/lib/muster/conf.d".into()),
+                SourceFile::File("/etc/muster/muster.toml".into()),
+                SourceFile::Directory("/etc/muster/conf.d".into()),
+                SourceFile::Directory("/run/muster/conf.d".into()),
             ],
         };
         let named = only.as_ref().map(|(path, _)| root.join(path.strip_prefix("/").unwrap_or(path)));
@@ -168,28 +168,28 @@ impl Places {
     }
 
     /// What they look like now.
-    pub(super) fn fingerprint(&self) -> Fingerprint {
+    pub(super) fn fingerprint(&self) -> SourceStamps {
         let (mut directories, mut files) = (Vec::new(), Vec::new());
         for place in &self.places {
             match place {
-                Place::File(path) => files.push(self.beneath(path)),
-                Place::Directory(path) => directories.push(self.beneath(path)),
+                SourceFile::File(path) => files.push(self.beneath(path)),
+                SourceFile::Directory(path) => directories.push(self.beneath(path)),
             }
         }
-        Fingerprint::take(directories, files)
+        SourceStamps::take(directories, files)
     }
 
     /// The directories that hold the files, each once.
     fn directories(&self) -> BTreeSet<PathBuf> {
-        let of = |place: &Place| match place {
-            Place::File(path) => path.parent().map(Path::to_owned),
-            Place::Directory(path) => Some(path.clone()),
+        let of = |place: &SourceFile| match place {
+            SourceFile::File(path) => path.parent().map(Path::to_owned),
+            SourceFile::Directory(path) => Some(path.clone()),
         };
         self.places.iter().filter_map(of).collect()
     }
 
     /// What is wrong with the directories: one that was named and is not there, and those in which others can put files.
-    fn misplaced(&self, watched: &mut Fingerprint) -> Vec<ConfigError> {
+    fn misplaced(&self, watched: &mut SourceStamps) -> Vec<ConfigError> {
         let mut doubts = Vec::new();
         if let Some((only, place)) = &self.only {
             watched.watch(&self.beneath(only));
@@ -221,8 +221,8 @@ impl Places {
         let mut taken = BTreeSet::new();
         for place in self.places.iter().rev() {
             match place {
-                Place::File(path) => files.push(path.clone()),
-                Place::Directory(directory) => match fs::known_names(&self.beneath(directory)) {
+                SourceFile::File(path) => files.push(path.clone()),
+                SourceFile::Directory(directory) => match fs::known_names(&self.beneath(directory)) {
                     Known::Absent => {}
                     Known::Unknown(unread) => problems.push(ConfigError::Unreadable {
                         path: directory.clone(),
@@ -243,15 +243,15 @@ impl Places {
     }
 
     /// Files that hold settings and are not read, because of their names.
-    fn misnamed(&self, watched: &mut Fingerprint) -> Vec<ConfigError> {
+    fn misnamed(&self, watched: &mut SourceStamps) -> Vec<ConfigError> {
         let mut found = Vec::new();
         for place in &self.places {
             let (directory, only) = match place {
-                Place::File(path) if fs::known_there(&self.beneath(path)).is_absent() => {
+                SourceFile::File(path) if fs::known_there(&self.beneath(path)).is_absent() => {
                     (path.parent(), Some("muster"))
                 }
-                Place::File(_) => continue,
-                Place::Directory(path) => (Some(path.as_path()), None),
+                SourceFile::File(_) => continue,
+                SourceFile::Directory(path) => (Some(path.as_path()), None),
             };
             let Some(directory) = directory else { continue };
             let names = fs::known_names(&self.beneath(directory)).yes().cloned().unwrap_or_default();
@@ -289,7 +289,7 @@ impl Places {
     }
 
     /// Everything that is set, over the defaults, and what is wrong.
-    pub(super) fn merge(&self, env: &Env, flags: &Flags, watched: &mut Fingerprint) -> Said {
+    pub(super) fn merge(&self, env: &Env, flags: &Flags, watched: &mut SourceStamps) -> SourceValues {
         let mut merged = Merged::defaults();
         let (mut problems, mut notes, mut emptied) = (Vec::new(), Vec::new(), Vec::new());
         let mut doubts = self.misplaced(watched);
@@ -331,10 +331,10 @@ impl Places {
         }
         lay_environment(&mut merged, env, &mut problems, &mut notes, &mut emptied);
         for (key, value) in flags.values() {
-            merged.set(key, value, Origin::Flag(key.flag()));
+            merged.set(key, value, SetBy::Flag(key.flag()));
         }
-        emptied.retain(|(key, _)| !matches!(merged.origin(*key), Origin::Flag(_)));
-        Said { merged, problems, doubts, notes, emptied }
+        emptied.retain(|(key, _)| !matches!(merged.origin(*key), SetBy::Flag(_)));
+        SourceValues { merged, problems, doubts, notes, emptied }
     }
 }
 
@@ -369,7 +369,7 @@ fn lay_environment(
     emptied: &mut Vec<(Key, String)>,
 ) {
     let kind = |name: &str, wanted: &str, found: &str| ConfigError::Kind {
-        place: Origin::Environment(name.to_owned()),
+        place: SetBy::Environment(name.to_owned()),
         key: name.to_owned(),
         wanted: wanted.to_owned(),
         found: found.to_owned(),
@@ -381,14 +381,14 @@ fn lay_environment(
         if OTHER_VARIABLES.contains(&name.as_str()) {
             continue;
         }
-        let place = Origin::Environment(name.clone());
+        let place = SetBy::Environment(name.clone());
         let Some(&key) = Key::ALL.iter().find(|key| key.variable() == *name) else {
             problems.push(unknown_variable(name, place));
             continue;
         };
         // An empty variable is one that somebody did not fill in. It takes nothing away that a file sets.
-        if text.trim().is_empty() && (key.kind() != Kind::List || merged.origin(key) != Origin::Default) {
-            if key.kind() == Kind::List {
+        if text.trim().is_empty() && (key.kind() != ValueKind::List || merged.origin(key) != SetBy::Default) {
+            if key.kind() == ValueKind::List {
                 emptied.push((key, name.clone()));
                 continue;
             }
@@ -396,19 +396,19 @@ fn lay_environment(
             continue;
         }
         match key.kind() {
-            Kind::Text => merged.set(key, Value::Text(text.clone()), place),
-            Kind::Whole => match text.trim().parse() {
+            ValueKind::Text => merged.set(key, Value::Text(text.clone()), place),
+            ValueKind::Whole => match text.trim().parse() {
                 Ok(number) => merged.set(key, Value::Whole(number), place),
                 Err(_) => problems.push(kind(name, key.kind().words(), "other characters")),
             },
-            Kind::List => merged.set(key, Value::listed(text), place),
-            Kind::WholeOrList => merged.set(key, Value::whole_or_listed(text), place),
-            Kind::Table => problems.push(kind(name, "a section in a file", "an environment variable")),
+            ValueKind::List => merged.set(key, Value::listed(text), place),
+            ValueKind::WholeOrList => merged.set(key, Value::whole_or_listed(text), place),
+            ValueKind::Table => problems.push(kind(name, "a section in a file", "an environment variable")),
         }
     }
 }
 
-fn unknown_variable(name: &str, place: Origin) -> ConfigError {
+fn unknown_variable(name: &str, place: SetBy) -> ConfigError {
     let plain = name.trim_start_matches("MUSTER_").to_ascii_lowercase().replace('_', "-");
     let dotted = match plain.split_once('-') {
         Some((section, rest)) if Key::is_section(section) => format!("{section}.{rest}"),

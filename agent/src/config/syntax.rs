@@ -4,7 +4,7 @@
 
 use toml::de::DeTable;
 
-use super::keys::{Key, Kind, Value};
+use super::keys::{Key, Value, ValueKind};
 use super::names::is_flag;
 use super::show::masked_text;
 
@@ -137,12 +137,14 @@ impl<'a> Line<'a> {
         let shown = |value: &str| !key.names_secret_file() && !value.contains(['"', '\'', '\\']);
         let quoted = |item: &str| format!("\"{}\"", masked_text(key, item.trim()));
         match key.kind() {
-            Kind::Whole => {
+            ValueKind::Whole => {
                 Some(format!("{} must be a number, such as {}", of_key(), self.with(&example(key))))
             }
-            Kind::Text if shown(value) => Some(format!("text needs quotes: {}", self.with(&quoted(value)))),
-            Kind::Text => Some(format!("text needs quotes: {}", self.with("\"VALUE\""))),
-            Kind::List | Kind::WholeOrList => {
+            ValueKind::Text if shown(value) => {
+                Some(format!("text needs quotes: {}", self.with(&quoted(value))))
+            }
+            ValueKind::Text => Some(format!("text needs quotes: {}", self.with("\"VALUE\""))),
+            ValueKind::List | ValueKind::WholeOrList => {
                 let Some(items) = value.strip_prefix('[') else {
                     let items = if shown(value) { quoted(value) } else { "\"ONE\", \"TWO\"".to_owned() };
                     return Some(format!("{} is a list: {}", of_key(), self.with(&format!("[{items}]"))));
@@ -161,7 +163,7 @@ impl<'a> Line<'a> {
                     self.with(&format!("[{items}]"))
                 ))
             }
-            Kind::Table => Some(format!("{} is a section of its own: [{}]", of_key(), key.name())),
+            ValueKind::Table => Some(format!("{} is a section of its own: [{}]", of_key(), key.name())),
         }
     }
 
@@ -181,11 +183,11 @@ pub(super) fn example(key: Key) -> String {
     match (key.default(), key.kind()) {
         (Some(Value::Whole(number)), _) => number.to_string(),
         (Some(Value::Text(text)), _) => format!("\"{text}\""),
-        (_, Kind::Whole) => "3".to_owned(),
-        (_, Kind::Text) if key.names_secret_file() => "\"/etc/muster/token\"".to_owned(),
-        (_, Kind::Text) => "\"VALUE\"".to_owned(),
-        (_, Kind::List) => "[\"ONE\", \"TWO\"]".to_owned(),
-        (_, Kind::WholeOrList) => "[\"10.0.0.11\", \"10.0.0.12\", \"10.0.0.13\"]".to_owned(),
-        (_, Kind::Table) => "{}".to_owned(),
+        (_, ValueKind::Whole) => "3".to_owned(),
+        (_, ValueKind::Text) if key.names_secret_file() => "\"/etc/muster/token\"".to_owned(),
+        (_, ValueKind::Text) => "\"VALUE\"".to_owned(),
+        (_, ValueKind::List) => "[\"ONE\", \"TWO\"]".to_owned(),
+        (_, ValueKind::WholeOrList) => "[\"10.0.0.11\", \"10.0.0.12\", \"10.0.0.13\"]".to_owned(),
+        (_, ValueKind::Table) => "{}".to_owned(),
     }
 }

@@ -22,7 +22,7 @@ pub(crate) enum TokenText {
 }
 
 /// Why the text of a token was not read.
-pub(super) enum Unread {
+pub(super) enum TokenUnread {
     Absent,
     Loose(Loose),
     Failed(io::Error),
@@ -32,36 +32,38 @@ pub(super) enum Unread {
 pub(crate) fn read_token(path: &Path) -> TokenText {
     match read(path, Trusted::of(Path::new("/"), None)) {
         Ok((text, _)) => TokenText::Text(text),
-        Err(Unread::Absent) => TokenText::Absent,
-        Err(Unread::Failed(error)) => TokenText::Unreadable(error),
-        Err(Unread::Loose(_)) => TokenText::Open(std::fs::metadata(path).map_or(0, |at| at.mode() & 0o7777)),
+        Err(TokenUnread::Absent) => TokenText::Absent,
+        Err(TokenUnread::Failed(error)) => TokenText::Unreadable(error),
+        Err(TokenUnread::Loose(_)) => {
+            TokenText::Open(std::fs::metadata(path).map_or(0, |at| at.mode() & 0o7777))
+        }
     }
 }
 
 /// Reads a file that holds a secret: a regular file that not every user can read or replace, judged on the file that is open. Beside the
 /// text stands who else can change it.
-pub(super) fn read(path: &Path, trusted: Trusted) -> Result<(Zeroizing<String>, Option<Loose>), Unread> {
+pub(super) fn read(path: &Path, trusted: Trusted) -> Result<(Zeroizing<String>, Option<Loose>), TokenUnread> {
     // Without O_NONBLOCK a pipe in the place of the file would hold the agent for ever.
     let opened = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path);
     let file = opened.map_err(|error| match error.kind() {
-        io::ErrorKind::NotFound => Unread::Absent,
-        _ => Unread::Failed(error),
+        io::ErrorKind::NotFound => TokenUnread::Absent,
+        _ => TokenUnread::Failed(error),
     })?;
-    let at = file.metadata().map_err(Unread::Failed)?;
+    let at = file.metadata().map_err(TokenUnread::Failed)?;
     if !at.is_file() {
-        return Err(Unread::Failed(io::Error::other("it is not a regular file")));
+        return Err(TokenUnread::Failed(io::Error::other("it is not a regular file")));
     }
     let loose = trusted.fault(&at, true);
     if let (Some(loose), true) = (loose, at.mode() & 0o006 != 0) {
-        return Err(Unread::Loose(loose));
+        return Err(TokenUnread::Loose(loose));
     }
     // Room for the longest token in UTF-16 with its line end, and one byte more: what is longer is told from what fits.
     let limit = 2 * (token::LONGEST + 16);
     let mut bytes = Zeroizing::new(Vec::with_capacity(limit));
-    file.take(limit as u64).read_to_end(&mut bytes).map_err(Unread::Failed)?;
+    file.take(limit as u64).read_to_end(&mut bytes).map_err(TokenUnread::Failed)?;
     match text::decode(&bytes) {
         Ok(text) => Ok((Zeroizing::new(text), loose)),
-        Err(error) => Err(Unread::Failed(error.into())),
+        Err(error) => Err(TokenUnread::Failed(error.into())),
     }
 }
 

@@ -82,8 +82,8 @@ pub(crate) fn is_variable(secret: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use crate::config::keys::{Kind, Value};
-    use crate::config::merge::{Merged, Origin};
+    use crate::config::keys::{Value, ValueKind};
+    use crate::config::merge::{Merged, SetBy};
     use crate::config::{Env, Flags, load};
 
     use super::*;
@@ -108,7 +108,7 @@ mod tests {
     #[test]
     fn every_word_that_a_refusal_offers_is_read_in_capitals_too() {
         let mut keys = 0;
-        for &key in Key::ALL.iter().filter(|key| matches!(key.kind(), Kind::Text | Kind::List)) {
+        for &key in Key::ALL.iter().filter(|key| matches!(key.kind(), ValueKind::Text | ValueKind::List)) {
             let words = listed(&said(key, "?"));
             keys += usize::from(!words.is_empty());
             for word in words {
@@ -146,10 +146,10 @@ mod tests {
     #[test]
     fn every_source_is_read_so() {
         let mut merged = Merged::defaults();
-        merged.set(Key::Role, Value::Text(" Agent ".to_owned()), Origin::Flag("--role".into()));
+        merged.set(Key::Role, Value::Text(" Agent ".to_owned()), SetBy::Flag("--role".into()));
         assert_eq!(merged.text(Key::Role), Some("agent"));
         let items = vec!["Traefik".to_owned(), "my-own".to_owned()];
-        merged.set(Key::K3sDisable, Value::List(items), Origin::Default);
+        merged.set(Key::K3sDisable, Value::List(items), SetBy::Default);
         assert_eq!(merged.list(Key::K3sDisable), ["traefik", "my-own"]);
     }
 }

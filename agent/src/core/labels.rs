@@ -29,14 +29,14 @@ pub struct Labelled {
 
 /// The labels that machines of a role are to have.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Wanted {
+pub struct WantedLabels {
     /// Of servers.
     pub server: BTreeMap<String, String>,
     /// Of agents.
     pub agent: BTreeMap<String, String>,
 }
 
-impl Wanted {
+impl WantedLabels {
     /// Whether there is anything to do at all.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -50,7 +50,7 @@ impl Wanted {
 #[must_use]
 pub fn missing(
     nodes: &[Labelled],
-    wanted: &Wanted,
+    wanted: &WantedLabels,
     zones: &BTreeMap<&str, &str>,
 ) -> Option<(String, BTreeMap<String, String>)> {
     nodes.iter().find_map(|node| {
@@ -133,7 +133,7 @@ mod tests {
     fn only_what_differs_is_set_and_by_role() {
         let node =
             |name: &str, server, labels: &str| Labelled { name: name.into(), server, labels: map(labels) };
-        let wanted = Wanted {
+        let wanted = WantedLabels {
             server: map("tier=control"),
             agent: map("node-role.kubernetes.io/worker=true tier=work"),
         };
@@ -147,12 +147,12 @@ mod tests {
         let zones = BTreeMap::from([("b", "rack-1"), ("c", "rack-2")]);
         let (name, set) = missing(&done, &wanted, &zones).unwrap();
         assert_eq!((name.as_str(), set), ("b", map("topology.kubernetes.io/zone=rack-1")));
-        let told = Wanted { agent: map("topology.kubernetes.io/zone=x"), ..Wanted::default() };
+        let told = WantedLabels { agent: map("topology.kubernetes.io/zone=x"), ..WantedLabels::default() };
         assert_eq!(missing(&done[1..], &told, &zones).unwrap().1, told.agent);
         let late = [done[0].clone(), node("b", false, "tier=control")];
         let (name, set) = missing(&late, &wanted, &none).unwrap();
         assert_eq!((name.as_str(), set), ("b", wanted.agent.clone()));
-        assert_eq!(missing(&late, &Wanted::default(), &none), None);
+        assert_eq!(missing(&late, &WantedLabels::default(), &none), None);
     }
 
     #[test]

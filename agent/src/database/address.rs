@@ -7,27 +7,27 @@ use crate::core::Secret;
 
 /// What speaks there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Kind {
+pub enum DatabaseKind {
     /// PostgreSQL.
     Postgres,
     /// MySQL or MariaDB.
     Mysql,
 }
 
-impl Kind {
+impl DatabaseKind {
     /// The port where such a server listens when nobody says otherwise.
     #[must_use]
     pub fn port(self) -> u16 {
         match self {
-            Kind::Postgres => 5432,
-            Kind::Mysql => 3306,
+            DatabaseKind::Postgres => 5432,
+            DatabaseKind::Mysql => 3306,
         }
     }
 }
 
 /// How the database's certificate is checked.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Trust {
+pub enum DatabaseTrust {
     /// Not at all: nothing is encrypted.
     Plain,
     /// By the authorities in this file; by the system's where there is none.
@@ -36,9 +36,9 @@ pub enum Trust {
 
 /// A database as k3s and Muster reach it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Place {
+pub struct DatabaseAddress {
     /// What speaks there.
-    pub kind: Kind,
+    pub kind: DatabaseKind,
     /// A name or an address, an IPv6 address without brackets.
     pub host: String,
     /// The port.
@@ -50,19 +50,19 @@ pub struct Place {
     /// With this.
     pub password: Secret,
     /// How its certificate is checked.
-    pub trust: Trust,
+    pub trust: DatabaseTrust,
     /// The certificate and the key with which this machine shows itself, if the database asks for one.
     pub client: Option<(PathBuf, PathBuf)>,
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for DatabaseAddress {
     /// As people are told of it: without user and password.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "the database {} at {}", self.database, self.authority())
     }
 }
 
-impl Place {
+impl DatabaseAddress {
     /// Host and port, an IPv6 address in brackets.
     pub(super) fn authority(&self) -> String {
         authority(&self.host, self.port)

@@ -1,11 +1,11 @@
 //! The mark in the database that its own tools have backed it up: whoever runs them leaves it, and Muster says when it is old.
 
-use super::session::{Session, Trouble, Why, within};
-use super::{Kind, Place};
+use super::session::{Session, SqlError, SqlErrorKind, within};
+use super::{DatabaseAddress, DatabaseKind};
 use crate::core::Known;
 
 /// Notes that the database was backed up at this time, seconds since 1970.
-pub async fn note_backup(place: &Place, at_unix: i64) -> Known<()> {
+pub async fn note_backup(place: &DatabaseAddress, at_unix: i64) -> Known<()> {
     within(place, async {
         let mut session = Session::open(place).await?;
         let noted = note(&mut session, place.kind, at_unix).await;
@@ -15,17 +15,17 @@ pub async fn note_backup(place: &Place, at_unix: i64) -> Known<()> {
     .await
 }
 
-async fn note(session: &mut Session, kind: Kind, at_unix: i64) -> Result<(), Trouble> {
+async fn note(session: &mut Session, kind: DatabaseKind, at_unix: i64) -> Result<(), SqlError> {
     let table = "CREATE TABLE IF NOT EXISTS muster_backup
         (one INTEGER PRIMARY KEY CHECK (one = 1), at_unix BIGINT NOT NULL)";
     match session.change(table, &[]).await {
         // PostgreSQL says so to whoever makes it in the same moment as another.
-        Err(trouble) if trouble.why != Why::Exists => return Err(trouble),
+        Err(trouble) if trouble.why != SqlErrorKind::Exists => return Err(trouble),
         _ => {}
     }
     let or = match kind {
-        Kind::Postgres => "ON CONFLICT (one) DO UPDATE SET",
-        Kind::Mysql => "ON DUPLICATE KEY UPDATE",
+        DatabaseKind::Postgres => "ON CONFLICT (one) DO UPDATE SET",
+        DatabaseKind::Mysql => "ON DUPLICATE KEY UPDATE",
     };
     let row =
         format!("INSERT INTO muster_backup (one, at_unix) VALUES (1, {at_unix}) {or} at_unix = {at_unix}");

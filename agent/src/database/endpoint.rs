@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use super::{Kind, Place, Trust};
+use super::{DatabaseAddress, DatabaseKind, DatabaseTrust};
 use crate::core::{Secret, url_encoded};
 
 /// Where distributions keep the authorities that the system trusts, in the order in which Go looks.
@@ -16,22 +16,22 @@ const SYSTEM: [&str; 6] = [
     "/etc/ssl/cert.pem",
 ];
 
-impl Place {
+impl DatabaseAddress {
     /// The value of k3s's `datastore-endpoint`. It holds for a place without a [`problem`](Self::problem).
     #[must_use]
     pub fn endpoint(&self) -> Secret {
-        let Place { database, user, password, .. } = self;
+        let DatabaseAddress { database, user, password, .. } = self;
         let (password, authority) = (password.expose(), self.authority());
         Secret::new(match self.kind {
-            Kind::Postgres => format!(
+            DatabaseKind::Postgres => format!(
                 "postgres://{}:{}@{authority}/{}?sslmode={}",
                 url_encoded(user),
                 url_encoded(password),
                 url_encoded(database),
-                if self.trust == Trust::Plain { "disable" } else { "verify-full" },
+                if self.trust == DatabaseTrust::Plain { "disable" } else { "verify-full" },
             ),
             // The driver reads user and password as they are: the user up to the first colon, the password up to the last @.
-            Kind::Mysql => format!("mysql://{user}:{password}@tcp({authority})/{database}"),
+            DatabaseKind::Mysql => format!("mysql://{user}:{password}@tcp({authority})/{database}"),
         })
     }
 
@@ -40,11 +40,11 @@ impl Place {
     #[must_use]
     pub fn ca_file(&self) -> Option<PathBuf> {
         match &self.trust {
-            Trust::Plain => None,
-            Trust::Authorities(Some(file)) => Some(file.clone()),
+            DatabaseTrust::Plain => None,
+            DatabaseTrust::Authorities(Some(file)) => Some(file.clone()),
             // On a system without any, the first is named nevertheless: k3s then says that it is missing, and
             // sends nothing plain.
-            Trust::Authorities(None) => Some(
+            DatabaseTrust::Authorities(None) => Some(
                 SYSTEM
                     .map(Path::new)
                     .into_iter()
@@ -58,7 +58,7 @@ impl Place {
     /// Why k3s could not reach this database although it is there, with the way out.
     #[must_use]
     pub fn problem(&self) -> Option<String> {
-        let Place { kind, host, database, user, password, .. } = self;
+        let DatabaseAddress { kind, host, database, user, password, .. } = self;
         let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
         if host.parse::<IpAddr>().is_err() && (host.is_empty() || !host.chars().all(plain)) {
             return Some(format!(
@@ -78,12 +78,12 @@ impl Place {
             return Some("The database's name is missing. Give one, such as k3s.".to_owned());
         }
         match kind {
-            Kind::Postgres if *database != database.to_lowercase() => Some(format!(
+            DatabaseKind::Postgres if *database != database.to_lowercase() => Some(format!(
                 "k3s uses PostgreSQL databases with lower-case names only: it would take {:?} for {database:?}. \
                  Use a database with a lower-case name.",
                 database.to_lowercase()
             )),
-            Kind::Mysql if user.contains(':') => Some(format!(
+            DatabaseKind::Mysql if user.contains(':') => Some(format!(
                 "k3s cannot sign in to MySQL as {user:?}: it takes what follows the colon for the password. \
                  Use a user without a colon."
             )),
@@ -101,15 +101,15 @@ impl Place {
 mod tests {
     use super::*;
 
-    fn place(kind: Kind) -> Place {
-        Place {
+    fn place(kind: DatabaseKind) -> DatabaseAddress {
+        DatabaseAddress {
             kind,
             host: "db.example.org".to_owned(),
             port: 5432,
             database: "k3s".to_owned(),
             user: "k3s".to_owned(),
             password: Secret::new("a@b/c:d#e%f?g".to_owned()),
-            trust: Trust::Authorities(None),
+            trust: DatabaseTrust::Authorities(None),
             client: None,
         }
     }
@@ -117,11 +117,11 @@ mod tests {
     #[test]
     fn each_kind_gets_the_password_in_its_own_form() {
         assert_eq!(
-            place(Kind::Postgres).endpoint().expose(),
+            place(DatabaseKind::Postgres).endpoint().expose(),
             "postgres://k3s:a%40b%2Fc%3Ad%23e%25f%3Fg@db.example.org:5432/k3s?sslmode=verify-full"
         );
         assert_eq!(
-            place(Kind::Mysql).endpoint().expose(),
+            place(DatabaseKind::Mysql).endpoint().expose(),
             "mysql://k3s:a@b/c:d#e%f?g@tcp(db.example.org:5432)/k3s"
         );
     }
@@ -129,10 +129,11 @@ mod tests {
     #[test]
     fn an_ipv6_address_stands_in_brackets() {
         for (kind, part) in [
-            (Kind::Postgres, "@[fd00::1]:5432/k3s?sslmode=disable"),
-            (Kind::Mysql, "@tcp([fd00::1]:5432)/k3s"),
+            (DatabaseKind::Postgres, "@[fd00::1]:5432/k3s?sslmode=disable"),
+            (DatabaseKind::Mysql, "@tcp([fd00::1]:5432)/k3s"),
         ] {
-            let place = Place { host: "fd00::1".to_owned(), trust: Trust::Plain, ..place(kind) };
+            let place =
+                DatabaseAddress { host: "fd00::1".to_owned(), trust: DatabaseTrust::Plain, ..place(kind) };
             assert!(place.endpoint().expose().ends_with(part));
             assert_eq!(place.problem(), None);
             assert_eq!(place.ca_file(), None);
@@ -141,15 +142,18 @@ mod tests {
 
     #[test]
     fn an_encrypted_place_always_names_authorities() {
-        assert!(place(Kind::Mysql).ca_file().is_some());
+        assert!(place(DatabaseKind::Mysql).ca_file().is_some());
         let own = PathBuf::from("/etc/muster/db-ca.pem");
-        let place = Place { trust: Trust::Authorities(Some(own.clone())), ..place(Kind::Mysql) };
+        let place = DatabaseAddress {
+            trust: DatabaseTrust::Authorities(Some(own.clone())),
+            ..place(DatabaseKind::Mysql)
+        };
         assert_eq!(place.ca_file(), Some(own));
     }
 
     #[test]
     fn what_k3s_cannot_be_told_is_found() {
-        let with = |kind, change: fn(&mut Place)| {
+        let with = |kind, change: fn(&mut DatabaseAddress)| {
             let mut place = place(kind);
             change(&mut place);
             let problem = place.problem();
@@ -159,7 +163,7 @@ mod tests {
             );
             problem.is_some()
         };
-        for kind in [Kind::Postgres, Kind::Mysql] {
+        for kind in [DatabaseKind::Postgres, DatabaseKind::Mysql] {
             assert!(!with(kind, |_| ()));
             assert!(with(kind, |place| place.host = "db.example.org:3306".to_owned()));
             assert!(with(kind, |place| place.host = "a,b".to_owned()));
@@ -171,9 +175,9 @@ mod tests {
             assert!(with(kind, |place| place.database = "a%b".to_owned()));
             assert!(with(kind, |place| place.password = Secret::new("a@b\n".to_owned())));
         }
-        assert!(with(Kind::Mysql, |place| place.user = "a:b".to_owned()));
-        assert!(!with(Kind::Postgres, |place| place.user = "a:b".to_owned()));
-        assert!(with(Kind::Postgres, |place| place.database = "K3s".to_owned()));
-        assert!(!with(Kind::Mysql, |place| place.database = "K3s".to_owned()));
+        assert!(with(DatabaseKind::Mysql, |place| place.user = "a:b".to_owned()));
+        assert!(!with(DatabaseKind::Postgres, |place| place.user = "a:b".to_owned()));
+        assert!(with(DatabaseKind::Postgres, |place| place.database = "K3s".to_owned()));
+        assert!(!with(DatabaseKind::Mysql, |place| place.database = "K3s".to_owned()));
     }
 }

@@ -1,27 +1,27 @@
 //! The one machine that may found in the database. A table with a single possible row decides it, however many ask at once.
 
-use super::look::founder;
-use super::session::{Session, Trouble, Why, within};
-use super::{Founder, Kind, Place};
+use super::inspect::founder;
+use super::session::{Session, SqlError, SqlErrorKind, within};
+use super::{DatabaseAddress, DatabaseKind, Founder};
 use crate::core::Known;
 
 /// How often a statement is repeated that failed because somebody else was faster.
 const TRIES: u32 = 20;
 
 /// The statements whose words depend on the kind.
-struct Words {
+struct Dialect {
     table: &'static str,
     insert: &'static str,
 }
 
-fn words(kind: Kind) -> Words {
+fn words(kind: DatabaseKind) -> Dialect {
     match kind {
-        Kind::Postgres => Words {
+        DatabaseKind::Postgres => Dialect {
             table: "CREATE TABLE IF NOT EXISTS muster_founder
                 (one INTEGER PRIMARY KEY CHECK (one = 1), node TEXT NOT NULL, name TEXT NOT NULL)",
             insert: "INSERT INTO muster_founder (one, node, name) VALUES (1, ?, ?) ON CONFLICT DO NOTHING",
         },
-        Kind::Mysql => Words {
+        DatabaseKind::Mysql => Dialect {
             table: "CREATE TABLE IF NOT EXISTS muster_founder
                 (one INTEGER PRIMARY KEY CHECK (one = 1), node TEXT NOT NULL, name TEXT NOT NULL)
                 ENGINE = InnoDB CHARACTER SET utf8mb4 COLLATE utf8mb4_bin",
@@ -32,7 +32,7 @@ fn words(kind: Kind) -> Words {
 
 /// Claims the right to found in this database, and says who has it: this machine, or another that was faster. A missing
 /// database is made first, if the user may.
-pub async fn hold(place: &Place, me: &Founder) -> Known<Founder> {
+pub async fn hold(place: &DatabaseAddress, me: &Founder) -> Known<Founder> {
     within(place, async {
         let mut session = open_or_make(place).await?;
         let held = claim(&mut session, place.kind, me).await;
@@ -43,23 +43,23 @@ pub async fn hold(place: &Place, me: &Founder) -> Known<Founder> {
 }
 
 /// Gives the right to found back, if this machine has it. True when it had.
-pub async fn free(place: &Place, who: &Founder) -> Known<bool> {
+pub async fn free(place: &DatabaseAddress, who: &Founder) -> Known<bool> {
     within(place, async {
         let mut session = match Session::open(place).await {
-            Err(trouble) if trouble.why == Why::NoDatabase => return Ok(false),
+            Err(trouble) if trouble.why == SqlErrorKind::NoDatabase => return Ok(false),
             other => other?,
         };
         let freed = session.change("DELETE FROM muster_founder WHERE node = ?", &[&who.node]).await;
         session.close().await;
         match freed {
-            Err(trouble) if trouble.why == Why::NoTable => Ok(false),
+            Err(trouble) if trouble.why == SqlErrorKind::NoTable => Ok(false),
             freed => freed.map(|rows| rows > 0),
         }
     })
     .await
 }
 
-async fn claim(session: &mut Session, kind: Kind, me: &Founder) -> Result<Founder, Trouble> {
+async fn claim(session: &mut Session, kind: DatabaseKind, me: &Founder) -> Result<Founder, SqlError> {
     let words = words(kind);
     for _ in 0..TRIES {
         match session.change(words.insert, &[&me.node, &me.name]).await {
@@ -68,11 +68,13 @@ async fn claim(session: &mut Session, kind: Kind, me: &Founder) -> Result<Founde
                 // Somebody else had it and has just given it back.
                 None => continue,
             },
-            Err(trouble) if trouble.why == Why::NoTable => match session.change(words.table, &[]).await {
-                // PostgreSQL says so to whoever makes it in the same moment as another.
-                Err(trouble) if trouble.why != Why::Exists => return Err(trouble),
-                _ => {}
-            },
+            Err(trouble) if trouble.why == SqlErrorKind::NoTable => {
+                match session.change(words.table, &[]).await {
+                    // PostgreSQL says so to whoever makes it in the same moment as another.
+                    Err(trouble) if trouble.why != SqlErrorKind::Exists => return Err(trouble),
+                    _ => {}
+                }
+            }
             Err(trouble) => return Err(trouble),
         }
     }
@@ -80,21 +82,21 @@ async fn claim(session: &mut Session, kind: Kind, me: &Founder) -> Result<Founde
 }
 
 /// Signs in; where the database is missing, it is made, as k3s would do.
-async fn open_or_make(place: &Place) -> Result<Session, Trouble> {
+async fn open_or_make(place: &DatabaseAddress) -> Result<Session, SqlError> {
     for _ in 0..TRIES {
         match Session::open(place).await {
-            Err(trouble) if trouble.why == Why::NoDatabase => {}
+            Err(trouble) if trouble.why == SqlErrorKind::NoDatabase => {}
             other => return other,
         }
         let name = match place.kind {
-            Kind::Postgres => format!("\"{}\"", place.database.replace('"', "\"\"")),
-            Kind::Mysql => format!("`{}`", place.database.replace('`', "``")),
+            DatabaseKind::Postgres => format!("\"{}\"", place.database.replace('"', "\"\"")),
+            DatabaseKind::Mysql => format!("`{}`", place.database.replace('`', "``")),
         };
-        let mut session = Session::beside(place).await?;
+        let mut session = Session::open_server(place).await?;
         let made = session.change(&format!("CREATE DATABASE {name}"), &[]).await;
         session.close().await;
         match made {
-            Err(trouble) if trouble.why != Why::Exists => return Err(trouble),
+            Err(trouble) if trouble.why != SqlErrorKind::Exists => return Err(trouble),
             _ => {}
         }
     }

@@ -8,7 +8,7 @@ const PREFIX: &str = "/bootstrap/";
 
 /// The last row with keys of some name.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Row {
+pub(super) struct BootstrapRow {
     /// Its name.
     pub name: String,
     /// It was deleted.
@@ -33,7 +33,7 @@ fn row_of(text: &str) -> String {
 }
 
 /// Whose keys these rows hold, for a k3s with this token. None when k3s refuses the token.
-pub(super) fn of(token: &str, rows: &[Row]) -> Option<Keys> {
+pub(super) fn of(token: &str, rows: &[BootstrapRow]) -> Option<Keys> {
     let own = row_of(normalised(token)?);
     // k3s encrypts keys from its early releases anew: those without a token, and those of the whole token.
     let early = [row_of(""), row_of(token)];
@@ -54,8 +54,8 @@ pub(super) fn of(token: &str, rows: &[Row]) -> Option<Keys> {
 mod tests {
     use super::*;
 
-    fn row(text: &str, deleted: bool, filled: bool) -> Row {
-        Row { name: row_of(text), deleted, filled }
+    fn row(text: &str, deleted: bool, filled: bool) -> BootstrapRow {
+        BootstrapRow { name: row_of(text), deleted, filled }
     }
 
     #[test]
@@ -75,7 +75,7 @@ mod tests {
 
     #[test]
     fn the_keys_are_told_apart() {
-        let of = |rows: &[Row]| of("K10abc::server:secret", rows).unwrap();
+        let of = |rows: &[BootstrapRow]| of("K10abc::server:secret", rows).unwrap();
         assert_eq!(of(&[]), Keys::None);
         assert_eq!(of(&[row("secret", true, true)]), Keys::None);
         assert_eq!(of(&[row("secret", false, false)]), Keys::Begun);

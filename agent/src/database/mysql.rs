@@ -6,22 +6,22 @@ use std::net::SocketAddr;
 use mysql_async::prelude::Queryable;
 use mysql_async::{ClientIdentity, Conn, DriverError, OptsBuilder, Params, SslOpts, Value};
 
-use super::session::{self, Cell, Row, Server, Trouble, Why};
-use super::{Fault, Place, tls};
+use super::session::{self, Cell, ServerInfo, SqlError, SqlErrorKind, SqlRow};
+use super::{DatabaseAddress, Fault, tls};
 
 use crate::core::first_cause;
 
 /// One connection.
-pub(super) struct Session {
-    connection: Apart<Conn>,
-    place: Place,
+pub(super) struct MysqlSession {
+    connection: DropOnThread<Conn>,
+    place: DatabaseAddress,
 }
 
 /// Something of the driver's that is dropped on a thread of its own. Inside the runtime the driver would leave a task
 /// behind that waits for the server's last answer, for ever if that has stopped to answer.
-struct Apart<T: Send + 'static>(Option<T>);
+struct DropOnThread<T: Send + 'static>(Option<T>);
 
-impl<T: Send + 'static> Drop for Apart<T> {
+impl<T: Send + 'static> Drop for DropOnThread<T> {
     fn drop(&mut self) {
         if let Some(value) = self.0.take() {
             // Without a thread it is dropped here.
@@ -30,15 +30,15 @@ impl<T: Send + 'static> Drop for Apart<T> {
     }
 }
 
-impl<T: Send + 'static> Apart<T> {
-    fn there(&mut self) -> Result<&mut T, Trouble> {
+impl<T: Send + 'static> DropOnThread<T> {
+    fn there(&mut self) -> Result<&mut T, SqlError> {
         self.0.as_mut().ok_or_else(|| "the connection is closed".to_owned().into())
     }
 }
 
-impl Session {
+impl MysqlSession {
     /// Signs in to this database of the place's server, or to none.
-    pub(super) async fn open(place: &Place, database: Option<&str>) -> Result<Self, Trouble> {
+    pub(super) async fn open(place: &DatabaseAddress, database: Option<&str>) -> Result<Self, SqlError> {
         let encryption = match tls::authorities(place)? {
             None => None,
             Some(authorities) => {
@@ -67,22 +67,22 @@ impl Session {
             // The driver would ask for these two.
             .max_allowed_packet(Some(16 << 20))
             .wait_timeout(Some(60));
-        let mut opening = Apart(Some(Conn::new(options)));
+        let mut opening = DropOnThread(Some(Conn::new(options)));
         let opened = opening.there()?.await;
         opening.0 = None;
         let connection = opened.map_err(|error| trouble(place, &error))?;
-        Ok(Self { connection: Apart(Some(connection)), place: place.clone() })
+        Ok(Self { connection: DropOnThread(Some(connection)), place: place.clone() })
     }
 
     /// The rows of one statement.
-    pub(super) async fn ask(&mut self, statement: &str, values: &[&str]) -> Result<Vec<Row>, Trouble> {
+    pub(super) async fn ask(&mut self, statement: &str, values: &[&str]) -> Result<Vec<SqlRow>, SqlError> {
         let answer = self.connection.there()?.exec(statement, params(values)).await;
         let rows: Vec<mysql_async::Row> = answer.map_err(|error| trouble(&self.place, &error))?;
-        Ok(rows.into_iter().map(|row| Row(row.unwrap().into_iter().map(cell).collect())).collect())
+        Ok(rows.into_iter().map(|row| SqlRow(row.unwrap().into_iter().map(cell).collect())).collect())
     }
 
     /// Runs one statement without an answer, and says how many rows it changed.
-    pub(super) async fn change(&mut self, statement: &str, values: &[&str]) -> Result<u64, Trouble> {
+    pub(super) async fn change(&mut self, statement: &str, values: &[&str]) -> Result<u64, SqlError> {
         let connection = self.connection.there()?;
         connection
             .exec_drop(statement, params(values))
@@ -92,16 +92,16 @@ impl Session {
     }
 
     /// Whether the user may run this statement. The server checks it and does not run it.
-    async fn may(&mut self, statement: &str) -> Result<bool, Trouble> {
+    async fn may(&mut self, statement: &str) -> Result<bool, SqlError> {
         let connection = self.connection.there()?;
         let prepared = match connection.prep(statement).await {
             Ok(prepared) => connection.close(prepared).await,
             Err(error) => Err(error),
         };
         match prepared.map_err(|error| trouble(&self.place, &error)) {
-            Err(trouble) if trouble.why == Why::Denied => Ok(false),
+            Err(trouble) if trouble.why == SqlErrorKind::Denied => Ok(false),
             // A table or database that is not there is no matter of rights.
-            Err(trouble) if trouble.why == Why::Other => Err(trouble),
+            Err(trouble) if trouble.why == SqlErrorKind::Other => Err(trouble),
             _ => Ok(true),
         }
     }
@@ -115,7 +115,7 @@ impl Session {
     }
 
     /// What the server is, and what would fail later.
-    pub(super) async fn server(&mut self) -> Result<Server, Trouble> {
+    pub(super) async fn server(&mut self) -> Result<ServerInfo, SqlError> {
         let mut server = self.without().await?;
         let tables: HashSet<_> = self.ask(TABLES, &[]).await?.iter().map(|row| row.text(0)).collect();
         server.kine = tables.contains("kine");
@@ -134,10 +134,10 @@ impl Session {
     }
 
     /// The same for a server without this database, from beside it.
-    pub(super) async fn without(&mut self) -> Result<Server, Trouble> {
+    pub(super) async fn without(&mut self) -> Result<ServerInfo, SqlError> {
         let database = self.place.database.clone();
         let rows = self.ask(SERVER, &[]).await?;
-        let row = rows.first().ok_or_else(|| Trouble::from("it says nothing of itself".to_owned()))?;
+        let row = rows.first().ok_or_else(|| SqlError::from("it says nothing of itself".to_owned()))?;
         let least = [row.number(1), row.number(2)].into_iter().flatten().filter(|most| *most > 0).min();
         let mut faults = Vec::from_iter(session::too_few(least));
         let mut settings = BTreeMap::new();
@@ -163,7 +163,7 @@ impl Session {
         if !self.may(&format!("CREATE TABLE `{name}`.muster_rights (id INTEGER)")).await? {
             faults.push(Fault::Rights(format!("create tables in the database {database}")));
         }
-        Ok(Server { release: release(&row.text(0)), kine: false, founder: false, backup: false, faults })
+        Ok(ServerInfo { release: release(&row.text(0)), kine: false, founder: false, backup: false, faults })
     }
 }
 
@@ -213,7 +213,7 @@ fn cell(value: Value) -> Cell {
 }
 
 /// An error of the driver or the server in our words.
-fn trouble(place: &Place, error: &mysql_async::Error) -> Trouble {
+fn trouble(place: &DatabaseAddress, error: &mysql_async::Error) -> SqlError {
     let said = match error {
         mysql_async::Error::Server(said) => said,
         mysql_async::Error::Driver(DriverError::NoClientSslFlagFromServer) => {
@@ -225,15 +225,15 @@ fn trouble(place: &Place, error: &mysql_async::Error) -> Trouble {
         other => return tls::refused(place, other).unwrap_or_else(|| first_cause(other)).into(),
     };
     let why = match said.code {
-        1049 => Why::NoDatabase,
-        1146 => Why::NoTable,
-        1007 | 1050 | 1062 => Why::Exists,
-        1020 | 1205 | 1213 => Why::Again,
-        1044 | 1142 | 1143 | 1227 | 1370 => Why::Denied,
-        _ => Why::Other,
+        1049 => SqlErrorKind::NoDatabase,
+        1146 => SqlErrorKind::NoTable,
+        1007 | 1050 | 1062 => SqlErrorKind::Exists,
+        1020 | 1205 | 1213 => SqlErrorKind::Again,
+        1044 | 1142 | 1143 | 1227 | 1370 => SqlErrorKind::Denied,
+        _ => SqlErrorKind::Other,
     };
     let text = if said.code == 1045 { session::refused(place) } else { format!("it says: {}", said.message) };
-    Trouble { why, text }
+    SqlError { why, text }
 }
 
 #[cfg(test)]

@@ -9,9 +9,9 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{FromSql, ToSql, Type};
 use tokio_postgres::{Client, Config, Connection, Statement};
 
-use super::session::{self, Cell, Row, Server, Trouble, Why};
+use super::session::{self, Cell, ServerInfo, SqlError, SqlErrorKind, SqlRow};
 use super::tls::{self, Connector, Encrypted};
-use super::{Fault, Place};
+use super::{DatabaseAddress, Fault};
 
 use crate::core::first_cause;
 
@@ -19,20 +19,20 @@ use crate::core::first_cause;
 const SECOND: Duration = Duration::from_secs(1);
 
 /// One connection. It moves only while somebody waits for an answer, and so ends with whoever holds it.
-pub(super) struct Session {
+pub(super) struct PostgresSession {
     client: Client,
     connection: Connection<TcpStream, Encrypted>,
-    place: Place,
+    place: DatabaseAddress,
     /// This machine's end of it.
     port: u16,
 }
 
-impl Session {
+impl PostgresSession {
     /// Signs in to this database of the place's server.
-    pub(super) async fn open(place: &Place, database: &str) -> Result<Self, Trouble> {
+    pub(super) async fn open(place: &DatabaseAddress, database: &str) -> Result<Self, SqlError> {
         let connector = Connector::new(place)?;
         let addresses = session::addresses(place).await?;
-        let refused = |error: std::io::Error| Trouble::from(format!("no connection: {error}"));
+        let refused = |error: std::io::Error| SqlError::from(format!("no connection: {error}"));
         let stream = TcpStream::connect(&*addresses).await.map_err(refused)?;
         let port = stream.local_addr().map_err(refused)?.port();
         let mut config = Config::new();
@@ -48,18 +48,18 @@ impl Session {
     }
 
     /// The rows of one statement, which the server keeps nothing of: a pooler may hand it to any connection.
-    pub(super) async fn ask(&mut self, statement: &str, values: &[&str]) -> Result<Vec<Row>, Trouble> {
+    pub(super) async fn ask(&mut self, statement: &str, values: &[&str]) -> Result<Vec<SqlRow>, SqlError> {
         let (statement, values) = (numbered(statement), typed(values));
         let rows =
             moved(&self.place, &mut self.connection, self.client.query_typed(&statement, &values)).await?;
         rows.iter()
-            .map(|row| (0..row.len()).map(|at| row.try_get(at)).collect::<Result<_, _>>().map(Row))
+            .map(|row| (0..row.len()).map(|at| row.try_get(at)).collect::<Result<_, _>>().map(SqlRow))
             .collect::<Result<_, _>>()
             .map_err(|error| trouble(&self.place, &error))
     }
 
     /// Runs one statement without an answer, and says how many rows it changed.
-    pub(super) async fn change(&mut self, statement: &str, values: &[&str]) -> Result<u64, Trouble> {
+    pub(super) async fn change(&mut self, statement: &str, values: &[&str]) -> Result<u64, SqlError> {
         let (statement, values) = (numbered(statement), typed(values));
         moved(&self.place, &mut self.connection, self.client.execute_typed(&statement, &values)).await
     }
@@ -74,10 +74,10 @@ impl Session {
 
 /// The answer to a statement, while the connection moves.
 async fn moved<T>(
-    place: &Place,
+    place: &DatabaseAddress,
     connection: &mut Connection<TcpStream, Encrypted>,
     answer: impl Future<Output = Result<T, tokio_postgres::Error>>,
-) -> Result<T, Trouble> {
+) -> Result<T, SqlError> {
     let answer = tokio::select! {
         biased;
         answer = answer => answer,
@@ -132,14 +132,14 @@ impl<'a> FromSql<'a> for Cell {
 }
 
 /// An error of the driver or the server in our words.
-fn trouble(place: &Place, error: &tokio_postgres::Error) -> Trouble {
+fn trouble(place: &DatabaseAddress, error: &tokio_postgres::Error) -> SqlError {
     let Some(said) = error.as_db_error() else {
         return tls::refused(place, error).unwrap_or_else(|| first_cause(error)).into();
     };
     let code = said.code();
     let why = match code {
-        _ if *code == SqlState::INVALID_CATALOG_NAME => Why::NoDatabase,
-        _ if *code == SqlState::UNDEFINED_TABLE => Why::NoTable,
+        _ if *code == SqlState::INVALID_CATALOG_NAME => SqlErrorKind::NoDatabase,
+        _ if *code == SqlState::UNDEFINED_TABLE => SqlErrorKind::NoTable,
         _ if [
             SqlState::DUPLICATE_DATABASE,
             SqlState::DUPLICATE_TABLE,
@@ -148,7 +148,7 @@ fn trouble(place: &Place, error: &tokio_postgres::Error) -> Trouble {
         ]
         .contains(code) =>
         {
-            Why::Exists
+            SqlErrorKind::Exists
         }
         _ if [
             SqlState::T_R_SERIALIZATION_FAILURE,
@@ -157,21 +157,21 @@ fn trouble(place: &Place, error: &tokio_postgres::Error) -> Trouble {
         ]
         .contains(code) =>
         {
-            Why::Again
+            SqlErrorKind::Again
         }
         _ if [SqlState::INSUFFICIENT_PRIVILEGE, SqlState::INVALID_AUTHORIZATION_SPECIFICATION]
             .contains(code) =>
         {
-            Why::Denied
+            SqlErrorKind::Denied
         }
-        _ => Why::Other,
+        _ => SqlErrorKind::Other,
     };
     let text = if *code == SqlState::INVALID_PASSWORD {
         session::refused(place)
     } else {
         format!("it says: {}", said.message())
     };
-    Trouble { why, text }
+    SqlError { why, text }
 }
 
 /// The server, its limits, and what this user may do here.
@@ -214,9 +214,9 @@ const SORTED: &str = "
         WHERE attrelid = to_regclass('kine') AND attname = 'name' AND datname = current_database())
     FROM (SELECT name FROM kine WHERE false UNION ALL SELECT '/a/b') AS sample";
 
-impl Session {
+impl PostgresSession {
     /// What the server is, and what would fail later.
-    pub(super) async fn server(&mut self) -> Result<Server, Trouble> {
+    pub(super) async fn server(&mut self) -> Result<ServerInfo, SqlError> {
         let rows = self.ask(SERVER, &[]).await?;
         let row = rows.first().ok_or_else(silent)?;
         let mut faults = few(row);
@@ -235,7 +235,7 @@ impl Session {
         faults.extend(
             [7, 8].map(|at| row.text(at)).into_iter().filter(|name| !name.is_empty()).map(Fault::Case),
         );
-        let server = Server {
+        let server = ServerInfo {
             release: release(row),
             kine: row.is(5),
             founder: row.is(10),
@@ -247,7 +247,7 @@ impl Session {
     }
 
     /// Adds what takes a look of its own.
-    async fn traps(&mut self, mut server: Server, port: Option<i64>) -> Result<Server, Trouble> {
+    async fn traps(&mut self, mut server: ServerInfo, port: Option<i64>) -> Result<ServerInfo, SqlError> {
         if server.kine {
             let rows = self.ask(SORTED, &[]).await?;
             server
@@ -264,7 +264,7 @@ impl Session {
     /// each of its statements once for a connection. It is asked only where the server sees another client than this machine.
     async fn forgets_statements(&mut self) -> bool {
         let look = async {
-            let mut other = Session::open(&self.place, &self.place.database).await.ok()?;
+            let mut other = PostgresSession::open(&self.place, &self.place.database).await.ok()?;
             let prepared = moved(&self.place, &mut self.connection, self.client.prepare(PROCESS)).await;
             let Ok(prepared) = prepared else { return Some(true) };
             let first = self.run(&prepared).await;
@@ -284,22 +284,22 @@ impl Session {
     }
 
     /// Which process of the server answers to a statement that was prepared.
-    async fn run(&mut self, prepared: &Statement) -> Result<String, Trouble> {
+    async fn run(&mut self, prepared: &Statement) -> Result<String, SqlError> {
         let row = moved(&self.place, &mut self.connection, self.client.query_one(prepared, &[])).await?;
         row.try_get(0).map_err(|error| trouble(&self.place, &error))
     }
 
-    async fn run_once(&mut self) -> Result<String, Trouble> {
+    async fn run_once(&mut self) -> Result<String, SqlError> {
         let rows = self.ask(PROCESS, &[]).await?;
         rows.first().map(|row| row.text(0)).ok_or_else(silent)
     }
 
-    async fn simple(&mut self, statement: &str) -> Result<(), Trouble> {
+    async fn simple(&mut self, statement: &str) -> Result<(), SqlError> {
         moved(&self.place, &mut self.connection, self.client.batch_execute(statement)).await
     }
 
     /// The same for a server without this database, from beside it.
-    pub(super) async fn without(&mut self) -> Result<Server, Trouble> {
+    pub(super) async fn without(&mut self) -> Result<ServerInfo, SqlError> {
         let database = self.place.database.clone();
         let rows = self.ask(WITHOUT, &[&database]).await?;
         let row = rows.first().ok_or_else(silent)?;
@@ -308,22 +308,22 @@ impl Session {
             faults.push(Fault::Rights(format!("create the database {database}")));
         }
         faults.extend(Some(row.text(3)).filter(|name| !name.is_empty()).map(Fault::Case));
-        Ok(Server { release: release(row), kine: false, founder: false, backup: false, faults })
+        Ok(ServerInfo { release: release(row), kine: false, founder: false, backup: false, faults })
     }
 }
 
 /// What is said of an answer without a row.
-fn silent() -> Trouble {
+fn silent() -> SqlError {
     "it says nothing of itself".to_owned().into()
 }
 
 /// The release in the first column.
-fn release(row: &Row) -> String {
+fn release(row: &SqlRow) -> String {
     format!("PostgreSQL {}", row.text(0).split(' ').next().unwrap_or_default())
 }
 
 /// The fault of a server that takes no more connections than the second column says, if those are too few.
-fn few(row: &Row) -> Vec<Fault> {
+fn few(row: &SqlRow) -> Vec<Fault> {
     Vec::from_iter(session::too_few(row.number(1)))
 }
 

@@ -1,8 +1,8 @@
 //! kine's revision is the highest id in its table. After a restore it is lower than what clients of the API have seen: they would miss every
 //! change until it is as high again. So Muster raises it above all that was seen, as it does in a snapshot of etcd.
 
-use super::session::{Session, Trouble, Why, within};
-use super::{Kind, Place};
+use super::session::{Session, SqlError, SqlErrorKind, within};
+use super::{DatabaseAddress, DatabaseKind};
 use crate::core::Known;
 
 /// How far it is raised above the highest that was seen: more than a cluster writes between two looks.
@@ -17,12 +17,12 @@ pub fn is_restored(known: i64, now: i64, raised: i64) -> bool {
 }
 
 /// Raises the revision where it is below the one that was seen, and gives the new one. k3s must not run here.
-pub async fn raise(place: &Place, known: i64) -> Known<i64> {
+pub async fn raise(place: &DatabaseAddress, known: i64) -> Known<i64> {
     within(place, async {
         let mut session = Session::open(place).await?;
         let raised = match lift(&mut session, place.kind, known).await {
             // k3s must start all the same.
-            Err(trouble) if trouble.why == Why::Denied => {
+            Err(trouble) if trouble.why == SqlErrorKind::Denied => {
                 tracing::warn!(
                     cause = trouble.text,
                     "the revision of the restored database cannot be raised: restart k3s on every agent"
@@ -39,24 +39,24 @@ pub async fn raise(place: &Place, known: i64) -> Known<i64> {
 }
 
 /// The revision; 0 in an empty table.
-pub(super) async fn highest(session: &mut Session) -> Result<i64, Trouble> {
+pub(super) async fn highest(session: &mut Session) -> Result<i64, SqlError> {
     let rows = session.ask("SELECT max(id) FROM kine", &[]).await?;
     Ok(rows.first().and_then(|row| row.number(0)).unwrap_or_default())
 }
 
 /// The revision to which it was raised last; 0 where it never was. The range is one that the table's index of names has.
-pub(super) async fn last_raised(session: &mut Session) -> Result<i64, Trouble> {
+pub(super) async fn last_raised(session: &mut Session) -> Result<i64, SqlError> {
     let marks = "SELECT max(id) FROM kine WHERE name >= 'gap-' AND name < 'gap.' AND deleted = 0";
     let rows = session.ask(marks, &[]).await?;
     Ok(rows.first().and_then(|row| row.number(0)).unwrap_or_default())
 }
 
-async fn lift(session: &mut Session, kind: Kind, known: i64) -> Result<(), Trouble> {
+async fn lift(session: &mut Session, kind: DatabaseKind, known: i64) -> Result<(), SqlError> {
     if highest(session).await? >= known {
         return Ok(());
     }
     let to = known.saturating_add(RAISE);
-    if kind == Kind::Postgres {
+    if kind == DatabaseKind::Postgres {
         // The next row takes its id from here; MySQL follows the highest row by itself. The lock keeps two servers apart, of which the
         // later one could put it back.
         let sequence = format!(
@@ -73,7 +73,7 @@ async fn lift(session: &mut Session, kind: Kind, known: i64) -> Result<(), Troub
     );
     match session.change(&row, &[]).await {
         // Another server was faster.
-        Err(trouble) if trouble.why != Why::Exists => return Err(trouble),
+        Err(trouble) if trouble.why != SqlErrorKind::Exists => return Err(trouble),
         _ => {}
     }
     // Whoever watches from before is told to begin anew. k3s itself begins with the last row, which must not count as compacted.

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::{Fault, Kind, Place, mysql, postgres};
+use super::{DatabaseAddress, DatabaseKind, Fault, mysql, postgres};
 use crate::core::Known;
 
 /// How long a whole call may take.
@@ -17,7 +17,7 @@ const TRIES: u32 = 10;
 
 /// Why a statement failed, as far as it matters what is done next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Why {
+pub(super) enum SqlErrorKind {
     /// There is no such database.
     NoDatabase,
     /// There is no such table.
@@ -34,16 +34,16 @@ pub(super) enum Why {
 
 /// A statement that failed, in words that never hold the password.
 #[derive(Debug)]
-pub(super) struct Trouble {
+pub(super) struct SqlError {
     /// Its kind.
-    pub why: Why,
+    pub why: SqlErrorKind,
     /// Its words.
     pub text: String,
 }
 
-impl From<String> for Trouble {
+impl From<String> for SqlError {
     fn from(text: String) -> Self {
-        Self { why: Why::Other, text }
+        Self { why: SqlErrorKind::Other, text }
     }
 }
 
@@ -60,9 +60,9 @@ pub(super) enum Cell {
 
 /// One row of an answer.
 #[derive(Debug)]
-pub(super) struct Row(pub Vec<Cell>);
+pub(super) struct SqlRow(pub Vec<Cell>);
 
-impl Row {
+impl SqlRow {
     /// The bytes of this column; none where it has no value.
     pub(super) fn bytes(&self, at: usize) -> Option<&[u8]> {
         match self.0.get(at) {
@@ -92,7 +92,7 @@ impl Row {
 
 /// What a server is.
 #[derive(Debug)]
-pub(super) struct Server {
+pub(super) struct ServerInfo {
     /// Its release.
     pub release: String,
     /// The database has kine's table.
@@ -112,7 +112,7 @@ pub(super) fn too_few(takes: Option<i64>) -> Option<Fault> {
 }
 
 /// What is said where the server refuses the user.
-pub(super) fn refused(place: &Place) -> String {
+pub(super) fn refused(place: &DatabaseAddress) -> String {
     let cause = if crate::config::is_variable(place.password.expose()) {
         "the password file holds a variable that was not replaced. Write the password there"
     } else {
@@ -124,34 +124,34 @@ pub(super) fn refused(place: &Place) -> String {
 /// One connection.
 pub(super) enum Session {
     /// To PostgreSQL.
-    Postgres(Box<postgres::Session>),
+    Postgres(Box<postgres::PostgresSession>),
     /// To MySQL or MariaDB.
-    Mysql(mysql::Session),
+    Mysql(mysql::MysqlSession),
 }
 
 impl Session {
     /// Signs in to this place's database.
-    pub(super) async fn open(place: &Place) -> Result<Self, Trouble> {
+    pub(super) async fn open(place: &DatabaseAddress) -> Result<Self, SqlError> {
         Self::to(place, Some(&place.database)).await
     }
 
     /// Signs in to the server where this place's database is missing.
-    pub(super) async fn beside(place: &Place) -> Result<Self, Trouble> {
+    pub(super) async fn open_server(place: &DatabaseAddress) -> Result<Self, SqlError> {
         Self::to(place, None).await
     }
 
-    async fn to(place: &Place, database: Option<&str>) -> Result<Self, Trouble> {
+    async fn to(place: &DatabaseAddress, database: Option<&str>) -> Result<Self, SqlError> {
         Ok(match place.kind {
             // As kine does: this database is on every server.
-            Kind::Postgres => Session::Postgres(Box::new(
-                postgres::Session::open(place, database.unwrap_or("postgres")).await?,
+            DatabaseKind::Postgres => Session::Postgres(Box::new(
+                postgres::PostgresSession::open(place, database.unwrap_or("postgres")).await?,
             )),
-            Kind::Mysql => Session::Mysql(mysql::Session::open(place, database).await?),
+            DatabaseKind::Mysql => Session::Mysql(mysql::MysqlSession::open(place, database).await?),
         })
     }
 
     /// The rows of one statement. Each `?` in it stands for the next of the values.
-    pub(super) async fn ask(&mut self, statement: &str, values: &[&str]) -> Result<Vec<Row>, Trouble> {
+    pub(super) async fn ask(&mut self, statement: &str, values: &[&str]) -> Result<Vec<SqlRow>, SqlError> {
         match self {
             Session::Postgres(session) => session.ask(statement, values).await,
             Session::Mysql(session) => session.ask(statement, values).await,
@@ -160,7 +160,7 @@ impl Session {
 
     /// Runs one statement without an answer, and says how many rows it changed. It is run again where the server undid it because of
     /// another one, as both kinds of server ask for.
-    pub(super) async fn change(&mut self, statement: &str, values: &[&str]) -> Result<u64, Trouble> {
+    pub(super) async fn change(&mut self, statement: &str, values: &[&str]) -> Result<u64, SqlError> {
         let mut tries = 1;
         loop {
             let changed = match self {
@@ -168,7 +168,7 @@ impl Session {
                 Session::Mysql(session) => session.change(statement, values).await,
             };
             match changed {
-                Err(trouble) if trouble.why == Why::Again && tries < TRIES => {
+                Err(trouble) if trouble.why == SqlErrorKind::Again && tries < TRIES => {
                     tokio::time::sleep(Duration::from_millis(10) * tries).await;
                     tries += 1;
                 }
@@ -178,7 +178,7 @@ impl Session {
     }
 
     /// What the server is, and what would fail later.
-    pub(super) async fn server(&mut self) -> Result<Server, Trouble> {
+    pub(super) async fn server(&mut self) -> Result<ServerInfo, SqlError> {
         match self {
             Session::Postgres(session) => session.server().await,
             Session::Mysql(session) => session.server().await,
@@ -186,7 +186,7 @@ impl Session {
     }
 
     /// The same for a server without this database, from beside it.
-    pub(super) async fn without(&mut self) -> Result<Server, Trouble> {
+    pub(super) async fn without(&mut self) -> Result<ServerInfo, SqlError> {
         match self {
             Session::Postgres(session) => session.without().await,
             Session::Mysql(session) => session.without().await,
@@ -203,8 +203,8 @@ impl Session {
 }
 
 /// The addresses of the database's host.
-pub(super) async fn addresses(place: &Place) -> Result<Vec<SocketAddr>, Trouble> {
-    let unknown = |why: String| Trouble::from(format!("the name {} is unknown: {why}", place.host));
+pub(super) async fn addresses(place: &DatabaseAddress) -> Result<Vec<SocketAddr>, SqlError> {
+    let unknown = |why: String| SqlError::from(format!("the name {} is unknown: {why}", place.host));
     let found: Vec<_> = tokio::net::lookup_host((place.host.as_str(), place.port))
         .await
         .map_err(|error| unknown(error.to_string()))?
@@ -213,7 +213,10 @@ pub(super) async fn addresses(place: &Place) -> Result<Vec<SocketAddr>, Trouble>
 }
 
 /// The result of a whole call, within its deadline.
-pub(super) async fn within<T>(place: &Place, call: impl Future<Output = Result<T, Trouble>>) -> Known<T> {
+pub(super) async fn within<T>(
+    place: &DatabaseAddress,
+    call: impl Future<Output = Result<T, SqlError>>,
+) -> Known<T> {
     match tokio::time::timeout(DEADLINE, call).await {
         Ok(Ok(value)) => Known::Yes(value),
         Ok(Err(trouble)) => Known::unknown(place.to_string(), trouble.text),

@@ -16,7 +16,7 @@ use tokio_postgres::tls::{ChannelBinding, TlsConnect};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use super::Place;
+use super::DatabaseAddress;
 use crate::edge::fs;
 
 /// The content of a file, or why there is none.
@@ -30,7 +30,7 @@ pub(super) fn file(path: &Path) -> Result<Vec<u8>, String> {
 
 /// The authorities that may sign the database's certificate; none when nothing is to be encrypted. Some systems trust
 /// certificates in forms that nobody can check: those are left out.
-pub(super) fn authorities(place: &Place) -> Result<Option<Vec<CertificateDer<'static>>>, String> {
+pub(super) fn authorities(place: &DatabaseAddress) -> Result<Option<Vec<CertificateDer<'static>>>, String> {
     let Some(path) = place.ca_file() else { return Ok(None) };
     let bytes = file(&path)?;
     let mut scratch = RootCertStore::empty();
@@ -49,7 +49,7 @@ pub(super) struct Connector(Option<(TlsConnector, ServerName<'static>)>);
 
 impl Connector {
     /// For this place.
-    pub(super) fn new(place: &Place) -> Result<Self, String> {
+    pub(super) fn new(place: &DatabaseAddress) -> Result<Self, String> {
         let Some(authorities) = authorities(place)? else { return Ok(Self(None)) };
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(authorities);
@@ -131,7 +131,7 @@ impl AsyncWrite for Encrypted {
 }
 
 /// What is wrong with the database's certificate, if that is why a connection failed.
-pub(super) fn refused(place: &Place, error: &(dyn Error + 'static)) -> Option<String> {
+pub(super) fn refused(place: &DatabaseAddress, error: &(dyn Error + 'static)) -> Option<String> {
     let mut next = Some(error);
     let error = loop {
         let error = next?;

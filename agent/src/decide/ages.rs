@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::heal::{
-    HealSeen, Judged, LeaveRequest, Own, Verdict, is_tried, judge, keeps_place, notice, on_their_way,
+    HealSeen, Judged, LeaveRequest, OwnServer, Verdict, is_tried, judge, keeps_place, notice, on_their_way,
     strangers,
 };
 use super::observed::Observed;
@@ -88,7 +88,7 @@ impl Ages {
             let strangers = members.map(|list| strangers(list, peers, &certificate.cluster_id, recovery));
             self.strangers(now, strangers);
             if let (Some(members), Known::Yes(nodes)) = (members, &heal.nodes) {
-                let own = Own { id: &seen.node.id, name: &seen.node.name };
+                let own = OwnServer { id: &seen.node.id, name: &seen.node.name };
                 let judged = judge(own, members, peers, heal);
                 let ordered = nodes.iter().filter(|node| node.order.is_some());
                 let (cluster, first) = (&certificate.cluster_id, &certificate.first_servers);
@@ -100,7 +100,7 @@ impl Ages {
                     .collect();
                 let voters = members.iter().filter(|member| !member.learner).count();
                 let named = judged.iter().map(|one| (one.name.as_str(), one.verdict));
-                self.look(now, named, on_way, Some(voters.cmp(&target)));
+                self.update(now, named, on_way, Some(voters.cmp(&target)));
                 verdicts = Some(judged);
             }
         }
@@ -110,7 +110,7 @@ impl Ages {
 
     /// Takes the verdicts by name, who is on its way, and how the number of voters compares with the wanted one (unknown keeps what
     /// was).
-    fn look<'a>(
+    fn update<'a>(
         &mut self,
         now: Duration,
         verdicts: impl IntoIterator<Item = (&'a str, Verdict)>,
@@ -188,7 +188,7 @@ mod tests {
         let mut watch = Ages::default();
         let at = Duration::from_secs;
         let mut look = |now, verdict, uneven| {
-            watch.look(at(now), [("a", verdict)], [], uneven);
+            watch.update(at(now), [("a", verdict)], [], uneven);
             let mut seen = HealSeen::default();
             watch.fill(&mut seen);
             (seen.since["a"].1, seen.uneven_since)

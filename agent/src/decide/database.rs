@@ -46,7 +46,7 @@ pub fn complete(seen: &mut Observed) {
 
 /// Why k3s may not run as a server here, as far as the database goes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Bar {
+pub(crate) enum Blocker {
     /// It does not answer: nothing is known of it.
     Silent(Why),
     /// It is not this cluster's, or k3s could not use it.
@@ -60,12 +60,12 @@ pub(crate) enum Bar {
 }
 
 /// Whether k3s may start as a server here. Always where k3s's own etcd keeps the cluster.
-pub(crate) fn bar(seen: &Observed) -> Option<Bar> {
+pub(crate) fn bar(seen: &Observed) -> Option<Blocker> {
     let database = match &seen.database {
         Known::Absent => return None,
         Known::Unknown(unread) => {
             let next = "start it, or correct k3s.datastore or its password file. k3s then serves by itself";
-            return Some(Bar::Silent(Why::new(Rule::DatastoreSilent, unread.to_string(), next)));
+            return Some(Blocker::Silent(Why::new(Rule::DatastoreSilent, unread.to_string(), next)));
         }
         Known::Yes(database) => database,
     };
@@ -75,34 +75,34 @@ pub(crate) fn bar(seen: &Observed) -> Option<Bar> {
             // Whatever token its keys have now: they may have been changed under a cluster that serves.
             (Some(uid), _) if cluster_of(uid) == certificate.cluster_id => database.restored.then(restored),
             // Who may not look finds nothing.
-            (None, Some(fault)) => Some(Bar::Silent(unfit(fault))),
-            (found, _) => Some(Bar::Wrong(replaced(found.as_deref()))),
+            (None, Some(fault)) => Some(Blocker::Silent(unfit(fault))),
+            (found, _) => Some(Blocker::Wrong(replaced(found.as_deref()))),
         };
     }
     if database.keys == Keys::Foreign {
         let detail = "the database holds a cluster that was created with another token";
         let next = "compare k3s.datastore and the token with those of the cluster's other machines; a new cluster needs an empty database";
-        return Some(Bar::Wrong(Why::new(Rule::DatastoreOtherToken, detail, next)));
+        return Some(Blocker::Wrong(Why::new(Rule::DatastoreOtherToken, detail, next)));
     }
-    if let Some(fault) = database.faults.iter().find(|fault| !is_bearable(fault)) {
-        return Some(Bar::Wrong(unfit(fault)));
+    if let Some(fault) = database.faults.iter().find(|fault| !is_tolerable(fault)) {
+        return Some(Blocker::Wrong(unfit(fault)));
     }
     match (database.keys, &database.founder) {
         (Keys::Saved, _) => None,
         (_, Some(founder)) if founder.node == seen.node.id.as_str() => None,
-        (_, None) => Some(Bar::Free),
-        (_, Some(founder)) => Some(Bar::Taken(taken(seen, &founder.node, &founder.name))),
+        (_, None) => Some(Blocker::Free),
+        (_, Some(founder)) => Some(Blocker::Taken(taken(seen, &founder.node, &founder.name))),
     }
 }
 
-fn restored() -> Bar {
+fn restored() -> Blocker {
     let detail = "the database was restored to an earlier state, and k3s still has the later one in memory";
     let next = "k3s is restarted on every server, so that no machine misses a change; no action is needed";
-    Bar::Restored(Why::new(Rule::DatastoreRestored, detail, next))
+    Blocker::Restored(Why::new(Rule::DatastoreRestored, detail, next))
 }
 
 /// Whether k3s can begin with this fault.
-fn is_bearable(fault: &Fault) -> bool {
+fn is_tolerable(fault: &Fault) -> bool {
     matches!(fault, Fault::Connections { .. } | Fault::Isolation)
 }
 
@@ -172,7 +172,7 @@ fn unfit(fault: &Fault) -> Why {
 /// What is worth saying while the cluster serves or is founded.
 pub(super) fn notes(seen: &Observed) -> Option<Why> {
     let faults = &seen.database.yes()?.faults;
-    faults.iter().find(|fault| is_bearable(fault) || matches!(fault, Fault::Steps(_))).map(unfit)
+    faults.iter().find(|fault| is_tolerable(fault) || matches!(fault, Fault::Steps(_))).map(unfit)
 }
 
 /// What a nominee does before it may start k3s in the database.
@@ -184,12 +184,14 @@ pub(super) fn before_founding(seen: &Observed) -> Option<Plan> {
         acts(Phase::Founding, why, vec![Act::HoldDatabase { instead }], SOON)
     };
     Some(match bar(seen)? {
-        Bar::Free => holds(None),
-        Bar::Taken(why) => match gone(seen) {
+        Blocker::Free => holds(None),
+        Blocker::Taken(why) => match gone(seen) {
             Some(founder) => holds(Some(founder.to_owned())),
             None => waits(Phase::Founding, why, WAITING),
         },
-        Bar::Silent(why) | Bar::Wrong(why) | Bar::Restored(why) => waits(Phase::Founding, why, WAITING),
+        Blocker::Silent(why) | Blocker::Wrong(why) | Blocker::Restored(why) => {
+            waits(Phase::Founding, why, WAITING)
+        }
     })
 }
 
@@ -235,16 +237,16 @@ pub(super) fn parked(seen: &Observed) -> Option<Plan> {
     }
     let running = matches!(seen.k3s.server_unit, Known::Yes(UnitSeen::Active | UnitSeen::Starting));
     match bar(seen)? {
-        Bar::Silent(_) if running => None,
-        Bar::Silent(why) => Some(waits(Phase::Degraded, why, SOON)),
-        Bar::Wrong(why) if running => Some(acts(Phase::Parked, why, vec![Act::Halt], SOON)),
-        Bar::Wrong(why) => Some(waits(Phase::Parked, why, SOON)),
-        Bar::Restored(why) => {
+        Blocker::Silent(_) if running => None,
+        Blocker::Silent(why) => Some(waits(Phase::Degraded, why, SOON)),
+        Blocker::Wrong(why) if running => Some(acts(Phase::Parked, why, vec![Act::Halt], SOON)),
+        Blocker::Wrong(why) => Some(waits(Phase::Parked, why, SOON)),
+        Blocker::Restored(why) => {
             let down = matches!(seen.k3s.server_unit, Known::Yes(UnitSeen::Inactive | UnitSeen::Failed));
             let step = if down { Act::RaiseDatabase } else { Act::Halt };
             Some(acts(Phase::Degraded, why, vec![step], SOON))
         }
-        Bar::Free | Bar::Taken(_) => None,
+        Blocker::Free | Blocker::Taken(_) => None,
     }
 }
 
@@ -349,7 +351,7 @@ pub(super) fn nobody_serves(seen: &Observed) -> Option<Why> {
 /// What stands first while the database keeps k3s from serving.
 pub(super) fn hinders(seen: &Observed) -> Option<Why> {
     match bar(seen)? {
-        Bar::Silent(why) | Bar::Wrong(why) | Bar::Taken(why) | Bar::Restored(why)
+        Blocker::Silent(why) | Blocker::Wrong(why) | Blocker::Taken(why) | Blocker::Restored(why)
             if seen.k3s.api != Known::Yes(true) =>
         {
             Some(why)

@@ -91,7 +91,7 @@ fn a_silent_founder_is_replaced_only_by_an_operators_word() {
     seen.database = database(Keys::Begun, Some(2));
     let plan = nominated(&mut seen, &ours);
     assert!(plan.why[0].next.contains("muster founding open --yes"), "{:?}", plan.why);
-    seen.door.opened = Some(OpenRequest {
+    seen.permission.opened = Some(OpenRequest {
         era: 1,
         until_ms: u64::MAX,
         reason: "node2 burnt".into(),
@@ -397,7 +397,7 @@ fn a_server_without_a_node_is_no_second_cluster_where_all_read_the_same_nodes() 
     for (datastore, strange) in [(Datastore::Database, false), (Datastore::Etcd, true)] {
         let node1 = MemberSeen { node: "node1".into(), learner: false, address: Some(address(1)), datastore };
         let members = [node1];
-        let own = crate::decide::heal::Own { id: &seen.node.id, name: &seen.node.name };
+        let own = crate::decide::heal::OwnServer { id: &seen.node.id, name: &seen.node.name };
         let judged = crate::decide::heal::judge(own, &members, &seen.peers.peers, &seen.heal);
         let found = judged.iter().any(|one| one.verdict == crate::decide::heal::Verdict::Stranger);
         assert_eq!(found, strange, "{judged:?}");
@@ -467,7 +467,7 @@ fn what_a_database_server_does_to_k3s_is_said() {
         };
         let mut seen = alone(&ours);
         seen.database = with(Keys::None);
-        assert_eq!(bar(&seen) == Some(Bar::Free), founds, "{fault:?}");
+        assert_eq!(bar(&seen) == Some(Blocker::Free), founds, "{fault:?}");
         // A cluster that is there goes on.
         let mut seen = member(&ours, true);
         seen.database = with(Keys::Saved);

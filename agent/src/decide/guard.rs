@@ -6,9 +6,9 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::database::{Bar, bar};
+use super::database::{Blocker, bar};
 use super::heal::guard::needed;
-use super::heal::quorum::{Change, needed as needed_of};
+use super::heal::quorum::{MemberChange, needed as needed_of};
 use super::heal::{NODELESS_ALONE, NodeSeen, RENEW_NOW, Reach, guard as remedy, is_back};
 use super::observed::Observed;
 use super::plan::{Act, K3sWanted};
@@ -60,7 +60,7 @@ impl GuardFacts {
             reach: Known::unknown("whether a server answers", unasked),
             node: Known::unknown("the Node", unasked),
             server_down: Known::unknown("whether k3s runs", unasked),
-            wrong_database: matches!(bar(seen), Some(Bar::Wrong(_) | Bar::Restored(_))),
+            wrong_database: matches!(bar(seen), Some(Blocker::Wrong(_) | Blocker::Restored(_))),
         }
     }
 }
@@ -197,7 +197,7 @@ fn restarts(facts: &GuardFacts) -> Result<(), Refusal> {
     }
     let quorum = needed(&facts.quorum, "the members of etcd")?;
     let voters = quorum.members.iter().filter(|member| !member.learner).count();
-    if voters == 1 { Ok(()) } else { quorum.allows(&Change::RemoveLiving(&facts.name)) }
+    if voters == 1 { Ok(()) } else { quorum.allows(&MemberChange::RemoveLiving(&facts.name)) }
 }
 
 /// Nobody needs a drill: every other voter must live, and they must be a majority of all.
@@ -239,7 +239,7 @@ fn removes(name: &str, address: IpAddr, seen_dead: bool, facts: &GuardFacts) -> 
         return Err(Refusal::no("it is this machine's own Node"));
     }
     let quorum = needed(&facts.quorum, "the members of etcd")?;
-    quorum.allows(&Change::RemoveDead(name))?;
+    quorum.allows(&MemberChange::RemoveDead(name))?;
     let node = match &facts.node {
         Known::Yes(node) => node,
         Known::Absent => return Ok(()),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::heal::quorum::{self, Change};
+use super::heal::quorum::{self, MemberChange};
 use super::heal::{self, Remedy};
 use super::plan::{Act, SOON, WAITING, acts, ask_members, discards, waits};
 use super::rules::{Case, Says, Step};
@@ -176,7 +176,7 @@ fn waits_for_another_one(case: &Case<'_>) -> Option<Says> {
 
 fn would_break_the_quorum(case: &Case<'_>) -> Option<Says> {
     let Case { seen, certificate, .. } = *case;
-    let change = Change::RemoveLiving(&seen.node.name);
+    let change = MemberChange::RemoveLiving(&seen.node.name);
     let cause = match quorum::allows(seen.k3s.members.yes()?, &seen.alive(certificate), &change) {
         Err(refusal) => refusal.to_string(),
         Ok(()) if seen.target(certificate).is_none() => "no other server that serves answers".to_owned(),

@@ -1,6 +1,6 @@
 //! A member of a cluster: keeps its configuration such that it can only ever join, keeps its unit enabled, and tells whether it serves.
 
-use super::heal::quorum::{self, Change};
+use super::heal::quorum::{self, MemberChange};
 use super::heal::{self, NodeSeen};
 use super::join::{give_up, removed, roles, server};
 use super::observed::UnitSeen;
@@ -178,8 +178,8 @@ fn comes_back(case: &Case<'_>, notes: Vec<Why>) -> Plan {
 /// Keeps k3s configured, enabled and started.
 fn keeps(case: &Case<'_>) -> Vec<Act> {
     let Case { seen, certificate, role, .. } = *case;
-    let server = server::running_through(seen, role, case.runs())
-        .or_else(|| server::lasting_server(seen, certificate));
+    let server =
+        server::running_through(seen, role, case.runs()).or_else(|| server::stable_server(seen, certificate));
     let wanted = K3sWanted::InCluster { role, server, ca: certificate.ca_hash.clone() };
     let stands = matches!(seen.unit_of(role), Known::Yes(UnitSeen::Inactive | UnitSeen::Failed));
     let start = stands.then_some(Act::Start { role });
@@ -203,7 +203,7 @@ fn frees_a_name(case: &Case<'_>) -> Option<Act> {
     if nodes.iter().any(|node| going(node) && quorum::may_go(members, &node.name)) {
         return None;
     }
-    quorum::allows(members, &seen.alive(certificate), &Change::RemoveDead(&newcomer.name)).ok()?;
+    quorum::allows(members, &seen.alive(certificate), &MemberChange::RemoveDead(&newcomer.name)).ok()?;
     Some(Act::RemoveNode {
         name: newcomer.name.clone(),
         address: newcomer.address,

@@ -10,6 +10,7 @@ mod database;
 mod drill;
 mod firewall;
 pub mod founding;
+mod gossip_mode;
 pub mod guard;
 pub mod heal;
 mod join;
@@ -24,7 +25,6 @@ mod report;
 mod retired;
 mod rules;
 mod settled;
-mod speech;
 #[cfg(test)]
 pub(crate) mod tests;
 mod view;
@@ -35,14 +35,14 @@ pub use ages::Ages;
 pub(crate) use ages::lasts;
 pub(crate) use database::bar;
 pub use database::{cluster_of, complete as complete_by_database};
-pub(crate) use founding::{door_said, word_to_restore};
+pub(crate) use founding::{permission_claim, requested_backup};
+pub use gossip_mode::{gossips_at_start, should_gossip};
 pub use observed::{
     AddressSeen, AnnulRequest, Binary, DiscoverySeen, HostSeen, K3sSeen, NodeFacts, Observed, SourceSeen,
     UnitSeen, Watch,
 };
 pub use plan::{Act, K3sWanted, Plan};
 pub use report::{Outcome, Report};
-pub use speech::{speaks, speaks_first};
 pub use view::says_removed;
 
 use plan::{WAITING, waits};

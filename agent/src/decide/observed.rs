@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::heal::HealSeen;
 use crate::core::{CaHash, ClusterId, Datastore, Known, MemberSeen, NodeId, Why};
 use crate::database::DatabaseSeen;
-use crate::founding::{DoorSeen, Shared};
+use crate::founding::{HashedParameters, PermissionSeen};
 use crate::gossip::PeerView;
 use crate::ledger::Record;
 
@@ -28,7 +28,7 @@ pub struct Observed {
     /// An operator's word that the certificate of an era will never serve.
     pub annul: Option<AnnulRequest>,
     /// What decides whether a founding may begin.
-    pub door: DoorSeen,
+    pub permission: PermissionSeen,
     /// The host's fitness.
     pub host: HostSeen,
     /// The floating address, and a balancer's own; none where there is neither.
@@ -36,7 +36,7 @@ pub struct Observed {
     /// The others.
     pub peers: Arc<PeerView>,
     /// What every node must share, as this node has it.
-    pub shared: Arc<Shared>,
+    pub shared: Arc<HashedParameters>,
     /// What the agent remembers of its own watching.
     pub watch: Watch,
     /// Addresses asked for `/cacerts` in the last seconds.

@@ -6,7 +6,7 @@ use super::*;
 use crate::core::{Datastore, LogEnd, MemberSeen, NodeReady, Recovery, Rule};
 use crate::decide::heal::{Held, NodeSeen};
 use crate::decide::recover::{FoldRequest, RecoverRequest, ResetSeen};
-use crate::gossip::vouch;
+use crate::gossip::recovery_signature;
 use crate::identity::NodeKey;
 use crate::k3s::gate::GateLedger;
 use crate::ledger::{Fold, RecoveryStep, Remembered};
@@ -161,7 +161,7 @@ fn says(seen: &mut Observed, by: u8, decision: Recovery, ours: &Settings) {
 fn signed(seen: &mut Observed, voter: bool) -> Recovery {
     let key = NodeKey::generate().unwrap();
     let mut decision = Recovery { survivor: key.id().clone(), ..recovery(1, 2) };
-    vouch::sign(&mut decision, &seen.record.cluster, &key);
+    recovery_signature::sign(&mut decision, &seen.record.cluster, &key);
     let (_, kept) = met(9, voter);
     record(seen).peers.insert(key.id().clone(), kept);
     decision
@@ -334,7 +334,7 @@ fn an_operator_goes_back_to_a_backup_although_the_cluster_has_a_quorum() {
         let mut decision = Recovery { restores, ..recovery(1, 2) };
         let key = NodeKey::generate().unwrap();
         decision.survivor = key.id().clone();
-        vouch::sign(&mut decision, &seen.record.cluster, &key);
+        recovery_signature::sign(&mut decision, &seen.record.cluster, &key);
         record(&mut seen).peers.insert(key.id().clone(), met(9, voter).1);
         says(&mut seen, 3, decision, &ours);
         seen.k3s.voter = Known::Yes(true);
@@ -871,7 +871,7 @@ impl World {
         Err(Died)
     }
 
-    fn look(&self) -> Observed {
+    fn observed(&self) -> Observed {
         let ours = &self.ours;
         let mut seen = stranded(ours);
         seen.now = Duration::from_secs(self.now);
@@ -932,7 +932,7 @@ impl World {
     }
 
     fn tick(&mut self) -> Result<(), Died> {
-        let seen = self.look();
+        let seen = self.observed();
         let plan = decide(&seen, &self.ours);
         if let Some(next) = plan.commit {
             self.line()?;
@@ -1045,7 +1045,7 @@ fn a_reset_that_never_makes_a_cluster_of_one_waits_for_a_person() {
     let mut world = World::new(&ours, &[End::Lies; 9], None);
     assert!(!world.run());
     assert_eq!(world.done, 3);
-    let plan = decide(&world.look(), &ours);
+    let plan = decide(&world.observed(), &ours);
     assert_eq!(rule(&plan), "recovery-not-alone");
 }
 

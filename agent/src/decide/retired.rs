@@ -47,7 +47,7 @@ mod tests {
     use super::super::decide;
     use super::super::tests::{alone, certified, claim, hears, record, rule, settings, view};
     use super::*;
-    use crate::gossip::{Claim, TokenSaid};
+    use crate::gossip::{Claim, TokenClaim};
 
     #[test]
     fn a_machine_with_a_retired_token_creates_no_cluster_for_ever() {
@@ -73,7 +73,7 @@ mod tests {
     fn one_that_was_told_stops_the_others_with_the_same_token() {
         let ours = settings(&[]);
         let mut seen = alone(&ours);
-        let token = TokenSaid { retired: true, ..TokenSaid::default() };
+        let token = TokenClaim { retired: true, ..TokenClaim::default() };
         hears(&mut seen, Claim { token, ..claim(2, &ours) }, &ours);
         assert_eq!(rule(&decide(&seen, &ours)), "token-retired");
     }

@@ -65,7 +65,7 @@ impl Observed {
 
     /// Whether this machine may join through another one. Who was told where to go listens to that server alone, until that one is itself
     /// on its way into the cluster: then it stands for no other.
-    pub(super) fn heeds(&self, claim: &Claim) -> bool {
+    pub(super) fn may_join_through(&self, claim: &Claim) -> bool {
         let Some(fold) = &self.record.fold else { return true };
         let left = |one: &Claim| one.role == Role::Agent || one.phase == Phase::Joining;
         fold.address == claim.address || self.live().any(|one| one.address == fold.address && left(one))
@@ -75,7 +75,7 @@ impl Observed {
     pub(super) fn target<'a>(&'a self, certificate: &Certificate) -> Option<&'a Claim> {
         self.live()
             .filter(|claim| claim.serves() && claim.is_of(&certificate.cluster_id) && self.is_current(claim))
-            .filter(|claim| self.heeds(claim))
+            .filter(|claim| self.may_join_through(claim))
             .max_by_key(|claim| (claim.owner == certificate.founder, Reverse(&claim.owner)))
     }
 
@@ -103,7 +103,7 @@ impl Observed {
     /// Where an operator allowed this founding, if one did: here, or on a live peer.
     pub(super) fn opened(&self) -> Option<&str> {
         let era = self.record.era;
-        if self.door.opened.as_ref().is_some_and(|word| word.era == era) {
+        if self.permission.opened.as_ref().is_some_and(|request| request.era == era) {
             return Some(&self.node.name);
         }
         self.live().find(|claim| claim.opens(era)).map(|claim| &*claim.name)
@@ -203,11 +203,11 @@ pub(super) fn is_server(record: &Record) -> bool {
 
 /// Whether k3s says that its cluster has removed this member, or never took it in.
 pub fn says_removed(trouble: &[Why]) -> bool {
-    word_of_removal(trouble).is_some()
+    removal_notice(trouble).is_some()
 }
 
 /// What k3s says of that.
-pub(super) fn word_of_removal(trouble: &[Why]) -> Option<&Why> {
+pub(super) fn removal_notice(trouble: &[Why]) -> Option<&Why> {
     trouble.iter().find(|why| why.is_any(&REMOVED))
 }
 

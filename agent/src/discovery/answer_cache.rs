@@ -16,11 +16,11 @@ pub const LONGEST: Duration = Duration::from_secs(24 * 60 * 60);
 const MOST: usize = 256;
 
 /// Addresses, and the time of the answer.
-type Answer = (Vec<SocketAddr>, Instant);
+type CachedAnswer = (Vec<SocketAddr>, Instant);
 
 /// Answers by name.
 #[derive(Default)]
-pub struct AnswerCache(Mutex<BTreeMap<String, Answer>>);
+pub struct AnswerCache(Mutex<BTreeMap<String, CachedAnswer>>);
 
 impl AnswerCache {
     /// Stores a good answer. `since` is the time of its oldest part.

@@ -41,7 +41,7 @@ impl Dns {
 }
 
 /// What one name gave.
-struct Answer {
+struct DnsAnswer {
     addresses: Vec<SocketAddr>,
     until: Instant,
     /// The time of its oldest part. That is now, unless earlier answers replace failed ones.
@@ -71,7 +71,7 @@ impl Source for Dns {
         let mut lookups = tokio::task::JoinSet::new();
         for name in &self.settings.names {
             let (name, six) = (name.clone(), context.own.is_ipv6());
-            let asked = Asked { resolver: resolver.clone(), kept: Arc::clone(&self.kept), six };
+            let asked = DnsQuery { resolver: resolver.clone(), kept: Arc::clone(&self.kept), six };
             let port = self.port;
             lookups.spawn(async move { asked.resolve(&name, port).await });
         }
@@ -128,15 +128,15 @@ fn resolver(settings: &DnsSettings) -> Result<TokioResolver, String> {
     builder.build().map_err(|error| error.to_string())
 }
 
-struct Asked {
+struct DnsQuery {
     resolver: TokioResolver,
     kept: Arc<AnswerCache>,
     six: bool,
 }
 
-impl Asked {
+impl DnsQuery {
     /// A name's answer, or the last good one when it fails.
-    async fn resolve(&self, name: &str, port: u16) -> Result<Answer, String> {
+    async fn resolve(&self, name: &str, port: u16) -> Result<DnsAnswer, String> {
         if name.starts_with('_') {
             let answer = self.service(name).await;
             return self.or_cached(name, name, answer);
@@ -145,7 +145,7 @@ impl Asked {
     }
 
     /// The targets of a service. If one fails, its earlier addresses stay, and the others are not affected.
-    async fn service(&self, name: &str) -> Result<Answer, String> {
+    async fn service(&self, name: &str) -> Result<DnsAnswer, String> {
         let lookup = match self.resolver.lookup(absolute(name), RecordType::SRV).await {
             Ok(lookup) => lookup,
             Err(error) => return self.nothing(name, &error).await,
@@ -194,7 +194,7 @@ impl Asked {
     }
 
     /// The addresses of a name, or its last good ones when it fails.
-    async fn hosts(&self, name: &str, port: u16) -> Result<Answer, String> {
+    async fn hosts(&self, name: &str, port: u16) -> Result<DnsAnswer, String> {
         let key = format!("{name}:{port}");
         let kind = if self.six { RecordType::AAAA } else { RecordType::A };
         let lookup = match self.resolver.lookup(absolute(name), kind).await {
@@ -211,7 +211,12 @@ impl Asked {
         self.or_cached(&key, name, Ok(answered(addresses, valid(lookup.valid_until()))))
     }
 
-    fn or_cached(&self, key: &str, name: &str, answer: Result<Answer, String>) -> Result<Answer, String> {
+    fn or_cached(
+        &self,
+        key: &str,
+        name: &str,
+        answer: Result<DnsAnswer, String>,
+    ) -> Result<DnsAnswer, String> {
         let cause = match answer {
             Ok(answer) => {
                 self.kept.keep(key, &answer.addresses, answer.since);
@@ -221,12 +226,12 @@ impl Asked {
         };
         let (addresses, since) = self.kept.last(key).ok_or_else(|| cause.clone())?;
         let failed = vec![answer_cache::note(&cause, since)];
-        Ok(Answer { addresses, until: Instant::now(), since, fresh: false, failed })
+        Ok(DnsAnswer { addresses, until: Instant::now(), since, fresh: false, failed })
     }
 
     /// If a name does not exist or has no records, that is an answer: no addresses. For a circle of aliases
     /// the resolver reports the same, but that is an error.
-    async fn nothing(&self, name: &str, error: &NetError) -> Result<Answer, String> {
+    async fn nothing(&self, name: &str, error: &NetError) -> Result<DnsAnswer, String> {
         if !error.is_no_records_found() {
             return Err(error.to_string());
         }
@@ -251,8 +256,8 @@ impl Asked {
     }
 }
 
-fn answered(addresses: Vec<SocketAddr>, until: Instant) -> Answer {
-    Answer { addresses, until, since: Instant::now(), fresh: true, failed: Vec::new() }
+fn answered(addresses: Vec<SocketAddr>, until: Instant) -> DnsAnswer {
+    DnsAnswer { addresses, until, since: Instant::now(), fresh: true, failed: Vec::new() }
 }
 
 fn valid(until: std::time::Instant) -> Instant {

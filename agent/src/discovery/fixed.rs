@@ -90,15 +90,15 @@ async fn resolve(name: &str, port: u16) -> Result<Vec<SocketAddr>, String> {
 }
 
 /// Returns the peers in the ledger.
-pub type Memory = dyn Fn() -> Result<Vec<SocketAddr>, String> + Send + Sync;
+pub type LedgerSource = dyn Fn() -> Result<Vec<SocketAddr>, String> + Send + Sync;
 
 /// The peers in the ledger. With them a cold start works even if every other source fails.
-pub(super) struct Remembered {
-    pub(super) memory: Box<Memory>,
+pub(super) struct LedgerPeers {
+    pub(super) memory: Box<LedgerSource>,
 }
 
 #[async_trait]
-impl Source for Remembered {
+impl Source for LedgerPeers {
     fn name(&self) -> String {
         "remembered".to_owned()
     }

@@ -35,7 +35,7 @@ use tokio::sync::{mpsc, watch};
 
 pub use run::{Discovery, DiscoveryInputs, GroupSize};
 pub use sources::{SourceInputs, sources};
-pub use table::{Report, SourceReport, lookup_once, report_table};
+pub use table::{DiscoveryReport, SourceReport, lookup_once, report_table};
 
 /// The most addresses from one source. A longer list is a mistake or an attack.
 pub const MOST_OF_ONE: usize = 1_024;

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use super::cloud::{self, Cloud};
-use super::fixed::Memory;
+use super::fixed::LedgerSource;
 use super::{Source, dns, exec, file, fixed, mdns, sweep};
 use crate::config::Settings;
 use crate::edge::clock;
@@ -33,8 +33,8 @@ pub fn sources(settings: &Settings, inputs: SourceInputs) -> Vec<Box<dyn Source>
     if !settings.seeds.is_empty() {
         sources.push(Box::new(fixed::Static::new(settings.seeds.clone())));
     }
-    let memory: Box<Memory> = memory;
-    sources.push(Box::new(fixed::Remembered { memory }));
+    let memory: Box<LedgerSource> = memory;
+    sources.push(Box::new(fixed::LedgerPeers { memory }));
     if let Some(settings) = &discovery.dns {
         sources.push(Box::new(dns::Dns::new(settings.clone(), port)));
     }

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::pace::Pace;
 use super::{Failure, Found, LookupContext, MOST_OF_ONE, Origin, Source};
-use crate::config::{Network, SweepNetwork, SweepSettings};
+use crate::config::{Cidr, SweepNetwork, SweepSettings};
 use crate::edge::netif;
 use crate::gossip::Prober;
 
@@ -31,7 +31,7 @@ pub trait Routes: Send + Sync {
     ///
     /// # Errors
     /// When it is unknown.
-    fn local(&self, own: IpAddr) -> Result<(Network, u32), String>;
+    fn local(&self, own: IpAddr) -> Result<(Cidr, u32), String>;
     /// The source address of a datagram to this address.
     fn source(&self, to: SocketAddr) -> Option<IpAddr>;
 }
@@ -39,9 +39,9 @@ pub trait Routes: Send + Sync {
 pub struct KernelRoutes;
 
 impl Routes for KernelRoutes {
-    fn local(&self, own: IpAddr) -> Result<(Network, u32), String> {
+    fn local(&self, own: IpAddr) -> Result<(Cidr, u32), String> {
         let (prefix, index) = netif::network_of(own)?;
-        Ok((Network::around(own, prefix), index))
+        Ok((Cidr::around(own, prefix), index))
     }
 
     fn source(&self, to: SocketAddr) -> Option<IpAddr> {
@@ -66,7 +66,7 @@ pub(super) struct Sweep {
 /// start + n * step` modulo the number of addresses, with a step that is coprime to it, visits each once.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SweepOrder {
-    networks: Vec<Network>,
+    networks: Vec<Cidr>,
     total: u64,
     step: u64,
     start: u64,
@@ -76,7 +76,7 @@ pub struct SweepOrder {
 impl SweepOrder {
     /// A pass over these networks.
     #[must_use]
-    pub fn over(networks: Vec<Network>, dice: u64) -> Self {
+    pub fn over(networks: Vec<Cidr>, dice: u64) -> Self {
         let total: u64 = networks.iter().map(|network| network.hosts()).sum();
         let mut step = ((dice >> 32) % total.max(1)) | 1;
         while gcd(step, total.max(1)) != 1 {
@@ -215,8 +215,8 @@ impl Sweep {
         }
     }
 
-    fn networks(&self, own: IpAddr) -> Result<Vec<Network>, Failure> {
-        let mut networks: Vec<Network> = Vec::new();
+    fn networks(&self, own: IpAddr) -> Result<Vec<Cidr>, Failure> {
+        let mut networks: Vec<Cidr> = Vec::new();
         for wanted in &self.settings.networks {
             let network = match wanted {
                 SweepNetwork::Local => self.routes.local(own).map_err(Failure::new)?.0,

@@ -7,14 +7,14 @@ use super::*;
 use crate::gossip::GossipKeys;
 use crate::gossip::seal::Sealer;
 
-fn network(text: &str, prefix: u8) -> Network {
-    Network::around(text.parse().unwrap(), prefix)
+fn network(text: &str, prefix: u8) -> Cidr {
+    Cidr::around(text.parse().unwrap(), prefix)
 }
 
 struct Loopback;
 
 impl Routes for Loopback {
-    fn local(&self, _own: IpAddr) -> Result<(Network, u32), String> {
+    fn local(&self, _own: IpAddr) -> Result<(Cidr, u32), String> {
         Ok((network("10.0.0.1", 8), 1))
     }
     fn source(&self, _to: SocketAddr) -> Option<IpAddr> {
@@ -45,7 +45,7 @@ async fn holder(key: u8, at: SocketAddr) -> (SocketAddr, mpsc::UnboundedReceiver
     (at, told)
 }
 
-async fn sweep(port: u16, networks: Vec<Network>) -> Sweep {
+async fn sweep(port: u16, networks: Vec<Cidr>) -> Sweep {
     let keys = GossipKeys::single([1; 32]);
     let any = SocketAddr::from(([0, 0, 0, 0], 0));
     Sweep {

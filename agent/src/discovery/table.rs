@@ -28,7 +28,7 @@ pub struct SourceReport {
 }
 
 #[derive(Debug, Clone, Serialize)]
-pub struct Report {
+pub struct DiscoveryReport {
     /// Every source, in the order of the configuration.
     pub sources: Vec<SourceReport>,
     /// The addresses that would be greeted, the best first.
@@ -44,7 +44,7 @@ pub struct Report {
 }
 
 /// Asks all sources once, in parallel.
-pub async fn lookup_once(sources: Vec<Box<dyn Source>>, own: SocketAddr) -> Report {
+pub async fn lookup_once(sources: Vec<Box<dyn Source>>, own: SocketAddr) -> DiscoveryReport {
     // Nothing stops a search here.
     let (_keep, enough) = watch::channel(false);
     let mut lookups = Vec::new();
@@ -101,7 +101,7 @@ pub async fn lookup_once(sources: Vec<Box<dyn Source>>, own: SocketAddr) -> Repo
         })
         .collect();
     let facts = merge::facts(&facts, own.ip());
-    Report {
+    DiscoveryReport {
         candidates: merge::merge(&answers, own),
         sources: rows,
         zone: facts.zone,
@@ -119,7 +119,7 @@ fn millis(duration: std::time::Duration) -> u64 {
 const SHOWN: usize = 8;
 
 #[must_use]
-pub fn report_table(report: &Report) -> String {
+pub fn report_table(report: &DiscoveryReport) -> String {
     let mut rows = vec![["SOURCE", "ANSWER", "AGE", "ERROR"].map(str::to_owned)];
     for lookup in &report.sources {
         let answer = match &lookup.addresses {

@@ -56,7 +56,7 @@ impl Answers {
 
 /// What the client saw.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Seen {
+pub struct ClientReport {
     /// The addresses that it used, one after the other when one fails.
     pub through: Vec<String>,
     /// Its reads.
@@ -65,7 +65,7 @@ pub struct Seen {
     pub writes: Answers,
 }
 
-impl Seen {
+impl ClientReport {
     /// For people.
     #[must_use]
     pub fn text(&self) -> String {
@@ -84,27 +84,27 @@ impl Seen {
 }
 
 /// The client.
-pub struct Client {
+pub struct DrillClient {
     paths: Paths,
     /// Addresses of the API, as URLs.
-    doors: Vec<String>,
+    endpoints: Vec<String>,
     /// The one in use.
-    door: usize,
+    endpoint: usize,
     /// What it writes as the holder of the Lease.
     pub holder: String,
-    last: Option<lease::Seen>,
+    last: Option<lease::LeaseSeen>,
 }
 
-impl Client {
+impl DrillClient {
     /// A client of this server, with its certificate.
     #[must_use]
-    pub fn new(paths: &Paths, doors: Vec<String>, holder: String) -> Self {
-        Self { paths: paths.clone(), doors, door: 0, holder, last: None }
+    pub fn new(paths: &Paths, endpoints: Vec<String>, holder: String) -> Self {
+        Self { paths: paths.clone(), endpoints, endpoint: 0, holder, last: None }
     }
 
     fn api<'a>(&self, http: &'a Http) -> Result<KubeApi<'a>, String> {
-        let door = self.doors.get(self.door).ok_or("there is no other server")?;
-        match KubeApi::through(http, K3sRole::Server, &self.paths, door) {
+        let endpoint = self.endpoints.get(self.endpoint).ok_or("there is no other server")?;
+        match KubeApi::through(http, K3sRole::Server, &self.paths, endpoint) {
             Known::Yes(api) => Ok(api),
             Known::Absent => Err("this server has no admin certificate".to_owned()),
             Known::Unknown(unread) => Err(unread.to_string()),
@@ -115,9 +115,9 @@ impl Client {
     ///
     /// # Errors
     /// The API does not answer.
-    pub async fn look(&mut self) -> Result<Option<lease::Seen>, String> {
+    pub async fn read_lease(&mut self) -> Result<Option<lease::LeaseSeen>, String> {
         let mut cause = String::new();
-        for _ in 0..TRIES * self.doors.len().max(1) {
+        for _ in 0..TRIES * self.endpoints.len().max(1) {
             let http = Http::new();
             match self.api(&http)?.lease(LEASE).await {
                 Known::Yes(seen) => return Ok(Some(seen)),
@@ -134,7 +134,7 @@ impl Client {
     ///
     /// # Errors
     /// The API does not take it.
-    pub async fn write(&mut self, over: Option<&lease::Seen>, holder: &str) -> Result<bool, String> {
+    pub async fn write(&mut self, over: Option<&lease::LeaseSeen>, holder: &str) -> Result<bool, String> {
         let http = Http::new();
         let written = self.api(&http)?.write_lease(LEASE, over, holder, &clock::wall_text(), STALE).await;
         match written {
@@ -182,15 +182,15 @@ impl Client {
     }
 
     /// The Lease, and whether its holder lives: it writes all the time. No clock is compared between machines.
-    async fn holder_now(&mut self) -> Result<(Option<lease::Seen>, bool), String> {
-        let first = self.look().await?;
+    async fn holder_now(&mut self) -> Result<(Option<lease::LeaseSeen>, bool), String> {
+        let first = self.read_lease().await?;
         let Some(before) = first.as_ref().filter(|seen| !seen.holder.is_empty()) else {
             return Ok((first, false));
         };
         let until = clock::since_boot() + STALE;
         while clock::since_boot() < until {
             tokio::time::sleep(PAUSE).await;
-            let seen = self.look().await?;
+            let seen = self.read_lease().await?;
             if seen.as_ref().is_none_or(|seen| seen.holder.is_empty()) {
                 return Ok((seen, false));
             }
@@ -203,7 +203,7 @@ impl Client {
 
     /// Gives the Lease back.
     pub async fn end(&mut self) {
-        if let Ok(Some(seen)) = self.look().await
+        if let Ok(Some(seen)) = self.read_lease().await
             && seen.holder == self.holder
         {
             // Otherwise it runs out.
@@ -212,8 +212,8 @@ impl Client {
     }
 
     /// Reads and writes until it is dropped. Each look makes a connection of its own, as `kubectl` does.
-    pub async fn use_api(&mut self, seen: &mut Seen) -> Infallible {
-        seen.through.clone_from(&self.doors);
+    pub async fn use_api(&mut self, seen: &mut ClientReport) -> Infallible {
+        seen.through.clone_from(&self.endpoints);
         loop {
             if !self.turn(seen).await {
                 self.next();
@@ -223,7 +223,7 @@ impl Client {
     }
 
     /// One read and one write; true when both had an answer.
-    async fn turn(&mut self, seen: &mut Seen) -> bool {
+    async fn turn(&mut self, seen: &mut ClientReport) -> bool {
         let http = Http::new();
         let Ok(api) = self.api(&http) else { return false };
         let sent = clock::since_boot();
@@ -244,7 +244,7 @@ impl Client {
     }
 
     fn next(&mut self) {
-        self.door = (self.door + 1) % self.doors.len().max(1);
+        self.endpoint = (self.endpoint + 1) % self.endpoints.len().max(1);
     }
 }
 

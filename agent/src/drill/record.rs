@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::Seen;
+use super::ClientReport;
 use crate::edge::fs::{self, FsError};
 use crate::report::span;
 
 /// How it went.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Outcome {
+pub enum DrillOutcome {
     /// It was not begun.
     Refused,
     /// It runs, or its command was ended in the middle.
@@ -25,7 +25,7 @@ pub enum Outcome {
 
 /// One drill.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Record {
+pub struct DrillRecord {
     /// Which: server, balancer, quorum or restore.
     pub drill: String,
     /// The machine on which it ran.
@@ -33,13 +33,13 @@ pub struct Record {
     /// When it began, seconds since 1970.
     pub began_unix: i64,
     /// How it went.
-    pub outcome: Outcome,
+    pub outcome: DrillOutcome,
     /// What happened, one sentence each.
     #[serde(default)]
     pub said: Vec<String>,
     /// What a client saw.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub client: Option<Seen>,
+    pub client: Option<ClientReport>,
     /// How long after the end of the outage the cluster was well again, in seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub well_after_seconds: Option<u64>,
@@ -49,7 +49,7 @@ fn path(state_dir: &Path) -> PathBuf {
     state_dir.join("last-drill.json")
 }
 
-impl Record {
+impl DrillRecord {
     /// Keeps it in place of the last one.
     ///
     /// # Errors
@@ -81,10 +81,10 @@ impl Record {
     pub fn result(&self, now_unix: i64) -> String {
         let ago = span(now_unix.saturating_sub(self.began_unix).max(0).unsigned_abs());
         let outcome = match self.outcome {
-            Outcome::Refused => "refused",
-            Outcome::Running => "not finished",
-            Outcome::Passed => "passed",
-            Outcome::Failed => "failed",
+            DrillOutcome::Refused => "refused",
+            DrillOutcome::Running => "not finished",
+            DrillOutcome::Passed => "passed",
+            DrillOutcome::Failed => "failed",
         };
         let mut text = format!("Drill {} on {}, {ago} ago: {outcome}\n", self.drill, self.node);
         if let Some(seen) = &self.client {
@@ -104,18 +104,18 @@ mod tests {
     #[test]
     fn the_last_drill_can_be_read_again() {
         let room = tempfile::tempdir().unwrap();
-        assert_eq!(Record::last(room.path()).unwrap(), None);
-        let record = Record {
+        assert_eq!(DrillRecord::last(room.path()).unwrap(), None);
+        let record = DrillRecord {
             drill: "server".to_owned(),
             node: "node1".to_owned(),
             began_unix: 1_000,
-            outcome: Outcome::Running,
+            outcome: DrillOutcome::Running,
             said: vec!["k3s stops.".to_owned()],
             client: None,
             well_after_seconds: Some(7),
         };
         record.keep(room.path()).unwrap();
-        let last = Record::last(room.path()).unwrap().unwrap();
+        let last = DrillRecord::last(room.path()).unwrap().unwrap();
         assert_eq!(last, record);
         assert_eq!(
             last.text(1_060),

@@ -12,7 +12,7 @@ use reqwest::{Method, Url};
 use roxmltree::Document;
 
 use super::clock;
-use super::sigv4::{self, SignedRequest, Signer};
+use super::sigv4::{self, RequestSigner, SignedRequest};
 use super::web::{Web, WebRequest, WebResponse};
 use crate::core::{Secret, brief, url_encoded};
 
@@ -167,8 +167,13 @@ impl Bucket {
             let mut signed =
                 vec![("host", host.as_str()), ("x-amz-content-sha256", &sum), ("x-amz-date", &date)];
             signed.extend(keys.session.as_ref().map(|session| ("x-amz-security-token", session.expose())));
-            let signer =
-                Signer { key_id: &keys.id, secret: &keys.secret, region: &region, service: "s3", unix };
+            let signer = RequestSigner {
+                key_id: &keys.id,
+                secret: &keys.secret,
+                region: &region,
+                service: "s3",
+                unix,
+            };
             let request =
                 SignedRequest { method: method.as_str(), path: &path, query, headers: &signed, body };
             let authorization = Secret::new(sigv4::authorization(&signer, &request));

@@ -6,7 +6,7 @@ use crate::core::{Secret, url_encoded};
 use crate::edge::clock;
 
 /// Who signs, for what, when.
-pub struct Signer<'a> {
+pub struct RequestSigner<'a> {
     pub key_id: &'a str,
     pub secret: &'a Secret,
     pub region: &'a str,
@@ -30,7 +30,7 @@ pub struct SignedRequest<'a> {
 
 /// The value of the `authorization` header.
 #[must_use]
-pub fn authorization(signer: &Signer<'_>, request: &SignedRequest<'_>) -> String {
+pub fn authorization(signer: &RequestSigner<'_>, request: &SignedRequest<'_>) -> String {
     let sha = |bytes: &[u8]| hex::encode(digest::digest(&digest::SHA256, bytes));
     let mut headers: Vec<(&str, String)> = request
         .headers
@@ -71,7 +71,7 @@ mod tests {
 
     fn signature(service: &str, request: &SignedRequest<'_>) -> String {
         let secret = Secret::new("wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY".to_owned());
-        let signer = Signer {
+        let signer = RequestSigner {
             key_id: "AKIDEXAMPLE",
             secret: &secret,
             region: "us-east-1",

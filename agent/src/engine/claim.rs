@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use crate::config::Settings;
 use crate::core::{Known, Phase, Rule};
-use crate::decide::{Observed, Plan, door_said, heal, word_to_restore};
-use crate::founding::Shared;
-use crate::gossip::{Ask, Claim, Fitness, RestartSaid, Role, TokenSaid};
+use crate::decide::{Observed, Plan, heal, permission_claim, requested_backup};
+use crate::founding::HashedParameters;
+use crate::gossip::{Ask, Claim, Fitness, RestartClaim, Role, TokenClaim};
 use crate::identity::IdentityHashes;
 use crate::ledger::{Data, Record};
 
@@ -17,7 +17,7 @@ pub struct ClaimInput {
     /// The claim; generation and counter are those of the last one.
     pub claim: Claim,
     /// The parameters by name.
-    pub shared: Arc<Shared>,
+    pub shared: Arc<HashedParameters>,
 }
 
 impl ClaimInput {
@@ -61,7 +61,7 @@ impl ClaimInput {
             // Data that are still being moved aside may still be served: only what has been moved is fenced.
             fenced: record.recovery.is_some()
                 && !matches!(record.data, Data::Discarding { .. } | Data::Recovering { .. }),
-            door: door_said(seen, settings, record),
+            door: permission_claim(seen, settings, record),
             phase: plan.phase,
             role,
             voter: fact(&seen.k3s.voter).filter(|_| server),
@@ -70,15 +70,15 @@ impl ClaimInput {
             // Who publishes it knows the machine.
             identity_hashes: IdentityHashes::default(),
             k3s_version: None,
-            restart: restart_said(seen, record, in_cluster.then_some(role)),
+            restart: restart_claim(seen, record, in_cluster.then_some(role)),
             // Who publishes it knows the tokens.
-            token: TokenSaid { retired: !certified && says_retired(plan), ..TokenSaid::default() },
+            token: TokenClaim { retired: !certified && says_retired(plan), ..TokenClaim::default() },
             pods_by_route: false,
             balances: settings.balances && record.data == Data::None,
             answers: true,
             ending: seen.heal.notice.is_some(),
             backup: None,
-            restores: word_to_restore(seen).filter(|_| record.certificate.is_none()),
+            restores: requested_backup(seen).filter(|_| record.certificate.is_none()),
             asks,
             why: asks.map_or_else(|| blocking(plan), |asks| asks.rule().into()),
         };
@@ -87,10 +87,10 @@ impl ClaimInput {
 }
 
 /// What it says of restarts by plan.
-fn restart_said(seen: &Observed, record: &Record, role: Option<Role>) -> RestartSaid {
-    let Some(role) = role else { return RestartSaid::default() };
+fn restart_claim(seen: &Observed, record: &Record, role: Option<Role>) -> RestartClaim {
+    let Some(role) = role else { return RestartClaim::default() };
     let server = role == Role::Server;
-    RestartSaid {
+    RestartClaim {
         due: heal::is_due(seen),
         next: seen.heal.release.next.clone(),
         wanted: record.wanted().cloned().filter(|_| server),

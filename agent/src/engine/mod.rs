@@ -13,7 +13,7 @@ use std::time::Duration;
 
 pub use crate::decide::{Outcome, Report};
 pub use claim::ClaimInput;
-pub use remedy::{Hands, Member, NodeChange, carry_out};
+pub use remedy::{ClusterOps, EtcdMember, NodeChange, carry_out};
 pub use watch::Watcher;
 
 use crate::config::Settings;

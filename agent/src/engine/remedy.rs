@@ -12,7 +12,7 @@ use crate::decide::heal::{NodeSeen, Remedy};
 
 /// A member of etcd, with the number by which it is removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Member {
+pub struct EtcdMember {
     /// etcd's own number for it.
     pub id: u64,
     /// The rest.
@@ -34,13 +34,13 @@ pub enum NodeChange<'a> {
 
 /// What a remedy does to a cluster, one call each.
 #[expect(async_fn_in_trait, reason = "both implementations are ours and run on one task")]
-pub trait Hands {
+pub trait ClusterOps {
     /// A Node as it is now.
     async fn node(&mut self, name: &str) -> Known<NodeSeen>;
     /// The members of etcd as they are now.
-    async fn members(&mut self) -> Known<Vec<Member>>;
+    async fn members(&mut self) -> Known<Vec<EtcdMember>>;
     /// Tells etcd to remove a member.
-    async fn remove(&mut self, member: &Member) -> Outcome;
+    async fn remove(&mut self, member: &EtcdMember) -> Outcome;
     /// Deletes a Node, if it still is this one.
     async fn delete_node(&mut self, node: &NodeSeen) -> Outcome;
     /// Changes a Node, if it still is this one.
@@ -52,9 +52,9 @@ pub trait Hands {
 }
 
 /// Does one remedy, or its next step.
-pub async fn carry_out<H: Hands>(hands: &mut H, remedy: &Remedy) -> Outcome {
+pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
     let name = remedy.subject().0;
-    let node = match hands.node(name).await {
+    let node = match ops.node(name).await {
         Known::Yes(node) => Some(node),
         Known::Absent => None,
         Known::Unknown(unread) => return Outcome::Failed(unread.to_string()),
@@ -63,13 +63,13 @@ pub async fn carry_out<H: Hands>(hands: &mut H, remedy: &Remedy) -> Outcome {
         // A Node whose deletion does not end stands for nobody any more.
         return match node {
             Some(node) if !node.deleting => Outcome::Refused(format!("there is a Node named {name}")),
-            _ => remove_member(hands, name, Some(*address)).await,
+            _ => remove_member(ops, name, Some(*address)).await,
         };
     }
     let Some(node) = node else {
         return match remedy {
             // Its Node went, and without k3s's label its member did not go with it.
-            Remedy::Demote { .. } => remove_member(hands, name, None).await,
+            Remedy::Demote { .. } => remove_member(ops, name, None).await,
             _ => Outcome::AlreadySo,
         };
     };
@@ -79,27 +79,27 @@ pub async fn carry_out<H: Hands>(hands: &mut H, remedy: &Remedy) -> Outcome {
     {
         return Outcome::Refused(format!("another Node has the name {name} now"));
     }
-    let drained = hands.is_drained(name);
+    let drained = ops.is_drained(name);
     match remedy {
-        Remedy::Demote { stuck: true, .. } if node.deleting => remove_member(hands, name, None).await,
+        Remedy::Demote { stuck: true, .. } if node.deleting => remove_member(ops, name, None).await,
         Remedy::Remove { .. } | Remedy::Demote { .. } if node.deleting => Outcome::AlreadySo,
         Remedy::Remove { .. } if node.is_ready() => Outcome::Refused(format!("node {name} is Ready")),
-        Remedy::Remove { .. } => hands.delete_node(&node).await,
-        Remedy::Demote { .. } if drained => hands.delete_node(&node).await,
-        Remedy::Promote { .. } if drained => hands.change_node(&node, NodeChange::Order).await,
-        Remedy::Demote { .. } | Remedy::Promote { .. } | Remedy::DrainSelf { .. } => hands.drain(&node).await,
-        Remedy::Label { labels, .. } => hands.change_node(&node, NodeChange::Labels(labels)).await,
-        Remedy::Withdraw { .. } | Remedy::Settle { .. } => hands.change_node(&node, NodeChange::Settle).await,
+        Remedy::Remove { .. } => ops.delete_node(&node).await,
+        Remedy::Demote { .. } if drained => ops.delete_node(&node).await,
+        Remedy::Promote { .. } if drained => ops.change_node(&node, NodeChange::Order).await,
+        Remedy::Demote { .. } | Remedy::Promote { .. } | Remedy::DrainSelf { .. } => ops.drain(&node).await,
+        Remedy::Label { labels, .. } => ops.change_node(&node, NodeChange::Labels(labels)).await,
+        Remedy::Withdraw { .. } | Remedy::Settle { .. } => ops.change_node(&node, NodeChange::Settle).await,
         Remedy::Free { .. } if node.is_ready() => Outcome::Refused(format!("node {name} is Ready")),
-        Remedy::Free { .. } => hands.change_node(&node, NodeChange::Gone(true)).await,
-        Remedy::Readmit { .. } => hands.change_node(&node, NodeChange::Gone(false)).await,
+        Remedy::Free { .. } => ops.change_node(&node, NodeChange::Gone(true)).await,
+        Remedy::Readmit { .. } => ops.change_node(&node, NodeChange::Gone(false)).await,
         Remedy::RemoveMember { .. } => Outcome::Refused(format!("there is a Node named {name}")),
     }
 }
 
 /// Removes a member that no Node stands for, told by its name, and its place where that is known.
-async fn remove_member<H: Hands>(hands: &mut H, name: &str, address: Option<IpAddr>) -> Outcome {
-    let members = match hands.members().await {
+async fn remove_member<H: ClusterOps>(ops: &mut H, name: &str, address: Option<IpAddr>) -> Outcome {
+    let members = match ops.members().await {
         Known::Yes(members) => members,
         Known::Absent => return Outcome::Failed("etcd lists no members".to_owned()),
         Known::Unknown(unread) => return Outcome::Failed(unread.to_string()),
@@ -113,7 +113,7 @@ async fn remove_member<H: Hands>(hands: &mut H, name: &str, address: Option<IpAd
         let at = address.map_or_else(String::new, |address| format!(" at {address}"));
         return Outcome::Refused(format!("etcd does not list exactly one member named {name}{at}"));
     };
-    hands.remove(member).await
+    ops.remove(member).await
 }
 
 #[cfg(test)]
@@ -125,7 +125,7 @@ mod tests {
     /// A cluster in which every step is written down.
     struct Written {
         node: Known<NodeSeen>,
-        members: Known<Vec<Member>>,
+        members: Known<Vec<EtcdMember>>,
         drained: bool,
         done: Vec<String>,
     }
@@ -137,14 +137,14 @@ mod tests {
         }
     }
 
-    impl Hands for Written {
+    impl ClusterOps for Written {
         async fn node(&mut self, _name: &str) -> Known<NodeSeen> {
             self.node.clone()
         }
-        async fn members(&mut self) -> Known<Vec<Member>> {
+        async fn members(&mut self) -> Known<Vec<EtcdMember>> {
             self.members.clone()
         }
-        async fn remove(&mut self, member: &Member) -> Outcome {
+        async fn remove(&mut self, member: &EtcdMember) -> Outcome {
             self.does(format!("remove {}", member.id))
         }
         async fn delete_node(&mut self, node: &NodeSeen) -> Outcome {
@@ -180,8 +180,8 @@ mod tests {
         })
     }
 
-    fn member(id: u64, name: &str, n: u8) -> Member {
-        Member {
+    fn member(id: u64, name: &str, n: u8) -> EtcdMember {
+        EtcdMember {
             id,
             seen: MemberSeen {
                 node: name.into(),

@@ -28,7 +28,7 @@ impl Watcher {
     }
 
     /// Takes a look in; `dice` spreads the pause after an overtaken ballot.
-    pub fn look(
+    pub fn update(
         &mut self,
         now: Duration,
         view: &PeerView,
@@ -106,7 +106,7 @@ mod tests {
         (seen.server_unit, seen.voter) = (Known::Yes(UnitSeen::Starting), Known::Yes(false));
         let mut watcher = Watcher::new(Duration::ZERO);
         let mut at = |seconds, seen: &K3sSeen, wal: &Known<()>| {
-            watcher.look(Duration::from_secs(seconds), &view, &record, seen, wal, 0).voteless_since
+            watcher.update(Duration::from_secs(seconds), &view, &record, seen, wal, 0).voteless_since
         };
         assert_eq!(at(1, &seen, &Known::Absent), None, "it waits to be added");
         assert_eq!(at(40, &seen, &Known::unknown("etcd's log", "unread")), None);
@@ -130,7 +130,7 @@ mod tests {
             (Known::unknown("etcd", "no answer"), false),
         ] {
             seen.voter = voter.clone();
-            let watch = watcher.look(Duration::from_secs(1), &view, &record, &seen, &Known::Yes(()), 0);
+            let watch = watcher.update(Duration::from_secs(1), &view, &record, &seen, &Known::Yes(()), 0);
             assert_eq!(watch.voted, voted, "{voter:?}");
         }
     }
@@ -185,14 +185,14 @@ mod tests {
             (record.discarded, record.gave_up) = (u64::from(step > 4), Some(2));
             seen.server_unit = Known::Yes(unit);
             let now = Duration::from_secs(10 * (step as u64 + 1));
-            let watch = watcher.look(now, view, &record, &seen, &Known::Absent, 0);
+            let watch = watcher.update(now, view, &record, &seen, &Known::Absent, 0);
             assert_eq!(watch.trying_for.as_secs(), tried, "step {step}");
             let at = if step < 9 { None } else { Some(Duration::from_secs(100)) };
             assert_eq!(watch.gave_up, at, "step {step}");
         }
         // Another era knows nothing of it.
         record.certificate = None;
-        let watch = watcher.look(Duration::from_secs(120), &beside, &record, &seen, &Known::Absent, 0);
+        let watch = watcher.update(Duration::from_secs(120), &beside, &record, &seen, &Known::Absent, 0);
         assert_eq!((watch.trying_for, watch.gave_up), (Duration::ZERO, None));
     }
 
@@ -239,7 +239,7 @@ mod tests {
         let mut watcher = Watcher::new(Duration::ZERO);
         for (step, (nodes, settled, nominee)) in steps.iter().enumerate() {
             let now = Duration::from_secs(step as u64 + 1);
-            let watch = watcher.look(now, &view(nodes), &record, &seen, &Known::Absent, 0);
+            let watch = watcher.update(now, &view(nodes), &record, &seen, &Known::Absent, 0);
             let since = (watch.settled_since.as_secs(), watch.nominee_since.as_secs());
             assert_eq!(since, (*settled, *nominee), "second {}", step + 1);
         }
@@ -253,7 +253,7 @@ mod tests {
         let (view, seen) = (PeerView::default(), crate::decide::tests::quiet());
         let look = |watcher: &mut Watcher, seconds, record: &Record, dice| {
             let now = Duration::from_secs(seconds);
-            watcher.look(now, &view, record, &seen, &Known::Absent, dice).retry_at
+            watcher.update(now, &view, record, &seen, &Known::Absent, dice).retry_at
         };
         for (dice, pause) in [(0, 500), (1_999, 2_499), (2_000, 500)] {
             let mut watcher = Watcher::new(Duration::ZERO);

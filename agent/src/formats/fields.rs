@@ -31,7 +31,7 @@ const FORMATS: [(&str, Through); 10] = [
     ("claim", through::<Claim>),
     ("decision", through::<Entry>),
     ("fold", through::<FoldRequest>),
-    ("host-journal", through::<host::Record>),
+    ("host-journal", through::<host::JournalRecord>),
     ("leave", through::<LeaveRequest>),
     ("ledger", through::<ledger::Record>),
     ("parameters", through::<Parameters>),

@@ -12,7 +12,7 @@ use crate::identity::Fingerprint;
 use crate::k3s::ConfigFile;
 use crate::k3s::gate::GateLedger;
 use crate::ledger::{Data, Ledger, peek};
-use crate::report::decisions::chain::{Part, walk};
+use crate::report::decisions::chain::{ChainFile, walk};
 use crate::report::status::StatusSummary;
 use crate::{core, host, report};
 
@@ -160,7 +160,7 @@ fn undoes(text: &str) {
 fn a_released_decision_log_is_whole() {
     for (release, last) in [(FIRST, "founding-elsewhere"), (SECOND, "nominated")] {
         let text = sample(release, "decisions.jsonl");
-        let part = Part { name: report::decisions::files::NEWER, bytes: text.as_bytes() };
+        let part = ChainFile { name: report::decisions::files::NEWER, bytes: text.as_bytes() };
         let mut rules = Vec::new();
         let walked = walk(None, part, |_, entry| rules.push(entry.decision.rule));
         assert_eq!((walked.lines, walked.faults.len(), walked.torn), (8, 0, 0), "{release}");

@@ -106,14 +106,14 @@ impl Parameters {
 
 /// The parameters of one node with their hash: made once, for the settings of a run do not change.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Shared {
+pub struct HashedParameters {
     /// By configuration key.
     pub values: Parameters,
     /// Their hash.
     pub hash: ParametersHash,
 }
 
-impl From<Parameters> for Shared {
+impl From<Parameters> for HashedParameters {
     fn from(values: Parameters) -> Self {
         Self { hash: values.hash(), values }
     }

@@ -4,10 +4,12 @@
 //! rules.
 
 mod ballot;
-mod door;
+mod permission;
 pub mod quorum;
 #[cfg(test)]
 pub(crate) mod testing;
 
-pub use ballot::{Accepted, Annulment, Ballot, Certificate, Parameters, Proposal, Register, Shared};
-pub use door::{Backed, Door, DoorSaid, DoorSeen, OpenRequest, Window};
+pub use ballot::{
+    Accepted, Annulment, Ballot, Certificate, HashedParameters, Parameters, Proposal, Register,
+};
+pub use permission::{FoundingDays, NewestBackup, OpenRequest, Permission, PermissionClaim, PermissionSeen};

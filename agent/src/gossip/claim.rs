@@ -4,11 +4,11 @@ use std::borrow::Cow;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use serde::de::value::{Error as WordError, StrDeserializer};
+use serde::de::value::{Error as ValueError, StrDeserializer};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::core::{ClusterId, NodeId, ParametersHash, Phase, Recovery, Rule, Upgrade};
-use crate::founding::{Annulment, Certificate, DoorSaid, Proposal, Register};
+use crate::founding::{Annulment, Certificate, PermissionClaim, Proposal, Register};
 use crate::identity::IdentityHashes;
 
 /// The role asked for in the configuration.
@@ -50,7 +50,7 @@ pub enum Role {
 /// When it is no text.
 pub fn role_or_unknown<'de, D: Deserializer<'de>>(value: D) -> Result<Role, D::Error> {
     let word = Cow::<'de, str>::deserialize(value)?;
-    Ok(Role::deserialize(StrDeserializer::<WordError>::new(&word)).unwrap_or(Role::Unknown))
+    Ok(Role::deserialize(StrDeserializer::<ValueError>::new(&word)).unwrap_or(Role::Unknown))
 }
 
 /// What a node asks of the others. Machines act on these words: they are never renamed and never get another meaning.
@@ -98,7 +98,7 @@ pub struct Fitness {
 
 /// What a machine says of its backups.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct BackupSaid {
+pub struct BackupClaim {
     /// The newest whole one on its disk; empty when there is none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub newest: String,
@@ -115,7 +115,7 @@ pub struct BackupSaid {
 
 /// What a machine says of restarts by plan, and of the release of k3s that is to follow.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct RestartSaid {
+pub struct RestartClaim {
     /// Whether one is due there, and waits for nothing but its turn.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub due: bool,
@@ -130,7 +130,7 @@ pub struct RestartSaid {
     pub halted: Option<Upgrade>,
 }
 
-impl RestartSaid {
+impl RestartClaim {
     fn is_nothing(&self) -> bool {
         *self == Self::default()
     }
@@ -138,7 +138,7 @@ impl RestartSaid {
 
 /// What a machine says of the cluster's tokens.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct TokenSaid {
+pub struct TokenClaim {
     /// Whether it was told that its own token is retired: whoever has the same one creates no cluster either.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub retired: bool,
@@ -156,7 +156,7 @@ pub struct TokenSaid {
     pub past: Vec<String>,
 }
 
-impl TokenSaid {
+impl TokenClaim {
     fn is_nothing(&self) -> bool {
         *self == Self::default()
     }
@@ -212,8 +212,8 @@ pub struct Claim {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fenced: bool,
     /// Whether it takes part in a founding.
-    #[serde(default, skip_serializing_if = "DoorSaid::is_nothing")]
-    pub door: DoorSaid,
+    #[serde(default, skip_serializing_if = "PermissionClaim::is_nothing")]
+    pub door: PermissionClaim,
     /// Its phase.
     pub phase: Phase,
     /// The role it has taken.
@@ -235,11 +235,11 @@ pub struct Claim {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub k3s_version: Option<String>,
     /// Its restarts by plan.
-    #[serde(default, skip_serializing_if = "RestartSaid::is_nothing")]
-    pub restart: RestartSaid,
+    #[serde(default, skip_serializing_if = "RestartClaim::is_nothing")]
+    pub restart: RestartClaim,
     /// Its token, by public ids alone.
-    #[serde(default, skip_serializing_if = "TokenSaid::is_nothing")]
-    pub token: TokenSaid,
+    #[serde(default, skip_serializing_if = "TokenClaim::is_nothing")]
+    pub token: TokenClaim,
     /// Whether its pods' packets leave by the interface of the default route, which is not that of its address.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub pods_by_route: bool,
@@ -254,7 +254,7 @@ pub struct Claim {
     pub answers: bool,
     /// Its backups; none of agents that keep none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub backup: Option<BackupSaid>,
+    pub backup: Option<BackupClaim>,
     /// The backup with which a cluster is to be founded, where an operator said so on it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restores: Option<String>,

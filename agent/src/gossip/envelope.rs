@@ -2,7 +2,7 @@
 
 use ring::aead::{Aad, LessSafeKey, Nonce};
 
-use super::keys::KeyId;
+use super::keys::RingKeyId;
 use super::window::SessionId;
 
 /// Largest datagram sent, and the largest one looked at, in bytes of UDP payload: no path splits it.
@@ -30,11 +30,11 @@ pub(super) const KIND_RETIRED: u8 = 10;
 pub(super) const WITH_COOKIE: u8 = 0x80;
 
 /// A sender's session under one key of the ring.
-pub(super) type Known = (KeyId, SessionId);
+pub(super) type SessionRef = (RingKeyId, SessionId);
 
 /// An opened datagram.
-pub(super) struct Sealed<'a> {
-    pub(super) known: Known,
+pub(super) struct Unsealed<'a> {
+    pub(super) known: SessionRef,
     pub(super) counter: u64,
     pub(super) kind: u8,
     pub(super) cookie: Option<&'a [u8]>,
@@ -56,7 +56,7 @@ pub(super) fn unseal<'a>(
     key.open_in_place(nonce(counter), Aad::from(header), sealed).ok().map(|plain| &*plain)
 }
 
-pub(super) fn read_header(datagram: &[u8]) -> Option<(Known, u64)> {
+pub(super) fn read_header(datagram: &[u8]) -> Option<(SessionRef, u64)> {
     if datagram.len() < HEADER + TAG + 1 || datagram.len() > MAX_DATAGRAM || datagram[0] != VERSION {
         return None;
     }
@@ -66,7 +66,7 @@ pub(super) fn read_header(datagram: &[u8]) -> Option<(Known, u64)> {
     Some(((*key_id, *session), u64::from_be_bytes(*counter)))
 }
 
-pub(super) fn read_plain(known: Known, counter: u64, plain: &[u8]) -> Option<Sealed<'_>> {
+pub(super) fn read_plain(known: SessionRef, counter: u64, plain: &[u8]) -> Option<Unsealed<'_>> {
     let (first, rest) = plain.split_first()?;
     let kind = first & !WITH_COOKIE;
     let (cookie, body) = if first & WITH_COOKIE == 0 {
@@ -75,6 +75,6 @@ pub(super) fn read_plain(known: Known, counter: u64, plain: &[u8]) -> Option<Sea
         let (cookie, body) = rest.split_at_checked(COOKIE)?;
         (Some(cookie), body)
     };
-    let sealed = Sealed { known, counter, kind, cookie, body };
+    let sealed = Unsealed { known, counter, kind, cookie, body };
     matches!(kind, KIND_WHOLE..=KIND_RETIRED).then_some(sealed)
 }

@@ -9,12 +9,13 @@ use std::time::Duration;
 use chitchat::{ChitchatMessage, Deserializable, Serializable};
 use tokio::time::{Instant, timeout};
 
+use super::chitchat::transport;
 use super::claim::Claim;
-use super::knowledge::{CLAIM, Knowledge, PARAMETERS, Verdict};
+use super::knowledge::{CLAIM, Knowledge, OfferResult, PARAMETERS};
 use super::network::Wire;
 use super::seal::{Datagram, Opened, Sealer};
 use super::testing::{claim, parameters, signer};
-use super::{Gossip, GossipConfig, GossipKeys, MemoryNetwork, Network, reassembly, seal, signed, transport};
+use super::{Gossip, GossipConfig, GossipKeys, MemoryNetwork, Network, reassembly, seal, signed};
 use crate::core::NodeId;
 use crate::founding::Parameters;
 use crate::fuzz::Tape;
@@ -231,9 +232,9 @@ pub(crate) fn claims(data: &[u8]) {
             continue;
         }
         if by != node || key == "x" {
-            assert_eq!(verdict, Verdict::Ignored, "{value}");
+            assert_eq!(verdict, OfferResult::Ignored, "{value}");
         }
-        if verdict == Verdict::New && key == CLAIM && node != 0 {
+        if verdict == OfferResult::New && key == CLAIM && node != 0 {
             let read = read.expect("what is no claim does not count");
             assert_eq!((read.v, &read.owner), (1, &ids[node]));
             let before = latest.insert(read.owner.clone(), read.clone());

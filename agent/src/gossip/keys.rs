@@ -34,11 +34,11 @@ impl fmt::Debug for GossipKeys {
 }
 
 /// Public name of a key, in the clear in every header: it only saves trying all the keys.
-pub(super) type KeyId = [u8; 4];
+pub(super) type RingKeyId = [u8; 4];
 
 /// One key of the ring, ready to give the keys of sessions.
 pub(super) struct RingKey {
-    pub(super) id: KeyId,
+    pub(super) id: RingKeyId,
     prk: Prk,
 }
 
@@ -94,12 +94,12 @@ impl Ring {
         &self.used[0]
     }
 
-    pub(super) fn by_id(&self, id: &KeyId) -> Option<&RingKey> {
+    pub(super) fn by_id(&self, id: &RingKeyId) -> Option<&RingKey> {
         self.used.iter().find(|key| key.id == *id)
     }
 
     /// The retired key of this name.
-    pub(super) fn retired(&self, id: &KeyId) -> Option<&RingKey> {
+    pub(super) fn retired(&self, id: &RingKeyId) -> Option<&RingKey> {
         self.retired.iter().find(|key| key.id == *id)
     }
 }

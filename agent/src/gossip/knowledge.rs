@@ -8,7 +8,7 @@ use std::sync::Arc;
 use ring::digest::{SHA256, digest};
 
 use super::claim::Claim;
-use super::quiet::words::{Listed, name_of};
+use super::quiet::messages::{Listed, name_of};
 use super::signed;
 use super::view::{Echo, MOST_MEMBERS, Peer, PeerView};
 use crate::core::NodeId;
@@ -33,7 +33,7 @@ const MAX_SAID: usize = 256;
 
 /// What became of a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum OfferResult {
     /// It says something new.
     New,
     /// It was known.
@@ -43,14 +43,14 @@ pub(super) enum Verdict {
 }
 
 /// A live member, or a machine that members listed, with the claim as its owner signed it.
-pub(super) struct Member {
+pub(super) struct SignedMember {
     pub(super) claim: Arc<Claim>,
     pub(super) value: Arc<str>,
     pub(super) at: SocketAddr,
     pub(super) quiet: bool,
 }
 
-impl Member {
+impl SignedMember {
     /// Whether it is a server: those take part in healing.
     pub(super) fn serves(&self) -> bool {
         self.claim.role == super::claim::Role::Server
@@ -58,7 +58,7 @@ impl Member {
 }
 
 #[derive(Default)]
-struct Entry {
+struct KnownPeer {
     claim: Option<Arc<Claim>>,
     value: Arc<str>,
     quiet: bool,
@@ -73,7 +73,7 @@ struct Entry {
 pub(super) struct Knowledge {
     cluster: String,
     own: NodeId,
-    entries: BTreeMap<NodeId, Entry>,
+    entries: BTreeMap<NodeId, KnownPeer>,
     echo: Option<Echo>,
     twin: bool,
     said: BTreeMap<(u64, u64), [u8; 32]>,
@@ -102,25 +102,25 @@ impl Knowledge {
     }
 
     /// Looks at a value found in the gossip state of `node`.
-    pub(super) fn offer(&mut self, node: &str, key: &str, value: &str) -> Verdict {
+    pub(super) fn offer(&mut self, node: &str, key: &str, value: &str) -> OfferResult {
         if value.len() > MAX_VALUE {
-            return Verdict::Ignored;
+            return OfferResult::Ignored;
         }
-        let Ok((owner, text)) = signed::open(&self.cluster, key, value) else { return Verdict::Ignored };
+        let Ok((owner, text)) = signed::open(&self.cluster, key, value) else { return OfferResult::Ignored };
         if owner.as_str() != node {
-            return Verdict::Ignored;
+            return OfferResult::Ignored;
         }
         self.offer_signed(owner, key, text, value)
     }
 
-    fn offer_signed(&mut self, owner: NodeId, key: &str, text: &str, value: &str) -> Verdict {
+    fn offer_signed(&mut self, owner: NodeId, key: &str, text: &str, value: &str) -> OfferResult {
         if owner != self.own && !self.has_room_for(&owner) {
-            return Verdict::Ignored;
+            return OfferResult::Ignored;
         }
         match key {
             CLAIM => self.offer_claim(owner, text, value),
             PARAMETERS => self.offer_parameters(owner, text),
-            _ => Verdict::Ignored,
+            _ => OfferResult::Ignored,
         }
     }
 
@@ -130,7 +130,7 @@ impl Knowledge {
             return false;
         }
         let Ok((owner, text)) = signed::open(&self.cluster, key, value) else { return false };
-        self.offer_signed(owner, key, text, value) == Verdict::New
+        self.offer_signed(owner, key, text, value) == OfferResult::New
     }
 
     /// Takes over a member's list: who stands in it is live. Says whether anything changed.
@@ -152,11 +152,11 @@ impl Knowledge {
     }
 
     /// The live ones.
-    pub(super) fn members(&self) -> Vec<Member> {
+    pub(super) fn members(&self) -> Vec<SignedMember> {
         let live = self.entries.values().filter(|entry| entry.live);
-        let member = |entry: &Entry| {
+        let member = |entry: &KnownPeer| {
             let (claim, value) = (Arc::clone(entry.claim.as_ref()?), Arc::clone(&entry.value));
-            Some(Member { claim, value, at: entry.address?, quiet: entry.quiet })
+            Some(SignedMember { claim, value, at: entry.address?, quiet: entry.quiet })
         };
         live.filter_map(member).collect()
     }
@@ -178,10 +178,10 @@ impl Knowledge {
         self.entries.values().filter(|entry| entry.live).map(|entry| name_of(&entry.value)).collect()
     }
 
-    fn offer_claim(&mut self, owner: NodeId, text: &str, value: &str) -> Verdict {
-        let Ok(claim) = serde_json::from_str::<Claim>(text) else { return Verdict::Ignored };
+    fn offer_claim(&mut self, owner: NodeId, text: &str, value: &str) -> OfferResult {
+        let Ok(claim) = serde_json::from_str::<Claim>(text) else { return OfferResult::Ignored };
         if claim.v != VERSION || claim.owner != owner {
-            return Verdict::Ignored;
+            return OfferResult::Ignored;
         }
         if owner == self.own {
             return self.hear_own(&claim, text);
@@ -190,27 +190,27 @@ impl Knowledge {
         if let Some(known) = &entry.claim {
             let order = (claim.generation, claim.counter).cmp(&(known.generation, known.counter));
             if order.is_eq() && entry.text == hash(text) {
-                return Verdict::Known;
+                return OfferResult::Known;
             }
             if order.is_le() {
-                return Verdict::Ignored;
+                return OfferResult::Ignored;
             }
         }
         entry.text = hash(text);
         entry.value = value.into();
         entry.claim = Some(Arc::new(claim));
-        Verdict::New
+        OfferResult::New
     }
 
-    fn hear_own(&mut self, claim: &Claim, text: &str) -> Verdict {
+    fn hear_own(&mut self, claim: &Claim, text: &str) -> OfferResult {
         if self.said.get(&(claim.generation, claim.counter)) == Some(&hash(text)) {
-            return Verdict::Known;
+            return OfferResult::Known;
         }
-        let mut verdict = Verdict::Known;
+        let mut verdict = OfferResult::Known;
         let echo = Echo { generation: claim.generation, counter: claim.counter };
         if self.echo.is_none_or(|known| echo > known) {
             self.echo = Some(echo);
-            verdict = Verdict::New;
+            verdict = OfferResult::New;
         }
         // What is older than everything remembered may have been said by this process, too.
         let is_remembered = self.said.first_key_value().is_some_and(|((generation, counter), _)| {
@@ -218,23 +218,23 @@ impl Knowledge {
         });
         if is_remembered && !self.twin {
             self.twin = true;
-            verdict = Verdict::New;
+            verdict = OfferResult::New;
         }
         verdict
     }
 
-    fn offer_parameters(&mut self, owner: NodeId, text: &str) -> Verdict {
-        let Ok(parameters) = serde_json::from_str::<Parameters>(text) else { return Verdict::Ignored };
+    fn offer_parameters(&mut self, owner: NodeId, text: &str) -> OfferResult {
+        let Ok(parameters) = serde_json::from_str::<Parameters>(text) else { return OfferResult::Ignored };
         if owner == self.own {
-            return Verdict::Known;
+            return OfferResult::Known;
         }
         let entry = self.entries.entry(owner).or_default();
         if entry.candidates.contains(&parameters) {
-            return Verdict::Known;
+            return OfferResult::Known;
         }
         entry.candidates.push_front(parameters);
         entry.candidates.truncate(MAX_CANDIDATES);
-        Verdict::New
+        OfferResult::New
     }
 
     fn has_room_for(&mut self, owner: &NodeId) -> bool {
@@ -274,10 +274,10 @@ impl Knowledge {
         let Some(surplus) = silent.checked_sub(MAX_SILENT).filter(|surplus| *surplus > 0) else {
             return false;
         };
-        let named = |entry: &Entry| entry.claim.as_ref().map(|claim| claim.name.clone());
+        let named = |entry: &KnownPeer| entry.claim.as_ref().map(|claim| claim.name.clone());
         let live: HashSet<String> =
             self.entries.values().filter(|entry| entry.live).filter_map(named).collect();
-        let counts = |entry: &Entry| {
+        let counts = |entry: &KnownPeer| {
             entry.claim.as_ref().is_some_and(|claim| claim.votes() && !live.contains(&claim.name))
         };
         let going = self.entries.iter().filter(|(_, entry)| !entry.live && !counts(entry));

@@ -25,11 +25,11 @@ fn the_latest_claim_of_each_owner_counts() {
     let mut offer = |generation, counter| {
         knowledge.offer(id.as_str(), CLAIM, &signed_claim(2, &claim(&id, generation, counter)))
     };
-    assert_eq!(offer(3, 5), Verdict::New);
-    assert_eq!(offer(3, 5), Verdict::Known);
-    assert_eq!(offer(3, 4), Verdict::Ignored, "an older counter");
-    assert_eq!(offer(2, 9), Verdict::Ignored, "an older generation");
-    assert_eq!(offer(4, 1), Verdict::New, "a newer generation starts over");
+    assert_eq!(offer(3, 5), OfferResult::New);
+    assert_eq!(offer(3, 5), OfferResult::Known);
+    assert_eq!(offer(3, 4), OfferResult::Ignored, "an older counter");
+    assert_eq!(offer(2, 9), OfferResult::Ignored, "an older generation");
+    assert_eq!(offer(4, 1), OfferResult::New, "a newer generation starts over");
     place(&mut knowledge, 2, true);
     let view = knowledge.view();
     assert_eq!((view.peers[&id].claim.generation, view.peers[&id].claim.counter), (4, 1));
@@ -42,8 +42,8 @@ fn two_different_claims_under_one_number_do_not_replace_each_other() {
     let id = signer(2).node_id().clone();
     let first = claim(&id, 3, 5);
     let second = Claim { name: "other".into(), ..first.clone() };
-    assert_eq!(knowledge.offer(id.as_str(), CLAIM, &signed_claim(2, &first)), Verdict::New);
-    assert_eq!(knowledge.offer(id.as_str(), CLAIM, &signed_claim(2, &second)), Verdict::Ignored);
+    assert_eq!(knowledge.offer(id.as_str(), CLAIM, &signed_claim(2, &first)), OfferResult::New);
+    assert_eq!(knowledge.offer(id.as_str(), CLAIM, &signed_claim(2, &second)), OfferResult::Ignored);
 }
 
 #[test]
@@ -53,7 +53,7 @@ fn a_member_cannot_speak_for_another() {
     let about_victim = claim(&victim, 9, 9);
     let as_json = serde_json::to_string(&about_victim).unwrap();
     let mut ignored = |node: &NodeId, value: &str| {
-        assert_eq!(knowledge.offer(node.as_str(), CLAIM, value), Verdict::Ignored, "{value}");
+        assert_eq!(knowledge.offer(node.as_str(), CLAIM, value), OfferResult::Ignored, "{value}");
     };
     ignored(&victim, &signed_claim(3, &about_victim));
     ignored(&liar, &signed_claim(3, &about_victim));
@@ -82,7 +82,7 @@ fn parameters_are_shown_once_they_match_the_claim_in_either_order() {
             steps.reverse();
         }
         for (key, value) in steps {
-            assert_eq!(knowledge.offer(id.as_str(), key, value), Verdict::New);
+            assert_eq!(knowledge.offer(id.as_str(), key, value), OfferResult::New);
         }
         place(&mut knowledge, 2, true);
         assert_eq!(knowledge.view().peers[&id].parameters, Some(parameters()));
@@ -125,15 +125,15 @@ fn nodes_are_bounded_and_dead_ones_make_room() {
     let mut knowledge = knowledge();
     for n in 0..MAX_PEERS as u64 {
         let id = NodeId::from_digest(&[&n.to_be_bytes()[..], &[0; 24]].concat());
-        knowledge.entries.insert(id, Entry { live: n != 0, ..Entry::default() });
+        knowledge.entries.insert(id, KnownPeer { live: n != 0, ..KnownPeer::default() });
     }
     let id = signer(2).node_id().clone();
-    assert_eq!(knowledge.offer(id.as_str(), CLAIM, &signed_claim(2, &claim(&id, 1, 1))), Verdict::New);
+    assert_eq!(knowledge.offer(id.as_str(), CLAIM, &signed_claim(2, &claim(&id, 1, 1))), OfferResult::New);
     assert_eq!(knowledge.entries.len(), MAX_PEERS);
     knowledge.entries.get_mut(&id).unwrap().live = true;
     let late = signer(3).node_id().clone();
     let verdict = knowledge.offer(late.as_str(), CLAIM, &signed_claim(3, &claim(&late, 1, 1)));
-    assert_eq!(verdict, Verdict::Ignored, "everybody else is live");
+    assert_eq!(verdict, OfferResult::Ignored, "everybody else is live");
 }
 
 #[test]
@@ -146,7 +146,7 @@ fn of_too_many_silent_nodes_the_first_are_forgotten_but_no_server_that_voted() {
             (claim.role, claim.voter) = (Role::Server, Some(true));
         }
         let claim = Some(Arc::new(claim));
-        knowledge.entries.insert(id(n), Entry { claim, live: true, ..Entry::default() });
+        knowledge.entries.insert(id(n), KnownPeer { claim, live: true, ..KnownPeer::default() });
     }
     let all: HashSet<NodeId> = (0..=MAX_SILENT + 1).map(id).collect();
     let without = |gone: usize| all.iter().filter(|one| (0..gone).all(|n| **one != id(n))).cloned().collect();
@@ -166,6 +166,6 @@ proptest! {
         let mut knowledge = knowledge();
         let id = signer(2).node_id().clone();
         let value = signer(2).sign("lab", &key, &text);
-        prop_assert_eq!(knowledge.offer(id.as_str(), &key, &value), Verdict::Ignored);
+        prop_assert_eq!(knowledge.offer(id.as_str(), &key, &value), OfferResult::Ignored);
     }
 }

@@ -6,12 +6,11 @@
 //!                                   driver: values -> knowledge (signatures, order) -> PeerView
 //! ```
 
-mod allowance;
+mod chitchat;
 mod claim;
 mod envelope;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
-mod idle;
 mod keys;
 mod knowledge;
 pub mod network;
@@ -20,21 +19,21 @@ mod pace;
 pub mod past;
 mod pending;
 mod prober;
-mod pulse;
 pub mod quiet;
+mod rate_limit;
 mod reassembly;
-mod run;
+pub mod recovery_signature;
 pub mod seal;
 pub mod signed;
 mod task;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod testing;
-mod transport;
 mod view;
-pub mod vouch;
 mod window;
 
-pub use claim::{Ask, BackupSaid, Claim, Fitness, RestartSaid, Role, TokenSaid, WantedRole, role_or_unknown};
+pub use claim::{
+    Ask, BackupClaim, Claim, Fitness, RestartClaim, Role, TokenClaim, WantedRole, role_or_unknown,
+};
 pub use keys::GossipKeys;
 pub use network::{GroupNetwork, MemoryNetwork, Network, UdpNetwork};
 pub use prober::Prober;

@@ -58,7 +58,7 @@ impl Pending {
     }
 
     /// Remembers it again, under its new counters: older challenges no longer count.
-    pub(super) fn said_again(
+    pub(super) fn resent(
         &mut self,
         now: Duration,
         to: SocketAddr,
@@ -142,7 +142,7 @@ mod tests {
         pending.sent(NOW, address(1), 1..=1, b"one");
         for counter in 2..5 {
             let repeat = pending.take(NOW, address(1), counter - 1).unwrap();
-            pending.said_again(NOW, address(1), counter..=counter, repeat);
+            pending.resent(NOW, address(1), counter..=counter, repeat);
         }
         assert!(pending.take(NOW, address(1), 4).is_none());
     }

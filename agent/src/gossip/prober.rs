@@ -9,24 +9,24 @@ use chitchat::transport::Transport;
 use tokio::sync::{broadcast, mpsc};
 use tokio::task::JoinSet;
 
+use super::chitchat::transport::{SealedTransport, TransportState};
 use super::keys::GossipKeys;
 use super::network::{Network, UdpNetwork};
 use super::seal::Sealer;
 use super::task::StartError;
-use super::transport::{Link, SealedTransport};
 use crate::edge::clock;
 
 /// Knocks at addresses that nobody was heard from. Only holders of the key answer.
 #[derive(Clone)]
 pub struct Prober {
-    link: Arc<Link>,
+    link: Arc<TransportState>,
     /// What receives, where no gossip does.
     _receives: Option<Arc<JoinSet<()>>>,
 }
 
 impl Prober {
     /// One that goes through a gossip's own socket.
-    pub(super) fn of(link: Arc<Link>) -> Self {
+    pub(super) fn of(link: Arc<TransportState>) -> Self {
         Self { link, _receives: None }
     }
 
@@ -40,7 +40,7 @@ impl Prober {
         let session = clock::random().map_err(StartError::Random)?;
         let secret = clock::random().map_err(StartError::Random)?;
         let sealer = Sealer::new(keys, cluster, session, secret);
-        let link = Arc::new(Link::new(sealer, None, mpsc::channel(1).0, Duration::from_secs(1)));
+        let link = Arc::new(TransportState::new(sealer, None, mpsc::channel(1).0, Duration::from_secs(1)));
         let transport = SealedTransport { link: Arc::clone(&link), wire };
         let opened = transport.open(listen).await;
         let failed = |error: anyhow::Error| io::Error::other(error.to_string());

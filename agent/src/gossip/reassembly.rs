@@ -23,7 +23,7 @@ const REMEMBERED: usize = 256;
 
 /// Where a fragment belongs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct FragmentPosition {
     /// The sender's number for the message.
     pub(super) message: u32,
     /// Which fragment this is, from 0.
@@ -68,8 +68,14 @@ impl<K: Copy + Eq + std::hash::Hash> Reassembly<K> {
 
     /// Takes one fragment; gives the message when it was the last one missing. Fragments that contradict each other drop
     /// their message; the oldest unfinished messages are dropped where a bound is reached.
-    pub(super) fn add(&mut self, now: Duration, from: K, place: Place, part: &[u8]) -> Option<Vec<u8>> {
-        let Place { message, index, count } = place;
+    pub(super) fn add(
+        &mut self,
+        now: Duration,
+        from: K,
+        place: FragmentPosition,
+        part: &[u8],
+    ) -> Option<Vec<u8>> {
+        let FragmentPosition { message, index, count } = place;
         if !(2..=MAX_FRAGMENTS).contains(&count) || index >= count || part.is_empty() {
             return None;
         }
@@ -199,8 +205,8 @@ mod tests {
 
     const NOW: Duration = Duration::from_secs(100);
 
-    fn place(message: u32, index: u8, count: u8) -> Place {
-        Place { message, index, count }
+    fn place(message: u32, index: u8, count: u8) -> FragmentPosition {
+        FragmentPosition { message, index, count }
     }
 
     #[test]

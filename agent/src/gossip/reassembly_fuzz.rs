@@ -21,7 +21,7 @@ pub(in crate::gossip) fn fragments(data: &[u8]) {
         // Each part has content of its own, so that it shows where it went.
         let part = vec![step; length];
         given.entry((session, (message, index, count))).or_default().push(part.clone());
-        if let Some(whole) = reassembly.add(now, session, Place { message, index, count }, &part) {
+        if let Some(whole) = reassembly.add(now, session, FragmentPosition { message, index, count }, &part) {
             assert!(whole.len() <= LARGEST);
             let mut rest = &whole[..];
             for index in 0..count {
@@ -49,5 +49,5 @@ pub(in crate::gossip) fn fragments(data: &[u8]) {
     }
 }
 
-/// Number, index and count: [`Place`] as a key.
+/// Number, index and count: [`FragmentPosition`] as a key.
 type Place2 = (u32, u8, u8);

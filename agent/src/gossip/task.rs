@@ -9,6 +9,8 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::Instant;
 
+use super::chitchat::run::{self, Ended, Run};
+use super::chitchat::transport::{PollMessage, TransportState, add};
 use super::claim::Claim;
 use super::keys::GossipKeys;
 use super::knowledge::{CLAIM, Knowledge, MAX_VALUE, PARAMETERS};
@@ -16,11 +18,9 @@ use super::network::{Network, Wire};
 use super::prober::Prober;
 use super::quiet::clients::Clients;
 use super::quiet::responder::Invited;
-use super::quiet::{DirectoryKeys, asker};
-use super::run::{self, Ended, Run};
+use super::quiet::{DirectoryKeys, poller};
 use super::seal::Sealer;
 use super::signed::Signer;
-use super::transport::{Letter, Link, add};
 use super::view::{GossipCounters, PeerView};
 use crate::core::{NodeId, Phase, lock};
 use crate::edge::clock;
@@ -126,25 +126,25 @@ impl Published {
     }
 }
 
-pub(super) enum Command {
+pub(super) enum GossipCommand {
     Meet(SocketAddr),
     Shutdown,
 }
 
 /// What handle, supervisor and runs share.
-pub(super) struct Shared {
+pub(super) struct GossipState {
     pub(super) cluster: String,
     pub(super) node: NodeId,
     pub(super) interval: Duration,
     pub(super) signer: Signer,
-    pub(super) link: Arc<Link>,
+    pub(super) link: Arc<TransportState>,
     pub(super) view: watch::Sender<Arc<PeerView>>,
-    pub(super) published_anew: Notify,
+    pub(super) republished: Notify,
     pub(super) directory: Option<DirectoryKeys>,
     pub(super) address: SocketAddr,
     /// Whether this node gossips; else it asks members.
     pub(super) speaks: watch::Sender<bool>,
-    pub(super) post: tokio::sync::Mutex<mpsc::Receiver<Letter>>,
+    pub(super) post: tokio::sync::Mutex<mpsc::Receiver<PollMessage>>,
     clients: Mutex<Clients>,
     invited: Mutex<Invited>,
     /// What members say to this node: come, and nothing at all.
@@ -153,7 +153,7 @@ pub(super) struct Shared {
     published: Mutex<Option<Published>>,
 }
 
-impl Shared {
+impl GossipState {
     pub(super) fn knowledge(&self) -> MutexGuard<'_, Knowledge> {
         lock(&self.knowledge)
     }
@@ -214,8 +214,8 @@ struct Told {
 
 /// A running gossip. Dropping it ends it.
 pub struct Gossip {
-    shared: Arc<Shared>,
-    commands: mpsc::UnboundedSender<Command>,
+    shared: Arc<GossipState>,
+    commands: mpsc::UnboundedSender<GossipCommand>,
     address: SocketAddr,
     supervisor: JoinHandle<()>,
 }
@@ -251,13 +251,13 @@ impl Gossip {
         };
         let (sender, post) = mpsc::channel(POST);
         let node = config.signer.node_id().clone();
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(GossipState {
             knowledge: Mutex::new(Knowledge::new(&config.cluster, node.clone())),
             cluster: config.cluster,
             node,
             interval: config.interval,
             signer: config.signer,
-            link: Arc::new(Link::new(sealer, clients, sender, config.interval)),
+            link: Arc::new(TransportState::new(sealer, clients, sender, config.interval)),
             directory: config.directory,
             address: advertise,
             speaks: watch::Sender::new(config.speaks),
@@ -266,7 +266,7 @@ impl Gossip {
             invited: Mutex::default(),
             told: Mutex::default(),
             view: watch::Sender::new(Arc::new(PeerView::default())),
-            published_anew: Notify::new(),
+            republished: Notify::new(),
             published: Mutex::new(None),
         });
         let (commands, receiver) = mpsc::unbounded_channel();
@@ -330,7 +330,7 @@ impl Gossip {
         shared.knowledge().say(claim, &text);
         *published = Some(next);
         drop(published);
-        shared.published_anew.notify_one();
+        shared.republished.notify_one();
         Ok(())
     }
 
@@ -363,14 +363,14 @@ impl Gossip {
     /// Greets an address now. Its own address is skipped.
     pub fn meet(&self, address: SocketAddr) {
         // The supervisor lives as long as this handle.
-        let _ = self.commands.send(Command::Meet(address));
+        let _ = self.commands.send(GossipCommand::Meet(address));
     }
 
     /// [`Gossip::meet`] for a task of its own.
     pub fn greeter(&self) -> impl Fn(SocketAddr) + Send + Sync + 'static {
         let commands = self.commands.clone();
         move |address| {
-            let _ = commands.send(Command::Meet(address));
+            let _ = commands.send(GossipCommand::Meet(address));
         }
     }
 
@@ -387,7 +387,7 @@ impl Gossip {
 
     /// Ends it and waits until its socket is closed; a gossip that does not end within two seconds is cut off.
     pub async fn shutdown(mut self) {
-        let _ = self.commands.send(Command::Shutdown);
+        let _ = self.commands.send(GossipCommand::Shutdown);
         let _ = tokio::time::timeout(PATIENCE, &mut self.supervisor).await;
     }
 }
@@ -399,8 +399,8 @@ impl Drop for Gossip {
 }
 
 struct Supervisor {
-    shared: Arc<Shared>,
-    commands: Arc<tokio::sync::Mutex<mpsc::UnboundedReceiver<Command>>>,
+    shared: Arc<GossipState>,
+    commands: Arc<tokio::sync::Mutex<mpsc::UnboundedReceiver<GossipCommand>>>,
     network: Arc<dyn Network>,
     listen: SocketAddr,
     advertise: SocketAddr,
@@ -478,7 +478,7 @@ impl Supervisor {
         if *self.shared.speaks.borrow() {
             tasks.spawn(run::run(run, wire, commands));
         } else {
-            tasks.spawn(asker::run(run, wire, commands));
+            tasks.spawn(poller::run(run, wire, commands));
         }
         let ended = tasks.join_next().await;
         self.shared.link.forget_asked();

@@ -10,12 +10,12 @@ const WORDS: usize = (WINDOW / 64) as usize;
 /// Counters seen in one session. Everything up to the counter it starts with counts as seen: what was sent before the session
 /// was let in is either known already or no longer wanted.
 #[derive(Debug, Clone)]
-pub struct Window {
+pub struct ReplayWindow {
     top: u64,
     seen: [u64; WORDS],
 }
 
-impl Window {
+impl ReplayWindow {
     /// A window whose newest seen counter is `top`.
     #[must_use]
     pub fn starting_at(top: u64) -> Self {
@@ -70,7 +70,7 @@ mod tests {
 
     #[test]
     fn everything_up_to_the_start_counts_as_seen() {
-        let mut window = Window::starting_at(5_000);
+        let mut window = ReplayWindow::starting_at(5_000);
         assert!(!window.is_fresh(5_000) && !window.is_fresh(4_900) && !window.is_fresh(1));
         assert!(window.is_fresh(5_001));
         window.mark(5_010);
@@ -79,7 +79,7 @@ mod tests {
 
     #[test]
     fn the_ends_of_the_counter_are_ordinary() {
-        let mut window = Window::starting_at(0);
+        let mut window = ReplayWindow::starting_at(0);
         window.mark(u64::MAX);
         assert!(!window.is_fresh(u64::MAX) && window.is_fresh(u64::MAX - 1) && !window.is_fresh(1));
     }
@@ -88,7 +88,7 @@ mod tests {
         /// The window against a plain set of everything ever seen.
         #[test]
         fn no_counter_is_fresh_twice(start in 0_u64..3_000, steps in prop::collection::vec(0_u64..6_000, 1..300)) {
-            let mut window = Window::starting_at(start);
+            let mut window = ReplayWindow::starting_at(start);
             let mut seen = BTreeSet::new();
             let mut top = start;
             for counter in steps {

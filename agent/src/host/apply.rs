@@ -12,14 +12,14 @@ use crate::host::facts::kernel;
 use crate::host::journal_file::JournalFile;
 use crate::host::probe::{effect_seen, probe_again, probe_with, read_data_dir};
 use crate::host::{
-    Change, HostAct, HostError, HostPlan, HostStep, HostWanted, Machine, Record, Reload, Tree, plan,
+    Change, HostAct, HostError, HostPlan, HostStep, HostWanted, JournalRecord, Machine, Reload, Tree, plan,
 };
-use crate::profile::{Kind, Level, ROWS, row};
+use crate::profile::{Level, ROWS, RowKind, row};
 
 /// What became of one step.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case", tag = "outcome", content = "cause")]
-pub enum Outcome {
+pub enum StepOutcome {
     Done,
     AlreadySo,
     /// Somebody else changed it since the check, so it was not touched.
@@ -36,14 +36,14 @@ pub struct StepReport {
     pub level: Level,
     pub what: String,
     #[serde(flatten)]
-    pub outcome: Outcome,
+    pub outcome: StepOutcome,
 }
 
 impl StepReport {
     /// Whether it was done or was so already.
     #[must_use]
     pub fn succeeded(&self) -> bool {
-        matches!(self.outcome, Outcome::Done | Outcome::AlreadySo)
+        matches!(self.outcome, StepOutcome::Done | StepOutcome::AlreadySo)
     }
 }
 
@@ -75,7 +75,7 @@ pub async fn prepare<M: Machine>(machine: &mut M, wanted: &HostWanted) -> Result
     for _ in 0..ROUNDS {
         let judged = plan(&facts, wanted);
         let round = apply(machine, &judged).await?;
-        let changed = round.iter().any(|report| report.outcome == Outcome::Done);
+        let changed = round.iter().any(|report| report.outcome == StepOutcome::Done);
         reports.extend(round);
         if !changed {
             return Ok(Prepared { plan: judged, reports });
@@ -135,7 +135,7 @@ async fn locked<M: Machine>(machine: &mut M, plan: &HostPlan) -> Result<Vec<Step
     Ok(reports)
 }
 
-fn report(step: &HostStep, outcome: Outcome) -> StepReport {
+fn report(step: &HostStep, outcome: StepOutcome) -> StepReport {
     StepReport { row: step.row.into(), level: step.level, what: step.act.to_string(), outcome }
 }
 
@@ -168,16 +168,16 @@ async fn reload<M: Machine>(
     machine: &mut M,
     journal: &mut JournalFile,
     what: Reload,
-) -> Result<Outcome, HostError> {
+) -> Result<StepOutcome, HostError> {
     if !journal.journal.owed().contains(&what) {
-        return Ok(Outcome::AlreadySo);
+        return Ok(StepOutcome::AlreadySo);
     }
     match machine.reload(what).await {
         Ok(()) => {
-            journal.write(machine, Record::Reloaded { what })?;
-            Ok(Outcome::Done)
+            journal.write(machine, JournalRecord::Reloaded { what })?;
+            Ok(StepOutcome::Done)
         }
-        Err(error) => Ok(Outcome::Failed(chain(&error))),
+        Err(error) => Ok(StepOutcome::Failed(chain(&error))),
     }
 }
 
@@ -186,8 +186,8 @@ async fn perform<M: Machine>(
     journal: &mut JournalFile,
     row: &str,
     act: &HostAct,
-) -> Result<Outcome, HostError> {
-    let Some(change) = Change::of(act) else { return Ok(Outcome::AlreadySo) };
+) -> Result<StepOutcome, HostError> {
+    let Some(change) = Change::of(act) else { return Ok(StepOutcome::AlreadySo) };
     match change_state(machine.tree(), &change) {
         ChangeState::Before => {}
         other => return Ok(unchanged(Some(other), Some(&change))),
@@ -198,7 +198,7 @@ async fn perform<M: Machine>(
     if let Change::File { path, after: Some(_), .. } = &change {
         for directory in missing_parents(machine.tree(), path) {
             let made = perform_one(machine, journal, row, Change::Directory { path: directory }).await?;
-            if let Outcome::Failed(_) = made {
+            if let StepOutcome::Failed(_) = made {
                 return Ok(made);
             }
         }
@@ -219,12 +219,12 @@ fn is_ours(journal: &JournalFile, change: &Change) -> bool {
 }
 
 /// A change that the journal has already, made once more.
-async fn put_back<M: Machine>(machine: &mut M, change: &Change) -> Outcome {
+async fn put_back<M: Machine>(machine: &mut M, change: &Change) -> StepOutcome {
     let result = make(machine, change).await;
     match (change_state(machine.tree(), change), result) {
-        (ChangeState::After, _) => Outcome::Done,
-        (_, Err(error)) => Outcome::Failed(chain(&error)),
-        (_, Ok(())) => Outcome::Failed(format!("{change}: the change was accepted and had no effect")),
+        (ChangeState::After, _) => StepOutcome::Done,
+        (_, Err(error)) => StepOutcome::Failed(chain(&error)),
+        (_, Ok(())) => StepOutcome::Failed(format!("{change}: the change was accepted and had no effect")),
     }
 }
 
@@ -245,7 +245,7 @@ async fn perform_group<M: Machine>(
                 judged.push((step, Err(put_back(machine, &change).await)));
             }
             (Some(ChangeState::Before), Some(change)) => {
-                intents.push(Record::Intent { n, row: step.row.to_owned(), change: change.clone() });
+                intents.push(JournalRecord::Intent { n, row: step.row.to_owned(), change: change.clone() });
                 judged.push((step, Ok((n, change))));
                 n += 1;
             }
@@ -267,13 +267,13 @@ async fn perform_group<M: Machine>(
 }
 
 /// The outcome of a change that the current state makes unnecessary or impossible.
-fn unchanged(change_state: Option<ChangeState>, change: Option<&Change>) -> Outcome {
+fn unchanged(change_state: Option<ChangeState>, change: Option<&Change>) -> StepOutcome {
     match (change_state, change) {
         (Some(ChangeState::Foreign), Some(change)) => {
-            Outcome::ChangedByOthers(format!("{change} changed since it was looked at"))
+            StepOutcome::ChangedByOthers(format!("{change} changed since it was looked at"))
         }
-        (Some(ChangeState::Unknown(cause)), _) => Outcome::Failed(cause),
-        _ => Outcome::AlreadySo,
+        (Some(ChangeState::Unknown(cause)), _) => StepOutcome::Failed(cause),
+        _ => StepOutcome::AlreadySo,
     }
 }
 
@@ -283,9 +283,9 @@ async fn perform_one<M: Machine>(
     journal: &mut JournalFile,
     row: &str,
     change: Change,
-) -> Result<Outcome, HostError> {
+) -> Result<StepOutcome, HostError> {
     let n = journal.journal.next();
-    journal.write(machine, Record::Intent { n, row: row.to_owned(), change: change.clone() })?;
+    journal.write(machine, JournalRecord::Intent { n, row: row.to_owned(), change: change.clone() })?;
     make_and_check(machine, journal, n, change).await
 }
 
@@ -295,44 +295,44 @@ async fn make_and_check<M: Machine>(
     journal: &mut JournalFile,
     n: u64,
     change: Change,
-) -> Result<Outcome, HostError> {
+) -> Result<StepOutcome, HostError> {
     let result = make(machine, &change).await;
     // The effect counts, not the exit code: modprobe fails if a feature is built in, and a rename may have
     // worked although its directory could not be synced.
     match (change_state(machine.tree(), &change), result) {
         (ChangeState::After, _) => {
-            journal.write(machine, Record::Done { n })?;
-            Ok(Outcome::Done)
+            journal.write(machine, JournalRecord::Done { n })?;
+            Ok(StepOutcome::Done)
         }
         (ChangeState::Before, _) if effect_of(machine.tree(), &change) => {
             // The module is built in, so there is nothing to unload later.
-            journal.write(machine, Record::Undone { n })?;
-            Ok(Outcome::Done)
+            journal.write(machine, JournalRecord::Undone { n })?;
+            Ok(StepOutcome::Done)
         }
         (ChangeState::Before, Err(error)) => {
-            journal.write(machine, Record::Undone { n })?;
+            journal.write(machine, JournalRecord::Undone { n })?;
             let cause = chain(&error);
             let meaning = match change {
                 Change::Module { .. } => kernel::refusal(&cause),
                 _ => None,
             };
-            Ok(Outcome::Failed(
+            Ok(StepOutcome::Failed(
                 meaning.map_or_else(|| cause.clone(), |meaning| format!("{cause}; {meaning}")),
             ))
         }
         (ChangeState::Before, Ok(())) => {
-            journal.write(machine, Record::Undone { n })?;
-            Ok(Outcome::Failed(format!("{change}: the change was accepted and had no effect")))
+            journal.write(machine, JournalRecord::Undone { n })?;
+            Ok(StepOutcome::Failed(format!("{change}: the change was accepted and had no effect")))
         }
         (ChangeState::Foreign, result) => {
             // In any case the old state is in the journal.
-            journal.write(machine, Record::Done { n })?;
+            journal.write(machine, JournalRecord::Done { n })?;
             let cause =
                 result.err().map_or_else(|| "it came out different".to_owned(), |error| chain(&error));
-            Ok(Outcome::ChangedByOthers(format!("{change}: {cause}")))
+            Ok(StepOutcome::ChangedByOthers(format!("{change}: {cause}")))
         }
         (ChangeState::Unknown(cause), result) => {
-            Ok(Outcome::Failed(result.err().map_or(cause, |error| chain(&error))))
+            Ok(StepOutcome::Failed(result.err().map_or(cause, |error| chain(&error))))
         }
     }
 }
@@ -341,7 +341,7 @@ async fn make_and_check<M: Machine>(
 fn effect_of(tree: &Tree, change: &Change) -> bool {
     let Change::Module { name } = change else { return false };
     let effect = ROWS.iter().find_map(|row| match row.kind {
-        Kind::Module(module, effect) if module == name => Some(effect),
+        RowKind::Module(module, effect) if module == name => Some(effect),
         _ => None,
     });
     let file_systems = tree.text("/proc/filesystems").map(|text| kernel::parse_filesystems(&text));

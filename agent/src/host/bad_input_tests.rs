@@ -31,8 +31,8 @@ fn make_unreadable(root: &Path, path: &str) {
 
 fn failed(reports: &[StepReport]) -> Vec<(&str, String)> {
     let cause = |report: &StepReport| match &report.outcome {
-        Outcome::Failed(cause) | Outcome::ChangedByOthers(cause) => cause.clone(),
-        Outcome::Done | Outcome::AlreadySo => String::new(),
+        StepOutcome::Failed(cause) | StepOutcome::ChangedByOthers(cause) => cause.clone(),
+        StepOutcome::Done | StepOutcome::AlreadySo => String::new(),
     };
     reports
         .iter()
@@ -123,7 +123,8 @@ fn unreadable_entries_of_proc_are_named_and_nothing_is_planned_on_them() {
             }
             for row in rows {
                 let verdict = judged.rows.iter().find(|state| state.row == *row).map(|state| state.verdict);
-                let named = judged.findings.iter().any(|f| f.row == *row && f.verdict == Verdict::Unknown);
+                let named =
+                    judged.findings.iter().any(|f| f.row == *row && f.verdict == HostVerdict::Unknown);
                 assert!(named, "{path} cannot be read, and {row} is {verdict:?}: {:#?}", judged.findings);
             }
         }

@@ -24,7 +24,7 @@ fn run<T>(future: impl Future<Output = T>) -> T {
 }
 
 /// How a row stands, with its first finding.
-fn row_of(plan: &HostPlan, name: &str) -> Option<(Verdict, String)> {
+fn row_of(plan: &HostPlan, name: &str) -> Option<(HostVerdict, String)> {
     let state = plan.rows.iter().find(|row| row.row == name)?;
     Some((state.verdict, state.detail.clone()))
 }
@@ -125,15 +125,15 @@ fn ipv6_forwarding_is_asked_for_by_ipv6_and_waits_until_the_default_route_would_
     let judged = plan_of(root, &six);
     assert!(!sets(&judged) && !written(&judged, SYSCTL_FILE).contains("ipv6"));
     let (verdict, detail) = row_of(&judged, KEY).unwrap();
-    assert!(verdict == Verdict::Missing && detail.contains("would drop the default route"), "{detail}");
+    assert!(verdict == HostVerdict::Missing && detail.contains("would drop the default route"), "{detail}");
     let (verdict, detail) = row_of(&judged, "ipv6.accept-ra").unwrap();
-    assert_eq!(verdict, Verdict::Missing);
+    assert_eq!(verdict, HostVerdict::Missing);
     assert_eq!(detail, format!("{interface} learns its default route by advertisement and has accept_ra 1"));
 
     put(root, &accept, "2\n");
     let judged = plan_of(root, &six);
     assert!(sets(&judged) && written(&judged, SYSCTL_FILE).contains(line));
-    assert_eq!(row_of(&judged, "ipv6.accept-ra"), Some((Verdict::Ok, "accept_ra is 2".to_owned())));
+    assert_eq!(row_of(&judged, "ipv6.accept-ra"), Some((HostVerdict::Ok, "accept_ra is 2".to_owned())));
 }
 
 #[test]
@@ -146,12 +146,12 @@ fn the_stricter_of_two_reverse_path_filters_is_named_unless_one_is_loose() {
     put(root, &format!("/sys/class/net/{interface}/address"), "52:54:00:12:34:56\n");
     let own = format!("net.ipv4.conf.{interface}.rp_filter");
     for (all, one, verdict, words) in [
-        ("0", "0", Verdict::Ok, "not strict"),
-        ("1", "0", Verdict::Missing, "net.ipv4.conf.all.rp_filter is 1 (strict)"),
-        ("0", "1", Verdict::Missing, &format!("{own} is 1 (strict)")),
-        ("1", "1", Verdict::Missing, "net.ipv4.conf.all.rp_filter is 1 (strict)"),
-        ("2", "1", Verdict::Ok, "loose"),
-        ("1", "2", Verdict::Ok, "loose"),
+        ("0", "0", HostVerdict::Ok, "not strict"),
+        ("1", "0", HostVerdict::Missing, "net.ipv4.conf.all.rp_filter is 1 (strict)"),
+        ("0", "1", HostVerdict::Missing, &format!("{own} is 1 (strict)")),
+        ("1", "1", HostVerdict::Missing, "net.ipv4.conf.all.rp_filter is 1 (strict)"),
+        ("2", "1", HostVerdict::Ok, "loose"),
+        ("1", "2", HostVerdict::Ok, "loose"),
     ] {
         put(root, "/proc/sys/net/ipv4/conf/all/rp_filter", &format!("{all}\n"));
         put(root, &format!("/proc/sys/net/ipv4/conf/{interface}/rp_filter"), &format!("{one}\n"));
@@ -168,7 +168,7 @@ fn the_stricter_of_two_reverse_path_filters_is_named_unless_one_is_loose() {
             links.get_mut(&interface).unwrap().rp_filter = Known::unknown(own.clone(), "blinded");
         }
     };
-    for (all, verdict) in [("0", Verdict::Unknown), ("1", Verdict::Missing), ("2", Verdict::Ok)] {
+    for (all, verdict) in [("0", HostVerdict::Unknown), ("1", HostVerdict::Missing), ("2", HostVerdict::Ok)] {
         blind(&mut facts, all);
         assert_eq!(row_of(&plan(&facts, &wanted()), "ipv4.rp-filter").unwrap().0, verdict, "{all}");
     }
@@ -181,11 +181,11 @@ fn a_kernel_needs_one_of_the_two_iptables_modules() {
     const RELEASE: &str = "/lib/modules/6.1.0-56-cloud-amd64";
     put(root, &format!("{RELEASE}/modules.builtin"), "kernel/fs/ext4/ext4.ko\n");
     for (modules, verdict, words) in [
-        ("kernel/net/netfilter/nf_tables.ko:\n", Verdict::Ok, "nf_tables: loaded on demand"),
-        ("kernel/net/ipv4/netfilter/ip_tables.ko.xz:\n", Verdict::Ok, "ip_tables: loaded on demand"),
+        ("kernel/net/netfilter/nf_tables.ko:\n", HostVerdict::Ok, "nf_tables: loaded on demand"),
+        ("kernel/net/ipv4/netfilter/ip_tables.ko.xz:\n", HostVerdict::Ok, "ip_tables: loaded on demand"),
         (
             "kernel/fs/ext4/ext4.ko:\n",
-            Verdict::Missing,
+            HostVerdict::Missing,
             "this kernel has no module nf_tables and none ip_tables",
         ),
     ] {
@@ -197,7 +197,7 @@ fn a_kernel_needs_one_of_the_two_iptables_modules() {
     }
     put(root, "/proc/modules", "ip_tables 1 0 - Live 0x0\n");
     let said = row_of(&plan_of(root, &wanted()), "module.iptables");
-    assert_eq!(said, Some((Verdict::Ok, "ip_tables: loaded".to_owned())));
+    assert_eq!(said, Some((HostVerdict::Ok, "ip_tables: loaded".to_owned())));
 }
 
 #[test]
@@ -208,9 +208,9 @@ fn the_kubelet_of_1_35_refuses_control_groups_of_version_1() {
     let groups = "#subsys_name\thierarchy\tnum_cgroups\tenabled\ncpuset\t1\t1\t1\ncpu\t2\t1\t1\nmemory\t3\t1\t1\npids\t4\t1\t1\n";
     put(root, "/proc/cgroups", groups);
     for (version, verdict, blocks) in [
-        ("v1.34.1+k3s1", Verdict::Ok, Blocks::Nothing),
-        ("v1.35.0+k3s1", Verdict::Missing, Blocks::Everything),
-        ("v1.36.2+k3s1", Verdict::Missing, Blocks::Everything),
+        ("v1.34.1+k3s1", HostVerdict::Ok, Blocks::Nothing),
+        ("v1.35.0+k3s1", HostVerdict::Missing, Blocks::Everything),
+        ("v1.36.2+k3s1", HostVerdict::Missing, Blocks::Everything),
     ] {
         let judged = plan_of(root, &HostWanted { k3s_version: version.into(), ..wanted() });
         assert_eq!(row_of(&judged, "cgroup.version").unwrap().0, verdict, "{version}");

@@ -7,8 +7,10 @@ use serde::Serialize;
 use crate::core::{Why, columns};
 use crate::gossip::WantedRole;
 use crate::host::table::blocks;
-use crate::host::{Examined, Finding, HostFacts, HostPlan, HostWanted, RowState, Verdict, fitness, plan};
-use crate::profile::{Blocks, Kind, Level, row};
+use crate::host::{
+    Examined, HostFacts, HostFinding, HostPlan, HostVerdict, HostWanted, RowState, fitness, plan,
+};
+use crate::profile::{Blocks, Level, RowKind, row};
 
 /// What a machine may be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -68,9 +70,9 @@ pub struct Diagnosis {
     /// Whether the user is not root, so that some facts are unknown.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub unprivileged: bool,
-    pub worst: Option<Finding>,
+    pub worst: Option<HostFinding>,
     /// All findings, the worst first.
-    pub findings: Vec<Finding>,
+    pub findings: Vec<HostFinding>,
     /// Steps that `muster apply` would take.
     pub steps: usize,
     /// The class in its claim, 0 to 3; none while it could not be measured.
@@ -99,7 +101,8 @@ impl Diagnosis {
     #[must_use]
     pub fn is_open(&self) -> bool {
         let most = self.findings.iter().map(|finding| finding.blocks).max();
-        let known = |finding: &Finding| Some(finding.blocks) == most && finding.verdict == Verdict::Missing;
+        let known =
+            |finding: &HostFinding| Some(finding.blocks) == most && finding.verdict == HostVerdict::Missing;
         self.unprivileged && !self.suffices() && !self.findings.iter().any(known)
     }
 }
@@ -137,10 +140,10 @@ pub fn diagnose(facts: &HostFacts, wanted: &HostWanted, address: String) -> Diag
 
 /// Settings that k3s needs and that something has switched off. While k3s runs, these are findings, not
 /// planned steps.
-fn undone(judged: &HostPlan) -> Vec<Finding> {
-    let is_sysctl = |name: &str| matches!(row(name).map(|row| row.kind), Some(Kind::Sysctl(..)));
+fn undone(judged: &HostPlan) -> Vec<HostFinding> {
+    let is_sysctl = |name: &str| matches!(row(name).map(|row| row.kind), Some(RowKind::Sysctl(..)));
     let lacks = |row: &&RowState| row.planned && row.level == Level::Needed && is_sysctl(&row.row);
-    let finding = |row: &RowState| Finding {
+    let finding = |row: &RowState| HostFinding {
         row: row.row.clone(),
         level: row.level,
         verdict: row.verdict,
@@ -155,12 +158,12 @@ fn undone(judged: &HostPlan) -> Vec<Finding> {
 }
 
 /// The running agent's finding about a row that is met again.
-fn said(why: &Why) -> Option<Finding> {
+fn said(why: &Why) -> Option<HostFinding> {
     let row = row(why.rule.strip_prefix("host.")?)?;
-    Some(Finding {
+    Some(HostFinding {
         row: row.name.into(),
         level: row.level,
-        verdict: Verdict::Missing,
+        verdict: HostVerdict::Missing,
         blocks: Blocks::Nothing,
         why: why.clone(),
     })
@@ -178,7 +181,7 @@ pub fn render_diagnosis(diagnosis: &Diagnosis) -> String {
         _ if diagnosis.balances => "This machine can be a balancer. It needs no k3s.\n",
         Fit::Server => "This machine can run k3s as a server or as an agent.\n",
         Fit::Agent => "This machine can run k3s as an agent, but not as a server.\n",
-        Fit::Neither if diagnosis.worst.as_ref().is_some_and(|worst| worst.verdict == Verdict::Unknown) => {
+        Fit::Neither if diagnosis.worst.as_ref().is_some_and(|worst| worst.verdict == HostVerdict::Unknown) => {
             "Muster cannot tell whether this machine can run k3s, for the reasons below.\n"
         }
         Fit::Neither => "This machine cannot run k3s yet, for the reasons below.\n",
@@ -201,7 +204,7 @@ pub fn render_diagnosis(diagnosis: &Diagnosis) -> String {
         let _ = writeln!(text, "{:>4}. {}: {}{stops}", number + 1, finding.row, finding.why.detail);
         let _ = writeln!(text, "      {}", finding.why.next);
     }
-    let well = |row: &&RowState| row.verdict == Verdict::Ok;
+    let well = |row: &&RowState| row.verdict == HostVerdict::Ok;
     let rows: Vec<[String; 2]> =
         diagnosis.rows.iter().filter(well).map(|row| [row.row.clone(), row.detail.clone()]).collect();
     let _ = writeln!(text, "\nAs it should be:");
@@ -209,7 +212,7 @@ pub fn render_diagnosis(diagnosis: &Diagnosis) -> String {
     let skipped: Vec<&str> = diagnosis
         .rows
         .iter()
-        .filter(|row| row.verdict == Verdict::Skipped)
+        .filter(|row| row.verdict == HostVerdict::Skipped)
         .map(|row| row.row.as_str())
         .collect();
     if !skipped.is_empty() {
@@ -230,7 +233,7 @@ mod tests {
     use crate::core::{Known, Why};
     use crate::edge::clock::Discipline;
     use crate::host::testing::{copy_of, put};
-    use crate::host::{Answer, Measured, PeerAnswer, Scope, Tree, probe_as};
+    use crate::host::{Measured, PeerAnswer, PortAnswer, Scope, Tree, probe_as};
 
     fn seen(root: &std::path::Path) -> HostFacts {
         let mut facts = probe_as(&Tree::new(root), Scope::Live);
@@ -278,7 +281,7 @@ mod tests {
             misconfigured: Some(("servers = 4: allowed are odd numbers".into(), token_only)),
             ..HostWanted::default()
         };
-        let answer = |port| PeerAnswer { peer: "10.0.0.6".into(), port, answer: Answer::Silent };
+        let answer = |port| PeerAnswer { peer: "10.0.0.6".into(), port, answer: PortAnswer::Silent };
         let silent = |port| with(&facts, |seen| seen.peers = vec![answer(port)]);
         let slow = with(&facts, |seen| {
             if let Known::Yes(measured) = &mut seen.measured {

@@ -13,22 +13,24 @@ use crate::config::Settings;
 use crate::core::{Known, Why};
 use crate::edge::path::{self, PathMtu};
 use crate::edge::{clock, fs};
-use crate::host::facts::examined::{Answer, CertificateSeen, Examined, PathSeen, PeerAnswer, parse_validity};
-use crate::host::{Finding, HostFacts, HostWanted, Scope, Tree, Verdict, measure, plan, probe_with};
+use crate::host::facts::examined::{
+    CertificateSeen, Examined, PathSeen, PeerAnswer, PortAnswer, parse_validity,
+};
+use crate::host::{HostFacts, HostFinding, HostVerdict, HostWanted, Scope, Tree, measure, plan, probe_with};
 
 /// The TCP ports that k3s's nodes need to reach on each other.
 pub const PEER_PORTS: [u16; 4] = [6443, 2379, 2380, 10250];
 
 /// A peer to knock at.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Peer {
+pub struct ProbeTarget {
     /// Address or name.
     pub host: String,
     /// This port alone, or all of [`PEER_PORTS`].
     pub port: Option<u16>,
 }
 
-impl std::str::FromStr for Peer {
+impl std::str::FromStr for ProbeTarget {
     type Err = String;
 
     /// `ADDR`, `ADDR:PORT`, `[V6]`, `[V6]:PORT`, `V6`, `NAME`, `NAME:PORT`.
@@ -87,17 +89,17 @@ fn permanent(facts: &HostFacts, wanted: &HostWanted) -> Vec<Why> {
     // On a first boot the network may still bring the name.
     let unnamed =
         name.is_none_or(|name| name.is_empty() || name.starts_with("localhost") || name == "(none)");
-    let lasts = |finding: &Finding| match finding.row.as_str() {
+    let lasts = |finding: &HostFinding| match finding.row.as_str() {
         "host-name" => !unnamed,
         "disk.exec" => true,
         _ => false,
     };
     let found = plan(facts, wanted).findings.into_iter();
-    found.filter(|finding| finding.verdict == Verdict::Missing && lasts(finding)).map(|f| f.why).collect()
+    found.filter(|finding| finding.verdict == HostVerdict::Missing && lasts(finding)).map(|f| f.why).collect()
 }
 
 /// Tests all ports of all peers in parallel. Takes a few seconds at most, even if many are silent.
-pub async fn check_ports(peers: &[Peer]) -> Vec<PeerAnswer> {
+pub async fn check_ports(peers: &[ProbeTarget]) -> Vec<PeerAnswer> {
     let mut tasks = JoinSet::new();
     let all = peers.iter().flat_map(|peer| {
         let ports = peer.port.map_or_else(|| PEER_PORTS.to_vec(), |port| vec![port]);
@@ -147,20 +149,20 @@ async fn path_mtu(host: &str) -> PathMtu {
     measured.unwrap_or_else(|error| unknown(error.to_string()))
 }
 
-async fn check_port(host: &str, port: u16) -> Answer {
+async fn check_port(host: &str, port: u16) -> PortAnswer {
     let address: SocketAddr = match timeout(TIMEOUT, lookup_host((host, port))).await {
-        Err(_) => return Answer::Unreachable("its name was not resolved in time".to_owned()),
-        Ok(Err(error)) => return Answer::Unreachable(error.to_string()),
+        Err(_) => return PortAnswer::Unreachable("its name was not resolved in time".to_owned()),
+        Ok(Err(error)) => return PortAnswer::Unreachable(error.to_string()),
         Ok(Ok(mut found)) => match found.next() {
             Some(address) => address,
-            None => return Answer::Unreachable("its name has no address".to_owned()),
+            None => return PortAnswer::Unreachable("its name has no address".to_owned()),
         },
     };
     match timeout(TIMEOUT, TcpStream::connect(address)).await {
-        Err(_) => Answer::Silent,
-        Ok(Ok(_)) => Answer::Open,
-        Ok(Err(error)) if error.kind() == std::io::ErrorKind::ConnectionRefused => Answer::Refused,
-        Ok(Err(error)) => Answer::Unreachable(error.to_string()),
+        Err(_) => PortAnswer::Silent,
+        Ok(Ok(_)) => PortAnswer::Open,
+        Ok(Err(error)) if error.kind() == std::io::ErrorKind::ConnectionRefused => PortAnswer::Refused,
+        Ok(Err(error)) => PortAnswer::Unreachable(error.to_string()),
     }
 }
 
@@ -220,12 +222,12 @@ mod tests {
             ("node2.example", "node2.example", None),
             ("node2:1", "node2", Some(1)),
         ] {
-            assert_eq!(text.parse(), Ok(Peer { host: host.to_owned(), port }), "{text}");
+            assert_eq!(text.parse(), Ok(ProbeTarget { host: host.to_owned(), port }), "{text}");
         }
         for text in
             ["", ":6443", "node2:", "node2:0", "node2:65536", "[fd00::5", "[fd00::5]x", "a b", "-x", "a/b"]
         {
-            assert!(text.parse::<Peer>().is_err(), "{text}");
+            assert!(text.parse::<ProbeTarget>().is_err(), "{text}");
         }
     }
 
@@ -236,10 +238,10 @@ mod tests {
         let port = |listener: &tokio::net::TcpListener| listener.local_addr().unwrap().port();
         let (open_port, closed_port) = (port(&open), port(&closed));
         drop(closed);
-        let peer = |port| Peer { host: "127.0.0.1".into(), port: Some(port) };
+        let peer = |port| ProbeTarget { host: "127.0.0.1".into(), port: Some(port) };
         let answers = check_ports(&[peer(open_port), peer(closed_port)]).await;
         let seen: Vec<_> = answers.iter().map(|answer| (answer.port, answer.answer.clone())).collect();
-        assert_eq!(seen, [(open_port, Answer::Open), (closed_port, Answer::Refused)]);
+        assert_eq!(seen, [(open_port, PortAnswer::Open), (closed_port, PortAnswer::Refused)]);
         let none = check_ports(&["nobody.invalid:1".parse().unwrap()]).await;
         assert!(!none[0].is_reached(), "{none:?}");
     }

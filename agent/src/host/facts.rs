@@ -14,7 +14,7 @@ use crate::core::Known;
 use crate::host::FileState;
 use crate::profile::{Manager, Package};
 
-pub use examined::{Answer, CertificateSeen, Examined, PathSeen, PeerAnswer};
+pub use examined::{CertificateSeen, Examined, PathSeen, PeerAnswer, PortAnswer};
 pub use kernel::{Cgroups, OsRelease};
 pub use links::{InitLimits, Link};
 pub use network::Listener;
@@ -53,7 +53,7 @@ impl HostFacts {
 
 /// A systemd unit, and the file with its name in `/etc/systemd/system`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct UnitSeen {
+pub struct HostUnit {
     /// What `/etc/systemd/system/<name>` is.
     pub in_etc: Known<FileState>,
     /// Whether anything would start it: swap units always (they are pulled in by generators and devices), services when a
@@ -70,7 +70,7 @@ pub struct FileFacts {
     /// systemd's unit directories, when this is a systemd host.
     pub systemd: Known<()>,
     /// Swap units and services that turn swap on, by name.
-    pub units: Known<BTreeMap<String, UnitSeen>>,
+    pub units: Known<BTreeMap<String, HostUnit>>,
     /// Services and targets that a link in `/etc/systemd/system/*.wants` starts, or in a runlevel of OpenRC, by unit names.
     pub enabled: Known<BTreeSet<String>>,
     /// Effective configuration files of the zram generator, and what stands at their place in `/etc`.

@@ -113,7 +113,7 @@ impl fmt::Display for Change {
 /// One line of the journal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "record", rename_all = "lowercase")]
-pub enum Record {
+pub enum JournalRecord {
     /// A change is about to be made.
     Intent {
         /// Number of the change, counted up within the journal.
@@ -168,7 +168,7 @@ pub enum JournalError {
 
 /// A change that is in force, as far as the journal knows.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Entry {
+pub struct JournalEntry {
     pub n: u64,
     pub row: String,
     pub change: Change,
@@ -179,7 +179,7 @@ pub struct Entry {
 /// The journal in memory.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Journal {
-    entries: BTreeMap<u64, Entry>,
+    entries: BTreeMap<u64, JournalEntry>,
     /// Intents of which this version knows a part, as they were written.
     texts: BTreeMap<u64, String>,
     /// Lines of a newer version, in order.
@@ -206,8 +206,8 @@ impl Journal {
                 break;
             };
             let line = index + 1;
-            let record = match serde_json::from_str::<Record>(whole) {
-                Ok(Record::Done { n } | Record::Undone { n })
+            let record = match serde_json::from_str::<JournalRecord>(whole) {
+                Ok(JournalRecord::Done { n } | JournalRecord::Undone { n })
                     if journal.beyond.contains(&n) && !journal.entries.contains_key(&n) =>
                 {
                     None
@@ -228,7 +228,7 @@ impl Journal {
                 journal.newer.push(whole.to_owned());
                 continue;
             };
-            let intent = if let Record::Intent { n, .. } = record { Some(n) } else { None };
+            let intent = if let JournalRecord::Intent { n, .. } = record { Some(n) } else { None };
             if let Some(n) = intent.filter(|n| *n >= NUMBERS) {
                 return Err(JournalError::Number { line, n });
             }
@@ -245,27 +245,27 @@ impl Journal {
     ///
     /// # Errors
     /// The number, when no intent had it.
-    pub fn add(&mut self, record: Record) -> Result<(), u64> {
+    pub fn add(&mut self, record: JournalRecord) -> Result<(), u64> {
         self.records += 1;
         match record {
-            Record::Intent { n, row, change } => {
+            JournalRecord::Intent { n, row, change } => {
                 self.last = self.last.max(n);
                 self.texts.remove(&n);
-                self.entries.insert(n, Entry { n, row, change, done: false });
+                self.entries.insert(n, JournalEntry { n, row, change, done: false });
             }
-            Record::Done { n } => {
+            JournalRecord::Done { n } => {
                 let entry = self.entries.get_mut(&n).ok_or(n)?;
                 entry.done = true;
                 self.owed.extend(entry.change.reload());
             }
-            Record::Undone { n } => {
+            JournalRecord::Undone { n } => {
                 let entry = self.entries.remove(&n).ok_or(n)?;
                 self.owed.extend(entry.change.reload());
             }
-            Record::Reloaded { what } => {
+            JournalRecord::Reloaded { what } => {
                 self.owed.remove(&what);
             }
-            Record::Owed { what } => {
+            JournalRecord::Owed { what } => {
                 self.owed.insert(what);
             }
         }
@@ -273,7 +273,7 @@ impl Journal {
     }
 
     /// Changes that stand or may stand, oldest first.
-    pub fn entries(&self) -> impl DoubleEndedIterator<Item = &Entry> {
+    pub fn entries(&self) -> impl DoubleEndedIterator<Item = &JournalEntry> {
         self.entries.values()
     }
 
@@ -322,14 +322,14 @@ impl Journal {
         let mut text: String = self.newer.iter().map(|line| format!("{line}\n")).collect();
         let mut records = 0;
         for entry in self.entries.values() {
-            let Entry { n, row, change, done } = entry.clone();
+            let JournalEntry { n, row, change, done } = entry.clone();
             text += &match self.texts.get(&n) {
                 Some(written) => format!("{written}\n"),
-                None => line(&Record::Intent { n, row, change })?,
+                None => line(&JournalRecord::Intent { n, row, change })?,
             };
             records += 1;
             if done {
-                text += &line(&Record::Done { n })?;
+                text += &line(&JournalRecord::Done { n })?;
                 records += 1;
             }
         }
@@ -341,11 +341,11 @@ impl Journal {
             .filter_map(|entry| entry.change.reload())
             .collect();
         for what in again.difference(&self.owed) {
-            text += &line(&Record::Reloaded { what: *what })?;
+            text += &line(&JournalRecord::Reloaded { what: *what })?;
             records += 1;
         }
         for what in self.owed.difference(&again) {
-            text += &line(&Record::Owed { what: *what })?;
+            text += &line(&JournalRecord::Owed { what: *what })?;
             records += 1;
         }
         self.torn = false;
@@ -358,7 +358,7 @@ impl Journal {
 ///
 /// # Errors
 /// When it cannot be written as JSON.
-pub fn line(record: &Record) -> Result<String, serde_json::Error> {
+pub fn line(record: &JournalRecord) -> Result<String, serde_json::Error> {
     serde_json::to_string(record).map(|text| text + "\n")
 }
 
@@ -366,12 +366,12 @@ pub fn line(record: &Record) -> Result<String, serde_json::Error> {
 mod tests {
     use super::*;
 
-    fn intent(n: u64) -> Record {
+    fn intent(n: u64) -> JournalRecord {
         let change = Change::Sysctl { key: "a.b".into(), before: "0".into(), after: "1".into() };
-        Record::Intent { n, row: "sysctl.a.b".into(), change }
+        JournalRecord::Intent { n, row: "sysctl.a.b".into(), change }
     }
 
-    fn text(records: &[Record]) -> String {
+    fn text(records: &[JournalRecord]) -> String {
         records.iter().map(|record| line(record).unwrap()).collect()
     }
 
@@ -379,10 +379,10 @@ mod tests {
     fn what_stands_is_what_was_intended_and_not_undone() {
         let journal = Journal::parse(&text(&[
             intent(1),
-            Record::Done { n: 1 },
+            JournalRecord::Done { n: 1 },
             intent(2),
             intent(3),
-            Record::Undone { n: 3 },
+            JournalRecord::Undone { n: 3 },
         ]))
         .unwrap();
         let seen: Vec<_> = journal.entries().map(|entry| (entry.n, entry.done)).collect();
@@ -393,7 +393,7 @@ mod tests {
 
     #[test]
     fn a_torn_last_line_was_never_done_and_a_torn_middle_line_is_refused() {
-        let whole = text(&[intent(1), Record::Done { n: 1 }]);
+        let whole = text(&[intent(1), JournalRecord::Done { n: 1 }]);
         let mut journal = Journal::parse(&(whole.clone() + "{\"record\":\"int")).unwrap();
         assert!(journal.wants_rewriting());
         assert_eq!(journal.rewritten().unwrap(), whole);
@@ -409,11 +409,12 @@ mod tests {
     #[test]
     fn a_reload_is_owed_from_the_change_until_it_was_done() {
         let change = Change::File { path: FSTAB.into(), before: None, after: Some(FileState::null_link()) };
-        let mut records = vec![Record::Intent { n: 1, row: "swap".into(), change }, Record::Done { n: 1 }];
+        let mut records =
+            vec![JournalRecord::Intent { n: 1, row: "swap".into(), change }, JournalRecord::Done { n: 1 }];
         let mut journal = Journal::parse(&text(&records)).unwrap();
         assert!(journal.owed().contains(&Reload::Units));
         assert_eq!(Journal::parse(&journal.rewritten().unwrap()).unwrap().owed(), journal.owed());
-        records.push(Record::Reloaded { what: Reload::Units });
+        records.push(JournalRecord::Reloaded { what: Reload::Units });
         let mut journal = Journal::parse(&text(&records)).unwrap();
         assert!(journal.owed().is_empty() && !journal.is_unsettled());
         assert!(Journal::parse(&journal.rewritten().unwrap()).unwrap().owed().is_empty());
@@ -423,10 +424,10 @@ mod tests {
     fn a_reload_that_an_undone_change_owes_outlives_a_torn_line() {
         let change = Change::File { path: FSTAB.into(), before: None, after: Some(FileState::null_link()) };
         let undone = text(&[
-            Record::Intent { n: 1, row: "swap".into(), change },
-            Record::Done { n: 1 },
-            Record::Reloaded { what: Reload::Units },
-            Record::Undone { n: 1 },
+            JournalRecord::Intent { n: 1, row: "swap".into(), change },
+            JournalRecord::Done { n: 1 },
+            JournalRecord::Reloaded { what: Reload::Units },
+            JournalRecord::Undone { n: 1 },
         ]);
         let mut journal = Journal::parse(&(undone + "{\"record\":")).unwrap();
         assert!(journal.owed().contains(&Reload::Units));
@@ -434,7 +435,7 @@ mod tests {
         let again = Journal::parse(&rewritten).unwrap();
         assert_eq!(again.owed(), journal.owed(), "{rewritten}");
         assert_eq!(again.entries().count(), 0);
-        let done = rewritten + &line(&Record::Reloaded { what: Reload::Units }).unwrap();
+        let done = rewritten + &line(&JournalRecord::Reloaded { what: Reload::Units }).unwrap();
         assert!(Journal::parse(&done).unwrap().owed().is_empty());
     }
 
@@ -448,7 +449,7 @@ mod tests {
             r#"{"record":"checked","by":"drill"}"#,
             "\n",
         );
-        let known = text(&[intent(1), Record::Done { n: 1 }]);
+        let known = text(&[intent(1), JournalRecord::Done { n: 1 }]);
         let more = text(&[intent(3)]).replace("\"n\":3", "\"n\":3,\"cause\":\"x\"");
         let mut journal = Journal::parse(&format!("{known}{newer}{more}")).unwrap();
         assert_eq!(journal.entries().map(|entry| entry.n).collect::<Vec<_>>(), [1, 3]);
@@ -457,7 +458,7 @@ mod tests {
         let again = Journal::parse(&format!("{newer}{known}{more}")).unwrap();
         assert_eq!((again.next(), again.newer(), again.entries().count()), (4, 3, 2));
         for n in [1, 3] {
-            journal.add(Record::Undone { n }).unwrap();
+            journal.add(JournalRecord::Undone { n }).unwrap();
         }
         assert!(!journal.is_empty(), "a newer version's change still stands");
         let numbered = newer.replace("\"n\":2", &format!("\"n\":{NUMBERS}"));
@@ -475,8 +476,8 @@ mod tests {
                 let again = Journal::parse(&journal.rewritten().unwrap()).unwrap();
                 assert_eq!((again.owed(), again.next()), (journal.owed(), 1));
             }
-            journal.add(Record::Intent { n, row: "swap".into(), change: change.clone() }).unwrap();
-            journal.add(Record::Undone { n }).unwrap();
+            journal.add(JournalRecord::Intent { n, row: "swap".into(), change: change.clone() }).unwrap();
+            journal.add(JournalRecord::Undone { n }).unwrap();
         }
         assert!(longest > 0 && longest < 70 && journal.records < 70, "{longest}");
         assert!(journal.owed().contains(&Reload::Units));

@@ -4,7 +4,7 @@
 use crate::core::{Known, chain};
 use crate::host::change_state::{ChangeState, change_state};
 use crate::host::journal::line;
-use crate::host::{Change, HostError, Journal, Machine, Record, Scope};
+use crate::host::{Change, HostError, Journal, JournalRecord, Machine, Scope};
 
 pub(super) struct JournalFile {
     pub(super) journal: Journal,
@@ -30,8 +30,12 @@ impl JournalFile {
     /// An intent is synced, because its change must never exist without it. So is an undone change: otherwise
     /// Muster could later take another's equal value for its own. The end of a change is not synced. If a
     /// power cut removes it, Muster checks the host again.
-    pub(super) fn write<M: Machine>(&mut self, machine: &mut M, record: Record) -> Result<(), HostError> {
-        let synced = matches!(record, Record::Intent { .. } | Record::Undone { .. });
+    pub(super) fn write<M: Machine>(
+        &mut self,
+        machine: &mut M,
+        record: JournalRecord,
+    ) -> Result<(), HostError> {
+        let synced = matches!(record, JournalRecord::Intent { .. } | JournalRecord::Undone { .. });
         self.write_all(machine, vec![record], synced)
     }
 
@@ -39,7 +43,7 @@ impl JournalFile {
     pub(super) fn write_all<M: Machine>(
         &mut self,
         machine: &mut M,
-        records: Vec<Record>,
+        records: Vec<JournalRecord>,
         synced: bool,
     ) -> Result<(), HostError> {
         if self.journal.wants_rewriting() {
@@ -69,16 +73,16 @@ impl JournalFile {
             match change_state(machine.tree(), &entry.change) {
                 // A foreign state keeps its entry: revert will name it and leave it alone.
                 ChangeState::After | ChangeState::Foreign => {
-                    self.write(machine, Record::Done { n: entry.n })?
+                    self.write(machine, JournalRecord::Done { n: entry.n })?
                 }
-                ChangeState::Before => self.write(machine, Record::Undone { n: entry.n })?,
+                ChangeState::Before => self.write(machine, JournalRecord::Undone { n: entry.n })?,
                 ChangeState::Unknown(_) => {}
             }
         }
         // In an image no program has the files in memory.
         if machine.scope() == Scope::Image {
             for what in self.journal.owed().clone() {
-                self.write(machine, Record::Reloaded { what })?;
+                self.write(machine, JournalRecord::Reloaded { what })?;
             }
         }
         Ok(())

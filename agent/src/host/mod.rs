@@ -48,24 +48,24 @@ pub(crate) mod testing;
 #[cfg(test)]
 mod tests;
 
-pub use apply::{Outcome, Prepared, StepReport, apply, prepare};
+pub use apply::{Prepared, StepOutcome, StepReport, apply, prepare};
 pub use clock::clock;
 pub use content::{Content, FileState};
 pub use doctor::{Diagnosis, Fit, Identity, diagnose, render_diagnosis};
 pub use error::HostError;
 pub(crate) use examine::certificates;
-pub use examine::{PEER_PORTS, Peer, before_start, check_ports, examine, paths};
+pub use examine::{PEER_PORTS, ProbeTarget, before_start, check_ports, examine, paths};
 pub use facts::examined::{fitness, shortcomings};
 pub use facts::{
-    ActiveSwap, Answer, CertificateSeen, Cgroups, Examined, FileFacts, HostFacts, InitLimits, Link, Listener,
-    LiveFacts, OsRelease, PathSeen, PeerAnswer, Scope, SysctlFile, UnitSeen, ZramConfig,
+    ActiveSwap, CertificateSeen, Cgroups, Examined, FileFacts, HostFacts, HostUnit, InitLimits, Link,
+    Listener, LiveFacts, OsRelease, PathSeen, PeerAnswer, PortAnswer, Scope, SysctlFile, ZramConfig,
 };
 #[cfg(any(test, fuzzing))]
 pub(crate) use fuzz::host_journal as fuzz;
-pub use journal::{Change, Entry, Journal, JournalError, Record};
+pub use journal::{Change, Journal, JournalEntry, JournalError, JournalRecord};
 pub use machine::{LocalMachine, Machine, Reload};
 pub use measure::{Measured, class, measure};
-pub use plan::{Finding, HostAct, HostPlan, HostStep, HostWanted, RowState, Verdict, narrow, plan};
+pub use plan::{HostAct, HostFinding, HostPlan, HostStep, HostVerdict, HostWanted, RowState, narrow, plan};
 pub use ports::{HELD_BY_K3S, OpenPorts, PORTS, Port, document_ports};
 pub use probe::{container, k3s_process, name_owners, probe, probe_as, probe_with};
 pub use revert::revert;

@@ -31,7 +31,7 @@ use crate::host::facts::Scope;
 use crate::host::{HostFacts, OpenPorts};
 use crate::k3s::Paths;
 use crate::k3s::own::{users_config, with_users_keys};
-use crate::profile::{Blocks, IPV6_FORWARDING, Kind, Level, Need, Package, ROWS, Row, nearest_row, row};
+use crate::profile::{Blocks, IPV6_FORWARDING, Level, Need, Package, ROWS, Row, RowKind, nearest_row, row};
 
 /// The wanted state of the host, and facts that the caller knows.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -94,9 +94,9 @@ impl HostWanted {
     #[must_use]
     pub fn asks(&self, row: &Row) -> bool {
         match row.kind {
-            Kind::Module(name, _) => !ON_REQUEST.contains(&name) || self.modules.contains(name),
-            Kind::Package(package) => self.packages.contains(package.word()),
-            Kind::Sysctl(IPV6_FORWARDING, _) => self.ipv6,
+            RowKind::Module(name, _) => !ON_REQUEST.contains(&name) || self.modules.contains(name),
+            RowKind::Package(package) => self.packages.contains(package.word()),
+            RowKind::Sysctl(IPV6_FORWARDING, _) => self.ipv6,
             _ => true,
         }
     }
@@ -172,7 +172,7 @@ impl HostWanted {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Verdict {
+pub enum HostVerdict {
     Ok,
     Missing,
     Unknown,
@@ -186,7 +186,7 @@ pub struct RowState {
     pub row: String,
     pub level: Level,
     pub need: Need,
-    pub verdict: Verdict,
+    pub verdict: HostVerdict,
     /// Whether steps of this plan work on it.
     pub planned: bool,
     pub detail: String,
@@ -194,11 +194,11 @@ pub struct RowState {
 
 /// Something that the plan cannot fix, or that a person should know.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Finding {
+pub struct HostFinding {
     /// Name of the row it belongs to; `host.skip` for an unknown name in that setting.
     pub row: String,
     pub level: Level,
-    pub verdict: Verdict,
+    pub verdict: HostVerdict,
     /// What the node cannot do because of it.
     pub blocks: Blocks,
     /// The reason: rule `host.<row>`, what was seen, what to do.
@@ -212,7 +212,7 @@ pub struct HostPlan {
     /// What to do, in order.
     pub steps: Vec<HostStep>,
     /// What no step fixes.
-    pub findings: Vec<Finding>,
+    pub findings: Vec<HostFinding>,
     /// Whether it is for a balancer.
     #[serde(skip)]
     pub balances: bool,
@@ -233,15 +233,15 @@ impl HostPlan {
 
     /// The findings, the worst first: what blocks most, then what is needed, then the order of the table.
     #[must_use]
-    pub fn ranked(&self) -> Vec<&Finding> {
-        let mut all: Vec<&Finding> = self.findings.iter().collect();
+    pub fn ranked(&self) -> Vec<&HostFinding> {
+        let mut all: Vec<&HostFinding> = self.findings.iter().collect();
         all.sort_by_key(|finding| std::cmp::Reverse((finding.blocks, finding.level)));
         all
     }
 
     /// The finding to show first: what blocks most, then what is needed, then the order of the table.
     #[must_use]
-    pub fn worst(&self) -> Option<&Finding> {
+    pub fn worst(&self) -> Option<&HostFinding> {
         self.ranked().into_iter().next()
     }
 }
@@ -261,17 +261,17 @@ const FIX_OR_SKIP: &str = "fix the cause, or leave the row out: host.skip in /et
 
 /// How a row was judged.
 struct RowResult {
-    verdict: Verdict,
+    verdict: HostVerdict,
     detail: String,
     steps: Vec<HostAct>,
-    findings: Vec<(Verdict, String, String)>,
+    findings: Vec<(HostVerdict, String, String)>,
     blocks: bool,
 }
 
 impl RowResult {
     fn ok(detail: impl Into<String>) -> Self {
         Self {
-            verdict: Verdict::Ok,
+            verdict: HostVerdict::Ok,
             detail: detail.into(),
             steps: Vec::new(),
             findings: Vec::new(),
@@ -281,15 +281,15 @@ impl RowResult {
 
     /// Not as wanted; these steps fix it.
     fn with_steps(detail: impl Into<String>, steps: Vec<HostAct>) -> Self {
-        Self { verdict: Verdict::Missing, steps, ..Self::ok(detail) }
+        Self { verdict: HostVerdict::Missing, steps, ..Self::ok(detail) }
     }
 
     /// Not as wanted; Muster cannot fix it.
     fn missing(detail: impl Into<String>, next: impl Into<String>) -> Self {
         let detail = detail.into();
         Self {
-            verdict: Verdict::Missing,
-            findings: vec![(Verdict::Missing, detail.clone(), next.into())],
+            verdict: HostVerdict::Missing,
+            findings: vec![(HostVerdict::Missing, detail.clone(), next.into())],
             ..Self::ok(detail)
         }
     }
@@ -298,14 +298,14 @@ impl RowResult {
         let detail = unread.to_string();
         let next = FIX_OR_SKIP.to_owned();
         Self {
-            verdict: Verdict::Unknown,
-            findings: vec![(Verdict::Unknown, detail.clone(), next)],
+            verdict: HostVerdict::Unknown,
+            findings: vec![(HostVerdict::Unknown, detail.clone(), next)],
             ..Self::ok(detail)
         }
     }
 
     /// Adds a finding to the verdict.
-    fn also(mut self, verdict: Verdict, detail: impl Into<String>, next: impl Into<String>) -> Self {
+    fn also(mut self, verdict: HostVerdict, detail: impl Into<String>, next: impl Into<String>) -> Self {
         self.findings.push((verdict, detail.into(), next.into()));
         self
     }
@@ -332,10 +332,10 @@ pub fn plan(facts: &HostFacts, wanted: &HostWanted) -> HostPlan {
         balances: wanted.balances,
     };
     for name in wanted.skip.iter().filter(|name| row(name).is_none()) {
-        plan.findings.push(Finding {
+        plan.findings.push(HostFinding {
             row: "host.skip".into(),
             level: Level::Wished,
-            verdict: Verdict::Unknown,
+            verdict: HostVerdict::Unknown,
             blocks: Blocks::Nothing,
             why: Why::new(
                 Rule::HostSkip,
@@ -345,17 +345,18 @@ pub fn plan(facts: &HostFacts, wanted: &HostWanted) -> HostPlan {
         });
     }
     let asked = |row: &&Row| {
-        let balances = row.need == Need::Muster || matches!(row.kind, Kind::Firewall | Kind::Package(_));
+        let balances =
+            row.need == Need::Muster || matches!(row.kind, RowKind::Firewall | RowKind::Package(_));
         row.applies.to(wanted.role) && wanted.asks(row) && (balances || !wanted.balances)
     };
     for row in ROWS.iter().filter(asked) {
         if wanted.skip.contains(row.name) {
-            plan.rows.push(state(row, Verdict::Skipped, false, "switched off by host.skip".into()));
+            plan.rows.push(state(row, HostVerdict::Skipped, false, "switched off by host.skip".into()));
         } else if let Some(judged) = judge(row, facts, wanted) {
             add_row(&mut plan, row, judged, wanted);
         }
     }
-    if plan.rows.iter().any(|row| row.row == OTHER_K3S && row.verdict != Verdict::Skipped) {
+    if plan.rows.iter().any(|row| row.row == OTHER_K3S && row.verdict != HostVerdict::Skipped) {
         plan.steps.clear();
         plan.rows.iter_mut().for_each(|row| row.planned = false);
     }
@@ -367,20 +368,20 @@ const OTHER_K3S: &str = "other-k3s";
 
 fn judge(row: &Row, facts: &HostFacts, wanted: &HostWanted) -> Option<RowResult> {
     match row.kind {
-        Kind::Swap => Some(swap::judge(facts)),
-        Kind::Module(name, _) => kernel::module(name, &facts.files, facts.live.as_ref()?),
-        Kind::KeepModules => Some(kernel::keep_modules(facts, wanted)),
-        Kind::Sysctl(key, wish) => kernel::sysctl(key, wish, facts, wanted),
-        Kind::KeepSysctls => Some(kernel::keep_sysctls(facts, wanted)),
-        Kind::NetworkManager => kernel::network_manager(facts),
-        Kind::Logind => machine::logind(facts),
-        Kind::Package(package) => Some(machine::package(package, facts)),
-        Kind::Firewall => firewall::judge(facts, wanted),
-        Kind::Check(check) => checks::judge(check, facts, wanted),
+        RowKind::Swap => Some(swap::judge(facts)),
+        RowKind::Module(name, _) => kernel::module(name, &facts.files, facts.live.as_ref()?),
+        RowKind::KeepModules => Some(kernel::keep_modules(facts, wanted)),
+        RowKind::Sysctl(key, wish) => kernel::sysctl(key, wish, facts, wanted),
+        RowKind::KeepSysctls => Some(kernel::keep_sysctls(facts, wanted)),
+        RowKind::NetworkManager => kernel::network_manager(facts),
+        RowKind::Logind => machine::logind(facts),
+        RowKind::Package(package) => Some(machine::package(package, facts)),
+        RowKind::Firewall => firewall::judge(facts, wanted),
+        RowKind::Check(check) => checks::judge(check, facts, wanted),
     }
 }
 
-fn state(row: &Row, verdict: Verdict, planned: bool, detail: String) -> RowState {
+fn state(row: &Row, verdict: HostVerdict, planned: bool, detail: String) -> RowState {
     RowState { row: row.name.into(), level: row.level, need: row.need, verdict, planned, detail }
 }
 
@@ -391,8 +392,9 @@ fn add_row(plan: &mut HostPlan, row: &'static Row, judged: RowResult, wanted: &H
     let stops =
         |blocks| if wanted.k3s_runs && blocks == Blocks::Everything { Blocks::Nothing } else { blocks };
     for (verdict, detail, next) in judged.findings {
-        let next = if wanted.unprivileged && verdict == Verdict::Unknown { AS_ROOT.to_owned() } else { next };
-        plan.findings.push(Finding {
+        let next =
+            if wanted.unprivileged && verdict == HostVerdict::Unknown { AS_ROOT.to_owned() } else { next };
+        plan.findings.push(HostFinding {
             row: row.name.into(),
             level: row.level,
             verdict,

@@ -198,9 +198,9 @@ mod tests {
 
     #[test]
     fn every_port_that_k3s_must_find_free_is_known_as_its_own() {
-        use crate::profile::{Check, Kind, ROWS};
+        use crate::profile::{Check, ROWS, RowKind};
         for row in ROWS {
-            if let Kind::Check(Check::Port(Protocol::Tcp, port)) = row.kind {
+            if let RowKind::Check(Check::Port(Protocol::Tcp, port)) = row.kind {
                 assert!(HELD_BY_K3S.contains(&port), "{port}");
             }
         }

@@ -10,8 +10,8 @@ use std::path::Path;
 use crate::core::Known;
 use crate::host::facts::{firewall, kernel, swap, sysctl};
 use crate::host::{
-    FIREWALLD_FILES, FSTAB, FileFacts, FileState, HostFacts, Listener, LiveFacts, Scope, SysctlFile, Tree,
-    UnitSeen, ZramConfig,
+    FIREWALLD_FILES, FSTAB, FileFacts, FileState, HostFacts, HostUnit, Listener, LiveFacts, Scope,
+    SysctlFile, Tree, ZramConfig,
 };
 use crate::profile::{LOGIND_FILE, MODULES_FILE, Manager, NETWORK_MANAGER_FILE, Package, SYSCTL_FILE};
 
@@ -201,7 +201,7 @@ fn counts(tree: &Tree, scope: Scope, path: &str) -> bool {
     (scope == Scope::Live || !path.starts_with("/run/")) && !(path.starts_with("/lib/") && merged())
 }
 
-fn units(tree: &Tree, scope: Scope, enabled: &Known<BTreeSet<String>>) -> Known<BTreeMap<String, UnitSeen>> {
+fn units(tree: &Tree, scope: Scope, enabled: &Known<BTreeSet<String>>) -> Known<BTreeMap<String, HostUnit>> {
     let mut seen = BTreeSet::new();
     for directory in UNIT_DIRECTORIES.iter().filter(|path| counts(tree, scope, path)) {
         match tree.names(directory) {
@@ -224,7 +224,7 @@ fn units(tree: &Tree, scope: Scope, enabled: &Known<BTreeSet<String>>) -> Known<
             Known::Unknown(unread) => return Known::Unknown(unread.clone()),
         };
         let in_etc = tree.known(&format!("{}/{name}", FileFacts::UNITS));
-        units.insert(name, UnitSeen { in_etc, wanted });
+        units.insert(name, HostUnit { in_etc, wanted });
     }
     Known::Yes(units)
 }

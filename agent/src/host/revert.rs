@@ -5,7 +5,7 @@ use crate::core::chain;
 use crate::host::apply::reload_owed;
 use crate::host::change_state::{ChangeState, change_state};
 use crate::host::journal_file::JournalFile;
-use crate::host::{Change, Entry, HostError, Machine, Outcome, Record, StepReport};
+use crate::host::{Change, HostError, JournalEntry, JournalRecord, Machine, StepOutcome, StepReport};
 use crate::profile::{Level, row};
 
 /// Undoes every change in the journal, the latest first; the journal goes when nothing is left in it.
@@ -25,12 +25,12 @@ pub async fn revert<M: Machine>(machine: &mut M) -> Result<Vec<StepReport>, Host
 
 async fn locked<M: Machine>(machine: &mut M) -> Result<Vec<StepReport>, HostError> {
     let mut journal = JournalFile::load(machine)?;
-    let entries: Vec<Entry> = journal.journal.entries().rev().cloned().collect();
+    let entries: Vec<JournalEntry> = journal.journal.entries().rev().cloned().collect();
     let mut reports = Vec::new();
     for entry in entries {
         let outcome = take_back(machine, &entry.change).await;
-        if matches!(outcome, Outcome::Done | Outcome::AlreadySo) {
-            journal.write(machine, Record::Undone { n: entry.n })?;
+        if matches!(outcome, StepOutcome::Done | StepOutcome::AlreadySo) {
+            journal.write(machine, JournalRecord::Undone { n: entry.n })?;
         }
         reports.push(StepReport {
             level: row(&entry.row).map_or(Level::Wished, |row| row.level),
@@ -46,7 +46,7 @@ async fn locked<M: Machine>(machine: &mut M) -> Result<Vec<StepReport>, HostErro
             row: "journal".into(),
             level: Level::Wished,
             what: "undo everything".into(),
-            outcome: Outcome::Failed(cause.into()),
+            outcome: StepOutcome::Failed(cause.into()),
         });
     }
     if journal.journal.is_empty() {
@@ -55,22 +55,22 @@ async fn locked<M: Machine>(machine: &mut M) -> Result<Vec<StepReport>, HostErro
     Ok(reports)
 }
 
-async fn take_back<M: Machine>(machine: &mut M, change: &Change) -> Outcome {
+async fn take_back<M: Machine>(machine: &mut M, change: &Change) -> StepOutcome {
     // Of an apply that died, or of a revert before this one.
     if let Change::File { path, .. } = change
         && let Err(error) = machine.sweep(path)
     {
-        return Outcome::Failed(chain(&error));
+        return StepOutcome::Failed(chain(&error));
     }
     match change_state(machine.tree(), change) {
-        ChangeState::Before => Outcome::AlreadySo,
-        ChangeState::Foreign => Outcome::ChangedByOthers(format!(
+        ChangeState::Before => StepOutcome::AlreadySo,
+        ChangeState::Foreign => StepOutcome::ChangedByOthers(format!(
             "{change} changed since muster changed it; it was not touched, and its old state stays in the journal"
         )),
-        ChangeState::Unknown(cause) => Outcome::Failed(cause),
+        ChangeState::Unknown(cause) => StepOutcome::Failed(cause),
         ChangeState::After => match undo(machine, change).await {
-            Ok(()) => Outcome::Done,
-            Err(error) => Outcome::Failed(chain(&error)),
+            Ok(()) => StepOutcome::Done,
+            Err(error) => StepOutcome::Failed(chain(&error)),
         },
     }
 }

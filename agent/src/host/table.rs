@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use crate::core::columns;
-use crate::host::{HostAct, HostPlan, Outcome, Scope, StepReport, Verdict};
+use crate::host::{HostAct, HostPlan, HostVerdict, Scope, StepOutcome, StepReport};
 use crate::profile::{Applies, Blocks, Level, Need, ROWS};
 
 fn level(level: Level) -> &'static str {
@@ -27,11 +27,11 @@ pub fn render_table(plan: &HostPlan) -> String {
     let mut rows = vec![["ROW", "LEVEL", "STATE", "SEEN"].map(str::to_owned)];
     for row in &plan.rows {
         let state = match (row.verdict, row.planned) {
-            (Verdict::Ok, _) => "ok",
-            (Verdict::Missing, true) => "to do",
-            (Verdict::Missing, false) => "missing",
-            (Verdict::Unknown, _) => "unknown",
-            (Verdict::Skipped, _) => "skipped",
+            (HostVerdict::Ok, _) => "ok",
+            (HostVerdict::Missing, true) => "to do",
+            (HostVerdict::Missing, false) => "missing",
+            (HostVerdict::Unknown, _) => "unknown",
+            (HostVerdict::Skipped, _) => "skipped",
         };
         rows.push([row.row.clone(), level(row.level).into(), state.into(), row.detail.clone()]);
     }
@@ -74,7 +74,9 @@ pub fn render_table(plan: &HostPlan) -> String {
 
 fn verdict(plan: &HostPlan) -> &'static str {
     let known = |blocks| {
-        plan.findings.iter().any(|finding| finding.blocks == blocks && finding.verdict == Verdict::Missing)
+        plan.findings
+            .iter()
+            .any(|finding| finding.blocks == blocks && finding.verdict == HostVerdict::Missing)
     };
     match (plan.scope, plan.blocks()) {
         (_, Blocks::Everything) if plan.balances => {
@@ -99,10 +101,10 @@ pub fn render_reports(reports: &[StepReport]) -> String {
     let mut text = String::new();
     for report in reports {
         let _ = match &report.outcome {
-            Outcome::Done => writeln!(text, "done       {}", report.what),
-            Outcome::AlreadySo => writeln!(text, "already so {}", report.what),
-            Outcome::ChangedByOthers(cause) => writeln!(text, "left alone {}: {cause}", report.what),
-            Outcome::Failed(cause) => {
+            StepOutcome::Done => writeln!(text, "done       {}", report.what),
+            StepOutcome::AlreadySo => writeln!(text, "already so {}", report.what),
+            StepOutcome::ChangedByOthers(cause) => writeln!(text, "left alone {}: {cause}", report.what),
+            StepOutcome::Failed(cause) => {
                 writeln!(text, "failed     {} ({}): {cause}", report.what, level(report.level))
             }
         };

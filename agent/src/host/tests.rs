@@ -107,7 +107,7 @@ fn units_are_masked_after_systemd_forgot_the_fstab_and_what_its_generators_bring
     let order: Vec<&str> = prepared
         .reports
         .iter()
-        .filter(|report| report.row == "swap" && report.outcome == Outcome::Done)
+        .filter(|report| report.row == "swap" && report.outcome == StepOutcome::Done)
         .map(|report| report.what.split(' ').next().unwrap())
         .collect();
     assert_eq!(order, ["turn", "turn", "comment", "let", "mask", "mask", "let", "mask", "let"]);
@@ -266,7 +266,7 @@ fn a_file_changed_between_looking_and_doing_is_not_touched() {
     put(tree.path(), FSTAB, "# all mine now\n");
     let reports = run(apply(&mut PlayedMachine::new(tree.path()), &judged)).unwrap();
     let fstab = reports.iter().find(|report| report.what.contains("fstab")).unwrap();
-    assert!(matches!(fstab.outcome, Outcome::ChangedByOthers(_)), "{fstab:?}");
+    assert!(matches!(fstab.outcome, StepOutcome::ChangedByOthers(_)), "{fstab:?}");
     assert_eq!(fs::read_text(&tree.path().join("etc/fstab")).unwrap().unwrap(), "# all mine now\n");
 }
 
@@ -384,8 +384,8 @@ fn unreadable_and_nonsensical_files_are_named_and_never_touched() {
     fs::create_directory(&fstab, 0o755).unwrap();
     fs::create_directory(&tree.path().join("etc/sysctl.d/broken.conf"), 0o755).unwrap();
     let judged = plan_of(tree.path());
-    assert!(judged.findings.iter().any(|f| f.row == "swap" && f.verdict == Verdict::Unknown));
-    assert!(judged.findings.iter().any(|f| f.row == "persist.sysctls" && f.verdict == Verdict::Unknown));
+    assert!(judged.findings.iter().any(|f| f.row == "swap" && f.verdict == HostVerdict::Unknown));
+    assert!(judged.findings.iter().any(|f| f.row == "persist.sysctls" && f.verdict == HostVerdict::Unknown));
     assert!(judged.steps.iter().all(|step| step.row != "persist.sysctls"));
 }
 

@@ -9,8 +9,8 @@ use crate::edge::netif::default_route4;
 use crate::host::facts::swap::parse_swaps;
 use crate::host::facts::sysctl::{key_path, plain};
 use crate::host::probe::switches;
-use crate::host::{HostError, HostWanted, Machine, Outcome, StepReport, Tree, apply, plan, probe_with};
-use crate::profile::{FORWARDING, IPV6_FORWARDING, Kind, Level, ROWS, Row, Wish, row};
+use crate::host::{HostError, HostWanted, Machine, StepOutcome, StepReport, Tree, apply, plan, probe_with};
+use crate::profile::{FORWARDING, IPV6_FORWARDING, Level, ROWS, Row, RowKind, Wish, row};
 
 /// The pause between checks. Each reads some twenty small files of the kernel.
 pub const EVERY: Duration = Duration::from_secs(20);
@@ -57,8 +57,8 @@ impl Upkeep {
         for row in &found.off {
             let of_row = || found.reports.iter().filter(|report| report.row == *row);
             let failed = of_row().find_map(|report| match &report.outcome {
-                Outcome::Failed(cause) | Outcome::ChangedByOthers(cause) => Some(cause.clone()),
-                Outcome::Done | Outcome::AlreadySo => None,
+                StepOutcome::Failed(cause) | StepOutcome::ChangedByOthers(cause) => Some(cause.clone()),
+                StepOutcome::Done | StepOutcome::AlreadySo => None,
             });
             let failed = failed.or_else(|| {
                 of_row().next().is_none().then(|| "it cannot be set from here: muster doctor".to_owned())
@@ -107,7 +107,7 @@ fn reason(row: &Row, repaired: &Repaired) -> Option<Why> {
 /// What a row is about, in a sentence.
 fn subject(row: &Row) -> &'static str {
     match row.kind {
-        Kind::Sysctl(key, _) => key,
+        RowKind::Sysctl(key, _) => key,
         _ => row.name,
     }
 }
@@ -131,7 +131,9 @@ pub async fn repair<M: Machine>(
     let mut judged = plan(&facts, wanted);
     judged.steps.retain(|step| off.contains(step.row));
     // Somebody put it right meanwhile.
-    off.retain(|name| judged.rows.iter().any(|row| row.row == *name && row.verdict != super::Verdict::Ok));
+    off.retain(|name| {
+        judged.rows.iter().any(|row| row.row == *name && row.verdict != super::HostVerdict::Ok)
+    });
     let reports = apply(machine, &judged).await?;
     for report in &reports {
         tracing::warn!(row = %report.row, outcome = ?report.outcome, "changed while k3s runs: {}", report.what);
@@ -141,18 +143,18 @@ pub async fn repair<M: Machine>(
 
 /// Rows that are watched: sysctls without which pods lose their network, and swap.
 fn is_watched(row: &Row) -> bool {
-    matches!((row.kind, row.level), (Kind::Sysctl(..), Level::Needed) | (Kind::Swap, _))
+    matches!((row.kind, row.level), (RowKind::Sysctl(..), Level::Needed) | (RowKind::Swap, _))
 }
 
 /// The watched rows that are not met. An unreadable value does not count as changed.
 fn switched_off(tree: &Tree, wanted: &HostWanted) -> BTreeSet<&'static str> {
     let asked = |row: &&Row| is_watched(row) && wanted.asks(row) && !wanted.skip.contains(row.name);
     let is_off = |row: &&Row| match row.kind {
-        Kind::Sysctl(key, Wish::Exactly(wish)) => {
+        RowKind::Sysctl(key, Wish::Exactly(wish)) => {
             let value = tree.text(&format!("/proc/sys/{}", key_path(key)));
             value.yes().is_some_and(|value| plain(value) != wish) || is_closed(key, tree, wanted)
         }
-        Kind::Swap => tree
+        RowKind::Swap => tree
             .text("/proc/swaps")
             .yes()
             .is_some_and(|text| parse_swaps(text).is_ok_and(|all| !all.is_empty())),

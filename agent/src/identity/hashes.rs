@@ -52,7 +52,7 @@ pub struct IdentityHashes {
 
 /// What two machines must not share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Shared {
+pub enum UniqueFact {
     MachineId,
     /// The maker's uuid.
     ProductUuid,
@@ -84,13 +84,13 @@ impl IdentityHashes {
     pub fn shared<'a>(
         &self,
         others: impl IntoIterator<Item = (&'a str, &'a IdentityHashes)>,
-    ) -> BTreeMap<Shared, Vec<&'a str>> {
-        let mut shared: BTreeMap<Shared, Vec<&str>> = BTreeMap::new();
+    ) -> BTreeMap<UniqueFact, Vec<&'a str>> {
+        let mut shared: BTreeMap<UniqueFact, Vec<&str>> = BTreeMap::new();
         for (name, other) in others {
             for (what, mine, theirs) in [
-                (Shared::MachineId, self.id, other.id),
-                (Shared::ProductUuid, self.uuid, other.uuid),
-                (Shared::HardwareAddress, self.mac, other.mac),
+                (UniqueFact::MachineId, self.id, other.id),
+                (UniqueFact::ProductUuid, self.uuid, other.uuid),
+                (UniqueFact::HardwareAddress, self.mac, other.mac),
             ] {
                 if mine.is_some() && mine == theirs {
                     shared.entry(what).or_default().push(name);
@@ -153,7 +153,7 @@ mod tests {
         let seen = mine.shared([("b", &copy), ("c", &filler), ("d", &copy)]);
         assert_eq!(
             seen,
-            [(Shared::MachineId, vec!["b", "d"]), (Shared::HardwareAddress, vec!["b", "d"])].into()
+            [(UniqueFact::MachineId, vec!["b", "d"]), (UniqueFact::HardwareAddress, vec!["b", "d"])].into()
         );
         assert!(filler.shared([("e", &filler)]).is_empty());
     }

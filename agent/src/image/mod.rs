@@ -10,10 +10,10 @@
 //! the next one continues where it ended. An image is foreign data: [`ImageTree`] resolves every path of it within its root.
 
 mod live;
-mod look;
 mod mounts;
 mod render;
 mod rows;
+mod scan;
 mod secrets;
 mod tree;
 
@@ -24,11 +24,11 @@ use serde::Serialize;
 use crate::edge::fs;
 
 pub use live::{Runner, refusal, runners};
-pub use look::{Act, Offence, Survey, Unlooked, Wanted, survey};
-pub use mounts::Mounts;
+pub use mounts::ImageMounts;
 pub use render::{render_sealed, render_verified};
-pub use rows::{Class, Place, ROWS, Row, document_table};
-pub use tree::{Entry, ImageTree, Kind, TreeError};
+pub use rows::{Class, ImageRow, PathPattern, ROWS, document_table};
+pub use scan::{Offence, Scan, ScanFor, SealAction, Skipped, survey};
+pub use tree::{EntryKind, ImageTree, TreeEntry, TreeError};
 
 /// Most looks that one sealing takes.
 const ROUNDS: usize = 16;
@@ -70,7 +70,7 @@ pub enum ImageError {
 }
 
 #[derive(Debug, Clone, Default)]
-pub struct Order {
+pub struct ImageOptions {
     /// The image's root.
     pub root: PathBuf,
     /// Rows that are left out, by name.
@@ -83,7 +83,7 @@ pub struct Order {
 
 /// One line about an image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Finding {
+pub struct ImageFinding {
     pub row: &'static str,
     pub class: Class,
     /// The path within the image; of several, the first.
@@ -100,7 +100,7 @@ pub struct Verified {
     /// The image's root.
     pub root: PathBuf,
     /// None: the image may be copied.
-    pub findings: Vec<Finding>,
+    pub findings: Vec<ImageFinding>,
     /// Rows that were left out.
     pub kept: Vec<&'static str>,
     /// Mounts in the tree that are no part of the image and were not looked at.
@@ -109,7 +109,7 @@ pub struct Verified {
 
 /// What sealing did, and what it leaves.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Sealed {
+pub struct SealReport {
     /// Removed or replaced, in this order.
     pub done: Vec<Done>,
     /// What a look afterwards says.
@@ -127,16 +127,16 @@ pub struct Done {
 
 /// An image that is open, with what was asked.
 #[derive(Debug)]
-struct Opened {
+struct OpenImage {
     tree: ImageTree,
-    mounts: Mounts,
-    keep: Vec<&'static Row>,
+    mounts: ImageMounts,
+    keep: Vec<&'static ImageRow>,
     secret: Option<Vec<u8>>,
     live: bool,
 }
 
-impl Opened {
-    fn of(order: &Order) -> Result<Self, ImageError> {
+impl OpenImage {
+    fn of(order: &ImageOptions) -> Result<Self, ImageError> {
         let keep = order.keep.iter().map(|name| kept(name)).collect::<Result<_, _>>()?;
         let secret = order.secret_file.as_deref().map(secret_of).transpose()?;
         let tree = ImageTree::open(&order.root)?;
@@ -146,12 +146,12 @@ impl Opened {
         let text = fs::read(Path::new(mountinfo)).map_err(|error| std::io::Error::from(error.io().kind()));
         let text = text.and_then(|text| text.ok_or_else(|| std::io::ErrorKind::NotFound.into()));
         let text = text.map_err(|source| ImageError::Machine { what: mountinfo, source })?;
-        let mounts = Mounts::beneath(&text, root);
+        let mounts = ImageMounts::beneath(&text, root);
         Ok(Self { tree, mounts, keep, secret, live })
     }
 
-    fn survey(&self) -> Survey {
-        let wanted = Wanted { keep: &self.keep, secret: self.secret.as_deref(), live: self.live };
+    fn survey(&self) -> Scan {
+        let wanted = ScanFor { keep: &self.keep, secret: self.secret.as_deref(), live: self.live };
         survey(&self.tree, &self.mounts, &wanted)
     }
 
@@ -169,8 +169,8 @@ impl Opened {
 ///
 /// # Errors
 /// When it cannot be looked at as a whole.
-pub fn verify(order: &Order) -> Result<Verified, ImageError> {
-    Ok(Opened::of(order)?.verified(&[]))
+pub fn verify(order: &ImageOptions) -> Result<Verified, ImageError> {
+    Ok(OpenImage::of(order)?.verified(&[]))
 }
 
 /// Removes from an image what must not be copied, and looks again. What cannot be removed is among the findings, and the rest
@@ -178,16 +178,16 @@ pub fn verify(order: &Order) -> Result<Verified, ImageError> {
 ///
 /// # Errors
 /// When it cannot or must not be sealed; nothing was changed then.
-pub fn seal(order: &Order) -> Result<Sealed, ImageError> {
+pub fn seal(order: &ImageOptions) -> Result<SealReport, ImageError> {
     sealed(order, ImageTree::sync)
 }
 
 /// One sync at the end is enough: after a power cut before it, whatever came back is found by the next look.
 fn sealed(
-    order: &Order,
+    order: &ImageOptions,
     sync: impl FnOnce(&ImageTree) -> Result<(), TreeError>,
-) -> Result<Sealed, ImageError> {
-    let opened = Opened::of(order)?;
+) -> Result<SealReport, ImageError> {
+    let opened = OpenImage::of(order)?;
     let seen = runners(Path::new("/proc"), opened.tree.number()?)
         .map_err(|source| ImageError::Machine { what: "/proc", source })?;
     if let Some(reason) = refusal(opened.live, order.this_machine, std::process::id(), &seen) {
@@ -215,36 +215,36 @@ fn sealed(
     if let Err(error) = sync(&opened.tree) {
         failed.push((PathBuf::from("/"), format!("{error}: {}", error.source)));
     }
-    Ok(Sealed { done, verified: opened.verified(&failed) })
+    Ok(SealReport { done, verified: opened.verified(&failed) })
 }
 
 fn perform(tree: &ImageTree, offence: &Offence) -> Result<Option<Done>, TreeError> {
     let what = match offence.act {
-        Act::Remove => {
+        SealAction::Remove => {
             tree.remove(&offence.path)?;
             "removed"
         }
-        Act::Put(text) => {
+        SealAction::Put(text) => {
             // The id is everybody's to read; what names an initiator is not.
             tree.put(&offence.path, text, if text.is_empty() { 0o444 } else { 0o600 })?;
             "replaced"
         }
-        Act::Name(_) => return Ok(None),
+        SealAction::Name(_) => return Ok(None),
     };
     Ok(Some(Done { row: offence.row.name, path: offence.path.clone(), what }))
 }
 
 /// One line for each row that is not met. [pure]
-fn findings(survey: &Survey, failed: &[(PathBuf, String)]) -> Vec<Finding> {
-    let mut all: Vec<Finding> = Vec::new();
+fn findings(survey: &Scan, failed: &[(PathBuf, String)]) -> Vec<ImageFinding> {
+    let mut all: Vec<ImageFinding> = Vec::new();
     for offence in &survey.offences {
         let failure = failed.iter().find(|(path, _)| *path == offence.path).map(|(_, cause)| cause.as_str());
         let (what, next) = match (offence.act, failure) {
             (_, Some(cause)) => (cause.to_owned(), "fix that and seal again".to_owned()),
-            (Act::Remove | Act::Put(_), None) => {
+            (SealAction::Remove | SealAction::Put(_), None) => {
                 (offence.row.reason.to_owned(), "`muster image seal` removes it".to_owned())
             }
-            (Act::Name(words), None) => match words.split_once(": ") {
+            (SealAction::Name(words), None) => match words.split_once(": ") {
                 Some((what, next)) => (what.to_owned(), next.to_owned()),
                 None => (
                     words.to_owned(),
@@ -253,10 +253,11 @@ fn findings(survey: &Survey, failed: &[(PathBuf, String)]) -> Vec<Finding> {
             },
         };
         // Lines of one row that say the same are one line.
-        let same = |one: &&mut Finding| one.row == offence.row.name && one.what == what && one.next == next;
+        let same =
+            |one: &&mut ImageFinding| one.row == offence.row.name && one.what == what && one.next == next;
         match all.iter_mut().find(same) {
             Some(finding) => finding.more += 1,
-            None => all.push(Finding {
+            None => all.push(ImageFinding {
                 row: offence.row.name,
                 class: offence.row.class,
                 path: offence.path.clone(),
@@ -266,7 +267,7 @@ fn findings(survey: &Survey, failed: &[(PathBuf, String)]) -> Vec<Finding> {
             }),
         }
     }
-    all.extend(survey.unlooked.iter().map(|unlooked| Finding {
+    all.extend(survey.unlooked.iter().map(|unlooked| ImageFinding {
         row: unlooked.row.name,
         class: unlooked.row.class,
         path: unlooked.path.clone(),
@@ -275,7 +276,7 @@ fn findings(survey: &Survey, failed: &[(PathBuf, String)]) -> Vec<Finding> {
         next: "Muster cannot check this: fix it, and verify again".to_owned(),
     }));
     let synced = |(path, _): &&(PathBuf, String)| path.as_path() == Path::new("/");
-    all.extend(failed.iter().filter(synced).map(|(path, cause)| Finding {
+    all.extend(failed.iter().filter(synced).map(|(path, cause)| ImageFinding {
         row: "sync",
         class: Class::Secret,
         path: path.clone(),
@@ -286,7 +287,7 @@ fn findings(survey: &Survey, failed: &[(PathBuf, String)]) -> Vec<Finding> {
     all
 }
 
-fn kept(name: &str) -> Result<&'static Row, ImageError> {
+fn kept(name: &str) -> Result<&'static ImageRow, ImageError> {
     let fail = |reason: String| ImageError::Keep { name: name.to_owned(), reason };
     let may: Vec<&str> = ROWS.iter().filter(|row| row.class.may_stay()).map(|row| row.name).collect();
     match ROWS.iter().find(|row| row.name == name) {

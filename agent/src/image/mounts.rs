@@ -27,14 +27,14 @@ const VOLATILE: [&str; 13] = [
 
 /// What a mount in the tree means for sealing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Mounts {
+pub struct ImageMounts {
     /// Not part of the image: neither looked at nor touched. Paths within the tree.
     pub volatile: Vec<PathBuf>,
     /// Also mounted elsewhere: parts of the machine that seals. Paths within the tree.
     pub shared: Vec<PathBuf>,
 }
 
-impl Mounts {
+impl ImageMounts {
     /// The mounts strictly beneath a root.
     #[must_use]
     pub fn beneath(mountinfo: &[u8], root: &Path) -> Self {
@@ -96,7 +96,7 @@ mod tests {
 
     #[test]
     fn what_every_boot_makes_is_left_out_and_a_part_of_this_machine_is_named() {
-        let found = Mounts::beneath(TEXT, Path::new("/mnt/my image"));
+        let found = ImageMounts::beneath(TEXT, Path::new("/mnt/my image"));
         assert_eq!(found.volatile, [PathBuf::from("/proc")]);
         assert_eq!(found.shared, [PathBuf::from("/var/log")]);
         assert!(found.hides(Path::new("/proc/1")) && !found.hides(Path::new("/process")));
@@ -104,9 +104,12 @@ mod tests {
 
     #[test]
     fn of_this_machine_itself_nothing_is_foreign() {
-        let found = Mounts::beneath(TEXT, Path::new("/"));
+        let found = ImageMounts::beneath(TEXT, Path::new("/"));
         assert!(found.shared.is_empty());
         assert!(found.hides(Path::new("/dev/shm")) && !found.hides(Path::new("/etc")));
-        assert_eq!(Mounts::beneath(TEXT, Path::new("/mnt")).shared, [PathBuf::from("/my image/var/log")]);
+        assert_eq!(
+            ImageMounts::beneath(TEXT, Path::new("/mnt")).shared,
+            [PathBuf::from("/my image/var/log")]
+        );
     }
 }

@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use crate::core::brief;
-use crate::image::{Finding, Sealed, Verified};
+use crate::image::{ImageFinding, SealReport, Verified};
 
 /// What verifying says.
 #[must_use]
@@ -29,7 +29,7 @@ pub fn render_verified(verified: &Verified) -> String {
 
 /// What sealing did, and what it leaves.
 #[must_use]
-pub fn render_sealed(sealed: &Sealed) -> String {
+pub fn render_sealed(sealed: &SealReport) -> String {
     let mut text = String::new();
     for done in &sealed.done {
         let _ = writeln!(text, "{:<8} {} ({})", done.what, shown(&done.path), done.row);
@@ -40,12 +40,12 @@ pub fn render_sealed(sealed: &Sealed) -> String {
     text + &render_verified(&sealed.verified)
 }
 
-fn line(finding: &Finding) -> String {
+fn line(finding: &ImageFinding) -> String {
     let more = match finding.more {
         0 => String::new(),
         more => format!(" and {more} more"),
     };
-    let Finding { row, class, path, what, next, .. } = finding;
+    let ImageFinding { row, class, path, what, next, .. } = finding;
     format!("{} {row}: {}{more}: {}; {next}", class.word(), shown(path), brief(what))
 }
 

@@ -36,7 +36,7 @@ impl Class {
 
 /// A place in an image, and what may be there. `*` matches any characters within one name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Place {
+pub enum PathPattern {
     /// Nothing may be here; a file, a link and a directory with all that is in it are removed.
     Gone(&'static str),
     /// A directory may be here, with nothing in it but these.
@@ -63,11 +63,11 @@ pub enum Place {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub struct Row {
+pub struct ImageRow {
     /// Its name, for `--keep` and for people.
     pub name: &'static str,
     pub class: Class,
-    pub places: &'static [Place],
+    pub places: &'static [PathPattern],
     /// Why it must not be in an image.
     pub reason: &'static str,
 }
@@ -77,18 +77,23 @@ pub const K3S_STAYS: &[&str] = &["agent/images", "agent/pod-manifests", "server/
 /// What of Muster's state an image may bring: how its preparation is undone.
 pub const STATE_STAYS: &[&str] = &["host-journal.jsonl"];
 
-use Place::{
+use PathPattern::{
     Bare, Blank, ConfiguredState, ConfiguredTokens, Gone, K3sSettings, LinkTo, NoFiles, NoLogin, Renewed,
     TokenText,
 };
 
-const fn row(name: &'static str, class: Class, places: &'static [Place], reason: &'static str) -> Row {
-    Row { name, class, places, reason }
+const fn row(
+    name: &'static str,
+    class: Class,
+    places: &'static [PathPattern],
+    reason: &'static str,
+) -> ImageRow {
+    ImageRow { name, class, places, reason }
 }
 
 /// The table, in the order in which an image is sealed: what is worst when it stays goes first. The search for text comes last,
 /// so that it names nothing that goes anyway.
-pub const ROWS: &[Row] = &[
+pub const ROWS: &[ImageRow] = &[
     row(
         "token",
         Class::Secret,
@@ -304,14 +309,14 @@ pub const ROWS: &[Row] = &[
     ),
 ];
 
-impl Row {
+impl ImageRow {
     #[must_use]
-    pub fn named(name: &str) -> Option<&'static Row> {
+    pub fn named(name: &str) -> Option<&'static ImageRow> {
         ROWS.iter().find(|row| row.name == name)
     }
 }
 
-impl Place {
+impl PathPattern {
     /// For people: where, and what may be there.
     fn words(&self) -> String {
         let list =
@@ -347,7 +352,7 @@ impl Place {
 pub fn document_table() -> String {
     let mut text = String::from("| row | kind | what `seal` removes |\n|---|---|---|\n");
     for row in ROWS {
-        let places: Vec<String> = row.places.iter().map(Place::words).collect();
+        let places: Vec<String> = row.places.iter().map(PathPattern::words).collect();
         let _ = writeln!(text, "| `{}` | {} | {} |", row.name, row.class.word(), places.join("; "));
     }
     text

@@ -46,12 +46,12 @@ fn link(image: &Path, path: &str, target: &str) {
 }
 
 /// Sealing without its sync of the whole disk, which on a busy machine takes seconds.
-fn seal(order: &Order) -> Result<Sealed, ImageError> {
+fn seal(order: &ImageOptions) -> Result<SealReport, ImageError> {
     sealed(order, |_| Ok(()))
 }
 
-fn order(root: &Path) -> Order {
-    Order { root: root.to_owned(), ..Order::default() }
+fn order(root: &Path) -> ImageOptions {
+    ImageOptions { root: root.to_owned(), ..ImageOptions::default() }
 }
 
 fn rows(verified: &Verified) -> Vec<&'static str> {
@@ -64,12 +64,17 @@ fn every_place_of_every_row_is_found_alone_and_gone_after_sealing() {
     for row in ROWS {
         for place in row.places {
             let path = match place {
-                Place::Gone(pattern) => pattern.replace('*', "x"),
-                Place::Bare(path, _) | Place::NoFiles(path) | Place::K3sSettings(path) => {
+                PathPattern::Gone(pattern) => pattern.replace('*', "x"),
+                PathPattern::Bare(path, _) | PathPattern::NoFiles(path) | PathPattern::K3sSettings(path) => {
                     format!("{path}/some/thing")
                 }
-                Place::Blank(path) | Place::LinkTo(path, _) | Place::Renewed(path, ..) => (*path).to_owned(),
-                Place::ConfiguredTokens | Place::ConfiguredState | Place::TokenText | Place::NoLogin(_) => {
+                PathPattern::Blank(path) | PathPattern::LinkTo(path, _) | PathPattern::Renewed(path, ..) => {
+                    (*path).to_owned()
+                }
+                PathPattern::ConfiguredTokens
+                | PathPattern::ConfiguredState
+                | PathPattern::TokenText
+                | PathPattern::NoLogin(_) => {
                     continue;
                 }
             };
@@ -177,10 +182,10 @@ fn a_seal_that_was_cut_off_is_found_out_and_goes_on_where_it_ended() {
     let whole = used_machine();
     seal(&order(whole.path())).unwrap();
     let wanted = snapshot(whole.path());
-    let count = Opened::of(&order(used_machine().path())).unwrap().survey().offences.len();
+    let count = OpenImage::of(&order(used_machine().path())).unwrap().survey().offences.len();
     for cut in 0..count {
         let image = used_machine();
-        let opened = Opened::of(&order(image.path())).unwrap();
+        let opened = OpenImage::of(&order(image.path())).unwrap();
         for offence in &opened.survey().offences[..cut] {
             perform(&opened.tree, offence).unwrap();
         }
@@ -228,7 +233,7 @@ fn secrets_are_found_where_the_configuration_puts_them_and_where_they_stand_as_t
     // A known secret is searched for in every file, programs included.
     let secret = tempfile::NamedTempFile::new().unwrap();
     fs::write_volatile(secret.path(), b"correct-horse-battery-staple\n", 0o600).unwrap();
-    let known = Order { secret_file: Some(secret.path().to_owned()), ..order(root) };
+    let known = ImageOptions { secret_file: Some(secret.path().to_owned()), ..order(root) };
     let found = verify(&known).unwrap();
     assert!(found.findings.iter().any(|finding| finding.path == Path::new("/usr/bin/tool")), "{found:?}");
     fs::write_volatile(secret.path(), b"short\n", 0o600).unwrap();
@@ -292,7 +297,7 @@ fn settings_that_k3s_reads_from_its_own_directory_stay_and_secrets_beside_them_g
 
     let login = format!("{mirrors}configs:\n  a:\n    auth: {{username: me, password: hunter2}}\n");
     file(image.path(), &at("registries.yaml"), &login);
-    let keep = Order { keep: vec!["registry-login".to_owned()], ..order(image.path()) };
+    let keep = ImageOptions { keep: vec!["registry-login".to_owned()], ..order(image.path()) };
     assert!(seal(&keep).unwrap().done.is_empty() && image.path().join(&at("registries.yaml")[1..]).exists());
     let sealed = seal(&order(image.path())).unwrap();
     assert_eq!((sealed.done.len(), sealed.done[0].row), (1, "registry-login"));
@@ -303,13 +308,13 @@ fn only_traces_are_kept_and_what_runs_is_not_sealed() {
     let image = tempfile::tempdir().unwrap();
     file(image.path(), "/root/.ssh/authorized_keys", "ours");
     file(image.path(), "/var/log/syslog", "x");
-    let kept = Order { keep: vec!["authorized-keys".to_owned()], ..order(image.path()) };
+    let kept = ImageOptions { keep: vec!["authorized-keys".to_owned()], ..order(image.path()) };
     let sealed = seal(&kept).unwrap();
     assert_eq!(sealed.done.len(), 1);
     assert_eq!(sealed.verified.kept, ["authorized-keys"]);
     assert!(image.path().join("root/.ssh/authorized_keys").exists());
     for (name, words) in [("token", "never kept"), ("nonsense", "no such row")] {
-        let error = seal(&Order { keep: vec![name.to_owned()], ..order(image.path()) }).unwrap_err();
+        let error = seal(&ImageOptions { keep: vec![name.to_owned()], ..order(image.path()) }).unwrap_err();
         assert!(error.to_string().contains(words), "{error}");
     }
     // This machine, by whatever name: not without its flag.

@@ -41,7 +41,7 @@ impl TreeError {
 
 /// The kind of a directory entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
+pub enum EntryKind {
     Directory,
     File,
     Link,
@@ -49,7 +49,7 @@ pub enum Kind {
     Other,
 }
 
-impl Kind {
+impl EntryKind {
     fn of(mode: u32) -> Self {
         let kind = SFlag::from_bits_truncate(mode & SFlag::S_IFMT.bits());
         match kind {
@@ -63,9 +63,9 @@ impl Kind {
 
 /// One name in a directory.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Entry {
+pub struct TreeEntry {
     pub name: OsString,
-    pub kind: Kind,
+    pub kind: EntryKind,
     /// Its size in bytes.
     pub size: u64,
 }
@@ -136,17 +136,17 @@ impl ImageTree {
     ///
     /// # Errors
     /// When it cannot be told.
-    pub fn kind(&self, path: &Path) -> Result<Option<Kind>, TreeError> {
+    pub fn kind(&self, path: &Path) -> Result<Option<EntryKind>, TreeError> {
         let fail = |errno| error("look at", path, errno);
         let Some((parent, name)) = self.parent(path).map_err(fail)? else { return Ok(None) };
-        Ok(stat_in(&parent, name).map_err(fail)?.map(|stat| Kind::of(stat.st_mode)))
+        Ok(stat_in(&parent, name).map_err(fail)?.map(|stat| EntryKind::of(stat.st_mode)))
     }
 
     /// The names in a directory, in their order; none when there is no such directory.
     ///
     /// # Errors
     /// When they cannot be told.
-    pub fn names(&self, path: &Path) -> Result<Option<Vec<Entry>>, TreeError> {
+    pub fn names(&self, path: &Path) -> Result<Option<Vec<TreeEntry>>, TreeError> {
         let fail = |errno| error("list", path, errno);
         let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY;
         let Some(directory) = self.resolve(path, flags).map_err(fail)? else { return Ok(None) };
@@ -183,7 +183,7 @@ impl ImageTree {
             Err(errno) => return Err(error("read", path, errno)),
         };
         let stat = fstat(&fd).map_err(|errno| error("read", path, errno))?;
-        Ok((Kind::of(stat.st_mode) == Kind::File).then(|| std::fs::File::from(fd)))
+        Ok((EntryKind::of(stat.st_mode) == EntryKind::File).then(|| std::fs::File::from(fd)))
     }
 
     /// At most `limit` bytes of such a file.
@@ -271,7 +271,7 @@ fn stat_in(parent: &impl AsFd, name: &OsStr) -> Result<Option<FileStat>, Errno> 
     }
 }
 
-fn entries(directory: &OwnedFd) -> Result<Vec<Entry>, Errno> {
+fn entries(directory: &OwnedFd) -> Result<Vec<TreeEntry>, Errno> {
     let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
     // A descriptor of its own: reading moves its position.
     let mut listed = Dir::openat(directory, ".", flags, Mode::empty())?;
@@ -285,7 +285,7 @@ fn entries(directory: &OwnedFd) -> Result<Vec<Entry>, Errno> {
         // Gone since it was listed: then it is not there.
         if let Some(stat) = stat_in(directory, name)? {
             let size = u64::try_from(stat.st_size).unwrap_or(0);
-            all.push(Entry { name: name.to_owned(), kind: Kind::of(stat.st_mode), size });
+            all.push(TreeEntry { name: name.to_owned(), kind: EntryKind::of(stat.st_mode), size });
         }
     }
     all.sort();

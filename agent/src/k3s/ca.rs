@@ -137,12 +137,12 @@ fn hash(pem: &[u8]) -> Result<CaHash, CaError> {
     Ok(CaHash::from_digest(digest(&SHA256, hashed).as_ref()))
 }
 
-type Certificate<'a> = (&'a [u8], X509Certificate<'a>);
+type CaCertificate<'a> = (&'a [u8], X509Certificate<'a>);
 
 /// The DER of the root that this certificate chains to, if one of the others is that root. `checks` is what is left of them.
 fn root_of<'a>(
-    child: &Certificate<'a>,
-    others: &[Certificate<'a>],
+    child: &CaCertificate<'a>,
+    others: &[CaCertificate<'a>],
     left: usize,
     checks: &mut u32,
 ) -> Option<&'a [u8]> {

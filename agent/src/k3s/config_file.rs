@@ -14,7 +14,7 @@ use crate::core::Datastore;
 /// A configuration file that k3s could not read either: half-written, or no mapping.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("not a YAML mapping: {cause}")]
-pub struct ConfigError {
+pub struct ConfigFileError {
     /// The parser's words, with line and column.
     pub cause: String,
 }
@@ -58,7 +58,7 @@ impl ConfigFile {
     ///
     /// # Errors
     /// When it is not a YAML mapping.
-    pub fn parse(text: &str) -> Result<Self, ConfigError> {
+    pub fn parse(text: &str) -> Result<Self, ConfigFileError> {
         let map = read_mapping(text)?;
         let text_of = |key: &str| map.get(key).map(scalar).filter(|value| !value.is_empty());
         let set = |key: &str| map.get(key).is_some_and(|value| !is_false(value));
@@ -100,7 +100,7 @@ pub(super) fn deciding(key: &str, value: &Value) -> Option<String> {
 const MOST_REPEATED: usize = 1_000;
 
 /// The keys of a YAML mapping, plain. Of one in two spellings, such as `etcd-arg` and `etcd-arg+`, all values count.
-pub(crate) fn read_mapping(text: &str) -> Result<BTreeMap<String, Value>, ConfigError> {
+pub(crate) fn read_mapping(text: &str) -> Result<BTreeMap<String, Value>, ConfigFileError> {
     let blank = text.lines().all(|line| {
         let line = line.trim();
         line.is_empty() || line.starts_with('#') || line == "---"
@@ -111,7 +111,7 @@ pub(crate) fn read_mapping(text: &str) -> Result<BTreeMap<String, Value>, Config
     let limits = serde_saphyr::alias_limits! { max_total_replayed_events: MOST_REPEATED };
     let options = serde_saphyr::options! { alias_limits: limits };
     let map: BTreeMap<String, Value> = serde_saphyr::from_str_with_options(text, options)
-        .map_err(|error| ConfigError { cause: first_line(&error.to_string()) })?;
+        .map_err(|error| ConfigFileError { cause: first_line(&error.to_string()) })?;
     let mut plain: BTreeMap<String, Value> = BTreeMap::new();
     for (key, value) in map {
         match plain.entry(plain_key(&key).to_owned()) {

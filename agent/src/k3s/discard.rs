@@ -24,7 +24,7 @@ use crate::edge::mounts::Mounts;
 
 /// One rename.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Move {
+pub struct Rename {
     /// From here.
     pub from: PathBuf,
     /// To there, on the same file system.
@@ -33,7 +33,7 @@ pub struct Move {
 
 /// Why data could not be moved aside. What was moved before stays moved.
 #[derive(Debug, thiserror::Error)]
-pub enum AsideError {
+pub enum DiscardError {
     /// It cannot be told what is there: nothing is moved on half a view.
     #[error("{0}")]
     Unread(Unread),
@@ -70,7 +70,7 @@ const DEPTH: u32 = 2;
 ///
 /// # Errors
 /// When it cannot be told what is there, or a disk is missing.
-pub fn plan(paths: &Paths, mounts: &Mounts) -> Result<Vec<Move>, AsideError> {
+pub fn plan(paths: &Paths, mounts: &Mounts) -> Result<Vec<Rename>, DiscardError> {
     let mut moves = Vec::new();
     if let Some(data) = resolved(&paths.data_dir)? {
         let aside = spare(&data, "discarded", mounts)?;
@@ -85,7 +85,7 @@ pub fn plan(paths: &Paths, mounts: &Mounts) -> Result<Vec<Move>, AsideError> {
         let directory = password.parent().unwrap_or(Path::new("/"));
         let number = next_number(&names(directory)?, "password-discarded-");
         let to = directory.join(format!("password-discarded-{number}"));
-        moves.push(Move { from: password, to });
+        moves.push(Rename { from: password, to });
     }
     Ok(moves)
 }
@@ -93,11 +93,11 @@ pub fn plan(paths: &Paths, mounts: &Mounts) -> Result<Vec<Move>, AsideError> {
 struct View<'a> {
     data: &'a Path,
     mounts: &'a Mounts,
-    moves: &'a mut Vec<Move>,
+    moves: &'a mut Vec<Rename>,
 }
 
 /// What stands at a path, as far as a rename goes.
-enum Place {
+enum PathKind {
     Absent,
     /// One rename takes it away.
     Whole,
@@ -109,19 +109,19 @@ enum Place {
 
 impl View<'_> {
     /// Plans to move what is at `from` to `to`; `part` is its name within k3s's data directory.
-    fn give_up(&mut self, part: &Path, from: &Path, to: &Path) -> Result<(), AsideError> {
+    fn give_up(&mut self, part: &Path, from: &Path, to: &Path) -> Result<(), DiscardError> {
         if STAYS.iter().any(|stays| part == Path::new(stays)) || is_a_persons(part) {
             return Ok(());
         }
         let (directory, aside) = match self.place(part, from)? {
-            Place::Absent => return Ok(()),
-            Place::Whole => {
-                self.moves.push(Move { from: from.to_owned(), to: to.to_owned() });
+            PathKind::Absent => return Ok(()),
+            PathKind::Whole => {
+                self.moves.push(Rename { from: from.to_owned(), to: to.to_owned() });
                 return Ok(());
             }
-            Place::Split => (from.to_owned(), to.to_owned()),
-            Place::Elsewhere(disk) if part.ends_with("member/wal") => return Err(AsideError::Log(disk)),
-            Place::Elsewhere(disk) => {
+            PathKind::Split => (from.to_owned(), to.to_owned()),
+            PathKind::Elsewhere(disk) if part.ends_with("member/wal") => return Err(DiscardError::Log(disk)),
+            PathKind::Elsewhere(disk) => {
                 let number = next_number(&names(&disk)?, "discarded-");
                 let aside = disk.join(format!("discarded-{number}"));
                 (disk, aside)
@@ -137,36 +137,36 @@ impl View<'_> {
         Ok(())
     }
 
-    fn place(&self, part: &Path, path: &Path) -> Result<Place, AsideError> {
+    fn place(&self, part: &Path, path: &Path) -> Result<PathKind, DiscardError> {
         let kind = match std::fs::symlink_metadata(path) {
             Ok(metadata) => metadata.file_type(),
-            Err(error) if is_absence(&error) => return Ok(Place::Absent),
+            Err(error) if is_absence(&error) => return Ok(PathKind::Absent),
             Err(error) => return Err(unread(path, &error)),
         };
         if kind.is_symlink() {
             return match std::fs::canonicalize(path) {
                 Ok(target) if target.is_dir() && !target.starts_with(self.data) => {
-                    Ok(Place::Elsewhere(target))
+                    Ok(PathKind::Elsewhere(target))
                 }
                 Err(error) if is_absence(&error) && is_disk(part) => {
-                    Err(AsideError::Nowhere(path.to_owned()))
+                    Err(DiscardError::Nowhere(path.to_owned()))
                 }
-                _ => Ok(Place::Whole),
+                _ => Ok(PathKind::Whole),
             };
         }
         if !kind.is_dir() {
-            return Ok(Place::Whole);
+            return Ok(PathKind::Whole);
         }
         if self.mounts.begins(path) {
-            return Ok(Place::Elsewhere(path.to_owned()));
+            return Ok(PathKind::Elsewhere(path.to_owned()));
         }
         let holds = STAYS.iter().any(|stays| Path::new(stays).starts_with(part));
         let split = holds || self.mounts.beneath(path) || self.leads_out(part, path, DEPTH)?;
-        Ok(if split { Place::Split } else { Place::Whole })
+        Ok(if split { PathKind::Split } else { PathKind::Whole })
     }
 
     /// Whether a link beneath a directory leads to another disk, be it there or missing, or a subvolume lies there.
-    fn leads_out(&self, part: &Path, directory: &Path, depth: u32) -> Result<bool, AsideError> {
+    fn leads_out(&self, part: &Path, directory: &Path, depth: u32) -> Result<bool, DiscardError> {
         for name in names(directory)? {
             let (part, path) = (part.join(&name), directory.join(&name));
             let Ok(metadata) = std::fs::symlink_metadata(&path) else { continue };
@@ -192,7 +192,7 @@ impl View<'_> {
 ///
 /// # Errors
 /// When it cannot be told which names are taken.
-pub fn spare(data: &Path, what: &str, mounts: &Mounts) -> Result<PathBuf, AsideError> {
+pub fn spare(data: &Path, what: &str, mounts: &Mounts) -> Result<PathBuf, DiscardError> {
     let (directory, prefix) = match (data.parent(), data.file_name()) {
         (Some(parent), Some(name)) if !mounts.begins(data) => {
             (parent, format!("{}-{what}-", name.to_string_lossy()))
@@ -212,11 +212,11 @@ pub(super) fn is_mount(path: &Path) -> bool {
 ///
 /// # Errors
 /// When a link on the way leads nowhere, or that cannot be told.
-pub fn resolved(path: &Path) -> Result<Option<PathBuf>, AsideError> {
+pub fn resolved(path: &Path) -> Result<Option<PathBuf>, DiscardError> {
     match std::fs::canonicalize(path) {
         Ok(path) => Ok(Some(path)),
         Err(error) if is_absence(&error) => match leads_nowhere(path) {
-            Some(link) => Err(AsideError::Nowhere(link)),
+            Some(link) => Err(DiscardError::Nowhere(link)),
             None => Ok(None),
         },
         Err(error) => Err(unread(path, &error)),
@@ -245,23 +245,23 @@ fn is_absence(error: &std::io::Error) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
 }
 
-fn unread(path: &Path, error: &std::io::Error) -> AsideError {
-    AsideError::Unread(Unread { what: path.display().to_string().into(), cause: error.to_string().into() })
+fn unread(path: &Path, error: &std::io::Error) -> DiscardError {
+    DiscardError::Unread(Unread { what: path.display().to_string().into(), cause: error.to_string().into() })
 }
 
-fn names(path: &Path) -> Result<Vec<String>, AsideError> {
+fn names(path: &Path) -> Result<Vec<String>, DiscardError> {
     match fs::known_names(path) {
         Known::Yes(names) => Ok(names),
         Known::Absent => Ok(Vec::new()),
-        Known::Unknown(unread) => Err(AsideError::Unread(unread)),
+        Known::Unknown(unread) => Err(DiscardError::Unread(unread)),
     }
 }
 
-fn is_there(path: &Path) -> Result<bool, AsideError> {
+fn is_there(path: &Path) -> Result<bool, DiscardError> {
     match fs::known_there(path) {
         Known::Yes(()) => Ok(true),
         Known::Absent => Ok(false),
-        Known::Unknown(unread) => Err(AsideError::Unread(unread)),
+        Known::Unknown(unread) => Err(DiscardError::Unread(unread)),
     }
 }
 
@@ -276,7 +276,7 @@ fn next_number(names: &[String], prefix: &str) -> u64 {
 /// # Errors
 /// At the first move that fails; what is before it was moved, what is after it was not, and a new plan goes on from there. No
 /// empty directory is left for it.
-pub fn perform(moves: &[Move]) -> Result<usize, FsError> {
+pub fn perform(moves: &[Rename]) -> Result<usize, FsError> {
     let mut moved = 0;
     for step in moves {
         if fs::known_there(&step.from).is_absent() {
@@ -302,7 +302,7 @@ const AGAIN: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs
 
 /// Moving aside with a back-off: what a person must mend is said once, and tried again more and more seldom.
 #[derive(Debug, Default)]
-pub struct Aside {
+pub struct Discarder {
     failed: Option<Failed>,
 }
 
@@ -313,7 +313,7 @@ struct Failed {
     again: Duration,
 }
 
-impl Aside {
+impl Discarder {
     /// Why nothing is tried at this moment, if so.
     #[must_use]
     pub fn waits(&self, now: Duration) -> Option<String> {
@@ -327,10 +327,10 @@ impl Aside {
     pub fn run(&mut self, paths: &Paths, now: Duration) -> Result<usize, String> {
         let result = match Mounts::now() {
             Known::Yes(mounts) => {
-                plan(paths, &mounts).and_then(|moves| perform(&moves).map_err(AsideError::from))
+                plan(paths, &mounts).and_then(|moves| perform(&moves).map_err(DiscardError::from))
             }
             Known::Absent => Ok(0),
-            Known::Unknown(unread) => Err(AsideError::Unread(unread)),
+            Known::Unknown(unread) => Err(DiscardError::Unread(unread)),
         };
         self.note(result.map_err(|error| cause(&error)), now)
     }
@@ -349,8 +349,8 @@ impl Aside {
     }
 }
 
-fn cause(error: &AsideError) -> String {
-    let AsideError::Move(moved) = error else { return error.to_string() };
+fn cause(error: &DiscardError) -> String {
+    let DiscardError::Move(moved) = error else { return error.to_string() };
     let hint = match moved.io().kind() {
         // The agent's own sandbox: see its unit.
         ErrorKind::ReadOnlyFilesystem => {

@@ -34,7 +34,7 @@ fn fill(paths: &Paths) {
     put(&paths.node_password());
 }
 
-fn planned(paths: &Paths) -> Vec<Move> {
+fn planned(paths: &Paths) -> Vec<Rename> {
     plan(paths, &Mounts::default()).unwrap()
 }
 
@@ -185,7 +185,7 @@ fn a_link_whose_disk_is_missing_stops_everything() {
         fs::rename(&root.path().join("disk"), &root.path().join("away")).unwrap();
         let before = files(root.path());
         assert!(
-            matches!(plan(&paths, &Mounts::default()), Err(AsideError::Nowhere(at)) if at == root.path().join(link))
+            matches!(plan(&paths, &Mounts::default()), Err(DiscardError::Nowhere(at)) if at == root.path().join(link))
         );
         assert_eq!(files(root.path()), before);
         assert!(leads_nowhere(&paths.data_dir.join("server/db/etcd/member/wal")).is_some());
@@ -244,10 +244,11 @@ fn nothing_is_renamed_across_a_mount() {
 #[test]
 fn a_failure_is_tried_more_and_more_seldom_and_leaves_no_directory() {
     let (root, paths) = host();
-    let mut aside = Aside::default();
-    let refused = Move { from: paths.data_dir.join("server"), to: root.path().join("new/one/server/inside") };
+    let mut aside = Discarder::default();
+    let refused =
+        Rename { from: paths.data_dir.join("server"), to: root.path().join("new/one/server/inside") };
     // A directory cannot be moved into itself.
-    let refused = Move { to: refused.from.join("db/new/one/server"), ..refused };
+    let refused = Rename { to: refused.from.join("db/new/one/server"), ..refused };
     assert!(perform(&[refused]).is_err());
     assert!(!paths.data_dir.join("server/db/new").exists());
     let mut now = Duration::ZERO;

@@ -8,7 +8,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
 use super::config_file::{ConfigFile, deciding, read_mapping};
-use super::logtext::Finding;
+use super::logtext::JournalFinding;
 use super::render::UNSET;
 use super::token::TokenFile;
 use super::{K3sRole, kube::NodeInfo};
@@ -18,7 +18,7 @@ use crate::edge::systemd::UnitState;
 
 /// The installed binary.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Binary {
+pub struct InstalledBinary {
     /// Version, such as `v1.33.1+k3s1`.
     pub version: Known<String>,
     /// The whole first line of `k3s --version`: a stand-in says so there.
@@ -121,7 +121,7 @@ pub struct DiskFacts {
 
 /// One etcd member, as `/db/info` lists it.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub struct Member {
+pub struct ListedMember {
     /// Member id.
     #[serde(rename = "ID", default, deserialize_with = "number_or_text")]
     pub id: u64,
@@ -139,7 +139,7 @@ pub struct Member {
     pub datastore: Datastore,
 }
 
-impl Member {
+impl ListedMember {
     /// The node name in the member's name: without the suffix that k3s draws.
     #[must_use]
     pub fn node_name(&self) -> &str {
@@ -164,17 +164,21 @@ fn number_or_text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::
 ///
 /// # Errors
 /// When it is no member list.
-pub fn parse_members(body: &[u8]) -> Result<Vec<Member>, serde_json::Error> {
+pub fn parse_members(body: &[u8]) -> Result<Vec<ListedMember>, serde_json::Error> {
     #[derive(Deserialize)]
     struct List {
-        members: Vec<Member>,
+        members: Vec<ListedMember>,
     }
     serde_json::from_slice::<List>(body).map(|list| list.members)
 }
 
 /// This node's member: by the name on its disk, or else by its node name.
 #[must_use]
-pub fn own_member<'a>(members: &'a [Member], etcd_name: Option<&str>, node_name: &str) -> Option<&'a Member> {
+pub fn own_member<'a>(
+    members: &'a [ListedMember],
+    etcd_name: Option<&str>,
+    node_name: &str,
+) -> Option<&'a ListedMember> {
     match etcd_name {
         Some(name) => members.iter().find(|member| member.name == name),
         None => members.iter().find(|member| member.node_name() == node_name),
@@ -194,13 +198,13 @@ pub fn parse_health(body: &[u8]) -> Option<bool> {
 
 /// What the running k3s of this node answers on loopback.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LiveFacts {
+pub struct EndpointFacts {
     /// `/ping`: the listener exists. No proof of membership.
     pub ping: Known<()>,
     /// Hash of what `/cacerts` serves.
     pub ca: Known<CaHash>,
     /// `/db/info`; servers only.
-    pub members: Known<Vec<Member>>,
+    pub members: Known<Vec<ListedMember>>,
     /// etcd's own word that it has a leader and serves; servers only.
     pub etcd_healthy: Known<bool>,
     /// `/readyz` of the API, with this node's certificate.
@@ -215,7 +219,7 @@ pub struct K3sFacts {
     /// This node's name, as asked from the API.
     pub node_name: String,
     /// The binary.
-    pub binary: Known<Binary>,
+    pub binary: Known<InstalledBinary>,
     /// The server's unit; absent when it is not installed.
     pub server_unit: Known<UnitState>,
     /// The agent's unit; absent when it is not installed.
@@ -233,9 +237,9 @@ pub struct K3sFacts {
     /// The data directory.
     pub disk: DiskFacts,
     /// The endpoints; absent when no unit runs.
-    pub live: Known<LiveFacts>,
+    pub live: Known<EndpointFacts>,
     /// What the journal says, newest last; absent when the unit is well or says nothing that is known.
-    pub findings: Known<Vec<Finding>>,
+    pub findings: Known<Vec<JournalFinding>>,
 }
 
 impl K3sFacts {

@@ -27,7 +27,7 @@ fn members_are_read_with_large_ids_and_left_out_fields() {
         {"ID":7,"peerURLs":["https://10.77.0.3:2380"]}]}"#;
     let members = parse_members(body).unwrap();
     assert_eq!(members.iter().map(|m| m.id).collect::<Vec<_>>(), [u64::MAX, 42, 7]);
-    assert_eq!(members.iter().map(Member::node_name).collect::<Vec<_>>(), ["node1", "node-2", ""]);
+    assert_eq!(members.iter().map(ListedMember::node_name).collect::<Vec<_>>(), ["node1", "node-2", ""]);
     assert!(members[1].is_learner && !members[0].is_learner);
     assert_eq!(own_member(&members, Some("node1-0badcafe"), "x").map(|m| m.id), Some(u64::MAX));
     assert_eq!(own_member(&members, None, "node-2").map(|m| m.id), Some(42));
@@ -95,7 +95,7 @@ fn node(ready: Known<NodeReady>) -> Known<NodeInfo> {
 }
 
 fn serving() -> K3sFacts {
-    let member = Member {
+    let member = ListedMember {
         id: 1,
         name: "node1-0badcafe".into(),
         peer_urls: vec!["https://10.77.0.1:2380".into()],
@@ -122,7 +122,7 @@ fn serving() -> K3sFacts {
             kubelet_certificate: Known::Yes(()),
             node_password: Known::Yes(()),
         },
-        live: Known::Yes(LiveFacts {
+        live: Known::Yes(EndpointFacts {
             ping: Known::Yes(()),
             ca: Known::Absent,
             members: Known::Yes(vec![member]),
@@ -136,7 +136,7 @@ fn serving() -> K3sFacts {
 
 #[test]
 fn a_server_votes_when_its_own_member_is_listed_and_no_learner() {
-    fn live(change: fn(&mut LiveFacts)) -> Known<bool> {
+    fn live(change: fn(&mut EndpointFacts)) -> Known<bool> {
         let mut facts = serving();
         let Known::Yes(live) = &mut facts.live else { panic!("serving() is live") };
         change(live);

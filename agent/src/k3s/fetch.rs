@@ -17,10 +17,10 @@ use tokio::sync::watch;
 
 use super::facts::parse_version;
 use super::kept;
-use super::release::{Arch, Candidate, Place, Sha256, candidate, check_elf, sum_of};
+use super::release::{Arch, Download, Location, Sha256, candidate, check_elf, sum_of};
 pub use super::transfer::{AttemptError, Progress};
 use super::transfer::{blocking, copy, download, get, read_error, write_error};
-use crate::config::{K3sSettings, Source};
+use crate::config::{BinarySource, K3sSettings};
 use crate::core::chain;
 use crate::edge::exec::{self, ExecError};
 use crate::edge::fs::{self, FsError};
@@ -109,10 +109,10 @@ pub trait AskVersion: Send + Sync {
 
 /// Runs the binary.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct RunIt;
+pub struct RunBinary;
 
 #[async_trait]
-impl AskVersion for RunIt {
+impl AskVersion for RunBinary {
     async fn version_line(&self, path: &Path) -> Result<String, ExecError> {
         let program = path.display().to_string();
         let run = || async { exec::run(&program, &["--version"], VERSION).await };
@@ -135,7 +135,7 @@ impl AskVersion for RunIt {
 }
 
 /// What is wanted, and where it goes.
-pub struct Wanted<'a> {
+pub struct WantedBinary<'a> {
     /// Version, sources and checksums.
     pub settings: &'a K3sSettings,
     /// Whether a file on this machine may be of another release: nobody has named one, and no cluster has one yet.
@@ -153,7 +153,7 @@ pub struct Wanted<'a> {
 /// # Errors
 /// When no source serves; what was installed before is then untouched.
 pub async fn install(
-    wanted: &Wanted<'_>,
+    wanted: &WantedBinary<'_>,
     ask: &dyn AskVersion,
     progress: &watch::Sender<Progress>,
 ) -> Result<Installed, InstallError> {
@@ -167,8 +167,8 @@ pub async fn install(
     let mut attempts = Vec::new();
     for source in &wanted.settings.sources {
         let name = match source {
-            Source::Path(path) => path.display().to_string(),
-            Source::Url(url) => url.clone(),
+            BinarySource::Path(path) => path.display().to_string(),
+            BinarySource::Url(url) => url.clone(),
         };
         progress.send_replace(Progress { source: name.clone(), ..Progress::default() });
         match attempt(source, wanted, ask, progress).await {
@@ -201,17 +201,17 @@ fn lock(path: &Path) -> Result<File, InstallError> {
 }
 
 async fn attempt(
-    source: &Source,
-    wanted: &Wanted<'_>,
+    source: &BinarySource,
+    wanted: &WantedBinary<'_>,
     ask: &dyn AskVersion,
     progress: &watch::Sender<Progress>,
 ) -> Result<Installed, AttemptError> {
-    let is_directory = matches!(source, Source::Path(path) if path.is_dir());
+    let is_directory = matches!(source, BinarySource::Path(path) if path.is_dir());
     let candidate =
         candidate(source, is_directory, wanted.settings, wanted.arch).map_err(AttemptError::Source)?;
     let sha256 = wanted_sum(&candidate).await?;
     let place = candidate.artefact.to_string();
-    let any = wanted.any_here && matches!(candidate.artefact, Place::File(_));
+    let any = wanted.any_here && matches!(candidate.artefact, Location::File(_));
     if sum_of_file(wanted.target).await.is_ok_and(|found| found.as_deref() == Some(sha256.as_str())) {
         // A source that still holds an older release is none for this one.
         let version = version_of(wanted.target, &place, wanted, any, ask).await?;
@@ -227,13 +227,13 @@ async fn attempt(
         .open(&path)
         .map_err(|error| write_error(&path, &error))?;
     let brought = match &candidate.artefact {
-        Place::File(from) => copy(from, &part, &path, progress).await,
-        Place::Url(url) => download(url, &part, &path, progress).await,
+        Location::File(from) => copy(from, &part, &path, progress).await,
+        Location::Url(url) => download(url, &part, &path, progress).await,
     };
     if let Err(error) = brought {
         // Only a transfer that brought something is a beginning; a copy starts anew in any case.
         let empty = part.metadata().is_ok_and(|metadata| metadata.len() == 0);
-        if empty || matches!(candidate.artefact, Place::File(_)) {
+        if empty || matches!(candidate.artefact, Location::File(_)) {
             let _ = fs::remove(&path);
         }
         return Err(error);
@@ -255,18 +255,18 @@ async fn attempt(
 }
 
 /// The sum that the checksum file promises for the binary.
-async fn wanted_sum(candidate: &Candidate) -> Result<Sha256, AttemptError> {
+async fn wanted_sum(candidate: &Download) -> Result<Sha256, AttemptError> {
     if let Some(said) = &candidate.said {
         return Ok(said.clone());
     }
     let place = candidate.sums.to_string();
     let text = match &candidate.sums {
-        Place::File(path) => match fs::read_text(path) {
+        Location::File(path) => match fs::read_text(path) {
             Ok(Some(text)) => text,
             Ok(None) => return Err(no_sums(path, candidate)),
             Err(error) => return Err(AttemptError::Read { place, cause: error.io().to_string() }),
         },
-        Place::Url(url) => {
+        Location::Url(url) => {
             let mut response = get(url, 0).await?;
             let mut bytes = Vec::new();
             while let Some(chunk) = response.chunk().await.map_err(|error| read_error(url, &error))? {
@@ -286,17 +286,19 @@ async fn wanted_sum(candidate: &Candidate) -> Result<Sha256, AttemptError> {
 }
 
 /// Why there is no checksum file: it was forgotten, or there is nothing at all.
-fn no_sums(path: &Path, candidate: &Candidate) -> AttemptError {
+fn no_sums(path: &Path, candidate: &Download) -> AttemptError {
     let place = path.display().to_string();
     let name =
         |path: &Path| path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
     match &candidate.artefact {
-        Place::File(binary) if binary.parent() == path.parent() && binary.is_file() => AttemptError::NoSums {
-            place,
-            directory: path.parent().unwrap_or(Path::new("/")).display().to_string(),
-            file: name(path),
-            name: name(binary),
-        },
+        Location::File(binary) if binary.parent() == path.parent() && binary.is_file() => {
+            AttemptError::NoSums {
+                place,
+                directory: path.parent().unwrap_or(Path::new("/")).display().to_string(),
+                file: name(path),
+                name: name(binary),
+            }
+        }
         _ => AttemptError::Missing { place },
     }
 }
@@ -309,7 +311,7 @@ async fn verify(
     path: &Path,
     place: &str,
     sha256: &Sha256,
-    wanted: &Wanted<'_>,
+    wanted: &WantedBinary<'_>,
     any: bool,
     ask: &dyn AskVersion,
 ) -> Result<String, AttemptError> {
@@ -332,7 +334,7 @@ async fn verify(
 async fn version_of(
     path: &Path,
     place: &str,
-    wanted: &Wanted<'_>,
+    wanted: &WantedBinary<'_>,
     any: bool,
     ask: &dyn AskVersion,
 ) -> Result<String, AttemptError> {
@@ -375,7 +377,7 @@ pub async fn sum_of_file(path: &Path) -> Result<Option<String>, FsError> {
 
 /// Links the names that k3s answers to, where they are free. A name that is taken belongs to somebody.
 fn link(target: &Path) {
-    if kept::is_beside(target) {
+    if kept::is_kept_release(target) {
         return;
     }
     for name in ["kubectl", "crictl", "ctr"] {

@@ -52,7 +52,7 @@ struct Host {
 }
 
 impl Host {
-    fn new(sources: Vec<Source>) -> Self {
+    fn new(sources: Vec<BinarySource>) -> Self {
         let settings = K3sSettings { version: VERSION.into(), sources, ..testing::settings() };
         Self { root: tempfile::tempdir().unwrap(), settings }
     }
@@ -74,7 +74,7 @@ impl Host {
         fs::create_directory(&directory, 0o755).unwrap();
         write_atomic(&directory.join("k3s"), binary, 0o644).unwrap();
         write_atomic(&directory.join("sha256sum-amd64.txt"), sums.as_bytes(), 0o644).unwrap();
-        self.settings.sources.push(Source::Path(directory.clone()));
+        self.settings.sources.push(BinarySource::Path(directory.clone()));
         directory
     }
 
@@ -89,8 +89,13 @@ impl Host {
     ) -> Result<Installed, InstallError> {
         let (target, lock) = (self.target(), self.lock());
         let any_here = !self.settings.version_named;
-        let wanted =
-            Wanted { settings: &self.settings, any_here, target: &target, lock: &lock, arch: Arch::Amd64 };
+        let wanted = WantedBinary {
+            settings: &self.settings,
+            any_here,
+            target: &target,
+            lock: &lock,
+            arch: Arch::Amd64,
+        };
         install(&wanted, ask, progress).await
     }
 
@@ -147,8 +152,13 @@ async fn a_source_that_still_has_the_old_release_does_not_hide_the_new_one() {
         async fn relabel(&self, _: &Path) {}
     }
     let (target, lock) = (host.target(), host.lock());
-    let wanted =
-        Wanted { settings: &host.settings, any_here: false, target: &target, lock: &lock, arch: Arch::Amd64 };
+    let wanted = WantedBinary {
+        settings: &host.settings,
+        any_here: false,
+        target: &target,
+        lock: &lock,
+        arch: Arch::Amd64,
+    };
     let done = install(&wanted, &ByLength, &watch::Sender::new(Progress::default())).await.unwrap();
     assert!(matches!(done, Installed::Done { .. }), "{done:?}");
     assert_eq!(host.installed().unwrap(), new);
@@ -191,8 +201,8 @@ async fn every_bad_source_is_named_and_what_was_installed_stays() {
     host.source("unlisted", &good, "nothing of use\n");
     let gone = host.source("gone", &good, &format!("{}  k3s\n", sum(&good)));
     fs::remove(&gone.join("k3s")).unwrap();
-    host.settings.sources.push(Source::Path(host.root.path().join("nowhere")));
-    host.settings.sources.push(Source::Url("ftp://mirror".into()));
+    host.settings.sources.push(BinarySource::Path(host.root.path().join("nowhere")));
+    host.settings.sources.push(BinarySource::Url("ftp://mirror".into()));
     let error = host.install(&says(RIGHT)).await.unwrap_err();
     let InstallError::Sources { attempts, .. } = &error else { panic!("{error}") };
     let kinds: Vec<&str> = attempts
@@ -284,10 +294,10 @@ async fn mirror(binary: Vec<u8>, cuts: usize, step: usize) -> Server {
 }
 
 fn with_mirror(server: &Server, binary: &[u8]) -> Host {
-    let mut host = Host::new(vec![Source::Url(format!("http://{}/k3s", server.at))]);
+    let mut host = Host::new(vec![BinarySource::Url(format!("http://{}/k3s", server.at))]);
     let sums = host.root.path().join("sums");
     write_atomic(&sums, format!("{}  k3s\n", sum(binary)).as_bytes(), 0o644).unwrap();
-    host.settings.checksums = Some(Source::Path(sums));
+    host.settings.checksums = Some(BinarySource::Path(sums));
     host
 }
 
@@ -318,7 +328,7 @@ async fn what_came_before_a_crash_is_not_fetched_again() {
     drop(server);
     let again = mirror(binary.clone(), 0, 0).await;
     // The same host, the same sum, another mirror.
-    let url = Source::Url(format!("http://{}/k3s", again.at));
+    let url = BinarySource::Url(format!("http://{}/k3s", again.at));
     let host = Host { settings: K3sSettings { sources: vec![url], ..host.settings }, ..host };
     host.install(&says(RIGHT)).await.unwrap();
     assert_eq!(host.installed().unwrap(), binary);
@@ -345,7 +355,7 @@ async fn an_absent_release_and_a_dead_mirror_are_told_apart() {
     let host = with_mirror(&server, b"x");
     let error = host.install(&says(RIGHT)).await.unwrap_err().to_string();
     assert!(error.contains("is not there"), "{error}");
-    let nowhere = Source::Url(format!("http://127.0.0.1:{}/k3s", closed_port()));
+    let nowhere = BinarySource::Url(format!("http://127.0.0.1:{}/k3s", closed_port()));
     let host = Host { settings: K3sSettings { sources: vec![nowhere], ..host.settings }, ..host };
     let error = host.install(&says(RIGHT)).await.unwrap_err().to_string();
     assert!(error.contains("nothing listens at"), "{error}");
@@ -357,8 +367,8 @@ async fn a_binary_is_asked_for_its_version_by_running_it() {
     let root = tempfile::tempdir().unwrap();
     let path = root.path().join("k3s");
     write_atomic(&path, b"#!/bin/sh\necho 'k3s version v1.33.1+k3s1 (stand-in)'\necho go\n", 0o755).unwrap();
-    assert_eq!(RunIt.version_line(&path).await.unwrap(), "k3s version v1.33.1+k3s1 (stand-in)");
-    assert!(RunIt.version_line(&root.path().join("none")).await.is_err());
+    assert_eq!(RunBinary.version_line(&path).await.unwrap(), "k3s version v1.33.1+k3s1 (stand-in)");
+    assert!(RunBinary.version_line(&root.path().join("none")).await.is_err());
 }
 
 #[tokio::test]

@@ -21,7 +21,7 @@ pub fn path(target: &Path, release: &str) -> PathBuf {
 
 /// Whether this is such a place.
 #[must_use]
-pub fn is_beside(path: &Path) -> bool {
+pub fn is_kept_release(path: &Path) -> bool {
     path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(KEPT))
 }
 

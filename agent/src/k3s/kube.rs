@@ -101,12 +101,12 @@ impl NodeInfo {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Node {
+struct NodeObject {
     metadata: Metadata,
     #[serde(default)]
     spec: Spec,
     #[serde(default)]
-    status: Status,
+    status: NodeStatus,
 }
 
 #[derive(Deserialize, Default)]
@@ -137,9 +137,9 @@ struct Metadata {
 
 #[derive(Deserialize, Default)]
 #[serde(rename_all = "camelCase", default)]
-struct Status {
+struct NodeStatus {
     conditions: Vec<Condition>,
-    addresses: Vec<Address>,
+    addresses: Vec<NodeAddress>,
     node_info: System,
     volumes_attached: Vec<serde::de::IgnoredAny>,
 }
@@ -156,7 +156,7 @@ struct Condition {
 }
 
 #[derive(Deserialize)]
-struct Address {
+struct NodeAddress {
     #[serde(rename = "type")]
     kind: String,
     address: String,
@@ -170,7 +170,7 @@ struct System {
 
 #[derive(Deserialize)]
 struct NodeList {
-    items: Vec<Node>,
+    items: Vec<NodeObject>,
     #[serde(default)]
     metadata: ListMetadata,
 }
@@ -181,8 +181,8 @@ struct ListMetadata {
     next: String,
 }
 
-impl From<Node> for NodeInfo {
-    fn from(node: Node) -> Self {
+impl From<NodeObject> for NodeInfo {
+    fn from(node: NodeObject) -> Self {
         let ready = match node.status.conditions.iter().find(|condition| condition.kind == "Ready") {
             None => Known::Absent,
             Some(condition) => Known::Yes(match condition.status.as_str() {
@@ -423,7 +423,7 @@ impl<'a> KubeApi<'a> {
 
 /// Reads a node.
 pub(super) fn read_node(body: &[u8]) -> Result<NodeInfo, serde_json::Error> {
-    serde_json::from_slice::<Node>(body).map(NodeInfo::from)
+    serde_json::from_slice::<NodeObject>(body).map(NodeInfo::from)
 }
 
 /// Reads a page of nodes, and the mark of the next page as a query takes it; none after the last.

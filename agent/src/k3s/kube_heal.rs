@@ -6,7 +6,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::kube::{KubeApi, KubeError, refused, says_not_found};
-use super::lease::Seen;
+use super::lease::LeaseSeen;
 use crate::core::labels::{DESTROYED, OUT_OF_SERVICE};
 use crate::core::{Known, chain, url_encoded};
 use crate::edge::http::WriteMode;
@@ -66,7 +66,7 @@ impl KubeApi<'_> {
     }
 
     /// A Lease of Muster's; absent only when the API says that there is none.
-    pub async fn lease(&self, name: &str) -> Known<Seen> {
+    pub async fn lease(&self, name: &str) -> Known<LeaseSeen> {
         let what = format!("the Lease kube-system/{name}");
         let answer = match self.get(&format!("{LEASES}/{name}"), 256 * 1024).await {
             Ok(answer) => answer,
@@ -74,7 +74,7 @@ impl KubeApi<'_> {
         };
         match answer.status {
             200 => match serde_json::from_slice::<LeaseObject>(&answer.body) {
-                Ok(object) => Known::Yes(Seen {
+                Ok(object) => Known::Yes(LeaseSeen {
                     holder: object.spec.holder_identity.unwrap_or_default(),
                     renewed: object.spec.renew_time.unwrap_or_default(),
                     transitions: object.spec.lease_transitions.unwrap_or_default(),
@@ -98,7 +98,7 @@ impl KubeApi<'_> {
     pub async fn write_lease(
         &self,
         name: &str,
-        over: Option<&Seen>,
+        over: Option<&LeaseSeen>,
         holder: &str,
         now: &str,
         lasts: Duration,

@@ -41,7 +41,7 @@ pub const FLOATS: Times =
 
 /// The Lease as the API shows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Seen {
+pub struct LeaseSeen {
     /// Its holder: a node's identity.
     pub holder: String,
     /// When the holder says it renewed; only ever compared for equality.
@@ -54,34 +54,34 @@ pub struct Seen {
 
 /// What the onlooker remembers.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Memory {
+pub struct LeaseTracker {
     times: Times,
     /// The last state seen, and since when it is unchanged.
-    last: Option<(Seen, Duration)>,
+    last: Option<(LeaseSeen, Duration)>,
     /// When this node's own last renewal was sent.
     renewed: Option<Duration>,
 }
 
 /// What to do about it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Todo {
+pub enum LeaseAction {
     /// There is none: make it.
     Create,
     /// Its holder is silent: take it.
-    Take(Seen),
+    Take(LeaseSeen),
     /// It is this node's: renew it.
-    Renew(Seen),
+    Renew(LeaseSeen),
     /// Nothing now.
     Wait,
 }
 
-impl Default for Memory {
+impl Default for LeaseTracker {
     fn default() -> Self {
         Self::of(HEALS)
     }
 }
 
-impl Memory {
+impl LeaseTracker {
     /// Of a Lease with these times.
     #[must_use]
     pub fn of(times: Times) -> Self {
@@ -95,10 +95,10 @@ impl Memory {
     }
 
     /// Takes a look in.
-    pub fn look(&mut self, now: Duration, me: &str, seen: Option<Seen>) -> Todo {
+    pub fn next_action(&mut self, now: Duration, me: &str, seen: Option<LeaseSeen>) -> LeaseAction {
         let Some(seen) = seen else {
             self.last = None;
-            return Todo::Create;
+            return LeaseAction::Create;
         };
         let since = match &self.last {
             Some((last, since)) if last.holder == seen.holder && last.renewed == seen.renewed => *since,
@@ -107,13 +107,13 @@ impl Memory {
         self.last = Some((seen.clone(), since));
         if seen.holder == me {
             let due = self.renewed.is_none_or(|at| now.saturating_sub(at) >= self.times.renew);
-            return if due { Todo::Renew(seen) } else { Todo::Wait };
+            return if due { LeaseAction::Renew(seen) } else { LeaseAction::Wait };
         }
         self.renewed = None;
         if seen.holder.is_empty() || now.saturating_sub(since) >= self.times.duration {
-            Todo::Take(seen)
+            LeaseAction::Take(seen)
         } else {
-            Todo::Wait
+            LeaseAction::Wait
         }
     }
 
@@ -150,8 +150,8 @@ impl Memory {
 mod tests {
     use super::*;
 
-    fn seen(holder: &str, renewed: u32) -> Option<Seen> {
-        Some(Seen {
+    fn seen(holder: &str, renewed: u32) -> Option<LeaseSeen> {
+        Some(LeaseSeen {
             holder: holder.into(),
             renewed: renewed.to_string(),
             transitions: 0,
@@ -165,30 +165,33 @@ mod tests {
 
     #[test]
     fn a_silent_holder_loses_it_after_a_whole_duration_by_the_onlookers_clock() {
-        let mut memory = Memory::default();
-        assert_eq!(memory.look(at(100), "b", None), Todo::Create);
-        assert_eq!(memory.look(at(100), "b", seen("a", 1)), Todo::Wait);
-        assert_eq!(memory.look(at(110), "b", seen("a", 2)), Todo::Wait);
-        assert_eq!(memory.look(at(124), "b", seen("a", 2)), Todo::Wait);
-        assert!(matches!(memory.look(at(125), "b", seen("a", 2)), Todo::Take(_)));
+        let mut memory = LeaseTracker::default();
+        assert_eq!(memory.next_action(at(100), "b", None), LeaseAction::Create);
+        assert_eq!(memory.next_action(at(100), "b", seen("a", 1)), LeaseAction::Wait);
+        assert_eq!(memory.next_action(at(110), "b", seen("a", 2)), LeaseAction::Wait);
+        assert_eq!(memory.next_action(at(124), "b", seen("a", 2)), LeaseAction::Wait);
+        assert!(matches!(memory.next_action(at(125), "b", seen("a", 2)), LeaseAction::Take(_)));
         assert_eq!(memory.until(), None);
         // Given back by its holder: anybody's at once.
-        assert!(matches!(memory.look(at(126), "b", seen("", 3)), Todo::Take(_)));
+        assert!(matches!(memory.next_action(at(126), "b", seen("", 3)), LeaseAction::Take(_)));
     }
 
     #[test]
     fn a_holder_acts_only_while_its_last_renewal_is_young() {
-        let mut memory = Memory::default();
-        assert!(matches!(memory.look(at(10), "a", seen("a", 1)), Todo::Renew(_)), "of an earlier run");
+        let mut memory = LeaseTracker::default();
+        assert!(
+            matches!(memory.next_action(at(10), "a", seen("a", 1)), LeaseAction::Renew(_)),
+            "of an earlier run"
+        );
         assert_eq!(memory.until(), None);
         memory.written(at(10));
         assert_eq!(memory.until(), Some(at(19)));
-        assert_eq!(memory.look(at(12), "a", seen("a", 2)), Todo::Wait);
-        assert!(matches!(memory.look(at(13), "a", seen("a", 2)), Todo::Renew(_)));
+        assert_eq!(memory.next_action(at(12), "a", seen("a", 2)), LeaseAction::Wait);
+        assert!(matches!(memory.next_action(at(13), "a", seen("a", 2)), LeaseAction::Renew(_)));
         memory.lost();
         assert_eq!(memory.until(), None);
         memory.written(at(13));
-        assert_eq!(memory.look(at(14), "a", seen("b", 3)), Todo::Wait, "taken by another");
+        assert_eq!(memory.next_action(at(14), "a", seen("b", 3)), LeaseAction::Wait, "taken by another");
         assert_eq!(memory.until(), None);
     }
 

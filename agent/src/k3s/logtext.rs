@@ -8,7 +8,7 @@ use crate::core::{Rule, Why, plain};
 
 /// Who may act on a hazard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Act {
+pub enum Actor {
     /// It passes by itself, or k3s or Muster deals with it.
     ByItself,
     /// Something destructive may help, and needs a proof from outside this node first.
@@ -27,12 +27,12 @@ pub struct Hazard {
     /// The fragments: any one of these, each with all of its parts, in one line.
     pub fragments: &'static [&'static [&'static str]],
     /// Who may act.
-    pub act: Act,
+    pub act: Actor,
 }
 
 /// A line of the journal with the hazard it shows.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Finding {
+pub struct JournalFinding {
     /// The row.
     pub hazard: &'static Hazard,
     /// The line, cut and without tokens.
@@ -41,7 +41,7 @@ pub struct Finding {
     pub times: usize,
 }
 
-impl Finding {
+impl JournalFinding {
     /// The finding as a reason.
     #[must_use]
     pub fn why(&self) -> Why {
@@ -57,7 +57,7 @@ macro_rules! hazards {
             number: $number,
             rule: Rule::$rule,
             fragments: &[$(&[$($part),+]),+],
-            act: Act::$act,
+            act: Actor::$act,
         }),+]
     };
 }
@@ -125,7 +125,7 @@ pub const HAZARDS: &[Hazard] = hazards![
 ];
 
 /// Said once in a start and true until the next: these are looked for in all that the running k3s has said.
-const LASTING: [u8; 4] = [18, 26, 42, 52];
+const PERSISTENT: [u8; 4] = [18, 26, 42, 52];
 /// What else counts must be recent: most of what k3s says in a start passes.
 const RECENT: usize = 50;
 /// How k3s's first words begin, in both roles.
@@ -134,7 +134,7 @@ const BEGIN: &str = "Starting k3s ";
 /// The hazards in the end of a journal that holds a whole start of k3s or more; the newest is the last. `restarted` says that the init
 /// system has started k3s again by itself: what ended it the last time holds until it has come further than then.
 #[must_use]
-pub fn read_runs(tail: &str, restarted: bool) -> Vec<Finding> {
+pub fn read_runs(tail: &str, restarted: bool) -> Vec<JournalFinding> {
     let lines: Vec<&str> = tail.lines().collect();
     let begins = |line: &&str| line.contains(BEGIN);
     let begin = lines.iter().rposition(begins).unwrap_or(0);
@@ -143,10 +143,10 @@ pub fn read_runs(tail: &str, restarted: bool) -> Vec<Finding> {
     let ended = restarted && run.len() <= last.len();
     let end = last.iter().filter(|line| ended && ends(line));
     let recent = run.len().saturating_sub(RECENT);
-    let lasting = run[..recent]
-        .iter()
-        .filter(|line| classify(line).is_some_and(|hazard| LASTING.contains(&hazard.number)) || ends(line));
-    findings(end.chain(lasting).chain(&run[recent..]).copied())
+    let persistent = run[..recent].iter().filter(|line| {
+        classify(line).is_some_and(|hazard| PERSISTENT.contains(&hazard.number)) || ends(line)
+    });
+    findings(end.chain(persistent).chain(&run[recent..]).copied())
 }
 
 /// Whether k3s ended with this line.
@@ -156,19 +156,19 @@ fn ends(line: &str) -> bool {
 
 /// The hazards in a journal tail, in the order in which each was last said: the newest is the last.
 #[must_use]
-pub fn read(tail: &str) -> Vec<Finding> {
+pub fn read(tail: &str) -> Vec<JournalFinding> {
     findings(tail.lines())
 }
 
-fn findings<'a>(lines: impl Iterator<Item = &'a str>) -> Vec<Finding> {
-    let mut findings: Vec<Finding> = Vec::new();
+fn findings<'a>(lines: impl Iterator<Item = &'a str>) -> Vec<JournalFinding> {
+    let mut findings: Vec<JournalFinding> = Vec::new();
     for line in lines {
         let Some(hazard) = classify(line) else { continue };
         let mut times = 1;
         if let Some(at) = findings.iter().position(|finding| finding.hazard == hazard) {
             times += findings.remove(at).times;
         }
-        findings.push(Finding { hazard, line: clean(line), times });
+        findings.push(JournalFinding { hazard, line: clean(line), times });
     }
     findings
 }

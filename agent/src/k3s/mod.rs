@@ -23,11 +23,11 @@ pub mod gate;
 pub mod kept;
 pub mod kube;
 pub mod kube_heal;
-pub mod lasting;
 pub mod lease;
 pub mod logtext;
 pub mod own;
 mod parts;
+pub mod permanent;
 pub mod permit;
 pub mod place;
 pub mod probe;
@@ -56,8 +56,8 @@ use nix::sys::statvfs::{FsFlags, statvfs};
 use crate::gossip::Role;
 
 pub use ca::{CaBundle, CaError};
-pub use config_file::{ConfigError, ConfigFile};
-pub use token::{TokenError, TokenFile, TokenForm, full_agent_token, full_server_token};
+pub use config_file::{ConfigFile, ConfigFileError};
+pub use token::{PasswordError, TokenFile, TokenForm, full_agent_token, full_server_token};
 
 /// What k3s runs as on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

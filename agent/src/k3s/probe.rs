@@ -11,14 +11,14 @@ use std::time::Duration;
 
 use super::ca::CaBundle;
 use super::facts::{
-    Binary, DiskFacts, Foreign, ForeignKind, K3sFacts, LiveFacts, Member, critical_keys_of, parse_health,
-    parse_version, variables_of,
+    DiskFacts, EndpointFacts, Foreign, ForeignKind, InstalledBinary, K3sFacts, ListedMember,
+    critical_keys_of, parse_health, parse_version, variables_of,
 };
 use super::fetch::{AskVersion, sum_of_file};
 use super::gate::{GateFacts, GateLedger};
 use super::kube::{KubeApi, NodeInfo};
-use super::lasting::Lasting;
-use super::logtext::{self, Finding};
+use super::logtext::{self, JournalFinding};
+use super::permanent::Permanent;
 use super::permit;
 use super::render::is_musters_service;
 use super::supervisor::{DEADLINE, SupervisorApi};
@@ -60,15 +60,15 @@ pub struct Probe {
     init: Arc<dyn Init>,
     version: Arc<dyn AskVersion>,
     http: Arc<Http>,
-    binary: Mutex<Option<(FileIdentity, Binary)>>,
-    journal: Mutex<Option<Journal>>,
+    binary: Mutex<Option<(FileIdentity, InstalledBinary)>>,
+    journal: Mutex<Option<JournalCache>>,
 }
 
 /// What the journal said, of which state of which unit, and when.
-struct Journal {
+struct JournalCache {
     at: Duration,
     of: (K3sRole, UnitState),
-    findings: Known<Vec<Finding>>,
+    findings: Known<Vec<JournalFinding>>,
 }
 
 /// What tells one file from another without reading it.
@@ -110,7 +110,7 @@ impl Probe {
     }
 
     /// The look. Takes at most a few seconds, whatever does not answer.
-    pub async fn look(&self) -> K3sFacts {
+    pub async fn read(&self) -> K3sFacts {
         let services = [K3sRole::Server.service(), K3sRole::Agent.service()];
         let mut units = self.init.states(&services).await.into_iter();
         let mut unit =
@@ -119,7 +119,7 @@ impl Probe {
         let config = config(&self.paths);
         let mut facts = K3sFacts {
             node_name: self.node_name.clone(),
-            binary: self.look_at_binary().await,
+            binary: self.probe_binary().await,
             token: token(&config),
             config,
             foreign: foreign(&self.paths),
@@ -132,15 +132,15 @@ impl Probe {
             findings: Known::Absent,
         };
         facts.live = match facts.running() {
-            Known::Yes(role) => Known::Yes(self.look_at_endpoints(role, facts.datastore()).await),
+            Known::Yes(role) => Known::Yes(self.probe_endpoints(role, facts.datastore()).await),
             Known::Absent => Known::Absent,
             Known::Unknown(unread) => Known::Unknown(unread),
         };
-        facts.findings = self.look_at_journal(&facts).await;
+        facts.findings = self.read_journal(&facts).await;
         facts
     }
 
-    async fn look_at_binary(&self) -> Known<Binary> {
+    async fn probe_binary(&self) -> Known<InstalledBinary> {
         let path = &self.paths.binary;
         let identity = match identity(path) {
             Known::Yes(identity) => identity,
@@ -164,7 +164,7 @@ impl Probe {
         let version = version_line.as_ref().and_then(|line| {
             parse_version(line).map_or(Known::Absent, |version| Known::Yes(version.to_owned()))
         });
-        let binary = Binary { version, version_line, sha256 };
+        let binary = InstalledBinary { version, version_line, sha256 };
         // A failure is looked at again at the next tick.
         if !binary.version.is_unknown() && !binary.sha256.is_unknown() {
             *lock(&self.binary) = Some((identity, binary.clone()));
@@ -172,7 +172,7 @@ impl Probe {
         Known::Yes(binary)
     }
 
-    async fn look_at_endpoints(&self, role: K3sRole, datastore: Datastore) -> LiveFacts {
+    async fn probe_endpoints(&self, role: K3sRole, datastore: Datastore) -> EndpointFacts {
         let port = match role {
             K3sRole::Server => self.ports.supervisor,
             K3sRole::Agent => self.ports.balancer,
@@ -186,7 +186,7 @@ impl Probe {
         let base = format!("https://{at}");
         if ping.is_absent() {
             // Nothing listens yet: six more refusals would say no more.
-            return LiveFacts {
+            return EndpointFacts {
                 ping,
                 ca: Known::Absent,
                 members: Known::Absent,
@@ -232,10 +232,14 @@ impl Probe {
             (K3sRole::Server, Datastore::Database) => api_ready.clone(),
             (K3sRole::Server, Datastore::Etcd) | (K3sRole::Agent, _) => etcd_healthy,
         };
-        LiveFacts { ping, ca, members, etcd_healthy, api_ready, node }
+        EndpointFacts { ping, ca, members, etcd_healthy, api_ready, node }
     }
 
-    async fn members(&self, supervisor: &SupervisorApi<'_>, base: &str) -> Known<Vec<super::facts::Member>> {
+    async fn members(
+        &self,
+        supervisor: &SupervisorApi<'_>,
+        base: &str,
+    ) -> Known<Vec<super::facts::ListedMember>> {
         match ca_of_servers(&self.paths) {
             Known::Yes(ca) => supervisor.members(base, &ca, self.server_password.as_ref()).await,
             Known::Absent => Known::Absent,
@@ -268,7 +272,7 @@ impl Probe {
         Known::Absent
     }
 
-    async fn look_at_journal(&self, facts: &K3sFacts) -> Known<Vec<Finding>> {
+    async fn read_journal(&self, facts: &K3sFacts) -> Known<Vec<JournalFinding>> {
         let ready = facts.node_ready() == Known::Yes(true);
         let role = match journal_of(&facts.server_unit, &facts.agent_unit, ready) {
             Known::Yes(role) => role,
@@ -291,14 +295,14 @@ impl Probe {
             Known::Absent => Known::Absent,
             Known::Unknown(unread) => Known::Unknown(unread),
         };
-        let journal = Journal { at: now, of, findings: findings.clone() };
+        let journal = JournalCache { at: now, of, findings: findings.clone() };
         *lock(&self.journal) = Some(journal);
         findings
     }
 }
 
 /// The servers of a cluster that a database outside keeps: there is no etcd that lists them, so their Nodes count.
-async fn servers(api: &KubeApi<'_>) -> Known<Vec<Member>> {
+async fn servers(api: &KubeApi<'_>) -> Known<Vec<ListedMember>> {
     match api.nodes("node-role.kubernetes.io/control-plane=true").await {
         Ok(nodes) => Known::Yes(nodes.iter().filter(|node| !node.deleting).map(server).collect()),
         Err(error) => Known::unknown("the servers of the cluster", error.to_string()),
@@ -306,9 +310,9 @@ async fn servers(api: &KubeApi<'_>) -> Known<Vec<Member>> {
 }
 
 /// A server on a database outside, in the place of a member of etcd.
-pub(crate) fn server(node: &NodeInfo) -> Member {
+pub(crate) fn server(node: &NodeInfo) -> ListedMember {
     let addresses = node.addresses.iter().filter_map(|address| address.parse().ok());
-    Member {
+    ListedMember {
         id: 0,
         name: node.name.clone(),
         peer_urls: addresses.map(server_url).collect(),
@@ -433,7 +437,7 @@ fn ca_bundle(path: &Path) -> Known<CaBundle> {
 }
 
 /// The files beside `config.yaml` that k3s or its service reads, in k3s's order.
-pub(super) fn files_beside(paths: &Paths) -> Known<Vec<(ForeignKind, PathBuf)>> {
+pub(super) fn extra_config_files(paths: &Paths) -> Known<Vec<(ForeignKind, PathBuf)>> {
     let etc = paths.root.join("etc");
     let mut files: Vec<(ForeignKind, PathBuf)> = Vec::new();
     let mut directories = vec![(ForeignKind::ConfigDropIn, paths.config_dir().join("config.yaml.d"))];
@@ -470,7 +474,7 @@ pub(super) fn files_beside(paths: &Paths) -> Known<Vec<(ForeignKind, PathBuf)>> 
 /// Files that are not ours and say something about which cluster k3s is in; absent when there are none.
 #[must_use]
 pub fn foreign(paths: &Paths) -> Known<Vec<Foreign>> {
-    let files = match files_beside(paths) {
+    let files = match extra_config_files(paths) {
         Known::Yes(files) => files,
         Known::Absent => return Known::Absent,
         Known::Unknown(unread) => return Known::Unknown(unread),
@@ -523,7 +527,7 @@ pub fn gate_facts(paths: &Paths, ledger: Known<GateLedger>) -> GateFacts {
     let (mut disk, mut token) = (disk(paths), token(&config));
     if let Some(certificate) = ledger.yes().and_then(|ledger| ledger.certificate.as_ref()) {
         // A CA that followed the one on the certificate counts as that one. The bundle on a server's disk proves itself.
-        let mut kept = Lasting::read(&paths.state_dir, certificate);
+        let mut kept = Permanent::read(&paths.state_dir, certificate);
         if let Known::Yes(bundle) = ca_of_servers(paths) {
             kept.learn(&bundle);
         }

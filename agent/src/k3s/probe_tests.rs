@@ -192,7 +192,7 @@ async fn a_serving_server_is_seen_whole() {
     let init = Scripted { server: unit("active"), agent: Known::Absent, tail: "" };
     let ports = Ports { supervisor: cluster.server.at.port(), balancer: 0, etcd_health: health.at.port() };
     let (probe, asks) = probe(&paths, init, ports);
-    let facts = probe.look().await;
+    let facts = probe.read().await;
     let yes = || Known::Yes(true);
     assert_eq!((facts.voter(), facts.api_ready(), facts.node_ready()), (yes(), yes(), yes()), "{facts:?}");
     let live = facts.live.yes().unwrap();
@@ -207,10 +207,10 @@ async fn a_serving_server_is_seen_whole() {
     assert_eq!(facts.token.yes().unwrap().form, crate::k3s::TokenForm::Short);
     assert!(facts.findings.is_absent());
     // The binary is hashed and asked once.
-    assert_eq!(probe.look().await.binary, facts.binary);
+    assert_eq!(probe.read().await.binary, facts.binary);
     assert_eq!(asks.0.load(Ordering::SeqCst), 1);
     write_atomic(&paths.binary, b"other bytes", 0o755).unwrap();
-    assert_ne!(probe.look().await.binary, facts.binary);
+    assert_ne!(probe.read().await.binary, facts.binary);
     assert_eq!(asks.0.load(Ordering::SeqCst), 2);
 }
 
@@ -222,7 +222,7 @@ async fn a_companys_own_ca_is_no_data_of_a_cluster() {
     put(&tls.join("server-ca.crt"), &Authority::new("the company").pem());
     let look = || async {
         let init = Scripted { server: Known::Absent, agent: Known::Absent, tail: "" };
-        probe(&paths, init, Ports::default()).0.look().await
+        probe(&paths, init, Ports::default()).0.read().await
     };
     let facts = look().await;
     assert!(facts.disk.ca.yes().is_some() && facts.left_by_a_server().is_absent(), "{facts:?}");
@@ -243,7 +243,7 @@ async fn an_agent_asks_its_balancer_with_the_kubelets_certificate() {
     put(&agent.join("client-kubelet.key"), &key);
     let init = Scripted { server: Known::Absent, agent: unit("active"), tail: "" };
     let ports = Ports { supervisor: 1, balancer: cluster.server.at.port(), etcd_health: 1 };
-    let facts = probe(&paths, init, ports).0.look().await;
+    let facts = probe(&paths, init, ports).0.read().await;
     assert_eq!((facts.api_ready(), facts.node_ready()), (Known::Yes(true), Known::Yes(true)), "{facts:?}");
     assert!(facts.live.yes().unwrap().members.is_absent());
     assert!(cluster.server.paths().iter().all(|path| path != "/db/info"));
@@ -258,14 +258,14 @@ async fn nothing_is_asked_when_nothing_runs_and_the_journal_when_it_fails() {
     let ports = Ports { supervisor: cluster.server.at.port(), balancer: 0, etcd_health: 0 };
     let tail = "msg=\"duplicate node name found, please use a unique name for this node\"";
     let stopped = Scripted { server: unit("inactive"), agent: Known::Absent, tail };
-    let facts = probe(&paths, stopped, ports).0.look().await;
+    let facts = probe(&paths, stopped, ports).0.read().await;
     assert!(facts.live.is_absent() && facts.findings.is_absent());
     assert_eq!(cluster.server.paths(), Vec::<String>::new());
     let failed = Scripted { server: unit("failed"), agent: Known::Absent, tail };
-    let facts = probe(&paths, failed, ports).0.look().await;
+    let facts = probe(&paths, failed, ports).0.read().await;
     assert_eq!(facts.findings.yes().unwrap()[0].hazard.number, 6);
     let unknown = Scripted { server: Known::unknown("unit", "no bus"), agent: Known::Absent, tail };
-    let facts = probe(&paths, unknown, ports).0.look().await;
+    let facts = probe(&paths, unknown, ports).0.read().await;
     assert!(facts.live.is_unknown() && facts.voter().is_unknown());
 }
 
@@ -276,7 +276,7 @@ async fn a_unit_that_does_not_listen_yet_is_absent_everywhere() {
     let gone = closed_port();
     let init = Scripted { server: unit("activating"), agent: Known::Absent, tail: "nothing known" };
     let facts =
-        probe(&paths, init, Ports { supervisor: gone, balancer: 0, etcd_health: gone }).0.look().await;
+        probe(&paths, init, Ports { supervisor: gone, balancer: 0, etcd_health: gone }).0.read().await;
     let live = facts.live.yes().unwrap();
     assert!(live.ping.is_absent() && live.node.is_absent() && live.members.is_absent(), "{live:?}");
 }

@@ -7,7 +7,7 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use crate::config::{K3sSettings, Source};
+use crate::config::{BinarySource, K3sSettings};
 pub use crate::core::Sha256;
 
 /// A processor architecture that k3s is released for.
@@ -149,25 +149,25 @@ const KNOWN: [(&str, Arch, &str); 2] = [
 
 /// The sum that was said beforehand, apart from whatever the source says of itself: by the configuration, or, for what comes from the
 /// network without a checksum file of the operator's, by this program.
-fn said(settings: &K3sSettings, source: &Source, arch: Arch) -> Option<Sha256> {
+fn said(settings: &K3sSettings, source: &BinarySource, arch: Arch) -> Option<Sha256> {
     let built_in = || {
         let known = KNOWN.iter().find(|(version, of, _)| *version == settings.version && *of == arch);
         known.and_then(|(_, _, sum)| Sha256::parse(sum))
     };
     let own = settings.sha256.as_deref().and_then(Sha256::parse);
-    let apart = matches!(source, Source::Url(_)) && settings.checksums.is_none();
+    let apart = matches!(source, BinarySource::Url(_)) && settings.checksums.is_none();
     own.or_else(|| built_in().filter(|_| apart))
 }
 
 /// Sources of the network whose own word is all that there is for their binary: who controls one has root on every machine.
 #[must_use]
 pub fn unvouched(settings: &K3sSettings) -> Vec<String> {
-    let vouched = |source: &Source| {
+    let vouched = |source: &BinarySource| {
         settings.checksums.is_some()
             || Arch::here().is_some_and(|arch| said(settings, source, arch).is_some())
     };
-    let url = |source: &Source| match source {
-        Source::Url(url) if !url.starts_with("https://github.com/k3s-io/k3s/") => Some(url.clone()),
+    let url = |source: &BinarySource| match source {
+        BinarySource::Url(url) if !url.starts_with("https://github.com/k3s-io/k3s/") => Some(url.clone()),
         _ => None,
     };
     settings.sources.iter().filter(|source| !vouched(source)).filter_map(url).collect()
@@ -175,42 +175,42 @@ pub fn unvouched(settings: &K3sSettings) -> Vec<String> {
 
 /// Where one thing is.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Place {
+pub enum Location {
     /// A file here.
     File(PathBuf),
     /// A URL.
     Url(String),
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for Location {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Place::File(path) => write!(f, "{}", path.display()),
-            Place::Url(url) => f.write_str(url),
+            Location::File(path) => write!(f, "{}", path.display()),
+            Location::Url(url) => f.write_str(url),
         }
     }
 }
 
-impl Place {
+impl Location {
     fn file_name(&self) -> String {
         match self {
-            Place::File(path) => {
+            Location::File(path) => {
                 path.file_name().map(|n| n.to_string_lossy().into_owned()).unwrap_or_default()
             }
-            Place::Url(url) => url.rsplit('/').next().unwrap_or_default().to_owned(),
+            Location::Url(url) => url.rsplit('/').next().unwrap_or_default().to_owned(),
         }
     }
 }
 
 /// One way to get the binary.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Candidate {
+pub struct Download {
     /// The binary.
-    pub artefact: Place,
+    pub artefact: Location,
     /// The sum, where it is known without a checksum file.
     pub said: Option<Sha256>,
     /// The checksum file.
-    pub sums: Place,
+    pub sums: Location,
     /// Names under which the checksum file may list the binary, in order.
     pub names: Vec<String>,
 }
@@ -239,41 +239,41 @@ pub enum SourceError {
 /// # Errors
 /// When the source cannot be used.
 pub fn candidate(
-    source: &Source,
+    source: &BinarySource,
     is_directory: bool,
     settings: &K3sSettings,
     arch: Arch,
-) -> Result<Candidate, SourceError> {
-    let (artefact, beside) = match source {
-        Source::Path(path) if is_directory => {
-            (Place::File(path.join(arch.asset())), Place::File(path.join(arch.sums())))
+) -> Result<Download, SourceError> {
+    let (artefact, sums_file) = match source {
+        BinarySource::Path(path) if is_directory => {
+            (Location::File(path.join(arch.asset())), Location::File(path.join(arch.sums())))
         }
-        Source::Path(path) => {
+        BinarySource::Path(path) => {
             let directory = path.parent().unwrap_or(Path::new("/"));
-            (Place::File(path.clone()), Place::File(directory.join(arch.sums())))
+            (Location::File(path.clone()), Location::File(directory.join(arch.sums())))
         }
-        Source::Url(base) => {
+        BinarySource::Url(base) => {
             let release = release_url(base, &settings.version);
             (
-                Place::Url(format!("{release}/{}", arch.asset())),
-                Place::Url(format!("{release}/{}", arch.sums())),
+                Location::Url(format!("{release}/{}", arch.asset())),
+                Location::Url(format!("{release}/{}", arch.sums())),
             )
         }
     };
     let sums = match &settings.checksums {
-        None => beside,
-        Some(Source::Path(path)) => Place::File(path.clone()),
-        Some(Source::Url(url)) => Place::Url(url.clone()),
+        None => sums_file,
+        Some(BinarySource::Path(path)) => Location::File(path.clone()),
+        Some(BinarySource::Url(url)) => Location::Url(url.clone()),
     };
     for place in [&artefact, &sums] {
-        if let Place::Url(url) = place
+        if let Location::Url(url) = place
             && !["https://", "http://"].iter().any(|scheme| url.starts_with(scheme))
         {
             return Err(SourceError::Scheme { url: url.clone() });
         }
     }
     let said = said(settings, source, arch);
-    if let (Place::Url(url), None) = (&sums, &said)
+    if let (Location::Url(url), None) = (&sums, &said)
         && url.starts_with("http://")
     {
         return Err(SourceError::Open { url: url.clone() });
@@ -282,7 +282,7 @@ pub fn candidate(
     if names[0] != arch.asset() {
         names.push(arch.asset().to_owned());
     }
-    Ok(Candidate { artefact, said, sums, names })
+    Ok(Download { artefact, said, sums, names })
 }
 
 /// `<base>/<version>`, with the version's `+` as the release site and its mirrors want it.
@@ -339,15 +339,15 @@ mod tests {
         assert_eq!(sum_of(&format!("{a}\n{b}\n"), &["k3s"]), None, "whose is which?");
     }
 
-    fn settings(checksums: Option<Source>) -> K3sSettings {
+    fn settings(checksums: Option<BinarySource>) -> K3sSettings {
         K3sSettings { checksums, ..crate::k3s::testing::settings() }
     }
 
     #[test]
     fn every_source_leads_to_its_file_and_its_sums() {
         let plain = settings(None);
-        let show = |c: Candidate| (c.artefact.to_string(), c.sums.to_string(), c.names.join(","));
-        let path = |p: &str| Source::Path(p.into());
+        let show = |c: Download| (c.artefact.to_string(), c.sums.to_string(), c.names.join(","));
+        let path = |p: &str| BinarySource::Path(p.into());
         assert_eq!(
             show(candidate(&path("/opt/k3s"), true, &plain, Arch::Arm64).unwrap()),
             ("/opt/k3s/k3s-arm64".into(), "/opt/k3s/sha256sum-arm64.txt".into(), "k3s-arm64".into())
@@ -356,7 +356,7 @@ mod tests {
             show(candidate(&path("/opt/k3s-v1.33"), false, &plain, Arch::Amd64).unwrap()),
             ("/opt/k3s-v1.33".into(), "/opt/sha256sum-amd64.txt".into(), "k3s-v1.33,k3s".into())
         );
-        let url = Source::Url("https://mirror/k3s/".into());
+        let url = BinarySource::Url("https://mirror/k3s/".into());
         assert_eq!(
             show(candidate(&url, false, &plain, Arch::Amd64).unwrap()),
             (
@@ -371,31 +371,35 @@ mod tests {
 
     #[test]
     fn a_sum_that_travels_in_the_open_is_refused() {
-        let open = Source::Url("http://mirror".into());
+        let open = BinarySource::Url("http://mirror".into());
         assert!(matches!(
             candidate(&open, false, &settings(None), Arch::Amd64),
             Err(SourceError::Open { .. })
         ));
-        let own = settings(Some(Source::Path("/sums".into())));
+        let own = settings(Some(BinarySource::Path("/sums".into())));
         assert!(candidate(&open, false, &own, Arch::Amd64).is_ok());
-        let odd = Source::Url("ftp://mirror".into());
+        let odd = BinarySource::Url("ftp://mirror".into());
         assert!(matches!(candidate(&odd, false, &own, Arch::Amd64), Err(SourceError::Scheme { .. })));
     }
 
     #[test]
     fn a_mirror_does_not_vouch_for_itself_where_the_sum_is_known() {
         let sum = "ab".repeat(32);
-        let mirror = Source::Url("https://mirror".into());
-        let of = |settings: &K3sSettings, source: &Source| {
+        let mirror = BinarySource::Url("https://mirror".into());
+        let of = |settings: &K3sSettings, source: &BinarySource| {
             candidate(source, true, settings, Arch::Amd64).map(|found| found.said.map(|sum| sum.to_string()))
         };
         let known = K3sSettings { version: KNOWN[0].0.into(), ..settings(None) };
         assert_eq!(of(&known, &mirror), Ok(Some(KNOWN[0].2.into())));
-        assert_eq!(of(&known, &Source::Path("/opt/k3s".into())), Ok(None), "a baked one has its file beside");
-        let listed = K3sSettings { checksums: Some(Source::Path("/sums".into())), ..known.clone() };
+        assert_eq!(
+            of(&known, &BinarySource::Path("/opt/k3s".into())),
+            Ok(None),
+            "a baked one has its file beside"
+        );
+        let listed = K3sSettings { checksums: Some(BinarySource::Path("/sums".into())), ..known.clone() };
         assert_eq!(of(&listed, &mirror), Ok(None), "a build of one's own");
         let told = K3sSettings { sha256: Some(sum.clone()), ..known };
-        assert_eq!(of(&told, &Source::Url("http://mirror".into())), Ok(Some(sum.clone())));
+        assert_eq!(of(&told, &BinarySource::Url("http://mirror".into())), Ok(Some(sum.clone())));
         let other = K3sSettings { sources: vec![mirror.clone()], ..settings(None) };
         assert_eq!(unvouched(&other), ["https://mirror"]);
         assert_eq!(unvouched(&K3sSettings { sha256: Some(sum), ..other }), Vec::<String>::new());

@@ -132,7 +132,7 @@ pidfile=/run/{SERVICE}.pid
 
 /// What came of it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Judged {
+pub enum ResetOutcome {
     /// There is no log.
     NotRun,
     /// It said that it is done, and etcd's log is there.
@@ -144,21 +144,23 @@ pub enum Judged {
 /// Judges a reset that does not run any more by its log and its files. The exit code says nothing, and neither does the flag that
 /// k3s leaves before it has begun.
 #[must_use]
-pub fn judge(log: Option<&str>, wal: &Known<()>) -> Judged {
-    let Some(log) = log else { return Judged::NotRun };
+pub fn judge(log: Option<&str>, wal: &Known<()>) -> ResetOutcome {
+    let Some(log) = log else { return ResetOutcome::NotRun };
     if !log.contains(DONE) {
         let error = |line: &&str| line.contains("level=fatal") || line.contains("level=error");
         let last =
             log.lines().rev().find(error).or_else(|| log.lines().rev().find(|line| !line.trim().is_empty()));
-        return Judged::Failed(match last {
+        return ResetOutcome::Failed(match last {
             Some(line) => format!("the reset ended without its success: {}", line.trim()),
             None => "the reset ended and said nothing".to_owned(),
         });
     }
     match wal {
-        Known::Yes(()) => Judged::Succeeded,
-        Known::Absent => Judged::Failed("the reset says it is done, and there is no data of etcd".to_owned()),
-        Known::Unknown(unread) => Judged::Failed(format!("the reset says it is done; {unread}")),
+        Known::Yes(()) => ResetOutcome::Succeeded,
+        Known::Absent => {
+            ResetOutcome::Failed("the reset says it is done, and there is no data of etcd".to_owned())
+        }
+        Known::Unknown(unread) => ResetOutcome::Failed(format!("the reset says it is done; {unread}")),
     }
 }
 
@@ -215,8 +217,8 @@ mod tests {
     fn a_reset_is_judged_by_its_words_and_its_files() {
         let wal = Known::Yes(());
         let done = format!("level=error msg=\"Shutdown request received: {DONE}, restart without\"\n");
-        assert_eq!(judge(None, &wal), Judged::NotRun);
-        assert_eq!(judge(Some(&done), &wal), Judged::Succeeded);
+        assert_eq!(judge(None, &wal), ResetOutcome::NotRun);
+        assert_eq!(judge(Some(&done), &wal), ResetOutcome::Succeeded);
         // Hazard 34: its flag was left by an attempt that may not have come to its end.
         let again =
             "level=fatal msg=\"Managed etcd cluster membership was previously reset, please remove\"\n";
@@ -227,9 +229,10 @@ mod tests {
             (done.as_str(), &Known::Absent),
             (done.as_str(), &Known::unknown("etcd", "I/O error")),
         ] {
-            assert!(matches!(judge(Some(log), wal), Judged::Failed(_)), "{log}");
+            assert!(matches!(judge(Some(log), wal), ResetOutcome::Failed(_)), "{log}");
         }
-        let Judged::Failed(cause) = judge(Some("level=fatal msg=\"no token\"\nlevel=info msg=end\n"), &wal)
+        let ResetOutcome::Failed(cause) =
+            judge(Some("level=fatal msg=\"no token\"\nlevel=info msg=end\n"), &wal)
         else {
             panic!("a failure is none");
         };

@@ -9,13 +9,13 @@ use std::net::IpAddr;
 
 use serde_json::{Value, json};
 
-use super::token::{TokenError, check_password, full_agent_token, full_server_token};
+use super::token::{PasswordError, check_password, full_agent_token, full_server_token};
 use super::{K3sRole, Paths};
 use crate::config::Settings;
 use crate::config::{K3sSettings, key_of, node_name, plain_key, refused_k3s_keys};
 use crate::core::{CaHash, Secret};
 pub use crate::core::{SUPERVISOR_PORT, server_url};
-use crate::database::Place;
+use crate::database::DatabaseAddress;
 
 /// Who the node is.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -89,7 +89,7 @@ pub enum SpecError {
         whose: &'static str,
         /// Why.
         #[source]
-        source: TokenError,
+        source: PasswordError,
     },
     /// A node name that k3s or Kubernetes would refuse or mistake.
     #[error("{name:?} cannot be a node name: {reason}")]
@@ -178,7 +178,7 @@ impl K3sSpec {
     /// The same server with its cluster in a database outside: neither founding nor joining stands in its configuration, for the data in the
     /// database decide.
     #[must_use]
-    pub fn with_database(mut self, place: &Place) -> Self {
+    pub fn with_database(mut self, place: &DatabaseAddress) -> Self {
         for key in ["cluster-init", "server"] {
             self.keys.remove(key);
         }

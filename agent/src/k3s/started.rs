@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::Paths;
 use super::config_file::{items, read_mapping};
 use super::facts::ForeignKind;
-use super::probe::files_beside;
+use super::probe::extra_config_files;
 use crate::core::{Known, chain};
 use crate::edge::fs;
 
@@ -43,12 +43,12 @@ impl Started {
                 parts.insert(key.clone(), short(&serde_json::to_vec(&said).ok()?));
             }
         }
-        let beside = match files_beside(paths) {
+        let extra = match extra_config_files(paths) {
             Known::Yes(files) => files,
             Known::Absent => Vec::new(),
             Known::Unknown(_) => return None,
         };
-        let drop_ins = beside.into_iter().filter(|(kind, _)| *kind == ForeignKind::ConfigDropIn);
+        let drop_ins = extra.into_iter().filter(|(kind, _)| *kind == ForeignKind::ConfigDropIn);
         let registries = paths.config_dir().join("registries.yaml");
         for path in drop_ins.map(|(_, path)| path).chain([registries]) {
             match fs::known_text(&path) {

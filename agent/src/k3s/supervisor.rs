@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use super::ca::CaBundle;
-use super::facts::{Member, parse_members};
+use super::facts::{ListedMember, parse_members};
 use crate::core::{CaHash, Known, Secret};
 use crate::edge::http::{Credentials, Http, HttpError, HttpRequest, HttpResponse, Trust};
 
@@ -89,7 +89,7 @@ impl<'a> SupervisorApi<'a> {
         base: &str,
         ca: &CaBundle,
         server_password: Option<&Secret>,
-    ) -> Known<Vec<Member>> {
+    ) -> Known<Vec<ListedMember>> {
         let url = format!("{base}/db/info");
         let credentials = match server_password {
             Some(password) => Credentials::Password { user: "server", password },

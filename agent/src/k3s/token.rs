@@ -7,7 +7,7 @@ use crate::identity::token::is_bootstrap;
 
 /// A password that k3s would take for something else.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum TokenError {
+pub enum PasswordError {
     /// k3s takes an empty token for none, and a server without one may run alone.
     #[error("a k3s token must not be empty")]
     Empty,
@@ -26,19 +26,19 @@ pub enum TokenError {
 ///
 /// # Errors
 /// When k3s would read it in another way, or as nothing.
-pub fn check_password(password: &Secret) -> Result<(), TokenError> {
+pub fn check_password(password: &Secret) -> Result<(), PasswordError> {
     let text = password.expose();
     if text.is_empty() {
-        return Err(TokenError::Empty);
+        return Err(PasswordError::Empty);
     }
     if text.starts_with("K10") {
-        return Err(TokenError::LooksFull);
+        return Err(PasswordError::LooksFull);
     }
     if is_bootstrap(text) {
-        return Err(TokenError::LooksBootstrap);
+        return Err(PasswordError::LooksBootstrap);
     }
     if text.trim() != text || text.chars().any(char::is_control) {
-        return Err(TokenError::Unprintable);
+        return Err(PasswordError::Unprintable);
     }
     Ok(())
 }
@@ -173,10 +173,10 @@ mod tests {
     #[test]
     fn passwords_that_k3s_would_misread_are_refused() {
         let check = |text: &str| check_password(&Secret::new(text.into()));
-        assert_eq!(check(""), Err(TokenError::Empty));
-        assert_eq!(check("K10something"), Err(TokenError::LooksFull));
-        assert_eq!(check("abcdef.0123456789abcdef"), Err(TokenError::LooksBootstrap));
-        assert_eq!(check("two lines\nof it"), Err(TokenError::Unprintable));
+        assert_eq!(check(""), Err(PasswordError::Empty));
+        assert_eq!(check("K10something"), Err(PasswordError::LooksFull));
+        assert_eq!(check("abcdef.0123456789abcdef"), Err(PasswordError::LooksBootstrap));
+        assert_eq!(check("two lines\nof it"), Err(PasswordError::Unprintable));
         assert_eq!(check("0123456789abcdef"), Ok(()));
     }
 }

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::config_file::{items, read_mapping};
 use super::facts::{ForeignKind, critical_keys_of};
 use super::own::users_file;
-use super::probe::{files_beside, text_for_k3s};
+use super::probe::{extra_config_files, text_for_k3s};
 use super::render::is_musters_service;
 use super::{K3sRole, Paths};
 use crate::config::{
@@ -21,7 +21,7 @@ use crate::ledger::{Data, Record};
 /// and a file that names a server to join may mean somebody else's cluster. `is_ours` tells whether a host is of this group. Whoever is in
 /// a cluster, or joins one, takes that one as it is.
 #[must_use]
-pub fn hinders_founding(
+pub fn blocks_founding(
     record: Option<&Record>,
     settings: &K3sSettings,
     paths: &Paths,
@@ -55,7 +55,7 @@ pub fn hinders_founding(
     }
     let mut elsewhere: Vec<(PathBuf, Vec<String>, &str)> = Vec::new();
     // What cannot be read there is told by the gate.
-    for (kind, path) in files_beside(paths).yes().into_iter().flatten() {
+    for (kind, path) in extra_config_files(paths).yes().into_iter().flatten() {
         let Known::Yes(text) = text_for_k3s(path) else { continue };
         match kind {
             ForeignKind::ConfigDropIn => {
@@ -188,7 +188,7 @@ mod tests {
     fn nothing_is_founded_while_k3s_own_file_says_something_else_of_the_cluster() {
         let (_root, paths) = host("cluster-cidr: 10.52.0.0/16\ndisable: [traefik]\ntls-san: [a.example]\n");
         let why = |settings: &K3sSettings, record: Option<&Record>| {
-            hinders_founding(record, settings, &paths, &|_| false)
+            blocks_founding(record, settings, &paths, &|_| false)
         };
         let told = why(&settings(), None).unwrap();
         assert_eq!(told.rule, "k3s-config-unsettled");
@@ -215,7 +215,7 @@ mod tests {
         let text =
             "K3S_DATASTORE_ENDPOINT='postgres://k3s:hunter2@db:5432/k3s' # ours\nK3S_DATA_DIR=/srv/k3s\n";
         write(&paths, "etc/default/k3s", text);
-        let told = hinders_founding(None, &settings(), &paths, &|_| false).unwrap();
+        let told = blocks_founding(None, &settings(), &paths, &|_| false).unwrap();
         assert!(told.next.contains("datastore = { kind = \"postgres\", host = \"db\""), "{told:?}");
         assert!(told.next.contains("database = \"k3s\""), "{told:?}");
         assert!(told.next.contains("data-dir = \"/srv/k3s\""), "{told:?}");
@@ -225,7 +225,7 @@ mod tests {
     #[test]
     fn a_server_to_join_stops_a_founding_unless_it_is_of_this_group() {
         let (_root, paths) = host("server: https://10.9.9.9:6443\ndebug: true\n");
-        let why = || hinders_founding(None, &settings(), &paths, &|host| host == "10.0.0.1");
+        let why = || blocks_founding(None, &settings(), &paths, &|host| host == "10.0.0.1");
         let told = why().unwrap();
         assert!(told.next.contains("take server out of") && told.next.contains("config.yaml"), "{told:?}");
         write(&paths, "etc/rancher/k3s/config.yaml", "server: https://10.0.0.1:6443\n");
@@ -239,12 +239,12 @@ mod tests {
         let (_root, paths) = host("debug: true\n");
         let drop_in = "etc/rancher/k3s/config.yaml.d/10-node.yaml";
         write(&paths, drop_in, "node-name: k3s-m1\nkubelet-arg+: [max-pods=200]\n");
-        let told = hinders_founding(None, &settings(), &paths, &|_| true).unwrap();
+        let told = blocks_founding(None, &settings(), &paths, &|_| true).unwrap();
         assert!(told.next.contains("move node-name from") && !told.next.contains("kubelet-arg"), "{told:?}");
         assert!(!told.next.contains("for life"), "{told:?}");
         write(&paths, drop_in, "kubelet-arg+: [max-pods=200]\n");
         write(&paths, "etc/rancher/k3s/config.yaml", "node-name: k3s-m1\n");
-        assert_eq!(hinders_founding(None, &settings(), &paths, &|_| true), None);
+        assert_eq!(blocks_founding(None, &settings(), &paths, &|_| true), None);
     }
 
     #[test]
@@ -253,7 +253,7 @@ mod tests {
         let unit = "[Service]\nExecStart=/usr/local/bin/k3s \\\n    server \\\n\t'--cluster-init' \\\n\t'--cluster-cidr=10.52.0.0/16' \\\n\
                     \t'--kubelet-arg' \\\n\t'max-pods=200' \\\n\t'--token' \\\n\t'hunter2' \\\n";
         write(&paths, "etc/systemd/system/k3s.service", unit);
-        let told = hinders_founding(None, &settings(), &paths, &|_| true).unwrap();
+        let told = blocks_founding(None, &settings(), &paths, &|_| true).unwrap();
         assert!(told.next.contains("k3s = { cluster-cidr = \"10.52.0.0/16\" }"), "{told:?}");
         assert!(told.next.contains("move kubelet-arg from"), "{told:?}");
         assert!(
@@ -263,11 +263,11 @@ mod tests {
         let obeyed = K3sSettings { cluster_cidr: "10.52.0.0/16".into(), ..settings() };
         write(&paths, "etc/rancher/k3s/config.yaml", "kubelet-arg: [max-pods=200]\n");
         assert_eq!(
-            hinders_founding(None, &obeyed, &paths, &|_| true),
+            blocks_founding(None, &obeyed, &paths, &|_| true),
             None,
             "whoever obeyed may leave that file"
         );
         write(&paths, "etc/systemd/system/k3s.service", "ExecStart=k3s server '--cluster-init'\n");
-        assert_eq!(hinders_founding(None, &settings(), &paths, &|_| true), None);
+        assert_eq!(blocks_founding(None, &settings(), &paths, &|_| true), None);
     }
 }

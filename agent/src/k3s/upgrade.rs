@@ -17,7 +17,7 @@ pub const FIRST_DEFAULT: &str = "v1.33.1+k3s1";
 
 /// What k3s's data on this machine mean for its release.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Place {
+pub enum DataRole {
     /// No cluster is known yet.
     New,
     /// It has nothing of the cluster yet.
@@ -30,7 +30,7 @@ pub enum Place {
 
 /// What the choice hangs on.
 #[derive(Debug, Clone)]
-pub struct Scene<'a> {
+pub struct ReleaseFacts<'a> {
     /// `k3s.version`.
     pub version: &'a str,
     /// Whether the configuration names it; else it is this program's default.
@@ -38,7 +38,7 @@ pub struct Scene<'a> {
     /// The version of the installed binary, where there is one that tells it.
     pub installed: Option<&'a str>,
     /// What this machine is.
-    pub place: Place,
+    pub place: DataRole,
     /// The versions that the cluster's live servers say they have; none for those of Muster 0.1.0. Before there is a cluster, those of machines
     /// that do not tell it.
     pub servers: &'a [Option<String>],
@@ -76,7 +76,7 @@ pub enum Aim {
 
 /// What this machine knows of its own release.
 #[derive(Debug)]
-pub struct Here<'a> {
+pub struct OwnRelease<'a> {
     /// Its name.
     pub node: &'a str,
     /// `k3s.version`.
@@ -93,7 +93,7 @@ pub struct Here<'a> {
 
 /// The choice for a machine, by its ledger and what others say.
 #[must_use]
-pub fn choose(here: &Here<'_>, record: &Record, peers: &PeerView) -> Aim {
+pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Aim {
     let live = || peers.peers.values().filter(|peer| peer.live).map(|peer| &*peer.claim);
     let cluster = record.certificate.is_some();
     let servers: Vec<Option<String>> = live()
@@ -103,10 +103,10 @@ pub fn choose(here: &Here<'_>, record: &Record, peers: &PeerView) -> Aim {
         .map(|claim| claim.k3s_version.clone())
         .collect();
     let place = match &record.data {
-        Data::None | Data::Discarding { .. } if cluster => Place::Joins,
-        Data::None | Data::Discarding { .. } => Place::New,
-        Data::Joining { .. } | Data::Member { role: Role::Agent, .. } => Place::Follows,
-        Data::Provisional { .. } | Data::Recovering { .. } | Data::Member { .. } => Place::Server,
+        Data::None | Data::Discarding { .. } if cluster => DataRole::Joins,
+        Data::None | Data::Discarding { .. } => DataRole::New,
+        Data::Joining { .. } | Data::Member { role: Role::Agent, .. } => DataRole::Follows,
+        Data::Provisional { .. } | Data::Recovering { .. } | Data::Member { .. } => DataRole::Server,
     };
     let number = record.wanted().map_or(0, |wanted| wanted.number);
     let own = record.halted().map(|halted| {
@@ -121,13 +121,13 @@ pub fn choose(here: &Here<'_>, record: &Record, peers: &PeerView) -> Aim {
             Some(Halted { on: &claim.name, release: &halted.release, back: here.runs.or(here.installed) })
         })
     };
-    aim(&Scene {
+    aim(&ReleaseFacts {
         version: here.version,
         named: here.named,
         installed: here.installed,
         place,
         servers: &servers,
-        untold: (place == Place::Follows).then(|| untold(here.listed, peers)).flatten(),
+        untold: (place == DataRole::Follows).then(|| untold(here.listed, peers)).flatten(),
         wanted: record.wanted().map(|wanted| &*wanted.release),
         halted: own.or_else(told),
     })
@@ -135,33 +135,33 @@ pub fn choose(here: &Here<'_>, record: &Record, peers: &PeerView) -> Aim {
 
 /// The choice.
 #[must_use]
-pub fn aim(scene: &Scene<'_>) -> Aim {
+pub fn aim(scene: &ReleaseFacts<'_>) -> Aim {
     // Those who do not say it were not told either: what they run is the default of their program.
     let has = |server: &Option<String>| server.clone().unwrap_or_else(|| FIRST_DEFAULT.to_owned());
     let lowest = || scene.servers.iter().map(has).min_by_key(|version| Release::parse(version));
     match (scene.place, scene.installed) {
-        (Place::New, _) if scene.named => Aim::Have(scene.version.to_owned()),
-        (Place::New, _) => lowest().map_or_else(|| Aim::First(scene.version.to_owned()), Aim::Have),
+        (DataRole::New, _) if scene.named => Aim::Have(scene.version.to_owned()),
+        (DataRole::New, _) => lowest().map_or_else(|| Aim::First(scene.version.to_owned()), Aim::Have),
         // Whatever its own file says: a newer k3s must not join older servers, nor an older one newer data.
-        (Place::Joins, _) | (_, None) => {
+        (DataRole::Joins, _) | (_, None) => {
             let told = scene.servers.iter().flatten().min_by_key(|version| Release::parse(version)).cloned();
             // A file knows better than this program's default where no server tells.
             let had = told.filter(|_| scene.named).or_else(|| lowest().filter(|_| !scene.named));
             Aim::Have(had.unwrap_or_else(|| newest(scene).unwrap_or(scene.version).to_owned()))
         }
-        (Place::Follows, Some(kept)) => follows(scene, kept),
-        (Place::Server, Some(kept)) => server(scene, kept),
+        (DataRole::Follows, Some(kept)) => follows(scene, kept),
+        (DataRole::Server, Some(kept)) => server(scene, kept),
     }
 }
 
 /// The newest release that an operator names.
-fn newest<'a>(scene: &Scene<'a>) -> Option<&'a str> {
+fn newest<'a>(scene: &ReleaseFacts<'a>) -> Option<&'a str> {
     let named = scene.named.then_some(scene.version);
     named.into_iter().chain(scene.wanted).max_by_key(|version| Release::parse(version))
 }
 
 /// An agent goes to the release that all servers run.
-fn follows(scene: &Scene<'_>, kept: &str) -> Aim {
+fn follows(scene: &ReleaseFacts<'_>, kept: &str) -> Aim {
     let told = || scene.servers.iter().flatten().map(String::as_str);
     let by_age = |version: &&str| Release::parse(version);
     let (Some(lowest), Some(highest)) = (told().min_by_key(by_age), told().max_by_key(by_age)) else {
@@ -185,7 +185,7 @@ fn follows(scene: &Scene<'_>, kept: &str) -> Aim {
 }
 
 /// A server goes to the newest release that its configuration or an operator's word names: an old file takes nothing back.
-fn server(scene: &Scene<'_>, kept: &str) -> Aim {
+fn server(scene: &ReleaseFacts<'_>, kept: &str) -> Aim {
     let Some(wanted) = newest(scene) else { return Aim::Keep(None) };
     if let Some(halted) = scene.halted.filter(|halted| halted.release == wanted) {
         let back = halted.back.filter(|back| *back != kept);
@@ -255,9 +255,13 @@ mod tests {
 
     const NEW: &str = "v1.36.3+k3s1";
 
-    fn scene<'a>(place: Place, installed: Option<&'a str>, servers: &'a [Option<String>]) -> Scene<'a> {
+    fn scene<'a>(
+        place: DataRole,
+        installed: Option<&'a str>,
+        servers: &'a [Option<String>],
+    ) -> ReleaseFacts<'a> {
         let (untold, wanted, halted) = (None, None, None);
-        Scene { version: NEW, named: false, installed, place, servers, untold, wanted, halted }
+        ReleaseFacts { version: NEW, named: false, installed, place, servers, untold, wanted, halted }
     }
 
     fn told(versions: &[&str]) -> Vec<Option<String>> {
@@ -275,7 +279,7 @@ mod tests {
 
     #[test]
     fn the_programs_own_default_is_for_new_clusters() {
-        let new = |installed, servers| word(aim(&scene(Place::New, installed, servers)));
+        let new = |installed, servers| word(aim(&scene(DataRole::New, installed, servers)));
         assert_eq!(new(None, &[]), format!("first {NEW}"));
         assert_eq!(
             new(Some("v1.35.1+k3s1"), &[]),
@@ -283,18 +287,18 @@ mod tests {
             "an image's old binary is nobody's data"
         );
         assert_eq!(new(None, &[None]), FIRST_DEFAULT, "beside machines of Muster 0.1.0");
-        assert_eq!(word(aim(&scene(Place::Server, Some(FIRST_DEFAULT), &[None]))), "keep ");
+        assert_eq!(word(aim(&scene(DataRole::Server, Some(FIRST_DEFAULT), &[None]))), "keep ");
     }
 
     #[test]
     fn who_joins_takes_what_the_servers_run_whatever_its_file_says() {
         let half = told(&["v1.35.6+k3s1", "v1.34.9+k3s1"]);
         for version in ["v1.37.1+k3s1", "v1.33.1+k3s1"] {
-            let joins = Scene { version, named: true, ..scene(Place::Joins, Some(version), &half) };
+            let joins = ReleaseFacts { version, named: true, ..scene(DataRole::Joins, Some(version), &half) };
             assert_eq!(word(aim(&joins)), "v1.34.9+k3s1", "in the middle of an upgrade");
         }
         assert_eq!(
-            word(aim(&scene(Place::Joins, None, &[None, None]))),
+            word(aim(&scene(DataRole::Joins, None, &[None, None]))),
             FIRST_DEFAULT,
             "servers of Muster 0.1.0"
         );
@@ -303,8 +307,10 @@ mod tests {
     #[test]
     fn a_server_goes_to_the_newest_word_and_is_told_the_way_to_go() {
         let (near, far) = (told(&["v1.35.6+k3s1"]), told(&["v1.34.1+k3s1"]));
-        let named =
-            |installed, servers| Scene { named: true, ..scene(Place::Server, Some(installed), servers) };
+        let named = |installed, servers| ReleaseFacts {
+            named: true,
+            ..scene(DataRole::Server, Some(installed), servers)
+        };
         assert_eq!(word(aim(&named("v1.35.1+k3s1", &near))), NEW);
         assert_eq!(word(aim(&named(NEW, &near))), NEW);
         assert_eq!(word(aim(&named("v1.36.4+k3s1", &near))), NEW, "a patch release is taken back");
@@ -314,7 +320,7 @@ mod tests {
             "keep k3s-upgrade-refused",
             "another server is far behind"
         );
-        let wants = |wanted| Scene { wanted: Some(wanted), ..named(NEW, &near) };
+        let wants = |wanted| ReleaseFacts { wanted: Some(wanted), ..named(NEW, &near) };
         assert_eq!(
             word(aim(&wants("v1.36.4+k3s1"))),
             "beside v1.36.4+k3s1",
@@ -328,7 +334,11 @@ mod tests {
         let near = told(&["v1.35.6+k3s1"]);
         let halted = |installed, back| {
             let halted = Some(Halted { on: "node2", release: NEW, back });
-            word(aim(&Scene { named: true, halted, ..scene(Place::Server, Some(installed), &near) }))
+            word(aim(&ReleaseFacts {
+                named: true,
+                halted,
+                ..scene(DataRole::Server, Some(installed), &near)
+            }))
         };
         assert_eq!(halted(NEW, Some("v1.35.6+k3s1")), "v1.35.6+k3s1");
         assert_eq!(halted("v1.35.6+k3s1", Some("v1.35.6+k3s1")), "keep k3s-upgrade-halted");
@@ -340,7 +350,7 @@ mod tests {
         let follows = |kept, servers: &[&str], untold: Option<&str>| {
             let servers = told(servers);
             let untold = untold.map(str::to_owned);
-            word(aim(&Scene { untold, ..scene(Place::Follows, Some(kept), &servers) }))
+            word(aim(&ReleaseFacts { untold, ..scene(DataRole::Follows, Some(kept), &servers) }))
         };
         let (old, all) = ("v1.35.6+k3s1", [NEW, NEW]);
         assert_eq!(follows(old, &all, None), NEW);

@@ -55,7 +55,7 @@ impl EtcdMetrics {
 
     /// Whether etcd counts from the beginning again since an earlier look.
     #[must_use]
-    pub fn starts_anew(&self, before: &Self) -> bool {
+    pub fn was_reset(&self, before: &Self) -> bool {
         self.writes.iter().zip(&before.writes).any(|((_, now), (_, then))| now < then)
     }
 

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use super::Record;
 use super::unknown::Unknown;
 use crate::edge::fs::{self, FsError};
-use crate::gossip::vouch;
+use crate::gossip::recovery_signature;
 use crate::identity::{Fingerprint, NodeKey};
 
 /// The ledger could not be read or written. Reading failures park the node: an unreadable ledger is not an empty one.
@@ -167,7 +167,7 @@ impl Ledger {
         record.generation = record.generation.max(self.record.generation);
         record.ballot_counter = record.ballot_counter.max(self.record.ballot_counter);
         if let Some(recovery) = &mut record.recovery {
-            vouch::sign(recovery, &record.cluster, &self.key);
+            recovery_signature::sign(recovery, &record.cluster, &self.key);
         }
         self.in_doubt = true;
         self.write(&record)?;

@@ -205,7 +205,7 @@ pub enum Check {
 
 /// What a row is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum RowKind {
     /// All of swap.
     Swap,
     /// A module that is loaded now.
@@ -234,7 +234,7 @@ pub struct Row {
     /// Its name, by which `host.skip` switches it off.
     pub name: &'static str,
     /// What is wanted, with its probe, change and undoing.
-    pub kind: Kind,
+    pub kind: RowKind,
     /// Needed or wished.
     pub level: Level,
     /// Whose need it is.
@@ -265,23 +265,25 @@ impl Row {
     #[must_use]
     pub fn probed(&self) -> String {
         match self.kind {
-            Kind::Swap => "`/proc/swaps`, `/etc/fstab`, swap units, zram generator files".into(),
-            Kind::Module(_, Effect::Path(path)) => format!("by effect: `{path}`"),
-            Kind::Module(_, Effect::FileSystem(name)) => {
+            RowKind::Swap => "`/proc/swaps`, `/etc/fstab`, swap units, zram generator files".into(),
+            RowKind::Module(_, Effect::Path(path)) => format!("by effect: `{path}`"),
+            RowKind::Module(_, Effect::FileSystem(name)) => {
                 format!("by effect: `{name}` in `/proc/filesystems`")
             }
-            Kind::KeepModules => format!("`{}`", MODULES_FILE),
-            Kind::Sysctl(key @ (FORWARDING | IPV6_FORWARDING), _) => format!(
+            RowKind::KeepModules => format!("`{}`", MODULES_FILE),
+            RowKind::Sysctl(key @ (FORWARDING | IPV6_FORWARDING), _) => format!(
                 "`{key}` is 1, and so is the switch of the node's interface, of the pods' bridge and of `default`"
             ),
-            Kind::Sysctl(key, Wish::Exactly(value)) => format!("`{key}` is {value}"),
-            Kind::Sysctl(key, Wish::AtLeast(value)) => format!("`{key}` is {value} or more"),
-            Kind::KeepSysctls => format!("`{}` and every file read after it", SYSCTL_FILE),
-            Kind::NetworkManager => format!("`{}`", NETWORK_MANAGER_FILE),
-            Kind::Logind => format!("`{LOGIND_FILE}`, and `InhibitDelayMaxSec` in files of yours"),
-            Kind::Package(package) => format!("by effect: `{}`", package.programs()[0]),
-            Kind::Firewall => "ufw switched on, firewalld enabled, nftables with a chain that drops".into(),
-            Kind::Check(check) => check.probed(),
+            RowKind::Sysctl(key, Wish::Exactly(value)) => format!("`{key}` is {value}"),
+            RowKind::Sysctl(key, Wish::AtLeast(value)) => format!("`{key}` is {value} or more"),
+            RowKind::KeepSysctls => format!("`{}` and every file read after it", SYSCTL_FILE),
+            RowKind::NetworkManager => format!("`{}`", NETWORK_MANAGER_FILE),
+            RowKind::Logind => format!("`{LOGIND_FILE}`, and `InhibitDelayMaxSec` in files of yours"),
+            RowKind::Package(package) => format!("by effect: `{}`", package.programs()[0]),
+            RowKind::Firewall => {
+                "ufw switched on, firewalld enabled, nftables with a chain that drops".into()
+            }
+            RowKind::Check(check) => check.probed(),
         }
     }
 
@@ -289,15 +291,17 @@ impl Row {
     #[must_use]
     pub fn changed(&self) -> &'static str {
         match self.kind {
-            Kind::Swap => "swapoff; fstab lines of type swap commented out; units and zram files masked",
-            Kind::Module(..) => "modprobe",
-            Kind::Package(_) => "with `host.packages`: apt-get, dnf, zypper or apk",
-            Kind::Firewall => "with `host.firewall = \"open\"`: `ufw allow`; firewalld policies of our own",
-            Kind::Sysctl(..) => "written below `/proc/sys`",
-            Kind::KeepModules | Kind::KeepSysctls | Kind::NetworkManager | Kind::Logind => {
+            RowKind::Swap => "swapoff; fstab lines of type swap commented out; units and zram files masked",
+            RowKind::Module(..) => "modprobe",
+            RowKind::Package(_) => "with `host.packages`: apt-get, dnf, zypper or apk",
+            RowKind::Firewall => {
+                "with `host.firewall = \"open\"`: `ufw allow`; firewalld policies of our own"
+            }
+            RowKind::Sysctl(..) => "written below `/proc/sys`",
+            RowKind::KeepModules | RowKind::KeepSysctls | RowKind::NetworkManager | RowKind::Logind => {
                 "the file is written"
             }
-            Kind::Check(_) => "",
+            RowKind::Check(_) => "",
         }
     }
 
@@ -305,15 +309,15 @@ impl Row {
     #[must_use]
     pub fn undone(&self) -> &'static str {
         match self.kind {
-            Kind::Swap => "files and links as they were; swapon with the old priority",
-            Kind::Module(..) => "modprobe -r, if Muster loaded it and nothing uses it",
-            Kind::Package(_) => "the package removed, if Muster installed it; what came with it stays",
-            Kind::Firewall => "`ufw delete allow`; the files from before, or none",
-            Kind::Sysctl(..) => "the value from before",
-            Kind::KeepModules | Kind::KeepSysctls | Kind::NetworkManager | Kind::Logind => {
+            RowKind::Swap => "files and links as they were; swapon with the old priority",
+            RowKind::Module(..) => "modprobe -r, if Muster loaded it and nothing uses it",
+            RowKind::Package(_) => "the package removed, if Muster installed it; what came with it stays",
+            RowKind::Firewall => "`ufw delete allow`; the files from before, or none",
+            RowKind::Sysctl(..) => "the value from before",
+            RowKind::KeepModules | RowKind::KeepSysctls | RowKind::NetworkManager | RowKind::Logind => {
                 "the file from before, or none"
             }
-            Kind::Check(_) => "",
+            RowKind::Check(_) => "",
         }
     }
 }

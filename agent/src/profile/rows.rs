@@ -1,20 +1,20 @@
 //! The table itself.
 
 use super::{
-    Applies, Blocks, Check, Effect, FORWARDING, IPV6_FORWARDING, Kind, Level, Need, Package, Protocol, Row,
-    Wish,
+    Applies, Blocks, Check, Effect, FORWARDING, IPV6_FORWARDING, Level, Need, Package, Protocol, Row,
+    RowKind, Wish,
 };
 
 use Blocks::{Everything, Nothing, Server};
 use Check as Look;
-use Kind::Sysctl;
+use RowKind::Sysctl;
 use Wish::{AtLeast, Exactly};
 
-const fn wished(name: &'static str, kind: Kind, need: Need, reason: &'static str) -> Row {
+const fn wished(name: &'static str, kind: RowKind, need: Need, reason: &'static str) -> Row {
     Row { name, kind, level: Level::Wished, need, applies: Applies::Every, blocks: Blocks::Nothing, reason }
 }
 
-const fn needed(name: &'static str, kind: Kind, need: Need, blocks: Blocks, reason: &'static str) -> Row {
+const fn needed(name: &'static str, kind: RowKind, need: Need, blocks: Blocks, reason: &'static str) -> Row {
     Row { name, kind, level: Level::Needed, need, applies: Applies::Every, blocks, reason }
 }
 
@@ -29,67 +29,67 @@ impl Row {
 pub const ROWS: &[Row] = &[
     needed(
         "other-k3s",
-        Kind::Check(Look::OtherK3s),
+        RowKind::Check(Look::OtherK3s),
         Need::Muster,
         Everything,
         "a cluster may depend on a k3s that Muster did not install: nothing is changed on its machine",
     ),
     wished(
         "swap",
-        Kind::Swap,
+        RowKind::Swap,
         Need::Advice,
         "pages of etcd and the kubelet in swap cost latency; k3s starts with swap on (it sets failSwapOn=false)",
     ),
     needed(
         "module.overlay",
-        Kind::Module("overlay", Effect::FileSystem("overlay")),
+        RowKind::Module("overlay", Effect::FileSystem("overlay")),
         Need::K3sDoesIt,
         Nothing,
         "containerd's default snapshotter",
     ),
     needed(
         "module.br_netfilter",
-        Kind::Module("br_netfilter", Effect::Path("/proc/sys/net/bridge/bridge-nf-call-iptables")),
+        RowKind::Module("br_netfilter", Effect::Path("/proc/sys/net/bridge/bridge-nf-call-iptables")),
         Need::K3sDoesIt,
         Nothing,
         "service addresses between pods on one node pass through iptables; k3s only warns when it cannot load it",
     ),
     needed(
         "module.nf_conntrack",
-        Kind::Module("nf_conntrack", Effect::Path("/proc/sys/net/netfilter/nf_conntrack_max")),
+        RowKind::Module("nf_conntrack", Effect::Path("/proc/sys/net/netfilter/nf_conntrack_max")),
         Need::K3sDoesIt,
         Nothing,
         "kube-proxy's address translation and its conntrack limits",
     ),
     needed(
         "module.wireguard",
-        Kind::Module("wireguard", Effect::Path("/sys/module/wireguard")),
+        RowKind::Module("wireguard", Effect::Path("/sys/module/wireguard")),
         Need::K3s,
         Nothing,
         "flannel's wireguard-native backend; on request: that backend, or `host.modules`",
     ),
     needed(
         "module.ip_vs",
-        Kind::Module("ip_vs", Effect::Path("/proc/net/ip_vs")),
+        RowKind::Module("ip_vs", Effect::Path("/proc/net/ip_vs")),
         Need::K3s,
         Nothing,
         "kube-proxy's mode ipvs; on request: that mode in `kube-proxy-arg`, or `host.modules`",
     ),
     wished(
         "module.vxlan",
-        Kind::Check(Look::Loadable("vxlan")),
+        RowKind::Check(Look::Loadable("vxlan")),
         Need::K3s,
         "flannel's default backend loads it on demand; some distributions ship it in an extra package",
     ),
     wished(
         "module.iptables",
-        Kind::Check(Look::AnyLoadable(&["nf_tables", "ip_tables"])),
+        RowKind::Check(Look::AnyLoadable(&["nf_tables", "ip_tables"])),
         Need::K3s,
         "kube-proxy and flannel write their rules with the iptables that k3s brings, which needs one of the two and loads it on demand",
     ),
     wished(
         "persist.modules",
-        Kind::KeepModules,
+        RowKind::KeepModules,
         Need::Advice,
         "modules are there at boot, before k3s asks for them",
     ),
@@ -195,69 +195,69 @@ pub const ROWS: &[Row] = &[
     ),
     wished(
         "persist.sysctls",
-        Kind::KeepSysctls,
+        RowKind::KeepSysctls,
         Need::Advice,
         "sysctls hold at boot, before k3s and the kubelet set theirs",
     ),
     wished(
         "package.iscsi",
-        Kind::Package(Package::Iscsi),
+        RowKind::Package(Package::Iscsi),
         Need::Advice,
         "volumes by iSCSI, as Longhorn makes them; on request: `host.packages`",
     ),
     wished(
         "package.nfs",
-        Kind::Package(Package::Nfs),
+        RowKind::Package(Package::Nfs),
         Need::Advice,
         "volumes by NFS; on request: `host.packages`",
     ),
     wished(
         "package.haproxy",
-        Kind::Package(Package::Haproxy),
+        RowKind::Package(Package::Haproxy),
         Need::Advice,
         "carries connections on a balancer with `balancer.engine = \"haproxy\"`",
     ),
     wished(
         "package.keepalived",
-        Kind::Package(Package::Keepalived),
+        RowKind::Package(Package::Keepalived),
         Need::Advice,
         "gives the floating address to a balancer with `balancer.engine = \"haproxy-keepalived\"`",
     ),
     wished(
         "network-manager",
-        Kind::NetworkManager,
+        RowKind::NetworkManager,
         Need::Advice,
         "NetworkManager must leave the interfaces of flannel and CNI alone",
     ),
     wished(
         "shutdown",
-        Kind::Logind,
+        RowKind::Logind,
         Need::Advice,
         "pods end in order, within their grace period, before the machine goes off: the kubelet can delay a shutdown only for as long as logind allows, by default 5 s",
     ),
     needed(
         "default-route",
-        Kind::Check(Look::DefaultRoute),
+        RowKind::Check(Look::DefaultRoute),
         Need::K3s,
         Everything,
         "without one a machine reaches no service address; k3s and Muster choose the node's address by it, too",
     ),
     needed(
         "node-address",
-        Kind::Check(Look::NodeAddress),
+        RowKind::Check(Look::NodeAddress),
         Need::Muster,
         Everything,
         "the other nodes reach this one by it",
     ),
     wished(
         "floating-address",
-        Kind::Check(Look::FloatingAddress),
+        RowKind::Check(Look::FloatingAddress),
         Need::Muster,
         "no server takes `api.floating-address` while another machine has it",
     ),
     needed(
         "host-name",
-        Kind::Check(Look::HostName),
+        RowKind::Check(Look::HostName),
         Need::K3s,
         Everything,
         "it becomes the node name: Kubernetes takes a-z, 0-9, hyphens and dots, at most 63 characters; two nodes of one name replace each \
@@ -265,39 +265,39 @@ pub const ROWS: &[Row] = &[
     ),
     needed(
         "clock",
-        Kind::Check(Look::Clock),
+        RowKind::Check(Look::Clock),
         Need::K3s,
         Everything,
         "k3s exits when the year is before 1980",
     ),
     needed(
         "cgroup.controllers",
-        Kind::Check(Look::CgroupControllers),
+        RowKind::Check(Look::CgroupControllers),
         Need::K3s,
         Everything,
         "k3s exits without the memory, cpu, cpuset and pids controllers",
     ),
     needed(
         "cgroup.version",
-        Kind::Check(Look::CgroupVersion),
+        RowKind::Check(Look::CgroupVersion),
         Need::K3s,
         Everything,
         "the kubelet of Kubernetes 1.35 and later refuses version 1",
     ),
     needed(
         "memory.server",
-        Kind::Check(Look::ServerMemory),
+        RowKind::Check(Look::ServerMemory),
         Need::K3s,
         Server,
         "a server with etcd thrashes in less; documented minimum 2 GiB",
     )
     .server(),
-    wished("memory", Kind::Check(Look::Memory(450)), Need::K3s, "documented minimum of an agent: 512 MiB"),
-    wished("cpu.server", Kind::Check(Look::Processors(2)), Need::K3s, "documented minimum of a server")
+    wished("memory", RowKind::Check(Look::Memory(450)), Need::K3s, "documented minimum of an agent: 512 MiB"),
+    wished("cpu.server", RowKind::Check(Look::Processors(2)), Need::K3s, "documented minimum of a server")
         .server(),
     needed(
         "port.6443",
-        Kind::Check(Look::Port(Protocol::Tcp, 6443)),
+        RowKind::Check(Look::Port(Protocol::Tcp, 6443)),
         Need::K3s,
         Server,
         "supervisor and API server",
@@ -305,174 +305,174 @@ pub const ROWS: &[Row] = &[
     .server(),
     needed(
         "port.6444",
-        Kind::Check(Look::Port(Protocol::Tcp, 6444)),
+        RowKind::Check(Look::Port(Protocol::Tcp, 6444)),
         Need::K3s,
         Everything,
         "API server behind the supervisor; on agents the client load balancer",
     ),
-    needed("port.2379", Kind::Check(Look::Port(Protocol::Tcp, 2379)), Need::K3s, Server, "etcd clients")
+    needed("port.2379", RowKind::Check(Look::Port(Protocol::Tcp, 2379)), Need::K3s, Server, "etcd clients")
         .server(),
-    needed("port.2380", Kind::Check(Look::Port(Protocol::Tcp, 2380)), Need::K3s, Server, "etcd peers")
+    needed("port.2380", RowKind::Check(Look::Port(Protocol::Tcp, 2380)), Need::K3s, Server, "etcd peers")
         .server(),
-    needed("port.10250", Kind::Check(Look::Port(Protocol::Tcp, 10250)), Need::K3s, Everything, "kubelet"),
-    wished("port.8472", Kind::Check(Look::Port(Protocol::Udp, 8472)), Need::K3s, "flannel's VXLAN"),
-    needed("port.gossip", Kind::Check(Look::GossipPort), Need::Muster, Everything, "Muster's own gossip"),
+    needed("port.10250", RowKind::Check(Look::Port(Protocol::Tcp, 10250)), Need::K3s, Everything, "kubelet"),
+    wished("port.8472", RowKind::Check(Look::Port(Protocol::Udp, 8472)), Need::K3s, "flannel's VXLAN"),
+    needed("port.gossip", RowKind::Check(Look::GossipPort), Need::Muster, Everything, "Muster's own gossip"),
     wished(
         "limit.open-files",
-        Kind::Check(Look::OpenFiles),
+        RowKind::Check(Look::OpenFiles),
         Need::Advice,
         "k3s's unit asks for 1,048,576 open files; an init system without the right to raise limits gives less, silently",
     ),
     wished(
         "mtu",
-        Kind::Check(Look::Mtu),
+        RowKind::Check(Look::Mtu),
         Need::Advice,
         "flannel takes 50 bytes of each packet; under 1280 IPv6 cannot be carried and small packets cost throughput",
     ),
     wished(
         "machine-id",
-        Kind::Check(Look::MachineId),
+        RowKind::Check(Look::MachineId),
         Need::Muster,
         "the agent recognises a copied disk by it; an image that contains one gives it to every machine made from it",
     ),
     wished(
         "product-uuid",
-        Kind::Check(Look::ProductUuid),
+        RowKind::Check(Look::ProductUuid),
         Need::Muster,
         "with the machine-id it reveals a copied disk; some makers give every board the same one",
     ),
     wished(
         "mac",
-        Kind::Check(Look::HardwareAddress),
+        RowKind::Check(Look::HardwareAddress),
         Need::Advice,
         "two machines with the same hardware address in one network lose packets",
     ),
     wished(
         "ipv6.accept-ra",
-        Kind::Check(Look::RouterAdvertisements),
+        RowKind::Check(Look::RouterAdvertisements),
         Need::Advice,
         "k3s switches IPv6 forwarding on, and a forwarding host drops a default route learned from advertisements unless accept_ra is 2",
     ),
     wished(
         "ipv4.rp-filter",
-        Kind::Check(Look::ReversePath),
+        RowKind::Check(Look::ReversePath),
         Need::Advice,
         "strict reverse path filtering drops replies of pods on hosts with several interfaces; never changed: it protects against \
          forged addresses, and the host's other networks may need it",
     ),
     wished(
         "resolv-conf",
-        Kind::Check(Look::NameServers),
+        RowKind::Check(Look::NameServers),
         Need::Advice,
         "with only loopback name servers k3s gives pods 8.8.8.8, which fails behind an air gap: set resolv-conf",
     ),
     wished(
         "firewall",
-        Kind::Firewall,
+        RowKind::Firewall,
         Need::Advice,
         "ufw, firewalld and nftables chains that drop stop k3s's traffic until its ports and networks are allowed",
     ),
     wished(
         "nm-cloud-setup",
-        Kind::Check(Look::NmCloudSetup),
+        RowKind::Check(Look::NmCloudSetup),
         Need::Advice,
         "it rewrites routing rules under flannel; disable it and reboot",
     ),
     needed(
         "selinux",
-        Kind::Check(Look::Selinux),
+        RowKind::Check(Look::Selinux),
         Need::K3s,
         Nothing,
         "under enforcing SELinux containers need the k3s-selinux policy package",
     ),
     wished(
         "apparmor",
-        Kind::Check(Look::AppArmor),
+        RowKind::Check(Look::AppArmor),
         Need::K3s,
         "where the kernel has AppArmor on and its parser is missing, containers run without their profile or do not start",
     ),
     needed(
         "configuration",
-        Kind::Check(Look::Configuration),
+        RowKind::Check(Look::Configuration),
         Need::Muster,
         Everything,
         "the agent does nothing while the configuration has an error",
     ),
     wished(
         "servers.odd",
-        Kind::Check(Look::OddServers),
+        RowKind::Check(Look::OddServers),
         Need::K3s,
         "an even number of etcd members survives no more failures than one member fewer",
     ),
     wished(
         "disk.latency",
-        Kind::Check(Look::DiskLatency),
+        RowKind::Check(Look::DiskLatency),
         Need::K3s,
         "etcd syncs its log before it answers: a slow disk delays every write and causes elections",
     )
     .server(),
     needed(
         "disk.exec",
-        Kind::Check(Look::Executable),
+        RowKind::Check(Look::Executable),
         Need::K3s,
         Everything,
         "k3s unpacks its programs into its data directory and runs them there",
     ),
     needed(
         "programs",
-        Kind::Check(Look::Programs),
+        RowKind::Check(Look::Programs),
         Need::K3s,
         Everything,
         "k3s's program needs a writable directory; k3s's own installer uses the same two",
     ),
     needed(
         "kmsg",
-        Kind::Check(Look::KernelMessages),
+        RowKind::Check(Look::KernelMessages),
         Need::K3s,
         Everything,
         "the kubelet reads the kernel's messages and ends where it cannot; containers often lack them",
     ),
     wished(
         "disk.free",
-        Kind::Check(Look::DiskFree),
+        RowKind::Check(Look::DiskFree),
         Need::Advice,
         "images, logs and etcd's snapshots; a full disk stops etcd and makes the kubelet evict pods",
     ),
     wished(
         "disk.discarded",
-        Kind::Check(Look::Discarded),
+        RowKind::Check(Look::Discarded),
         Need::Muster,
         "data that Muster moved aside is kept until a person removes it; reported if it is more than 1 GiB, and more than the database in use",
     ),
     wished(
         "time.sync",
-        Kind::Check(Look::TimeSync),
+        RowKind::Check(Look::TimeSync),
         Need::K3s,
         "certificates of a node whose clock is an hour off are refused",
     ),
     wished(
         "time.offset",
-        Kind::Check(Look::TimeOffset),
+        RowKind::Check(Look::TimeOffset),
         Need::K3s,
         "etcd warns of members whose clocks are a second apart",
     ),
     needed(
         "certificates",
-        Kind::Check(Look::Certificates),
+        RowKind::Check(Look::Certificates),
         Need::K3s,
         Nothing,
         "k3s renews its certificates only when it starts; one that runs for a year loses its own",
     ),
     needed(
         "peer.6443",
-        Kind::Check(Look::Peers(Some(6443))),
+        RowKind::Check(Look::Peers(Some(6443))),
         Need::K3s,
         Everything,
         "a node joins by the supervisor of a server",
     ),
     needed(
         "peer.2379",
-        Kind::Check(Look::Peers(Some(2379))),
+        RowKind::Check(Look::Peers(Some(2379))),
         Need::K3s,
         Server,
         "etcd's clients on other servers",
@@ -480,7 +480,7 @@ pub const ROWS: &[Row] = &[
     .server(),
     needed(
         "peer.2380",
-        Kind::Check(Look::Peers(Some(2380))),
+        RowKind::Check(Look::Peers(Some(2380))),
         Need::K3s,
         Server,
         "etcd's members talk to each other",
@@ -488,15 +488,20 @@ pub const ROWS: &[Row] = &[
     .server(),
     wished(
         "peer.10250",
-        Kind::Check(Look::Peers(Some(10250))),
+        RowKind::Check(Look::Peers(Some(10250))),
         Need::K3s,
         "logs, exec and metrics of pods on other nodes",
     ),
     wished(
         "peer.mtu",
-        Kind::Check(Look::PathMtu),
+        RowKind::Check(Look::PathMtu),
         Need::K3s,
         "flannel chooses its packet size by the interface alone: packets that are too large for the path are lost",
     ),
-    wished("peer.port", Kind::Check(Look::Peers(None)), Need::Advice, "a port that was given by its number"),
+    wished(
+        "peer.port",
+        RowKind::Check(Look::Peers(None)),
+        Need::Advice,
+        "a port that was given by its number",
+    ),
 ];

@@ -33,7 +33,7 @@ const PHASES: [Phase; 8] = [
 
 #[must_use]
 pub fn text(status: &Status) -> String {
-    let mut page = Page(String::new());
+    let mut page = MetricsText(String::new());
     let k3s = &status.k3s;
     page.head("muster_info", "gauge", "The agent: always 1.");
     page.labelled(
@@ -116,7 +116,7 @@ pub fn text(status: &Status) -> String {
 }
 
 /// The health of k3s. Unknown values are left out.
-fn vitals(page: &mut Page, seen: &StatusVitals) {
+fn vitals(page: &mut MetricsText, seen: &StatusVitals) {
     if let Some(answers) = seen.datastore.as_ref().and_then(|datastore| datastore.answers) {
         let help = "Whether the external database that keeps the cluster answers.";
         page.gauge("muster_datastore_answers", help, u8::from(answers));
@@ -156,7 +156,7 @@ fn vitals(page: &mut Page, seen: &StatusVitals) {
 }
 
 /// The findings of `muster health --all`, without those that need a request to other machines.
-fn findings(page: &mut Page, status: &Status) {
+fn findings(page: &mut MetricsText, status: &Status) {
     let context = FindingContext { now_unix: status.written_unix, ..FindingContext::default() };
     let found = findings::findings(status, &context);
     let series: BTreeSet<(String, &str)> =
@@ -171,7 +171,7 @@ fn findings(page: &mut Page, status: &Status) {
     }
 }
 
-fn gossip(page: &mut Page, status: &Status) {
+fn gossip(page: &mut MetricsText, status: &Status) {
     let counters = &status.gossip;
     for (name, help, value) in [
         ("sent_bytes", "UDP payload sent.", counters.sent_bytes),
@@ -187,11 +187,7 @@ fn gossip(page: &mut Page, status: &Status) {
             counters.dropped_crowded,
         ),
         ("challenged", "Challenges sent to unknown sessions.", counters.challenged),
-        (
-            "said_again",
-            "Messages of which a peer had lost a part, and was sent it again.",
-            counters.said_again,
-        ),
+        ("said_again", "Messages of which a peer had lost a part, and was sent it again.", counters.resent),
         ("ignored_claims", "Values unsigned, foreign, malformed or old.", counters.ignored_claims),
         ("send_failed", "Datagrams or messages that could not be sent.", counters.send_failed),
         ("restarts", "Restarts of the gossip task.", counters.restarts),
@@ -200,7 +196,7 @@ fn gossip(page: &mut Page, status: &Status) {
     }
 }
 
-fn decisions(page: &mut Page, status: &Status) {
+fn decisions(page: &mut MetricsText, status: &Status) {
     let log = &status.decisions;
     page.head("muster_decisions_total", "counter", "Decisions since the agent started.");
     for kind in Kind::ALL {
@@ -217,9 +213,9 @@ fn rule(name: &str) -> String {
     if name.len() <= 64 && name.chars().all(is_part) { name.to_owned() } else { "other".to_owned() }
 }
 
-struct Page(String);
+struct MetricsText(String);
 
-impl Page {
+impl MetricsText {
     fn head(&mut self, name: &str, kind: &str, help: &str) {
         let _ = writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}");
     }

@@ -42,13 +42,13 @@ pub fn policy() -> String {
 
 /// The state of the cluster, in three levels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Level {
+enum HealthLevel {
     Well,
     Fixed,
     You,
 }
 
-impl Level {
+impl HealthLevel {
     fn of(status: &Status, findings: &[Finding], age: i64) -> Self {
         let is = |fixed_by| findings.iter().any(|finding| finding.fixed_by == fixed_by);
         match () {
@@ -72,7 +72,7 @@ impl Level {
 #[must_use]
 pub fn page(status: &Status, findings: &[Finding], decisions: &[Entry], now: i64) -> String {
     let age = now.saturating_sub(status.written_unix);
-    let level = Level::of(status, findings, age);
+    let level = HealthLevel::of(status, findings, age);
     let mut html = String::with_capacity(32 * 1024);
     head(&mut html, status, level, age, now);
     html.push_str("<main>");
@@ -100,7 +100,7 @@ pub fn page(status: &Status, findings: &[Finding], decisions: &[Entry], now: i64
     html
 }
 
-fn head(html: &mut String, status: &Status, level: Level, age: i64, now: i64) {
+fn head(html: &mut String, status: &Status, level: HealthLevel, age: i64, now: i64) {
     let (class, sign, word) = level.shown();
     let line = if age > OLD {
         let ago = span(age.unsigned_abs());
@@ -112,9 +112,9 @@ fn head(html: &mut String, status: &Status, level: Level, age: i64, now: i64) {
         headline(status)
     };
     let colour = match level {
-        Level::Well => "%23226e49",
-        Level::Fixed => "%238a5a00",
-        Level::You => "%23b3322a",
+        HealthLevel::Well => "%23226e49",
+        HealthLevel::Fixed => "%238a5a00",
+        HealthLevel::You => "%23b3322a",
     };
     let _ = write!(
         html,

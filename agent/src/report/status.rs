@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::discarded::Discarded;
 use super::vitals::StatusVitals;
 use crate::core::{Known, LogEnd, Phase, Upgrade, Why};
-use crate::decide::founding::annul::{self, Against};
+use crate::decide::founding::annul::{self, Objectors};
 use crate::decide::recover::{Outlook, outlook};
 use crate::decide::{Observed, Plan, SourceSeen, UnitSeen};
 use crate::founding::Certificate;
@@ -114,7 +114,7 @@ pub struct StatusBackup {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StatusObjections {
     /// Who stands against an annulment.
-    pub annulment: Against,
+    pub annulment: Objectors,
     /// What a recovery by this machine would mean; none if it is not a server of the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery: Option<Outlook>,
@@ -142,7 +142,7 @@ pub struct StatusSummary {
     pub name: String,
     pub phase: Phase,
     /// The phase as the agent wrote it, which this version may not know.
-    pub phase_word: String,
+    pub phase_name: String,
     /// The first reason: its rule and its text.
     pub why: Option<(String, String)>,
     /// Whether there was no room for more.
@@ -163,7 +163,7 @@ impl StatusSummary {
             written_unix: value["written_unix"].as_i64(),
             name: text(&value["node"]["name"]).unwrap_or_else(|| "this node".to_owned()),
             phase,
-            phase_word: text(&value["phase"]).unwrap_or_else(|| Phase::Unknown.word().to_owned()),
+            phase_name: text(&value["phase"]).unwrap_or_else(|| Phase::Unknown.word().to_owned()),
             why: text(&why["rule"]).map(|rule| (rule, text(&why["detail"]).unwrap_or_default())),
             short: value["short"] == Value::Bool(true),
         })
@@ -420,7 +420,7 @@ pub fn status(
             ..fixed.wanted.clone()
         },
         k3s: StatusK3s {
-            unit: unit_word(unit).to_owned(),
+            unit: unit_state(unit).to_owned(),
             version: fixed.k3s_version.clone(),
             next: seen.heal.release.next.clone(),
             voter: fact(&seen.k3s.voter).filter(|_| server),
@@ -470,7 +470,7 @@ pub struct StatusInputs {
     pub discarded: Discarded,
 }
 
-fn unit_word(unit: &Known<UnitSeen>) -> &'static str {
+fn unit_state(unit: &Known<UnitSeen>) -> &'static str {
     match unit {
         Known::Yes(UnitSeen::Inactive) | Known::Absent => "inactive",
         Known::Yes(UnitSeen::Starting) => "starting",
@@ -536,7 +536,7 @@ mod tests {
             written_unix: Some(17),
             name: "node1".into(),
             phase: Phase::Serving,
-            phase_word: "serving".into(),
+            phase_name: "serving".into(),
             why: Some(("a-rule".into(), "a detail".into())),
             short: false,
         };
@@ -547,7 +547,7 @@ mod tests {
         assert_eq!(StatusSummary::read(&value.to_string()), Some(expected.clone()));
         value["phase"] = "upgrading".into();
         let summary = StatusSummary::read(&value.to_string()).unwrap();
-        assert_eq!((summary.phase, &*summary.phase_word), (Phase::Unknown, "upgrading"));
+        assert_eq!((summary.phase, &*summary.phase_name), (Phase::Unknown, "upgrading"));
         assert!(StatusSummary::read("{\"version\"").is_none() && StatusSummary::read("[]").is_none());
 
         let status: Status = serde_json::from_value(told()).unwrap();

@@ -12,7 +12,7 @@ use crate::gossip::Role;
 const LISTED: usize = 24;
 
 /// One row of the table of nodes.
-struct Row {
+struct NodeRow {
     cells: [String; 7],
 }
 
@@ -31,7 +31,7 @@ pub fn status_table(status: &Status) -> String {
     );
     text.push_str(&why_text(status));
     let head = ["NODE", "ADDRESS", "ROLE", "PHASE", "VOTER", "READY", "WHY"].map(str::to_owned);
-    let own = Row {
+    let own = NodeRow {
         cells: [
             format!("{} (this)", node.name),
             node.address.map_or_else(|| "-".to_owned(), |address| address.to_string()),
@@ -54,7 +54,7 @@ pub fn status_table(status: &Status) -> String {
         .iter()
         .filter(|peer| peer.live || !live.contains(&*peer.name))
         .partition(|peer| many && is_well(peer));
-    let peers = listed.into_iter().map(|peer| Row {
+    let peers = listed.into_iter().map(|peer| NodeRow {
         cells: [
             peer.name.clone(),
             peer.address.to_string(),

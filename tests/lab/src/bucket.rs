@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result, ensure};
 use base64::Engine;
 use muster::core::Secret;
-use muster::edge::sigv4::{self, SignedRequest, Signer};
+use muster::edge::sigv4::{self, RequestSigner, SignedRequest};
 
 use crate::net::{GATEWAY, Net};
 use crate::wire::on_switch;
@@ -294,7 +294,7 @@ fn forged(request: &Request) -> Option<&'static str> {
     let Some(ago) = (-900..900).find(|ago| near(*ago)) else { return Some("RequestTimeTooSkewed") };
     let secret = Secret::new(SECRET.to_owned());
     let unix = i64::try_from(unix).unwrap_or_default() - ago;
-    let signer = Signer { key_id: KEY_ID, secret: &secret, region, service: "s3", unix };
+    let signer = RequestSigner { key_id: KEY_ID, secret: &secret, region, service: "s3", unix };
     let signed = SignedRequest {
         method: &request.method,
         path: &request.path,

@@ -9,7 +9,7 @@ use std::time::Duration;
 use muster::config::{Env, Flags, Settings};
 use muster::core::{CaHash, ClusterId, Known, NodeId};
 use muster::decide::founding::{Judgement, LiveCheck, Move, Other, Own, Terms, judge};
-use muster::founding::{self, Certificate, Door, Parameters};
+use muster::founding::{self, Certificate, Parameters, Permission};
 
 use crate::models::{Control, Founding};
 use crate::state::{Ballot, Claim, Node, Step, Value};
@@ -177,7 +177,7 @@ fn ask(model: &Founding, who: u8, node: &Node, view: &[Sight], answers: &Answers
         nominee_watched_for: Duration::from_secs(1_000_000),
         patience: Duration::from_secs(1),
         may_retry: true,
-        door: if node.struck && model.control != Control::NoDoor { closed() } else { Door::Open },
+        permission: if node.struck && model.control != Control::NoDoor { closed() } else { Permission::Open },
         fresh_cluster: ClusterId::from_digest(&[node.disk.proposal.map_or(0, |(b, _)| b.0); 32]),
     };
     let judgement = controlled(model.control, &own, &others, &terms, &Served(answers));
@@ -220,8 +220,8 @@ pub fn is_listed(listed: impl Iterator<Item = u8>, who: u8) -> bool {
     })
 }
 
-fn closed() -> Door {
-    Door::Unknown { cause: String::new() }
+fn closed() -> Permission {
+    Permission::Unknown { cause: String::new() }
 }
 
 /// The shipped judgement, or the one that a control puts in its place.

@@ -13,7 +13,7 @@ use muster::decide::{
     Watch, decide,
 };
 use muster::engine::ClaimInput;
-use muster::founding::{Annulment, Register, Shared};
+use muster::founding::{Annulment, HashedParameters, Register};
 use muster::gossip::{Claim, Peer, PeerView, Role};
 use muster::k3s::facts::DiskFacts;
 use muster::k3s::gate::{GateFacts, GateLedger, may_start};
@@ -262,8 +262,8 @@ pub fn ca(cluster: u8) -> CaHash {
     CaHash::from_digest(&[0x40 + cluster; 32])
 }
 
-fn settings() -> &'static (Settings, Arc<Shared>, Paths) {
-    static MADE: OnceLock<(Settings, Arc<Shared>, Paths)> = OnceLock::new();
+fn settings() -> &'static (Settings, Arc<HashedParameters>, Paths) {
+    static MADE: OnceLock<(Settings, Arc<HashedParameters>, Paths)> = OnceLock::new();
     MADE.get_or_init(|| {
         let env = [
             ("MUSTER_TOKEN", "a-token-for-models-only-0123456789"),
@@ -350,7 +350,7 @@ impl State {
                 reason: "asked".to_owned(),
                 ..AnnulRequest::default()
             }),
-            door: muster::founding::DoorSeen::default(),
+            permission: muster::founding::PermissionSeen::default(),
             host: HostSeen { prepared: true, ..HostSeen::default() },
             address: None,
             peers: Arc::new(peers),

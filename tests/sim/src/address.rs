@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use muster::core::Known;
 use muster::decide::{AddressSeen, address};
-use muster::k3s::lease::{FLOATS, Memory};
+use muster::k3s::lease::{FLOATS, LeaseTracker};
 
 use crate::control::Control;
 use crate::machine::Machine;
@@ -17,7 +17,7 @@ const LOOKS: Duration = Duration::from_millis(500);
 #[derive(Debug, Default)]
 pub struct Floating {
     /// The Lease as its agent saw it, while it works for the address.
-    works: Option<Memory>,
+    works: Option<LeaseTracker>,
     /// When it looks next.
     pub next: Option<Duration>,
     /// Until when the card has the address, in truth: the kernel keeps it there whatever becomes of the agent.
@@ -46,7 +46,7 @@ impl World {
         let (now, me) = (self.now, self.identity_of(number));
         let floating = &mut self.machine(number).healer.floating;
         if may {
-            (floating.works, floating.next) = (Some(Memory::of(FLOATS)), Some(now));
+            (floating.works, floating.next) = (Some(LeaseTracker::of(FLOATS)), Some(now));
             return;
         }
         if floating.works.take().is_none() {
@@ -61,7 +61,7 @@ impl World {
     }
 
     /// One look at the Lease, and what follows for the card.
-    pub fn look_at_address(&mut self, number: u8) {
+    pub fn observe_address(&mut self, number: u8) {
         let (now, clock, me) = (self.now, self.clock(number), self.identity_of(number));
         let Some(mut memory) = self.machine(number).healer.floating.works.take() else { return };
         let reached = self.api(number).is_some();

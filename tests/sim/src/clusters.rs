@@ -6,7 +6,7 @@ use std::time::Duration;
 use muster::core::recovery::number as number_of;
 use muster::core::{LogEnd, NodeId, Recovery};
 use muster::decide::Observed;
-use muster::gossip::vouch;
+use muster::gossip::recovery_signature;
 use muster::gossip::{Claim, Role, Signer};
 use muster::ledger::{Data as Kept, Record};
 use ring::signature::Ed25519KeyPair;
@@ -82,14 +82,14 @@ impl Recovers {
             return;
         };
         if recovery.survivor == *signer.node_id() && recovery.signature.is_empty() {
-            vouch::sign_with(recovery, &record.cluster, signer);
+            recovery_signature::sign_with(recovery, &record.cluster, signer);
         }
     }
 
     /// Signs a decision with the key of this identity, whoever it names.
     pub fn sign_as(&self, identity: u8, recovery: &mut Recovery, cluster: &str) {
         if let Some(Some(signer)) = self.signers.get(usize::from(identity)) {
-            vouch::sign_with(recovery, cluster, signer);
+            recovery_signature::sign_with(recovery, cluster, signer);
         }
     }
 
@@ -97,7 +97,7 @@ impl Recovers {
     fn forge(&self, recovery: &mut Recovery, cluster: &str) {
         let of_it = |signer: &&Signer| *signer.node_id() == recovery.survivor;
         if let Some(signer) = self.signers.iter().flatten().find(of_it) {
-            vouch::sign_with(recovery, cluster, signer);
+            recovery_signature::sign_with(recovery, cluster, signer);
         }
     }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use muster::core::Known;
-use muster::founding::{DoorSeen, OpenRequest, Window};
+use muster::founding::{FoundingDays, OpenRequest, PermissionSeen};
 use muster::identity::{Birth, birth};
 
 use crate::control::Control;
@@ -16,14 +16,14 @@ const BORN: &str = "2026-12-17";
 const LATER: &str = "2027-03-01";
 
 /// The days on which every token here founds.
-pub fn window() -> Option<Window> {
+pub fn window() -> Option<FoundingDays> {
     let day = birth::parse_day(BORN)?;
-    Window::of(Some(Birth { day, founds_for: birth::FOUNDS_FOR }), None)
+    FoundingDays::of(Some(Birth { day, founds_for: birth::FOUNDS_FOR }), None)
 }
 
 impl World {
     /// What a machine sees of the door.
-    pub fn door_seen(&self, number: u8) -> DoorSeen {
+    pub fn permission_seen(&self, number: u8) -> PermissionSeen {
         let machine = &self.machines[usize::from(number) - 1];
         let heals = self.heals.as_ref();
         let late = heals.is_some_and(|heals| heals.begun) && self.control != Control::NoDoor;
@@ -40,7 +40,7 @@ impl World {
             restores: None,
             replaces: None,
         });
-        DoorSeen { today, opened, backups: Known::Absent }
+        PermissionSeen { today, opened, backups: Known::Absent }
     }
 
     /// Every machine is imaged anew at once: nobody knows the cluster any more.

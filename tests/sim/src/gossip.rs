@@ -329,7 +329,7 @@ impl Ears {
         said: &Rc<Said>,
         beat: u64,
         now: u64,
-        parameters: &muster::founding::Shared,
+        parameters: &muster::founding::HashedParameters,
     ) -> bool {
         if at == usize::from(own) {
             return self.hear_own(said);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use muster::core::{Known, NodeId, NodeReady};
 use muster::decide::heal::{HealSeen, Holder, NodeSeen, Order, Remedy, ended, wants_turn};
 use muster::decide::{K3sSeen, Observed};
-use muster::engine::{Hands, Member, NodeChange, Outcome, carry_out};
+use muster::engine::{ClusterOps, EtcdMember, NodeChange, Outcome, carry_out};
 use muster::gossip::Role;
 use muster::ledger::Data as Kept;
 
@@ -45,7 +45,7 @@ impl World {
 
 impl One<'_> {
     /// Completes a look by what healing looks at.
-    pub fn look_at_healing(&mut self, seen: &mut Observed) {
+    pub fn observe_healing(&mut self, seen: &mut Observed) {
         let number = self.number;
         let control = self.world.control;
         let serves = seen.serves();
@@ -251,7 +251,7 @@ impl InMemory<'_, '_> {
     }
 }
 
-impl Hands for InMemory<'_, '_> {
+impl ClusterOps for InMemory<'_, '_> {
     async fn node(&mut self, name: &str) -> Known<NodeSeen> {
         let Some(cluster) = self.cluster() else {
             return Known::unknown(format!("node {name}"), "no answer");
@@ -269,16 +269,16 @@ impl Hands for InMemory<'_, '_> {
         }
     }
 
-    async fn members(&mut self) -> Known<Vec<Member>> {
+    async fn members(&mut self) -> Known<Vec<EtcdMember>> {
         let world = &*self.one.world;
         let Some(cluster) = world.api(self.one.number) else {
             return Known::unknown("the members", "no answer");
         };
         let ids = world.etcds[cluster].members.iter().map(|member| member.id);
-        Known::Yes(ids.zip(world.members(cluster)).map(|(id, seen)| Member { id, seen }).collect())
+        Known::Yes(ids.zip(world.members(cluster)).map(|(id, seen)| EtcdMember { id, seen }).collect())
     }
 
-    async fn remove(&mut self, member: &Member) -> Outcome {
+    async fn remove(&mut self, member: &EtcdMember) -> Outcome {
         let (world, number) = (&mut *self.one.world, self.one.number);
         let Some(cluster) = world.api(number) else { return Outcome::Failed("no answer".to_owned()) };
         let members = &world.etcds[cluster].members;

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use muster::config::{FoundingMode, Healing, HostSettings, K3sSettings, Seed, Settings, Source, Timing};
+use muster::config::{
+    BinarySource, FoundingMode, Healing, HostSettings, K3sSettings, Seed, Settings, Timing,
+};
 use muster::core::{Phase, Secret};
 use muster::founding::quorum::votes_of_list;
 use muster::gossip::WantedRole;
@@ -412,7 +414,7 @@ pub fn settings(at: usize, founders: usize, dice: &mut Dice) -> Settings {
             version: "v1.33.1+k3s1".to_owned(),
             version_named: true,
             sha256: None,
-            sources: vec![Source::Path(PathBuf::from("/nowhere"))],
+            sources: vec![BinarySource::Path(PathBuf::from("/nowhere"))],
             checksums: None,
             data_dir: PathBuf::from("/nowhere"),
             cluster_cidr: "10.42.0.0/16".to_owned(),
@@ -432,7 +434,7 @@ pub fn settings(at: usize, founders: usize, dice: &mut Dice) -> Settings {
         floating_address: None,
         timing: Timing { nominee_patience_ms: 60_000, ..Timing::default() },
         healing: Healing::default(),
-        backups: muster::config::Backups::default(),
+        backups: muster::config::BackupSettings::default(),
         discovery: Default::default(),
         labels: Default::default(),
     }

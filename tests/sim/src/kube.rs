@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use muster::core::{Known, NodeReady};
 use muster::decide::heal::{Held, NodeSeen, Order};
-use muster::k3s::lease::Seen;
+use muster::k3s::lease::LeaseSeen;
 
 use crate::machine::{Data, Machine, address};
 use crate::world::World;
@@ -21,11 +21,11 @@ const HANGS: Duration = Duration::from_secs(600);
 #[derive(Debug, Clone, Default)]
 pub struct Kube {
     /// The Lease of who heals.
-    pub lease: Option<Seen>,
+    pub lease: Option<LeaseSeen>,
     /// That of the floating address.
-    pub address: Option<Seen>,
+    pub address: Option<LeaseSeen>,
     /// The Lease of the server that may restart.
-    pub turn: Option<Seen>,
+    pub turn: Option<LeaseSeen>,
     /// Every write has a version of its own.
     pub version: u64,
     /// The Nodes by name.

@@ -88,7 +88,7 @@ impl One<'_> {
     }
 
     /// What a person asked for, and where the reset of etcd's members stands.
-    fn look_at_recovery(&mut self, seen: &mut Observed) {
+    fn observe_recovery(&mut self, seen: &mut Observed) {
         let now = self.world.now;
         let words = &mut self.world.machine(self.number).words;
         let heal = Arc::make_mut(&mut seen.heal);
@@ -164,7 +164,7 @@ impl Door for One<'_> {
         let shared = Arc::clone(&world.parameters);
         let k3s = world.k3s_looked_at(self.number);
         let no_check = world.control == Control::NoLiveCheck;
-        let door = world.store_seen(self.number, world.door_seen(self.number));
+        let permission = world.store_seen(self.number, world.permission_seen(self.number));
         let address = world.address_seen(self.number);
         let machine = &mut world.machines[usize::from(self.number) - 1];
         let id = world.identities[usize::from(machine.disk.identity)].clone();
@@ -176,7 +176,7 @@ impl Door for One<'_> {
             }
         }
         let watch =
-            machine.watcher.look(now, &machine.ears.view, &machine.record, &k3s, &k3s.server_data, dice);
+            machine.watcher.update(now, &machine.ears.view, &machine.record, &k3s, &k3s.server_data, dice);
         let recent = |at: &Duration| now.saturating_sub(*at) < RECENT;
         let mut checks: BTreeMap<_, _> = machine
             .checks
@@ -204,7 +204,7 @@ impl Door for One<'_> {
             },
             record: Arc::clone(&machine.record),
             annul: machine.words.annulment(world.now, &machine.record),
-            door,
+            permission,
             host: HostSeen { prepared: true, ..HostSeen::default() },
             address,
             peers: Arc::clone(&machine.ears.view),
@@ -221,8 +221,8 @@ impl Door for One<'_> {
             discovery: DiscoverySeen::default(),
         };
         if self.world.heals.is_some() {
-            self.look_at_healing(&mut seen);
-            self.look_at_recovery(&mut seen);
+            self.observe_healing(&mut seen);
+            self.observe_recovery(&mut seen);
             self.world.break_recovery(self.number, &mut seen);
         }
         self.world.look_at_restore(self.number, &mut seen);

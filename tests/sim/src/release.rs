@@ -8,7 +8,7 @@ use muster::config::Settings;
 use muster::core::Upgrade;
 use muster::decide::Observed;
 use muster::decide::heal::{HealSeen, ReleaseSeen};
-use muster::k3s::upgrade::{Aim, Here, choose};
+use muster::k3s::upgrade::{Aim, OwnRelease, choose};
 
 use crate::Cli;
 use crate::control::Control;
@@ -99,7 +99,7 @@ impl World {
         let early = self.control == Control::EarlyRelease;
         let Some(releases) = &mut self.releases else { return };
         let k3s = releases.of(number);
-        let here = Here {
+        let here = OwnRelease {
             node: &seen.node.name,
             version: k3s.named.unwrap_or(OLD),
             named: k3s.named.is_some(),

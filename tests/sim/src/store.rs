@@ -11,7 +11,7 @@ use muster::core::{CaHash, Known};
 use muster::decide::Observed;
 use muster::decide::recover::ResetSeen;
 use muster::engine::Outcome;
-use muster::founding::{Backed, DoorSeen, OpenRequest};
+use muster::founding::{NewestBackup, OpenRequest, PermissionSeen};
 use muster::ledger::Data as Kept;
 
 use crate::control::Control;
@@ -63,9 +63,9 @@ impl World {
     }
 
     /// What a machine sees of it at the door.
-    pub fn store_seen(&self, number: u8, mut seen: DoorSeen) -> DoorSeen {
+    pub fn store_seen(&self, number: u8, mut seen: PermissionSeen) -> PermissionSeen {
         let Some(store) = &self.store else { return seen };
-        seen.backups = Known::Yes(Backed {
+        seen.backups = Known::Yes(NewestBackup {
             id: "backup".to_owned(),
             era: 0,
             silent_for: Known::Yes(Duration::from_secs(3_600)),

@@ -8,7 +8,7 @@ use std::time::Duration;
 use muster::core::Known;
 use muster::decide::heal::{HealSeen, Holder, LeaveRequest, NodeSeen, Reach};
 use muster::decide::{Ages, K3sSeen};
-use muster::k3s::lease::{Memory, Seen, Todo};
+use muster::k3s::lease::{LeaseAction, LeaseSeen, LeaseTracker};
 
 use crate::address::Floating;
 use crate::kube::Kube;
@@ -44,8 +44,8 @@ pub struct Healer {
     pub floating: Floating,
     /// Whether its server asks for the turn to restart.
     pub wants_turn: bool,
-    turns: Memory,
-    running: Option<Memory>,
+    turns: LeaseTracker,
+    running: Option<LeaseTracker>,
     ask: BTreeSet<IpAddr>,
     names: BTreeSet<String>,
     next: Option<Duration>,
@@ -87,7 +87,7 @@ impl Healer {
         (self.ask, self.names) = (ask, names);
         match (&self.running, wanted) {
             (None, true) => {
-                self.running = Some(Memory::default());
+                self.running = Some(LeaseTracker::default());
                 self.next = Some(now);
             }
             (Some(_), false) => {
@@ -157,7 +157,7 @@ impl World {
         }
         let machine = self.machine(number);
         if machine.agent && machine.healer.floating.next.as_ref().is_some_and(due) {
-            self.look_at_address(number);
+            self.observe_address(number);
         }
         let machine = self.machine(number);
         if machine.agent && machine.healer.next.as_ref().is_some_and(due) {
@@ -232,7 +232,7 @@ impl World {
         let (now, clock) = (self.now, self.clock(number));
         let target = self.settings[usize::from(number) - 1].servers;
         let machine = self.machine(number);
-        let calm = is_calm(&found, target);
+        let calm = is_steady(&found, target);
         let holder = |found: &Found| found.lease.yes().map(|one| (one.id.clone(), one.until.is_some()));
         let news = machine.healer.found.as_ref().is_none_or(|last| {
             holder(last) != holder(&found) || last.nodes != found.nodes || last.reach != found.reach
@@ -255,8 +255,8 @@ impl World {
     pub fn look_at_lease(
         &mut self,
         number: u8,
-        memory: &mut Memory,
-        which: fn(&mut Kube) -> &mut Option<Seen>,
+        memory: &mut LeaseTracker,
+        which: fn(&mut Kube) -> &mut Option<LeaseSeen>,
     ) -> (Known<Holder>, bool) {
         let (clock, me) = (self.clock(number), self.identity_of(number));
         let Some(cluster) = self.api(number) else {
@@ -264,10 +264,10 @@ impl World {
             return (Known::unknown("the Lease", "no answer"), false);
         };
         let mut taken = false;
-        let over = match memory.look(clock, &me, which(&mut self.etcds[cluster].kube).clone()) {
-            Todo::Wait => None,
-            Todo::Create => Some(None),
-            Todo::Take(seen) | Todo::Renew(seen) => Some(Some(seen)),
+        let over = match memory.next_action(clock, &me, which(&mut self.etcds[cluster].kube).clone()) {
+            LeaseAction::Wait => None,
+            LeaseAction::Create => Some(None),
+            LeaseAction::Take(seen) | LeaseAction::Renew(seen) => Some(Some(seen)),
         };
         if let Some(over) = over {
             // Refused because another wrote first; written, and the answer lost; written.
@@ -279,7 +279,7 @@ impl World {
                 let changes = over.as_ref().is_none_or(|seen| seen.holder != me);
                 let before = over.as_ref().map_or(0, |seen| seen.transitions);
                 let version = kube.version.to_string();
-                *which(kube) = Some(Seen {
+                *which(kube) = Some(LeaseSeen {
                     holder: me.clone(),
                     renewed: now.as_millis().to_string(),
                     transitions: before + u64::from(changes),
@@ -317,7 +317,7 @@ impl World {
     }
 }
 
-fn is_calm(found: &Found, target: usize) -> bool {
+fn is_steady(found: &Found, target: usize) -> bool {
     let Known::Yes(nodes) = &found.nodes else { return false };
     let well = |node: &NodeSeen| {
         let is_left = !node.server && node.held.freed;

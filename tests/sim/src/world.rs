@@ -8,7 +8,7 @@ use muster::config::Settings;
 use muster::core::{Known, NodeId};
 use muster::decide::heal::HealSeen;
 use muster::engine::{Watcher, tick};
-use muster::founding::Shared;
+use muster::founding::HashedParameters;
 use muster::k3s::Paths;
 use muster::ledger::Record;
 
@@ -39,7 +39,7 @@ pub struct World {
     /// Each machine's settings.
     pub settings: Vec<Arc<Settings>>,
     /// What all machines share.
-    pub parameters: Arc<Shared>,
+    pub parameters: Arc<HashedParameters>,
     /// Where k3s's files are: the same everywhere.
     pub paths: Arc<Paths>,
     /// Every identity there ever was.

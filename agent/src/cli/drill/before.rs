@@ -1,7 +1,7 @@
 //! What a drill says before it begins, and why it may not.
 
 use super::{Drill, DrillCommand, SHORTEST};
-use crate::cli::cluster::Looked;
+use crate::cli::cluster::ClusterHealth;
 use crate::core::{Phase, Rule};
 use crate::decide::heal::Off;
 use crate::decide::heal::quorum::majority;
@@ -11,7 +11,7 @@ use crate::report::Status;
 use crate::report::findings::FixedBy;
 
 /// Why the cluster is not well enough for a drill. What nobody has to fix is in nobody's way.
-pub(super) fn hindered(looked: &Looked, command: &DrillCommand) -> Option<String> {
+pub(super) fn hindered(looked: &ClusterHealth, command: &DrillCommand) -> Option<String> {
     if looked.old {
         return Some("The agent of this machine does not run, or hangs: systemctl status muster".to_owned());
     }
@@ -157,7 +157,7 @@ mod tests {
                 since_seconds: None,
                 fixed_by: *fixed_by,
             };
-            let looked = Looked {
+            let looked = ClusterHealth {
                 status: crate::report::status::stuck("lab", "node1", Vec::new(), 0),
                 old,
                 found: rules.iter().map(one).collect(),

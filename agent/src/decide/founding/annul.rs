@@ -26,7 +26,7 @@ const SETTLED: Duration = Duration::from_secs(15);
 
 /// Another machine, as far as it matters here.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Other {
+struct AnnulPeer {
     /// Its identity.
     id: NodeId,
     /// Its name; the short form of its identity where nobody here knows it.
@@ -47,7 +47,7 @@ struct Other {
 
 /// Who stands against an annulment.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Against {
+pub struct Objectors {
     /// This machine itself.
     pub own: bool,
     /// Names of live machines that hold data of the cluster.
@@ -58,7 +58,7 @@ pub struct Against {
     pub agents: BTreeSet<String>,
 }
 
-impl Against {
+impl Objectors {
     /// Whether nobody does.
     #[must_use]
     pub fn is_nobody(&self) -> bool {
@@ -86,7 +86,7 @@ fn list(names: &BTreeSet<String>) -> String {
     names.iter().map(String::as_str).collect::<Vec<_>>().join(", ")
 }
 
-impl fmt::Display for Against {
+impl fmt::Display for Objectors {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut parts = Vec::new();
         if self.own {
@@ -123,7 +123,7 @@ fn began(seen: &Observed) -> bool {
 ///
 /// The founder need not be among them where this machine took part in the founding, and nobody has begun to join: then the founder is who
 /// the operator speaks of, and nobody else can have data of the cluster.
-fn against(seen: &Observed, others: &[Other], destroyed: &BTreeSet<String>) -> Against {
+fn against(seen: &Observed, others: &[AnnulPeer], destroyed: &BTreeSet<String>) -> Objectors {
     let (record, me) = (&*seen.record, &seen.node);
     let own = match &record.data {
         Data::Member { .. } => record.served || founder(record) != Some(&me.id),
@@ -136,7 +136,7 @@ fn against(seen: &Observed, others: &[Other], destroyed: &BTreeSet<String>) -> A
     let was_there = !record.served && (listed || record.register.accepted.is_some());
     let began = began(seen) || others.iter().any(|other| other.begun && Some(&other.id) != founder(record));
     let excused = founder(record).filter(|_| was_there && !began);
-    let mut against = Against { own, ..Against::default() };
+    let mut against = Objectors { own, ..Objectors::default() };
     for other in others.iter().filter(|other| other.id != me.id) {
         if other.live {
             if other.holds {
@@ -155,7 +155,7 @@ fn against(seen: &Observed, others: &[Other], destroyed: &BTreeSet<String>) -> A
 }
 
 /// Whether the founder was last heard at another place than that on the certificate: a copy of its disk may have spoken there.
-fn has_moved(other: &Other, record: &Record) -> bool {
+fn has_moved(other: &AnnulPeer, record: &Record) -> bool {
     let certificate = record.certificate.as_ref().filter(|certificate| certificate.founder == other.id);
     certificate.is_some_and(|certificate| {
         other.name != certificate.founder_name || other.address != Some(certificate.founder_address)
@@ -163,9 +163,9 @@ fn has_moved(other: &Other, record: &Record) -> bool {
 }
 
 /// Whether another identity lives in the very place of this one: its machine was imaged anew.
-fn is_replaced(gone: &Other, me: &NodeFacts, others: &[Other]) -> bool {
+fn is_replaced(gone: &AnnulPeer, me: &NodeFacts, others: &[AnnulPeer]) -> bool {
     let here = gone.name == me.name && gone.address == Some(me.address);
-    let lives = |other: &Other| {
+    let lives = |other: &AnnulPeer| {
         other.live && other.name == gone.name && other.address.is_some() && other.address == gone.address
     };
     here || others.iter().any(lives)
@@ -178,14 +178,14 @@ fn founder(record: &Record) -> Option<&NodeId> {
 }
 
 /// Machines that the ledger remembers and gossip does not know: they may be anything.
-fn remembered(record: &Record, known: &BTreeSet<&NodeId>) -> Vec<Other> {
+fn remembered(record: &Record, known: &BTreeSet<&NodeId>) -> Vec<AnnulPeer> {
     let met = record.peers.iter().map(|(id, peer)| (id, peer.name.clone(), Some(peer.address.ip())));
     let listed = record.certificate.as_ref().map(|certificate| certificate.first_servers.as_slice());
     let listed = listed.unwrap_or_default().iter().filter(|id| !record.peers.contains_key(id));
     let listed = listed.map(|id| (id, id.short().to_owned(), None));
     met.chain(listed)
         .filter(|(id, _, _)| !known.contains(id))
-        .map(|(id, name, address)| Other {
+        .map(|(id, name, address)| AnnulPeer {
             id: id.clone(),
             name,
             address,
@@ -210,9 +210,9 @@ fn of_era(claim: &Claim, era: u64) -> bool {
     claim.certificate.as_ref().is_some_and(|certificate| certificate.era <= era)
 }
 
-fn others(seen: &Observed, era: u64) -> Vec<Other> {
+fn others(seen: &Observed, era: u64) -> Vec<AnnulPeer> {
     let known = seen.peers.peers.keys().collect();
-    let heard = seen.peers.peers.values().map(|peer| Other {
+    let heard = seen.peers.peers.values().map(|peer| AnnulPeer {
         id: peer.claim.owner.clone(),
         name: peer.claim.name.clone(),
         address: Some(peer.claim.address),
@@ -226,7 +226,7 @@ fn others(seen: &Observed, era: u64) -> Vec<Other> {
 }
 
 /// Who stands against an annulment that an operator would ask for here now, without another word.
-pub(crate) fn stands(seen: &Observed) -> Against {
+pub(crate) fn stands(seen: &Observed) -> Objectors {
     against(seen, &others(seen, seen.record.era), &BTreeSet::new())
 }
 
@@ -354,7 +354,7 @@ pub(in crate::decide) struct Refused {
 
 /// Who stands against an annulment that others speak of. The operator has answered for machines that were silent there and never said
 /// that they hold data; for those that said so he answers on every machine, until the next cluster exists.
-fn heard(seen: &Observed, settings: &Settings, era: u64) -> Against {
+fn heard(seen: &Observed, settings: &Settings, era: u64) -> Objectors {
     let others = others(seen, era);
     let mut against = against(seen, &others, &BTreeSet::new());
     let claims = || seen.peers.peers.values();
@@ -384,7 +384,7 @@ fn heard(seen: &Observed, settings: &Settings, era: u64) -> Against {
 
 /// Whether this machine would lose data in use if it followed an annulment: those of a cluster that it joined, or founded with others in
 /// it. A founder that is alone gives its cluster up, as long as it was to have more servers and nobody can have joined it.
-fn in_use(seen: &Observed, settings: &Settings, others: &[Other]) -> bool {
+fn in_use(seen: &Observed, settings: &Settings, others: &[AnnulPeer]) -> bool {
     let record = &seen.record;
     let Data::Member { .. } = &record.data else {
         return against(seen, &[], &BTreeSet::new()).own;

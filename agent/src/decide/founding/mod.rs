@@ -21,5 +21,5 @@ pub(super) mod trust;
 
 pub use rule::judge;
 pub(super) use seek::decide;
-pub(crate) use seek::{door_said, word_to_restore};
+pub(crate) use seek::{permission_claim, requested_backup};
 pub use terms::{Judgement, LiveCheck, Move, Other, Own, Terms};

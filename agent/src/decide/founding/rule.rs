@@ -41,7 +41,7 @@ pub fn judge(own: &Own, others: &[Other], terms: &Terms, check: &dyn LiveCheck) 
     }
 
     // Nobody begins to found behind a closed door. Who promised before it closed ends what was begun, beside those who did so, too.
-    let Some(closed) = terms.door.why() else { return begun(own, others, &registers, terms, check) };
+    let Some(closed) = terms.permission.why() else { return begun(own, others, &registers, terms, check) };
     if own.register.promised.is_none() {
         return Judgement { moves: Vec::new(), phase: Phase::Seeking, why: vec![closed] };
     }

@@ -11,7 +11,7 @@ use crate::decide::database;
 use crate::decide::observed::{Observed, UnitSeen};
 use crate::decide::plan::{Act, K3sWanted, Plan, SOON, WAITING, commits, store, waits};
 use crate::decide::recover::ResetSeen;
-use crate::founding::{Backed, Door, DoorSaid, Proposal};
+use crate::founding::{NewestBackup, Permission, PermissionClaim, Proposal};
 use crate::gossip::Role;
 use crate::ledger::{Data, Record};
 
@@ -46,13 +46,17 @@ pub(in crate::decide) fn decide(seen: &Observed, settings: &Settings) -> Plan {
     }
     // A machine alone waits for a peer first; that a peer may not be enough is said at once.
     let alone = plan.why.first().is_some_and(|why| why.rule == Rule::NoPeerAnswers);
-    if alone && door_said(seen, settings, &seen.record).closed {
-        plan.why.extend(door(seen, settings).why());
+    if alone && permission_claim(seen, settings, &seen.record).closed {
+        plan.why.extend(permission(seen, settings).why());
     }
     if settings.founds.is_some()
         && let Some(name) = seen.opened()
     {
-        let reason = seen.door.opened.as_ref().map_or_else(String::new, |word| format!(": {}", word.reason));
+        let reason = seen
+            .permission
+            .opened
+            .as_ref()
+            .map_or_else(String::new, |request| format!(": {}", request.reason));
         let detail = format!("somebody allowed one new cluster on {name}{reason}");
         let next = "this ends by itself after an hour, or when there is a cluster";
         plan.why.push(Why::new(Rule::FoundingOpened, detail, next));
@@ -192,15 +196,15 @@ fn not_empty(seen: &Observed) -> Option<Why> {
 
 /// The door to founding as this node sees it. An operator's word counts wherever the machine on which it was given is heard, so that it need
 /// not be given on every voter.
-fn door(seen: &Observed, settings: &Settings) -> Door {
+fn permission(seen: &Observed, settings: &Settings) -> Permission {
     let opened =
         seen.opened().is_some() || seen.record.restores.is_some() || by_itself(seen, settings).is_some();
-    Door::of(settings.founds, &seen.door.today, opened, &seen.door.backups)
+    Permission::of(settings.founds, &seen.permission.today, opened, &seen.permission.backups)
 }
 
 /// The backup that the configuration allows to bring back, when nobody has said for a while that its cluster serves.
-fn by_itself<'a>(seen: &'a Observed, settings: &Settings) -> Option<&'a Backed> {
-    let found = seen.door.backups.yes()?;
+fn by_itself<'a>(seen: &'a Observed, settings: &Settings) -> Option<&'a NewestBackup> {
+    let found = seen.permission.backups.yes()?;
     let restores = settings.backups.store.as_ref().is_some_and(|store| store.restores);
     // A cluster whose servers keep no mark in the store may run: only a person knows.
     (restores && found.silent_for.yes().is_some_and(|silent| *silent >= SILENT)).then_some(found)
@@ -213,9 +217,13 @@ pub(in crate::decide) fn ends(seen: &Observed, settings: &Settings) -> Option<(u
     if record.certificate.is_some() && !seen.is_bare() {
         return None;
     }
-    let word = seen.door.opened.as_ref().filter(|word| word.restores.is_some() && word.era > record.era);
-    if let Some(word) = word {
-        return Some((word.era - 1, word.reason.clone()));
+    let request = seen
+        .permission
+        .opened
+        .as_ref()
+        .filter(|request| request.restores.is_some() && request.era > record.era);
+    if let Some(request) = request {
+        return Some((request.era - 1, request.reason.clone()));
     }
     if record.certificate.is_some() {
         return None;
@@ -225,27 +233,32 @@ pub(in crate::decide) fn ends(seen: &Observed, settings: &Settings) -> Option<(u
 }
 
 /// The backup that an operator named on this machine for the founding of this era, or that this machine began the era with.
-pub(crate) fn word_to_restore(seen: &Observed) -> Option<String> {
-    match seen.door.opened.as_ref().filter(|word| word.era == seen.record.era) {
-        Some(word) => word.restores.clone(),
+pub(crate) fn requested_backup(seen: &Observed) -> Option<String> {
+    match seen.permission.opened.as_ref().filter(|request| request.era == seen.record.era) {
+        Some(request) => request.restores.clone(),
         None => seen.record.restores.clone(),
     }
 }
 
 /// The backup with which the era after this one begins: by a word on this machine or on a live one, or by the configuration.
 pub(in crate::decide) fn restores_after(seen: &Observed, settings: &Settings, era: u64) -> Option<String> {
-    let word = seen.door.opened.as_ref().filter(|word| word.era > era).and_then(|word| word.restores.clone());
+    let request = seen
+        .permission
+        .opened
+        .as_ref()
+        .filter(|request| request.era > era)
+        .and_then(|request| request.restores.clone());
     let heard =
         || seen.live().filter(|claim| claim.era > era).filter_map(|claim| claim.restores.clone()).max();
     let allowed = || by_itself(seen, settings).filter(|found| found.era == era).map(|found| found.id.clone());
-    word.or_else(heard).or_else(allowed)
+    request.or_else(heard).or_else(allowed)
 }
 
 /// The backup that a cluster founded now begins with: a word that was given counts before the configuration.
 fn restores(seen: &Observed, settings: &Settings) -> Option<String> {
     let era = seen.record.era;
-    if seen.door.opened.as_ref().is_some_and(|word| word.era == era) {
-        return word_to_restore(seen);
+    if seen.permission.opened.as_ref().is_some_and(|request| request.era == era) {
+        return requested_backup(seen);
     }
     match seen.live().find(|claim| claim.opens(era)) {
         Some(claim) => claim.restores.clone(),
@@ -256,13 +269,13 @@ fn restores(seen: &Observed, settings: &Settings) -> Option<String> {
 }
 
 /// What this node says of its door, while no certificate ends the matter.
-pub(crate) fn door_said(seen: &Observed, settings: &Settings, record: &Record) -> DoorSaid {
+pub(crate) fn permission_claim(seen: &Observed, settings: &Settings, record: &Record) -> PermissionClaim {
     if record.certificate.is_some() {
-        return DoorSaid::default();
+        return PermissionClaim::default();
     }
-    DoorSaid {
-        closed: record.register.promised.is_none() && door(seen, settings) != Door::Open,
-        opened: seen.door.opened.as_ref().is_some_and(|word| word.era == record.era),
+    PermissionClaim {
+        closed: record.register.promised.is_none() && permission(seen, settings) != Permission::Open,
+        opened: seen.permission.opened.as_ref().is_some_and(|request| request.era == record.era),
     }
 }
 
@@ -296,7 +309,7 @@ fn terms(seen: &Observed, settings: &Settings) -> Terms {
         nominee_watched_for: seen.now.saturating_sub(seen.watch.nominee_since),
         patience: Duration::from_millis(settings.timing.nominee_patience_ms),
         may_retry: seen.now >= seen.watch.retry_at,
-        door: door(seen, settings),
+        permission: permission(seen, settings),
         fresh_cluster: seen.fresh_cluster.clone(),
     }
 }

@@ -11,13 +11,13 @@ fn group(today: &str) -> (Observed, Settings) {
     let token = format!("muster-2026-12-17-3d-{}", "ab".repeat(32));
     let ours = settings(&[("MUSTER_TOKEN", &token)]);
     let mut seen = alone(&ours);
-    seen.door.today = Known::Yes(parse_day(today).unwrap());
+    seen.permission.today = Known::Yes(parse_day(today).unwrap());
     hears(&mut seen, claim(2, &ours), &ours);
     hears(&mut seen, claim(3, &ours), &ours);
     (seen, ours)
 }
 
-fn word(era: u64) -> Option<OpenRequest> {
+fn request(era: u64) -> Option<OpenRequest> {
     Some(OpenRequest { era, until_ms: 200_000, reason: "burnt".into(), restores: None, replaces: None })
 }
 
@@ -25,34 +25,34 @@ fn word(era: u64) -> Option<OpenRequest> {
 fn machines_with_an_old_token_found_nothing_until_an_operator_says_so() {
     let (seen, ours) = group("2026-12-20");
     assert!(decide(&seen, &ours).commit.is_some(), "on its last day the token founds");
-    assert!(!door_said(&seen, &ours, &seen.record).closed);
+    assert!(!permission_claim(&seen, &ours, &seen.record).closed);
 
     let (mut seen, ours) = group("2026-12-21");
     let plan = decide(&seen, &ours);
     assert_eq!((rule(&plan), plan.phase), ("founding-closed", Phase::Seeking));
     assert!(plan.commit.is_none() && plan.acts.is_empty());
     assert!(plan.eligible, "it may become a server of a cluster that exists");
-    assert!(door_said(&seen, &ours, &seen.record).closed);
+    assert!(permission_claim(&seen, &ours, &seen.record).closed);
 
     // Given here, or on any live machine of this era that knows no cluster.
-    seen.door.opened = word(1);
+    seen.permission.opened = request(1);
     let plan = decide(&seen, &ours);
     assert!(
         plan.commit.is_some() && plan.why.iter().any(|why| why.rule == "founding-opened"),
         "{:?}",
         plan.why
     );
-    assert!(door_said(&seen, &ours, &seen.record).opened);
-    seen.door.opened = word(2);
+    assert!(permission_claim(&seen, &ours, &seen.record).opened);
+    seen.permission.opened = request(2);
     assert_eq!(rule(&decide(&seen, &ours)), "founding-closed", "a word for another era");
-    seen.door.opened = None;
+    seen.permission.opened = None;
 
     let mut told = claim(2, &ours);
     told.door.opened = true;
     hears(&mut seen, told.clone(), &ours);
     assert!(decide(&seen, &ours).commit.is_some());
     assert!(
-        !door_said(&seen, &ours, &seen.record).opened,
+        !permission_claim(&seen, &ours, &seen.record).opened,
         "only the machine where it was given passes it on"
     );
     told.era = 2;
@@ -69,7 +69,7 @@ fn a_closed_door_hinders_no_cluster_that_exists() {
     let plan = decide(&seen, &ours);
     assert_eq!(rule(&plan), "certificate-stored");
     let stored = plan.commit.unwrap();
-    assert_eq!(door_said(&seen, &ours, &stored), DoorSaid::default());
+    assert_eq!(permission_claim(&seen, &ours, &stored), PermissionClaim::default());
 }
 
 #[test]
@@ -84,7 +84,7 @@ fn a_machine_that_stays_out_is_no_voter_and_one_that_began_is() {
 
     let (mut seen, ours) = group("2027-12-21");
     record(&mut seen).register.promised = Some(ballot(1, 2));
-    assert!(!door_said(&seen, &ours, &seen.record).closed);
+    assert!(!permission_claim(&seen, &ours, &seen.record).closed);
 }
 
 #[test]
@@ -117,10 +117,10 @@ fn the_parameters_of_a_plain_configuration_are_those_of_the_first_release() {
 #[test]
 fn where_the_store_has_backups_no_empty_cluster_is_founded_and_a_word_brings_the_old_one_back() {
     let (mut seen, ours) = group("2026-12-18");
-    seen.door.backups = Known::unknown("the store", "503");
+    seen.permission.backups = Known::unknown("the store", "503");
     assert_eq!(rule(&decide(&seen, &ours)), "backups-unknown");
-    let found = |silent_for| Known::Yes(Backed { id: "one".to_owned(), era: 3, silent_for });
-    seen.door.backups = found(Known::Absent);
+    let found = |silent_for| Known::Yes(NewestBackup { id: "one".to_owned(), era: 3, silent_for });
+    seen.permission.backups = found(Known::Absent);
     let plan = decide(&seen, &ours);
     assert_eq!(rule(&plan), "backups-found");
     assert!(plan.commit.is_none() && plan.acts.is_empty());
@@ -144,19 +144,19 @@ fn where_the_store_has_backups_no_empty_cluster_is_founded_and_a_word_brings_the
         (silent(300), true, ""),
         (unmarked, false, "muster recover --from latest"),
     ] {
-        seen.door.backups = found(silent.clone());
+        seen.permission.backups = found(silent.clone());
         let plan = decide(&seen, &alone);
         assert_eq!(rule(&plan) == "era-annulled", goes_on, "{silent:?} {:?}", plan.why);
         assert!(plan.why[0].next.contains(way_on), "{:?}", plan.why);
     }
 
     // The word is for the era after that of the backup: that era comes first, and then its founding, which begins with the backup.
-    let word = OpenRequest { restores: Some("one".to_owned()), ..word(4).unwrap() };
-    seen.door.opened = Some(word);
+    let request = OpenRequest { restores: Some("one".to_owned()), ..request(4).unwrap() };
+    seen.permission.opened = Some(request);
     let next = decide(&seen, &ours).commit.unwrap();
     assert_eq!((next.era, next.annulment.as_ref().map(|one| one.era)), (4, Some(3)));
     *record(&mut seen) = *next;
-    assert_eq!(word_to_restore(&seen).as_deref(), Some("one"));
+    assert_eq!(requested_backup(&seen).as_deref(), Some("one"));
     assert_eq!(restores(&seen, &ours).as_deref(), Some("one"));
     let own = ballot(1, 1);
     record(&mut seen).data = Data::Provisional { ballot: own, restores: Some("one".to_owned()) };

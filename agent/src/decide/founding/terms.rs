@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::core::{CaHash, ClusterId, Known, NodeId, ParametersHash, Phase, Rule, Why};
-use crate::founding::{Accepted, Ballot, Certificate, Door, Proposal, Register};
+use crate::founding::{Accepted, Ballot, Certificate, Permission, Proposal, Register};
 
 /// What this node has on its own disk. Never taken from gossip.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -83,7 +83,7 @@ pub struct Terms {
     /// Whether this node's pause after an overtaken ballot is over.
     pub may_retry: bool,
     /// Whether who has not taken part yet may begin to.
-    pub door: Door,
+    pub permission: Permission,
     /// Random bits for the id of a cluster that this node may propose.
     pub fresh_cluster: ClusterId,
 }

@@ -59,8 +59,8 @@ pub(in crate::decide) fn certificate(seen: &Observed, settings: &Settings) -> Op
         }
         return Some(store(seen, certificate.clone()));
     }
-    let vouch = vouch(seen, settings, certificate);
-    let enough = vouch + usize::from(votes_last(seen, certificate)) >= settings.founders;
+    let confirm = confirm(seen, settings, certificate);
+    let enough = confirm + usize::from(votes_last(seen, certificate)) >= settings.founders;
     if enough || voted_for_who_says_so(seen, certificate) {
         return Some(store(seen, certificate.clone()));
     }
@@ -69,7 +69,7 @@ pub(in crate::decide) fn certificate(seen: &Observed, settings: &Settings) -> Op
         return None;
     }
     let cause =
-        format!("{vouch} of {} machines confirm it, and this one has voted for another", settings.founders);
+        format!("{confirm} of {} machines confirm it, and this one has voted for another", settings.founders);
     let next = "no cluster is created meanwhile. Continues when more machines of that cluster answer. To \
                 join it at once, make this machine a new node: muster reset";
     unproven(cause, next, WAITING)
@@ -77,7 +77,7 @@ pub(in crate::decide) fn certificate(seen: &Observed, settings: &Settings) -> Op
 
 /// How many machines vouch for a certificate: those that know it to be chosen, and those that voted for it under one ballot. Whoever invents a
 /// certificate can invent machines, too. So strangers count only as far as one founding has room for them beside the machines that are known.
-fn vouch(seen: &Observed, settings: &Settings, certificate: &Certificate) -> usize {
+fn confirm(seen: &Observed, settings: &Settings, certificate: &Certificate) -> usize {
     let knows = |claim: &Claim| claim.certificate.as_deref() == Some(certificate);
     let voters = seen.heard().filter(|claim| !knows(claim) && claim.era == certificate.era);
     let registers = voters.filter_map(|claim| Some((&claim.owner, claim.register.as_ref()?)));

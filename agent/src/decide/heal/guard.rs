@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 
-use super::quorum::{self, Change};
+use super::quorum::{self, MemberChange};
 use super::{NodeSeen, Reach, Remedy};
 use crate::core::{Known, MemberSeen, Unread};
 
@@ -36,7 +36,7 @@ impl Quorum {
     ///
     /// # Errors
     /// With the reason.
-    pub fn allows(&self, change: &Change<'_>) -> Result<(), Refusal> {
+    pub fn allows(&self, change: &MemberChange<'_>) -> Result<(), Refusal> {
         quorum::allows(&self.members, &self.alive, change).map_err(|refusal| Refusal::no(refusal.to_string()))
     }
 }
@@ -126,13 +126,13 @@ pub fn holds(
             if address.is_some() {
                 silent(name)?;
             }
-            needed(quorum, members)?.allows(&Change::RemoveDead(name))
+            needed(quorum, members)?.allows(&MemberChange::RemoveDead(name))
         }
         Remedy::RemoveMember { name, .. } => {
             silent(name)?;
-            needed(quorum, members)?.allows(&Change::RemoveDead(name))
+            needed(quorum, members)?.allows(&MemberChange::RemoveDead(name))
         }
-        Remedy::Demote { name, .. } => needed(quorum, members)?.allows(&Change::RemoveLiving(name)),
+        Remedy::Demote { name, .. } => needed(quorum, members)?.allows(&MemberChange::RemoveLiving(name)),
         Remedy::Free { name, uid, address, .. } => {
             let node = needed(node, "its Node")?;
             if node.uid != *uid || !node.is_left_behind() {

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::remedy::Remedy;
-use super::verdict::{Judged, Own};
+use super::verdict::{Judged, OwnServer};
 use super::{HealSeen, NodeSeen, quorum};
-use crate::core::labels::Wanted;
+use crate::core::labels::WantedLabels;
 use crate::core::zones::Zones;
 use crate::core::{ClusterId, MemberSeen, NodeId, Phase, Why};
 use crate::gossip::{Ask, Claim, Peer, Role, WantedRole};
@@ -18,7 +18,7 @@ pub struct Input<'a> {
     /// Now.
     pub now: Duration,
     /// This node.
-    pub own: Own<'a>,
+    pub own: OwnServer<'a>,
     /// Its failure domain; empty when it knows none.
     pub zone: &'a str,
     /// Whether its own member votes.
@@ -34,7 +34,7 @@ pub struct Input<'a> {
     /// The first servers on the certificate: a live one that has no role yet is on its way.
     pub first: &'a [NodeId],
     /// Labels that machines of a role are to have.
-    pub labels: &'a Wanted,
+    pub labels: &'a WantedLabels,
     /// The members, as the own etcd lists them.
     pub members: &'a [MemberSeen],
     /// Their verdicts.

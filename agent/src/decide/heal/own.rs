@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::{Input, NodeSeen, Order, Own, SPLIT, choose, judge, volumes};
+use super::{Input, NodeSeen, Order, OwnServer, SPLIT, choose, judge, volumes};
 use crate::config::{HealingMode, Settings};
 use crate::core::{Datastore, Known, Phase, Rule, Why};
 use crate::decide::join::give_up;
@@ -131,7 +131,7 @@ pub(in crate::decide) fn cluster(
     let Known::Yes(members) = &seen.k3s.members else { return };
     let Known::Yes(nodes) = &seen.heal.nodes else { return };
     plan.why.extend(nodes.iter().filter_map(|node| of_old_name(seen, node)));
-    let own = Own { id: &seen.node.id, name: &seen.node.name };
+    let own = OwnServer { id: &seen.node.id, name: &seen.node.name };
     let judged = judge(own, members, &seen.peers.peers, &seen.heal);
     let advice = choose(&Input {
         now: seen.now,

@@ -10,24 +10,24 @@ use crate::gossip::{Peer, Role};
 
 /// A change of the members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Change<'a> {
+pub enum MemberChange<'a> {
     /// A member whose machine does not serve is removed.
     RemoveDead(&'a str),
     /// A member that lives is removed: a surplus, or a machine that leaves.
     RemoveLiving(&'a str),
 }
 
-impl Change<'_> {
+impl MemberChange<'_> {
     fn name(&self) -> &str {
         match self {
-            Change::RemoveDead(name) | Change::RemoveLiving(name) => name,
+            MemberChange::RemoveDead(name) | MemberChange::RemoveLiving(name) => name,
         }
     }
 }
 
 /// Why a change is refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Refusal {
+pub enum QuorumRefusal {
     /// It is the last voter.
     Last,
     /// The living voters are no majority of the voters now.
@@ -50,20 +50,20 @@ pub enum Refusal {
     Alive(String),
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for QuorumRefusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Refusal::Last => write!(f, "it is the last voter"),
-            Refusal::NoMajorityNow { alive, voters } => {
+            QuorumRefusal::Last => write!(f, "it is the last voter"),
+            QuorumRefusal::NoMajorityNow { alive, voters } => {
                 write!(f, "{alive} of {voters} voters live, which is no majority")
             }
-            Refusal::NoMajorityAfter { alive, voters } => {
+            QuorumRefusal::NoMajorityAfter { alive, voters } => {
                 write!(f, "{alive} of {voters} voters would live afterwards, which is no majority")
             }
-            Refusal::Learner(name) => {
+            QuorumRefusal::Learner(name) => {
                 write!(f, "{name} is still a learner, and one change is made at a time")
             }
-            Refusal::Alive(name) => write!(f, "{name} lives"),
+            QuorumRefusal::Alive(name) => write!(f, "{name} lives"),
         }
     }
 }
@@ -100,14 +100,14 @@ pub fn could_vote(peers: &BTreeMap<NodeId, Peer>, name: &str) -> bool {
 
 /// The voters that were last known, and who of them is there.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Standing {
+pub struct VoterCount {
     /// Those that are there.
     pub there: Vec<String>,
     /// The others.
     pub missing: Vec<String>,
 }
 
-impl Standing {
+impl VoterCount {
     /// Sorts the voters.
     #[must_use]
     pub fn of<'a>(voters: impl IntoIterator<Item = &'a String>, is_there: impl Fn(&str) -> bool) -> Self {
@@ -127,11 +127,15 @@ impl Standing {
 ///
 /// # Errors
 /// With the reason.
-pub fn allows(members: &[MemberSeen], alive: &BTreeSet<String>, change: &Change<'_>) -> Result<(), Refusal> {
+pub fn allows(
+    members: &[MemberSeen],
+    alive: &BTreeSet<String>,
+    change: &MemberChange<'_>,
+) -> Result<(), QuorumRefusal> {
     let name = change.name();
     let learner = members.iter().find(|member| member.learner && member.node != name);
     if let Some(learner) = learner {
-        return Err(Refusal::Learner(learner.node.clone()));
+        return Err(QuorumRefusal::Learner(learner.node.clone()));
     }
     let voters: BTreeSet<&str> =
         members.iter().filter(|member| !member.learner).map(|member| member.node.as_str()).collect();
@@ -140,21 +144,21 @@ pub fn allows(members: &[MemberSeen], alive: &BTreeSet<String>, change: &Change<
     };
     let now = living(None);
     if now < needed(members, voters.len()) {
-        return Err(Refusal::NoMajorityNow { alive: now, voters: voters.len() });
+        return Err(QuorumRefusal::NoMajorityNow { alive: now, voters: voters.len() });
     }
-    if matches!(change, Change::RemoveDead(_)) && alive.contains(name) {
-        return Err(Refusal::Alive(name.to_owned()));
+    if matches!(change, MemberChange::RemoveDead(_)) && alive.contains(name) {
+        return Err(QuorumRefusal::Alive(name.to_owned()));
     }
     if !voters.contains(name) {
         // A learner, or nobody: no voter goes.
         return Ok(());
     }
     if voters.len() == 1 {
-        return Err(Refusal::Last);
+        return Err(QuorumRefusal::Last);
     }
     let (after, left) = (living(Some(name)), voters.len() - 1);
     if after < needed(members, left) {
-        return Err(Refusal::NoMajorityAfter { alive: after, voters: left });
+        return Err(QuorumRefusal::NoMajorityAfter { alive: after, voters: left });
     }
     Ok(())
 }
@@ -190,9 +194,9 @@ mod tests {
 
     #[test]
     fn a_change_needs_a_majority_before_and_after_it() {
-        use Change::{RemoveDead as Dead, RemoveLiving as Living};
-        use Refusal::{Alive, Last, Learner, NoMajorityAfter, NoMajorityNow};
-        let cases: &[(&str, &str, Change<'_>, Result<(), Refusal>)] = &[
+        use MemberChange::{RemoveDead as Dead, RemoveLiving as Living};
+        use QuorumRefusal::{Alive, Last, Learner, NoMajorityAfter, NoMajorityNow};
+        let cases: &[(&str, &str, MemberChange<'_>, Result<(), QuorumRefusal>)] = &[
             ("a b c", "a b", Dead("c"), Ok(())),
             ("a b c", "a", Dead("c"), Err(NoMajorityNow { alive: 1, voters: 3 })),
             // One of two is dead: too late already.
@@ -235,7 +239,7 @@ mod tests {
             for pick in picks {
                 let target = name(pick);
                 let living = alive.contains(&target);
-                let change = if living { Change::RemoveLiving(&target) } else { Change::RemoveDead(&target) };
+                let change = if living { MemberChange::RemoveLiving(&target) } else { MemberChange::RemoveDead(&target) };
                 if allows(&list, &alive, &change).is_ok() {
                     let voted = list.iter().any(|member| member.node == target && !member.learner);
                     list.retain(|member| member.node != target);

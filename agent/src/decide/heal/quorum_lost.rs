@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::quorum::{self, Standing, majority};
+use super::quorum::{self, VoterCount, majority};
 use crate::core::{Datastore, Known, Rule, Why};
 use crate::decide::observed::Observed;
 use crate::founding::Certificate;
@@ -17,7 +17,7 @@ pub(in crate::decide) fn quorum_lost(seen: &Observed) -> Option<Why> {
         return None;
     }
     let there = |name: &str| name == seen.node.name || quorum::could_vote(&seen.peers.peers, name);
-    let standing = Standing::of(voters.keys(), there);
+    let standing = VoterCount::of(voters.keys(), there);
     let lacks = standing.lacks();
     if lacks == 0 {
         return None;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::input::{Advice, Input};
-use super::quorum::{self, Change};
+use super::quorum::{self, MemberChange};
 use super::shape::{surplus, vacancy};
 use super::verdict::{Judged, Verdict};
 use super::{NodeSeen, Order, volumes};
@@ -280,7 +280,7 @@ fn lost(input: &Input<'_>, voters: usize) -> Option<Advice> {
             waiting.get_or_insert(Why::new(Rule::NoSpare, said, next));
             continue;
         }
-        if let Err(refusal) = quorum::allows(input.members, &input.alive(), &Change::RemoveDead(name)) {
+        if let Err(refusal) = quorum::allows(input.members, &input.alive(), &MemberChange::RemoveDead(name)) {
             let why =
                 Why::new(Rule::RemovalRefused, format!("{said}; {refusal}"), "nothing is removed meanwhile");
             return Some(Advice::wait(why));

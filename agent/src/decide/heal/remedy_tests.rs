@@ -1,7 +1,7 @@
 use super::*;
-use crate::core::labels::Wanted;
+use crate::core::labels::WantedLabels;
 use crate::core::{Datastore, Known, MemberSeen, NodeId, NodeReady, ParametersHash, Phase};
-use crate::decide::heal::{Evidence, HealSeen, Held, Own, Reach, Seat};
+use crate::decide::heal::{Evidence, HealSeen, Held, OwnServer, Reach, Seat};
 use crate::founding::testing::{certificate, id};
 use crate::gossip::{Claim, Fitness, Peer, Role, WantedRole};
 
@@ -47,8 +47,8 @@ fn claim(n: u8, role: Role) -> Claim {
         ready: Some(true),
         asks: None,
         k3s_version: None,
-        restart: crate::gossip::RestartSaid::default(),
-        token: crate::gossip::TokenSaid::default(),
+        restart: crate::gossip::RestartClaim::default(),
+        token: crate::gossip::TokenClaim::default(),
         pods_by_route: false,
         backup: None,
         restores: None,
@@ -60,7 +60,7 @@ fn claim(n: u8, role: Role) -> Claim {
         identity_hashes: crate::identity::IdentityHashes::default(),
         recovery: None,
         fenced: false,
-        door: crate::founding::DoorSaid::default(),
+        door: crate::founding::PermissionClaim::default(),
     }
 }
 
@@ -137,7 +137,7 @@ impl World {
     fn at(&mut self, seconds: u64) -> Advice {
         let own_id = id(1);
         let own_name = name(1);
-        let own = Own { id: &own_id, name: &own_name };
+        let own = OwnServer { id: &own_id, name: &own_name };
         let judged = super::super::judge(own, &self.members, &self.peers, &self.seen);
         // Everything has been as it is since second 0.
         self.seen.since =
@@ -153,7 +153,10 @@ impl World {
             grace: Duration::from_secs(300),
             patience: Duration::from_secs(200),
             first: &certificate.first_servers,
-            labels: &Wanted { agent: [("tier".to_owned(), "work".to_owned())].into(), ..Wanted::default() },
+            labels: &WantedLabels {
+                agent: [("tier".to_owned(), "work".to_owned())].into(),
+                ..WantedLabels::default()
+            },
             members: &self.members,
             judged: &judged,
             peers: &self.peers,

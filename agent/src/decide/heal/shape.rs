@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::input::{Advice, Input, keeps_place};
-use super::quorum::{self, Change};
+use super::quorum::{self, MemberChange};
 use super::remedy::{Remedy, SURPLUS, VACANT};
 use super::verdict::Verdict;
 use crate::core::labels::missing;
@@ -38,7 +38,7 @@ pub(super) fn surplus(input: &Input<'_>, voters: usize) -> Advice {
             None if nodeless(&claim.name) => String::new(),
             _ => continue,
         };
-        match quorum::allows(input.members, &input.alive(), &Change::RemoveLiving(&claim.name)) {
+        match quorum::allows(input.members, &input.alive(), &MemberChange::RemoveLiving(&claim.name)) {
             Ok(()) => {
                 let remedy = Remedy::Demote { name: claim.name.clone(), uid, stuck: false };
                 let why = Why::new(

@@ -4,7 +4,7 @@ use crate::core::Rule;
 
 /// One row: a symptom, and everything that hangs on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Row {
+pub struct SymptomRow {
     /// The rule that speaks of it.
     pub rule: Rule,
     /// What is seen.
@@ -21,7 +21,7 @@ pub struct Row {
 
 macro_rules! rows {
     ($($rule:ident: $symptom:literal | $evidence:literal | $remedy:literal | $guard:literal | $person:literal;)+) => {
-        &[$(Row {
+        &[$(SymptomRow {
             rule: Rule::$rule, symptom: $symptom, evidence: $evidence, remedy: $remedy, guard: $guard, person: $person,
         }),+]
     };
@@ -29,7 +29,7 @@ macro_rules! rows {
 
 /// The table.
 #[rustfmt::skip]
-pub const ROWS: &[Row] = rows![
+pub const ROWS: &[SymptomRow] = rows![
     ServerSilent: "a server does not answer"
         | "gossip, a direct question to its supervisor and its etcd, and its Node's condition: all of them"
         | "none until `healing.grace-s` is over"

@@ -137,7 +137,7 @@ pub struct Judged {
 
 /// This node, which needs no witness of itself.
 #[derive(Debug, Clone, Copy)]
-pub struct Own<'a> {
+pub struct OwnServer<'a> {
     /// Its identity.
     pub id: &'a NodeId,
     /// Its name.
@@ -147,7 +147,7 @@ pub struct Own<'a> {
 /// Judges every member, and every live server that is none.
 #[must_use]
 pub fn judge(
-    own: Own<'_>,
+    own: OwnServer<'_>,
     members: &[MemberSeen],
     peers: &BTreeMap<NodeId, Peer>,
     seen: &HealSeen,
@@ -207,7 +207,12 @@ pub fn strangers<'a>(
         .filter(|name| members.iter().all(|member| member.node != *name))
 }
 
-fn of_member(own: Own<'_>, member: &MemberSeen, peers: &BTreeMap<NodeId, Peer>, seen: &HealSeen) -> Judged {
+fn of_member(
+    own: OwnServer<'_>,
+    member: &MemberSeen,
+    peers: &BTreeMap<NodeId, Peer>,
+    seen: &HealSeen,
+) -> Judged {
     let node = seen.nodes.yes().and_then(|nodes| nodes.iter().find(|node| node.name == member.node));
     let identity = node.and_then(|node| node.identity.as_deref());
     // Whose machine the member was: by the identity on its Node, or else by the name and the place that gossip knows.

@@ -8,7 +8,7 @@ use crate::decide::observed::{Observed, UnitSeen};
 use crate::decide::plan::{Act, WAITING, acts, ask_members, discards, waits};
 use crate::decide::recover;
 use crate::decide::rules::{Case, Says};
-use crate::decide::view::word_of_removal;
+use crate::decide::view::removal_notice;
 use crate::founding::Certificate;
 use crate::gossip::Role;
 
@@ -43,7 +43,7 @@ pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<Says> {
         let start = stands.then_some(Act::Start { role: Role::Server });
         return Says::plan(acts(Phase::Degraded, why, start.into_iter().collect(), WAITING));
     }
-    let says = word_of_removal(&seen.k3s.trouble);
+    let says = removal_notice(&seen.k3s.trouble);
     let tombstone = seen.heal.tombstone.yes().is_some();
     let moved = seen.record.voters.get(&seen.node.name).is_some_and(|address| *address != seen.node.address);
     // A member whose address changed may vote by the connections that it opens itself; its API never serves.
@@ -106,7 +106,7 @@ pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<Says> {
                 "the cluster knows this member at {was}, and its address is {} now",
                 seen.node.address
             );
-            let copied = recover::beside_original(seen, certificate, was, Rule::RemovalUnverified, &detail);
+            let copied = recover::may_be_a_copy(seen, certificate, was, Rule::RemovalUnverified, &detail);
             if let Some(plan) = copied {
                 return Says::plan(plan);
             }

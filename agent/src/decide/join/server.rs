@@ -90,7 +90,7 @@ fn gone_for(seen: &Observed, address: IpAddr) -> Duration {
 }
 
 /// The server to name in a member's configuration: kept while it is one, so that the file does not change with every claim.
-pub(in crate::decide) fn lasting_server(seen: &Observed, certificate: &Certificate) -> Option<IpAddr> {
+pub(in crate::decide) fn stable_server(seen: &Observed, certificate: &Certificate) -> Option<IpAddr> {
     let me = seen.node.address;
     // Servers from before a recovery do not count: their cluster was given up.
     let known = |claim: &Claim| seen.is_current(claim);

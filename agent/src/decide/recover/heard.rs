@@ -13,7 +13,7 @@ use crate::decide::observed::Observed;
 use crate::decide::plan::{Plan, STEADY, WAITING, commits, waits};
 use crate::decide::view::is_server;
 use crate::founding::Certificate;
-use crate::gossip::vouch::is_signed;
+use crate::gossip::recovery_signature::is_signed;
 use crate::gossip::{Claim, Role};
 use crate::ledger::{Data, Record, RecoveryStep};
 
@@ -21,17 +21,17 @@ use crate::ledger::{Data, Record, RecoveryStep};
 const MOST: u64 = 1 << 32;
 
 /// A decision with everybody who speaks of it.
-struct Spoken<'a> {
+struct Announced<'a> {
     recovery: &'a Recovery,
     by: Vec<(&'a Claim, bool)>,
 }
 
 /// What others decided about this cluster and this node has not taken: the highest number first.
-fn spoken<'a>(seen: &'a Observed, certificate: &'a Certificate) -> Vec<Spoken<'a>> {
+fn spoken<'a>(seen: &'a Observed, certificate: &'a Certificate) -> Vec<Announced<'a>> {
     let own = seen.record.recovery.as_ref();
-    let mut found: Vec<Spoken<'a>> = Vec::new();
+    let mut found: Vec<Announced<'a>> = Vec::new();
     // Who was told where to go listens to that server alone.
-    for (claim, live) in seen.of_cluster(certificate).filter(|(claim, _)| seen.heeds(claim)) {
+    for (claim, live) in seen.of_cluster(certificate).filter(|(claim, _)| seen.may_join_through(claim)) {
         let Some(recovery) = &claim.recovery else { continue };
         let news = recovery.number >= number(own).max(1) && own.is_none_or(|own| !own.is(recovery));
         if recovery.cluster != certificate.cluster_id || !news || recovery.number >= MOST {
@@ -45,7 +45,7 @@ fn spoken<'a>(seen: &'a Observed, certificate: &'a Certificate) -> Vec<Spoken<'a
                 }
                 spoken.by.push((claim, live));
             }
-            None => found.push(Spoken { recovery, by: vec![(claim, live)] }),
+            None => found.push(Announced { recovery, by: vec![(claim, live)] }),
         }
     }
     found.sort_by_key(|spoken| std::cmp::Reverse(spoken.recovery.number));
@@ -109,7 +109,7 @@ pub(in crate::decide) fn judge(seen: &Observed, certificate: &Certificate) -> Re
     }
     let Some(first) = counts.first() else { return doubt.map_or(Ok(None), Err) };
     let highest = first.recovery.number;
-    let is_live = |spoken: &&Spoken<'_>| spoken.by.iter().any(|(_, live)| *live);
+    let is_live = |spoken: &&Announced<'_>| spoken.by.iter().any(|(_, live)| *live);
     let rivals = counts.iter().filter(|one| one.recovery.number == highest).filter(is_live);
     let mine = own.filter(|own| own.number == highest);
     let rivals: Vec<&Recovery> = rivals.map(|spoken| spoken.recovery).chain(mine).collect();
@@ -142,7 +142,7 @@ pub(in crate::decide) fn judge(seen: &Observed, certificate: &Certificate) -> Re
 
 /// How far a decision has come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Stand {
+enum RecoveryStage {
     /// Its survivor is silent, or has taken another one.
     Spoken,
     /// Its survivor has changed nothing yet.
@@ -160,24 +160,26 @@ fn outranks<'a>(seen: &Observed, certificate: &Certificate, rivals: &[&'a Recove
     let mut stands: Vec<_> = stands.collect();
     stands.sort_by(|one, other| (other.0, &other.1).cmp(&(one.0, &one.1)));
     match stands.as_slice() {
-        [(Stand::Serves, ..), (Stand::Serves, ..), ..] | [] | [(Stand::Spoken, ..), ..] => None,
+        [(RecoveryStage::Serves, ..), (RecoveryStage::Serves, ..), ..]
+        | []
+        | [(RecoveryStage::Spoken, ..), ..] => None,
         [(_, _, first), ..] => Some(first),
     }
 }
 
-fn stand(seen: &Observed, certificate: &Certificate, recovery: &Recovery) -> Stand {
+fn stand(seen: &Observed, certificate: &Certificate, recovery: &Recovery) -> RecoveryStage {
     let record = &seen.record;
     if seen.holds_data() && record.recovery.as_ref().is_some_and(|own| own.is(recovery)) {
-        return if is_undone(seen) { Stand::Decided } else { Stand::Serves };
+        return if is_undone(seen) { RecoveryStage::Decided } else { RecoveryStage::Serves };
     }
     let live = seen.of_cluster(certificate).filter(|(_, live)| *live).map(|(claim, _)| claim);
     let speaks = live.filter(|claim| claim.recovery.as_ref().is_some_and(|theirs| theirs.is(recovery)));
     let stands = speaks.map(|claim| match claim.role {
-        Role::Server => Stand::Serves,
-        _ if claim.owner == recovery.survivor && !claim.fenced => Stand::Decided,
-        _ => Stand::Spoken,
+        Role::Server => RecoveryStage::Serves,
+        _ if claim.owner == recovery.survivor && !claim.fenced => RecoveryStage::Decided,
+        _ => RecoveryStage::Spoken,
     });
-    stands.max().unwrap_or(Stand::Spoken)
+    stands.max().unwrap_or(RecoveryStage::Spoken)
 }
 
 /// Whether this survivor has decided, and changed nothing yet.
@@ -200,8 +202,8 @@ fn completes(seen: &Observed, certificate: &Certificate) -> Option<Plan> {
     Some(commits(seen_phase(seen), why, record))
 }
 
-fn credit(seen: &Observed, certificate: &Certificate, spoken: &Spoken<'_>) -> Result<(), Why> {
-    let Spoken { recovery, by } = spoken;
+fn credit(seen: &Observed, certificate: &Certificate, spoken: &Announced<'_>) -> Result<(), Why> {
+    let Announced { recovery, by } = spoken;
     let (record, name) = (&seen.record, &recovery.name);
     let signed = is_signed(recovery, &record.cluster);
     // A claim has its owner's signature: what the survivor says itself needs no other.

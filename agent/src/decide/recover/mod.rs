@@ -148,7 +148,7 @@ fn is_shared(seen: &Observed, certificate: &Certificate) -> bool {
 
 /// A machine with a new address may be a copy: the one that it was copied from then serves at the old address. Nothing is decided before
 /// that address was asked. Another machine of the cluster may have it now.
-pub(super) fn beside_original(
+pub(super) fn may_be_a_copy(
     seen: &Observed,
     certificate: &Certificate,
     was: IpAddr,
@@ -191,7 +191,7 @@ fn moved_alone(seen: &Observed, certificate: &Certificate) -> Option<Plan> {
     lost(&own, voters, &others, &Default::default(), false).ok()?;
     let reason = format!("its address was {was} and is {now}");
     let detail = format!("the address of this only server was {was} and is {now}");
-    if let Some(plan) = beside_original(seen, certificate, was, Rule::RecoveryWaitsForGossip, &detail) {
+    if let Some(plan) = may_be_a_copy(seen, certificate, was, Rule::RecoveryWaitsForGossip, &detail) {
         return Some(plan);
     }
     Some(begins(seen, certificate, decision(seen, certificate, &reason), detail))

@@ -35,7 +35,7 @@ pub(super) struct Api {
 }
 
 /// A request to the API of a cloud.
-pub(super) struct Request<'a> {
+pub(super) struct CloudRequest<'a> {
     /// The name of the request in errors, such as `DescribeInstances`.
     pub(super) what: &'a str,
     pub(super) method: Method,
@@ -45,7 +45,7 @@ pub(super) struct Request<'a> {
     pub(super) body: Option<Vec<u8>>,
 }
 
-impl<'a> Request<'a> {
+impl<'a> CloudRequest<'a> {
     pub(super) fn get(what: &'a str, url: String) -> Self {
         let (headers, secrets) = (vec![("accept", "application/json")], Vec::new());
         Self { what, method: Method::GET, url, headers, secrets, body: None }
@@ -54,7 +54,7 @@ impl<'a> Request<'a> {
 
 impl Api {
     /// Sends the request. Any status is an answer.
-    pub(super) async fn send(&self, request: &Request<'_>) -> Result<WebResponse, Failure> {
+    pub(super) async fn send(&self, request: &CloudRequest<'_>) -> Result<WebResponse, Failure> {
         let near = request.url.starts_with(METADATA);
         let call = WebRequest {
             method: request.method.clone(),
@@ -69,11 +69,11 @@ impl Api {
     }
 
     /// Sends the request. Only a successful status is an answer.
-    pub(super) async fn ask(&self, request: &Request<'_>) -> Result<WebResponse, Failure> {
+    pub(super) async fn ask(&self, request: &CloudRequest<'_>) -> Result<WebResponse, Failure> {
         accept(request.what, self.send(request).await?)
     }
 
-    pub(super) async fn json(&self, request: &Request<'_>) -> Result<Value, Failure> {
+    pub(super) async fn json(&self, request: &CloudRequest<'_>) -> Result<Value, Failure> {
         let reply = self.ask(request).await?;
         read_json(request.what, &reply)
     }

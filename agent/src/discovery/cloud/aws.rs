@@ -11,14 +11,14 @@ use roxmltree::{Document, Node};
 use serde_json::Value;
 
 use super::{
-    Api, CachedToken, Failure, Listing, METADATA, MOST_PAGES, Machine, OwnInstance, Provider, Request, State,
-    accept, base, endless, is_host_part, read_json, text,
+    Api, CachedToken, CloudMachine, CloudRequest, Failure, InstanceState, Listing, METADATA, MOST_PAGES,
+    OwnInstance, Provider, accept, base, endless, is_host_part, read_json, text,
 };
 use crate::config::{CloudKind, CloudSettings, Find};
 use crate::core::{Secret, url_encoded};
 use crate::edge::clock;
 use crate::edge::s3::aws_domain;
-use crate::edge::sigv4::{self, SignedRequest, Signer};
+use crate::edge::sigv4::{self, RequestSigner, SignedRequest};
 use crate::edge::web::{Web, WebResponse};
 
 /// The requested lifetime of a token for the metadata service.
@@ -27,12 +27,12 @@ const TOKEN_LIFE: Duration = Duration::from_secs(300);
 pub(super) struct Aws {
     settings: CloudSettings,
     token: CachedToken,
-    identity: Option<Identity>,
+    identity: Option<AwsInstance>,
 }
 
 /// Facts that never change on a machine.
 #[derive(Clone)]
-struct Identity {
+struct AwsInstance {
     instance: String,
     region: String,
     zone: String,
@@ -40,20 +40,20 @@ struct Identity {
     domain: String,
 }
 
-struct Group {
+struct AwsGroup {
     name: String,
     max: Option<u32>,
     instances: Vec<(String, String)>,
 }
 
-struct Credentials {
+struct AwsCredentials {
     key_id: String,
     secret: Secret,
     session: Secret,
 }
 
 /// The credentials of this machine's role, and its region.
-pub(crate) struct Role {
+pub(crate) struct InstanceRole {
     pub(crate) key_id: String,
     pub(crate) secret: Secret,
     pub(crate) session: Secret,
@@ -63,7 +63,7 @@ pub(crate) struct Role {
 }
 
 /// Asks the metadata service for this machine's role.
-pub(crate) async fn role(settings: Option<CloudSettings>, web: &Arc<Web>) -> Result<Role, String> {
+pub(crate) async fn role(settings: Option<CloudSettings>, web: &Arc<Web>) -> Result<InstanceRole, String> {
     let usual = || CloudSettings {
         kind: CloudKind::Aws,
         find: Find::Metadata,
@@ -75,13 +75,13 @@ pub(crate) async fn role(settings: Option<CloudSettings>, web: &Arc<Web>) -> Res
     };
     let api = Api { web: Arc::clone(web), wall: Arc::new(super::wall) };
     let mut aws = Aws::new(settings.unwrap_or_else(usual));
-    let Identity { region, domain, .. } = aws.identity(&api).await.map_err(|failure| failure.cause)?;
-    let Credentials { key_id, secret, session } =
+    let AwsInstance { region, domain, .. } = aws.identity(&api).await.map_err(|failure| failure.cause)?;
+    let AwsCredentials { key_id, secret, session } =
         aws.credentials(&api).await.map_err(|failure| failure.cause)?;
-    Ok(Role { key_id, secret, session, region, domain })
+    Ok(InstanceRole { key_id, secret, session, region, domain })
 }
 
-type Parameters<'a> = Vec<(&'a str, String)>;
+type QueryParameters<'a> = Vec<(&'a str, String)>;
 
 impl Aws {
     pub(super) fn new(settings: CloudSettings) -> Self {
@@ -96,10 +96,10 @@ impl Aws {
                 Some(token) => token,
                 None => {
                     let life = TOKEN_LIFE.as_secs().to_string();
-                    let request = Request {
+                    let request = CloudRequest {
                         method: Method::PUT,
                         headers: vec![("x-aws-ec2-metadata-token-ttl-seconds", &life)],
-                        ..Request::get("metadata token", format!("{base}/latest/api/token"))
+                        ..CloudRequest::get("metadata token", format!("{base}/latest/api/token"))
                     };
                     let reply = api.ask(&request).await?;
                     let token = String::from_utf8_lossy(&reply.body).trim().to_owned();
@@ -109,9 +109,9 @@ impl Aws {
                     self.token.keep(Secret::new(token), life)
                 }
             };
-            let request = Request {
+            let request = CloudRequest {
                 secrets: vec![("x-aws-ec2-metadata-token", &token)],
-                ..Request::get("metadata", format!("{base}/latest/{path}"))
+                ..CloudRequest::get("metadata", format!("{base}/latest/{path}"))
             };
             let reply = api.send(&request).await?;
             match reply.status {
@@ -123,7 +123,7 @@ impl Aws {
         Err(Failure::new("metadata: its tokens are not taken"))
     }
 
-    async fn identity(&mut self, api: &Api) -> Result<Identity, Failure> {
+    async fn identity(&mut self, api: &Api) -> Result<AwsInstance, Failure> {
         if let Some(identity) = &self.identity {
             return Ok(identity.clone());
         }
@@ -142,13 +142,17 @@ impl Aws {
         if !is_host_part(&region) || !is_host_part(&domain) {
             return Err(Failure::new("metadata: its region or domain cannot be part of a host name"));
         }
-        let identity =
-            Identity { instance: field("/instanceId")?, region, zone: field("/availabilityZone")?, domain };
+        let identity = AwsInstance {
+            instance: field("/instanceId")?,
+            region,
+            zone: field("/availabilityZone")?,
+            domain,
+        };
         self.identity = Some(identity.clone());
         Ok(identity)
     }
 
-    async fn credentials(&mut self, api: &Api) -> Result<Credentials, Failure> {
+    async fn credentials(&mut self, api: &Api) -> Result<AwsCredentials, Failure> {
         let place = "meta-data/iam/security-credentials/";
         let role = self
             .metadata(api, place)
@@ -166,7 +170,7 @@ impl Aws {
             let found = text(&json, name).map(str::to_owned);
             found.ok_or_else(|| Failure::new(format!("role credentials: no {name}")))
         };
-        Ok(Credentials {
+        Ok(AwsCredentials {
             key_id: field("/AccessKeyId")?,
             secret: Secret::new(field("/SecretAccessKey")?),
             session: Secret::new(field("/Token")?),
@@ -215,7 +219,7 @@ impl Aws {
             ("x-amz-date", &date),
             ("x-amz-security-token", credentials.session.expose()),
         ];
-        let signer = Signer {
+        let signer = RequestSigner {
             key_id: &credentials.key_id,
             secret: &credentials.secret,
             region: &region,
@@ -230,7 +234,7 @@ impl Aws {
             body: body.as_bytes(),
         };
         let authorization = Secret::new(sigv4::authorization(&signer, &request));
-        api.send(&Request {
+        api.send(&CloudRequest {
             what: action,
             method: Method::POST,
             url: url.clone(),
@@ -242,7 +246,7 @@ impl Aws {
     }
 
     /// The name of the own group, and its details. The list needs only the name.
-    async fn group(&mut self, api: &Api) -> Result<(String, Result<Group, Failure>), Failure> {
+    async fn group(&mut self, api: &Api) -> Result<(String, Result<AwsGroup, Failure>), Failure> {
         let identity = self.identity(api).await?;
         let what = "DescribeAutoScalingInstances";
         let said =
@@ -253,7 +257,7 @@ impl Aws {
         Ok((name, group))
     }
 
-    async fn described(&mut self, api: &Api, name: &str) -> Result<Group, Failure> {
+    async fn described(&mut self, api: &Api, name: &str) -> Result<AwsGroup, Failure> {
         let what = "DescribeAutoScalingGroups";
         let parameters = [("AutoScalingGroupNames.member.1", name.to_owned())];
         let said = self.query(api, "autoscaling", what, &parameters).await?;
@@ -263,7 +267,7 @@ impl Aws {
             found.text().map(|text| text.trim().to_owned())
         };
         let instances = document.descendants().filter(|node| node.tag_name().name() == "member");
-        Ok(Group {
+        Ok(AwsGroup {
             name: name.to_owned(),
             max: find_text(&document, "MaxSize").and_then(|max| max.parse().ok()),
             instances: instances
@@ -273,7 +277,7 @@ impl Aws {
     }
 
     /// The group's machines by their ids, zone by zone: while a zone is down, EC2 fails every list that names no ids.
-    async fn by_zone(&mut self, api: &Api, group: &Group) -> Result<Vec<Machine>, Failure> {
+    async fn by_zone(&mut self, api: &Api, group: &AwsGroup) -> Result<Vec<CloudMachine>, Failure> {
         let mut zones: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for (zone, id) in &group.instances {
             zones.entry(zone).or_default().push(id);
@@ -282,7 +286,7 @@ impl Aws {
         let (mut found, mut failed) = (Vec::new(), None);
         for ids in zones.values().flat_map(|ids| ids.chunks(100)) {
             let names: Vec<String> = (1..=ids.len()).map(|n| format!("InstanceId.{n}")).collect();
-            let parameters: Parameters =
+            let parameters: QueryParameters =
                 names.iter().zip(ids).map(|(name, id)| (name.as_str(), (*id).to_owned())).collect();
             match self.query(api, "ec2", what, &parameters).await {
                 Ok(said) => found.extend(machines(&parse(what, &said)?)),
@@ -338,7 +342,7 @@ impl Provider for Aws {
         let what = "DescribeInstances";
         let mut token: Option<String> = None;
         for _ in 0..MOST_PAGES {
-            let mut parameters: Parameters = vec![
+            let mut parameters: QueryParameters = vec![
                 ("Filter.1.Name", format!("tag:{key}")),
                 ("Filter.1.Value.1", literal(&value)),
                 ("MaxResults", "200".to_owned()),
@@ -374,7 +378,7 @@ impl Provider for Aws {
         let reply = accept(what, reply)?;
         let said = String::from_utf8_lossy(&reply.body).into_owned();
         let machines = machines(&parse(what, &said)?);
-        Ok(machines.iter().any(|machine| machine.id == id && machine.state == State::Gone))
+        Ok(machines.iter().any(|machine| machine.id == id && machine.state == InstanceState::Gone))
     }
 }
 
@@ -407,7 +411,7 @@ fn find_text(document: &Document<'_>, name: &str) -> Option<String> {
     node.text().map(|text| text.trim().to_owned())
 }
 
-fn machines(document: &Document<'_>) -> Vec<Machine> {
+fn machines(document: &Document<'_>) -> Vec<CloudMachine> {
     let sets = document.descendants().filter(|node| node.tag_name().name() == "instancesSet");
     sets.flat_map(|set| named(set, "item"))
         .filter_map(|item| {
@@ -418,17 +422,17 @@ fn machines(document: &Document<'_>) -> Vec<Machine> {
             let state =
                 child("instanceState")?.children().find(|node| node.tag_name().name() == "name")?.text()?;
             let state = match state.trim() {
-                "pending" | "running" => State::Running,
+                "pending" | "running" => InstanceState::Running,
                 // `shutting-down` still runs what it ran.
-                "terminated" => State::Gone,
-                _ => State::Other,
+                "terminated" => InstanceState::Gone,
+                _ => InstanceState::Other,
             };
             let four = child("privateIpAddress").and_then(|node| node.text()?.trim().parse().ok());
             let six = item
                 .descendants()
                 .filter(|node| node.tag_name().name() == "ipv6Address")
                 .filter_map(|node| node.text()?.trim().parse().ok());
-            Some(Machine { id, ips: four.into_iter().chain(six).collect(), state })
+            Some(CloudMachine { id, ips: four.into_iter().chain(six).collect(), state })
         })
         .collect()
 }

@@ -7,8 +7,8 @@ use async_trait::async_trait;
 use serde_json::Value;
 
 use super::{
-    Api, CachedToken, Failure, Listing, METADATA, MOST_PAGES, Machine, OwnInstance, Provider, Request, State,
-    accept, base, bearer, endless, ip, items, next_page, read_json, text,
+    Api, CachedToken, CloudMachine, CloudRequest, Failure, InstanceState, Listing, METADATA, MOST_PAGES,
+    OwnInstance, Provider, accept, base, bearer, endless, ip, items, next_page, read_json, text,
 };
 use crate::config::{CloudSettings, Find};
 use crate::core::{Secret, url_encoded};
@@ -23,7 +23,7 @@ pub(super) struct Azure {
     told: bool,
 }
 
-struct Identity {
+struct AzureInstance {
     subscription: String,
     resources: String,
     scale_set: Option<String>,
@@ -39,11 +39,12 @@ impl Azure {
     async fn metadata(&self, api: &Api, path: &str) -> Result<Value, Failure> {
         let base = base(&self.settings.metadata, METADATA);
         let url = format!("{base}/metadata/{path}");
-        let request = Request { headers: vec![("metadata", "true")], ..Request::get("metadata", url) };
+        let request =
+            CloudRequest { headers: vec![("metadata", "true")], ..CloudRequest::get("metadata", url) };
         api.json(&request).await
     }
 
-    async fn identity(&self, api: &Api) -> Result<Identity, Failure> {
+    async fn identity(&self, api: &Api) -> Result<AzureInstance, Failure> {
         let json = self.metadata(api, "instance?api-version=2021-02-01").await?;
         let field = |place: &str| text(&json, place).filter(|text| !text.is_empty()).map(str::to_owned);
         let needed = |place: &str| field(place).ok_or_else(|| Failure::new(format!("metadata: no {place}")));
@@ -52,7 +53,7 @@ impl Azure {
             (Some(location), Some(zone)) => Some(format!("{location}-{zone}")),
             (location, _) => location,
         };
-        Ok(Identity {
+        Ok(AzureInstance {
             subscription: needed("/compute/subscriptionId")?,
             resources: needed("/compute/resourceGroupName")?,
             scale_set: field("/compute/vmScaleSetName"),
@@ -79,8 +80,10 @@ impl Azure {
         let mut again = true;
         loop {
             let token = self.token(api).await?;
-            let request =
-                Request { secrets: vec![("authorization", &token)], ..Request::get(what, url.to_owned()) };
+            let request = CloudRequest {
+                secrets: vec![("authorization", &token)],
+                ..CloudRequest::get(what, url.to_owned())
+            };
             let reply = api.send(&request).await?;
             if reply.status != 401 || !again {
                 return Ok(reply);
@@ -186,7 +189,7 @@ impl Provider for Azure {
     }
 }
 
-fn machine(card: &Value) -> Option<Machine> {
+fn machine(card: &Value) -> Option<CloudMachine> {
     // The id becomes part of a later request, so it must be the path of a machine.
     let id = text(card, "/properties/virtualMachine/id")?;
     if !id.starts_with("/subscriptions/") || id.contains(['?', '#', ' ']) {
@@ -194,5 +197,5 @@ fn machine(card: &Value) -> Option<Machine> {
     }
     let addresses = items(card, "/properties/ipConfigurations");
     let ips = addresses.filter_map(|address| ip(address, "/properties/privateIPAddress")).collect();
-    Some(Machine { id: id.to_owned(), ips, state: State::Running })
+    Some(CloudMachine { id: id.to_owned(), ips, state: InstanceState::Running })
 }

@@ -4,8 +4,8 @@ use async_trait::async_trait;
 use serde_json::Value;
 
 use super::{
-    Api, Failure, Listing, METADATA, MOST_PAGES, Machine, OwnInstance, Provider, Request, State, accept,
-    base, bearer, endless, ip, items, read_json, secret_file, text,
+    Api, CloudMachine, CloudRequest, Failure, InstanceState, Listing, METADATA, MOST_PAGES, OwnInstance,
+    Provider, accept, base, bearer, endless, ip, items, read_json, secret_file, text,
 };
 use crate::config::{CloudSettings, Find};
 use crate::core::url_encoded;
@@ -24,7 +24,8 @@ impl DigitalOcean {
 
     async fn get(&self, api: &Api, what: &str, url: String) -> Result<WebResponse, Failure> {
         let token = bearer(&secret_file(&self.settings).await?);
-        api.send(&Request { secrets: vec![("authorization", &token)], ..Request::get(what, url) }).await
+        api.send(&CloudRequest { secrets: vec![("authorization", &token)], ..CloudRequest::get(what, url) })
+            .await
     }
 }
 
@@ -32,7 +33,7 @@ impl DigitalOcean {
 impl Provider for DigitalOcean {
     async fn own_instance(&mut self, api: &Api) -> Result<OwnInstance, Failure> {
         let url = format!("{}/metadata/v1.json", base(&self.settings.metadata, METADATA));
-        let json = api.json(&Request::get("metadata", url)).await?;
+        let json = api.json(&CloudRequest::get("metadata", url)).await?;
         Ok(OwnInstance::of(text(&json, "/region").map(str::to_owned)))
     }
 
@@ -71,10 +72,10 @@ impl Provider for DigitalOcean {
     }
 }
 
-fn machine(droplet: &Value) -> Option<Machine> {
+fn machine(droplet: &Value) -> Option<CloudMachine> {
     let state = match text(droplet, "/status")? {
-        "new" | "active" => State::Running,
-        _ => State::Other,
+        "new" | "active" => InstanceState::Running,
+        _ => InstanceState::Other,
     };
     let of = |kind: &'static str| {
         let nets = items(droplet, "/networks/v4").filter(move |net| text(net, "/type") == Some(kind));
@@ -85,5 +86,5 @@ fn machine(droplet: &Value) -> Option<Machine> {
         ips = of("public");
     }
     ips.extend(items(droplet, "/networks/v6").filter_map(|net| ip(net, "/ip_address")));
-    Some(Machine { id: droplet.pointer("/id")?.as_u64()?.to_string(), ips, state })
+    Some(CloudMachine { id: droplet.pointer("/id")?.as_u64()?.to_string(), ips, state })
 }

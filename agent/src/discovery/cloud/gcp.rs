@@ -7,8 +7,8 @@ use async_trait::async_trait;
 use serde_json::Value;
 
 use super::{
-    Api, CachedToken, Failure, Listing, METADATA, MOST_PAGES, Machine, OwnInstance, Provider, Request, State,
-    accept, base, bearer, endless, ip, items, read_json, text,
+    Api, CachedToken, CloudMachine, CloudRequest, Failure, InstanceState, Listing, METADATA, MOST_PAGES,
+    OwnInstance, Provider, accept, base, bearer, endless, ip, items, read_json, text,
 };
 use crate::config::{CloudSettings, Find};
 use crate::core::{Secret, url_encoded};
@@ -30,9 +30,9 @@ impl Gcp {
 
     async fn metadata(&self, api: &Api, path: &str) -> Result<Value, Failure> {
         let base = base(&self.settings.metadata, METADATA);
-        let request = Request {
+        let request = CloudRequest {
             headers: vec![("metadata-flavor", "Google")],
-            ..Request::get("metadata", format!("{base}/computeMetadata/v1/{path}"))
+            ..CloudRequest::get("metadata", format!("{base}/computeMetadata/v1/{path}"))
         };
         let reply = api.ask(&request).await?;
         // A server that answers without the header is not Google's.
@@ -66,8 +66,10 @@ impl Gcp {
         let mut again = true;
         loop {
             let token = self.token(api).await?;
-            let request =
-                Request { secrets: vec![("authorization", &token)], ..Request::get(what, url.clone()) };
+            let request = CloudRequest {
+                secrets: vec![("authorization", &token)],
+                ..CloudRequest::get(what, url.clone())
+            };
             let reply = api.send(&request).await?;
             if reply.status != 401 || !again {
                 return Ok(reply);
@@ -194,17 +196,17 @@ impl Provider for Gcp {
     }
 }
 
-fn machine(instance: &Value) -> Option<Machine> {
+fn machine(instance: &Value) -> Option<CloudMachine> {
     let zone = last(text(instance, "/zone")?);
     let id = format!("{zone}/{}/{}", text(instance, "/name")?, text(instance, "/id")?);
     let state = match text(instance, "/status")? {
-        "PROVISIONING" | "STAGING" | "RUNNING" => State::Running,
+        "PROVISIONING" | "STAGING" | "RUNNING" => InstanceState::Running,
         // TERMINATED is a machine that was stopped, and may be started again.
-        _ => State::Other,
+        _ => InstanceState::Other,
     };
     let addresses = |card: &Value| {
         let outer = ip(card, "/ipv6AccessConfigs/0/externalIpv6");
         [ip(card, "/networkIP"), ip(card, "/ipv6Address"), outer].into_iter().flatten().collect::<Vec<_>>()
     };
-    Some(Machine { id, ips: items(instance, "/networkInterfaces").flat_map(addresses).collect(), state })
+    Some(CloudMachine { id, ips: items(instance, "/networkInterfaces").flat_map(addresses).collect(), state })
 }

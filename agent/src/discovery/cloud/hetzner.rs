@@ -6,8 +6,8 @@ use async_trait::async_trait;
 use serde_json::Value;
 
 use super::{
-    Api, Failure, Listing, METADATA, MOST_PAGES, Machine, OwnInstance, Provider, Request, State, accept,
-    base, bearer, endless, ip, items, read_json, secret_file, text,
+    Api, CloudMachine, CloudRequest, Failure, InstanceState, Listing, METADATA, MOST_PAGES, OwnInstance,
+    Provider, accept, base, bearer, endless, ip, items, read_json, secret_file, text,
 };
 use crate::config::{CloudSettings, Find};
 use crate::core::url_encoded;
@@ -27,7 +27,8 @@ impl Hetzner {
     async fn get(&self, api: &Api, what: &str, path: &str) -> Result<WebResponse, Failure> {
         let token = bearer(&secret_file(&self.settings).await?);
         let url = format!("{}/v1/{path}", base(&self.settings.endpoint, API));
-        api.send(&Request { secrets: vec![("authorization", &token)], ..Request::get(what, url) }).await
+        api.send(&CloudRequest { secrets: vec![("authorization", &token)], ..CloudRequest::get(what, url) })
+            .await
     }
 }
 
@@ -36,7 +37,7 @@ impl Provider for Hetzner {
     async fn own_instance(&mut self, api: &Api) -> Result<OwnInstance, Failure> {
         let base = base(&self.settings.metadata, METADATA);
         let url = format!("{base}/hetzner/v1/metadata/availability-zone");
-        let reply = api.ask(&Request::get("metadata", url)).await?;
+        let reply = api.ask(&CloudRequest::get("metadata", url)).await?;
         let zone = String::from_utf8_lossy(&reply.body).trim().to_owned();
         let plain = zone.len() <= 64 && zone.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
         Ok(OwnInstance::of((plain && !zone.is_empty()).then_some(zone)))
@@ -67,10 +68,10 @@ impl Provider for Hetzner {
     }
 }
 
-fn machine(server: &Value) -> Option<Machine> {
+fn machine(server: &Value) -> Option<CloudMachine> {
     let state = match text(server, "/status")? {
-        "running" | "starting" | "initializing" => State::Running,
-        _ => State::Other,
+        "running" | "starting" | "initializing" => InstanceState::Running,
+        _ => InstanceState::Other,
     };
     let mut ips: Vec<_> = items(server, "/private_net").filter_map(|net| ip(net, "/ip")).collect();
     if ips.is_empty() {
@@ -79,5 +80,5 @@ fn machine(server: &Value) -> Option<Machine> {
     // A server has a network of IPv6, and takes the first address of it.
     let six = text(server, "/public_net/ipv6/ip").and_then(|net| net.split('/').next());
     ips.extend(six.and_then(|net| format!("{net}1").parse::<IpAddr>().ok()));
-    Some(Machine { id: server.pointer("/id")?.as_u64()?.to_string(), ips, state })
+    Some(CloudMachine { id: server.pointer("/id")?.as_u64()?.to_string(), ips, state })
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use super::{Machine, State};
+use super::{CloudMachine, InstanceState};
 
 /// How many missing machines are looked up by id in one round.
 const MOST_MISSING: usize = 8;
@@ -30,18 +30,18 @@ impl Machines {
     }
 
     /// Adds a list. Returns the addresses of the machines that run.
-    pub(super) fn take(&mut self, listed: &[Machine]) -> Vec<IpAddr> {
+    pub(super) fn take(&mut self, listed: &[CloudMachine]) -> Vec<IpAddr> {
         let mut running = Vec::new();
         self.held.clear();
         for machine in listed {
-            if machine.state == State::Gone {
+            if machine.state == InstanceState::Gone {
                 let ips = self.known.remove(&machine.id).unwrap_or_default();
                 let words = format!("{}: {} is terminated", self.word, machine.id);
                 self.mark_dead(ips.into_iter().chain(machine.ips.iter().copied()), &words);
                 continue;
             }
             self.held.extend(&machine.ips);
-            if machine.state == State::Running {
+            if machine.state == InstanceState::Running {
                 running.extend(&machine.ips);
             }
             // A machine that is ending may be listed without its addresses. The earlier ones are still
@@ -56,7 +56,7 @@ impl Machines {
     }
 
     /// Some of the known machines that are no longer listed, in turn.
-    pub(super) fn missing(&mut self, listed: &[Machine]) -> Vec<String> {
+    pub(super) fn missing(&mut self, listed: &[CloudMachine]) -> Vec<String> {
         let listed: BTreeSet<&str> = listed.iter().map(|machine| machine.id.as_str()).collect();
         let missing = || self.known.keys().filter(|id| !listed.contains(id.as_str()));
         let after = missing().filter(|id| **id > self.asked);
@@ -99,32 +99,39 @@ mod tests {
         IpAddr::from([10, 0, (n >> 8) as u8, n as u8])
     }
 
-    fn machine(id: &str, n: u16, state: State) -> Machine {
-        Machine { id: id.to_owned(), ips: vec![ip(n)], state }
+    fn machine(id: &str, n: u16, state: InstanceState) -> CloudMachine {
+        CloudMachine { id: id.to_owned(), ips: vec![ip(n)], state }
     }
 
-    fn bare(id: &str, state: State) -> Machine {
-        Machine { id: id.to_owned(), ips: Vec::new(), state }
+    fn bare(id: &str, state: InstanceState) -> CloudMachine {
+        CloudMachine { id: id.to_owned(), ips: Vec::new(), state }
     }
 
     #[test]
     fn an_address_is_a_dead_machines_until_any_other_has_it() {
         let mut machines = Machines::of("aws");
-        let first =
-            [machine("a", 1, State::Running), machine("b", 2, State::Other), machine("c", 3, State::Running)];
+        let first = [
+            machine("a", 1, InstanceState::Running),
+            machine("b", 2, InstanceState::Other),
+            machine("c", 3, InstanceState::Running),
+        ];
         assert_eq!(machines.take(&first), [ip(1), ip(3)]);
         // `a` is on its way out and has no address any more in the list; nobody is gone yet.
-        let ending = [bare("a", State::Other), bare("b", State::Gone), machine("c", 3, State::Running)];
+        let ending = [
+            bare("a", InstanceState::Other),
+            bare("b", InstanceState::Gone),
+            machine("c", 3, InstanceState::Running),
+        ];
         machines.take(&ending);
         assert_eq!(
             machines.dead.keys().copied().collect::<Vec<_>>(),
             [ip(2)],
             "one that never ran is known, too"
         );
-        machines.take(&[bare("a", State::Gone), machine("c", 3, State::Running)]);
+        machines.take(&[bare("a", InstanceState::Gone), machine("c", 3, InstanceState::Running)]);
         assert_eq!(machines.dead[&ip(1)], "aws: a is terminated");
         // A stopped machine has the address now: it may be started.
-        machines.take(&[machine("d", 1, State::Other), machine("c", 3, State::Running)]);
+        machines.take(&[machine("d", 1, InstanceState::Other), machine("c", 3, InstanceState::Running)]);
         assert_eq!(machines.dead.keys().copied().collect::<Vec<_>>(), [ip(2)]);
         assert_eq!(machines.held, [ip(1), ip(3)]);
     }
@@ -132,7 +139,8 @@ mod tests {
     #[test]
     fn those_that_are_missing_are_asked_for_in_turn() {
         let mut machines = Machines::of("gcp");
-        let all: Vec<Machine> = (0..12).map(|n| machine(&format!("m{n:02}"), n, State::Running)).collect();
+        let all: Vec<CloudMachine> =
+            (0..12).map(|n| machine(&format!("m{n:02}"), n, InstanceState::Running)).collect();
         machines.take(&all);
         machines.take(&all[..1]);
         let one = machines.missing(&all[..1]);
@@ -149,14 +157,15 @@ mod tests {
     #[test]
     fn memory_is_bounded_and_a_known_machine_that_moves_is_known_at_its_new_address() {
         let mut machines = Machines::of("aws");
-        let many: Vec<Machine> =
-            (0..2_000).map(|n| machine(&format!("m{n:04}"), n, State::Running)).collect();
+        let many: Vec<CloudMachine> =
+            (0..2_000).map(|n| machine(&format!("m{n:04}"), n, InstanceState::Running)).collect();
         machines.take(&many);
         assert_eq!(machines.known.len(), MOST_KNOWN);
-        machines.take(&[machine("m0000", 5_000, State::Running)]);
-        machines.take(&[bare("m0000", State::Gone)]);
+        machines.take(&[machine("m0000", 5_000, InstanceState::Running)]);
+        machines.take(&[bare("m0000", InstanceState::Gone)]);
         assert_eq!(machines.dead.keys().copied().collect::<Vec<_>>(), [ip(5_000)]);
-        let gone: Vec<Machine> = (0..2_000).map(|n| machine(&format!("m{n:04}"), n, State::Gone)).collect();
+        let gone: Vec<CloudMachine> =
+            (0..2_000).map(|n| machine(&format!("m{n:04}"), n, InstanceState::Gone)).collect();
         machines.take(&gone);
         assert_eq!(machines.dead.len(), MOST_KNOWN);
     }

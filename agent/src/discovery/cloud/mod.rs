@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::{
-    Api, CachedToken, METADATA, MOST_PAGES, Request, accept, base, bearer, endless, error_text, ip,
+    Api, CachedToken, CloudRequest, METADATA, MOST_PAGES, accept, base, bearer, endless, error_text, ip,
     is_host_part, items, next_page, read_json, secret_file, text,
 };
 use async_trait::async_trait;
@@ -70,7 +70,7 @@ pub fn wall() -> i64 {
 
 /// The state of a machine in a cloud.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
+enum InstanceState {
     /// It runs, or is on its way.
     Running,
     /// It no longer exists. Its id is never used again.
@@ -80,10 +80,10 @@ enum State {
 }
 
 #[derive(Debug, Clone)]
-struct Machine {
+struct CloudMachine {
     id: String,
     ips: Vec<IpAddr>,
-    state: State,
+    state: InstanceState,
 }
 
 /// What the metadata service says.
@@ -103,7 +103,7 @@ impl OwnInstance {
 
 #[derive(Debug, Clone)]
 struct Listing {
-    machines: Vec<Machine>,
+    machines: Vec<CloudMachine>,
     /// The largest size of the group, if it has one. After a failure it is unknown.
     group_max: Result<Option<u32>, Failure>,
 }

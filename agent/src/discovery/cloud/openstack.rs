@@ -8,8 +8,8 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::{
-    Api, CachedToken, Failure, Listing, METADATA, MOST_PAGES, Machine, OwnInstance, Provider, Request, State,
-    accept, base, endless, ip, items, read_json, secret_file, text,
+    Api, CachedToken, CloudMachine, CloudRequest, Failure, InstanceState, Listing, METADATA, MOST_PAGES,
+    OwnInstance, Provider, accept, base, endless, ip, items, read_json, secret_file, text,
 };
 use crate::config::{CloudSettings, Find};
 use crate::core::{Secret, url_encoded};
@@ -40,11 +40,11 @@ impl OpenStack {
         let body = json!({ "auth": { "identity": identity } });
         let what = "keystone";
         let reply = api
-            .ask(&Request {
+            .ask(&CloudRequest {
                 method: Method::POST,
                 headers: vec![("content-type", "application/json"), ("accept", "application/json")],
                 body: Some(body.to_string().into_bytes()),
-                ..Request::get(what, format!("{}/auth/tokens", base(&self.settings.endpoint, "")))
+                ..CloudRequest::get(what, format!("{}/auth/tokens", base(&self.settings.endpoint, "")))
             })
             .await?;
         let token = reply.header("x-subject-token").ok_or_else(|| Failure::new("keystone gave no token"))?;
@@ -73,8 +73,10 @@ impl OpenStack {
         let mut again = true;
         loop {
             let token = self.token(api).await?;
-            let request =
-                Request { secrets: vec![("x-auth-token", &token)], ..Request::get(what, url(&self.nova)) };
+            let request = CloudRequest {
+                secrets: vec![("x-auth-token", &token)],
+                ..CloudRequest::get(what, url(&self.nova))
+            };
             let reply = api.send(&request).await?;
             if reply.status != 401 || !again {
                 return Ok(reply);
@@ -89,7 +91,7 @@ impl OpenStack {
 impl Provider for OpenStack {
     async fn own_instance(&mut self, api: &Api) -> Result<OwnInstance, Failure> {
         let url = format!("{}/openstack/latest/meta_data.json", base(&self.settings.metadata, METADATA));
-        let json = api.json(&Request::get("metadata", url)).await?;
+        let json = api.json(&CloudRequest::get("metadata", url)).await?;
         Ok(OwnInstance::of(text(&json, "/availability_zone").map(str::to_owned)))
     }
 
@@ -128,15 +130,15 @@ impl Provider for OpenStack {
     }
 }
 
-fn machine(server: &Value) -> Option<Machine> {
+fn machine(server: &Value) -> Option<CloudMachine> {
     let state = match text(server, "/status")? {
-        "ACTIVE" | "BUILD" | "REBOOT" | "HARD_REBOOT" => State::Running,
-        "DELETED" => State::Gone,
-        _ => State::Other,
+        "ACTIVE" | "BUILD" | "REBOOT" | "HARD_REBOOT" => InstanceState::Running,
+        "DELETED" => InstanceState::Gone,
+        _ => InstanceState::Other,
     };
     let nets = server.get("addresses").and_then(Value::as_object).into_iter().flatten();
     let addresses = nets.flat_map(|(_, addresses)| addresses.as_array().into_iter().flatten());
     let fixed = addresses.filter(|address| text(address, "/OS-EXT-IPS:type") != Some("floating"));
     let ips = fixed.filter_map(|address| ip(address, "/addr")).collect();
-    Some(Machine { id: text(server, "/id")?.to_owned(), ips, state })
+    Some(CloudMachine { id: text(server, "/id")?.to_owned(), ips, state })
 }

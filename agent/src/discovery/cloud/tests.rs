@@ -134,7 +134,7 @@ async fn aws_gives_the_group_page_by_page_signed_with_its_largest_size() {
             .map(|name| (*name, seen.header(name).unwrap()))
             .collect();
         let signer =
-            sigv4::Signer { key_id: "AKIDEXAMPLE", secret: &secret, region: "eu-west-1", service, unix: NOW };
+            sigv4::RequestSigner { key_id: "AKIDEXAMPLE", secret: &secret, region: "eu-west-1", service, unix: NOW };
         let signed = sigv4::SignedRequest {
             method: "POST",
             path: "/",

@@ -33,7 +33,7 @@ impl Real {
                 Outcome::Done
             }
             Act::AskMembers { address, ca } => {
-                let (password, newest) = (&self.k3s.passwords.server, self.k3s.lasting());
+                let (password, newest) = (&self.k3s.passwords.server, self.k3s.permanent());
                 let is_ours = |shown: &CaHash| {
                     *shown == ca || newest.is_some_and(|kept| kept.is_of(&ca) && kept.has(shown))
                 };

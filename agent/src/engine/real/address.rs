@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::Real;
-use super::desk::Group;
-use super::floating::{Keeper, Who};
+use super::floating::{AddressCandidate, LeaseAccess};
+use super::lease_relay::ApiMachines;
 use super::survey::Surveyor;
 use crate::core::lock;
 use crate::decide::{AddressSeen, Observed};
@@ -16,7 +16,7 @@ use crate::ledger::Data;
 impl Real {
     /// Looks at what this machine does for the address. Whoever works for it beside the loop, or answers balancers, learns which servers
     /// there are.
-    pub(super) fn look_at_address(
+    pub(super) fn observe_address(
         &mut self,
         seen: &Observed,
         surveyor: &Surveyor,
@@ -26,9 +26,9 @@ impl Real {
         self.floating.learn(if members.is_empty() { seen.servers() } else { members.clone() });
         let balancers = seen.peers.peers.values().filter(|peer| peer.claim.balances);
         let balancers = balancers.map(|peer| peer.claim.address).collect();
-        let group = Group { servers: self.floating.servers(), balancers };
-        self.floating.desk.open(Some(surveyor).filter(|_| seen.serves()), group);
-        let asked = self.floating.desk.asked();
+        let group = ApiMachines { servers: self.floating.servers(), balancers };
+        self.floating.relay.open(Some(surveyor).filter(|_| seen.serves()), group);
+        let asked = self.floating.relay.asked();
         if let Some(holder) = &asked {
             self.floating.hears(holder);
         }
@@ -41,13 +41,13 @@ impl Real {
     pub(super) fn hold_address(&mut self, may: bool) -> Outcome {
         let balances = self.settings.balances && lock(&self.ledger).record().data == Data::None;
         let keeper = if balances {
-            Keeper::Balancer(self.floating.applicant.clone())
+            LeaseAccess::Balancer(self.floating.relay_client.clone())
         } else {
-            Keeper::Server(self.surveyor())
+            LeaseAccess::Server(self.surveyor())
         };
         self.floating.keep(
             may,
-            &Who {
+            &AddressCandidate {
                 id: self.node.id.as_str().to_owned(),
                 own: self.node.address,
                 http: Arc::clone(&self.http),

@@ -163,8 +163,8 @@ fn judged(plan: &HostPlan, short: Vec<Why>) -> HostSeen {
 /// Faults that keep a new machine out, and of which a machine with data is only warned.
 fn told_to_members(plan: &HostPlan, wanted: &HostWanted) -> Vec<Why> {
     let keeps_out = |name: &str| row(name).is_some_and(|row| row.blocks == Blocks::Everything);
-    let told = |finding: &&host::Finding| {
-        wanted.k3s_runs && keeps_out(&finding.row) && finding.verdict == host::Verdict::Missing
+    let told = |finding: &&host::HostFinding| {
+        wanted.k3s_runs && keeps_out(&finding.row) && finding.verdict == host::HostVerdict::Missing
     };
     plan.findings.iter().filter(told).map(|finding| finding.why.clone()).collect()
 }

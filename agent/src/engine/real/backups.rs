@@ -8,25 +8,25 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
 use super::SharedLedger;
-use super::beside::Looks;
+use super::tasks::Periodic;
 use crate::backup::dir::proven;
 use crate::backup::exchange;
 use crate::backup::rule::{self, BackupHolder};
 use crate::backup::store::{Store, StoreError};
 use crate::backup::{BackupDir, BackupMaker, Finder, Reason, drill};
-use crate::config::{Backups as Wanted, Settings};
+use crate::config::{BackupSettings as Wanted, Settings};
 use crate::core::{ClusterId, Known, NodeId, Rule, Why, lock};
 use crate::edge::http::Http;
 use crate::edge::serve::HttpServer;
 use crate::edge::systemd::Init;
 use crate::edge::{clock, fs};
-use crate::founding::{Backed, Certificate};
-use crate::gossip::{BackupSaid, Claim, PeerView};
+use crate::founding::{Certificate, NewestBackup};
+use crate::gossip::{BackupClaim, Claim, PeerView};
 use crate::host::HELD_BY_K3S;
 use crate::report::StatusBackup;
 
 /// How often it is looked whether something is due.
-const LOOKS: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long this server must have served before it makes one: a cluster that was founded a moment ago has nothing to lose.
 const SETTLED: Duration = Duration::from_secs(600);
 /// The pause after a failure. Another server steps in sooner.
@@ -40,12 +40,12 @@ const SAYS: Duration = Duration::from_secs(60);
 
 /// The backups of this machine, and whoever works for them: nobody on a machine with a worker token, which opens none.
 pub(super) struct Backups {
-    keeper: Option<Arc<Keeper>>,
-    looks: Looks,
+    keeper: Option<Arc<BackupWorker>>,
+    periodic: Periodic,
     served: Option<HttpServer>,
 }
 
-struct Keeper {
+struct BackupWorker {
     wanted: Wanted,
     maker: BackupMaker,
     name: String,
@@ -59,11 +59,11 @@ struct Keeper {
     ledger: SharedLedger,
     view: watch::Receiver<Arc<PeerView>>,
     wake: Arc<Notify>,
-    state: Mutex<State>,
+    state: Mutex<BackupState>,
 }
 
 #[derive(Default)]
-struct State {
+struct BackupState {
     /// What this machine says of itself, and since when it has served.
     own: Option<Claim>,
     serves_since: Option<Duration>,
@@ -76,7 +76,7 @@ struct State {
     /// The same for the store.
     unstored: Option<(Duration, Why)>,
     /// What the store said when it was asked last.
-    asked: Option<(Duration, Known<Backed>)>,
+    asked: Option<(Duration, Known<NewestBackup>)>,
     /// Why the store was not told that this cluster serves.
     unsaid: Option<Why>,
     /// When this machine last brought a backup back in its sandbox, and why it did not the last time.
@@ -102,9 +102,9 @@ impl Backups {
         let backup_dir = BackupDir::new(&settings.state_dir);
         let key = settings.backup_key();
         let (Some(key), Some(maker)) = (key, BackupMaker::new(settings, name)) else {
-            return Self { keeper: None, looks: Looks::default(), served: Some(served) };
+            return Self { keeper: None, periodic: Periodic::default(), served: Some(served) };
         };
-        let keeper = Arc::new(Keeper {
+        let keeper = Arc::new(BackupWorker {
             wanted: settings.backups.clone(),
             maker,
             name: name.to_owned(),
@@ -117,15 +117,18 @@ impl Backups {
             ledger: Arc::clone(ledger),
             view,
             wake: Arc::clone(wake),
-            state: Mutex::new(State { drilled: last_good(&settings.state_dir), ..State::default() }),
+            state: Mutex::new(BackupState {
+                drilled: last_good(&settings.state_dir),
+                ..BackupState::default()
+            }),
         });
-        let mut looks = Looks::default();
-        looks.keep(true, || Arc::clone(&keeper).run());
-        Self { keeper: Some(keeper), looks, served: Some(served) }
+        let mut periodic = Periodic::default();
+        periodic.keep(true, || Arc::clone(&keeper).run());
+        Self { keeper: Some(keeper), periodic, served: Some(served) }
     }
 
     /// What this machine's claim says of them: none when they are off.
-    pub(super) fn said(&self) -> Option<BackupSaid> {
+    pub(super) fn said(&self) -> Option<BackupClaim> {
         self.keeper.as_ref().filter(|keeper| keeper.wanted.on).map(|keeper| keeper.said())
     }
 
@@ -135,7 +138,7 @@ impl Backups {
     }
 
     /// Whether the store has backups of a cluster that this machine does not know.
-    pub(super) fn found(&self) -> Known<Backed> {
+    pub(super) fn found(&self) -> Known<NewestBackup> {
         let Some(keeper) = &self.keeper else { return Known::Absent };
         if keeper.settings.k3s.datastore.is_some() {
             // The database itself tells whether there was a cluster.
@@ -171,7 +174,7 @@ impl Backups {
         let claims =
             view.peers.values().filter(|peer| peer.live).map(|peer| &*peer.claim).chain(own.as_ref());
         let held = claims.filter(|claim| claim.is_of(&cluster));
-        let held: Vec<(i64, &BackupSaid, &str)> = held
+        let held: Vec<(i64, &BackupClaim, &str)> = held
             .filter_map(|claim| {
                 let said = claim.backup.as_ref()?;
                 Some((rule::made_at(&said.newest)?, said, claim.name.as_str()))
@@ -210,7 +213,7 @@ impl Backups {
 
     /// Ends the work.
     pub(super) fn stop(&mut self) {
-        self.looks.stop();
+        self.periodic.stop();
         self.served = None;
     }
 }
@@ -233,7 +236,7 @@ fn unsaid(cause: &str) -> Why {
     Why::new(Rule::BackupNotStored, detail, next)
 }
 
-impl Keeper {
+impl BackupWorker {
     async fn run(self: Arc<Self>) {
         tokio::join!(self.work(), self.write_heartbeat());
     }
@@ -254,7 +257,7 @@ impl Keeper {
                 (None, Some(store)) => self.ask(&store).await,
                 (None, None) => {}
             }
-            tokio::time::sleep(LOOKS).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 
@@ -334,17 +337,17 @@ impl Keeper {
         Some((id.clone(), places.collect()))
     }
 
-    fn said(&self) -> BackupSaid {
+    fn said(&self) -> BackupClaim {
         let newest = lock(&self.state).newest.clone().unwrap_or_default();
         let stored = !newest.is_empty() && self.finder.backup_dir.is_stored(&newest);
         let (drilled, proven) = lock(&self.state).drilled.clone().unzip();
-        BackupSaid { newest, stored, drilled, proven }
+        BackupClaim { newest, stored, drilled, proven }
     }
 
     /// Whether there was a cluster of this name and token.
     async fn ask(&self, store: &Store) {
         let now = clock::since_boot();
-        let fresh = |(at, _): &(Duration, Known<Backed>)| now.saturating_sub(*at) < ASKS;
+        let fresh = |(at, _): &(Duration, Known<NewestBackup>)| now.saturating_sub(*at) < ASKS;
         if lock(&self.state).asked.as_ref().is_some_and(fresh) {
             return;
         }
@@ -361,13 +364,13 @@ impl Keeper {
         self.wake.notify_one();
     }
 
-    async fn newest(&self, store: &Store) -> Result<Option<Backed>, StoreError> {
+    async fn newest(&self, store: &Store) -> Result<Option<NewestBackup>, StoreError> {
         let Some(newest) = store.list().await?.pop() else { return Ok(None) };
         let about = store.about(&newest).await?;
         // Only new machines that act on the silence need it.
         let silent_for =
             if self.restores() { store.heartbeat_age(about.taken_unix).await? } else { Known::Absent };
-        Ok(Some(Backed { id: newest.id, era: about.era, silent_for }))
+        Ok(Some(NewestBackup { id: newest.id, era: about.era, silent_for }))
     }
 
     /// Whether new machines bring a silent cluster back by themselves.
@@ -395,7 +398,7 @@ impl Keeper {
                     self.wake.notify_one();
                 }
             }
-            tokio::time::sleep(LOOKS).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 
@@ -438,7 +441,7 @@ impl Keeper {
     }
 
     async fn turn(&self, certificate: &Certificate) {
-        self.look(&certificate.cluster_id);
+        self.refresh(&certificate.cluster_id);
         let (now, unix) = (clock::since_boot(), clock::wall_seconds());
         let (me, settled, k3s) = {
             let state = lock(&self.state);
@@ -467,11 +470,11 @@ impl Keeper {
             tracing::warn!(rule = %why.rule, "{}", why.detail);
             (clock::since_boot(), why)
         });
-        self.look(&certificate.cluster_id);
+        self.refresh(&certificate.cluster_id);
     }
 
     /// Looks up the newest one here when the shelf has changed: `muster backup now` puts some there, too.
-    fn look(&self, cluster: &ClusterId) {
+    fn refresh(&self, cluster: &ClusterId) {
         let backup_dir = &self.finder.backup_dir;
         let names = backup_dir.names();
         if lock(&self.state).names == names {

@@ -7,10 +7,10 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use super::Real;
-use super::beside::Looks;
+use super::tasks::Periodic;
 use crate::config::DatastoreSettings;
 use crate::core::{ClusterId, Known, Secret, chain, lock};
-use crate::database::{self, DatabaseSeen, Founder, Place};
+use crate::database::{self, DatabaseAddress, DatabaseSeen, Founder};
 use crate::decide::{Observed, bar, cluster_of, complete_by_database};
 use crate::edge::{clock, fs};
 use crate::engine::Outcome;
@@ -90,7 +90,7 @@ pub(super) struct Database {
     latest: Latest,
     revision: Arc<Mutex<Revision>>,
     file: PathBuf,
-    looks: Looks,
+    periodic: Periodic,
     /// The cluster that this machine knew at the last look.
     known: Option<ClusterId>,
 }
@@ -99,7 +99,7 @@ impl Database {
     pub(super) fn new(settings: Option<DatastoreSettings>, token: Secret, state_dir: &Path) -> Self {
         let file = state_dir.join("datastore-revision");
         let (latest, revision) = (Arc::default(), Arc::default());
-        Self { settings, token, latest, revision, file, looks: Looks::default(), known: None }
+        Self { settings, token, latest, revision, file, periodic: Periodic::default(), known: None }
     }
 
     /// Whether there is one.
@@ -110,13 +110,13 @@ impl Database {
     /// Looks at it while this machine is or may become a server.
     pub(super) fn keep(&mut self, wanted: bool, wake: &Arc<Notify>) {
         let Some(settings) = &self.settings else { return };
-        let ended = self.looks.keep(wanted, || {
+        let ended = self.periodic.keep(wanted, || {
             let (settings, token) = (settings.clone(), self.token.clone());
             let (latest, wake) = (Arc::clone(&self.latest), Arc::clone(wake));
             let revision = Arc::clone(&self.revision);
             async move {
                 loop {
-                    let mut seen = look(&settings, &token).await;
+                    let mut seen = connect_and_inspect(&settings, &token).await;
                     if let Known::Yes(seen) = &mut seen {
                         lock(&revision).compare(seen);
                     }
@@ -165,7 +165,7 @@ impl Database {
         let seen = self.seen(now);
         Some(StatusDatastore {
             address: settings.address(),
-            answers: self.looks.go_on().then(|| seen.yes().is_some()),
+            answers: self.periodic.go_on().then(|| seen.yes().is_some()),
             release: seen.yes().map(|seen| seen.release.clone()).filter(|release| !release.is_empty()),
             backed_up_unix: seen.yes().and_then(|seen| seen.backed_up_unix),
             backup_within_seconds: settings.backup_within.as_secs(),
@@ -184,7 +184,8 @@ impl Database {
             return Known::Unknown(unread);
         }
         let held = database::hold(&place, me).await;
-        *lock(&self.latest) = Some((clock::since_boot(), database::look(&place, self.token.expose()).await));
+        *lock(&self.latest) =
+            Some((clock::since_boot(), database::inspect(&place, self.token.expose()).await));
         held
     }
 
@@ -214,7 +215,7 @@ impl Database {
             Ok(place) => {
                 let freed = database::free(&place, me).await;
                 *lock(&self.latest) =
-                    Some((clock::since_boot(), database::look(&place, self.token.expose()).await));
+                    Some((clock::since_boot(), database::inspect(&place, self.token.expose()).await));
                 freed
             }
             Err(cause) => Known::unknown("the database", cause),
@@ -222,12 +223,12 @@ impl Database {
     }
 
     /// How it is reached, with the password as it is now.
-    pub(super) fn place(&self) -> Result<Place, String> {
+    pub(super) fn place(&self) -> Result<DatabaseAddress, String> {
         self.settings.as_ref().map_or_else(|| Err("none is configured".to_owned()), DatastoreSettings::place)
     }
 
     pub(super) fn stop(&mut self) {
-        self.looks.stop();
+        self.periodic.stop();
     }
 }
 
@@ -251,7 +252,7 @@ impl Real {
     }
 
     /// Completes a look by what is known of the database, and tells the gate of k3s whether it is the right one.
-    pub(super) fn look_at_database(&mut self, seen: &mut Observed) {
+    pub(super) fn observe_database(&mut self, seen: &mut Observed) {
         if !self.database.is_used() {
             return;
         }
@@ -270,9 +271,9 @@ impl Real {
     }
 }
 
-async fn look(settings: &DatastoreSettings, token: &Secret) -> Known<DatabaseSeen> {
+async fn connect_and_inspect(settings: &DatastoreSettings, token: &Secret) -> Known<DatabaseSeen> {
     match settings.place() {
-        Ok(place) => database::look(&place, token.expose()).await,
+        Ok(place) => database::inspect(&place, token.expose()).await,
         Err(cause) => Known::unknown("the database", cause),
     }
 }

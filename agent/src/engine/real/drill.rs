@@ -11,7 +11,7 @@ use crate::engine::requests;
 use crate::k3s::K3sRole;
 
 /// How often the agent looks whether a drill was asked for.
-const LOOKS: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Waits until a drill is asked for; for ever while one runs, because the plan's deadlines time that.
 pub(super) async fn begins(run_dir: &Path) {
@@ -20,7 +20,7 @@ pub(super) async fn begins(run_dir: &Path) {
         return std::future::pending().await;
     }
     while fs::known_there(&path).yes().is_none() {
-        tokio::time::sleep(LOOKS).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 

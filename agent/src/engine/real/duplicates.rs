@@ -9,7 +9,7 @@ use crate::core::{Rule, Why};
 use crate::edge::fs;
 use crate::gossip::{Peer, PeerView};
 use crate::host::{Tree, container};
-use crate::identity::hashes::Shared;
+use crate::identity::hashes::UniqueFact;
 use crate::identity::{Fingerprint, IdentityHashKey, IdentityHashes};
 
 /// This machine's identity hashes, and what was said of other machines that have the same ones.
@@ -24,7 +24,7 @@ impl Duplicates {
     }
 
     /// What is shared now. New reasons are logged once.
-    pub(super) fn look(&mut self, address: IpAddr, view: &PeerView) -> Vec<Why> {
+    pub(super) fn detect(&mut self, address: IpAddr, view: &PeerView) -> Vec<Why> {
         let shared = duplicates(&self.hashes, address, view);
         for why in shared.iter().filter(|why| !self.said.contains(why)) {
             tracing::warn!(rule = %why.rule, "{}: {}", why.detail, why.next);
@@ -50,23 +50,23 @@ fn hashes(settings: &Settings, interface: &str) -> IdentityHashes {
 fn duplicates(own: &IdentityHashes, address: IpAddr, view: &PeerView) -> Vec<Why> {
     let others = view.peers.values().filter(|peer| peer.live && peer.claim.address != address);
     let shared = own.shared(others.map(|peer| (peer.claim.name.as_str(), &peer.claim.identity_hashes)));
-    let reason = |(what, names): (Shared, Vec<&str>)| {
+    let reason = |(what, names): (UniqueFact, Vec<&str>)| {
         let with = names.join(", ");
         match what {
-            Shared::MachineId => Why::new(
+            UniqueFact::MachineId => Why::new(
                 Rule::MachineIdShared,
                 format!(
                     "{with} has the machine-id of this machine: one was copied from the other, or both from one image"
                 ),
                 "empty it in the image: new machines then differ. Leave it on a machine that is in a cluster: with another one it loses its place there",
             ),
-            Shared::ProductUuid => Why::new(
+            UniqueFact::ProductUuid => Why::new(
                 Rule::ProductUuidShared,
                 format!("{with} has the same hardware UUID as this machine"),
                 "give the copied virtual machine a UUID of its own. While the machine-ids differ, nothing \
                  else is needed",
             ),
-            Shared::HardwareAddress => Why::new(
+            UniqueFact::HardwareAddress => Why::new(
                 Rule::HardwareAddressShared,
                 format!("{with} has the same hardware address as this machine"),
                 "give each machine one of its own: otherwise they lose packets in a common network",

@@ -31,7 +31,7 @@ impl Real {
     /// The members, asked anew. This server's own etcd must be healthy: only then there is a quorum at this moment. Who counts as living
     /// must answer now, too: an agent that has just started takes others' word for whom it hears.
     async fn quorum_now(&self) -> Known<Quorum> {
-        let facts = self.k3s.look_now().await;
+        let facts = self.k3s.probe_now().await;
         let live = match &facts.live {
             Known::Yes(live) => live,
             Known::Absent => return Known::Absent,

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
 
-use super::beside::Job;
-use crate::config::{K3sSettings, Source};
+use super::tasks::Job;
+use crate::config::{BinarySource, K3sSettings};
 use crate::core::{Why, chain};
 use crate::decide::Binary;
 use crate::edge::clock;
 use crate::edge::fs::{self, FsError};
 use crate::k3s::Paths;
-use crate::k3s::fetch::{self, AskVersion, Progress, RunIt, Wanted};
+use crate::k3s::fetch::{self, AskVersion, Progress, RunBinary, WantedBinary};
 use crate::k3s::kept;
 use crate::k3s::release::Arch;
 use crate::k3s::upgrade::Aim;
@@ -71,10 +71,14 @@ impl Fetch {
 
     /// The release with which k3s starts here next, given the one that is installed; none while nobody can know it. A file that brings k3s may
     /// have any.
-    pub(super) fn release<'a>(&'a self, installed: Option<&'a str>, sources: &[Source]) -> Option<&'a str> {
-        let brings = |source: &Source| match source {
-            Source::Path(path) => !fs::known_there(path).is_absent(),
-            Source::Url(_) => false,
+    pub(super) fn release<'a>(
+        &'a self,
+        installed: Option<&'a str>,
+        sources: &[BinarySource],
+    ) -> Option<&'a str> {
+        let brings = |source: &BinarySource| match source {
+            BinarySource::Path(path) => !fs::known_there(path).is_absent(),
+            BinarySource::Url(_) => false,
         };
         match &self.aim {
             Some(Aim::Have(version) | Aim::Prepare(version)) => Some(version),
@@ -159,14 +163,14 @@ impl Fetch {
         }
         self.version.clone_from(&k3s.version);
         self.binary = Binary::Fetching { progress: "looking at the sources".to_owned() };
-        let beside = matches!(self.aim, Some(Aim::Prepare(_)));
-        let place = if beside { kept::path(&paths.binary, &k3s.version) } else { paths.binary.clone() };
+        let staged = matches!(self.aim, Some(Aim::Prepare(_)));
+        let place = if staged { kept::path(&paths.binary, &k3s.version) } else { paths.binary.clone() };
         let (target, held) = (place, paths.state_dir.join("k3s-install.lock"));
         let progress = self.progress.clone();
         let (wanted, binary, data_dir) = (k3s.version.clone(), target.clone(), paths.data_dir.clone());
         let before = move || {
             // It was verified before it got its name.
-            if beside {
+            if staged {
                 return Ok(fs::known_there(&binary).yes().is_some());
             }
             if kept::put_back(&binary, &data_dir, &wanted)? {
@@ -179,8 +183,8 @@ impl Fetch {
         self.job.begin(&self.wake, async move {
             match tokio::task::spawn_blocking(before).await {
                 Ok(Ok(true)) => {
-                    RunIt.relabel(&target).await;
-                    tracing::info!(version = %k3s.version, beside, "this k3s was here already");
+                    RunBinary.relabel(&target).await;
+                    tracing::info!(version = %k3s.version, beside = staged, "this k3s was here already");
                     return Ok(k3s.version);
                 }
                 Ok(Ok(false)) => {}
@@ -188,9 +192,9 @@ impl Fetch {
                 Err(error) => return Err(error.to_string()),
             }
             let arch = Arch::here().ok_or("k3s is not released for this machine's processor")?;
-            let wanted = Wanted { settings: &k3s, any_here, target: &target, lock: &held, arch };
+            let wanted = WantedBinary { settings: &k3s, any_here, target: &target, lock: &held, arch };
             let installed =
-                fetch::install(&wanted, &RunIt, &progress).await.map_err(|error| error.to_string())?;
+                fetch::install(&wanted, &RunBinary, &progress).await.map_err(|error| error.to_string())?;
             tracing::info!(?installed, "k3s binary in place");
             Ok(installed.version().to_owned())
         });
@@ -227,7 +231,7 @@ mod tests {
         fetch.aim(Aim::First("v1.36.3+k3s1".into()));
         let here = tempfile::tempdir().unwrap();
         let file = here.path().join("k3s");
-        let sources = [Source::Path(file.clone()), Source::Url("https://example.org".into())];
+        let sources = [BinarySource::Path(file.clone()), BinarySource::Url("https://example.org".into())];
         assert_eq!(fetch.release(None, &sources), Some("v1.36.3+k3s1"));
         fs::write_atomic(&file, b"k3s", 0o755).unwrap();
         assert_eq!(fetch.release(None, &sources), None);

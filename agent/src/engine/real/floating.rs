@@ -11,9 +11,9 @@ use std::time::Duration;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinHandle;
 
-use super::desk::{Applicant, Desk};
+use super::api_proxy::{ApiProxy, HealthChecker};
+use super::lease_relay::{LeaseRelay, RelayClient};
 use super::programs::{self, Programs};
-use super::spread::{Onlooker, Spread};
 use super::survey::Surveyor;
 use crate::config::{Engine, Settings};
 use crate::core::{Known, Rule, Why, lock};
@@ -24,11 +24,11 @@ use crate::edge::http::Http;
 use crate::edge::neighbour::Hardware;
 use crate::edge::systemd::Init;
 use crate::edge::{clock, netif};
-use crate::k3s::lease::{FLOATING, FLOATS, Memory};
+use crate::k3s::lease::{FLOATING, FLOATS, LeaseTracker};
 use crate::report::StatusFloating;
 
 /// How often the Lease is looked at.
-const LOOKS: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How often neighbours are told at first, and after how many looks again: switches forget.
 const TOLD: (u32, u32) = (6, 10);
 /// How long giving it back may take; afterwards the Lease runs out.
@@ -49,58 +49,58 @@ pub(super) struct Floating {
     page: u16,
     /// The servers of the cluster: they take the Lease back when k3s is gone here, and clients' connections.
     servers: watch::Sender<BTreeSet<IpAddr>>,
-    state: Arc<Mutex<State>>,
-    task: Option<Task>,
+    state: Arc<Mutex<FloatingState>>,
+    task: Option<FloatingTask>,
     /// What a balancer carries at its own address, whoever has the floating one.
-    own: Option<Own>,
+    own: Option<LocalProxy>,
     engine: Engine,
     init: Arc<dyn Init>,
     run_dir: PathBuf,
     /// Answers balancers on a server.
-    pub(super) desk: Arc<Desk>,
+    pub(super) relay: Arc<LeaseRelay>,
     /// Asks servers on a balancer.
-    pub(super) applicant: Applicant,
+    pub(super) relay_client: RelayClient,
 }
 
 /// Who carries connections at a balancer's own address.
-enum Own {
-    Muster(Spread),
+enum LocalProxy {
+    Muster(ApiProxy),
     Others(Programs),
 }
 
 /// The machine that may hold the address.
 #[derive(Clone)]
-pub(super) struct Who {
+pub(super) struct AddressCandidate {
     pub(super) id: String,
     pub(super) own: IpAddr,
     pub(super) http: Arc<Http>,
     pub(super) wake: Arc<Notify>,
-    pub(super) keeper: Keeper,
+    pub(super) keeper: LeaseAccess,
 }
 
 /// Who keeps the Lease for it.
 #[derive(Clone)]
-pub(super) enum Keeper {
+pub(super) enum LeaseAccess {
     /// Its own API.
     Server(Surveyor),
     /// The servers.
-    Balancer(Applicant),
+    Balancer(RelayClient),
 }
 
-struct Task {
+struct FloatingTask {
     stop: Option<oneshot::Sender<()>>,
     ended: JoinHandle<()>,
 }
 
 #[derive(Default)]
-struct State {
+struct FloatingState {
     holder: Option<(String, Duration)>,
     why: Option<Why>,
     /// Whether another machine had the address when this server looked last.
     foreign: bool,
 }
 
-impl State {
+impl FloatingState {
     /// Whether another one holds it now.
     fn turn(&mut self, id: Option<&str>) -> bool {
         let turned = self.holder.as_ref().map(|(id, _)| id.as_str()) != id;
@@ -115,8 +115,8 @@ impl Floating {
     pub(super) fn new(
         settings: &Settings,
         init: &Arc<dyn Init>,
-        desk: Arc<Desk>,
-        applicant: Applicant,
+        relay: Arc<LeaseRelay>,
+        relay_client: RelayClient,
     ) -> Self {
         Self {
             address: settings.floating_address,
@@ -128,8 +128,8 @@ impl Floating {
             engine: settings.engine,
             init: Arc::clone(init),
             run_dir: settings.run_dir.clone(),
-            desk,
-            applicant,
+            relay,
+            relay_client,
         }
     }
 
@@ -147,28 +147,28 @@ impl Floating {
 
     /// Whether this machine works for the address, or carries connections at its own.
     pub(super) fn works(&self) -> bool {
-        let holds = |task: &Task| task.stop.is_some() && !task.ended.is_finished();
+        let holds = |task: &FloatingTask| task.stop.is_some() && !task.ended.is_finished();
         self.task.as_ref().is_some_and(holds) || self.address.is_none() && self.own.is_some()
     }
 
     /// Works for the address, or gives it back.
-    pub(super) fn keep(&mut self, may: bool, who: &Who) {
-        let onlooker = || Onlooker { who: who.clone(), page: self.page, heard: self.servers.subscribe() };
+    pub(super) fn keep(&mut self, may: bool, who: &AddressCandidate) {
+        let checker = || HealthChecker { who: who.clone(), page: self.page, heard: self.servers.subscribe() };
         let mut engine = Engine::Muster;
-        if let Keeper::Balancer(applicant) = &who.keeper {
+        if let LeaseAccess::Balancer(relay_client) = &who.keeper {
             engine = self.engine;
             match (self.own.take(), may) {
                 (None, true) if engine == Engine::Muster => {
-                    self.own = Some(Own::Muster(Spread::begin(onlooker(), who.own)));
+                    self.own = Some(LocalProxy::Muster(ApiProxy::begin(checker(), who.own)));
                 }
                 (None, true) => {
                     let floating = self.address.filter(|_| engine == Engine::HaproxyKeepalived);
                     let run_dir = &self.run_dir;
                     let programs =
-                        Programs::begin(onlooker(), applicant.clone(), (floating, run_dir), &self.init);
-                    self.own = Some(Own::Others(programs));
+                        Programs::begin(checker(), relay_client.clone(), (floating, run_dir), &self.init);
+                    self.own = Some(LocalProxy::Others(programs));
                 }
-                (Some(Own::Others(programs)), false) => programs.end(),
+                (Some(LocalProxy::Others(programs)), false) => programs.end(),
                 (_, false) => {}
                 (own, true) => self.own = own,
             }
@@ -182,12 +182,12 @@ impl Floating {
                 let (stop, stopped) = oneshot::channel();
                 let state = Arc::clone(&self.state);
                 let programs = match &self.own {
-                    Some(Own::Others(programs)) => Some(programs.whys()),
+                    Some(LocalProxy::Others(programs)) => Some(programs.whys()),
                     _ => None,
                 };
-                let holder = Holder {
+                let holder = AddressHolder {
                     who: who.clone(),
-                    onlooker: onlooker(),
+                    checker: checker(),
                     address,
                     engine,
                     programs,
@@ -195,7 +195,7 @@ impl Floating {
                     run_dir: self.run_dir.clone(),
                     state,
                 };
-                self.task = Some(Task { stop: Some(stop), ended: tokio::spawn(holder.run(stopped)) });
+                self.task = Some(FloatingTask { stop: Some(stop), ended: tokio::spawn(holder.run(stopped)) });
             }
             _ => {}
         }
@@ -233,11 +233,11 @@ impl Floating {
     /// What is in its way.
     pub(super) fn why(&self) -> Option<Why> {
         let own = match &self.own {
-            Some(Own::Muster(spread)) => spread.failure().map(|detail| {
+            Some(LocalProxy::Muster(spread)) => spread.failure().map(|detail| {
                 let next = "stop the program that has the port: ss -ltnp 'sport = :6443'";
                 Why::new(Rule::BalancerPortTaken, detail, next)
             }),
-            Some(Own::Others(programs)) => lock(&programs.whys()).clone(),
+            Some(LocalProxy::Others(programs)) => lock(&programs.whys()).clone(),
             None => None,
         };
         own.or_else(|| lock(&self.state).why.clone())
@@ -258,9 +258,9 @@ async fn until(moment: Option<Duration>) {
     }
 }
 
-struct Holder {
-    who: Who,
-    onlooker: Onlooker,
+struct AddressHolder {
+    who: AddressCandidate,
+    checker: HealthChecker,
     address: IpAddr,
     /// Who carries connections to it.
     engine: Engine,
@@ -269,24 +269,25 @@ struct Holder {
     /// How often in a row this balancer reached no API through its own port; many at first.
     failed: AtomicU32,
     run_dir: PathBuf,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<FloatingState>>,
 }
 
 /// The address on a card of this machine.
-struct Held {
+struct AssignedAddress {
     card: NetworkCard,
     /// How often it was given.
     times: u32,
     /// When the kernel takes it away.
     ends: Duration,
     /// None where HAProxy listens at every address.
-    spread: Option<Spread>,
+    spread: Option<ApiProxy>,
 }
 
-impl Holder {
+impl AddressHolder {
     /// Until it is told to stop, or whoever would tell it is gone.
     async fn run(self, mut stopped: oneshot::Receiver<()>) {
-        let (mut memory, mut held): (Memory, Option<Held>) = (Memory::of(FLOATS), None);
+        let (mut memory, mut held): (LeaseTracker, Option<AssignedAddress>) =
+            (LeaseTracker::of(FLOATS), None);
         loop {
             let ends = held.as_ref().map(|held| held.ends);
             tokio::select! {
@@ -302,7 +303,7 @@ impl Holder {
             tokio::select! {
                 biased;
                 _ = &mut stopped => break,
-                () = tokio::time::sleep(LOOKS) => {}
+                () = tokio::time::sleep(CHECK_INTERVAL) => {}
             }
         }
         self.leave(&mut held, PATIENCE).await;
@@ -311,10 +312,12 @@ impl Holder {
         (state.holder, state.why) = (None, None);
     }
 
-    async fn turn(&self, memory: &mut Memory, held: &mut Option<Held>) {
+    async fn turn(&self, memory: &mut LeaseTracker, held: &mut Option<AssignedAddress>) {
         let seen = match &self.who.keeper {
-            Keeper::Server(surveyor) => surveyor.lease(FLOATING, memory, async || self.is_free().await).await,
-            Keeper::Balancer(applicant) => match self.asks(applicant).await {
+            LeaseAccess::Server(surveyor) => {
+                surveyor.lease(FLOATING, memory, async || self.is_free().await).await
+            }
+            LeaseAccess::Balancer(relay_client) => match self.asks(relay_client).await {
                 Some(seen) => seen,
                 None => {
                     self.leave(held, Duration::ZERO).await;
@@ -335,13 +338,13 @@ impl Holder {
 
     /// Asks servers for the Lease, as a balancer. None when the address is not this machine's to give: its own port leads to no API, or
     /// Keepalived decides.
-    async fn asks(&self, applicant: &Applicant) -> Option<Known<LeaseHolder>> {
-        let servers = self.onlooker.servers();
+    async fn asks(&self, relay_client: &RelayClient) -> Option<Known<LeaseHolder>> {
+        let servers = self.checker.servers();
         let able = self.is_able().await;
         let follows = self.engine == Engine::HaproxyKeepalived;
         let here = follows && !netif::lacks(self.address);
         let may = async { if follows { here } else { self.is_free().await } };
-        let seen = match applicant.lease(&servers, able, may).await {
+        let seen = match relay_client.lease(&servers, able, may).await {
             Known::Yes(seen) => seen,
             // What another machine had a moment ago counts no more.
             _ if follows => return None,
@@ -360,7 +363,7 @@ impl Holder {
     async fn is_able(&self) -> bool {
         let own = SocketAddr::new(self.who.own, 6443);
         let fits = self.programs.as_ref().is_none_or(|why| lock(why).is_none());
-        if fits && self.onlooker.takes_requests(own).await {
+        if fits && self.checker.takes_requests(own).await {
             self.failed.store(0, Ordering::Relaxed);
             return true;
         }
@@ -386,7 +389,7 @@ impl Holder {
     }
 
     /// Gives the address to this machine for the rest of the time in which the renewal counts.
-    fn give(&self, until: Duration, held: &mut Option<Held>) {
+    fn give(&self, until: Duration, held: &mut Option<AssignedAddress>) {
         // Whole seconds, rounded down: never longer than the Lease. An agent that hung has none left, and must not say that it has the address.
         let now = clock::since_boot();
         let seconds = until.saturating_sub(now).as_secs() as u32;
@@ -397,12 +400,12 @@ impl Holder {
             Some(held) => Ok(held),
             None => NetworkCard::of(self.address, self.who.own).map(|card| {
                 let muster = self.engine == Engine::Muster;
-                let spread = muster.then(|| Spread::begin(self.onlooker.clone(), self.address));
-                Held { card, times: 0, ends: now, spread }
+                let spread = muster.then(|| ApiProxy::begin(self.checker.clone(), self.address));
+                AssignedAddress { card, times: 0, ends: now, spread }
             }),
         };
         let given = had.and_then(|had| had.card.add_address(self.address, seconds).map(|()| had));
-        let Held { card, times, spread, .. } = match given {
+        let AssignedAddress { card, times, spread, .. } = match given {
             Ok(given) => given,
             Err(error) => {
                 let detail = format!("this machine cannot take {}: {error}", self.address);
@@ -425,12 +428,12 @@ impl Holder {
             }
         }
         let ends = now + Duration::from_secs(seconds.into()).saturating_sub(EARLY);
-        *held = Some(Held { card, times: times + 1, ends, spread });
+        *held = Some(AssignedAddress { card, times: times + 1, ends, spread });
     }
 
     /// Takes the address from this machine, once clients were told: afterwards nothing reaches them from here.
-    async fn leave(&self, held: &mut Option<Held>, patience: Duration) {
-        let Some(Held { card, spread, .. }) = held.take() else { return };
+    async fn leave(&self, held: &mut Option<AssignedAddress>, patience: Duration) {
+        let Some(AssignedAddress { card, spread, .. }) = held.take() else { return };
         if let Some(spread) = spread {
             spread.end(patience).await;
         }
@@ -452,10 +455,10 @@ impl Holder {
 
     /// Makes the Lease anybody's, through this server's API or another one's.
     async fn give_back(&self) {
-        let servers = self.onlooker.servers();
+        let servers = self.checker.servers();
         let surveyor = match &self.who.keeper {
-            Keeper::Server(surveyor) => surveyor,
-            Keeper::Balancer(applicant) => return applicant.give_back(&servers).await,
+            LeaseAccess::Server(surveyor) => surveyor,
+            LeaseAccess::Balancer(relay_client) => return relay_client.give_back(&servers).await,
         };
         let others = servers.into_iter().filter(|one| *one != self.who.own);
         for address in std::iter::once(surveyor.loopback).chain(others) {

@@ -33,7 +33,7 @@ const PATIENCE: Duration = Duration::from_secs(2);
 const MOST: usize = 128 << 10;
 
 #[derive(Serialize, Deserialize)]
-struct Given {
+struct SealedToken {
     key: String,
     sealed: String,
 }
@@ -123,13 +123,13 @@ impl Handover {
         let key = hex::encode(own.compute_public_key().ok()?);
         let mut sealed = next.text().to_vec();
         shared(own, theirs, said)?.seal_in_place_append_tag(nonce(), Aad::empty(), &mut sealed).ok()?;
-        serde_json::to_string(&Given { key, sealed: hex::encode(&sealed) }).ok()
+        serde_json::to_string(&SealedToken { key, sealed: hex::encode(&sealed) }).ok()
     }
 }
 
 /// Whoever asks.
 #[derive(Clone)]
-pub(super) struct Asker {
+pub(super) struct TokenClient {
     pub(super) http: Arc<Http>,
     pub(super) cluster: String,
     pub(super) signer: Arc<Signer>,
@@ -137,7 +137,7 @@ pub(super) struct Asker {
     pub(super) trusted: BTreeSet<NodeId>,
 }
 
-impl Asker {
+impl TokenClient {
     /// Asks the machine at an address.
     ///
     /// # Errors
@@ -170,7 +170,7 @@ impl Asker {
             return Err(format!("{at} is no server that this machine knows"));
         }
         let opened = || {
-            let given: Given = serde_json::from_str(text).ok()?;
+            let given: SealedToken = serde_json::from_str(text).ok()?;
             let key = shared(own, &hex::decode(given.key).ok()?, &said)?;
             let mut sealed = zeroize::Zeroizing::new(hex::decode(given.sealed).ok()?);
             NextToken::parse(key.open_in_place(nonce(), Aad::empty(), &mut sealed).ok()?)
@@ -188,9 +188,14 @@ mod tests {
     use crate::gossip::testing::signer;
     use crate::identity::successor;
 
-    fn asker(seed: u8, trusted: u8) -> Asker {
+    fn asker(seed: u8, trusted: u8) -> TokenClient {
         let trusted = [signer(trusted).node_id().clone()].into();
-        Asker { http: Arc::new(Http::new()), cluster: "lab".to_owned(), signer: signer(seed).into(), trusted }
+        TokenClient {
+            http: Arc::new(Http::new()),
+            cluster: "lab".to_owned(),
+            signer: signer(seed).into(),
+            trusted,
+        }
     }
 
     #[tokio::test]
@@ -198,15 +203,15 @@ mod tests {
         let token = successor::next(&Secret::new("correct-horse-battery-staple".into()), [7; 32]).unwrap();
         let members = [signer(2).node_id().clone()].into();
         let next = NextToken { token, stage: Stage::Known, members, made_unix: 1 };
-        let desk = Arc::new(Handover::new("lab", &signer(1).into()));
-        let answering = Arc::clone(&desk);
+        let relay = Arc::new(Handover::new("lab", &signer(1).into()));
+        let answering = Arc::clone(&relay);
         let answers = Arc::new(move |request: &Request<_>| {
             now(answering.answer(request).unwrap_or_else(|| Response::new(Body::from("another path"))))
         });
         let served = HttpServer::start(([127, 0, 0, 1], 0).into(), answers, AT_MOST);
         let at = served.address().await;
         assert!(asker(2, 1).ask(at).await.is_err(), "there is none yet");
-        desk.offer(Some(next.clone()));
+        relay.offer(Some(next.clone()));
         assert_eq!(asker(2, 1).ask(at).await, Ok(next));
         // A machine that was no member has the old token, too.
         assert!(asker(3, 1).ask(at).await.unwrap_err().contains("404"));

@@ -11,7 +11,7 @@ use crate::core::labels::{CORDONED, IDENTITY, ORDER};
 use crate::core::{Known, NodeId, Upgrade, Why, chain, lock};
 use crate::decide::Observed;
 use crate::decide::heal::{HealSeen, LeaveRequest, NodeSeen, Order, Remedy, ended, wants_turn};
-use crate::engine::{Hands, Member, NodeChange, Outcome, carry_out, requests};
+use crate::engine::{ClusterOps, EtcdMember, NodeChange, Outcome, carry_out, requests};
 use crate::gossip::Role;
 use crate::k3s::etcd::EtcdApi;
 use crate::k3s::kube::NodeInfo;
@@ -45,7 +45,7 @@ impl Real {
     }
 
     /// Adds to a look what healing needs.
-    pub(super) fn look_at_healing(&mut self, seen: &mut Observed, record: &Record) {
+    pub(super) fn observe_healing(&mut self, seen: &mut Observed, record: &Record) {
         let server = matches!(record.data, Data::Member { role: Role::Server, .. });
         let serves = seen.serves();
         let members = seen.k3s.members.yes();
@@ -53,9 +53,9 @@ impl Real {
         let names = members.into_iter().flatten().map(|member| member.node.clone()).collect();
         let ended = ended(&seen.peers.peers, &seen.discovery.terminated).map(str::to_owned).collect();
         let surveyor = self.surveyor();
-        seen.address = self.look_at_address(seen, &surveyor, &ask);
+        seen.address = self.observe_address(seen, &surveyor, &ask);
         self.vitals.keep(server && seen.k3s.voter.yes().is_some(), &surveyor);
-        self.k3s.look_at_certificates(seen.now);
+        self.k3s.check_certificates(seen.now);
         self.survey.keep(serves, || surveyor, Questions { ask, names, ended });
         let notice = seen.discovery.ending.clone().filter(|_| self.settings.healing.notices);
         let (leave, stays) = match self.leave_request() {
@@ -146,8 +146,8 @@ impl Real {
 
     /// An operator's request that this machine leaves.
     pub(super) fn leave_request(&self) -> Result<Option<LeaveRequest>, Why> {
-        let lasting = requests::read(&self.settings.state_dir, |_| true)?;
-        if lasting.is_some() { Ok(lasting) } else { requests::read(&self.settings.run_dir, |_| true) }
+        let persistent = requests::read(&self.settings.state_dir, |_| true)?;
+        if persistent.is_some() { Ok(persistent) } else { requests::read(&self.settings.run_dir, |_| true) }
     }
 
     pub(super) async fn heal(&mut self, remedy: Remedy, why: &Why) -> Outcome {
@@ -176,7 +176,7 @@ impl Real {
     }
 }
 
-impl Hands for Real {
+impl ClusterOps for Real {
     async fn node(&mut self, name: &str) -> Known<NodeSeen> {
         match self.speaker().kube() {
             Known::Yes(api) => api.node(name).await.map(|node| node_seen(&node)),
@@ -185,14 +185,16 @@ impl Hands for Real {
         }
     }
 
-    async fn members(&mut self) -> Known<Vec<Member>> {
-        let one =
-            |member: &crate::k3s::facts::Member| Member { id: member.id, seen: super::k3s::member(member) };
-        let members = self.k3s.look_now().await.live.and_then(|live| live.members);
+    async fn members(&mut self) -> Known<Vec<EtcdMember>> {
+        let one = |member: &crate::k3s::facts::ListedMember| EtcdMember {
+            id: member.id,
+            seen: super::k3s::member(member),
+        };
+        let members = self.k3s.probe_now().await.live.and_then(|live| live.members);
         members.map(|members| members.iter().map(one).collect())
     }
 
-    async fn remove(&mut self, member: &Member) -> Outcome {
+    async fn remove(&mut self, member: &EtcdMember) -> Outcome {
         let removed = match EtcdApi::local(&self.http, &self.k3s.paths) {
             Known::Yes(etcd) => etcd.remove_member(member.id).await,
             Known::Absent => Err("this server has no certificates for etcd".to_owned()),

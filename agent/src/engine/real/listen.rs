@@ -10,8 +10,8 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use super::desk::Desk;
 use super::handover::Handover;
+use super::lease_relay::LeaseRelay;
 use crate::backup::BackupDir;
 use crate::backup::exchange::{self, AT_MOST};
 use crate::balance::Ready;
@@ -24,7 +24,7 @@ pub(super) fn begin(
     settings: &Settings,
     own: IpAddr,
     ready: &Arc<Ready>,
-    desk: &Arc<Desk>,
+    relay: &Arc<LeaseRelay>,
     tokens: &Arc<Handover>,
 ) -> HttpServer {
     let port = settings.gossip_port;
@@ -33,10 +33,10 @@ pub(super) fn begin(
         return HttpServer::failed(format!("gossip-port is {port}, and k3s needs TCP port {port} itself"));
     }
     let any: IpAddr = if own.is_ipv4() { [0, 0, 0, 0].into() } else { [0_u16; 8].into() };
-    let (ready, desk, tokens) = (Arc::clone(ready), Arc::clone(desk), Arc::clone(tokens));
+    let (ready, relay, tokens) = (Arc::clone(ready), Arc::clone(relay), Arc::clone(tokens));
     let backups = exchange::answers(BackupDir::new(&settings.state_dir), settings.backup_key());
     let answers: Handler = Arc::new(move |request| {
-        let other = desk.answer(request).or_else(|| ready.answer(request).map(now));
+        let other = relay.answer(request).or_else(|| ready.answer(request).map(now));
         let other = other.or_else(|| tokens.answer(request).map(now));
         other.unwrap_or_else(|| backups(request))
     });

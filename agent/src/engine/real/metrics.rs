@@ -17,12 +17,12 @@ use crate::report::{Status, metrics};
 
 /// What was shown last.
 #[derive(Debug)]
-struct Shown {
+struct ShownStatus {
     status: Status,
     decisions: Arc<[Entry]>,
 }
 
-impl Shown {
+impl ShownStatus {
     fn page(&self) -> String {
         let now = clock::wall_seconds();
         let found = findings(&self.status, &FindingContext { now_unix: now, ..FindingContext::default() });
@@ -33,7 +33,7 @@ impl Shown {
 /// Serves what it was shown last; nothing when it has no address.
 #[derive(Debug, Default)]
 pub(crate) struct Metrics {
-    served: Option<(watch::Sender<Option<Shown>>, HttpServer)>,
+    served: Option<(watch::Sender<Option<ShownStatus>>, HttpServer)>,
     /// The page, where the metrics have an address that is not this machine's alone.
     _page: Option<HttpServer>,
 }
@@ -61,7 +61,7 @@ impl Metrics {
             same.then(|| Arc::clone(&shown.decisions))
         });
         let decisions = before.unwrap_or_else(|| recent().into());
-        sender.send_replace(Some(Shown { status, decisions }));
+        sender.send_replace(Some(ShownStatus { status, decisions }));
     }
 
     /// Why they are not served, if they should be.
@@ -73,13 +73,13 @@ impl Metrics {
 }
 
 /// Answers with the page at its path, and with the metrics at theirs.
-fn answers(shown: watch::Receiver<Option<Shown>>, port: u16) -> Handler {
+fn answers(shown: watch::Receiver<Option<ShownStatus>>, port: u16) -> Handler {
     let of_metrics = shown.clone();
     let text =
         move || of_metrics.borrow().as_ref().map(|shown| metrics::text(&shown.status)).unwrap_or_default();
     let metrics = only(Arc::new(text));
     Arc::new(move |request: &Request<Incoming>| match request.uri().path() {
-        page::PATH => now(page::answer(request, port, || shown.borrow().as_ref().map(Shown::page))),
+        page::PATH => now(page::answer(request, port, || shown.borrow().as_ref().map(ShownStatus::page))),
         _ => metrics(request),
     })
 }

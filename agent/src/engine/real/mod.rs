@@ -5,13 +5,11 @@
 
 mod act;
 mod address;
+mod api_proxy;
 mod background;
 mod backups;
-mod beside;
 mod database;
 mod decisions;
-mod desk;
-pub(crate) mod door;
 pub(crate) mod drill;
 mod duplicates;
 mod facts;
@@ -20,23 +18,25 @@ mod floating;
 mod handover;
 mod heal;
 mod k3s;
+mod lease_relay;
 mod listen;
-mod look;
 pub(crate) mod metrics;
 mod node;
+mod observe;
 mod old_tokens;
 mod page;
 mod path_mtu;
+pub(crate) mod permission;
 mod pods;
 pub(crate) mod programs;
 mod recover;
 mod reporter;
 mod restore;
 mod rotation;
-mod spread;
 pub mod start;
 mod supervisors;
 mod survey;
+mod tasks;
 mod vitals;
 
 use std::net::SocketAddr;
@@ -52,11 +52,11 @@ use crate::balance::Ready;
 use crate::config::Settings;
 use crate::core::{Rule, Why, chain, lock};
 use crate::decide::guard::{GuardFacts, Question};
-use crate::decide::{Act, Ages, Observed, speaks};
+use crate::decide::{Act, Ages, Observed, should_gossip};
 use crate::discovery::Discovery;
 use crate::edge::http::Http;
-use crate::founding::Shared;
-use crate::gossip::{Claim, Gossip, PeerView, TokenSaid};
+use crate::founding::HashedParameters;
+use crate::gossip::{Claim, Gossip, PeerView, TokenClaim};
 use crate::ledger::{Ledger, Record};
 use crate::report::decisions::derive::of_record;
 
@@ -66,7 +66,7 @@ pub(crate) type SharedLedger = Arc<Mutex<Ledger>>;
 /// The real world of one agent.
 pub struct Real {
     settings: Settings,
-    shared: Arc<Shared>,
+    shared: Arc<HashedParameters>,
     node: node::Node,
     duplicates: duplicates::Duplicates,
     ledger: SharedLedger,
@@ -117,7 +117,7 @@ impl Real {
 
 impl World for Real {
     async fn observe(&mut self) -> Observed {
-        self.look().await
+        self.observe_all().await
     }
 
     async fn answer(&mut self, questions: &[Question], seen: &Observed) -> GuardFacts {
@@ -156,7 +156,7 @@ impl World for Real {
         claim.k3s_version = Some(self.k3s.version());
         claim.pods_by_route = self.k3s.pods_by_route;
         claim.backup = self.backups.said();
-        claim.token = TokenSaid {
+        claim.token = TokenClaim {
             retired: claim.token.retired,
             past: self.old_tokens.said(claim.role),
             ..self.rotation.said()
@@ -181,7 +181,7 @@ impl World for Real {
 
     async fn report(&mut self, seen: &Observed, report: &Report) {
         self.show(seen, report);
-        self.gossip.speak(speaks(seen, &self.settings));
+        self.gossip.speak(should_gossip(seen, &self.settings));
     }
 
     async fn wait(&mut self, at_most: Duration) {

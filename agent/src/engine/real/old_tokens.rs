@@ -25,7 +25,7 @@ const MOST: usize = 64;
 
 /// What is on the disk: keys of the gossip in hexadecimal digits, from which no token can be computed.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Memory {
+struct StoredKeys {
     /// The cluster that they are of.
     cluster: ClusterId,
     /// Those under which this machine has heard others.
@@ -43,7 +43,7 @@ pub(super) struct OldTokens {
     /// None with a worker token.
     keys: Option<GossipKeys>,
     servers: usize,
-    memory: Option<Memory>,
+    memory: Option<StoredKeys>,
     written: bool,
     /// Whether the gossip has another ring than this one.
     turned: bool,
@@ -73,7 +73,7 @@ impl OldTokens {
     }
 
     /// Learns from what was seen. Gives the ring of keys when it has changed. `own` is what this machine said of itself last.
-    pub(super) fn look(
+    pub(super) fn update(
         &mut self,
         record: &Record,
         peers: &PeerView,
@@ -107,7 +107,7 @@ impl OldTokens {
             self.written = written.is_ok();
         }
         let retired =
-            |memory: &Memory| memory.retired.iter().filter_map(|key| raw(key)).collect::<Vec<Raw>>();
+            |memory: &StoredKeys| memory.retired.iter().filter_map(|key| raw(key)).collect::<Vec<Raw>>();
         let (now, changed) = (retired(&memory), memory.retired.len() != keys.retired.len());
         self.memory = Some(memory);
         if !std::mem::take(&mut self.turned) && !changed && now == keys.retired {
@@ -119,10 +119,11 @@ impl OldTokens {
     }
 
     /// What is on the disk of this cluster. What cannot be read is learned again from the other members.
-    fn read(&self, cluster: &ClusterId) -> Memory {
+    fn read(&self, cluster: &ClusterId) -> StoredKeys {
         let text = fs::known_text(&self.path).yes().map(ToOwned::to_owned);
-        let memory = text.and_then(|text| serde_json::from_str::<Memory>(&text).ok());
-        let none = || Memory { cluster: cluster.clone(), used: BTreeSet::new(), retired: BTreeSet::new() };
+        let memory = text.and_then(|text| serde_json::from_str::<StoredKeys>(&text).ok());
+        let none =
+            || StoredKeys { cluster: cluster.clone(), used: BTreeSet::new(), retired: BTreeSet::new() };
         memory.filter(|memory| memory.cluster == *cluster).unwrap_or_else(none)
     }
 
@@ -218,18 +219,18 @@ mod tests {
         // The three steps by hand: both understood, exchanged, the old one gone.
         for (seal, open) in [(OLD, vec![]), (OLD, vec![NEW]), (NEW, vec![OLD])] {
             let mut tokens = begin(state.path(), seal, &open);
-            assert_eq!(retired(tokens.look(&record(3), &two, Some(&own))), None);
+            assert_eq!(retired(tokens.update(&record(3), &two, Some(&own))), None);
         }
         let mut last = begin(state.path(), NEW, &[]);
-        assert_eq!(retired(last.look(&record(3), &PeerView::default(), Some(&own))), None, "it is alone");
-        assert_eq!(retired(last.look(&record(3), &two, Some(&own))), Some(vec![OLD]));
-        assert_eq!(retired(last.look(&record(3), &two, Some(&own))), None, "nothing new");
+        assert_eq!(retired(last.update(&record(3), &PeerView::default(), Some(&own))), None, "it is alone");
+        assert_eq!(retired(last.update(&record(3), &two, Some(&own))), Some(vec![OLD]));
+        assert_eq!(retired(last.update(&record(3), &two, Some(&own))), None, "nothing new");
         let mode =
             std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(&last.path).unwrap().permissions());
         assert_eq!(mode & 0o777, 0o600);
         // After a restart it knows by itself.
         let mut again = begin(state.path(), NEW, &[]);
-        assert_eq!(retired(again.look(&record(3), &PeerView::default(), None)), Some(vec![OLD]));
+        assert_eq!(retired(again.update(&record(3), &PeerView::default(), None)), Some(vec![OLD]));
 
         // A new member hears it from a server, and hands it on when that one is gone.
         let new_disk = tempfile::tempdir().unwrap();
@@ -237,7 +238,7 @@ mod tests {
         told.token.past = last.said(Role::Server);
         assert_eq!((told.token.past.len(), last.said(Role::Agent).len()), (1, 0));
         let mut newcomer = begin(new_disk.path(), NEW, &[]);
-        assert_eq!(retired(newcomer.look(&record(3), &view(&[told]), None)), Some(vec![OLD]));
+        assert_eq!(retired(newcomer.update(&record(3), &view(&[told]), None)), Some(vec![OLD]));
         assert_eq!(newcomer.said(Role::Server), last.said(Role::Server));
     }
 
@@ -245,16 +246,16 @@ mod tests {
     fn one_machine_with_another_token_retires_nothing() {
         let state = tempfile::tempdir().unwrap();
         let own = server("node1", 1);
-        begin(state.path(), OLD, &[]).look(&record(3), &view(&[server("node2", 2)]), Some(&own));
+        begin(state.path(), OLD, &[]).update(&record(3), &view(&[server("node2", 2)]), Some(&own));
         let mut slip = begin(state.path(), [3; 32], &[]);
-        assert_eq!(retired(slip.look(&record(3), &PeerView::default(), Some(&own))), None);
+        assert_eq!(retired(slip.update(&record(3), &PeerView::default(), Some(&own))), None);
         // Put right again: the present one is never retired.
         let mut right = begin(state.path(), OLD, &[]);
-        let keys = right.look(&record(3), &view(&[server("node2", 2)]), Some(&own));
+        let keys = right.update(&record(3), &view(&[server("node2", 2)]), Some(&own));
         assert_eq!(retired(keys), Some(vec![[3; 32]]));
         // A machine that went to another cluster begins anew there.
         let other = Record { certificate: Some(certificate(2)), ..record(1) };
         let mut moved = begin(state.path(), NEW, &[]);
-        assert_eq!(retired(moved.look(&other, &PeerView::default(), Some(&own))), None);
+        assert_eq!(retired(moved.update(&other, &PeerView::default(), Some(&own))), None);
     }
 }

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use tokio::task::JoinHandle;
 
-use super::desk::Applicant;
-use super::spread::Onlooker;
+use super::api_proxy::HealthChecker;
+use super::lease_relay::RelayClient;
 use crate::balance::config::{KEPT, Keepalived, haproxy_of_balancer, may_replace};
 use crate::config::{Engine, Settings};
 use crate::core::{Rule, Why, chain, lock};
@@ -18,7 +18,7 @@ use crate::edge::{clock, exec, fs, netif};
 
 /// How often it is looked whether the servers are others, and after how many looks whether the programs run. What failed is tried again
 /// then, too.
-const LOOKS: (Duration, u32) = (Duration::from_secs(2), 5);
+const CHECK_INTERVAL: (Duration, u32) = (Duration::from_secs(2), 5);
 /// For how many seconds the word counts that another machine has the address.
 const COUNTS: u64 = 10;
 /// How long a program may take to check its file, and to stop.
@@ -95,8 +95,8 @@ pub(super) struct Programs {
 impl Programs {
     /// `floating` is the address that Keepalived gives to one of the balancers.
     pub(super) fn begin(
-        onlooker: Onlooker,
-        applicant: Applicant,
+        checker: HealthChecker,
+        relay_client: RelayClient,
         (floating, run_dir): (Option<IpAddr>, &Path),
         init: &Arc<dyn Init>,
     ) -> Self {
@@ -105,8 +105,9 @@ impl Programs {
         let muster = std::env::current_exe().unwrap_or_default();
         // Nothing is known of the others yet.
         yields(run_dir, true);
-        let keeper = Keeper { init: Arc::clone(init), why: Arc::clone(&why), runs: BTreeMap::new(), muster };
-        let task = tokio::spawn(keeper.run(onlooker, applicant, floating));
+        let keeper =
+            ProgramWorker { init: Arc::clone(init), why: Arc::clone(&why), runs: BTreeMap::new(), muster };
+        let task = tokio::spawn(keeper.run(checker, relay_client, floating));
         Self { why, init: Arc::clone(init), task }
     }
 
@@ -129,7 +130,7 @@ impl Drop for Programs {
     }
 }
 
-struct Keeper {
+struct ProgramWorker {
     init: Arc<dyn Init>,
     why: Arc<Mutex<Option<Why>>>,
     /// With which file each program runs.
@@ -137,19 +138,19 @@ struct Keeper {
     muster: PathBuf,
 }
 
-impl Keeper {
-    async fn run(mut self, onlooker: Onlooker, applicant: Applicant, floating: Option<IpAddr>) {
+impl ProgramWorker {
+    async fn run(mut self, checker: HealthChecker, relay_client: RelayClient, floating: Option<IpAddr>) {
         for look in 0_u32.. {
-            applicant.look(&onlooker.servers()).await;
-            let servers: Vec<IpAddr> = onlooker.servers().into_iter().collect();
+            relay_client.refresh(&checker.servers()).await;
+            let servers: Vec<IpAddr> = checker.servers().into_iter().collect();
             if !servers.is_empty() {
-                let own = onlooker.who.own;
-                let mut texts = vec![(HAPROXY, haproxy_of_balancer(&servers, own, onlooker.page))];
-                texts.extend(
-                    floating
-                        .and_then(|at| Some((KEEPALIVED, keepalived(at, own, &applicant, &self.muster)?))),
-                );
-                let looks = look % LOOKS.1 == 0;
+                let own = checker.who.own;
+                let mut texts = vec![(HAPROXY, haproxy_of_balancer(&servers, own, checker.page))];
+                texts
+                    .extend(floating.and_then(|at| {
+                        Some((KEEPALIVED, keepalived(at, own, &relay_client, &self.muster)?))
+                    }));
+                let looks = look % CHECK_INTERVAL.1 == 0;
                 let mut why = lock(&self.why).clone().filter(|_| !looks);
                 if why.is_none() {
                     for (program, text) in texts {
@@ -161,10 +162,10 @@ impl Keeper {
                         tracing::warn!(rule = %why.rule, "{}", why.detail);
                     }
                     *lock(&self.why) = why;
-                    onlooker.who.wake.notify_one();
+                    checker.who.wake.notify_one();
                 }
             }
-            tokio::time::sleep(LOOKS.0).await;
+            tokio::time::sleep(CHECK_INTERVAL.0).await;
         }
     }
 
@@ -240,8 +241,8 @@ impl Keeper {
     }
 }
 
-fn keepalived(floating: IpAddr, own: IpAddr, applicant: &Applicant, muster: &Path) -> Option<String> {
-    let others: Vec<IpAddr> = applicant.balancers().into_iter().filter(|ip| *ip != own).collect();
+fn keepalived(floating: IpAddr, own: IpAddr, relay_client: &RelayClient, muster: &Path) -> Option<String> {
+    let others: Vec<IpAddr> = relay_client.balancers().into_iter().filter(|ip| *ip != own).collect();
     let card = netif::interface_of(own)?;
     Some(Keepalived { floating, own, card: &card, others: &others, muster: muster.to_str()? }.text())
 }

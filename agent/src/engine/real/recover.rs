@@ -10,9 +10,9 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use super::Real;
-use super::beside::Job;
 use super::k3s::K3s;
 use super::restore::{Stopped, restore_files, stopped};
+use super::tasks::Job;
 use crate::core::recovery::number;
 use crate::core::{Known, LogEnd, brief, chain, lock};
 use crate::decide::recover::lost::REQUEST_LASTS;
@@ -93,9 +93,9 @@ impl Reset {
         };
         let wal = fs::known_there(&k3s.paths.data_dir.join("server/db/etcd/member/wal"));
         match reset::judge(log.as_deref(), &wal) {
-            reset::Judged::NotRun => ResetSeen::NotRun,
-            reset::Judged::Succeeded => ResetSeen::Succeeded,
-            reset::Judged::Failed(cause) => ResetSeen::Failed(brief(&cause), since),
+            reset::ResetOutcome::NotRun => ResetSeen::NotRun,
+            reset::ResetOutcome::Succeeded => ResetSeen::Succeeded,
+            reset::ResetOutcome::Failed(cause) => ResetSeen::Failed(brief(&cause), since),
         }
     }
 
@@ -115,7 +115,7 @@ impl Reset {
 
 impl Real {
     /// Adds to a look what was asked for, and how far the reset is while one is due.
-    pub(super) async fn look_at_recovery(&mut self, seen: &mut Observed, record: &Record) {
+    pub(super) async fn observe_recovery(&mut self, seen: &mut Observed, record: &Record) {
         let state_dir = &self.settings.state_dir;
         let heal = Arc::make_mut(&mut seen.heal);
         let known = number(record.recovery.as_ref());

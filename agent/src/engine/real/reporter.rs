@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::Real;
 use super::decisions::Decisions;
 use super::metrics::Metrics;
-use crate::config::{HealingMode, Watch};
+use crate::config::{ConfigWatcher, HealingMode};
 use crate::core::{Phase, Rule, Why, lock};
 use crate::decide::Observed;
 use crate::edge::{clock, fs};
@@ -28,8 +28,8 @@ pub(super) struct Reporter {
     last: Option<(Duration, Phase, Vec<Why>, u64)>,
     ready: bool,
     unit: Option<Why>,
-    settings: Option<Watch>,
-    aside: Aside,
+    settings: Option<ConfigWatcher>,
+    aside: DiscardedSize,
     metrics: Metrics,
     timeline: Timeline,
 }
@@ -47,7 +47,7 @@ impl Reporter {
             ready: false,
             unit,
             settings: None,
-            aside: Aside::default(),
+            aside: DiscardedSize::default(),
             metrics: Metrics::default(),
             timeline: Timeline::new(started),
         }
@@ -132,12 +132,12 @@ const COUNTED: Duration = Duration::from_secs(1_800);
 
 /// What was moved aside, counted beside the loop: a disk may be slow.
 #[derive(Default)]
-struct Aside {
+struct DiscardedSize {
     counted: Arc<Mutex<Discarded>>,
     last: Option<(Duration, u64)>,
 }
 
-impl Aside {
+impl DiscardedSize {
     /// What the last count brought; begins another one when that is old, or more was moved aside since.
     fn seen(&mut self, now: Duration, data: &Path, number: u64) -> Discarded {
         if self.last.is_none_or(|(at, before)| now.saturating_sub(at) >= COUNTED || before != number) {
@@ -163,7 +163,7 @@ fn aside_why(seen: &Discarded) -> Option<Why> {
 
 impl Real {
     /// Says from now on what is changed in the settings that this agent was started with.
-    pub(crate) fn watch(&mut self, settings: Watch) {
+    pub(crate) fn watch(&mut self, settings: ConfigWatcher) {
         self.reporter.settings = Some(settings);
     }
 

@@ -24,7 +24,7 @@ pub(super) fn restore_files(paths: &Paths, ballot: u64) -> ResetFiles {
 }
 
 /// Everything that is needed for it.
-struct Job {
+struct RestoreJob {
     backup: String,
     finder: Finder,
     peers: Vec<SocketAddr>,
@@ -55,14 +55,14 @@ impl Real {
         if self.reset.runs() {
             return Outcome::AlreadySo;
         }
-        let request = super::door::request(&self.settings);
+        let request = super::permission::request(&self.settings);
         let heard = lock(&self.ledger).record().heard.iter().map(|id| id.as_str().to_owned()).collect();
         let view = self.view.borrow().clone();
         let has = |peer: &&crate::gossip::Peer| {
             peer.live && peer.claim.backup.as_ref().is_some_and(|said| said.newest == backup)
         };
         let files = restore_files(&self.k3s.paths, ballot);
-        let job = Job {
+        let job = RestoreJob {
             peers: view
                 .peers
                 .values()
@@ -146,7 +146,7 @@ fn taken_by(other: &Restorer) -> Stopped {
     (format!("{} restores this cluster, or has done so", other.name), Some(other.name.clone()))
 }
 
-impl Job {
+impl RestoreJob {
     async fn prepare(self) -> Result<(), Stopped> {
         if let Some(store) = self.finder.store.clone() {
             self.take_right(&store).await?;

@@ -17,14 +17,14 @@ use std::time::{Duration, SystemTime};
 
 use tokio::sync::Notify;
 
-use super::beside::Job;
-use super::handover::{Asker, Handover};
+use super::handover::{Handover, TokenClient};
 use super::old_tokens::leads;
+use super::tasks::Job;
 use crate::config::{NextToken, Settings, Stage};
 use crate::core::{NodeId, Rule, Secret, Why, chain};
 use crate::edge::clock;
 use crate::edge::http::Http;
-use crate::gossip::{Claim, PeerView, Role, Signer, TokenSaid};
+use crate::gossip::{Claim, PeerView, Role, Signer, TokenClaim};
 use crate::identity::{GroupToken, successor};
 use crate::ledger::{Data, Record};
 
@@ -50,21 +50,21 @@ pub(super) struct Rotation {
     turn: usize,
     http: Arc<Http>,
     signer: Arc<Signer>,
-    pub(super) desk: Arc<Handover>,
+    pub(super) relay: Arc<Handover>,
     missing: Vec<String>,
     /// When this agent starts anew, so that everything follows from the new token.
     restarts: Option<Duration>,
 }
 
 /// What a step is judged by.
-struct Group<'a> {
+struct RotationView<'a> {
     /// Whether enough of the cluster is heard to speak of all.
     whole: bool,
     members: Vec<&'a Claim>,
 }
 
 /// The stage after this one, or the same.
-fn after(stage: Stage, id: &str, group: &Group<'_>) -> Stage {
+fn after(stage: Stage, id: &str, group: &RotationView<'_>) -> Stage {
     let is = |said: &Option<String>| said.as_deref() == Some(id);
     let uses = |claim: &&Claim| is(&claim.token.uses);
     let knows = |claim: &&Claim| is(&claim.token.knows) || uses(claim);
@@ -89,7 +89,7 @@ impl Rotation {
             asked: Duration::ZERO,
             turn: 0,
             http: Arc::clone(http),
-            desk: Arc::new(Handover::new(&settings.cluster, &signer)),
+            relay: Arc::new(Handover::new(&settings.cluster, &signer)),
             signer,
             missing: Vec::new(),
             restarts: None,
@@ -98,7 +98,7 @@ impl Rotation {
 
     /// Looks at the others, and takes the next step where they have taken the one before. Gives the tokens under which this machine speaks and
     /// listens where those follow from a change.
-    pub(super) fn look(
+    pub(super) fn advance(
         &mut self,
         record: &Record,
         peers: &PeerView,
@@ -108,7 +108,7 @@ impl Rotation {
     ) -> Option<(Secret, Option<Secret>)> {
         let began = self.began.clone()?;
         let certificate = record.certificate.as_ref()?;
-        self.look_at_file(&began);
+        self.read_file(&began);
         if let Some(given) = self.job.poll() {
             match given {
                 Ok(given) if given.follows(&began) => self.take(given),
@@ -134,7 +134,7 @@ impl Rotation {
             Some(own) if own.role == Role::Server => leads(record, peers, own, servers),
             _ => peers.peers.values().any(|peer| peer.live && peer.claim.role == Role::Server),
         };
-        let group = Group { whole, members };
+        let group = RotationView { whole, members };
         let stage = after(next.stage, &id, &group);
         if stage != next.stage {
             next.stage = stage;
@@ -143,7 +143,7 @@ impl Rotation {
         let next = self.next.as_ref()?;
         self.missing = behind(next.stage, &id, &group);
         let returns = clock::wall_seconds().saturating_sub(next.made_unix) < RETURNS.as_secs() as i64;
-        self.desk.offer(returns.then(|| next.clone()));
+        self.relay.offer(returns.then(|| next.clone()));
         if next.stage == Stage::Done && successor::own(&began) != successor::own(&next.token) {
             let place = group.members.iter().filter(|claim| claim.owner < *self.signer.node_id()).count();
             let wait = APART * (1 + u32::try_from(place.min(9)).unwrap_or_default());
@@ -153,7 +153,7 @@ impl Rotation {
     }
 
     /// Takes what the command has left.
-    fn look_at_file(&mut self, began: &Secret) {
+    fn read_file(&mut self, began: &Secret) {
         let written = std::fs::metadata(NextToken::path(&self.state_dir)).and_then(|at| at.modified()).ok();
         if written != self.read {
             self.read = written;
@@ -216,7 +216,7 @@ impl Rotation {
         self.asked = now;
         self.turn = self.turn.wrapping_add(1);
         let at = at[self.turn % at.len()];
-        let asker = Asker {
+        let asker = TokenClient {
             http: Arc::clone(&self.http),
             cluster: self.cluster.clone(),
             signer: Arc::clone(&self.signer),
@@ -230,12 +230,12 @@ impl Rotation {
     }
 
     /// What this machine tells the others.
-    pub(super) fn said(&self) -> TokenSaid {
-        let Some(began) = &self.began else { return TokenSaid { worker: true, ..TokenSaid::default() } };
+    pub(super) fn said(&self) -> TokenClaim {
+        let Some(began) = &self.began else { return TokenClaim { worker: true, ..TokenClaim::default() } };
         let next = self.next.as_ref();
         let uses = next.map_or_else(|| began.clone(), |next| next.tokens().0);
         let knows = next.filter(|next| next.stage != Stage::Done).map(|next| self.id(&next.token));
-        TokenSaid { uses: Some(self.id(&uses)), knows, ..TokenSaid::default() }
+        TokenClaim { uses: Some(self.id(&uses)), knows, ..TokenClaim::default() }
     }
 
     /// Whether this agent is to start anew.
@@ -260,11 +260,11 @@ impl Rotation {
 }
 
 /// Names of the members that have not taken the step which the next one waits for.
-fn behind(stage: Stage, id: &str, group: &Group<'_>) -> Vec<String> {
+fn behind(stage: Stage, id: &str, group: &RotationView<'_>) -> Vec<String> {
     let late = group
         .members
         .iter()
-        .filter(|claim| after(stage, id, &Group { whole: true, members: vec![claim] }) == stage);
+        .filter(|claim| after(stage, id, &RotationView { whole: true, members: vec![claim] }) == stage);
     if stage == Stage::Done { Vec::new() } else { late.map(|claim| claim.name.clone()).collect() }
 }
 
@@ -301,7 +301,7 @@ mod tests {
             Some(Stage::Done) => (NEW, None),
         };
         let token =
-            TokenSaid { uses: Some(uses.into()), knows: knows.map(Into::into), ..TokenSaid::default() };
+            TokenClaim { uses: Some(uses.into()), knows: knows.map(Into::into), ..TokenClaim::default() };
         Claim { token, ..claim(&id(1), 1, 1) }
     }
 
@@ -317,7 +317,7 @@ mod tests {
     /// somebody speaks under a token that another one does not understand, or when not all get to the end.
     fn play(
         steps: impl IntoIterator<Item = (usize, usize)>,
-        next: fn(Stage, &str, &Group<'_>) -> Stage,
+        next: fn(Stage, &str, &RotationView<'_>) -> Stage,
     ) -> Result<(), String> {
         let mut group = vec![One { stage: None, heard: vec![None; 4] }; 4];
         group[0].stage = Some(Stage::Known);
@@ -330,7 +330,7 @@ mod tests {
             } else {
                 let others = (0..4).filter(|other| *other != who);
                 let others: Vec<Claim> = others.map(|other| said(group[who].heard[other])).collect();
-                let seen = Group { whole: true, members: others.iter().collect() };
+                let seen = RotationView { whole: true, members: others.iter().collect() };
                 group[who].stage = group[who].stage.map(|stage| next(stage, NEW, &seen));
             }
             for (a, b) in (0..4).flat_map(|a| (0..4).map(move |b| (a, b))) {
@@ -355,25 +355,28 @@ mod tests {
     /// A check that cannot fail proves nothing.
     #[test]
     fn a_step_that_waits_for_nobody_is_noticed() {
-        let hasty = |stage: Stage, _: &str, _: &Group<'_>| match stage {
+        let hasty = |stage: Stage, _: &str, _: &RotationView<'_>| match stage {
             Stage::Known => Stage::Used,
             Stage::Used | Stage::Done => Stage::Done,
         };
         assert!(play([], hasty).unwrap_err().contains("does not understand"));
-        let never = |stage: Stage, _: &str, _: &Group<'_>| stage;
+        let never = |stage: Stage, _: &str, _: &RotationView<'_>| stage;
         assert_eq!(play([], never), Err("it does not end".to_owned()));
     }
 
     #[test]
     fn a_machine_that_hears_too_few_takes_no_step_and_names_who_is_late() {
         let (late, ready) = (said(None), said(Some(Stage::Known)));
-        let lonely = Group { whole: false, members: vec![&ready] };
+        let lonely = RotationView { whole: false, members: vec![&ready] };
         assert_eq!(after(Stage::Known, NEW, &lonely), Stage::Known);
-        let both = Group { whole: true, members: vec![&ready, &late] };
+        let both = RotationView { whole: true, members: vec![&ready, &late] };
         assert_eq!(after(Stage::Known, NEW, &both), Stage::Known);
         assert_eq!(behind(Stage::Known, NEW, &both).join(","), late.name);
         // A machine with an older Muster says nothing of tokens: it is waited for.
         let older = claim(&id(2), 1, 1);
-        assert_eq!(after(Stage::Known, NEW, &Group { whole: true, members: vec![&older] }), Stage::Known);
+        assert_eq!(
+            after(Stage::Known, NEW, &RotationView { whole: true, members: vec![&older] }),
+            Stage::Known
+        );
     }
 }

@@ -13,10 +13,10 @@ use tokio::sync::Notify;
 use super::backups::Backups;
 use super::database::Database;
 use super::decisions::Decisions;
-use super::desk::{Applicant, Desk};
 use super::duplicates::Duplicates;
 use super::floating::Floating;
 use super::k3s::K3s;
+use super::lease_relay::{LeaseRelay, RelayClient};
 use super::node::Node;
 use super::old_tokens::OldTokens;
 use super::recover::Reset;
@@ -28,7 +28,7 @@ use super::vitals::Vitals;
 use super::{Real, SharedLedger, background, listen};
 use crate::config::{Seed, Settings, SweepNetwork};
 use crate::core::{Known, Rule, Why, chain, lock};
-use crate::decide::{Ages, speaks_first};
+use crate::decide::{Ages, gossips_at_start};
 use crate::discovery::{self, Discovery, DiscoveryInputs, GroupSize, SourceInputs};
 use crate::edge::http::Http;
 use crate::edge::netif::AddressError;
@@ -87,7 +87,7 @@ pub async fn begin(settings: &Settings) -> Result<Real, StartFailure> {
     let signer = signer(&ledger)?;
     let ledger: SharedLedger = Arc::new(Mutex::new(ledger));
 
-    let speaks = speaks_first(settings, address, lock(&ledger).record());
+    let speaks = gossips_at_start(settings, address, lock(&ledger).record());
     let own_signer = self::signer(&lock(&ledger))?;
     let gossip = start_gossip(settings, speaks, address, signer, &ledger).await?;
     // What is heard counts from here, however long the rest takes.
@@ -101,8 +101,8 @@ pub async fn begin(settings: &Settings) -> Result<Real, StartFailure> {
     let discovery = discover(settings, &gossip, &ledger, &wake);
     let host = background::Host::new(view.clone(), Arc::clone(&wake));
     let ready = Arc::default();
-    let desk = Arc::new(Desk::new(settings));
-    let applicant = Applicant::new(settings, &http, own_signer);
+    let relay = Arc::new(LeaseRelay::new(settings));
+    let relay_client = RelayClient::new(settings, &http, own_signer);
     let rotation = Rotation::new(settings, &http, self::signer(&lock(&ledger))?);
     let backups = Backups::begin(
         settings,
@@ -111,12 +111,12 @@ pub async fn begin(settings: &Settings) -> Result<Real, StartFailure> {
         &ledger,
         view.clone(),
         &wake,
-        listen::begin(settings, address, &ready, &desk, &rotation.desk),
+        listen::begin(settings, address, &ready, &relay, &rotation.relay),
     );
     let database =
         Database::new(settings.k3s.datastore.clone(), k3s.passwords.server.clone(), &settings.state_dir);
     super::programs::tidy(settings, &init).await;
-    let floating = Floating::new(settings, &init, desk, applicant);
+    let floating = Floating::new(settings, &init, relay, relay_client);
     Ok(Real {
         settings: settings.clone(),
         shared: Arc::new(settings.parameters().into()),

@@ -13,7 +13,7 @@ use crate::edge::clock;
 use crate::edge::http::Http;
 use crate::edge::netif;
 use crate::k3s::CaBundle;
-use crate::k3s::lasting::Lasting;
+use crate::k3s::permanent::Permanent;
 use crate::k3s::spec::server_url;
 use crate::k3s::supervisor::SupervisorApi;
 use crate::ledger::Record;
@@ -104,7 +104,7 @@ impl Supervisors {
     pub(super) fn checks(
         &mut self,
         now: Duration,
-        kept: Option<&Lasting>,
+        kept: Option<&Permanent>,
     ) -> BTreeMap<IpAddr, Known<CaHash>> {
         self.checks.retain(|_, (at, _)| now.saturating_sub(*at) < RECENT);
         let hash = |bundle: &CaBundle| {

@@ -8,19 +8,19 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use super::beside::{Job, Looks};
+use super::tasks::{Job, Periodic};
 use crate::core::labels::{CORDONED, DESTROYED, IDENTITY, Labelled, ORDER, OUT_OF_SERVICE};
 use crate::core::{Known, Secret, chain, lock};
 use crate::decide::heal::{HealSeen, Held, Holder, NodeSeen, Order, Reach};
 use crate::edge::http::{ClientCertificate, Credentials, Http, HttpError, HttpRequest, Trust};
 use crate::edge::{clock, fs};
 use crate::k3s::kube::{KubeApi, NodeInfo};
-use crate::k3s::lease::{self, Memory, Todo};
+use crate::k3s::lease::{self, LeaseAction, LeaseTracker};
 use crate::k3s::spec::server_url;
 use crate::k3s::{K3sRole, Paths};
 
 /// The pace while all is well.
-const CALM: Duration = Duration::from_secs(3);
+const STEADY: Duration = Duration::from_secs(3);
 /// The pace while something is not.
 const ALERT: Duration = Duration::from_secs(1);
 /// Findings older than this count as unknown.
@@ -33,8 +33,8 @@ const QUESTION: Duration = Duration::from_millis(2_500);
 /// The survey, running or not.
 #[derive(Default)]
 pub(super) struct Survey {
-    state: Arc<Mutex<State>>,
-    looks: Looks,
+    state: Arc<Mutex<SurveyState>>,
+    periodic: Periodic,
     /// Its result is whether the machine was drained.
     drain: Job<bool>,
     draining: Option<String>,
@@ -42,7 +42,7 @@ pub(super) struct Survey {
 }
 
 #[derive(Default)]
-struct State {
+struct SurveyState {
     questions: Questions,
     /// Whether this server asks for its turn to restart k3s.
     turn_wanted: bool,
@@ -69,7 +69,7 @@ impl Survey {
     /// Runs while this node is a server that serves, and not otherwise.
     pub(super) fn keep(&mut self, wanted: bool, surveyor: impl FnOnce() -> Surveyor, questions: Questions) {
         lock(&self.state).questions = questions;
-        let ended = self.looks.keep(wanted, || {
+        let ended = self.periodic.keep(wanted, || {
             let (state, surveyor) = (Arc::clone(&self.state), surveyor());
             async move { surveyor.run(&state).await }
         });
@@ -144,7 +144,7 @@ impl Survey {
 
     /// Ends it. The Lease is left to run out: whoever takes it looks for itself first.
     pub(super) fn stop(&mut self) {
-        self.looks.stop();
+        self.periodic.stop();
     }
 }
 
@@ -215,8 +215,8 @@ impl Surveyor {
         }
     }
 
-    async fn run(&self, state: &Mutex<State>) {
-        let (mut memory, mut turns) = (Memory::default(), Memory::default());
+    async fn run(&self, state: &Mutex<SurveyState>) {
+        let (mut memory, mut turns) = (LeaseTracker::default(), LeaseTracker::default());
         loop {
             let (Questions { ask, mut names, ended }, turn_wanted) = {
                 let state = lock(state);
@@ -236,12 +236,12 @@ impl Surveyor {
             let turn = if turn_wanted {
                 Some(self.lease(lease::TURN, &mut turns, async || true).await)
             } else {
-                turns = Memory::default();
+                turns = LeaseTracker::default();
                 None
             };
-            let calm = self.is_calm(&lease, &nodes, &reach);
+            let steady = self.is_steady(&lease, &nodes, &reach);
             if self.labels && lease.yes().is_some_and(|holder| holder.until.is_some()) {
-                self.look_at_labels(state).await;
+                self.check_labels(state).await;
             }
             {
                 let mut state = lock(state);
@@ -261,11 +261,11 @@ impl Surveyor {
                     self.wake.notify_one();
                 }
             }
-            tokio::time::sleep(if calm { CALM } else { ALERT }).await;
+            tokio::time::sleep(if steady { STEADY } else { ALERT }).await;
         }
     }
 
-    fn is_calm(
+    fn is_steady(
         &self,
         lease: &Known<Holder>,
         nodes: &Known<Vec<NodeSeen>>,
@@ -289,7 +289,7 @@ impl Surveyor {
     pub(super) async fn lease(
         &self,
         name: &str,
-        memory: &mut Memory,
+        memory: &mut LeaseTracker,
         may: impl AsyncFnOnce() -> bool,
     ) -> Known<Holder> {
         let api = match self.kube() {
@@ -305,11 +305,11 @@ impl Surveyor {
                 return Known::Unknown(unread);
             }
         };
-        let over = match memory.look(clock::since_boot(), &self.id, seen) {
-            Todo::Wait => None,
-            Todo::Renew(seen) => Some(Some(seen)),
-            Todo::Create => may().await.then_some(None),
-            Todo::Take(seen) => may().await.then_some(Some(seen)),
+        let over = match memory.next_action(clock::since_boot(), &self.id, seen) {
+            LeaseAction::Wait => None,
+            LeaseAction::Renew(seen) => Some(Some(seen)),
+            LeaseAction::Create => may().await.then_some(None),
+            LeaseAction::Take(seen) => may().await.then_some(Some(seen)),
         };
         if let Some(over) = over {
             // The moment before the write counts: the Lease is never believed longer than it was written.
@@ -380,7 +380,7 @@ impl Surveyor {
     }
 
     /// All Nodes with their labels: a long list in a large cluster, so once a minute.
-    async fn look_at_labels(&self, state: &Mutex<State>) {
+    async fn check_labels(&self, state: &Mutex<SurveyState>) {
         let now = clock::since_boot();
         let due = |at: Duration| now.saturating_sub(at) >= LABELS;
         if lock(state).labelled.as_ref().is_some_and(|(at, _)| !due(*at)) {

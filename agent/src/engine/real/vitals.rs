@@ -5,25 +5,25 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use super::beside::Looks;
 use super::survey::Surveyor;
+use super::tasks::Periodic;
 use crate::core::{Known, lock};
 use crate::edge::clock;
 use crate::k3s::etcd::EtcdApi;
-use crate::k3s::facts::Member;
+use crate::k3s::facts::ListedMember;
 use crate::k3s::vitals::{EtcdMetrics, EtcdState, Lacking, etcd_metrics, system};
 use crate::report::{StatusEtcd, StatusLacking, StatusVitals};
 
 /// The pace.
 const EVERY: Duration = Duration::from_secs(30);
 /// Over how many looks the disk is judged.
-const LOOKS: usize = 10;
+const DISK_SAMPLES: usize = 10;
 /// Who holds these Leases renews them every two seconds.
 const PARTS: [&str; 2] = ["kube-scheduler", "kube-controller-manager"];
 
 /// What was seen, and since when.
 #[derive(Debug, Default)]
-struct Seen {
+struct VitalsSeen {
     state: Option<EtcdState>,
     metrics: VecDeque<EtcdMetrics>,
     lacking: BTreeMap<Lacking, Duration>,
@@ -31,15 +31,15 @@ struct Seen {
     beats: BTreeMap<&'static str, (String, Duration)>,
 }
 
-impl Seen {
+impl VitalsSeen {
     fn take_metrics(&mut self, metrics: Known<EtcdMetrics>) {
         let Known::Yes(metrics) = metrics else { return self.metrics.clear() };
         // What an etcd did before its restart says nothing of the disk that it has now.
-        if self.metrics.back().is_some_and(|last| metrics.starts_anew(last)) {
+        if self.metrics.back().is_some_and(|last| metrics.was_reset(last)) {
             self.metrics.clear();
         }
         self.metrics.push_back(metrics);
-        if self.metrics.len() > LOOKS {
+        if self.metrics.len() > DISK_SAMPLES {
             self.metrics.pop_front();
         }
     }
@@ -63,7 +63,7 @@ impl Seen {
         }
     }
 
-    fn status(&self, now: Duration, members: &[Member]) -> StatusVitals {
+    fn status(&self, now: Duration, members: &[ListedMember]) -> StatusVitals {
         let last = self.metrics.back();
         let slowest = self.metrics.front().zip(last).and_then(|(first, last)| last.slowest_since(first));
         let state = self.state.as_ref();
@@ -107,33 +107,33 @@ impl Seen {
 /// The looks, running or not.
 #[derive(Default)]
 pub(super) struct Vitals {
-    seen: Arc<Mutex<Seen>>,
-    looks: Looks,
+    seen: Arc<Mutex<VitalsSeen>>,
+    periodic: Periodic,
 }
 
 impl Vitals {
     /// Looks while k3s runs here as a server, and not otherwise.
     pub(super) fn keep(&mut self, wanted: bool, surveyor: &Surveyor) {
-        let ended = self.looks.keep(wanted, || {
+        let ended = self.periodic.keep(wanted, || {
             let (seen, surveyor) = (Arc::clone(&self.seen), surveyor.clone());
             async move { run(&surveyor, &seen).await }
         });
         if ended {
-            *lock(&self.seen) = Seen::default();
+            *lock(&self.seen) = VitalsSeen::default();
         }
     }
 
     /// What is known now.
-    pub(super) fn status(&self, now: Duration, members: &[Member]) -> StatusVitals {
+    pub(super) fn status(&self, now: Duration, members: &[ListedMember]) -> StatusVitals {
         lock(&self.seen).status(now, members)
     }
 
     pub(super) fn stop(&mut self) {
-        self.looks.stop();
+        self.periodic.stop();
     }
 }
 
-async fn run(surveyor: &Surveyor, seen: &Mutex<Seen>) {
+async fn run(surveyor: &Surveyor, seen: &Mutex<VitalsSeen>) {
     loop {
         let etcd = EtcdApi::local(&surveyor.http, &surveyor.paths);
         let state = async {
@@ -175,7 +175,7 @@ mod tests {
 
     #[test]
     fn each_fault_has_the_time_at_which_it_began() {
-        let mut seen = Seen::default();
+        let mut seen = VitalsSeen::default();
         let lacks = |name: &str, pods| Lacking { name: name.to_owned(), pods };
         seen.take_system(at(10), Known::Yes(vec![lacks("deployment/a", 1)]));
         seen.take_system(at(40), Known::Yes(vec![lacks("deployment/a", 2), lacks("deployment/b", 1)]));
@@ -197,8 +197,8 @@ mod tests {
 
     #[test]
     fn a_disk_is_judged_anew_after_a_restart_of_etcd() {
-        let mut seen = Seen::default();
-        let took = |seen: &Seen| seen.status(at(1), &[]).etcd.and_then(|etcd| etcd.write_p99_seconds);
+        let mut seen = VitalsSeen::default();
+        let took = |seen: &VitalsSeen| seen.status(at(1), &[]).etcd.and_then(|etcd| etcd.write_p99_seconds);
         let look = |quick: u64, all: u64| {
             let writes = vec![(0.001, quick), (0.512, all), (f64::INFINITY, all)];
             Known::Yes(EtcdMetrics { writes, ..EtcdMetrics::default() })
@@ -214,11 +214,11 @@ mod tests {
 
     #[test]
     fn the_leader_is_named_by_its_node() {
-        let mut seen = Seen::default();
+        let mut seen = VitalsSeen::default();
         assert!(seen.status(at(1), &[]).is_empty());
         seen.state =
             Some(EtcdState { leader: Some(7), alarms: vec!["CORRUPT".to_owned()], damaged: vec![7, 26] });
-        let member: Member = serde_json::from_str(r#"{"ID":"7","name":"node2-0123abcd"}"#).unwrap();
+        let member: ListedMember = serde_json::from_str(r#"{"ID":"7","name":"node2-0123abcd"}"#).unwrap();
         let etcd = seen.status(at(1), &[member]).etcd.unwrap();
         assert_eq!((etcd.leader.as_deref(), etcd.alarms.len(), etcd.bytes), (Some("node2"), 1, None));
         assert_eq!(etcd.damaged, ["node2", "member 1a"]);

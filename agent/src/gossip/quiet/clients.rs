@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::super::chitchat::transport::{Lane, PollMessage};
 use super::super::claim::{Claim, Role, WantedRole};
 use super::super::signed;
-use super::super::transport::{Lane, Letter};
 use super::super::view::{Peer, PeerView};
-use super::words::{Question, name_of};
+use super::messages::{PollRequest, name_of};
 use crate::core::NodeId;
-use crate::founding::{Certificate, DoorSaid};
+use crate::founding::{Certificate, PermissionClaim};
 
 /// Machines remembered.
 const MOST: usize = 10_000;
@@ -61,7 +61,7 @@ impl Clients {
         cluster: &str,
         now: Instant,
         (owner, from, lane): (&NodeId, SocketAddr, Lane),
-        question: &Question,
+        question: &PollRequest,
     ) -> Recognition {
         // Whoever has no more than the workers' key speaks for no machine that has the group's.
         if lane == Lane::Workers
@@ -89,7 +89,7 @@ impl Clients {
             let said = name_of(value);
             let trusted = lane == Lane::Group;
             if !trusted {
-                make_humble(&mut claim);
+                restrict_to_worker(&mut claim);
             }
             if claim.certificate == self.certificate {
                 claim.certificate.clone_from(&self.certificate);
@@ -117,7 +117,7 @@ impl Clients {
         &mut self,
         cluster: &str,
         now: Instant,
-        letter: &Letter,
+        letter: &PollMessage,
         value: &str,
     ) -> bool {
         let Ok((owner, _)) = signed::open(cluster, super::super::knowledge::CLAIM, value) else {
@@ -126,7 +126,7 @@ impl Clients {
         if letter.2 == Lane::Workers {
             return false;
         }
-        let question = Question { claim: Some(value.to_owned()), again: 120, ..Question::default() };
+        let question = PollRequest { claim: Some(value.to_owned()), again: 120, ..PollRequest::default() };
         let before = std::mem::take(&mut self.changed);
         self.hear(cluster, now, (&owner, letter.0, letter.2), &question);
         let news = self.changed;
@@ -207,7 +207,7 @@ impl Clients {
 /// The question is signed by the machine itself and holds a later claim than the known one. While it has the group's key, all its questions are
 /// sealed with that: nobody who has only the workers' key can read one, and say it again. What it asked before it had the group's key holds an
 /// earlier claim.
-fn has_changed_its_token(cluster: &str, owner: &NodeId, question: &Question, known: &Client) -> bool {
+fn has_changed_its_token(cluster: &str, owner: &NodeId, question: &PollRequest, known: &Client) -> bool {
     let number = |claim: &Claim| (claim.generation, claim.counter);
     let claim = question.claim.as_deref().and_then(|value| read(cluster, owner, value));
     claim.is_some_and(|claim| number(&claim) > number(&known.claim))
@@ -220,10 +220,10 @@ fn read(cluster: &str, owner: &NodeId, value: &str) -> Option<Claim> {
 }
 
 /// Takes from a claim what only members may say: who knows no more than the workers' key brings no decision and no vote.
-fn make_humble(claim: &mut Claim) {
+fn restrict_to_worker(claim: &mut Claim) {
     (claim.register, claim.proposal, claim.annulment, claim.log, claim.restores) =
         (None, None, None, None, None);
-    (claim.voter, claim.api, claim.door, claim.backup) = (None, None, DoorSaid::default(), None);
+    (claim.voter, claim.api, claim.door, claim.backup) = (None, None, PermissionClaim::default(), None);
     // It only works: it holds no place of a server free, and counts for no copy of a backup.
     (claim.eligible, claim.wants) = (false, WantedRole::Agent);
     if claim.role == Role::Server {
@@ -254,16 +254,16 @@ mod tests {
         ([10, 0, 0, host], 7846).into()
     }
 
-    fn asks(seed: u8, claim: &Claim) -> Question {
+    fn asks(seed: u8, claim: &Claim) -> PollRequest {
         let value = signer(seed).sign("lab", "c", &serde_json::to_string(claim).unwrap());
-        Question { n: 1, said: name_of(&value), claim: Some(value), have: vec![], again: 60 }
+        PollRequest { n: 1, said: name_of(&value), claim: Some(value), have: vec![], again: 60 }
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_machine_is_live_for_as_long_as_it_said_and_silent_after_that() {
         let (mut clients, id) = (Clients::default(), signer(1).node_id().clone());
         let question = asks(1, &claim(&id, 1, 1));
-        let short = Question { claim: None, ..question.clone() };
+        let short = PollRequest { claim: None, ..question.clone() };
         let who = (&id, at(1), Lane::Workers);
         assert_eq!(clients.hear("lab", Instant::now(), who, &short), Recognition::Unknown);
         assert_eq!(clients.hear("lab", Instant::now(), who, &question), Recognition::Known);
@@ -331,12 +331,12 @@ mod tests {
         assert_eq!(clients.hear("lab", now, group, &known), Recognition::Known);
         // It was a worker before, and somebody recorded what it asked then. Its latest claim is known to all workers, in answers.
         clients.hear("lab", now, workers, &earlier);
-        clients.hear("lab", now, workers, &Question { claim: None, ..earlier });
+        clients.hear("lab", now, workers, &PollRequest { claim: None, ..earlier });
         let answer = (at(2), Vec::new(), Lane::Workers);
         assert!(!clients.hear_answer("lab", now, &answer, later.claim.as_deref().unwrap()));
         assert_eq!(shown(&clients), (2, at(1), true));
         // It says its claim when it is asked for it.
-        let short = Question { claim: None, ..later.clone() };
+        let short = PollRequest { claim: None, ..later.clone() };
         assert_eq!(clients.hear("lab", now, workers, &short), Recognition::Unknown);
         assert_eq!(clients.hear("lab", now, workers, &later), Recognition::Known);
         assert_eq!(shown(&clients), (3, at(2), false));
@@ -353,11 +353,11 @@ mod tests {
             voter: Some(true),
             api: Some(true),
             register: Some(crate::founding::Register::default()),
-            door: DoorSaid { closed: false, opened: true },
+            door: PermissionClaim { closed: false, opened: true },
             ..claim(&id, 1, 1)
         };
         let mut humble = bold.clone();
-        make_humble(&mut humble);
+        restrict_to_worker(&mut humble);
         let heard = vouched(&Arc::new(humble), &[]);
         let works = |claim: Claim| Claim { eligible: false, wants: WantedRole::Agent, ..claim };
         assert_eq!(*heard, works(Claim { role: Role::Undecided, ..claim(&id, 1, 1) }));
@@ -367,7 +367,7 @@ mod tests {
         let worker = Claim { role: Role::Agent, certificate: bold.certificate, ..claim(&id, 1, 1) };
         let worker = Arc::new(works(worker));
         let mut humble = Claim::clone(&worker);
-        make_humble(&mut humble);
+        restrict_to_worker(&mut humble);
         assert_eq!(vouched(&Arc::new(humble), &[member]), worker);
     }
 }

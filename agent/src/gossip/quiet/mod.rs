@@ -6,12 +6,12 @@
 //!                       <--answer: members' signed claims---
 //! ```
 
-pub(super) mod asker;
 pub(super) mod clients;
+pub(super) mod messages;
+pub(super) mod poller;
 pub(super) mod responder;
 #[cfg(test)]
 mod tests;
-pub(super) mod words;
 
 use ring::signature::Ed25519KeyPair;
 

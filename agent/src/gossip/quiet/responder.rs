@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::super::chitchat::transport::{Lane, PollMessage};
 use super::super::claim::{Claim, Role, WantedRole};
 use super::super::knowledge::{CLAIM, PARAMETERS};
-use super::super::task::Shared;
-use super::super::transport::{Lane, Letter};
+use super::super::task::GossipState;
 use super::SPARES;
 use super::clients::Recognition;
-use super::words::{Answer, Heard, Listed, Question, name_of, read};
+use super::messages::{Heard, Listed, PollReply, PollRequest, name_of, read};
 use crate::core::NodeId;
 
 /// Members listed at most, servers first.
@@ -41,9 +41,9 @@ impl Invited {
     }
 }
 
-impl Shared {
+impl GossipState {
     /// Reads a letter. A question is answered; an answer is given back.
-    pub(in super::super) async fn serve(&self, letter: &Letter, gossips: bool) -> Option<Answer> {
+    pub(in super::super) async fn serve(&self, letter: &PollMessage, gossips: bool) -> Option<PollReply> {
         let (from, bytes, lane) = letter;
         match read(&self.cluster, &self.directory.as_ref()?.id, bytes)? {
             Heard::Answered(answer) => Some(answer),
@@ -59,19 +59,19 @@ impl Shared {
 
     /// What a machine that does not gossip says to one that greets it.
     pub(in super::super) fn pointer(&self, to: SocketAddr) -> Option<Vec<u8>> {
-        self.reply((&self.node, to, Lane::Group), &Question::default(), false)
+        self.reply((&self.node, to, Lane::Group), &PollRequest::default(), false)
     }
 
     fn reply(
         &self,
         asker: (&NodeId, SocketAddr, Lane),
-        question: &Question,
+        question: &PollRequest,
         gossips: bool,
     ) -> Option<Vec<u8>> {
         let owner = asker.0;
         let signer = self.directory.as_ref()?.signer.as_ref()?;
         let now = Instant::now();
-        let mut answer = Answer { n: question.n, quiet: !gossips, ..Answer::default() };
+        let mut answer = PollReply { n: question.n, quiet: !gossips, ..PollReply::default() };
         let mut values: Vec<(&str, String)> = Vec::new();
         let mut list = Vec::new();
         let known = self.knowledge().members();

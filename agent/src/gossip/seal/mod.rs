@@ -32,17 +32,17 @@ use ring::aead::{Aad, LessSafeKey};
 use ring::hmac;
 use zeroize::Zeroize;
 
-use super::allowance::Allowance;
 use super::envelope::{
     COOKIE, HEADER, KIND_ALARM, KIND_ANSWER, KIND_CHALLENGE, KIND_FRAGMENT, KIND_MISSING, KIND_PING,
-    KIND_PONG, KIND_PROBE, KIND_RETIRED, KIND_WHOLE, Known, PIECE, Sealed, TAG, VERSION, WITH_COOKIE, nonce,
-    read_header, read_plain, unseal,
+    KIND_PONG, KIND_PROBE, KIND_RETIRED, KIND_WHOLE, PIECE, SessionRef, TAG, Unsealed, VERSION, WITH_COOKIE,
+    nonce, read_header, read_plain, unseal,
 };
 pub use super::envelope::{MAX_DATAGRAM, OVERHEAD};
-use super::keys::{GossipKeys, KeyId, Ring};
+use super::keys::{GossipKeys, Ring, RingKeyId};
 use super::pending::Pending;
-use super::reassembly::{MAX_FRAGMENTS, Place, Reassembly};
-use super::window::{SessionId, Window};
+use super::rate_limit::RateLimit;
+use super::reassembly::{FragmentPosition, MAX_FRAGMENTS, Reassembly};
+use super::window::{ReplayWindow, SessionId};
 
 /// Largest message sealed or put together, in bytes.
 pub const MAX_MESSAGE: usize = 65_536;
@@ -91,7 +91,7 @@ pub enum Opened {
     /// It asked whether this incarnation lives: that is said.
     Pinged,
     /// It answers such a question of a moment ago: this incarnation lives.
-    Lives(ping::Mark),
+    Lives(ping::Incarnation),
     /// It says that somebody fell silent, and not who.
     Alarm,
     /// It greets under the key of a token that is not this cluster's any more: that was said, and nothing else.
@@ -107,9 +107,9 @@ pub enum Opened {
 }
 
 /// Its key is derived for every datagram. Kept here, it would take more memory than all the rest, for thousands of workers.
-struct Session {
+struct PeerSession {
     address: SocketAddr,
-    window: Window,
+    window: ReplayWindow,
     used: Duration,
 }
 
@@ -123,15 +123,15 @@ pub struct Sealer {
     own_key: Option<LessSafeKey>,
     counter: u64,
     mac: hmac::Key,
-    sessions: HashMap<Known, Session>,
+    sessions: HashMap<SessionRef, PeerSession>,
     pending: Pending,
-    reassembly: Reassembly<Known>,
-    said: repair::Said,
+    reassembly: Reassembly<SessionRef>,
+    said: repair::SentMessages,
     next_message: u32,
-    challenges: Allowance,
-    refusals: Allowance,
+    challenges: RateLimit,
+    refusals: RateLimit,
     probes: probe::Probes,
-    mark: Option<ping::Mark>,
+    mark: Option<ping::Incarnation>,
 }
 
 impl Sealer {
@@ -154,10 +154,10 @@ impl Sealer {
             sessions: HashMap::new(),
             pending: Pending::default(),
             reassembly: Reassembly::new(MAX_MESSAGE),
-            said: repair::Said::default(),
+            said: repair::SentMessages::default(),
             next_message: 0,
-            challenges: Allowance::default(),
-            refusals: Allowance::default(),
+            challenges: RateLimit::default(),
+            refusals: RateLimit::default(),
             probes: probe::Probes::default(),
             mark: None,
         }
@@ -259,7 +259,7 @@ impl Sealer {
             session.used = now;
         }
         match sealed.kind {
-            KIND_MISSING => self.say_missing(now, from, sealed.body, out),
+            KIND_MISSING => self.resend_missing(now, from, sealed.body, out),
             KIND_PING => self.answer_ping(from, &sealed, out),
             KIND_PONG => self.read_pong(now, &sealed),
             KIND_ALARM => Opened::Alarm,
@@ -267,18 +267,18 @@ impl Sealer {
         }
     }
 
-    fn deliver(&mut self, now: Duration, sealed: &Sealed<'_>) -> Opened {
+    fn deliver(&mut self, now: Duration, sealed: &Unsealed<'_>) -> Opened {
         if sealed.kind == KIND_WHOLE {
             return Opened::Message(sealed.body.to_vec());
         }
         let Some((head, part)) = sealed.body.split_at_checked(6) else { return Opened::Unopened };
         let message = u32::from_be_bytes([head[0], head[1], head[2], head[3]]);
-        let place = Place { message, index: head[4], count: head[5] };
+        let place = FragmentPosition { message, index: head[4], count: head[5] };
         self.reassembly.add(now, sealed.known, place, part).map_or(Opened::Partial, Opened::Message)
     }
 
     /// Lets a session in, or takes its new address.
-    fn admit(&mut self, now: Duration, known: Known, address: SocketAddr, counter: u64) {
+    fn admit(&mut self, now: Duration, known: SessionRef, address: SocketAddr, counter: u64) {
         if let Some(session) = self.sessions.get_mut(&known) {
             session.address = address;
             session.used = now;
@@ -292,15 +292,15 @@ impl Sealer {
                 self.reassembly.forget(oldest);
             }
         }
-        let window = Window::starting_at(counter);
-        self.sessions.insert(known, Session { address, window, used: now });
+        let window = ReplayWindow::starting_at(counter);
+        self.sessions.insert(known, PeerSession { address, window, used: now });
     }
 
     fn challenge(
         &mut self,
         now: Duration,
         from: SocketAddr,
-        sealed: &Sealed<'_>,
+        sealed: &Unsealed<'_>,
         out: &mut Vec<Datagram>,
     ) -> Opened {
         // One challenge for all the fragments of a message.
@@ -328,7 +328,7 @@ impl Sealer {
         &mut self,
         now: Duration,
         from: SocketAddr,
-        sealed: &Sealed<'_>,
+        sealed: &Unsealed<'_>,
         out: &mut Vec<Datagram>,
     ) -> Opened {
         let Some((session, counter)) = sealed.body.split_first_chunk::<16>() else { return Opened::Unopened };
@@ -346,7 +346,7 @@ impl Sealer {
         if self.seal_pieces(now, from, Some(cookie), &message, out).is_err() {
             return Opened::Replayed;
         }
-        self.pending.said_again(now, from, first..=self.counter, message);
+        self.pending.resent(now, from, first..=self.counter, message);
         Opened::Answered
     }
 
@@ -432,7 +432,7 @@ impl Sealer {
 
 /// A datagram under this key, with a counter that was never used before.
 fn seal_under(
-    (id, key): (&KeyId, &LessSafeKey),
+    (id, key): (&RingKeyId, &LessSafeKey),
     session: &SessionId,
     counter: u64,
     plain: &mut Vec<u8>,

@@ -13,11 +13,11 @@
 use ring::digest;
 
 use super::{
-    Datagram, Duration, KIND_ALARM, KIND_PING, KIND_PONG, Opened, SealError, Sealed, Sealer, SocketAddr,
+    Datagram, Duration, KIND_ALARM, KIND_PING, KIND_PONG, Opened, SealError, Sealer, SocketAddr, Unsealed,
 };
 
 /// Names one incarnation of a node.
-pub type Mark = [u8; 16];
+pub type Incarnation = [u8; 16];
 
 /// Bytes of both.
 const BODY: usize = 16 + 8 + 16;
@@ -26,7 +26,7 @@ const PATIENCE: Duration = Duration::from_secs(1);
 
 /// The mark of a node's generation at an address: copies of one disk may share the rest.
 #[must_use]
-pub fn mark(node: &str, generation: u64, address: SocketAddr) -> Mark {
+pub fn mark(node: &str, generation: u64, address: SocketAddr) -> Incarnation {
     let mut text = digest::Context::new(&digest::SHA256);
     text.update(b"muster incarnation\0");
     text.update(&generation.to_be_bytes());
@@ -44,7 +44,7 @@ fn millis(now: Duration) -> u64 {
 
 impl Sealer {
     /// Says which incarnation this is, from here on: questions after another are not answered.
-    pub fn set_mark(&mut self, mark: Mark) {
+    pub fn set_mark(&mut self, mark: Incarnation) {
         self.mark = Some(mark);
     }
 
@@ -57,7 +57,7 @@ impl Sealer {
     ///
     /// # Errors
     /// When the session cannot seal any more.
-    pub fn ping(&mut self, now: Duration, to: SocketAddr, mark: Mark) -> Result<Datagram, SealError> {
+    pub fn ping(&mut self, now: Duration, to: SocketAddr, mark: Incarnation) -> Result<Datagram, SealError> {
         let mut plain = vec![KIND_PING];
         plain.extend_from_slice(&mark);
         plain.extend_from_slice(&millis(now).to_be_bytes());
@@ -77,7 +77,7 @@ impl Sealer {
     pub(super) fn answer_ping(
         &mut self,
         from: SocketAddr,
-        sealed: &Sealed<'_>,
+        sealed: &Unsealed<'_>,
         out: &mut Vec<Datagram>,
     ) -> Opened {
         if sealed.body.len() != BODY {
@@ -99,7 +99,7 @@ impl Sealer {
     }
 
     /// Reads an answer.
-    pub(super) fn read_pong(&self, now: Duration, sealed: &Sealed<'_>) -> Opened {
+    pub(super) fn read_pong(&self, now: Duration, sealed: &Unsealed<'_>) -> Opened {
         let Some((mark, rest)) = sealed.body.split_first_chunk::<16>() else { return Opened::Unopened };
         let Some((asked, session)) = rest.split_first_chunk::<8>() else { return Opened::Unopened };
         let asked = u64::from_be_bytes(*asked);
@@ -124,7 +124,7 @@ mod tests {
         SocketAddr::from(([10, 0, 0, host], 7846))
     }
 
-    fn own(host: u8) -> Mark {
+    fn own(host: u8) -> Incarnation {
         mark(&format!("node{host}"), 7, at(host))
     }
 

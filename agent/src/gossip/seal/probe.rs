@@ -13,8 +13,8 @@ use std::collections::{HashSet, VecDeque};
 use std::net::Ipv6Addr;
 
 use super::{
-    COOKIE, Datagram, Duration, IpAddr, KIND_ANSWER, KIND_PROBE, Opened, SealError, Sealed, Sealer,
-    SessionId, SocketAddr, WITH_COOKIE, ticks,
+    COOKIE, Datagram, Duration, IpAddr, KIND_ANSWER, KIND_PROBE, Opened, SealError, Sealer, SessionId,
+    SocketAddr, Unsealed, WITH_COOKIE, ticks,
 };
 
 /// Bytes after the cookie, in a probe as in its answer.
@@ -89,7 +89,7 @@ impl Sealer {
         &mut self,
         now: Duration,
         from: SocketAddr,
-        sealed: &Sealed<'_>,
+        sealed: &Unsealed<'_>,
         out: &mut Vec<Datagram>,
     ) -> Opened {
         let (Some(cookie), true) = (sealed.cookie, sealed.body.len() == BODY) else {
@@ -116,7 +116,7 @@ impl Sealer {
         }
     }
 
-    pub(super) fn read_answer(&self, now: Duration, from: SocketAddr, sealed: &Sealed<'_>) -> Opened {
+    pub(super) fn read_answer(&self, now: Duration, from: SocketAddr, sealed: &Unsealed<'_>) -> Opened {
         let (Some(cookie), true) = (sealed.cookie, sealed.body.len() == BODY) else {
             return Opened::Unopened;
         };

@@ -30,12 +30,12 @@ struct Message {
 
 /// Messages of several fragments that were sent a moment ago, the oldest first.
 #[derive(Default)]
-pub(super) struct Said {
+pub(super) struct SentMessages {
     messages: VecDeque<Message>,
     bytes: usize,
 }
 
-impl Said {
+impl SentMessages {
     /// Keeps a message, at the expense of the oldest.
     pub(super) fn keep(&mut self, now: Duration, to: SocketAddr, number: u32, message: &[u8]) {
         self.bytes += message.len();
@@ -80,7 +80,7 @@ impl Sealer {
         }
     }
 
-    pub(super) fn say_missing(
+    pub(super) fn resend_missing(
         &mut self,
         now: Duration,
         from: SocketAddr,

@@ -10,8 +10,8 @@
 //! answered, and none is larger than a greeting.
 
 use super::{
-    Datagram, Duration, HEADER, KIND_FRAGMENT, KIND_PROBE, KIND_RETIRED, KIND_WHOLE, Opened, Sealed, Sealer,
-    SocketAddr, read_header, read_plain, seal_under, unseal,
+    Datagram, Duration, HEADER, KIND_FRAGMENT, KIND_PROBE, KIND_RETIRED, KIND_WHOLE, Opened, Sealer,
+    SocketAddr, Unsealed, read_header, read_plain, seal_under, unseal,
 };
 
 impl Sealer {
@@ -50,7 +50,7 @@ impl Sealer {
     }
 
     /// Reads such an answer: it must be one to this very run, under the key that seals here.
-    pub(super) fn read_refusal(&self, sealed: &Sealed<'_>) -> Opened {
+    pub(super) fn read_refusal(&self, sealed: &Unsealed<'_>) -> Opened {
         let own = [Some(&self.session), self.former.as_ref()];
         let meant = own.into_iter().flatten().any(|session| session[..] == *sealed.body);
         if meant && sealed.known.0 == self.ring.sealing().id { Opened::Retired } else { Opened::Replayed }

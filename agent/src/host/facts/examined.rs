@@ -41,7 +41,7 @@ pub struct PathSeen {
 /// How a TCP port of a peer answered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase", tag = "answer", content = "cause")]
-pub enum Answer {
+pub enum PortAnswer {
     Open,
     /// The machine answers that nothing listens: it can be reached.
     Refused,
@@ -58,14 +58,14 @@ pub struct PeerAnswer {
     pub peer: String,
     pub port: u16,
     #[serde(flatten)]
-    pub answer: Answer,
+    pub answer: PortAnswer,
 }
 
 impl PeerAnswer {
     /// Whether packets reach the machine and return.
     #[must_use]
     pub fn is_reached(&self) -> bool {
-        matches!(self.answer, Answer::Open | Answer::Refused)
+        matches!(self.answer, PortAnswer::Open | PortAnswer::Refused)
     }
 }
 

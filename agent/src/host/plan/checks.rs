@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use super::{AS_ROOT, HostWanted, RowResult, Verdict, machine, measured};
+use super::{AS_ROOT, HostVerdict, HostWanted, RowResult, machine, measured};
 use crate::core::{Known, Rule};
 use crate::host::facts::network::reaches_pods;
 use crate::host::{
@@ -335,8 +335,8 @@ fn free(protocol: Protocol, port: u16, live: &LiveFacts, wanted: &HostWanted) ->
         // An ordinary user cannot see which process it is. It may be k3s itself.
         None if wanted.unprivileged => {
             let detail = format!("{taken}, and an ordinary user cannot see by which program");
-            let findings = vec![(Verdict::Unknown, detail.clone(), AS_ROOT.to_owned())];
-            RowResult { verdict: Verdict::Unknown, findings, ..RowResult::ok(detail) }
+            let findings = vec![(HostVerdict::Unknown, detail.clone(), AS_ROOT.to_owned())];
+            RowResult { verdict: HostVerdict::Unknown, findings, ..RowResult::ok(detail) }
         }
         None => RowResult::missing(
             format!("{taken} by another program"),

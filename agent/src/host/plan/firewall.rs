@@ -87,10 +87,10 @@ pub(super) fn judge(facts: &HostFacts, wanted: &HostWanted) -> Option<RowResult>
 
 /// Merges one result into that of the row. The worse verdict counts.
 fn add(judged: &mut RowResult, said: &mut Vec<String>, one: RowResult) {
-    use super::Verdict;
-    if one.verdict != Verdict::Ok {
+    use super::HostVerdict;
+    if one.verdict != HostVerdict::Ok {
         said.push(one.detail);
-        if judged.verdict != Verdict::Unknown {
+        if judged.verdict != HostVerdict::Unknown {
             judged.verdict = one.verdict;
         }
     }
@@ -195,7 +195,7 @@ mod tests {
         let mut facts = probe_as(&Tree::new(tree.path()), Scope::Live);
         facts.files.ufw_rules = Known::unknown("/etc/ufw/user.rules", "blinded");
         let judged = judge(&facts, &wanted(true)).unwrap();
-        assert_eq!((judged.steps.len(), judged.verdict), (0, super::super::Verdict::Unknown));
+        assert_eq!((judged.steps.len(), judged.verdict), (0, super::super::HostVerdict::Unknown));
         let link: FileState = FileState::null_link();
         facts.files.ufw = Known::Absent;
         facts.files.enabled = Known::Yes(["firewalld.service".to_owned()].into());

@@ -2,13 +2,13 @@
 
 use super::forwarding::{closed, off_at_boot};
 use super::managed_file::managed_file;
-use super::{HostAct, HostWanted, RowResult, Verdict, few};
+use super::{HostAct, HostVerdict, HostWanted, RowResult, few};
 use crate::core::{Known, Unread};
 use crate::host::facts::kernel::read_only_mount;
 use crate::host::facts::sysctl::{key_path, plain};
 use crate::host::{FileFacts, FileState, HostFacts, LiveFacts, SysctlFile, render};
 use crate::profile::{
-    FORWARDING, IPV6_FORWARDING, Kind, MODULES_FILE, NETWORK_MANAGER_FILE, ROWS, SYSCTL_FILE, Wish,
+    FORWARDING, IPV6_FORWARDING, MODULES_FILE, NETWORK_MANAGER_FILE, ROWS, RowKind, SYSCTL_FILE, Wish,
 };
 
 pub(super) fn module(name: &'static str, files: &FileFacts, live: &LiveFacts) -> Option<RowResult> {
@@ -59,7 +59,7 @@ pub(super) fn keep_modules(facts: &HostFacts, wanted: &HostWanted) -> RowResult 
     let mut keep = Vec::new();
     let asked = |row: &&crate::profile::Row| !wanted.skip.contains(row.name) && wanted.asks(row);
     for row in ROWS.iter().filter(asked) {
-        let Kind::Module(name, _) = row.kind else { continue };
+        let RowKind::Module(name, _) = row.kind else { continue };
         match built_in(name, facts) {
             Known::Yes(()) => {}
             Known::Absent => keep.push(name),
@@ -259,7 +259,7 @@ pub(super) fn keep_sysctls(facts: &HostFacts, wanted: &HostWanted) -> RowResult 
     let mut unread = None;
     let mut overridden = Vec::new();
     for row in ROWS.iter().filter(|row| !wanted.skip.contains(row.name) && wanted.asks(row)) {
-        let Kind::Sysctl(key, wish) = row.kind else { continue };
+        let RowKind::Sysctl(key, wish) = row.kind else { continue };
         let mine = ours.iter().find(|(path, ..)| *path == key_path(key)).map(|(_, value, _)| value.clone());
         let value = match (kept_key(key, facts, wanted), wish) {
             (Known::Absent, _) => None,
@@ -286,7 +286,9 @@ pub(super) fn keep_sysctls(facts: &HostFacts, wanted: &HostWanted) -> RowResult 
     }
     let text = (!keep.is_empty()).then(|| render::sysctl_file(keep));
     let judged = managed_file(SYSCTL_FILE, before, text, facts.owner, unread.as_ref());
-    overridden.into_iter().fold(judged, |judged, (detail, next)| judged.also(Verdict::Missing, detail, next))
+    overridden
+        .into_iter()
+        .fold(judged, |judged, (detail, next)| judged.also(HostVerdict::Missing, detail, next))
 }
 
 /// Whether a key is there when the file is read at boot: now, or once the module of the table that makes it is loaded. procps ends
@@ -311,7 +313,7 @@ fn kept_key(key: &'static str, facts: &HostFacts, wanted: &HostWanted) -> Known<
             Some((_, module)) if brought_by_module(key, live, wanted) => {
                 let judged = to_load(module, &facts.files);
                 match (judged.verdict, judged.steps.is_empty()) {
-                    (Verdict::Unknown, _) => Known::unknown(key, judged.detail),
+                    (HostVerdict::Unknown, _) => Known::unknown(key, judged.detail),
                     (_, false) => Known::Yes(()),
                     (_, true) => Known::Absent,
                 }

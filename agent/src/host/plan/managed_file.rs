@@ -1,6 +1,6 @@
 //! Small files that belong to Muster.
 
-use super::{HostAct, RowResult, Verdict};
+use super::{HostAct, HostVerdict, RowResult};
 use crate::core::Unread;
 use crate::host::{Content, FileState};
 
@@ -53,7 +53,7 @@ pub(super) fn managed_file(
     };
     match unread {
         Some(unread) => judged.also(
-            Verdict::Unknown,
+            HostVerdict::Unknown,
             unread.to_string(),
             "fix the cause; until then the line stays as it is",
         ),

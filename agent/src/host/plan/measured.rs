@@ -1,10 +1,10 @@
 //! Rows that need more than files: measurements, peers, certificates, the configuration. They are judged only
 //! after these checks.
 
-use super::{HostWanted, RowResult, Verdict};
+use super::{HostVerdict, HostWanted, RowResult};
 use crate::core::{Known, Why};
 use crate::host::facts::examined::{free_space, latency, offset};
-use crate::host::{Answer, CertificateSeen, Examined, LiveFacts, PEER_PORTS, PathSeen, PeerAnswer};
+use crate::host::{CertificateSeen, Examined, LiveFacts, PEER_PORTS, PathSeen, PeerAnswer, PortAnswer};
 use crate::profile::Check;
 
 /// At its start k3s renews certificates that end within 120 days (90 in older releases). So less than this
@@ -123,10 +123,10 @@ fn peers(port: Option<u16>, answers: &[PeerAnswer]) -> Option<RowResult> {
     }
     let words = |answer: &&PeerAnswer| {
         let what = match &answer.answer {
-            Answer::Open => "open".to_owned(),
-            Answer::Refused => "reached, nothing listens".to_owned(),
-            Answer::Silent => "silent".to_owned(),
-            Answer::Unreachable(cause) => cause.clone(),
+            PortAnswer::Open => "open".to_owned(),
+            PortAnswer::Refused => "reached, nothing listens".to_owned(),
+            PortAnswer::Silent => "silent".to_owned(),
+            PortAnswer::Unreachable(cause) => cause.clone(),
         };
         format!("{} TCP {}: {what}", answer.peer, answer.port)
     };
@@ -143,7 +143,7 @@ fn peers(port: Option<u16>, answers: &[PeerAnswer]) -> Option<RowResult> {
         RowResult::missing(detail, next)
     } else {
         let reached: Vec<_> = asked.iter().filter(|answer| answer.is_reached()).map(words).collect();
-        RowResult::ok(reached.join("; ")).also(Verdict::Missing, detail, next).harmless()
+        RowResult::ok(reached.join("; ")).also(HostVerdict::Missing, detail, next).harmless()
     })
 }
 
@@ -154,7 +154,7 @@ const LEAST_WAY: u32 = 1_330;
 /// from the path.
 fn paths(seen: &[PathSeen]) -> Option<RowResult> {
     let mut well = Vec::new();
-    let mut judged: Vec<(Verdict, String, String)> = Vec::new();
+    let mut judged: Vec<(HostVerdict, String, String)> = Vec::new();
     for one in seen {
         match way(one) {
             None => {}
@@ -162,24 +162,24 @@ fn paths(seen: &[PathSeen]) -> Option<RowResult> {
             Some(Err(finding)) => judged.push(finding),
         }
     }
-    let worst = judged.iter().map(|(verdict, ..)| *verdict).find(|verdict| *verdict == Verdict::Missing);
+    let worst = judged.iter().map(|(verdict, ..)| *verdict).find(|verdict| *verdict == HostVerdict::Missing);
     let detail = match judged.first() {
         None if well.is_empty() => return None,
         None => well.join("; "),
         Some((_, detail, _)) => detail.clone(),
     };
-    let verdict = worst.or_else(|| judged.first().map(|(verdict, ..)| *verdict)).unwrap_or(Verdict::Ok);
+    let verdict = worst.or_else(|| judged.first().map(|(verdict, ..)| *verdict)).unwrap_or(HostVerdict::Ok);
     Some(RowResult { verdict, findings: judged, ..RowResult::ok(detail) })
 }
 
 /// The result for one path; none if it is unknown.
-fn way(PathSeen { peer, mtu }: &PathSeen) -> Option<Result<String, (Verdict, String, String)>> {
+fn way(PathSeen { peer, mtu }: &PathSeen) -> Option<Result<String, (HostVerdict, String, String)>> {
     let (bytes, own) = match (&mtu.bytes, mtu.own) {
         (Known::Yes(bytes), own) => (*bytes, own.unwrap_or(*bytes)),
         (Known::Unknown(unread), _) => {
             let next =
                 "let it answer on a closed UDP port (ICMP port unreachable), or compare the networks by hand";
-            return Some(Err((Verdict::Unknown, format!("{peer}: {unread}"), next.to_owned())));
+            return Some(Err((HostVerdict::Unknown, format!("{peer}: {unread}"), next.to_owned())));
         }
         (Known::Absent, _) => return None,
     };
@@ -202,14 +202,14 @@ fn way(PathSeen { peer, mtu }: &PathSeen) -> Option<Result<String, (Verdict, Str
     } else {
         return Some(Ok(format!("{bytes} bytes to {peer}")));
     };
-    Some(Err((Verdict::Missing, detail, next)))
+    Some(Err((HostVerdict::Missing, detail, next)))
 }
 
 /// The problem of the path to a peer, for a running agent; none if there is none, or if it is unknown.
 #[must_use]
 pub fn narrow(seen: &PathSeen) -> Option<Why> {
     match way(seen)? {
-        Err((Verdict::Missing, detail, next)) => Some(Why::named("host.peer.mtu", detail, next)),
+        Err((HostVerdict::Missing, detail, next)) => Some(Why::named("host.peer.mtu", detail, next)),
         _ => None,
     }
 }
@@ -219,28 +219,28 @@ mod tests {
     use super::*;
     use crate::edge::path::PathMtu;
 
-    fn answer(peer: &str, port: u16, answer: Answer) -> PeerAnswer {
+    fn answer(peer: &str, port: u16, answer: PortAnswer) -> PeerAnswer {
         PeerAnswer { peer: peer.into(), port, answer }
     }
 
-    fn verdict(judged: Option<RowResult>) -> (Verdict, bool, usize) {
+    fn verdict(judged: Option<RowResult>) -> (HostVerdict, bool, usize) {
         judged.map(|judged| (judged.verdict, judged.blocks, judged.findings.len())).unwrap()
     }
 
     #[test]
     fn peers_block_only_when_none_answers() {
         let all = [
-            answer("a", 6443, Answer::Open),
-            answer("b", 6443, Answer::Silent),
-            answer("a", 2380, Answer::Silent),
-            answer("b", 2380, Answer::Unreachable("no route".into())),
-            answer("a", 10250, Answer::Refused),
-            answer("a", 7000, Answer::Open),
+            answer("a", 6443, PortAnswer::Open),
+            answer("b", 6443, PortAnswer::Silent),
+            answer("a", 2380, PortAnswer::Silent),
+            answer("b", 2380, PortAnswer::Unreachable("no route".into())),
+            answer("a", 10250, PortAnswer::Refused),
+            answer("a", 7000, PortAnswer::Open),
         ];
-        assert_eq!(verdict(peers(Some(6443), &all)), (Verdict::Ok, false, 1));
-        assert_eq!(verdict(peers(Some(2380), &all)), (Verdict::Missing, true, 1));
-        assert_eq!(verdict(peers(Some(10250), &all)), (Verdict::Ok, true, 0));
-        assert_eq!(verdict(peers(None, &all)), (Verdict::Ok, true, 0));
+        assert_eq!(verdict(peers(Some(6443), &all)), (HostVerdict::Ok, false, 1));
+        assert_eq!(verdict(peers(Some(2380), &all)), (HostVerdict::Missing, true, 1));
+        assert_eq!(verdict(peers(Some(10250), &all)), (HostVerdict::Ok, true, 0));
+        assert_eq!(verdict(peers(None, &all)), (HostVerdict::Ok, true, 0));
         assert!(peers(Some(2379), &all).is_none());
     }
 
@@ -257,29 +257,29 @@ mod tests {
         };
         let good = seen("a", Some(1_500), 1_500, false);
         for (name, all, verdict, findings, words) in [
-            ("well", vec![good.clone()], Verdict::Ok, 0, "1500 bytes to a"),
+            ("well", vec![good.clone()], HostVerdict::Ok, 0, "1500 bytes to a"),
             (
                 "told",
                 vec![good.clone(), seen("b", Some(1_420), 1_500, false)],
-                Verdict::Missing,
+                HostVerdict::Missing,
                 1,
                 "the way to b carries packets of 1420 bytes, and the interface sends 1500",
             ),
             (
                 "lost",
                 vec![seen("b", Some(1_400), 1_500, true)],
-                Verdict::Missing,
+                HostVerdict::Missing,
                 1,
                 "of packets to b, those of 1400 bytes arrive and those of 1500 are lost without a word",
             ),
             (
                 "small",
                 vec![seen("b", Some(1_300), 1_300, false)],
-                Verdict::Missing,
+                HostVerdict::Missing,
                 1,
                 "the way to b carries 1300 bytes, which leaves pods less",
             ),
-            ("unknown", vec![good, seen("b", None, 1_500, false)], Verdict::Unknown, 1, "b: "),
+            ("unknown", vec![good, seen("b", None, 1_500, false)], HostVerdict::Unknown, 1, "b: "),
         ] {
             let judged = paths(&all).unwrap();
             assert_eq!((judged.verdict, judged.findings.len()), (verdict, findings), "{name}");
@@ -302,17 +302,17 @@ mod tests {
         };
         let ca = seen("/ca.crt", -100, 3_550);
         for (leaf, verdict, words) in [
-            (seen("/a.crt", -100, 265), Verdict::Ok, "2 of them; the first expires in 265 days"),
-            (seen("/a.crt", -340, 25), Verdict::Missing, "/a.crt expires in 25 days"),
-            (seen("/a.crt", -400, -35), Verdict::Missing, "/a.crt expired 34 days ago"),
-            (seen("/a.crt", 1, 300), Verdict::Missing, "/a.crt is not valid yet"),
+            (seen("/a.crt", -100, 265), HostVerdict::Ok, "2 of them; the first expires in 265 days"),
+            (seen("/a.crt", -340, 25), HostVerdict::Missing, "/a.crt expires in 25 days"),
+            (seen("/a.crt", -400, -35), HostVerdict::Missing, "/a.crt expired 34 days ago"),
+            (seen("/a.crt", 1, 300), HostVerdict::Missing, "/a.crt is not valid yet"),
         ] {
             let said = judged(&[ca.clone(), leaf]);
             assert!(said.0 == verdict && said.1.starts_with(words), "{said:?}");
         }
         assert!(certificates(&Known::Absent, &Known::Yes(now)).is_none());
         let unread = certificates(&Known::unknown("a.crt", "nonsense"), &Known::Yes(now)).unwrap();
-        assert_eq!(unread.verdict, Verdict::Unknown);
+        assert_eq!(unread.verdict, HostVerdict::Unknown);
     }
 
     #[test]
@@ -323,14 +323,17 @@ mod tests {
         };
         let counts = Some((3, 3));
         let said = "3 wanted, of which 1 may fail; 3 votes are needed to create the cluster".to_owned();
-        assert_eq!(judged(counts, None), Some((Verdict::Ok, said.clone())));
-        assert_eq!(judged(counts, Some(0)), Some((Verdict::Ok, said)), "an agent knows of none");
-        assert_eq!(judged(counts, Some(5)), Some((Verdict::Ok, "5 voters, of which 2 may fail".to_owned())));
+        assert_eq!(judged(counts, None), Some((HostVerdict::Ok, said.clone())));
+        assert_eq!(judged(counts, Some(0)), Some((HostVerdict::Ok, said)), "an agent knows of none");
+        assert_eq!(
+            judged(counts, Some(5)),
+            Some((HostVerdict::Ok, "5 voters, of which 2 may fail".to_owned()))
+        );
         for (voters, words) in [
             (2, "etcd has 2 voters: 0 may fail, no more than with 1, and every write needs one more answer"),
             (4, "etcd has 4 voters: 1 may fail, no more than with 3, and every write needs one more answer"),
         ] {
-            assert_eq!(judged(counts, Some(voters)), Some((Verdict::Missing, words.to_owned())));
+            assert_eq!(judged(counts, Some(voters)), Some((HostVerdict::Missing, words.to_owned())));
         }
         assert_eq!(judged(None, None), None);
     }

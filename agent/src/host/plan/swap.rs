@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{FIX_OR_SKIP, HostAct, RowResult, Verdict, few};
+use super::{FIX_OR_SKIP, HostAct, HostVerdict, RowResult, few};
 use crate::core::Known;
 use crate::host::facts::swap::{FstabLine, device_of, fstab_line, fstab_lines, swap_unit};
 use crate::host::{Content, FSTAB, FileFacts, FileState, HostFacts, LiveFacts, render};
@@ -25,9 +25,9 @@ pub(super) fn judge(facts: &HostFacts) -> RowResult {
     }
     if !said.is_empty() {
         judged.detail = said.join("; ");
-        judged.verdict = Verdict::Missing;
-    } else if judged.findings.iter().any(|(verdict, ..)| *verdict == Verdict::Unknown) {
-        judged.verdict = Verdict::Unknown;
+        judged.verdict = HostVerdict::Missing;
+    } else if judged.findings.iter().any(|(verdict, ..)| *verdict == HostVerdict::Unknown) {
+        judged.verdict = HostVerdict::Unknown;
         judged.detail =
             judged.findings.iter().map(|(_, detail, _)| detail.as_str()).collect::<Vec<_>>().join("; ");
     } else {
@@ -38,7 +38,7 @@ pub(super) fn judge(facts: &HostFacts) -> RowResult {
 
 fn unknown(unread: &crate::core::Unread, judged: &mut RowResult) {
     let next = FIX_OR_SKIP.to_owned();
-    judged.findings.push((Verdict::Unknown, unread.to_string(), next));
+    judged.findings.push((HostVerdict::Unknown, unread.to_string(), next));
 }
 
 /// Active swap. In a container it belongs to the machine outside, and Muster cannot turn it off.
@@ -61,7 +61,7 @@ fn active(live: &LiveFacts, judged: &mut RowResult, said: &mut Vec<String>) {
         Known::Yes(manager) => {
             said.push(format!("active on {}, outside this {manager} container", few(&paths)));
             judged.findings.push((
-                Verdict::Missing,
+                HostVerdict::Missing,
                 format!("swap on {} belongs to the machine outside this {manager} container", few(&paths)),
                 "turn it off there if you want it off; k3s runs with it".into(),
             ));
@@ -82,7 +82,7 @@ fn fstab(facts: &HostFacts, judged: &mut RowResult, said: &mut Vec<String>) -> b
     };
     let FileState::File { content, mode, uid, gid } = kept else {
         judged.findings.push((
-            Verdict::Unknown,
+            HostVerdict::Unknown,
             format!("{FSTAB} is a symbolic link: another program writes it"),
             "remove the swap entries in that program's configuration".into(),
         ));
@@ -104,7 +104,7 @@ fn fstab(facts: &HostFacts, judged: &mut RowResult, said: &mut Vec<String>) -> b
     }
     if !nonsense.is_empty() {
         judged.findings.push((
-            Verdict::Unknown,
+            HostVerdict::Unknown,
             format!("{} of {FSTAB}: fewer than three fields; nothing was changed there", few(&nonsense)),
             "correct it, or put # in front".into(),
         ));

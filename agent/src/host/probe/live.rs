@@ -11,7 +11,7 @@ use crate::edge::sockets::{self, ListeningSocket};
 use crate::host::facts::links::{InitLimits, Link, parse_init_limits};
 use crate::host::facts::{kernel, network, swap, sysctl};
 use crate::host::{Cgroups, FileState, Listener, LiveFacts, Tree};
-use crate::profile::{Effect, Kind, Protocol, ROWS};
+use crate::profile::{Effect, Protocol, ROWS, RowKind};
 
 pub(super) fn live(tree: &Tree, heard: Option<Known<Vec<Listener>>>) -> LiveFacts {
     // Without `sock_diag` the kernel walks its whole table of sockets, which takes long. So this runs in parallel.
@@ -32,10 +32,10 @@ fn all_but_listeners(tree: &Tree) -> LiveFacts {
     let mut sysctls = BTreeMap::new();
     for row in ROWS {
         match row.kind {
-            Kind::Module(name, effect) => {
+            RowKind::Module(name, effect) => {
                 effects.insert(name, effect_seen(tree, effect, &file_systems));
             }
-            Kind::Sysctl(key, _) => {
+            RowKind::Sysctl(key, _) => {
                 sysctls.insert(key, sysctl_value(tree, key));
             }
             _ => {}

@@ -37,12 +37,12 @@ pub struct Entry {
 
 /// The position in the chain, which every line has in every version.
 #[derive(Deserialize)]
-struct Place {
+struct ChainPosition {
     previous: String,
     n: u64,
 }
 
-impl Place {
+impl ChainPosition {
     fn entry(self) -> Entry {
         let detail = "a newer version wrote this line; muster log --output json shows it";
         let decision = Decision::new(Kind::Other, "", "", detail);
@@ -106,7 +106,7 @@ pub fn read(line: &[u8]) -> Result<(Entry, Head), LineError> {
         }
         // The line is unchanged. If this version cannot read all of it, that is no damage.
         Err(_) if is_whole => {
-            let place: Place = serde_json::from_slice(&content).map_err(|_| LineError::NoLine)?;
+            let place: ChainPosition = serde_json::from_slice(&content).map_err(|_| LineError::NoLine)?;
             let head = Head { n: place.n, hash };
             Ok((place.entry(), head))
         }
@@ -139,13 +139,13 @@ pub fn tail(bytes: &[u8]) -> Tail {
 
 /// One thing that is wrong with a chain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Fault {
+pub struct ChainFault {
     pub file: String,
     pub line: usize,
     pub what: String,
 }
 
-impl fmt::Display for Fault {
+impl fmt::Display for ChainFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "line {} of {} {}", self.line, self.file, self.what)
     }
@@ -161,18 +161,22 @@ pub struct CheckedLog {
     /// fault, and the next start moves it to another file.
     pub torn: usize,
     /// What is wrong, in order.
-    pub faults: Vec<Fault>,
+    pub faults: Vec<ChainFault>,
 }
 
 /// One file of a chain.
 #[derive(Debug, Clone, Copy)]
-pub struct Part<'a> {
+pub struct ChainFile<'a> {
     pub name: &'a str,
     pub bytes: &'a [u8],
 }
 
 /// Checks a chain in one or two files, and passes every complete line and its entry to `each`.
-pub fn walk(older: Option<Part<'_>>, newer: Part<'_>, mut each: impl FnMut(&[u8], Entry)) -> CheckedLog {
+pub fn walk(
+    older: Option<ChainFile<'_>>,
+    newer: ChainFile<'_>,
+    mut each: impl FnMut(&[u8], Entry),
+) -> CheckedLog {
     let mut walk = Walk { result: CheckedLog::default(), last: None, broken: false };
     if let Some(older) = older {
         walk.part(older, true, &mut each);
@@ -196,11 +200,11 @@ struct Walk {
 }
 
 impl Walk {
-    fn fault(&mut self, part: Part<'_>, line: usize, what: String) {
-        self.result.faults.push(Fault { file: part.name.to_owned(), line, what });
+    fn fault(&mut self, part: ChainFile<'_>, line: usize, what: String) {
+        self.result.faults.push(ChainFault { file: part.name.to_owned(), line, what });
     }
 
-    fn part(&mut self, part: Part<'_>, first: bool, each: &mut impl FnMut(&[u8], Entry)) {
+    fn part(&mut self, part: ChainFile<'_>, first: bool, each: &mut impl FnMut(&[u8], Entry)) {
         for (index, line) in part.bytes.split_inclusive(|&byte| byte == b'\n').enumerate() {
             let number = index + 1;
             let Some(whole) = line.strip_suffix(b"\n") else {
@@ -233,7 +237,7 @@ impl Walk {
         }
     }
 
-    fn follows(&mut self, part: Part<'_>, number: usize, begins: bool, entry: &Entry) {
+    fn follows(&mut self, part: ChainFile<'_>, number: usize, begins: bool, entry: &Entry) {
         let Some(last) = &self.last else {
             let from_start = entry.n == 1 && entry.previous == START;
             let rotated = begins && part.name == super::files::OLDER && entry.decision.rule == ROTATED;

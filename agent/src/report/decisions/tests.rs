@@ -7,7 +7,7 @@ use std::path::Path;
 
 use proptest::prelude::*;
 
-use super::chain::{self, CheckedLog, Part, ROTATED, walk};
+use super::chain::{self, ChainFile, CheckedLog, ROTATED, walk};
 use super::{Decision, DecisionLog, Kind, TORN, files};
 
 fn decision(rule: &str) -> Decision {
@@ -30,14 +30,15 @@ fn walked(state: &Path) -> (CheckedLog, Vec<String>) {
     let older = fs::read(state.join(files::OLDER)).ok();
     let newer = content(state, files::NEWER);
     let mut rules = Vec::new();
-    let older = older.as_deref().map(|bytes| Part { name: files::OLDER, bytes });
-    let walked =
-        walk(older, Part { name: files::NEWER, bytes: &newer }, |_, entry| rules.push(entry.decision.rule));
+    let older = older.as_deref().map(|bytes| ChainFile { name: files::OLDER, bytes });
+    let walked = walk(older, ChainFile { name: files::NEWER, bytes: &newer }, |_, entry| {
+        rules.push(entry.decision.rule)
+    });
     (walked, rules)
 }
 
 fn faults(bytes: &[u8]) -> Vec<String> {
-    let walked = walk(None, Part { name: files::NEWER, bytes }, |_, _| {});
+    let walked = walk(None, ChainFile { name: files::NEWER, bytes }, |_, _| {});
     walked.faults.iter().map(ToString::to_string).collect()
 }
 

@@ -17,7 +17,7 @@ const EXCEPTIONS: usize = 30;
 
 /// The state of a machine, as the page shows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Mark {
+enum MachineState {
     Silent,
     Unwell,
     Unknown,
@@ -25,7 +25,7 @@ enum Mark {
     Well,
 }
 
-impl Mark {
+impl MachineState {
     const ALL: [Self; 5] = [Self::Silent, Self::Unwell, Self::Unknown, Self::Coming, Self::Well];
 
     /// Its class in the style sheet, its sign, and what the sign means.
@@ -40,17 +40,17 @@ impl Mark {
     }
 }
 
-struct Machine<'a> {
+struct MachineRow<'a> {
     name: &'a str,
     zone: &'a str,
     role: Role,
     balances: bool,
     votes: bool,
-    mark: Mark,
+    mark: MachineState,
     state: String,
 }
 
-impl Machine<'_> {
+impl MachineRow<'_> {
     fn role(&self) -> &'static str {
         match (self.role, self.votes) {
             _ if self.balances => "balancer",
@@ -63,21 +63,23 @@ impl Machine<'_> {
 }
 
 /// The state of a machine that answers.
-fn describe(phase: Phase, ready: Option<bool>, why: &str) -> (Mark, String) {
+fn describe(phase: Phase, ready: Option<bool>, why: &str) -> (MachineState, String) {
     let because = if why.is_empty() { String::new() } else { format!(": {why}") };
     match (phase, ready) {
-        (Phase::Serving, Some(true)) => (Mark::Well, "serving".to_owned()),
-        (Phase::Serving, Some(false)) => (Mark::Unwell, "not Ready".to_owned()),
-        (Phase::Serving, None) => (Mark::Unknown, "serving; whether it is Ready is not known".to_owned()),
-        (Phase::Degraded | Phase::Parked, _) => (Mark::Unwell, format!("{phase}{because}")),
-        (Phase::Unknown, _) => (Mark::Unknown, "state not known".to_owned()),
-        _ => (Mark::Coming, format!("{phase}{because}")),
+        (Phase::Serving, Some(true)) => (MachineState::Well, "serving".to_owned()),
+        (Phase::Serving, Some(false)) => (MachineState::Unwell, "not Ready".to_owned()),
+        (Phase::Serving, None) => {
+            (MachineState::Unknown, "serving; whether it is Ready is not known".to_owned())
+        }
+        (Phase::Degraded | Phase::Parked, _) => (MachineState::Unwell, format!("{phase}{because}")),
+        (Phase::Unknown, _) => (MachineState::Unknown, "state not known".to_owned()),
+        _ => (MachineState::Coming, format!("{phase}{because}")),
     }
 }
 
 /// All machines that belong to the cluster or are joining it. Gossip still knows those that were replaced or
 /// have left, so these are filtered out.
-fn machines(status: &Status) -> Vec<Machine<'_>> {
+fn machines(status: &Status) -> Vec<MachineRow<'_>> {
     let cluster = Cluster::of(status);
     let away = cluster.servers_away.iter().chain(&cluster.agents_away);
     let away: BTreeSet<&str> = away.map(|(name, _)| *name).collect();
@@ -92,7 +94,7 @@ fn machines(status: &Status) -> Vec<Machine<'_>> {
     // A balancer has no Node.
     let ready = |ready: Option<bool>, balances: bool| if balances { Some(true) } else { ready };
     let (mark, state) = describe(status.phase, ready(status.k3s.ready, status.node.balances), rule);
-    let own = Machine {
+    let own = MachineRow {
         name: &status.node.name,
         zone: &status.node.zone,
         role: status.node.role,
@@ -104,12 +106,12 @@ fn machines(status: &Status) -> Vec<Machine<'_>> {
     let others = status.peers.iter().filter(|peer| known(peer)).map(|peer| {
         let (mark, state) = match (peer.live, peer.silent_seconds) {
             (true, _) => describe(peer.phase, ready(peer.ready, peer.balances), &peer.why),
-            (false, Some(seconds)) => (Mark::Silent, format!("silent for {}", time(seconds))),
-            (false, None) => (Mark::Silent, "silent since Muster started here".to_owned()),
+            (false, Some(seconds)) => (MachineState::Silent, format!("silent for {}", time(seconds))),
+            (false, None) => (MachineState::Silent, "silent since Muster started here".to_owned()),
         };
         // The last report of a silent machine may be outdated.
         let votes = etcd && peer.live && peer.voter == Some(true);
-        Machine {
+        MachineRow {
             name: &peer.name,
             zone: &peer.zone,
             role: peer.role,
@@ -129,7 +131,7 @@ pub(super) fn section(html: &mut String, status: &Status) {
     let servers = machines.iter().filter(|machine| machine.role == Role::Server).count();
     let agents = machines.iter().filter(|machine| machine.role == Role::Agent).count();
     let balancers = machines.iter().filter(|machine| machine.balances).count();
-    let mut zones: BTreeMap<&str, Vec<&Machine<'_>>> = BTreeMap::new();
+    let mut zones: BTreeMap<&str, Vec<&MachineRow<'_>>> = BTreeMap::new();
     for machine in &machines {
         zones.entry(machine.zone).or_default().push(machine);
     }
@@ -173,7 +175,7 @@ pub(super) fn section(html: &mut String, status: &Status) {
     html.push_str("</section>");
 }
 
-fn cards(html: &mut String, machines: &[&Machine<'_>]) {
+fn cards(html: &mut String, machines: &[&MachineRow<'_>]) {
     html.push_str("<ul class=\"cards\">");
     for machine in machines {
         let (class, sign, _) = machine.mark.shown();
@@ -188,14 +190,14 @@ fn cards(html: &mut String, machines: &[&Machine<'_>]) {
     html.push_str("</ul>");
 }
 
-fn squares(html: &mut String, machines: &[&Machine<'_>]) {
+fn squares(html: &mut String, machines: &[&MachineRow<'_>]) {
     let _ = write!(html, "<div class=\"squares\" role=\"img\" aria-label=\"{}\">", counted(machines));
     for machine in machines {
         let (class, sign, _) = machine.mark.shown();
         let server = machine.role == Role::Server;
         let sign = match (machine.mark, server) {
-            (Mark::Well, true) => "S",
-            (Mark::Well, false) => "",
+            (MachineState::Well, true) => "S",
+            (MachineState::Well, false) => "",
             _ => sign,
         };
         let server = if server { " server" } else { "" };
@@ -211,19 +213,19 @@ fn squares(html: &mut String, machines: &[&Machine<'_>]) {
 }
 
 /// How many machines are in each state: `97 well, 2 silent`.
-fn counted(machines: &[&Machine<'_>]) -> String {
-    let of = |mark: Mark| machines.iter().filter(|machine| machine.mark == mark).count();
-    let counts = Mark::ALL.into_iter().rev().map(|mark| (of(mark), mark.shown().2));
+fn counted(machines: &[&MachineRow<'_>]) -> String {
+    let of = |mark: MachineState| machines.iter().filter(|machine| machine.mark == mark).count();
+    let counts = MachineState::ALL.into_iter().rev().map(|mark| (of(mark), mark.shown().2));
     let counts = counts.filter(|(count, _)| *count > 0).map(|(count, word)| format!("{count} {word}"));
     counts.collect::<Vec<_>>().join(", ")
 }
 
-fn legend(html: &mut String, machines: &[Machine<'_>]) {
+fn legend(html: &mut String, machines: &[MachineRow<'_>]) {
     html.push_str("<ul class=\"legend\"><li><i class=\"well server\" aria-hidden=\"true\">S</i>server</li>");
-    for mark in Mark::ALL.into_iter().rev() {
+    for mark in MachineState::ALL.into_iter().rev() {
         let count = machines.iter().filter(|machine| machine.mark == mark).count();
         let (class, sign, word) = mark.shown();
-        let sign = if mark == Mark::Well { "" } else { sign };
+        let sign = if mark == MachineState::Well { "" } else { sign };
         if count > 0 {
             let _ =
                 write!(html, "<li><i class=\"{class}\" aria-hidden=\"true\">{sign}</i>{count} {word}</li>");
@@ -232,8 +234,8 @@ fn legend(html: &mut String, machines: &[Machine<'_>]) {
     html.push_str("</ul>");
 }
 
-fn exceptions(html: &mut String, machines: &[Machine<'_>]) {
-    let mut others: Vec<_> = machines.iter().filter(|machine| machine.mark != Mark::Well).collect();
+fn exceptions(html: &mut String, machines: &[MachineRow<'_>]) {
+    let mut others: Vec<_> = machines.iter().filter(|machine| machine.mark != MachineState::Well).collect();
     if others.is_empty() {
         return;
     }

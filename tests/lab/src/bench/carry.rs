@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use muster::balance::{Look, Pool, Proxy};
+use muster::balance::{CheckResult, Pool, Proxy};
 use serde_json::{Value, json};
 
 use super::{median, rounded};
@@ -29,7 +29,7 @@ pub fn carry(listen: SocketAddr, to: &[SocketAddr]) -> Result<()> {
     runtime.block_on(async {
         let pool = Arc::new(Pool::default());
         pool.set(to);
-        to.iter().for_each(|at| pool.take(*at, Look::Ready));
+        to.iter().for_each(|at| pool.take(*at, CheckResult::Ready));
         let _proxy = Proxy::begin(listen, pool)?;
         std::future::pending::<Result<()>>().await
     })

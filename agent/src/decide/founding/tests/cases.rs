@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::core::{CaHash, ClusterId, Known, Phase};
 use crate::decide::founding::{Judgement, LiveCheck, Move, Other, Own, Terms, judge};
 use crate::founding::testing::{ballot, certificate, id};
-use crate::founding::{Accepted, Ballot, Certificate, Door, Parameters, Proposal, Register};
+use crate::founding::{Accepted, Ballot, Certificate, Parameters, Permission, Proposal, Register};
 
 /// What addresses serve; whatever is not named was not asked.
 #[derive(Default)]
@@ -80,7 +80,7 @@ fn situation() -> Situation {
             nominee_watched_for: Duration::ZERO,
             patience: Duration::from_secs(60),
             may_retry: true,
-            door: Door::Open,
+            permission: Permission::Open,
             fresh_cluster: ClusterId::from_digest(&[7; 32]),
         },
         served: Served::default(),
@@ -443,7 +443,7 @@ fn a_closed_door_keeps_out_who_has_not_taken_part() {
     let b = ballot(4, 1);
     let closed = || {
         let mut late = situation().first();
-        late.terms.door = Door::Unknown { cause: "the clock is wrong".into() };
+        late.terms.permission = Permission::Unknown { cause: "the clock is wrong".into() };
         late
     };
     closed().says("founding-date-unknown", None);

@@ -12,7 +12,7 @@ use super::checker::{Checker, Violation};
 use crate::core::{CaHash, ClusterId, Known, NodeId, ParametersHash};
 use crate::decide::founding::{Judgement, LiveCheck, Move, Other, Own, Terms, judge};
 use crate::founding::testing::id;
-use crate::founding::{Ballot, Certificate, Door, Parameters, Proposal, Register};
+use crate::founding::{Ballot, Certificate, Parameters, Permission, Proposal, Register};
 
 pub(super) const SETTLE: u64 = 2;
 pub(super) const PATIENCE: u64 = 8;
@@ -463,7 +463,7 @@ impl<'a> World<'a> {
             nominee_watched_for: Duration::from_secs(watched),
             patience: Duration::from_secs(PATIENCE),
             may_retry,
-            door: Door::Open,
+            permission: Permission::Open,
             fresh_cluster: ClusterId::from_digest(&draw),
         }
     }

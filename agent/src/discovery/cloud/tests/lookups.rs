@@ -76,7 +76,7 @@ fn own_instance(ending: Option<&str>) -> Option<Result<OwnInstance, Failure>> {
 fn listing(machines: u16, group_max: Result<Option<u32>, Failure>) -> Option<Result<Listing, Failure>> {
     let machine = |n: u16| {
         let ip = IpAddr::from([10, 0, (n >> 8) as u8, n as u8]);
-        Machine { id: format!("i-{n:04}"), ips: vec![ip], state: State::Running }
+        CloudMachine { id: format!("i-{n:04}"), ips: vec![ip], state: InstanceState::Running }
     };
     Some(Ok(Listing { machines: (1..=machines).map(machine).collect(), group_max }))
 }

@@ -1,7 +1,7 @@
 //! k3s on this machine: what was last seen of it, the release that it is to have, and its services.
 
-mod lasting;
 mod orders;
+mod permanent;
 mod seen;
 
 use std::net::IpAddr;
@@ -20,15 +20,15 @@ use crate::edge::systemd::Init;
 use crate::edge::{clock, fs, netif};
 use crate::gossip::PeerView;
 use crate::host::CertificateSeen;
-use crate::k3s::discard::Aside;
+use crate::k3s::discard::Discarder;
 use crate::k3s::facts::K3sFacts;
-use crate::k3s::fetch::RunIt;
-use crate::k3s::lasting::Lasting;
+use crate::k3s::fetch::RunBinary;
+use crate::k3s::permanent::Permanent;
 use crate::k3s::probe::Probe;
 use crate::k3s::spec::Passwords;
 use crate::k3s::started::Started;
 use crate::k3s::step::Release;
-use crate::k3s::upgrade::{Here, choose, listed};
+use crate::k3s::upgrade::{OwnRelease, choose, listed};
 use crate::k3s::{Paths, own, unsettled};
 use crate::ledger::{Data, Record};
 
@@ -64,8 +64,8 @@ pub(super) struct K3s {
     pub(super) changed: Vec<String>,
     /// What it would start with now, and since when that is so.
     pub(super) on_disk: (Option<Started>, Duration),
-    aside: Aside,
-    lasting: Option<Lasting>,
+    aside: Discarder,
+    permanent: Option<Permanent>,
 }
 
 impl K3s {
@@ -81,7 +81,7 @@ impl K3s {
             Paths::new(&settings.k3s.data_dir, &settings.state_dir).with_muster_run_from(program.as_deref());
         let passwords = Passwords::of(settings);
         let password = Some(passwords.server.clone());
-        let (services, version) = (Arc::clone(&init), Arc::new(RunIt));
+        let (services, version) = (Arc::clone(&init), Arc::new(RunBinary));
         let probe = Probe::new(paths.clone(), node.to_owned(), password, services, version, Arc::clone(http));
         Self {
             paths,
@@ -98,8 +98,8 @@ impl K3s {
             running: ReleaseSeen::default(),
             changed: Vec::new(),
             on_disk: (None, Duration::ZERO),
-            aside: Aside::default(),
-            lasting: None,
+            aside: Discarder::default(),
+            permanent: None,
         }
     }
 
@@ -120,7 +120,7 @@ impl K3s {
     }
 
     /// Looks if it is time: several times a second while k3s comes up, every few seconds otherwise.
-    pub(super) async fn look(&mut self, now: Duration, record: &Record) {
+    pub(super) async fn refresh(&mut self, now: Duration, record: &Record) {
         let is_well = || self.facts().is_some_and(|facts| facts.node_ready() == Known::Yes(true));
         let pace = match &record.data {
             Data::None => Duration::from_secs(2),
@@ -131,7 +131,7 @@ impl K3s {
             return;
         }
         let before = Started::now(&self.paths);
-        let facts = self.look_now().await;
+        let facts = self.probe_now().await;
         if facts.binary.is_absent() {
             self.fetch.gone();
         }
@@ -149,13 +149,13 @@ impl K3s {
     }
 
     /// Looks at this moment, for a step that cannot be taken back.
-    pub(super) async fn look_now(&self) -> K3sFacts {
-        self.probe.look().await
+    pub(super) async fn probe_now(&self) -> K3sFacts {
+        self.probe.read().await
     }
 
     /// Decides which release this machine is to have.
     pub(super) fn aim(&mut self, record: &Record, node: &str, peers: &PeerView) {
-        let here = Here {
+        let here = OwnRelease {
             node,
             version: &self.settings.version,
             named: self.settings.version_named,
@@ -217,8 +217,8 @@ impl K3s {
     }
 
     /// What somebody wrote for k3s here and the settings do not say, while no cluster is known.
-    pub(super) fn hinders_founding(&self, record: &Record, is_ours: &dyn Fn(&str) -> bool) -> Option<Why> {
-        unsettled::hinders_founding(Some(record), &self.settings, &self.paths, is_ours)
+    pub(super) fn blocks_founding(&self, record: &Record, is_ours: &dyn Fn(&str) -> bool) -> Option<Why> {
+        unsettled::blocks_founding(Some(record), &self.settings, &self.paths, is_ours)
     }
 
     /// What a person should know of it, though it stops nothing. Notes for the others whether its pods leave by the default route.
@@ -250,7 +250,7 @@ impl K3s {
     }
 
     /// Reads the certificates now and then: they change only when k3s restarts.
-    pub(super) fn look_at_certificates(&mut self, now: Duration) {
+    pub(super) fn check_certificates(&mut self, now: Duration) {
         let ending = self.leaf_ends().yes().is_none_or(|left| *left < RENEW_BEFORE);
         let often = if ending { ENDING } else { CERTIFICATES };
         if self.certificates.as_ref().is_some_and(|(at, _)| now.saturating_sub(*at) < often) {

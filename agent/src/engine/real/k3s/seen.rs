@@ -7,10 +7,10 @@ use crate::core::{Datastore, Known, MemberSeen, Rule, Why, url_host};
 use crate::decide::{Binary, HostSeen, K3sSeen, UnitSeen};
 use crate::edge::systemd::UnitState;
 use crate::k3s::Paths;
-use crate::k3s::facts::{ForeignKind, K3sFacts, Member};
+use crate::k3s::facts::{ForeignKind, K3sFacts, ListedMember};
 use crate::k3s::gate::{GateLedger, may_start};
 use crate::k3s::kube::NodeInfo;
-use crate::k3s::logtext::Finding;
+use crate::k3s::logtext::JournalFinding;
 use crate::k3s::probe::gate_facts;
 use crate::ledger::{Data, Record};
 
@@ -20,7 +20,7 @@ impl K3s {
         let binary = self.fetch.binary(now);
         let Some(facts) = self.facts() else { return unseen(binary) };
         let mut seen = seen(facts, binary);
-        if let Some(kept) = self.lasting() {
+        if let Some(kept) = self.permanent() {
             seen.disk_ca = seen.disk_ca.map(|ca| kept.certified(ca));
             seen.served_ca = seen.served_ca.map(|ca| kept.certified(ca));
         }
@@ -50,7 +50,7 @@ fn plugin_missing(backend: &str, node: &NodeInfo) -> Option<Why> {
     (backend == "none" && node.lacks_plugin).then(|| Why::new(Rule::NetworkPluginMissing, detail, next))
 }
 
-pub(crate) fn member(member: &Member) -> MemberSeen {
+pub(crate) fn member(member: &ListedMember) -> MemberSeen {
     MemberSeen {
         node: match member.datastore {
             Datastore::Etcd => member.node_name().to_owned(),
@@ -198,7 +198,7 @@ pub(super) fn without_effect(facts: &K3sFacts) -> impl Iterator<Item = Why> + '_
 /// What k3s logged about itself, the newest first, after foreign files that it would read.
 fn trouble(facts: &K3sFacts) -> Vec<Why> {
     // A server on a database logs that it has no etcd whenever somebody asks for members. Nothing is wrong then.
-    let meant = |finding: &&Finding| match facts.datastore() {
+    let meant = |finding: &&JournalFinding| match facts.datastore() {
         Datastore::Etcd => true,
         Datastore::Database => finding.hazard.rule != Rule::K3sNotEtcd,
     };
@@ -218,7 +218,7 @@ fn trouble(facts: &K3sFacts) -> Vec<Why> {
 
 /// The reason for a finding. Hazards 6 and 23 both mean that the cluster knows another machine of this name: they get the rule by which
 /// servers recognise that.
-fn reason(finding: &Finding) -> Why {
+fn reason(finding: &JournalFinding) -> Why {
     let mut why = finding.why();
     if matches!(finding.hazard.number, 6 | 23) {
         why.rule = Rule::NameHeld.into();

@@ -9,18 +9,18 @@ use chitchat::{Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, FailureDete
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::{Instant, MissedTickBehavior};
 
+use super::failure_detector::FailureDetector;
 use super::idle::{Idle, followers};
-use super::knowledge::{CLAIM, PARAMETERS, Verdict};
-use super::network::Wire;
-use super::pace::{Dice, FANOUT, QUESTIONS, Renewal, Rounds, worth_greeting};
-use super::pulse::Pulse;
-use super::quiet::words::Answer;
-use super::seal::ping::{Mark, mark};
-use super::task::{Command, Shared};
-use super::transport::{Letter, SealedTransport, add, sleep_until};
-use super::view::{GossipCounters, MOST_MEMBERS};
+use super::transport::{PollMessage, SealedTransport, add, sleep_until};
 use crate::core::NodeId;
 use crate::edge::clock;
+use crate::gossip::knowledge::{CLAIM, OfferResult, PARAMETERS};
+use crate::gossip::network::Wire;
+use crate::gossip::pace::{Dice, FANOUT, QUESTIONS, Renewal, Rounds, worth_greeting};
+use crate::gossip::quiet::messages::PollReply;
+use crate::gossip::seal::ping::{Incarnation, mark};
+use crate::gossip::task::{GossipCommand, GossipState};
+use crate::gossip::view::{GossipCounters, MOST_MEMBERS};
 
 /// The same for everybody: clusters are told apart by their keys, not by this.
 const CLUSTER_ID: &str = "muster";
@@ -50,17 +50,17 @@ const LIGHT: u8 = 4;
 const POISONED: u64 = u64::MAX / 2;
 
 /// What one run needs.
-pub(super) struct Run {
-    pub(super) shared: Arc<Shared>,
-    pub(super) listen: SocketAddr,
-    pub(super) advertise: SocketAddr,
-    pub(super) generation: u64,
-    pub(super) dice: u64,
+pub(in crate::gossip) struct Run {
+    pub(in crate::gossip) shared: Arc<GossipState>,
+    pub(in crate::gossip) listen: SocketAddr,
+    pub(in crate::gossip) advertise: SocketAddr,
+    pub(in crate::gossip) generation: u64,
+    pub(in crate::gossip) dice: u64,
 }
 
 /// Why a run ended.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Ended {
+pub(in crate::gossip) enum Ended {
     #[error("chitchat did not start: {0:#}")]
     NotStarted(anyhow::Error),
     #[error("chitchat ended: {0:#}")]
@@ -77,7 +77,7 @@ pub(super) enum Ended {
 
 /// What a look at chitchat's state gave.
 #[derive(Default)]
-struct Look {
+struct ChitchatSnapshot {
     heartbeats: Vec<(ChitchatId, u64)>,
     values: Vec<(Arc<str>, &'static str, String)>,
     poisoned: bool,
@@ -89,7 +89,7 @@ struct Driver {
     handle: ChitchatHandle,
     own: ChitchatId,
     rounds: Rounds,
-    pulse: Pulse,
+    detector: FailureDetector,
     idle: Idle,
     /// When a member has been silent for so long that something is due.
     silence: Option<Instant>,
@@ -109,10 +109,10 @@ struct Driver {
 }
 
 /// Runs chitchat until it ends.
-pub(super) async fn run(
+pub(in crate::gossip) async fn run(
     run: Run,
     wire: Arc<dyn Wire>,
-    commands: Arc<Mutex<mpsc::UnboundedReceiver<Command>>>,
+    commands: Arc<Mutex<mpsc::UnboundedReceiver<GossipCommand>>>,
 ) -> Ended {
     let mut commands = commands.lock().await;
     let shared = Arc::clone(&run.shared);
@@ -132,7 +132,7 @@ pub(super) async fn run(
     let mut driver = Driver {
         chitchat: handle.chitchat(),
         rounds: Rounds::new(now, shared.interval),
-        pulse: Pulse::new(shared.interval),
+        detector: FailureDetector::new(shared.interval),
         idle: Idle::new(now, shared.interval),
         silence: None,
         asks: now,
@@ -162,8 +162,8 @@ pub(super) async fn run(
         let (due, silence) = (driver.rounds.due(), driver.silence);
         let outcome = tokio::select! {
             result = &mut ended => return result.map_or_else(Ended::Chitchat, |()| Ended::Silently),
-            () = shared.published_anew.notified() => driver.say().await,
-            () = shared.link.processed.notified() => driver.look().await,
+            () = shared.republished.notified() => driver.say().await,
+            () = shared.link.processed.notified() => driver.refresh().await,
             () = sleep_until(due) => {
                 driver.round();
                 Ok(())
@@ -177,12 +177,12 @@ pub(super) async fn run(
                 Ok(())
             }
             command = commands.recv() => match command {
-                Some(Command::Meet(address)) => {
+                Some(GossipCommand::Meet(address)) => {
                     driver.greet(address);
                     Ok(())
                 }
                 // chitchat's task owns the socket: it is waited for.
-                Some(Command::Shutdown) | None => {
+                Some(GossipCommand::Shutdown) | None => {
                     let _ = driver.handle.shutdown().await;
                     return Ended::Asked;
                 }
@@ -195,7 +195,7 @@ pub(super) async fn run(
     }
 }
 
-fn named(id: &ChitchatId) -> Mark {
+fn named(id: &ChitchatId) -> Incarnation {
     mark(&id.node_id, id.generation_id, id.gossip_advertise_addr)
 }
 
@@ -245,11 +245,11 @@ impl Driver {
     }
 
     /// Looks at what gossip has brought: new values are checked, liveness is judged, news is passed on.
-    async fn look(&mut self) -> Result<(), Ended> {
+    async fn refresh(&mut self) -> Result<(), Ended> {
         let now = Instant::now();
         let last = std::mem::replace(&mut self.looked, now);
         if now.duration_since(last) > self.run.shared.interval * 2 {
-            self.pulse.resume(last, now);
+            self.detector.resume(last, now);
         }
         let look = self.peek().await;
         if look.poisoned {
@@ -260,34 +260,34 @@ impl Driver {
         let mut news = false;
         for (node, key, value) in &look.values {
             match knowledge.offer(node, key, value) {
-                Verdict::New => news = true,
-                Verdict::Known => {}
-                Verdict::Ignored => add(&shared.link.counters.ignored_claims, 1),
+                OfferResult::New => news = true,
+                OfferResult::Known => {}
+                OfferResult::Ignored => add(&shared.link.counters.ignored_claims, 1),
             }
         }
         let may_be_old = self.is_small() && self.idle.rested_lately(now);
         for (id, heartbeat) in &look.heartbeats {
             // Agents of version 0.1.0 answer no ping.
             let may_be_old = may_be_old && knowledge.can_rest(&id.node_id);
-            self.pulse.beat(now, id, *heartbeat, may_be_old);
+            self.detector.beat(now, id, *heartbeat, may_be_old);
         }
         let living = shared.link.take_living();
         if !living.is_empty() {
-            self.pulse.answered(now, |id| living.contains(&named(id)));
+            self.detector.answered(now, |id| living.contains(&named(id)));
         }
         if shared.link.take_alarm() && self.is_small() {
-            self.pulse.alarm(now);
+            self.detector.alarm(now);
             // Should the way to somebody be broken for one member alone, it hears of it through the others.
             self.idle.disturb(now);
         }
-        self.silence = self.pulse.due(now).map(|due| due.max(self.asks));
+        self.silence = self.detector.due(now).map(|due| due.max(self.asks));
         let (live, addresses) = self.judge(now, &look);
         let changed = knowledge.set_live(&live, &addresses);
         drop(knowledge);
         if news {
             self.rounds.want(now, Duration::from_millis(1 + self.dice.roll() % FORWARD_MS));
         }
-        if self.pulse.has_strangers() {
+        if self.detector.has_strangers() {
             self.rounds.want(now, ACQUAINT);
         }
         let retired = shared.link.is_retired() && !shared.view.borrow().retired;
@@ -306,26 +306,26 @@ impl Driver {
     /// Where nothing happens, this member looks out for a few and leaves the others to others.
     fn rest(&mut self) {
         let now = Instant::now();
-        let live = self.known.iter().filter(|id| self.pulse.is_beating(now, id));
-        let live: BTreeSet<Mark> = live.map(named).collect();
+        let live = self.known.iter().filter(|id| self.detector.is_beating(now, id));
+        let live: BTreeSet<Incarnation> = live.map(named).collect();
         let group_can = !live.is_empty()
             && self.is_small()
-            && !self.pulse.has_strangers()
+            && !self.detector.has_strangers()
             && self.run.shared.knowledge().all_can_rest();
         let rests = self.idle.rests(now, group_can);
         let own = followers(named(&self.own), &live);
-        self.pulse.leave(now, |id| rests && !own.contains(&named(id)));
+        self.detector.leave(now, |id| rests && !own.contains(&named(id)));
         self.run.shared.link.set_rests(rests);
     }
 
     /// Copies what changed out of chitchat's state: its lock is held for as short as possible.
-    async fn peek(&mut self) -> Look {
+    async fn peek(&mut self) -> ChitchatSnapshot {
         let chitchat = self.chitchat.lock().await;
-        let mut look = Look::default();
+        let mut look = ChitchatSnapshot::default();
         let states = chitchat.node_states();
         if self.known.len() != states.len() || !states.keys().all(|id| self.known.contains(id)) {
             self.known = states.keys().cloned().collect();
-            self.pulse.retain(&self.known);
+            self.detector.retain(&self.known);
             self.read.retain(|id, _| self.known.contains(id));
         }
         for (id, state) in states {
@@ -347,11 +347,15 @@ impl Driver {
     }
 
     /// Who is live, and where each node is: at the address of its latest live incarnation, else of its latest.
-    fn judge(&mut self, now: Instant, look: &Look) -> (HashSet<NodeId>, BTreeMap<NodeId, SocketAddr>) {
+    fn judge(
+        &mut self,
+        now: Instant,
+        look: &ChitchatSnapshot,
+    ) -> (HashSet<NodeId>, BTreeMap<NodeId, SocketAddr>) {
         let mut best: BTreeMap<&str, (bool, u64, SocketAddr)> = BTreeMap::new();
         let mut live_addresses = HashSet::new();
         for (id, _) in &look.heartbeats {
-            let is_live = self.pulse.is_beating(now, id);
+            let is_live = self.detector.is_beating(now, id);
             let is_own = *id.node_id == *self.own.node_id;
             if is_live && id.gossip_advertise_addr != self.own.gossip_advertise_addr {
                 live_addresses.insert(id.gossip_advertise_addr);
@@ -383,17 +387,17 @@ impl Driver {
         if !self.rounds.take(Instant::now()) {
             return;
         }
-        let strangers = self.dice.choose(self.pulse.strangers(), FANOUT);
+        let strangers = self.dice.choose(self.detector.strangers(), FANOUT);
         let mut targets: HashSet<SocketAddr> = strangers.iter().map(|id| id.gossip_advertise_addr).collect();
         for stranger in &strangers {
-            self.pulse.greeted(stranger);
+            self.detector.greeted(stranger);
         }
         let others = self.live.difference(&targets).copied().collect();
         targets.extend(self.dice.choose(others, FANOUT - strangers.len()));
         for target in targets {
             self.greet(target);
         }
-        if self.pulse.has_strangers() {
+        if self.detector.has_strangers() {
             self.rounds.want(Instant::now(), ACQUAINT);
         }
     }
@@ -404,14 +408,14 @@ impl Driver {
         // In a group that is busy one is always greeted: that also tells of the others, whose news are late, too.
         let (mut greeted, busy) = (0, !(self.is_small() && self.idle.rested_lately(now)));
         let mut alarm = false;
-        let suspects = self.pulse.suspects(now);
+        let suspects = self.detector.suspects(now);
         if suspects.len() > QUESTIONS {
             self.asks = now + self.run.shared.interval / 8;
         }
         for suspect in self.dice.choose(suspects, QUESTIONS) {
             let address = suspect.gossip_advertise_addr;
-            let times = self.pulse.questioned(now, &suspect);
-            alarm |= self.pulse.is_beating(now, &suspect) && self.idle.unanswered(now, times);
+            let times = self.detector.questioned(now, &suspect);
+            alarm |= self.detector.is_beating(now, &suspect) && self.idle.unanswered(now, times);
             let light = times <= LIGHT || !busy && times.is_multiple_of(2);
             if light && (greeted > 0 || !busy) {
                 // What is not sent is asked again in a moment.
@@ -428,11 +432,11 @@ impl Driver {
                 let _ = self.run.shared.link.alarm(*address).await;
             }
         }
-        self.look().await
+        self.refresh().await
     }
 
     /// Takes the answer of a machine that does not gossip.
-    fn hear(&self, letter: &Letter, answer: &Answer) {
+    fn hear(&self, letter: &PollMessage, answer: &PollReply) {
         let shared = &self.run.shared;
         if answer.quiet
             && let Some((_, claim)) = answer.values.first()
@@ -478,7 +482,7 @@ impl Driver {
         }
         // A member may have overwritten this node's state: its own disk is right, not gossip.
         self.say().await?;
-        self.look().await?;
+        self.refresh().await?;
         self.rest();
         if self.live.is_empty() {
             self.greet_remembered(FANOUT);

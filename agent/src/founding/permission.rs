@@ -14,14 +14,14 @@ use crate::identity::Birth;
 
 /// The days on which a token founds, in UTC.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Window {
+pub struct FoundingDays {
     /// The day on which the token was made, if it says so: a clock that shows an earlier one is wrong.
     pub from: Option<Date>,
     /// The last day.
     pub until: Date,
 }
 
-impl Window {
+impl FoundingDays {
     /// That of a token which followed another one: there is a cluster, or there was one.
     pub const NEVER: Self = Self { from: None, until: Date::MIN };
 
@@ -53,7 +53,7 @@ pub struct OpenRequest {
 
 /// A cluster with this group's name and token that has backups in the store.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Backed {
+pub struct NewestBackup {
     /// The newest of them.
     pub id: String,
     /// The era of its cluster.
@@ -67,7 +67,7 @@ pub struct Backed {
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
 )]
-pub struct DoorSaid {
+pub struct PermissionClaim {
     /// It does not take part in a founding, because its door is closed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub closed: bool,
@@ -76,7 +76,7 @@ pub struct DoorSaid {
     pub opened: bool,
 }
 
-impl DoorSaid {
+impl PermissionClaim {
     /// Whether there is nothing to say.
     #[must_use]
     pub fn is_nothing(&self) -> bool {
@@ -86,16 +86,16 @@ impl DoorSaid {
 
 /// What was seen of the door.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DoorSeen {
+pub struct PermissionSeen {
     /// Today's date by this machine's clock; unknown where the clock cannot be right.
     pub today: Known<Date>,
     /// An operator's word that was given here and still holds.
     pub opened: Option<OpenRequest>,
     /// What the store has; absent where there is none, or nothing in it.
-    pub backups: Known<Backed>,
+    pub backups: Known<NewestBackup>,
 }
 
-impl Default for DoorSeen {
+impl Default for PermissionSeen {
     fn default() -> Self {
         let today = Known::unknown("the date", "it was not looked at");
         Self { today, opened: None, backups: Known::Absent }
@@ -104,7 +104,7 @@ impl Default for DoorSeen {
 
 /// Whether a node that has not taken part yet may begin to.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub enum Door {
+pub enum Permission {
     /// It may.
     #[default]
     Open,
@@ -119,7 +119,7 @@ pub enum Door {
     Backups {
         /// The newest.
         id: String,
-        /// As in [`Backed`].
+        /// As in [`NewestBackup`].
         silent_for: Known<Duration>,
     },
     /// It cannot be told whether the store has backups.
@@ -134,19 +134,24 @@ pub enum Door {
     },
 }
 
-impl Door {
+impl Permission {
     /// The door as a node sees it; `opened` says that an operator's word holds.
     #[must_use]
-    pub fn of(window: Option<Window>, today: &Known<Date>, opened: bool, backups: &Known<Backed>) -> Self {
+    pub fn of(
+        window: Option<FoundingDays>,
+        today: &Known<Date>,
+        opened: bool,
+        backups: &Known<NewestBackup>,
+    ) -> Self {
         match backups {
             _ if opened => return Self::Open,
-            Known::Yes(Backed { id, silent_for, .. }) => {
+            Known::Yes(NewestBackup { id, silent_for, .. }) => {
                 return Self::Backups { id: id.clone(), silent_for: silent_for.clone() };
             }
             Known::Unknown(unread) => return Self::BackupsUnknown { cause: unread.cause.to_string() },
             Known::Absent => {}
         }
-        let Some(Window { from, until }) = window else { return Self::Open };
+        let Some(FoundingDays { from, until }) = window else { return Self::Open };
         match today {
             Known::Yes(today) => match from.filter(|from| today < from) {
                 Some(from) => {
@@ -169,7 +174,7 @@ impl Door {
             Self::Open => None,
             Self::Closed { until, today } => Some(Why::new(
                 Rule::FoundingClosed,
-                if *until == Window::NEVER.until {
+                if *until == FoundingDays::NEVER.until {
                     "this token followed another one, so there was a cluster, and no machine that answers knows it"
                         .to_owned()
                 } else {
@@ -231,8 +236,8 @@ mod tests {
     #[test]
     fn the_door_is_open_from_the_first_day_to_the_last_and_an_unknown_date_opens_nothing() {
         let birth = Birth { day: day("2026-12-17"), founds_for: 3 };
-        let dated = Window::of(Some(birth), None);
-        let told = Window::of(None, Some(day("2026-12-20")));
+        let dated = FoundingDays::of(Some(birth), None);
+        let told = FoundingDays::of(None, Some(day("2026-12-20")));
         let unset = Known::unknown("the date", "this machine's clock says 1970-01-01");
         for (window, today, opened, rule) in [
             (dated, Known::Yes(day("2026-12-17")), false, None),
@@ -251,21 +256,22 @@ mod tests {
             (None, Known::Yes(day("2099-01-01")), false, None),
             (None, unset, false, None),
         ] {
-            let why = Door::of(window, &today, opened, &Known::Absent).why();
+            let why = Permission::of(window, &today, opened, &Known::Absent).why();
             assert_eq!(why.as_ref().map(|why| &*why.rule), rule, "{window:?} {today:?} {opened}");
         }
         // What the configuration says counts for a dated token, too; its birthday still shows a wrong clock.
-        let longer = Window::of(Some(birth), Some(day("2027-06-30")));
-        let of = |today: &str, opened, backups| Door::of(longer, &Known::Yes(day(today)), opened, &backups);
-        assert_eq!(of("2027-06-30", false, Known::Absent), Door::Open);
+        let longer = FoundingDays::of(Some(birth), Some(day("2027-06-30")));
+        let of =
+            |today: &str, opened, backups| Permission::of(longer, &Known::Yes(day(today)), opened, &backups);
+        assert_eq!(of("2027-06-30", false, Known::Absent), Permission::Open);
         assert!(of("2026-12-16", false, Known::Absent).why().is_some());
         // Where there are backups, or may be, no empty cluster is founded without a word.
-        let found = Known::Yes(Backed { id: "one".to_owned(), era: 1, silent_for: Known::Absent });
+        let found = Known::Yes(NewestBackup { id: "one".to_owned(), era: 1, silent_for: Known::Absent });
         for (backups, rule) in
             [(found, "backups-found"), (Known::unknown("the store", "503"), "backups-unknown")]
         {
             assert_eq!(of("2026-12-17", false, backups.clone()).why().unwrap().rule, rule);
-            assert_eq!(of("2026-12-17", true, backups), Door::Open);
+            assert_eq!(of("2026-12-17", true, backups), Permission::Open);
         }
     }
 }

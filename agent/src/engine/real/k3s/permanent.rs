@@ -6,7 +6,7 @@ use super::K3s;
 use crate::core::{CaHash, Known, Rule, Why, chain};
 use crate::edge::fs;
 use crate::gossip::Role;
-use crate::k3s::lasting::Lasting;
+use crate::k3s::permanent::Permanent;
 use crate::k3s::probe::ca_of_servers;
 use crate::k3s::{CaBundle, K3sRole, TokenFile};
 use crate::ledger::{Data, Record};
@@ -15,11 +15,11 @@ impl K3s {
     /// Learns from the last look, and from the CAs that other servers showed.
     pub(crate) fn learn<'a>(&mut self, record: &Record, shown: impl Iterator<Item = &'a CaBundle>) {
         let Some(certificate) = &record.certificate else {
-            self.lasting = None;
+            self.permanent = None;
             return;
         };
-        let kept = self.lasting.take().filter(|kept| kept.is_of(&certificate.ca_hash));
-        let before = kept.unwrap_or_else(|| Lasting::read(&self.paths.state_dir, &certificate.ca_hash));
+        let kept = self.permanent.take().filter(|kept| kept.is_of(&certificate.ca_hash));
+        let before = kept.unwrap_or_else(|| Permanent::read(&self.paths.state_dir, &certificate.ca_hash));
         let mut now = before.clone();
         let mut new = false;
         for bundle in shown {
@@ -42,23 +42,23 @@ impl K3s {
             tracing::warn!(error = %chain(&error), "what the cluster keeps for life could not be written down; tried again");
             now = before;
         }
-        self.lasting = Some(now);
+        self.permanent = Some(now);
     }
 
     /// What is known of the cluster for life.
-    pub(crate) fn lasting(&self) -> Option<&Lasting> {
-        self.lasting.as_ref()
+    pub(crate) fn permanent(&self) -> Option<&Permanent> {
+        self.permanent.as_ref()
     }
 
     /// The CA that a token for the cluster with this certificate must name.
     pub(crate) fn token_ca(&self, certificate: &CaHash) -> CaHash {
-        let kept = self.lasting.as_ref().filter(|kept| kept.is_of(certificate));
-        kept.map_or(certificate, Lasting::newest).clone()
+        let kept = self.permanent.as_ref().filter(|kept| kept.is_of(certificate));
+        kept.map_or(certificate, Permanent::newest).clone()
     }
 
     /// Whether k3s here met a CA that is not known: a server shows whether the old one has signed it.
     pub(crate) fn met_other_ca(&self) -> bool {
-        let Some((facts, kept)) = self.facts().zip(self.lasting.as_ref()) else { return false };
+        let Some((facts, kept)) = self.facts().zip(self.permanent.as_ref()) else { return false };
         let served = facts.live.yes().and_then(|live| live.ca.yes());
         let said =
             || facts.findings.yes().into_iter().flatten().any(|said| said.hazard.rule == Rule::K3sOtherCa);
@@ -67,7 +67,7 @@ impl K3s {
 
     /// What k3s's own commands changed under this server, while it still serves: its next start would fail.
     pub(super) fn changed_under_it(&self) -> Vec<Why> {
-        let Some((facts, kept)) = self.facts().zip(self.lasting.as_ref()) else { return Vec::new() };
+        let Some((facts, kept)) = self.facts().zip(self.permanent.as_ref()) else { return Vec::new() };
         let mut found: Vec<Why> = kept.contradicted(&self.paths).into_iter().collect();
         if facts.running() != Known::Yes(K3sRole::Server) {
             return found;

@@ -17,7 +17,7 @@ const BOOTS: Duration = Duration::from_secs(30);
 
 /// Whether it gossips from its start on: before anybody was heard.
 #[must_use]
-pub fn speaks_first(settings: &Settings, own: IpAddr, record: &Record) -> bool {
+pub fn gossips_at_start(settings: &Settings, own: IpAddr, record: &Record) -> bool {
     let worker = matches!(
         record.data,
         Data::Member { role: Role::Agent, .. } | Data::Joining { role: Role::Agent, .. }
@@ -27,7 +27,7 @@ pub fn speaks_first(settings: &Settings, own: IpAddr, record: &Record) -> bool {
 
 /// Whether it gossips from here on.
 #[must_use]
-pub fn speaks(seen: &Observed, settings: &Settings) -> bool {
+pub fn should_gossip(seen: &Observed, settings: &Settings) -> bool {
     // Who has no more than a worker token cannot.
     if settings.token.cluster().is_none() {
         return false;
@@ -121,19 +121,19 @@ mod tests {
     #[test]
     fn enough_spares_gossip_and_the_rest_is_quiet() {
         let (few, settings) = worker(6);
-        assert!(speaks(&few, &settings), "it is the seventh");
+        assert!(should_gossip(&few, &settings), "it is the seventh");
         let (mut many, _) = worker(7);
-        assert!(!speaks(&many, &settings));
+        assert!(!should_gossip(&many, &settings));
         // Who is better stays, and one that is quiet already takes nobody's place.
         many.node.fitness = 3;
-        assert!(speaks(&many, &settings));
+        assert!(should_gossip(&many, &settings));
         many.node.fitness = 1;
         view(&mut many).peers.values_mut().next_back().unwrap().quiet = true;
-        assert!(speaks(&many, &settings));
+        assert!(should_gossip(&many, &settings));
         // A server always gossips.
         record(&mut many).data =
             Data::Member { cluster: certificate(2).cluster_id.clone(), role: Role::Server };
-        assert!(speaks(&many, &settings));
+        assert!(should_gossip(&many, &settings));
     }
 
     #[test]
@@ -142,31 +142,31 @@ mod tests {
         for (n, peer) in view(&mut seen).peers.values_mut().enumerate() {
             peer.claim_mut().zone = ["a", "b"][n % 2].to_owned();
         }
-        assert!(!speaks(&seen, &Settings { zone: Some("a".to_owned()), ..settings.clone() }));
-        assert!(speaks(&seen, &Settings { zone: Some("c".to_owned()), ..settings }));
+        assert!(!should_gossip(&seen, &Settings { zone: Some("a".to_owned()), ..settings.clone() }));
+        assert!(should_gossip(&seen, &Settings { zone: Some("c".to_owned()), ..settings }));
     }
 
     #[test]
     fn a_quiet_machine_gossips_when_members_call_or_cannot_answer() {
         let (mut seen, settings) = worker(0);
         view(&mut seen).asks = true;
-        assert!(!speaks(&seen, &settings));
+        assert!(!should_gossip(&seen, &settings));
         view(&mut seen).invited = true;
-        assert!(speaks(&seen, &settings));
+        assert!(should_gossip(&seen, &settings));
         (view(&mut seen).invited, view(&mut seen).unanswered) = (false, true);
-        assert!(speaks(&seen, &settings));
+        assert!(should_gossip(&seen, &settings));
         // Members of the first release hear nobody who does not gossip.
         view(&mut seen).asks = false;
         for peer in view(&mut seen).peers.values_mut() {
             peer.claim_mut().answers = false;
         }
-        assert!(speaks(&seen, &settings));
+        assert!(should_gossip(&seen, &settings));
         let agent = Settings { role: WantedRole::Agent, ..settings };
-        assert!(speaks(&seen, &agent));
+        assert!(should_gossip(&seen, &agent));
         for peer in view(&mut seen).peers.values_mut() {
             peer.claim_mut().answers = true;
         }
-        assert!(!speaks(&seen, &agent), "they were upgraded");
+        assert!(!should_gossip(&seen, &agent), "they were upgraded");
     }
 
     #[test]
@@ -175,28 +175,28 @@ mod tests {
         let mut seen = alone(&settings);
         (view(&mut seen).asks, view(&mut seen).unanswered) = (true, true);
         seen.watch.started = seen.now;
-        assert!(!speaks(&seen, &settings), "they may boot still");
+        assert!(!should_gossip(&seen, &settings), "they may boot still");
         seen.now = seen.watch.started + BOOTS;
-        assert!(speaks(&seen, &settings), "nobody answered");
+        assert!(should_gossip(&seen, &settings), "nobody answered");
         view(&mut seen).asks = false;
         hears(&mut seen, Claim { answers: true, ..claim(4, &settings) }, &settings);
-        assert!(speaks(&seen, &settings), "that one waits, too");
+        assert!(should_gossip(&seen, &settings), "that one waits, too");
         hears(&mut seen, Claim { answers: true, ..claim(2, &settings) }, &settings);
-        assert!(!speaks(&seen, &settings));
+        assert!(!should_gossip(&seen, &settings));
         hears(&mut seen, Claim { answers: false, ..claim(3, &settings) }, &settings);
-        assert!(speaks(&seen, &settings), "a founder of the first release hears nobody who asks");
+        assert!(should_gossip(&seen, &settings), "a founder of the first release hears nobody who asks");
     }
 
     #[test]
     fn whoever_may_found_gossips_from_the_start() {
         let settings = settings(&[]);
         let (mut first, own) = (Record::new("lab"), IpAddr::from([10, 0, 0, 1]));
-        assert!(speaks_first(&settings, own, &first));
-        assert!(!speaks_first(&Settings { role: WantedRole::Agent, ..settings.clone() }, own, &first));
+        assert!(gossips_at_start(&settings, own, &first));
+        assert!(!gossips_at_start(&Settings { role: WantedRole::Agent, ..settings.clone() }, own, &first));
         first.data = Data::Member { cluster: certificate(2).cluster_id.clone(), role: Role::Agent };
-        assert!(!speaks_first(&settings, own, &first));
+        assert!(!gossips_at_start(&settings, own, &first));
         let mut seen = alone(&settings);
         view(&mut seen).asks = true;
-        assert!(speaks(&seen, &settings), "no cluster is known");
+        assert!(should_gossip(&seen, &settings), "no cluster is known");
     }
 }

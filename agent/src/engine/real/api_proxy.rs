@@ -9,22 +9,22 @@ use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use tokio::task::{JoinHandle, JoinSet};
 
-use super::floating::{Keeper, Who};
-use crate::balance::{BY_MUSTER, Look, Pool, Proxy};
+use super::floating::{AddressCandidate, LeaseAccess};
+use crate::balance::{BY_MUSTER, CheckResult, Pool, Proxy};
 use crate::core::{Known, lock};
 use crate::edge::http::{Credentials, HttpRequest, Trust};
 use crate::k3s::K3sRole;
 use crate::k3s::kube::KubeApi;
 
 /// How often each server is looked at, and how long it may take to answer.
-const LOOKS: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The API's port.
 const API: u16 = 6443;
 
 /// Who is looked at, and how.
 #[derive(Clone)]
-pub(super) struct Onlooker {
-    pub(super) who: Who,
+pub(super) struct HealthChecker {
+    pub(super) who: AddressCandidate,
     /// Where machines say whether they are ready.
     pub(super) page: u16,
     /// The servers of which this machine heard.
@@ -32,20 +32,20 @@ pub(super) struct Onlooker {
 }
 
 /// Connections are spread until this is ended or dropped.
-pub(super) struct Spread {
+pub(super) struct ApiProxy {
     end: Option<oneshot::Sender<Duration>>,
     failure: Arc<Mutex<Option<String>>>,
     task: JoinHandle<()>,
 }
 
-impl Spread {
+impl ApiProxy {
     /// Begins at an address before this machine has it: whoever k3s answered there itself would not be told when it goes.
-    pub(super) fn begin(onlooker: Onlooker, address: IpAddr) -> Self {
+    pub(super) fn begin(checker: HealthChecker, address: IpAddr) -> Self {
         let pool = Arc::new(Pool::default());
-        onlooker.set(&pool);
-        if let Keeper::Server(_) = onlooker.who.keeper {
+        checker.set(&pool);
+        if let LeaseAccess::Server(_) = checker.who.keeper {
             // Its API has just written the Lease.
-            pool.take(SocketAddr::new(onlooker.who.own, API), Look::Ready);
+            pool.take(SocketAddr::new(checker.who.own, API), CheckResult::Ready);
         }
         let at = SocketAddr::new(address, API);
         let failure = Arc::default();
@@ -54,7 +54,7 @@ impl Spread {
             tracing::warn!(%address, "port 6443 is taken: connections to this address are not spread over the servers");
         }
         let (end, ended) = oneshot::channel();
-        let task = tokio::spawn(onlooker.run(at, pool, proxy, Arc::clone(&failure), ended));
+        let task = tokio::spawn(checker.run(at, pool, proxy, Arc::clone(&failure), ended));
         Self { end: Some(end), failure, task }
     }
 
@@ -79,13 +79,13 @@ fn listen(at: SocketAddr, pool: &Arc<Pool>, failure: &Mutex<Option<String>>) -> 
     proxy.ok()
 }
 
-impl Drop for Spread {
+impl Drop for ApiProxy {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-impl Onlooker {
+impl HealthChecker {
     async fn run(
         self,
         at: SocketAddr,
@@ -106,7 +106,7 @@ impl Onlooker {
             tokio::select! {
                 biased;
                 patience = &mut ended => break patience,
-                () = tokio::time::sleep(LOOKS) => {}
+                () = tokio::time::sleep(CHECK_INTERVAL) => {}
             }
         };
         if let Some(proxy) = proxy {
@@ -118,8 +118,8 @@ impl Onlooker {
     pub(super) fn servers(&self) -> BTreeSet<IpAddr> {
         let mut servers = self.heard.borrow().clone();
         match &self.who.keeper {
-            Keeper::Server(_) => drop(servers.insert(self.who.own)),
-            Keeper::Balancer(applicant) => servers = applicant.servers(servers),
+            LeaseAccess::Server(_) => drop(servers.insert(self.who.own)),
+            LeaseAccess::Balancer(relay_client) => servers = relay_client.servers(servers),
         }
         servers
     }
@@ -131,14 +131,14 @@ impl Onlooker {
 
     /// Looks at every server.
     async fn round(&self, pool: &Pool) {
-        if let Keeper::Balancer(applicant) = &self.who.keeper {
-            applicant.look(&self.servers()).await;
+        if let LeaseAccess::Balancer(relay_client) = &self.who.keeper {
+            relay_client.refresh(&self.servers()).await;
         }
         self.set(pool);
         let mut looks = JoinSet::new();
         for at in pool.members() {
             let one = self.clone();
-            looks.spawn(async move { (at, one.look(at).await) });
+            looks.spawn(async move { (at, one.check(at).await) });
         }
         while let Some(looked) = looks.join_next().await {
             if let Ok((at, look)) = looked {
@@ -147,36 +147,42 @@ impl Onlooker {
         }
     }
 
-    async fn look(&self, at: SocketAddr) -> Look {
+    async fn check(&self, at: SocketAddr) -> CheckResult {
         let url = format!("http://{}/ready?{BY_MUSTER}", SocketAddr::new(at.ip(), self.page));
         let page = HttpRequest {
             url: &url,
             trust: &Trust::Anyone,
             credentials: Credentials::Nothing,
-            deadline: LOOKS,
+            deadline: CHECK_INTERVAL,
             most_bytes: 1_024,
         };
         let http = &self.who.http;
         match tokio::join!(http.get(&page), self.takes_requests(at)) {
             // Machines of version 0.1.0 have no such page.
-            (Ok(answer), _) if answer.status == 503 => Look::Leaves,
-            (_, true) => Look::Ready,
-            (_, false) => Look::Silent,
+            (Ok(answer), _) if answer.status == 503 => CheckResult::Leaves,
+            (_, true) => CheckResult::Ready,
+            (_, false) => CheckResult::Silent,
         }
     }
 
     pub(super) async fn takes_requests(&self, at: SocketAddr) -> bool {
         match &self.who.keeper {
-            Keeper::Server(surveyor) => {
+            LeaseAccess::Server(surveyor) => {
                 let api = KubeApi::local(&surveyor.http, K3sRole::Server, &surveyor.paths, at);
                 let Known::Yes(api) = api else { return false };
-                tokio::time::timeout(LOOKS, api.ready()).await == Ok(Known::Yes(true))
+                tokio::time::timeout(CHECK_INTERVAL, api.ready()).await == Ok(Known::Yes(true))
             }
             // Without a certificate it hears no more than that an API refuses it.
-            Keeper::Balancer(_) => {
+            LeaseAccess::Balancer(_) => {
                 let url = format!("https://{at}/readyz");
                 let (trust, credentials) = (&Trust::Anyone, Credentials::Nothing);
-                let ask = HttpRequest { url: &url, trust, credentials, deadline: LOOKS, most_bytes: 1_024 };
+                let ask = HttpRequest {
+                    url: &url,
+                    trust,
+                    credentials,
+                    deadline: CHECK_INTERVAL,
+                    most_bytes: 1_024,
+                };
                 self.who.http.get(&ask).await.is_ok_and(|answer| matches!(answer.status, 200 | 401 | 403))
             }
         }

@@ -9,7 +9,7 @@ use crate::config::Settings;
 use crate::core::Known;
 use crate::edge::clock;
 use crate::engine::requests;
-use crate::founding::{Backed, DoorSeen, OpenRequest};
+use crate::founding::{NewestBackup, OpenRequest, PermissionSeen};
 use crate::identity::birth::parse_day;
 use crate::ledger::Record;
 
@@ -42,13 +42,18 @@ pub(super) fn request(settings: &Settings) -> Option<OpenRequest> {
 }
 
 /// The date and the request. A request that has lapsed, or was followed by a founding, is removed.
-pub(super) fn look(settings: &Settings, record: &Record, backups: Known<Backed>, now: Duration) -> DoorSeen {
+pub(super) fn observe(
+    settings: &Settings,
+    record: &Record,
+    backups: Known<NewestBackup>,
+    now: Duration,
+) -> PermissionSeen {
     let opened = requests::read(&settings.run_dir, |request: &OpenRequest| {
         let over = Duration::from_millis(request.until_ms) <= now || request.era < record.era;
         !over && (request.era != record.era || record.certificate.is_none())
     });
     let opened = opened.unwrap_or_default();
-    DoorSeen { today: today(), opened, backups }
+    PermissionSeen { today: today(), opened, backups }
 }
 
 /// Today's date in UTC, by the wall clock; unknown where that shows a day before this program was made.
@@ -90,7 +95,7 @@ mod tests {
         settings.run_dir = directory.path().to_owned();
         let now = clock::since_boot();
         let given = |record: &Record, at: Duration| {
-            look(&settings, record, Known::Absent, at).opened.map(|word| word.reason)
+            observe(&settings, record, Known::Absent, at).opened.map(|request| request.reason)
         };
         let mut record = Record::new("lab");
         assert_eq!(given(&record, now), None);

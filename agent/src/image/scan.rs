@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use crate::image::rows::{Class, K3S_STAYS, Place, ROWS, Row};
+use crate::image::rows::{Class, ImageRow, K3S_STAYS, PathPattern, ROWS};
 use crate::image::secrets::{self, Configured};
-use crate::image::{ImageTree, Kind, Mounts, TreeError};
+use crate::image::{EntryKind, ImageMounts, ImageTree, TreeError};
 use crate::k3s::own::MARK;
 
 /// Largest file that is searched for the text of a token.
@@ -23,7 +23,7 @@ const CONFIG_DIRS: [&str; 3] = ["/usr/lib/muster/conf.d", "/etc/muster/conf.d", 
 
 /// What sealing does about one path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Act {
+pub enum SealAction {
     /// It is removed, with everything in it.
     Remove,
     /// A file with this text takes its place.
@@ -35,17 +35,17 @@ pub enum Act {
 /// One path that keeps a row from being met.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Offence {
-    pub row: &'static Row,
+    pub row: &'static ImageRow,
     /// The path within the image.
     pub path: PathBuf,
     /// What sealing does about it.
-    pub act: Act,
+    pub act: SealAction,
 }
 
 /// Something that could not be looked at: the image is not known to be clean.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Unlooked {
-    pub row: &'static Row,
+pub struct Skipped {
+    pub row: &'static ImageRow,
     /// The path within the image.
     pub path: PathBuf,
     /// Why, and what to do.
@@ -54,17 +54,17 @@ pub struct Unlooked {
 
 /// Everything that was seen.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Survey {
+pub struct Scan {
     /// In the order of the table.
     pub offences: Vec<Offence>,
-    pub unlooked: Vec<Unlooked>,
+    pub unlooked: Vec<Skipped>,
 }
 
 /// What to search for, in addition to the table.
 #[derive(Debug, Default)]
-pub struct Wanted<'a> {
+pub struct ScanFor<'a> {
     /// Rows that are not looked at: what `--keep` names.
-    pub keep: &'a [&'static Row],
+    pub keep: &'a [&'static ImageRow],
     /// A secret that must not be anywhere in the image.
     pub secret: Option<&'a [u8]>,
     /// The tree is this machine's: what a volatile file system hides cannot be seen, and is no fault.
@@ -72,13 +72,13 @@ pub struct Wanted<'a> {
 }
 
 #[must_use]
-pub fn survey(tree: &ImageTree, mounts: &Mounts, wanted: &Wanted) -> Survey {
-    let mut look = Look {
+pub fn survey(tree: &ImageTree, mounts: &ImageMounts, wanted: &ScanFor) -> Scan {
+    let mut look = Scanner {
         tree,
         mounts,
         wanted,
         row: &ROWS[0],
-        found: Survey::default(),
+        found: Scan::default(),
         configured: Configured::default(),
     };
     look.configuration();
@@ -91,26 +91,30 @@ pub fn survey(tree: &ImageTree, mounts: &Mounts, wanted: &Wanted) -> Survey {
     look.found
 }
 
-struct Look<'a> {
+struct Scanner<'a> {
     tree: &'a ImageTree,
-    mounts: &'a Mounts,
-    wanted: &'a Wanted<'a>,
-    row: &'static Row,
-    found: Survey,
+    mounts: &'a ImageMounts,
+    wanted: &'a ScanFor<'a>,
+    row: &'static ImageRow,
+    found: Scan,
     configured: Configured,
 }
 
-impl Look<'_> {
-    fn offend(&mut self, path: PathBuf, act: Act) {
+impl Scanner<'_> {
+    fn offend(&mut self, path: PathBuf, act: SealAction) {
         // A path within one that goes anyway is not told twice.
-        if !self.found.offences.iter().any(|other| other.act == Act::Remove && path.starts_with(&other.path))
+        if !self
+            .found
+            .offences
+            .iter()
+            .any(|other| other.act == SealAction::Remove && path.starts_with(&other.path))
         {
             self.found.offences.push(Offence { row: self.row, path, act });
         }
     }
 
     fn unlooked(&mut self, path: &Path, cause: String) {
-        self.found.unlooked.push(Unlooked { row: self.row, path: path.to_owned(), cause });
+        self.found.unlooked.push(Skipped { row: self.row, path: path.to_owned(), cause });
     }
 
     /// The value, or a note that it could not be told.
@@ -161,28 +165,30 @@ impl Look<'_> {
         }
     }
 
-    fn place(&mut self, place: &Place) {
+    fn place(&mut self, place: &PathPattern) {
         match *place {
-            Place::Gone(pattern) => {
+            PathPattern::Gone(pattern) => {
                 for path in self.matching(pattern) {
                     self.gone(path);
                 }
             }
-            Place::Bare(path, stays) => self.bare(Path::new(path), "", stays),
-            Place::NoFiles(path) => self.no_files(Path::new(path), 0),
-            Place::Blank(path) => self.blank(Path::new(path)),
-            Place::LinkTo(path, target) => self.link(Path::new(path), Path::new(target)),
-            Place::Renewed(path, text, unless) => self.renewed(Path::new(path), text, Path::new(unless)),
-            Place::K3sSettings(path) => self.k3s_settings(Path::new(path)),
-            Place::NoLogin(path) => {
+            PathPattern::Bare(path, stays) => self.bare(Path::new(path), "", stays),
+            PathPattern::NoFiles(path) => self.no_files(Path::new(path), 0),
+            PathPattern::Blank(path) => self.blank(Path::new(path)),
+            PathPattern::LinkTo(path, target) => self.link(Path::new(path), Path::new(target)),
+            PathPattern::Renewed(path, text, unless) => {
+                self.renewed(Path::new(path), text, Path::new(unless))
+            }
+            PathPattern::K3sSettings(path) => self.k3s_settings(Path::new(path)),
+            PathPattern::NoLogin(path) => {
                 let path = Path::new(path);
                 if self.holds(path, secrets::login_in) {
                     self.gone(path.to_owned());
                 }
             }
-            Place::ConfiguredTokens => self.configured_tokens(),
-            Place::ConfiguredState => self.configured_state(),
-            Place::TokenText => self.token_text(),
+            PathPattern::ConfiguredTokens => self.configured_tokens(),
+            PathPattern::ConfiguredState => self.configured_state(),
+            PathPattern::TokenText => self.token_text(),
         }
     }
 
@@ -218,10 +224,10 @@ impl Look<'_> {
         }
         let kind = self.tree.kind(&path);
         let Some(kind) = self.told(&path, kind) else { return };
-        if kind == Kind::Link && self.row.class != Class::Trace && self.behind(&path) {
+        if kind == EntryKind::Link && self.row.class != Class::Trace && self.behind(&path) {
             return;
         }
-        self.offend(path, Act::Remove);
+        self.offend(path, SealAction::Remove);
     }
 
     /// A link is only the way to a secret or an identity: the file that it leads to goes first. A directory that it leads to
@@ -232,12 +238,15 @@ impl Look<'_> {
         let Some(real) = self.told(link, real) else { return false };
         let kind = self.tree.kind(&real);
         match self.told(&real, kind) {
-            Some(Kind::File) if self.row.class != Class::K3s && !self.hidden(&real) => {
-                self.offend(real, Act::Remove);
+            Some(EntryKind::File) if self.row.class != Class::K3s && !self.hidden(&real) => {
+                self.offend(real, SealAction::Remove);
                 false
             }
-            Some(Kind::Directory) if !link.parent().is_some_and(|parent| real.starts_with(parent)) => {
-                self.offend(link.to_owned(), Act::Name("a link to a directory elsewhere: remove both"));
+            Some(EntryKind::Directory) if !link.parent().is_some_and(|parent| real.starts_with(parent)) => {
+                self.offend(
+                    link.to_owned(),
+                    SealAction::Name("a link to a directory elsewhere: remove both"),
+                );
                 true
             }
             _ => false,
@@ -259,7 +268,7 @@ impl Look<'_> {
             let leads = stays
                 .iter()
                 .any(|stay| stay.strip_prefix(inner.as_str()).is_some_and(|rest| rest.starts_with('/')));
-            if leads && entry.kind == Kind::Directory {
+            if leads && entry.kind == EntryKind::Directory {
                 self.bare(&at, &inner, stays);
             } else {
                 self.gone(at);
@@ -272,26 +281,26 @@ impl Look<'_> {
         let kind = self.tree.kind(path);
         match self.told(path, kind) {
             None => return,
-            Some(Kind::Directory) if self.hidden(path) => return,
-            Some(Kind::Directory) => {}
+            Some(EntryKind::Directory) if self.hidden(path) => return,
+            Some(EntryKind::Directory) => {}
             Some(_) => return self.gone(path.to_owned()),
         }
         let names = self.tree.names(path);
         for entry in self.told(path, names).unwrap_or_default() {
             let at = path.join(&entry.name);
-            if entry.name == "registries.yaml" && entry.kind != Kind::Directory {
+            if entry.name == "registries.yaml" && entry.kind != EntryKind::Directory {
                 continue;
             }
-            let inner = if entry.name == "config.yaml.d" && entry.kind == Kind::Directory {
+            let inner = if entry.name == "config.yaml.d" && entry.kind == EntryKind::Directory {
                 let names = self.tree.names(&at);
                 let names = self.told(&at, names).unwrap_or_default();
-                names.into_iter().map(|inner| (at.join(inner.name), inner.kind == Kind::File)).collect()
+                names.into_iter().map(|inner| (at.join(inner.name), inner.kind == EntryKind::File)).collect()
             } else {
                 let named = self.configured.paths.iter().any(|path| inner(path) == at);
                 let of_a_person = entry.name == "config.user.yaml"
                     || (entry.name == "config.yaml"
                         && !self.holds(&at, |bytes| bytes.starts_with(MARK.as_bytes())));
-                vec![(at, (named || of_a_person) && entry.kind == Kind::File)]
+                vec![(at, (named || of_a_person) && entry.kind == EntryKind::File)]
             };
             for (file, may_stay) in inner {
                 if !may_stay || self.holds(&file, secrets::k3s_secret_in) {
@@ -319,9 +328,9 @@ impl Look<'_> {
         for entry in self.told(path, names).unwrap_or_default() {
             let at = path.join(&entry.name);
             match entry.kind {
-                Kind::Directory => self.no_files(&at, depth + 1),
-                Kind::Link => {}
-                Kind::File | Kind::Other => self.offend(at, Act::Remove),
+                EntryKind::Directory => self.no_files(&at, depth + 1),
+                EntryKind::Link => {}
+                EntryKind::File | EntryKind::Other => self.offend(at, SealAction::Remove),
             }
         }
     }
@@ -335,12 +344,12 @@ impl Look<'_> {
         }
         // Two rows that each want another text in one file would take turns for ever: an empty file takes the place of the link.
         if self.is_renewed(&real) {
-            return self.offend(path.to_owned(), Act::Put(""));
+            return self.offend(path.to_owned(), SealAction::Put(""));
         }
         let kind = self.tree.kind(&real);
         match self.told(&real, kind) {
             None => return,
-            Some(Kind::File) => {}
+            Some(EntryKind::File) => {}
             // A bind mount of a file, or a device in the place of the file.
             Some(_) => {
                 return self.unlooked(&real, "it is no regular file; put an empty one there".to_owned());
@@ -349,7 +358,7 @@ impl Look<'_> {
         let read = self.tree.read(&real, SMALL);
         let Some(bytes) = self.told(&real, read) else { return };
         if !matches!(bytes.as_slice(), b"" | b"uninitialized" | b"uninitialized\n") {
-            self.offend(real, Act::Put(""));
+            self.offend(real, SealAction::Put(""));
         }
     }
 
@@ -357,7 +366,7 @@ impl Look<'_> {
     /// says so itself.
     fn is_renewed(&self, real: &Path) -> bool {
         ROWS.iter().flat_map(|row| row.places).any(|place| match place {
-            Place::Renewed(path, ..) => {
+            PathPattern::Renewed(path, ..) => {
                 self.tree.real(Path::new(path)).is_ok_and(|renewed| renewed.as_deref() == Some(real))
             }
             _ => false,
@@ -367,7 +376,7 @@ impl Look<'_> {
     fn link(&mut self, path: &Path, target: &Path) {
         let kind = self.tree.kind(path);
         let Some(kind) = self.told(path, kind) else { return };
-        if kind == Kind::Link {
+        if kind == EntryKind::Link {
             let real = self.tree.real(path);
             let (real, wanted) = (self.told(path, real), self.tree.real(target).ok().flatten());
             let said = self.tree.target(path).ok().flatten();
@@ -386,12 +395,15 @@ impl Look<'_> {
             return self.gone(path.to_owned());
         }
         let read = self.tree.read(path, SMALL);
-        let same = kind == Kind::File && self.told(path, read).as_deref() == Some(text.as_bytes());
+        let same = kind == EntryKind::File && self.told(path, read).as_deref() == Some(text.as_bytes());
         if !same {
-            if kind == Kind::Link && self.behind(path) {
+            if kind == EntryKind::Link && self.behind(path) {
                 return;
             }
-            self.offend(path.to_owned(), if kind == Kind::Directory { Act::Remove } else { Act::Put(text) });
+            self.offend(
+                path.to_owned(),
+                if kind == EntryKind::Directory { SealAction::Remove } else { SealAction::Put(text) },
+            );
         }
     }
 
@@ -400,7 +412,7 @@ impl Look<'_> {
             let path = inner(&path);
             let kind = self.tree.kind(&path);
             // A directory is no token, and an image's configuration does not say what else of it is removed.
-            if matches!(self.told(&path, kind), Some(Kind::File | Kind::Link | Kind::Other)) {
+            if matches!(self.told(&path, kind), Some(EntryKind::File | EntryKind::Link | EntryKind::Other)) {
                 self.gone(path);
             }
         }
@@ -414,7 +426,7 @@ impl Look<'_> {
             for entry in self.told(&state, names).unwrap_or_default() {
                 let name = entry.name.to_string_lossy();
                 if name.starts_with("ledger.json")
-                    || ["lock", "token", "annul.json", "host.lock", crate::k3s::lasting::FILE]
+                    || ["lock", "token", "annul.json", "host.lock", crate::k3s::permanent::FILE]
                         .contains(&&*name)
                 {
                     self.gone(state.join(&entry.name));
@@ -451,10 +463,10 @@ impl Look<'_> {
                     directory == Path::new("/") && NOT_SEARCHED.iter().any(|name| entry.name == *name);
                 match entry.kind {
                     // With a known secret the whole image is searched.
-                    Kind::Directory if !skipped || self.wanted.secret.is_some() => {
+                    EntryKind::Directory if !skipped || self.wanted.secret.is_some() => {
                         todo.insert(at, depth + 1);
                     }
-                    Kind::File if entry.size > 0 => self.file(&at, entry.size),
+                    EntryKind::File if entry.size > 0 => self.file(&at, entry.size),
                     _ => {}
                 }
             }
@@ -473,13 +485,14 @@ impl Look<'_> {
                 secrets::stream_holds(file, secret).map(Some).map_err(|source| TreeError::read(at, source))
             });
             if self.told(at, holds) == Some(true) {
-                return self.offend(at.to_owned(), Act::Name("the secret of --secret-file: remove it"));
+                return self
+                    .offend(at.to_owned(), SealAction::Name("the secret of --secret-file: remove it"));
             }
         }
         if !in_usr && size <= LARGEST {
             let read = self.tree.read(at, LARGEST);
             if let Some(what) = self.told(at, read).as_deref().and_then(secrets::token_in) {
-                self.offend(at.to_owned(), Act::Name(what));
+                self.offend(at.to_owned(), SealAction::Name(what));
             }
         }
     }

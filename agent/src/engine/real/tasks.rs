@@ -16,9 +16,9 @@ impl Drop for Task {
 
 /// Looks that are repeated while they are wanted.
 #[derive(Default)]
-pub(super) struct Looks(Option<Task>);
+pub(super) struct Periodic(Option<Task>);
 
-impl Looks {
+impl Periodic {
     /// Begins or ends them. True when this call ended them: what they found is out of date then.
     pub(super) fn keep<F>(&mut self, wanted: bool, looks: impl FnOnce() -> F) -> bool
     where
@@ -111,7 +111,7 @@ mod tests {
             let _held = held;
             std::future::pending::<()>().await;
         };
-        let mut looks = Looks::default();
+        let mut looks = Periodic::default();
         assert!(!looks.keep(false, || forever(Arc::clone(&alive))));
         for _ in 0..2 {
             assert!(!looks.keep(true, || forever(Arc::clone(&alive))));

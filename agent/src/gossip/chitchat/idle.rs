@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::seal::ping::Mark;
+use crate::gossip::seal::ping::Incarnation;
 
 /// Intervals without news after which a group rests.
 const QUIET: u32 = 10;
 /// Members that look out for each one.
-const LOOKOUTS: usize = 2;
+const WATCHERS: usize = 2;
 /// Questions without an answer after which the others are told, and the group rests no more.
 const ALARM: u8 = 5;
 /// Intervals after a rest in which news of heartbeats may still be old.
@@ -58,9 +58,9 @@ impl Idle {
 }
 
 /// For whom a member looks out: those that follow it in the ring of all who live. So somebody looks out for each, whoever else is silent.
-pub(super) fn followers(own: Mark, live: &BTreeSet<Mark>) -> BTreeSet<Mark> {
+pub(super) fn followers(own: Incarnation, live: &BTreeSet<Incarnation>) -> BTreeSet<Incarnation> {
     let after = live.range(own..).chain(live.range(..own));
-    after.filter(|mark| **mark != own).take(LOOKOUTS).copied().collect()
+    after.filter(|mark| **mark != own).take(WATCHERS).copied().collect()
 }
 
 #[cfg(test)]
@@ -95,10 +95,10 @@ mod tests {
     #[test]
     fn two_members_look_out_for_each_one() {
         for count in 2..12_u8 {
-            let all: BTreeSet<Mark> = (0..count).map(|n| [n.wrapping_mul(37); 16]).collect();
+            let all: BTreeSet<Incarnation> = (0..count).map(|n| [n.wrapping_mul(37); 16]).collect();
             for one in &all {
-                let lookouts = all.iter().filter(|own| followers(**own, &all).contains(one)).count();
-                assert_eq!(lookouts, LOOKOUTS.min(usize::from(count) - 1), "{count}");
+                let watchers = all.iter().filter(|own| followers(**own, &all).contains(one)).count();
+                assert_eq!(watchers, WATCHERS.min(usize::from(count) - 1), "{count}");
             }
         }
     }

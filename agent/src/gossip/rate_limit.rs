@@ -14,12 +14,12 @@ const EACH: f64 = 32.0;
 /// Addresses counted. When there are more, all begin anew: the bound for all still holds.
 const MAX_ADDRESSES: usize = 1_024;
 
-struct Bucket {
+struct TokenBucket {
     left: f64,
     at: Duration,
 }
 
-impl Bucket {
+impl TokenBucket {
     fn full(rate: f64) -> Self {
         Self { left: rate, at: Duration::ZERO }
     }
@@ -33,19 +33,23 @@ impl Bucket {
     }
 }
 
-pub(super) struct Allowance {
-    strangers: Bucket,
-    expected: Bucket,
-    each: HashMap<IpAddr, Bucket>,
+pub(super) struct RateLimit {
+    strangers: TokenBucket,
+    expected: TokenBucket,
+    each: HashMap<IpAddr, TokenBucket>,
 }
 
-impl Default for Allowance {
+impl Default for RateLimit {
     fn default() -> Self {
-        Self { strangers: Bucket::full(STRANGERS), expected: Bucket::full(EXPECTED), each: HashMap::new() }
+        Self {
+            strangers: TokenBucket::full(STRANGERS),
+            expected: TokenBucket::full(EXPECTED),
+            each: HashMap::new(),
+        }
     }
 }
 
-impl Allowance {
+impl RateLimit {
     /// Takes one for an address, if it may have one; `expected` says that this node has written to it a moment ago.
     pub(super) fn take(&mut self, now: Duration, address: IpAddr, expected: bool) -> bool {
         let (all, rate) =
@@ -56,7 +60,7 @@ impl Allowance {
         if self.each.len() >= MAX_ADDRESSES && !self.each.contains_key(&address) {
             self.each.clear();
         }
-        let own = self.each.entry(address).or_insert_with(|| Bucket::full(EACH));
+        let own = self.each.entry(address).or_insert_with(|| TokenBucket::full(EACH));
         if !own.has_one(now, EACH) {
             return false;
         }
@@ -79,22 +83,22 @@ mod tests {
 
     #[test]
     fn one_address_cannot_use_up_what_others_need() {
-        let mut allowance = Allowance::default();
-        let flood = (0..100_000).filter(|_| allowance.take(NOW, from(1), false)).count();
+        let mut rate_limit = RateLimit::default();
+        let flood = (0..100_000).filter(|_| rate_limit.take(NOW, from(1), false)).count();
         assert_eq!(flood, 32);
-        assert!((2..50).all(|n| allowance.take(NOW, from(n), false)), "new machines get in beside it");
+        assert!((2..50).all(|n| rate_limit.take(NOW, from(n), false)), "new machines get in beside it");
         assert!(
-            allowance.take(NOW + Duration::from_millis(100), from(1), false),
+            rate_limit.take(NOW + Duration::from_millis(100), from(1), false),
             "and it gets some more later"
         );
     }
 
     #[test]
     fn many_addresses_cannot_shut_out_those_that_this_node_has_written_to() {
-        let mut allowance = Allowance::default();
-        let flood = (0..50_000).filter(|n| allowance.take(NOW, from(*n), false)).count();
+        let mut rate_limit = RateLimit::default();
+        let flood = (0..50_000).filter(|n| rate_limit.take(NOW, from(*n), false)).count();
         assert_eq!(flood, 192);
-        assert!(allowance.each.len() <= MAX_ADDRESSES);
-        assert_eq!((0..1_000).filter(|n| allowance.take(NOW, from(*n), true)).count(), 64);
+        assert!(rate_limit.each.len() <= MAX_ADDRESSES);
+        assert_eq!((0..1_000).filter(|n| rate_limit.take(NOW, from(*n), true)).count(), 64);
     }
 }

@@ -8,12 +8,12 @@ use std::time::Duration;
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::Instant;
 
+use super::super::chitchat::run::{Ended, Run};
+use super::super::chitchat::transport::{Lane, SealedTransport, sleep_until};
 use super::super::network::Wire;
 use super::super::pace::{Dice, Renewal};
-use super::super::run::{Ended, Run};
-use super::super::task::{Command, Shared};
-use super::super::transport::{Lane, SealedTransport, sleep_until};
-use super::words::{Answer, Question, name_of};
+use super::super::task::{GossipCommand, GossipState};
+use super::messages::{PollReply, PollRequest, name_of};
 use crate::edge::clock;
 
 /// Time between two questions of a machine that serves.
@@ -35,8 +35,8 @@ const NEWS: usize = 5;
 /// Most servers that are asked in turn.
 const MOST: usize = 12;
 
-struct Asker {
-    shared: Arc<Shared>,
+struct MemberPoller {
+    shared: Arc<GossipState>,
     dice: Dice,
     met: VecDeque<SocketAddr>,
     /// Questions that wait for their answer, by number.
@@ -55,7 +55,7 @@ struct Asker {
 pub(in super::super) async fn run(
     run: Run,
     wire: Arc<dyn Wire>,
-    commands: Arc<Mutex<mpsc::UnboundedReceiver<Command>>>,
+    commands: Arc<Mutex<mpsc::UnboundedReceiver<GossipCommand>>>,
 ) -> Ended {
     let (mut commands, shared) = (commands.lock().await, Arc::clone(&run.shared));
     let mut post = shared.post.lock().await;
@@ -68,7 +68,7 @@ pub(in super::super) async fn run(
     };
     drop(transport);
     let mut renewal = Renewal::new(clock::since_boot(), clock::wall_milliseconds());
-    let mut asker = Asker {
+    let mut asker = MemberPoller {
         shared: Arc::clone(&shared),
         dice: Dice(run.dice),
         met: VecDeque::new(),
@@ -100,19 +100,19 @@ pub(in super::super) async fn run(
                     asker.take(letter.0, &answer).await;
                 }
             }
-            () = shared.published_anew.notified() => asker.tell_news().await,
+            () = shared.republished.notified() => asker.tell_news().await,
             () = shared.link.processed.notified() => shared.show(),
             _ = speaks.changed() => {}
             command = commands.recv() => match command {
-                Some(Command::Meet(address)) => asker.meet(address).await,
-                Some(Command::Shutdown) | None => return Ended::Asked,
+                Some(GossipCommand::Meet(address)) => asker.meet(address).await,
+                Some(GossipCommand::Shutdown) | None => return Ended::Asked,
             },
             () = sleep_until(Some(due)) => asker.go_on().await,
         }
     }
 }
 
-impl Asker {
+impl MemberPoller {
     fn due(&self) -> Instant {
         let late = self.open.values().map(|(_, at)| *at + PATIENCE).min();
         late.map_or(self.next, |late| late.min(self.next))
@@ -206,7 +206,7 @@ impl Asker {
         // It may rest from the answer on: the member must not miss it meanwhile.
         let longest = if published.rests() { REST } else { BUSY };
         let again = longest * servers * 3 / 2;
-        let question = Question {
+        let question = PollRequest {
             n: self.dice.roll() >> 12,
             said: name_of(claim),
             claim: tells.then(|| claim.clone()),
@@ -228,7 +228,7 @@ impl Asker {
         }
     }
 
-    async fn take(&mut self, from: SocketAddr, answer: &Answer) {
+    async fn take(&mut self, from: SocketAddr, answer: &PollReply) {
         if self.open.remove(&answer.n).is_none() {
             return;
         }
@@ -260,7 +260,7 @@ impl Asker {
     }
 
     /// Takes over what an answer says. Gives whether that is news, and whether a listed claim is still missing.
-    fn learn(&self, answer: &Answer) -> (bool, bool) {
+    fn learn(&self, answer: &PollReply) -> (bool, bool) {
         let mut knowledge = self.shared.knowledge();
         let mut changed = false;
         for (key, value) in &answer.values {
@@ -284,7 +284,7 @@ impl Asker {
     }
 
     /// Addresses of members that another quiet machine knows.
-    fn hear_of(&mut self, answer: &Answer) {
+    fn hear_of(&mut self, answer: &PollReply) {
         for one in answer.list.iter().filter(|one| !one.quiet) {
             if !self.met.contains(&one.at) {
                 self.met.truncate(MET - 1);

@@ -29,7 +29,7 @@ pub(in super::super) fn name_of(value: &str) -> u64 {
 
 /// A question.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(in super::super) struct Question {
+pub(in super::super) struct PollRequest {
     /// Drawn for it: the answer repeats it.
     pub(in super::super) n: u64,
     /// Name of the asker's claim.
@@ -60,7 +60,7 @@ pub(in super::super) struct Listed {
 
 /// An answer.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(in super::super) struct Answer {
+pub(in super::super) struct PollReply {
     /// The question's number.
     pub(in super::super) n: u64,
     /// Nothing differs from what the asker holds: no list follows.
@@ -87,7 +87,7 @@ pub(in super::super) struct Answer {
 }
 
 /// Whether a message is one of these, and not gossip.
-pub(in super::super) fn is_letter(bytes: &[u8]) -> bool {
+pub(in super::super) fn is_poll_message(bytes: &[u8]) -> bool {
     bytes.starts_with(ASKS) || bytes.starts_with(ANSWERS)
 }
 
@@ -95,19 +95,19 @@ pub(in super::super) fn is_letter(bytes: &[u8]) -> bool {
 #[derive(Debug, PartialEq, Eq)]
 pub(in super::super) enum Heard {
     /// A question and who asks.
-    Asked(NodeId, Question),
+    Asked(NodeId, PollRequest),
     /// An answer of a member.
-    Answered(Answer),
+    Answered(PollReply),
 }
 
-impl Question {
+impl PollRequest {
     pub(in super::super) fn signed(&self, cluster: &str, signer: &Signer) -> Option<Vec<u8>> {
         let text = serde_json::to_string(self).ok()?;
         Some([ASKS, signer.sign(cluster, QUESTION, &text).as_bytes()].concat())
     }
 }
 
-impl Answer {
+impl PollReply {
     pub(in super::super) fn signed(&self, cluster: &str, directory: &Signer) -> Option<Vec<u8>> {
         let text = serde_json::to_string(self).ok()?;
         Some([ANSWERS, directory.sign(cluster, ANSWER, &text).as_bytes()].concat())
@@ -137,13 +137,13 @@ mod tests {
     #[test]
     fn an_answer_counts_only_with_the_signature_of_the_directory_key() {
         let (worker, directory) = (signer(1), signer(9));
-        let answer = Answer { n: 7, come: true, ..Answer::default() };
+        let answer = PollReply { n: 7, come: true, ..PollReply::default() };
         let good = answer.signed("lab", &directory).unwrap();
         assert_eq!(read("lab", directory.node_id(), &good), Some(Heard::Answered(answer.clone())));
         assert_eq!(read("other", directory.node_id(), &good), None, "of another cluster");
         let forged = answer.signed("lab", &worker).unwrap();
         assert_eq!(read("lab", directory.node_id(), &forged), None, "another worker made it");
-        let question = Question { n: 7, ..Question::default() }.signed("lab", &worker).unwrap();
+        let question = PollRequest { n: 7, ..PollRequest::default() }.signed("lab", &worker).unwrap();
         assert!(
             matches!(read("lab", directory.node_id(), &question), Some(Heard::Asked(who, _)) if who == *worker.node_id())
         );

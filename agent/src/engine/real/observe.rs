@@ -18,7 +18,7 @@ use crate::k3s::facts::K3sFacts;
 use crate::ledger::{Data, Record};
 
 impl Real {
-    pub(super) async fn look(&mut self) -> Observed {
+    pub(super) async fn observe_all(&mut self) -> Observed {
         let now = clock::since_boot();
         let record = lock(&self.ledger).record().clone();
         let mut peers = (**self.view.borrow_and_update()).clone();
@@ -37,14 +37,14 @@ impl Real {
             random[24], random[25], random[26], random[27], random[28], random[29], random[30], random[31],
         ]);
         let (own, servers) = (self.claim.as_ref(), self.settings.servers);
-        if let Some((token, other)) = self.rotation.look(&record, &peers, own, servers, &self.wake) {
+        if let Some((token, other)) = self.rotation.advance(&record, &peers, own, servers, &self.wake) {
             self.old_tokens.turn(token, other.as_ref());
         }
-        if let Some(keys) = self.old_tokens.look(&record, &peers, own) {
+        if let Some(keys) = self.old_tokens.update(&record, &peers, own) {
             self.gossip.rotate(&keys);
         }
         self.take_new_name(&record);
-        self.k3s.look(now, &record).await;
+        self.k3s.refresh(now, &record).await;
         if self.k3s.met_other_ca() {
             let servers = peers.peers.values().filter(|peer| peer.live && peer.claim.role == Role::Server);
             if let Some(server) = servers.map(|peer| peer.claim.address).next() {
@@ -56,7 +56,7 @@ impl Real {
         self.supervisors.ask_api(&self.settings, self.node.address, now, &record).await;
         let k3s = self.k3s.seen(now, &record);
         let wal = self.k3s.facts().map_or(Known::Absent, K3sFacts::kept);
-        let watch = self.watcher.look(now, &peers, &record, &k3s, &wal, dice);
+        let watch = self.watcher.update(now, &peers, &record, &k3s, &wal, dice);
         let host = self.host_seen(now, &peers, &record);
         let kept = record.clone();
         let mut seen = Observed {
@@ -72,23 +72,23 @@ impl Real {
                 fitness: self.host.class(),
             },
             annul: self.annulment_request().unwrap_or_default(),
-            door: super::door::look(&self.settings, &record, self.backups.found(), now),
+            permission: super::permission::observe(&self.settings, &record, self.backups.found(), now),
             record: Arc::new(record),
             host,
             address: None,
             peers: Arc::new(peers),
             shared: Arc::clone(&self.shared),
             watch,
-            checks: self.supervisors.checks(now, self.k3s.lasting()),
+            checks: self.supervisors.checks(now, self.k3s.permanent()),
             members: self.supervisors.members(now),
             api: self.supervisors.api(),
             k3s,
             discovery: self.discovery.seen(),
             heal: Arc::default(),
         };
-        self.look_at_database(&mut seen);
-        self.look_at_healing(&mut seen, &kept);
-        self.look_at_recovery(&mut seen, &kept).await;
+        self.observe_database(&mut seen);
+        self.observe_healing(&mut seen, &kept);
+        self.observe_recovery(&mut seen, &kept).await;
         seen
     }
 
@@ -98,7 +98,7 @@ impl Real {
         let release = if record.data == Data::None { self.k3s.release() } else { None };
         let mut seen = self.host.seen(release);
         seen.due = self.host.is_due(now, self.k3s.release());
-        seen.short.extend(self.duplicates.look(self.node.address, peers));
+        seen.short.extend(self.duplicates.detect(self.node.address, peers));
         seen.short.extend(self.rotation.why());
         seen.short.extend(self.annulment_request().err());
         seen.short.extend(requests::read::<OpenRequest>(&self.settings.run_dir, |_| true).err());
@@ -112,7 +112,7 @@ impl Real {
                 || is(&self.node.name, self.node.address)
                 || heard().any(|claim| is(&claim.name, claim.address))
         };
-        seen.blocks_server.extend(self.k3s.hinders_founding(record, &is_ours));
+        seen.blocks_server.extend(self.k3s.blocks_founding(record, &is_ours));
         seen.blocks_server.extend(other_family(&self.settings.k3s.cluster_cidr, self.node.address, record));
         seen
     }

@@ -3,8 +3,8 @@
 use super::backup::noted;
 use super::keys;
 use super::revision::{highest, last_raised};
-use super::session::{Server, Session, Trouble, Why, within};
-use super::{DatabaseSeen, Fault, Founder, Keys, Place, namespace};
+use super::session::{ServerInfo, Session, SqlError, SqlErrorKind, within};
+use super::{DatabaseAddress, DatabaseSeen, Fault, Founder, Keys, namespace};
 use crate::core::Known;
 
 /// The last row of each name with keys. The bounds hold under every collation, so that an index finds them in any table.
@@ -26,10 +26,10 @@ pub(super) const FOUNDER: &str = "SELECT node, name FROM muster_founder";
 /// What is in the database, for a k3s with this token. It changes nothing.
 ///
 /// The token is the cluster's as k3s gets it: with or without the hash of the CA and the user.
-pub async fn look(place: &Place, token: &str) -> Known<DatabaseSeen> {
+pub async fn inspect(place: &DatabaseAddress, token: &str) -> Known<DatabaseSeen> {
     within(place, async {
         match Session::open(place).await {
-            Err(trouble) if trouble.why == Why::NoDatabase => missing(place).await,
+            Err(trouble) if trouble.why == SqlErrorKind::NoDatabase => missing(place).await,
             Err(trouble) => Err(trouble),
             Ok(mut session) => {
                 let seen = read(&mut session, token).await;
@@ -42,7 +42,7 @@ pub async fn look(place: &Place, token: &str) -> Known<DatabaseSeen> {
 }
 
 /// What a server without this database says.
-async fn missing(place: &Place) -> Result<DatabaseSeen, Trouble> {
+async fn missing(place: &DatabaseAddress) -> Result<DatabaseSeen, SqlError> {
     let seen = |release, faults| DatabaseSeen {
         keys: Keys::None,
         cluster: None,
@@ -54,10 +54,10 @@ async fn missing(place: &Place) -> Result<DatabaseSeen, Trouble> {
         raised: 0,
         restored: false,
     };
-    let mut session = match Session::beside(place).await {
+    let mut session = match Session::open_server(place).await {
         Ok(session) => session,
         // It can be made only from beside it.
-        Err(trouble) if trouble.why == Why::Denied => {
+        Err(trouble) if trouble.why == SqlErrorKind::Denied => {
             let fault = Fault::Missing(format!("create the database {}: {}", place.database, trouble.text));
             return Ok(seen(String::new(), vec![fault]));
         }
@@ -74,12 +74,12 @@ async fn missing(place: &Place) -> Result<DatabaseSeen, Trouble> {
     })
 }
 
-async fn read(session: &mut Session, token: &str) -> Result<DatabaseSeen, Trouble> {
+async fn read(session: &mut Session, token: &str) -> Result<DatabaseSeen, SqlError> {
     let server = session.server().await?;
     let (mut rows, mut cluster, mut revision, mut raised) = (Vec::new(), None, 0, 0);
     if server.kine {
         let answer = session.ask(KEYS, &[]).await?;
-        rows.extend(answer.iter().map(|row| keys::Row {
+        rows.extend(answer.iter().map(|row| keys::BootstrapRow {
             name: row.text(0),
             deleted: row.is(1),
             filled: row.is(2),
@@ -99,7 +99,7 @@ async fn read(session: &mut Session, token: &str) -> Result<DatabaseSeen, Troubl
     let backed_up_unix = if server.backup { noted(session).await } else { None };
     let keys =
         keys::of(token, &rows).ok_or_else(|| "k3s refuses the form of the cluster token".to_owned())?;
-    let Server { faults, release, .. } = server;
+    let ServerInfo { faults, release, .. } = server;
     Ok(DatabaseSeen {
         keys,
         cluster,
@@ -114,7 +114,7 @@ async fn read(session: &mut Session, token: &str) -> Result<DatabaseSeen, Troubl
 }
 
 /// Who may found here.
-pub(super) async fn founder(session: &mut Session) -> Result<Option<Founder>, Trouble> {
+pub(super) async fn founder(session: &mut Session) -> Result<Option<Founder>, SqlError> {
     let rows = session.ask(FOUNDER, &[]).await?;
     Ok(rows.first().map(|row| Founder { node: row.text(0), name: row.text(1) }))
 }

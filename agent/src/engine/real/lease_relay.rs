@@ -26,7 +26,7 @@ use crate::edge::http::{Credentials, Http, HttpRequest, Trust};
 use crate::edge::serve::{Body, PendingResponse, now};
 use crate::gossip::{Signer, signed};
 use crate::identity::keys::ProofKey;
-use crate::k3s::lease::{FLOATING, FLOATS, Memory};
+use crate::k3s::lease::{FLOATING, FLOATS, LeaseTracker};
 
 const PATH: &str = "/address";
 /// A balancer that has not asked for so long is gone: it asks every server each two seconds.
@@ -73,14 +73,14 @@ fn read(query: &str) -> Option<(NodeId, Intent)> {
 
 /// The servers of the cluster, and its balancers.
 #[derive(Clone, Default)]
-pub(super) struct Group {
+pub(super) struct ApiMachines {
     pub(super) servers: BTreeSet<IpAddr>,
     pub(super) balancers: BTreeSet<IpAddr>,
 }
 
 /// What a server tells.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Told {
+struct RelayReply {
     /// Who holds the Lease; empty when nobody does.
     holder: String,
     /// For how much longer the balancer may act as its holder, in milliseconds.
@@ -104,26 +104,26 @@ fn statement(challenge: &str, question: &str) -> String {
 }
 
 /// Answers balancers, while this server serves.
-pub(super) struct Desk {
+pub(super) struct LeaseRelay {
     cluster: String,
     key: ProofKey,
     /// None on a machine with a worker token: it is never a server.
     signer: Option<Arc<Signer>>,
     challenges: Challenges,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<RelayState>>,
 }
 
 #[derive(Default)]
-struct State {
+struct RelayState {
     surveyor: Option<Surveyor>,
-    group: Group,
-    memories: BTreeMap<String, Memory>,
+    group: ApiMachines,
+    memories: BTreeMap<String, LeaseTracker>,
     asked: Option<Duration>,
     /// Who held the Lease when a balancer asked last; empty when nobody did.
     holder: String,
 }
 
-impl Desk {
+impl LeaseRelay {
     pub(super) fn new(settings: &Settings) -> Self {
         let pair = settings
             .cluster_keys()
@@ -138,7 +138,7 @@ impl Desk {
     }
 
     /// Takes who speaks to the API here, and who else there is; none while this machine is no server that serves.
-    pub(super) fn open(&self, surveyor: Option<&Surveyor>, group: Group) {
+    pub(super) fn open(&self, surveyor: Option<&Surveyor>, group: ApiMachines) {
         let mut state = lock(&self.state);
         state.group = group;
         if surveyor.is_none() {
@@ -177,7 +177,7 @@ impl Desk {
             })
         });
         let Some(challenge) = met else { return Some(now(self.challenges.issue())) };
-        let (surveyor, Group { mut servers, balancers }) = {
+        let (surveyor, ApiMachines { mut servers, balancers }) = {
             let mut state = lock(&self.state);
             if matches!(intent, Intent::Keep | Intent::Take) {
                 state.asked = Some(clock::since_boot());
@@ -195,23 +195,28 @@ impl Desk {
                 *answer.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
                 return answer;
             };
-            let text = serde_json::to_string(&Told { servers, balancers, ..told }).unwrap_or_default();
+            let text = serde_json::to_string(&RelayReply { servers, balancers, ..told }).unwrap_or_default();
             Response::new(Body::from(signer.sign(&cluster, &statement(&challenge, &question), &text)))
         }))
     }
 }
 
 /// Looks at the Lease, and writes it in the name of a balancer.
-async fn written(surveyor: Surveyor, state: &Mutex<State>, of: &str, intent: Intent) -> Option<Told> {
+async fn written(
+    surveyor: Surveyor,
+    state: &Mutex<RelayState>,
+    of: &str,
+    intent: Intent,
+) -> Option<RelayReply> {
     let surveyor = Surveyor { id: of.to_owned(), ..surveyor };
     if intent == Intent::Give {
         let at = SocketAddr::new(surveyor.loopback, 6443);
         let given = surveyor.give_back(FLOATING, FLOATS.duration, at).await;
         lock(state).memories.remove(of);
-        return given.then(Told::default);
+        return given.then(RelayReply::default);
     }
     let memory = lock(state).memories.remove(of);
-    let mut memory = memory.unwrap_or_else(|| Memory::of(FLOATS));
+    let mut memory = memory.unwrap_or_else(|| LeaseTracker::of(FLOATS));
     let mut free = false;
     let may = async || {
         free = true;
@@ -238,12 +243,12 @@ async fn written(surveyor: Surveyor, state: &Mutex<State>, of: &str, intent: Int
     let acts = acts.saturating_sub(clock::since_boot());
     let free = free && holder.id != of;
     let [acts_ms, silent_ms] = [acts, silent].map(|time| time.as_millis() as u64);
-    Some(Told { free, acts_ms, silent_ms, holder: holder.id, ..Told::default() })
+    Some(RelayReply { free, acts_ms, silent_ms, holder: holder.id, ..RelayReply::default() })
 }
 
 /// Whoever asks servers for the Lease, on a balancer.
 #[derive(Clone)]
-pub(super) struct Applicant {
+pub(super) struct RelayClient {
     http: Arc<Http>,
     cluster: String,
     key: ProofKey,
@@ -255,17 +260,17 @@ pub(super) struct Applicant {
     turn: Arc<AtomicUsize>,
     signer: Arc<Signer>,
     /// The servers as one of them told, and when.
-    told: Arc<Mutex<Option<(Duration, Group)>>>,
+    told: Arc<Mutex<Option<(Duration, ApiMachines)>>>,
 }
 
 /// The Lease, as a balancer was told of it.
-pub(super) struct Seen {
+pub(super) struct RelayedLease {
     pub(super) holder: Holder,
     /// For how long its holder has not renewed it.
     pub(super) silent: Duration,
 }
 
-impl Applicant {
+impl RelayClient {
     pub(super) fn new(settings: &Settings, http: &Arc<Http>, signer: Signer) -> Self {
         let keys = settings.worker_keys();
         Self {
@@ -296,7 +301,7 @@ impl Applicant {
     }
 
     /// Asks for the servers, unless that was told just now.
-    pub(super) async fn look(&self, servers: &BTreeSet<IpAddr>) {
+    pub(super) async fn refresh(&self, servers: &BTreeSet<IpAddr>) {
         let told = |at: Duration| clock::since_boot().saturating_sub(at) < COUNTS / 2;
         if lock(&self.told).as_ref().is_some_and(|(at, _)| told(*at)) {
             return;
@@ -315,7 +320,7 @@ impl Applicant {
         servers: &BTreeSet<IpAddr>,
         able: bool,
         may: impl Future<Output = bool>,
-    ) -> Known<Seen> {
+    ) -> Known<RelayedLease> {
         let mut may = Some(may);
         let first = self.turn.fetch_add(1, Ordering::Relaxed);
         let mut failed = "no server is known".to_owned();
@@ -333,7 +338,10 @@ impl Applicant {
                     let until = sent + Duration::from_millis(told.acts_ms);
                     let mine = told.holder == self.of && told.acts_ms > 0;
                     let holder = Holder { until: mine.then_some(until), id: told.holder };
-                    return Known::Yes(Seen { holder, silent: Duration::from_millis(told.silent_ms) });
+                    return Known::Yes(RelayedLease {
+                        holder,
+                        silent: Duration::from_millis(told.silent_ms),
+                    });
                 }
                 Err(cause) => failed = cause,
             }
@@ -350,7 +358,7 @@ impl Applicant {
         }
     }
 
-    async fn ask(&self, server: IpAddr, intent: Intent) -> Result<(Duration, Told), String> {
+    async fn ask(&self, server: IpAddr, intent: Intent) -> Result<(Duration, RelayReply), String> {
         let chance = clock::random::<16>().map_err(|error| error.to_string())?;
         let question = question(&self.of, intent, &hex::encode(chance));
         let url = format!("http://{}{question}", SocketAddr::new(server, self.port));
@@ -377,12 +385,12 @@ impl Applicant {
         if by != self.directory {
             return Err(unsigned());
         }
-        let told: Told = serde_json::from_str(told).map_err(|error| error.to_string())?;
+        let told: RelayReply = serde_json::from_str(told).map_err(|error| error.to_string())?;
         let mut known = lock(&self.told);
         // A server that was just started does not know every balancer yet.
         let earlier = known.take().map(|(_, group)| group.balancers).unwrap_or_default();
         let balancers = told.balancers.union(&earlier).copied().collect();
-        *known = Some((sent, Group { servers: told.servers.clone(), balancers }));
+        *known = Some((sent, ApiMachines { servers: told.servers.clone(), balancers }));
         drop(known);
         Ok((sent, told))
     }

@@ -27,7 +27,7 @@ const ASKED: u32 = 8;
 /// How often somebody is asked who may be back, each time that its heartbeat advances.
 const RETURNS: u8 = 6;
 
-struct Beat {
+struct Heartbeat {
     heartbeat: u64,
     advances: u8,
     greetings: u8,
@@ -43,7 +43,7 @@ struct Beat {
     next: Instant,
 }
 
-impl Beat {
+impl Heartbeat {
     fn is_live(&self, now: Instant, answer: Duration) -> bool {
         self.advances >= ADVANCES && now <= self.suspect + answer
     }
@@ -59,13 +59,13 @@ impl Beat {
 }
 
 /// Heartbeats as this node sees them advance.
-pub(super) struct Pulse {
+pub(super) struct FailureDetector {
     interval: Duration,
     answer: Duration,
-    beats: HashMap<ChitchatId, Beat>,
+    beats: HashMap<ChitchatId, Heartbeat>,
 }
 
-impl Pulse {
+impl FailureDetector {
     pub(super) fn new(interval: Duration) -> Self {
         Self { interval, answer: interval.mul_f64(ANSWER), beats: HashMap::new() }
     }
@@ -88,7 +88,7 @@ impl Pulse {
             Some(_) => {}
             None => {
                 let patience = self.interval.mul_f64(SUSPECT);
-                let beat = Beat {
+                let beat = Heartbeat {
                     heartbeat,
                     advances: 0,
                     greetings: 0,
@@ -110,11 +110,11 @@ impl Pulse {
 
     /// Live members that will soon not be, unless they answer when asked, and dead ones that may be back.
     pub(super) fn suspects(&self, now: Instant) -> Vec<ChitchatId> {
-        let asked = |beat: &Beat| match beat.is_live(now, self.answer) {
+        let asked = |beat: &Heartbeat| match beat.is_live(now, self.answer) {
             true => beat.suspect <= now,
             false => beat.may_return(),
         };
-        let asked = |beat: &Beat| beat.next <= now && asked(beat);
+        let asked = |beat: &Heartbeat| beat.next <= now && asked(beat);
         self.beats.iter().filter(|(_, beat)| asked(beat)).map(|(id, _)| id.clone()).collect()
     }
 
@@ -156,7 +156,7 @@ impl Pulse {
     /// Takes in that those live who are named so. It keeps who is live alive; who is not must have shown its heartbeat.
     pub(super) fn answered(&mut self, now: Instant, named: impl Fn(&ChitchatId) -> bool) {
         let answer = self.answer;
-        let counts = |beat: &Beat| beat.is_live(now, answer) || beat.returns;
+        let counts = |beat: &Heartbeat| beat.is_live(now, answer) || beat.returns;
         for (_, beat) in self.beats.iter_mut().filter(|(id, beat)| counts(beat) && named(id)) {
             beat.lives(now);
         }
@@ -164,7 +164,7 @@ impl Pulse {
 
     /// When to look again although nothing has come: a member becomes a suspect, is to be asked once more, or stops being live.
     pub(super) fn due(&self, now: Instant) -> Option<Instant> {
-        let of = |beat: &Beat| {
+        let of = |beat: &Heartbeat| {
             if !beat.is_live(now, self.answer) {
                 return beat.may_return().then_some(beat.next.max(now));
             }
@@ -199,7 +199,7 @@ impl Pulse {
     }
 }
 
-fn is_stranger(beat: &Beat) -> bool {
+fn is_stranger(beat: &Heartbeat) -> bool {
     beat.advances < ADVANCES && beat.greetings < GREETINGS
 }
 
@@ -215,127 +215,131 @@ mod tests {
     }
 
     /// Somebody whose heartbeat was seen to advance.
-    fn live(pulse: &mut Pulse, now: Instant, node: &str) {
-        (1..=3).for_each(|heartbeat| pulse.beat(now, &id(node), heartbeat, false));
+    fn live(detector: &mut FailureDetector, now: Instant, node: &str) {
+        (1..=3).for_each(|heartbeat| detector.beat(now, &id(node), heartbeat, false));
     }
 
     #[test]
     fn a_node_is_live_after_two_advances_and_for_three_intervals_after_the_last() {
         let start = Instant::now();
-        let mut pulse = Pulse::new(SECOND);
+        let mut detector = FailureDetector::new(SECOND);
         for (heartbeat, live) in [(7, false), (7, false), (9, false), (9, false), (10, true)] {
-            pulse.beat(start, &id("a"), heartbeat, false);
-            assert_eq!(pulse.is_beating(start, &id("a")), live, "{heartbeat}");
+            detector.beat(start, &id("a"), heartbeat, false);
+            assert_eq!(detector.is_beating(start, &id("a")), live, "{heartbeat}");
         }
-        pulse.beat(start + SECOND, &id("a"), 4, false);
-        assert!(pulse.is_beating(start + 3 * SECOND, &id("a")));
-        assert!(!pulse.is_beating(start + 3 * SECOND + MS, &id("a")), "a lower heartbeat is no advance");
-        pulse.retain(&HashSet::new());
-        pulse.beat(start, &id("a"), 11, false);
-        assert!(!pulse.is_beating(start, &id("a")));
+        detector.beat(start + SECOND, &id("a"), 4, false);
+        assert!(detector.is_beating(start + 3 * SECOND, &id("a")));
+        assert!(!detector.is_beating(start + 3 * SECOND + MS, &id("a")), "a lower heartbeat is no advance");
+        detector.retain(&HashSet::new());
+        detector.beat(start, &id("a"), 11, false);
+        assert!(!detector.is_beating(start, &id("a")));
     }
 
     #[test]
     fn a_silent_member_is_asked_twelve_times_before_it_is_dead() {
         let start = Instant::now();
-        let mut pulse = Pulse::new(SECOND);
-        live(&mut pulse, start, "silent");
-        pulse.beat(start, &id("heard of"), 9, false);
+        let mut detector = FailureDetector::new(SECOND);
+        live(&mut detector, start, "silent");
+        detector.beat(start, &id("heard of"), 9, false);
         let (mut now, mut asked) = (start, 0);
-        while let Some(due) = pulse.due(now) {
+        while let Some(due) = detector.due(now) {
             assert!(due > now, "time goes on");
             now = due;
-            for suspect in pulse.suspects(now) {
+            for suspect in detector.suspects(now) {
                 asked += 1;
-                pulse.questioned(now, &suspect);
+                detector.questioned(now, &suspect);
             }
         }
         assert_eq!(asked, 13, "from 1.5 s on, eight times a second, and when it is over");
         assert_eq!(now, start + 3 * SECOND + MS);
-        assert!(!pulse.is_beating(now, &id("silent")));
-        pulse.beat(now, &id("silent"), 4, false);
-        assert!(pulse.suspects(now).is_empty() && pulse.is_beating(now, &id("silent")));
+        assert!(!detector.is_beating(now, &id("silent")));
+        detector.beat(now, &id("silent"), 4, false);
+        assert!(detector.suspects(now).is_empty() && detector.is_beating(now, &id("silent")));
     }
 
     #[test]
     fn questions_are_counted_until_there_is_a_sign_of_life() {
         let (start, silent) = (Instant::now(), id("silent"));
-        let mut pulse = Pulse::new(SECOND);
-        assert_eq!(pulse.questioned(start, &silent), u8::MAX, "who is not known is not asked lightly");
-        live(&mut pulse, start, "silent");
-        assert_eq!((pulse.questioned(start, &silent), pulse.questioned(start, &silent)), (1, 2));
-        pulse.beat(start, &silent, 4, false);
-        assert_eq!(pulse.questioned(start, &silent), 1);
-        pulse.answered(start, |_| true);
-        assert_eq!(pulse.questioned(start, &silent), 1);
+        let mut detector = FailureDetector::new(SECOND);
+        assert_eq!(detector.questioned(start, &silent), u8::MAX, "who is not known is not asked lightly");
+        live(&mut detector, start, "silent");
+        assert_eq!((detector.questioned(start, &silent), detector.questioned(start, &silent)), (1, 2));
+        detector.beat(start, &silent, 4, false);
+        assert_eq!(detector.questioned(start, &silent), 1);
+        detector.answered(start, |_| true);
+        assert_eq!(detector.questioned(start, &silent), 1);
     }
 
     #[test]
     fn an_answer_keeps_the_live_alive_and_revives_nobody() {
         let start = Instant::now();
-        let mut pulse = Pulse::new(SECOND);
-        live(&mut pulse, start, "live");
-        live(&mut pulse, start, "other");
-        pulse.beat(start, &id("heard of"), 9, false);
-        pulse.answered(start + 2 * SECOND, |id| &*id.node_id != "other");
+        let mut detector = FailureDetector::new(SECOND);
+        live(&mut detector, start, "live");
+        live(&mut detector, start, "other");
+        detector.beat(start, &id("heard of"), 9, false);
+        detector.answered(start + 2 * SECOND, |id| &*id.node_id != "other");
         let later = start + 4 * SECOND;
-        assert!(pulse.is_beating(later, &id("live")) && pulse.suspects(later).len() == 1);
-        assert!(!pulse.is_beating(later, &id("other")), "nobody named it");
-        assert!(!pulse.is_beating(later, &id("heard of")), "its heartbeat was never seen to advance");
-        pulse.answered(later, |_| true);
-        assert!(!pulse.is_beating(later, &id("other")), "the dead must show their heartbeat");
+        assert!(detector.is_beating(later, &id("live")) && detector.suspects(later).len() == 1);
+        assert!(!detector.is_beating(later, &id("other")), "nobody named it");
+        assert!(!detector.is_beating(later, &id("heard of")), "its heartbeat was never seen to advance");
+        detector.answered(later, |_| true);
+        assert!(!detector.is_beating(later, &id("other")), "the dead must show their heartbeat");
     }
 
     #[test]
     fn who_is_left_to_others_is_asked_after_an_alarm_and_once_a_minute() {
         let start = Instant::now();
-        let mut pulse = Pulse::new(SECOND);
-        live(&mut pulse, start, "left");
-        pulse.leave(start, |_| true);
+        let mut detector = FailureDetector::new(SECOND);
+        live(&mut detector, start, "left");
+        detector.leave(start, |_| true);
         let second = start + 2 * SECOND;
-        assert_eq!(pulse.suspects(second).len(), 1, "what was silent before it was left is asked once more");
-        pulse.answered(second, |_| true);
-        assert!(pulse.suspects(start + 61 * SECOND).is_empty());
-        assert_eq!(pulse.suspects(start + 62 * SECOND).len(), 1);
+        assert_eq!(
+            detector.suspects(second).len(),
+            1,
+            "what was silent before it was left is asked once more"
+        );
+        detector.answered(second, |_| true);
+        assert!(detector.suspects(start + 61 * SECOND).is_empty());
+        assert_eq!(detector.suspects(start + 62 * SECOND).len(), 1);
         let third = start + 10 * SECOND;
-        pulse.alarm(third);
-        assert_eq!(pulse.suspects(third).len(), 1);
-        pulse.alarm(third + SECOND);
-        assert!(pulse.is_beating(third + SECOND, &id("left")));
-        assert!(!pulse.is_beating(third + 2 * SECOND, &id("left")), "a second alarm gives no more time");
+        detector.alarm(third);
+        assert_eq!(detector.suspects(third).len(), 1);
+        detector.alarm(third + SECOND);
+        assert!(detector.is_beating(third + SECOND, &id("left")));
+        assert!(!detector.is_beating(third + 2 * SECOND, &id("left")), "a second alarm gives no more time");
     }
 
     #[test]
     fn old_news_of_a_heartbeat_keeps_nobody_alive() {
         let start = Instant::now();
-        let mut pulse = Pulse::new(SECOND);
-        live(&mut pulse, start, "dead");
+        let mut detector = FailureDetector::new(SECOND);
+        live(&mut detector, start, "dead");
         for heartbeat in 4..7 {
-            pulse.beat(start + 2 * SECOND, &id("dead"), heartbeat, true);
+            detector.beat(start + 2 * SECOND, &id("dead"), heartbeat, true);
         }
-        assert!(!pulse.is_beating(start + 4 * SECOND, &id("dead")));
+        assert!(!detector.is_beating(start + 4 * SECOND, &id("dead")));
         let later = start + 4 * SECOND;
-        assert!(pulse.suspects(later).is_empty() && pulse.due(later).is_none());
-        pulse.beat(later, &id("dead"), 7, true);
-        assert!(!pulse.is_beating(later, &id("dead")));
-        assert_eq!((pulse.suspects(later).len(), pulse.due(later)), (1, Some(later)), "it may be back");
-        assert_eq!((0..RETURNS).map(|_| pulse.questioned(later, &id("dead"))).last(), Some(RETURNS));
-        assert!(pulse.suspects(later).is_empty() && pulse.due(later).is_none(), "it is not");
-        pulse.beat(later, &id("dead"), 8, true);
-        pulse.answered(later, |_| true);
-        assert!(pulse.is_beating(later, &id("dead")));
+        assert!(detector.suspects(later).is_empty() && detector.due(later).is_none());
+        detector.beat(later, &id("dead"), 7, true);
+        assert!(!detector.is_beating(later, &id("dead")));
+        assert_eq!((detector.suspects(later).len(), detector.due(later)), (1, Some(later)), "it may be back");
+        assert_eq!((0..RETURNS).map(|_| detector.questioned(later, &id("dead"))).last(), Some(RETURNS));
+        assert!(detector.suspects(later).is_empty() && detector.due(later).is_none(), "it is not");
+        detector.beat(later, &id("dead"), 8, true);
+        detector.answered(later, |_| true);
+        assert!(detector.is_beating(later, &id("dead")));
     }
 
     #[test]
     fn however_often_it_is_looked_questions_keep_their_distance() {
         let start = Instant::now();
-        let mut pulse = Pulse::new(SECOND);
-        live(&mut pulse, start, "silent");
+        let mut detector = FailureDetector::new(SECOND);
+        live(&mut detector, start, "silent");
         let (mut asked, mut now) = (0, start);
-        while pulse.is_beating(now, &id("silent")) {
-            pulse.alarm(now);
-            for suspect in pulse.suspects(now) {
-                asked = pulse.questioned(now, &suspect);
+        while detector.is_beating(now, &id("silent")) {
+            detector.alarm(now);
+            for suspect in detector.suspects(now) {
+                asked = detector.questioned(now, &suspect);
             }
             now += MS;
         }
@@ -345,46 +349,46 @@ mod tests {
     #[test]
     fn after_a_pause_of_its_own_everybody_has_time_to_answer() {
         let start = Instant::now();
-        let mut pulse = Pulse::new(SECOND);
-        live(&mut pulse, start, "live");
+        let mut detector = FailureDetector::new(SECOND);
+        live(&mut detector, start, "live");
         let later = start + 100 * SECOND;
-        assert!(!pulse.is_beating(later, &id("live")));
-        pulse.resume(start + SECOND, later);
-        assert!(pulse.is_beating(later + SECOND, &id("live")));
-        assert_eq!(pulse.suspects(later).len(), 1);
-        pulse.resume(later + 2 * SECOND, later + 3 * SECOND);
-        assert!(!pulse.is_beating(later + 3 * SECOND, &id("live")), "it was dead before");
+        assert!(!detector.is_beating(later, &id("live")));
+        detector.resume(start + SECOND, later);
+        assert!(detector.is_beating(later + SECOND, &id("live")));
+        assert_eq!(detector.suspects(later).len(), 1);
+        detector.resume(later + 2 * SECOND, later + 3 * SECOND);
+        assert!(!detector.is_beating(later + 3 * SECOND, &id("live")), "it was dead before");
     }
 
     #[test]
     fn who_is_not_left_any_more_is_asked_soon() {
         let start = Instant::now();
-        let mut pulse = Pulse::new(SECOND);
-        pulse.beat(start, &id("left"), 1, false);
-        pulse.leave(start, |_| true);
-        live(&mut pulse, start, "left");
-        (4..6).for_each(|heartbeat| pulse.beat(start, &id("left"), heartbeat, false));
+        let mut detector = FailureDetector::new(SECOND);
+        detector.beat(start, &id("left"), 1, false);
+        detector.leave(start, |_| true);
+        live(&mut detector, start, "left");
+        (4..6).for_each(|heartbeat| detector.beat(start, &id("left"), heartbeat, false));
         let later = start + 30 * SECOND;
-        assert!(pulse.suspects(later).is_empty());
-        pulse.leave(later, |_| false);
-        assert!(pulse.suspects(later + SECOND).is_empty());
-        assert_eq!(pulse.suspects(later + 2 * SECOND).len(), 1);
-        assert!(!pulse.is_beating(later + 4 * SECOND, &id("left")));
+        assert!(detector.suspects(later).is_empty());
+        detector.leave(later, |_| false);
+        assert!(detector.suspects(later + SECOND).is_empty());
+        assert_eq!(detector.suspects(later + 2 * SECOND).len(), 1);
+        assert!(!detector.is_beating(later + 4 * SECOND, &id("left")));
     }
 
     #[test]
     fn a_stranger_is_greeted_three_times_or_until_it_is_live() {
         let now = Instant::now();
-        let mut pulse = Pulse::new(SECOND);
-        pulse.beat(now, &id("dead"), 7, false);
-        pulse.beat(now, &id("new"), 1, false);
+        let mut detector = FailureDetector::new(SECOND);
+        detector.beat(now, &id("dead"), 7, false);
+        detector.beat(now, &id("new"), 1, false);
         for round in 0..3 {
-            assert_eq!(pulse.strangers().len(), if round < 2 { 2 } else { 1 });
-            for stranger in pulse.strangers() {
-                pulse.greeted(&stranger);
+            assert_eq!(detector.strangers().len(), if round < 2 { 2 } else { 1 });
+            for stranger in detector.strangers() {
+                detector.greeted(&stranger);
             }
-            pulse.beat(now, &id("new"), 2 + round, false);
+            detector.beat(now, &id("new"), 2 + round, false);
         }
-        assert!(!pulse.has_strangers());
+        assert!(!detector.has_strangers());
     }
 }

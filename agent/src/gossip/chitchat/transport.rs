@@ -15,14 +15,14 @@ use chitchat::{ChitchatMessage, Deserializable, Serializable};
 use tokio::sync::{Notify, broadcast, mpsc};
 use tokio::time::Instant;
 
-use super::keys::GossipKeys;
-use super::network::Wire;
-use super::quiet::words::is_letter;
-use super::seal::ping::Mark;
-use super::seal::{Datagram, MAX_DATAGRAM, Opened, Sealer};
-use super::view::{GossipCounters, MOST_MEMBERS};
 use crate::core::lock;
 use crate::edge::clock;
+use crate::gossip::keys::GossipKeys;
+use crate::gossip::network::Wire;
+use crate::gossip::quiet::messages::is_poll_message;
+use crate::gossip::seal::ping::Incarnation;
+use crate::gossip::seal::{Datagram, MAX_DATAGRAM, Opened, Sealer};
+use crate::gossip::view::{GossipCounters, MOST_MEMBERS};
 
 /// Replies waiting to be sent; more are dropped, as a network would.
 const MAX_OUTBOX: usize = 512;
@@ -38,7 +38,7 @@ const MAX_BLOCKS: usize = 64;
 
 /// Counters shared by the transport and its readers.
 #[derive(Debug, Default)]
-pub(super) struct Counters {
+pub(in crate::gossip) struct Counters {
     sent_bytes: AtomicU64,
     received_bytes: AtomicU64,
     sent_datagrams: AtomicU64,
@@ -48,19 +48,19 @@ pub(super) struct Counters {
     dropped_undecoded: AtomicU64,
     dropped_crowded: AtomicU64,
     challenged: AtomicU64,
-    said_again: AtomicU64,
+    resent: AtomicU64,
     send_failed: AtomicU64,
     probed: AtomicU64,
-    pub(super) ignored_claims: AtomicU64,
-    pub(super) restarts: AtomicU64,
+    pub(in crate::gossip) ignored_claims: AtomicU64,
+    pub(in crate::gossip) restarts: AtomicU64,
 }
 
-pub(super) fn add(counter: &AtomicU64, by: usize) {
+pub(in crate::gossip) fn add(counter: &AtomicU64, by: usize) {
     counter.fetch_add(by as u64, Ordering::Relaxed);
 }
 
 impl Counters {
-    pub(super) fn snapshot(&self) -> GossipCounters {
+    pub(in crate::gossip) fn snapshot(&self) -> GossipCounters {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         GossipCounters {
             sent_bytes: read(&self.sent_bytes),
@@ -70,7 +70,7 @@ impl Counters {
             dropped_unopened: read(&self.dropped_unopened),
             dropped_replayed: read(&self.dropped_replayed),
             challenged: read(&self.challenged),
-            said_again: read(&self.said_again),
+            resent: read(&self.resent),
             ignored_claims: read(&self.ignored_claims),
             restarts: read(&self.restarts),
             dropped_undecoded: read(&self.dropped_undecoded),
@@ -85,7 +85,7 @@ impl Counters {
 /// group that is everybody, and the same news travels several times. Rounds that Muster asked for, and greetings of members
 /// that are not live, always go out.
 #[derive(Debug)]
-struct Thinning {
+struct Throttle {
     interval: Duration,
     live: HashSet<SocketAddr>,
     asked: HashMap<SocketAddr, u32>,
@@ -95,7 +95,7 @@ struct Thinning {
     rests: bool,
 }
 
-impl Thinning {
+impl Throttle {
     fn allows(&mut self, now: Instant, to: SocketAddr) -> bool {
         if let Some(times) = self.asked.get_mut(&to) {
             *times -= 1;
@@ -126,7 +126,7 @@ fn greetings(live: usize) -> usize {
 
 /// Under which key something came, or is said.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Lane {
+pub(in crate::gossip) enum Lane {
     /// The group's: who has it has the cluster token.
     Group,
     /// The workers'.
@@ -134,39 +134,39 @@ pub(super) enum Lane {
 }
 
 /// A question or an answer, where it came from, and how.
-pub(super) type Letter = (SocketAddr, Vec<u8>, Lane);
+pub(in crate::gossip) type PollMessage = (SocketAddr, Vec<u8>, Lane);
 
 /// What the transport, the gossip task and the handle share; it outlives restarts of chitchat.
-pub(super) struct Link {
-    pub(super) counters: Counters,
+pub(in crate::gossip) struct TransportState {
+    pub(in crate::gossip) counters: Counters,
     /// Rings after each message that chitchat has processed.
-    pub(super) processed: Notify,
+    pub(in crate::gossip) processed: Notify,
     sealer: Mutex<Sealer>,
     /// Seals the talk with machines that have no more than a worker token.
     clients: Option<Mutex<Sealer>>,
     /// What came from them, and from members to this one.
-    post: mpsc::Sender<Letter>,
+    post: mpsc::Sender<PollMessage>,
     /// The wire of the present run, for probes. Not held: its address must be free for the next run.
     wire: Mutex<Option<Weak<dyn Wire>>>,
     here: broadcast::Sender<SocketAddr>,
     /// Incarnations that said they live since the last look.
-    living: Mutex<HashSet<Mark>>,
+    living: Mutex<HashSet<Incarnation>>,
     /// Whether a member has given the alarm since the last look.
     alarmed: AtomicBool,
     /// Whether a member has said that this node's token is retired.
     retired: AtomicBool,
-    thinning: Mutex<Thinning>,
+    throttle: Mutex<Throttle>,
     started: Instant,
 }
 
-impl Link {
-    pub(super) fn new(
+impl TransportState {
+    pub(in crate::gossip) fn new(
         sealer: Sealer,
         clients: Option<Sealer>,
-        post: mpsc::Sender<Letter>,
+        post: mpsc::Sender<PollMessage>,
         interval: Duration,
     ) -> Self {
-        let thinning = Thinning {
+        let throttle = Throttle {
             interval,
             live: HashSet::new(),
             asked: HashMap::new(),
@@ -185,12 +185,12 @@ impl Link {
             living: Mutex::default(),
             alarmed: AtomicBool::new(false),
             retired: AtomicBool::new(false),
-            thinning: Mutex::new(thinning),
+            throttle: Mutex::new(throttle),
             started: Instant::now(),
         }
     }
 
-    pub(super) fn sealer(&self) -> MutexGuard<'_, Sealer> {
+    pub(in crate::gossip) fn sealer(&self) -> MutexGuard<'_, Sealer> {
         lock(&self.sealer)
     }
 
@@ -199,7 +199,7 @@ impl Link {
     }
 
     /// Begins other sessions: after a clock that jumped, the machine may be a copy that was brought back.
-    pub(super) fn renew(&self) {
+    pub(in crate::gossip) fn renew(&self) {
         if let Ok(session) = clock::random() {
             self.sealer().renew(session);
         }
@@ -209,7 +209,12 @@ impl Link {
     }
 
     /// Says something to a machine that does not gossip, or as one.
-    pub(super) async fn write(&self, to: SocketAddr, message: &[u8], lane: Lane) -> io::Result<()> {
+    pub(in crate::gossip) async fn write(
+        &self,
+        to: SocketAddr,
+        message: &[u8],
+        lane: Lane,
+    ) -> io::Result<()> {
         let mut datagrams = Vec::new();
         match (lane, self.clients()) {
             (Lane::Group, _) => self.sealer().seal(self.now(), to, message, &mut datagrams),
@@ -230,62 +235,62 @@ impl Link {
         Some(self.started + due)
     }
 
-    fn thinning(&self) -> MutexGuard<'_, Thinning> {
-        lock(&self.thinning)
+    fn throttle(&self) -> MutexGuard<'_, Throttle> {
+        lock(&self.throttle)
     }
 
     /// Addresses from which members have spoken lately.
-    pub(super) fn speakers(&self) -> BTreeSet<IpAddr> {
+    pub(in crate::gossip) fn speakers(&self) -> BTreeSet<IpAddr> {
         let mut speakers = self.sealer().speakers(self.now(), LATELY);
         speakers.extend(self.clients().into_iter().flat_map(|clients| clients.speakers(self.now(), LATELY)));
         speakers
     }
 
     /// The next greeting to this address goes out whatever the pace.
-    pub(super) fn ask(&self, address: SocketAddr) {
-        *self.thinning().asked.entry(address).or_default() += 1;
+    pub(in crate::gossip) fn ask(&self, address: SocketAddr) {
+        *self.throttle().asked.entry(address).or_default() += 1;
     }
 
     /// Tells which addresses are those of live members.
-    pub(super) fn set_live(&self, live: HashSet<SocketAddr>) {
-        self.thinning().live = live;
+    pub(in crate::gossip) fn set_live(&self, live: HashSet<SocketAddr>) {
+        self.throttle().live = live;
     }
 
     /// Tells whether the group rests.
-    pub(super) fn set_rests(&self, rests: bool) {
-        self.thinning().rests = rests;
+    pub(in crate::gossip) fn set_rests(&self, rests: bool) {
+        self.throttle().rests = rests;
     }
 
     /// Sends a probe; `source` is the address that it leaves from.
-    pub(super) async fn probe(&self, source: IpAddr, to: SocketAddr) -> io::Result<()> {
+    pub(in crate::gossip) async fn probe(&self, source: IpAddr, to: SocketAddr) -> io::Result<()> {
         let probe = self.sealer().probe(self.now(), source, to).map_err(io::Error::other)?;
         self.send(probe).await
     }
 
     /// Asks whether an incarnation lives.
-    pub(super) async fn ping(&self, to: SocketAddr, mark: Mark) -> io::Result<()> {
+    pub(in crate::gossip) async fn ping(&self, to: SocketAddr, mark: Incarnation) -> io::Result<()> {
         let ping = self.sealer().ping(self.now(), to, mark).map_err(io::Error::other)?;
         self.send(ping).await
     }
 
     /// Tells a member that somebody does not answer.
-    pub(super) async fn alarm(&self, to: SocketAddr) -> io::Result<()> {
+    pub(in crate::gossip) async fn alarm(&self, to: SocketAddr) -> io::Result<()> {
         let alarm = self.sealer().alarm(to).map_err(io::Error::other)?;
         self.send(alarm).await
     }
 
     /// Whether a member has given the alarm since this was last called.
-    pub(super) fn take_alarm(&self) -> bool {
+    pub(in crate::gossip) fn take_alarm(&self) -> bool {
         self.alarmed.swap(false, Ordering::Relaxed)
     }
 
     /// Whether a member has said that this node's token is retired.
-    pub(super) fn is_retired(&self) -> bool {
+    pub(in crate::gossip) fn is_retired(&self) -> bool {
         self.retired.load(Ordering::Relaxed)
     }
 
     /// Takes another key ring.
-    pub(super) fn rotate(&self, keys: &GossipKeys) {
+    pub(in crate::gossip) fn rotate(&self, keys: &GossipKeys) {
         self.sealer().rotate(keys);
         // Said of the key before.
         self.retired.store(false, Ordering::Relaxed);
@@ -300,7 +305,7 @@ impl Link {
         Ok(())
     }
 
-    fn lives(&self, mark: Mark) {
+    fn lives(&self, mark: Incarnation) {
         let mut living = lock(&self.living);
         // Between two looks there are as many as were asked; a member that says more is not listened to.
         if living.len() < MAX_OUTBOX {
@@ -311,18 +316,18 @@ impl Link {
     }
 
     /// The incarnations that said they live since this was last called.
-    pub(super) fn take_living(&self) -> HashSet<Mark> {
+    pub(in crate::gossip) fn take_living(&self) -> HashSet<Incarnation> {
         std::mem::take(&mut *lock(&self.living))
     }
 
     /// The addresses that answer probes from here on.
-    pub(super) fn here(&self) -> broadcast::Receiver<SocketAddr> {
+    pub(in crate::gossip) fn here(&self) -> broadcast::Receiver<SocketAddr> {
         self.here.subscribe()
     }
 
     /// Forgets what was asked of a chitchat that is gone.
-    pub(super) fn forget_asked(&self) {
-        self.thinning().asked.clear();
+    pub(in crate::gossip) fn forget_asked(&self) {
+        self.throttle().asked.clear();
     }
 
     fn now(&self) -> Duration {
@@ -331,9 +336,9 @@ impl Link {
 }
 
 /// Gives chitchat a socket on a wire that is bound already.
-pub(super) struct SealedTransport {
-    pub(super) link: Arc<Link>,
-    pub(super) wire: Arc<dyn Wire>,
+pub(in crate::gossip) struct SealedTransport {
+    pub(in crate::gossip) link: Arc<TransportState>,
+    pub(in crate::gossip) wire: Arc<dyn Wire>,
 }
 
 #[async_trait]
@@ -351,7 +356,7 @@ impl Transport for SealedTransport {
 }
 
 struct SealedSocket {
-    link: Arc<Link>,
+    link: Arc<TransportState>,
     wire: Arc<dyn Wire>,
     /// Challenges and answers to them. They are kept here, not in the future of `recv`, which may be dropped at any time.
     outbox: VecDeque<Datagram>,
@@ -399,7 +404,7 @@ impl SealedSocket {
         let room = MAX_OUTBOX.saturating_sub(self.outbox.len());
         self.outbox.extend(replies.into_iter().take(room));
         match opened {
-            Opened::Message(bytes) if is_letter(&bytes) => {
+            Opened::Message(bytes) if is_poll_message(&bytes) => {
                 let _ = self.link.post.try_send((from, bytes, Lane::Group));
             }
             Opened::Message(bytes) => {
@@ -416,7 +421,7 @@ impl SealedSocket {
             Opened::Probed => add(&counters.probed, 1),
             // Nobody listens while no sweep runs.
             Opened::Here(address) => drop(self.link.here.send(address)),
-            Opened::Asked => add(&counters.said_again, 1),
+            Opened::Asked => add(&counters.resent, 1),
             Opened::Lives(mark) => self.link.lives(mark),
             Opened::Alarm => {
                 self.link.alarmed.store(true, Ordering::Relaxed);
@@ -448,7 +453,7 @@ impl SealedSocket {
 #[async_trait]
 impl Socket for SealedSocket {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
-        if matches!(message, ChitchatMessage::Syn { .. }) && !self.link.thinning().allows(Instant::now(), to)
+        if matches!(message, ChitchatMessage::Syn { .. }) && !self.link.throttle().allows(Instant::now(), to)
         {
             return Ok(());
         }
@@ -500,7 +505,7 @@ impl Socket for SealedSocket {
 }
 
 /// Waits until then; without a moment for ever.
-pub(super) async fn sleep_until(due: Option<Instant>) {
+pub(in crate::gossip) async fn sleep_until(due: Option<Instant>) {
     match due {
         Some(due) => tokio::time::sleep_until(due).await,
         None => std::future::pending().await,
@@ -514,7 +519,7 @@ fn is_fatal(error: &io::Error) -> bool {
 }
 
 /// Reads a message; none for what chitchat does not understand, or would be harmed by.
-pub(super) fn decode(bytes: &[u8]) -> Option<ChitchatMessage> {
+pub(in crate::gossip) fn decode(bytes: &[u8]) -> Option<ChitchatMessage> {
     if is_crowded(bytes) || compressed_blocks(bytes)? > MAX_BLOCKS {
         return None;
     }
@@ -585,7 +590,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_small_group_is_greeted_twice_per_interval_and_whoever_was_asked_for_always() {
-        let mut thinning = Thinning {
+        let mut throttle = Throttle {
             interval: Duration::from_secs(1),
             live: (1..=4).map(address).collect(),
             asked: HashMap::new(),
@@ -595,20 +600,20 @@ mod tests {
         };
         for _ in 0..3 {
             let now = Instant::now();
-            let greeted = [1, 2, 3].map(|port| thinning.allows(now, address(port)));
+            let greeted = [1, 2, 3].map(|port| throttle.allows(now, address(port)));
             assert_eq!(greeted, [true, true, false]);
-            assert!(thinning.allows(now, address(99)), "not live");
-            thinning.asked.insert(address(3), 1);
-            assert!(thinning.allows(now, address(3)), "asked for");
-            assert!(!thinning.allows(now, address(3)), "once");
+            assert!(throttle.allows(now, address(99)), "not live");
+            throttle.asked.insert(address(3), 1);
+            assert!(throttle.allows(now, address(3)), "asked for");
+            assert!(!throttle.allows(now, address(3)), "once");
             tokio::time::advance(Duration::from_secs(1)).await;
         }
-        thinning.rests = true;
+        throttle.rests = true;
         tokio::time::advance(Duration::from_secs(10)).await;
         let mut greeted = 0;
         for _ in 0..20 {
             let now = Instant::now();
-            greeted += [1, 2, 3].into_iter().filter(|port| thinning.allows(now, address(*port))).count();
+            greeted += [1, 2, 3].into_iter().filter(|port| throttle.allows(now, address(*port))).count();
             tokio::time::advance(Duration::from_secs(1)).await;
         }
         assert_eq!(greeted, 2, "one in ten intervals where nothing happens");

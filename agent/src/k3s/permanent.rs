@@ -13,9 +13,9 @@ use serde_json::Value;
 use super::config_file::{items, read_mapping};
 use super::facts::ForeignKind;
 use super::own::is_musters;
-use super::probe::{files_beside, text_for_k3s};
+use super::probe::{extra_config_files, text_for_k3s};
 use super::{CaBundle, Paths};
-use crate::config::{K3sSettings, Network};
+use crate::config::{Cidr, K3sSettings};
 use crate::core::{CaHash, Known, Rule, Why};
 use crate::edge::fs::{self, FsError};
 
@@ -29,7 +29,7 @@ const OUTSIDE: &str = "datastore-endpoint";
 
 /// What is kept of one cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lasting {
+pub struct Permanent {
     /// The CA on its certificate.
     certificate: CaHash,
     /// k3s's keys, with the values with which it served here first; none before that.
@@ -40,7 +40,7 @@ pub struct Lasting {
     cas: Vec<CaHash>,
 }
 
-impl Lasting {
+impl Permanent {
     /// What the state directory has of the cluster with this CA.
     #[must_use]
     pub fn read(state_dir: &Path, certificate: &CaHash) -> Self {
@@ -99,11 +99,11 @@ impl Lasting {
             return false;
         }
         let Some(keys) = written(paths) else { return false };
-        let networks: Vec<Network> = keys
+        let networks: Vec<Cidr> = keys
             .get("cluster-cidr")
             .into_iter()
             .flat_map(|text| text.split(','))
-            .filter_map(Network::containing)
+            .filter_map(Cidr::containing)
             .collect();
         let within = |pods: &String| {
             let first = pods.split('/').next().and_then(|text| text.parse().ok());
@@ -166,7 +166,7 @@ impl Lasting {
     #[must_use]
     pub fn contradicted(&self, paths: &Paths) -> Option<Why> {
         let keys = self.keys.as_ref()?;
-        let (path, key) = beside(paths).into_iter().find_map(|(path, says)| {
+        let (path, key) = extra_settings(paths).into_iter().find_map(|(path, says)| {
             let (key, _) = says.iter().find(|(key, value)| keys.get(*key) != Some(*value))?;
             Some((path, key.clone()))
         })?;
@@ -186,15 +186,15 @@ fn written(paths: &Paths) -> Option<BTreeMap<String, String>> {
     let outside = all.contains_key(OUTSIDE).then(|| (OUTSIDE.to_owned(), String::new()));
     let mut keys = of_life(all);
     keys.extend(outside);
-    for (_, says) in beside(paths) {
+    for (_, says) in extra_settings(paths) {
         keys.extend(says);
     }
     Some(keys)
 }
 
 /// The same of each file that k3s reads beside `config.yaml`.
-fn beside(paths: &Paths) -> Vec<(PathBuf, BTreeMap<String, String>)> {
-    let files = files_beside(paths);
+fn extra_settings(paths: &Paths) -> Vec<(PathBuf, BTreeMap<String, String>)> {
+    let files = extra_config_files(paths);
     let drop_ins = files.yes().into_iter().flatten().filter(|(kind, _)| *kind == ForeignKind::ConfigDropIn);
     let read = |path: &PathBuf| match text_for_k3s(path) {
         Known::Yes(text) => read_mapping(&text).ok().map(|keys| (path.clone(), of_life(keys))),
@@ -255,14 +255,14 @@ mod tests {
     #[test]
     fn a_cluster_keeps_its_networks_whatever_the_settings_say_later() {
         let (_root, paths) = host(FOUNDED);
-        let mut kept = Lasting::read(&paths.state_dir, &ca(1));
+        let mut kept = Permanent::read(&paths.state_dir, &ca(1));
         let mut told = changed();
         assert_eq!(kept.hold(&mut told), None, "nothing is known before the cluster serves");
         assert!(kept.keep(&paths, &["10.42.3.0/24".into()]));
         kept.write(&paths.state_dir).unwrap();
         // Whatever is written there later.
         fs::write_atomic(&paths.config(), FOUNDED.replace("10.4", "10.5").as_bytes(), 0o600).unwrap();
-        let mut again = Lasting::read(&paths.state_dir, &ca(1));
+        let mut again = Permanent::read(&paths.state_dir, &ca(1));
         assert!(!again.keep(&paths, &[]) && again == kept);
         let why = again.hold(&mut told).unwrap();
         let all = |k3s: &K3sSettings| {
@@ -277,7 +277,7 @@ mod tests {
         assert!(why.next.contains("k3s.cluster-cidr = \"10.42.0.0/16\""), "{why:?}");
         assert_eq!(again.hold(&mut settings()), None);
         // Another cluster is another one.
-        assert_eq!(Lasting::read(&paths.state_dir, &ca(2)).hold(&mut changed()), None);
+        assert_eq!(Permanent::read(&paths.state_dir, &ca(2)).hold(&mut changed()), None);
     }
 
     /// After `k3s certificate rotate-ca` every server has a new CA on its disk, and every worker must name it in its token.
@@ -295,16 +295,16 @@ mod tests {
         assert_eq!(seen(old.hash()), Known::Yes(old.hash().clone()), "the gate lets its server start");
         assert_eq!(seen(&ca(1)), Known::Yes(new.hash().clone()), "and no other cluster's");
 
-        let mut kept = Lasting::read(&paths.state_dir, old.hash());
+        let mut kept = Permanent::read(&paths.state_dir, old.hash());
         assert!(kept.learn(&new) && !kept.learn(&new));
         assert_eq!((kept.newest(), kept.certified(new.hash().clone())), (new.hash(), old.hash().clone()));
-        assert!(!Lasting::read(&paths.state_dir, &ca(1)).learn(&new));
+        assert!(!Permanent::read(&paths.state_dir, &ca(1)).learn(&new));
     }
 
     #[test]
     fn files_that_were_changed_under_a_running_cluster_prove_nothing() {
         let (_root, paths) = host(&FOUNDED.replace("10.42", "10.52"));
-        let mut kept = Lasting::read(&paths.state_dir, &ca(1));
+        let mut kept = Permanent::read(&paths.state_dir, &ca(1));
         assert!(!kept.keep(&paths, &["10.42.3.0/24".into()]));
         assert_eq!(kept.hold(&mut changed()), None, "who puts the networks back is not hindered");
     }
@@ -314,7 +314,7 @@ mod tests {
         let (_root, paths) = host(FOUNDED);
         let other = paths.config_dir().join("config.yaml.d/10.yaml");
         fs::write_atomic(&other, b"cluster-cidr: 10.52.0.0/16\n", 0o644).unwrap();
-        let mut kept = Lasting::read(&paths.state_dir, &ca(1));
+        let mut kept = Permanent::read(&paths.state_dir, &ca(1));
         assert!(kept.keep(&paths, &["10.52.0.0/24".into()]));
         assert_eq!(kept.contradicted(&paths), None);
         fs::write_atomic(&other, b"cluster-cidr: 10.62.0.0/16\n", 0o644).unwrap();
