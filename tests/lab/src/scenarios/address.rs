@@ -10,7 +10,6 @@ use anyhow::{Result, ensure};
 
 use super::Scenario;
 use super::context::{Context, without};
-use super::heal::formed_after;
 use crate::host::Host;
 use crate::lab::Lab;
 use crate::net::{GATEWAY, Net};
@@ -125,12 +124,11 @@ fn moves(
 
 /// Another machine has the address at first; then its holder's agent is stopped, hangs, loses its power, and the quorum is lost.
 pub(super) fn floats(ctx: &mut Context) -> Result<()> {
-    let spec = ctx.spec(3, 3);
     let foreign = |lab: &Lab, act: &str| {
         let on = lab.net().on_switch("ip").args(["address", act, &format!("{ADDRESS}/32"), "dev", "br0"]);
         on.ok().map(drop)
     };
-    let lab = formed_after(ctx, &spec, |host| host.write(SETTINGS.0, SETTINGS.1))?;
+    let lab = ctx.cluster().servers(3).file(SETTINGS.0, SETTINGS.1).up()?;
     let first = holder(ctx, &lab, "a server has the address", 30, None)?;
     let ca = "/var/lib/rancher/k3s/server/tls/server-ca.crt";
     first.shell(&format!("curl -sf -m 5 --cacert {ca} https://{ADDRESS}:6443/ping"))?;
@@ -175,8 +173,7 @@ pub(super) fn floats(ctx: &mut Context) -> Result<()> {
 /// The address comes to a cluster that runs, is taken off its card by somebody, and is given up by the configuration. A worker joins
 /// meanwhile that cannot reach it.
 pub(super) fn changes(ctx: &mut Context) -> Result<()> {
-    let mut lab = ctx.up(3, 3)?;
-    ctx.formed(&lab, &lab.hosts, 3, 90)?;
+    let mut lab = ctx.cluster().servers(3).default_waits().up()?;
     let servers = lab.hosts.clone();
     let again = |units: &str| {
         servers.iter().try_for_each(|host| host.shell(&format!("systemctl restart {units}")).map(drop))

@@ -31,8 +31,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 
 /// Two machines that only balance have the address as long as one of them lives, and the servers have it afterwards.
 pub(super) fn balancers(ctx: &mut Context) -> Result<()> {
-    let spec = ctx.spec(5, 3);
-    let lab = ctx.lab(&spec)?;
+    let lab = ctx.cluster().servers(3).agents(2).default_waits().off()?;
     let (servers, balancers) = lab.hosts.split_at(3);
     for host in &lab.hosts {
         host.write(SETTINGS.0, SETTINGS.1)?;
@@ -124,8 +123,7 @@ echo 'deb [trusted=yes] file:/opt/repository ./' >/etc/apt/sources.list"#;
 /// HAProxy on two machines that only balance, first with Muster's address and then with Keepalived's. One of them has neither program at
 /// first.
 pub(super) fn programs(ctx: &mut Context) -> Result<()> {
-    let spec = ctx.spec(5, 3);
-    let lab = ctx.lab(&spec)?;
+    let lab = ctx.cluster().servers(3).agents(2).default_waits().off()?;
     let (servers, balancers) = lab.hosts.split_at(3);
     let own = "/etc/haproxy/haproxy.cfg";
     for host in &lab.hosts {

@@ -11,7 +11,6 @@ use anyhow::{Result, ensure};
 use super::Scenario;
 use super::address::{ADDRESS, SETTINGS, Seen, holder, holders, spreads, watch};
 use super::context::{Context, without};
-use super::heal::formed_after;
 use crate::database::Kind;
 use crate::faults;
 use crate::host::Host;
@@ -47,8 +46,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 /// Its holder is cut off: the kernel takes the address away before another server has it. The control is the same without the kernel's
 /// time: then the same onlooker sees it on two.
 pub(super) fn cut(ctx: &mut Context) -> Result<()> {
-    let spec = ctx.spec(3, 3);
-    let lab = formed_after(ctx, &spec, |host| host.write(SETTINGS.0, SETTINGS.1))?;
+    let lab = ctx.cluster().servers(3).file(SETTINGS.0, SETTINGS.1).up()?;
     let (seen, stop) = (Seen::new(), AtomicBool::new(false));
     let net = lab.net();
     let most = || seen.lock().unwrap_or_else(PoisonError::into_inner).most;
@@ -83,8 +81,7 @@ pub(super) fn cut(ctx: &mut Context) -> Result<()> {
 
 /// A second group was given the address of a cluster: it founds nothing, and says why. With an address of its own it does, and each has one.
 pub(super) fn groups(ctx: &mut Context) -> Result<()> {
-    let spec = ctx.spec(2, 1);
-    let lab = ctx.lab(&spec)?;
+    let lab = ctx.cluster().servers(1).agents(1).default_waits().off()?;
     let [one, other] = &lab.hosts[..] else { anyhow::bail!("two hosts are needed") };
     for host in &lab.hosts {
         host.write(SETTINGS.0, SETTINGS.1)?;
@@ -120,8 +117,7 @@ fn network(host: &Host) -> String {
 /// systemd-networkd, which does not know the address, restarts on its holder, and the card goes off and on. Then the machine is paused
 /// until another server has the address, as a virtual one can be: its kernel sleeps, too, and still has it when it wakes.
 pub(super) fn returns(ctx: &mut Context) -> Result<()> {
-    let spec = ctx.spec(3, 3);
-    let lab = formed_after(ctx, &spec, |host| host.write(SETTINGS.0, SETTINGS.1))?;
+    let lab = ctx.cluster().servers(3).file(SETTINGS.0, SETTINGS.1).up()?;
     let net = lab.net();
     let first = holder(ctx, &lab, "a server has the address", 30, None)?;
     first.write("/etc/systemd/network/10-host0.network", network(&first))?;

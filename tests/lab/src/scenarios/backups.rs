@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::Scenario;
 use super::context::{Context, without};
-use super::heal::{quick, role, up, voters};
+use super::heal::{quick, role, voters};
 use crate::bucket::{BUCKET, Bucket, KEY_ID, Mood, SECRET};
 use crate::check::Checker;
 use crate::conf;
@@ -61,7 +61,7 @@ fn taken(ctx: &mut Context, lab: &Lab, server: &Host, on: usize) -> Result<Strin
 
 /// One is made by hand, two others copy it, and any machine can check and open it.
 pub(super) fn copies(ctx: &mut Context) -> Result<()> {
-    let lab = up(ctx, 4, 3)?;
+    let lab = ctx.cluster().servers(3).agents(1).up()?;
     let server = lab.hosts.iter().find(|host| role(host) == "server").context("no server")?.clone();
     let id = taken(ctx, &lab, &server, 3)?;
     let file = format!("{SHELF}/{id}.muster-backup");
@@ -114,7 +114,7 @@ pub(super) fn copies(ctx: &mut Context) -> Result<()> {
 
 /// What every server and agent runs is deleted; the cluster goes back to the hour before.
 pub(super) fn living(ctx: &mut Context) -> Result<()> {
-    let lab = up(ctx, 4, 3)?;
+    let lab = ctx.cluster().servers(3).agents(1).up()?;
     let certificate = ctx.certificate(&lab.hosts)?;
     let server = lab.hosts.iter().find(|host| role(host) == "server").context("no server")?.clone();
     let node = without(&lab, &server)[0].name.clone();

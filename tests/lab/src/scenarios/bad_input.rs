@@ -135,10 +135,8 @@ pub(super) fn token(ctx: &mut Context) -> Result<()> {
 }
 
 pub(super) fn torn_ledger(ctx: &mut Context) -> Result<()> {
-    let lab = ctx.lab(&ctx.spec(1, 1))?;
+    let lab = ctx.cluster().servers(1).default_waits().up()?;
     let host = &lab.hosts[0];
-    lab.start(&lab.hosts)?;
-    ctx.formed(&lab, &lab.hosts, 1, 60)?;
     let before = ctx.certificate(&lab.hosts)?;
     let running = pid(host)?;
     host.shell("systemctl stop muster.service")?;
@@ -163,8 +161,7 @@ fn pid(host: &Host) -> Result<String> {
 }
 
 pub(super) fn duplicate_name(ctx: &mut Context) -> Result<()> {
-    let mut lab = ctx.up(3, 3)?;
-    ctx.formed(&lab, &lab.hosts, 3, 90)?;
+    let mut lab = ctx.cluster().servers(3).default_waits().up()?;
     let twin = ctx.add_host(&mut lab, 4, "node2")?;
     twin.start()?;
     ctx.complains(&twin, &rules::NAME_TAKEN, 45)?;
@@ -180,7 +177,7 @@ pub(super) fn duplicate_name(ctx: &mut Context) -> Result<()> {
 }
 
 pub(super) fn seeds(ctx: &mut Context) -> Result<()> {
-    let lab = ctx.lab(&ctx.spec(3, 3))?;
+    let lab = ctx.cluster().servers(3).default_waits().off()?;
     lab.set_faults(&faults::partition(&[vec![1], vec![2], vec![3]]))?;
     lab.start(&lab.hosts)?;
     for host in &lab.hosts {

@@ -129,7 +129,7 @@ pub(super) fn clouds(ctx: &mut Context) -> Result<()> {
 
 /// A cloud tells a server that its machine will be taken away: it leaves before that, and a spare takes its place.
 pub(super) fn notice(ctx: &mut Context) -> Result<()> {
-    let lab = heal::up(ctx, 4, 3)?;
+    let lab = ctx.cluster().servers(3).agents(1).up()?;
     let one = lab.hosts.iter().find(|host| heal::role(host) == "server").context("no server")?.clone();
     let rest: Vec<Host> = lab.hosts.iter().filter(|host| host.index != one.index).cloned().collect();
     let held = tempfile::tempdir().context("a place for what the metadata service tells")?;

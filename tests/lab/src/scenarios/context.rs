@@ -73,16 +73,6 @@ impl Context {
         Ok(lab)
     }
 
-    /// Makes the lab and powers all its hosts on.
-    ///
-    /// # Errors
-    /// It cannot be made, or a host does not start.
-    pub fn up(&mut self, hosts: u8, servers: u8) -> Result<Lab> {
-        let lab = self.lab(&self.spec(hosts, servers))?;
-        lab.start(&lab.hosts)?;
-        Ok(lab)
-    }
-
     /// Adds a host to the lab; it is not powered on yet.
     ///
     /// # Errors

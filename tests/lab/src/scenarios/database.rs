@@ -139,7 +139,7 @@ fn tell(ctx: &Context, database: &Database, host: &Host) -> Result<()> {
 
 /// Hosts that know an empty database, powered off.
 pub(super) fn prepared(ctx: &mut Context, kind: Kind, hosts: u8, servers: u8) -> Result<(Lab, Database)> {
-    let lab = ctx.lab(&ctx.spec(hosts, servers))?;
+    let lab = ctx.cluster().servers(servers).agents(hosts - servers).off()?;
     let database = Database::start(&lab.net(), kind)?;
     all(&lab.hosts, |host| tell(ctx, &database, host))?;
     Ok((lab, database))

@@ -265,11 +265,7 @@ pub(super) fn exec(ctx: &mut Context) -> Result<()> {
 
 /// Everything that was configured is dead; what the ledger remembers is enough.
 pub(super) fn remembered(ctx: &mut Context) -> Result<()> {
-    let mut spec = ctx.spec(2, 1);
-    spec.conf.founders = Some(2);
-    let lab = ctx.lab(&spec)?;
-    lab.start(&lab.hosts)?;
-    ctx.formed(&lab, &lab.hosts, 1, 90)?;
+    let lab = ctx.cluster().servers(1).agents(1).default_waits().up()?;
     for host in &lab.hosts {
         ctx.until(&format!("{} remembers", host.name), 30, || {
             Ok((!discovered(host, "remembered")?.is_empty()).then_some(()))

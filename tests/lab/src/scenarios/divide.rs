@@ -19,7 +19,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
 )];
 
 pub(super) fn partition(ctx: &mut Context) -> Result<()> {
-    let lab = ctx.lab(&ctx.spec(5, 3))?;
+    let lab = ctx.cluster().servers(3).agents(2).default_waits().off()?;
     let mut numbers = lab.numbers();
     numbers.shuffle(&mut ctx.dice);
     let (few, many) = numbers.split_at(2);

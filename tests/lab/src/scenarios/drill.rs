@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::Scenario;
 use super::address;
 use super::context::{Context, without};
-use super::heal::{formed_after, role};
+use super::heal::role;
 use crate::host::Host;
 use crate::lab::Lab;
 
@@ -41,11 +41,7 @@ const GRACE: (&str, &str) = ("/etc/muster/conf.d/60-grace.toml", "[healing]\ngra
 
 /// A cluster in which nothing is wrong.
 fn up(ctx: &mut Context, hosts: u8, change: impl Fn(&Host) -> Result<()>) -> Result<Lab> {
-    let spec = ctx.spec(hosts, 3);
-    let lab = formed_after(ctx, &spec, |host| {
-        change(host)?;
-        host.write(GRACE.0, GRACE.1)
-    })?;
+    let lab = ctx.cluster().servers(3).agents(hosts - 3).each(change).file(GRACE.0, GRACE.1).up()?;
     lab.hosts.iter().try_for_each(|host| well(ctx, host))?;
     Ok(lab)
 }

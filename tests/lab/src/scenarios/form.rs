@@ -40,7 +40,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 
 pub(super) fn formation(ctx: &mut Context) -> Result<()> {
     let began = Instant::now();
-    let lab = ctx.up(5, 3)?;
+    let lab = ctx.cluster().servers(3).agents(2).default_waits().start()?;
     let rows = ctx.formed(&lab, &lab.hosts, 3, 90)?;
     ctx.fact_seconds("formed_seconds", began);
     let certificate = ctx.certificate(&lab.hosts)?;
@@ -115,9 +115,7 @@ pub(super) fn only_ipv6(ctx: &mut Context) -> Result<()> {
 
 pub(super) fn one_machine(ctx: &mut Context) -> Result<()> {
     let began = Instant::now();
-    let lab = ctx.lab(&ctx.spec(1, 1))?;
-    lab.start(&lab.hosts)?;
-    ctx.formed(&lab, &lab.hosts, 1, 60)?;
+    let lab = ctx.cluster().servers(1).default_waits().up()?;
     ctx.fact_seconds("formed_seconds", began);
     let certificate = ctx.certificate(&lab.hosts)?;
     let host = &lab.hosts[0];
@@ -174,8 +172,7 @@ pub(super) fn by_hand(ctx: &mut Context) -> Result<()> {
 }
 
 pub(super) fn late_joiner(ctx: &mut Context) -> Result<()> {
-    let mut lab = ctx.up(3, 3)?;
-    ctx.formed(&lab, &lab.hosts, 3, 90)?;
+    let mut lab = ctx.cluster().servers(3).default_waits().up()?;
     let before = ctx.certificate(&lab.hosts)?;
     let began = Instant::now();
     let late = ctx.add_host(&mut lab, 4, "node4")?;

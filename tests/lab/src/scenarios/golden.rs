@@ -54,7 +54,7 @@ pub(super) fn golden_image(ctx: &mut Context) -> Result<()> {
         ctx.fact("not_run", "with a real k3s a host's tree is not whole");
         return Ok(());
     }
-    let mut lab = ctx.lab(&ctx.spec(3, 3))?;
+    let mut lab = ctx.cluster().servers(3).default_waits().off()?;
     // The machine that the image is made of is not watched: it is another cluster's, on purpose.
     let model = lab.add_host(4, "node4")?;
     ctx.lab = Some(lab.clone());

@@ -8,7 +8,7 @@ use super::Scenario;
 use super::context::{Context, founder, without};
 use crate::conf;
 use crate::host::Host;
-use crate::lab::{Lab, Spec};
+use crate::lab::Lab;
 use crate::probe;
 
 /// The scenarios of this file.
@@ -76,49 +76,11 @@ pub(super) const NOTICED: u64 = 120;
 /// From a vacancy to a new voter, k3s's start and etcd's 15-second look included.
 pub(super) const FILLED: u64 = 60;
 
-pub(super) fn up(ctx: &mut Context, hosts: u8, servers: u8) -> Result<Lab> {
-    let spec = ctx.spec(hosts, servers);
-    formed(ctx, &spec)
-}
-
-/// A cluster of hosts that are configured so, with short waits of healing.
-pub(super) fn formed(ctx: &mut Context, spec: &Spec) -> Result<Lab> {
-    formed_after(ctx, spec, |_| Ok(()))
-}
-
-/// The same on hosts that are changed before they are powered on.
-pub(super) fn formed_after(
-    ctx: &mut Context,
-    spec: &Spec,
-    change: impl Fn(&Host) -> Result<()>,
-) -> Result<Lab> {
-    let lab = ctx.lab(spec)?;
-    for host in &lab.hosts {
-        change(host)?;
-        host.write(conf::DROP_IN, quick(&spec.conf.kubelet_args))?;
-    }
-    lab.start(&lab.hosts)?;
-    ctx.formed(&lab, &lab.hosts, usize::from(spec.conf.servers), 90)?;
-    // The healer must know every machine before one of them can be missed, and every server who votes.
-    ctx.until("every server's Node says whose machine it is, and its ledger who votes", 30, || {
-        let servers: Vec<&Host> = lab.hosts.iter().filter(|host| role(host) == "server").collect();
-        let known =
-            |host: &Host| host.status().is_some_and(|status| status.k3s.voters.len() == servers.len());
-        Ok(servers.iter().all(|host| marked(host) && known(host)).then_some(()))
-    })?;
-    Ok(lab)
-}
-
 /// A further machine with the same configuration, powered off.
 pub(super) fn add(ctx: &mut Context, lab: &mut Lab, index: u8) -> Result<Host> {
     let fresh = ctx.add_host(lab, index, &format!("node{index}"))?;
     fresh.write(conf::DROP_IN, quick(&ctx.spec(1, 1).conf.kubelet_args))?;
     Ok(fresh)
-}
-
-fn marked(host: &Host) -> bool {
-    let ask = format!("kubectl get node {} -o json", host.name);
-    host.shell(&ask).is_ok_and(|text| text.contains("muster.internal/identity"))
 }
 
 pub(super) fn role(host: &Host) -> String {
@@ -150,7 +112,7 @@ pub(super) fn voters(
 }
 
 pub(super) fn with_spare(ctx: &mut Context) -> Result<()> {
-    let lab = up(ctx, 5, 3)?;
+    let lab = ctx.cluster().servers(3).agents(2).up()?;
     let certificate = ctx.certificate(&lab.hosts)?;
     let dead = founder(&lab, &certificate)?;
     let rest = without(&lab, &dead);
@@ -181,7 +143,7 @@ pub(super) fn with_spare(ctx: &mut Context) -> Result<()> {
 }
 
 pub(super) fn without_spare(ctx: &mut Context) -> Result<()> {
-    let mut lab = up(ctx, 3, 3)?;
+    let mut lab = ctx.cluster().servers(3).up()?;
     let certificate = ctx.certificate(&lab.hosts)?;
     let dead = lab.hosts[2].clone();
     let rest = without(&lab, &dead);
@@ -209,7 +171,7 @@ pub(super) fn without_spare(ctx: &mut Context) -> Result<()> {
 }
 
 pub(super) fn quorum_lost(ctx: &mut Context) -> Result<()> {
-    let lab = up(ctx, 3, 3)?;
+    let lab = ctx.cluster().servers(3).up()?;
     let certificate = ctx.certificate(&lab.hosts)?;
     let (left, off) = (lab.hosts[0].clone(), &lab.hosts[1..]);
     let began = Instant::now();
@@ -244,7 +206,7 @@ pub(super) fn quorum_lost(ctx: &mut Context) -> Result<()> {
 }
 
 pub(super) fn leave(ctx: &mut Context) -> Result<()> {
-    let lab = up(ctx, 4, 3)?;
+    let lab = ctx.cluster().servers(3).agents(1).up()?;
     let one = lab.hosts.iter().find(|host| role(host) == "server").context("no server")?.clone();
     let rest = without(&lab, &one);
     let began = Instant::now();
@@ -293,7 +255,7 @@ pub(super) fn agent_leaves(ctx: &Context, rest: &[Host], agent: &Host) -> Result
 }
 
 pub(super) fn paused(ctx: &mut Context) -> Result<()> {
-    let lab = up(ctx, 4, 3)?;
+    let lab = ctx.cluster().servers(3).agents(1).up()?;
     let frozen = lab.hosts.iter().find(|host| role(host) == "server").context("no server")?.clone();
     let rest = without(&lab, &frozen);
     let began = Instant::now();
@@ -310,7 +272,7 @@ pub(super) fn paused(ctx: &mut Context) -> Result<()> {
 }
 
 pub(super) fn data_lost(ctx: &mut Context) -> Result<()> {
-    let lab = up(ctx, 3, 3)?;
+    let lab = ctx.cluster().servers(3).up()?;
     let certificate = ctx.certificate(&lab.hosts)?;
     let one = lab.hosts[1].clone();
     one.power_off()?;
@@ -325,7 +287,7 @@ pub(super) fn data_lost(ctx: &mut Context) -> Result<()> {
 
 /// A machine that is powered off for good leaves first, if its unit is enabled; one that reboots does not.
 pub(super) fn power_off(ctx: &mut Context) -> Result<()> {
-    let lab = up(ctx, 4, 3)?;
+    let lab = ctx.cluster().servers(3).agents(1).up()?;
     let one = lab.hosts.iter().find(|host| role(host) == "server").context("no server")?.clone();
     let rest = without(&lab, &one);
     one.shell("systemctl enable --now muster-leave.service")?;
@@ -369,7 +331,7 @@ fn on_another_disk(host: &Host) -> Result<()> {
 }
 
 pub(super) fn address(ctx: &mut Context) -> Result<()> {
-    let lab = formed_after(ctx, &ctx.spec(3, 3), on_another_disk)?;
+    let lab = ctx.cluster().servers(3).each(on_another_disk).up()?;
     let certificate = ctx.certificate(&lab.hosts)?;
     let one = lab.hosts[2].clone();
     let (rest, id) = (without(&lab, &one), one.status().context("it does not speak")?.node.id);

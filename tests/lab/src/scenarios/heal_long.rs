@@ -7,7 +7,7 @@ use rand::Rng;
 
 use super::Scenario;
 use super::context::{Context, without};
-use super::heal::{FILLED, NOTICED, add, formed, role, up, voters};
+use super::heal::{FILLED, NOTICED, add, role, voters};
 use super::heal_shape::kubectl;
 use crate::faults::{Fault, Kind};
 use crate::host::Host;
@@ -32,9 +32,7 @@ const ROUNDS: usize = 3;
 
 pub(super) fn rolling(ctx: &mut Context) -> Result<()> {
     // As a group of machines that come and go is configured: no address is worth naming, the network is swept.
-    let mut spec = ctx.spec(3, 3);
-    spec.conf.seeds.clear();
-    let mut lab = formed(ctx, &spec)?;
+    let mut lab = ctx.cluster().servers(3).configure(|conf| conf.seeds.clear()).up()?;
     let certificate = ctx.certificate(&lab.hosts)?;
     let mut living = lab.hosts.clone();
     let (mut next, mut took) = (4_u8, Vec::new());
@@ -62,7 +60,7 @@ pub(super) fn rolling(ctx: &mut Context) -> Result<()> {
 }
 
 pub(super) fn healer_killed(ctx: &mut Context) -> Result<()> {
-    let lab = up(ctx, 5, 3)?;
+    let lab = ctx.cluster().servers(3).agents(2).up()?;
     let dead = lab.hosts.iter().find(|host| role(host) == "server").context("no server")?.clone();
     let rest = without(&lab, &dead);
     let began = Instant::now();
@@ -96,7 +94,7 @@ pub(super) fn healer_killed(ctx: &mut Context) -> Result<()> {
 }
 
 pub(super) fn five_lose_two(ctx: &mut Context) -> Result<()> {
-    let lab = up(ctx, 6, 5)?;
+    let lab = ctx.cluster().servers(5).agents(1).up()?;
     let mut servers = lab.hosts.iter().filter(|host| role(host) == "server");
     let dead = [servers.next().context("no server")?.clone(), servers.next().context("one server")?.clone()];
     let rest: Vec<Host> =
@@ -122,7 +120,7 @@ pub(super) fn five_lose_two(ctx: &mut Context) -> Result<()> {
 }
 
 pub(super) fn flapping(ctx: &mut Context) -> Result<()> {
-    let lab = up(ctx, 4, 3)?;
+    let lab = ctx.cluster().servers(3).agents(1).up()?;
     let one = lab.hosts.iter().find(|host| role(host) == "server").context("no server")?.clone();
     let others: Vec<u8> =
         lab.hosts.iter().map(|host| host.index).filter(|index| *index != one.index).collect();
@@ -148,7 +146,7 @@ pub(super) fn flapping(ctx: &mut Context) -> Result<()> {
 }
 
 pub(super) fn asymmetric(ctx: &mut Context) -> Result<()> {
-    let lab = up(ctx, 4, 3)?;
+    let lab = ctx.cluster().servers(3).agents(1).up()?;
     let one = lab.hosts.iter().find(|host| role(host) == "server").context("no server")?.clone();
     let rest = without(&lab, &one);
     let mute: Vec<Fault> =
@@ -167,7 +165,7 @@ pub(super) fn asymmetric(ctx: &mut Context) -> Result<()> {
 }
 
 pub(super) fn imaged_anew(ctx: &mut Context) -> Result<()> {
-    let lab = up(ctx, 3, 3)?;
+    let lab = ctx.cluster().servers(3).up()?;
     let certificate = ctx.certificate(&lab.hosts)?;
     let one = lab.hosts[1].clone();
     one.wipe()?;
@@ -182,7 +180,7 @@ pub(super) fn imaged_anew(ctx: &mut Context) -> Result<()> {
 
 /// The spare that would be chosen has no room for a server: its k3s never comes up as one.
 pub(super) fn spare_fails(ctx: &mut Context) -> Result<()> {
-    let lab = up(ctx, 5, 3)?;
+    let lab = ctx.cluster().servers(3).agents(2).up()?;
     let mut spares: Vec<Host> = lab.hosts.iter().filter(|host| role(host) == "agent").cloned().collect();
     spares.sort_by_key(|host| host.status().map(|status| status.node.id));
     let (bad, good) = (spares[0].clone(), spares[1].clone());
@@ -208,7 +206,7 @@ pub(super) fn spare_fails(ctx: &mut Context) -> Result<()> {
 const STUCK: u64 = 60;
 
 pub(super) fn odd_nodes(ctx: &mut Context) -> Result<()> {
-    let lab = up(ctx, 5, 3)?;
+    let lab = ctx.cluster().servers(3).agents(2).up()?;
     let mut rest = lab.hosts.clone();
     for (what, verb, changes, more) in [
         // k3s does not know it for a server, and keeps its member when the Node goes.

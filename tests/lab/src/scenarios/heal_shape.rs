@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::Scenario;
 use super::address;
 use super::context::{Context, without};
-use super::heal::{FILLED, NOTICED, quick, role, up, voters};
+use super::heal::{FILLED, NOTICED, quick, role, voters};
 use crate::conf;
 use crate::host::Host;
 use crate::lab::{self, Lab};
@@ -36,7 +36,7 @@ fn agents(lab: &Lab, verb: &str) -> Result<()> {
 }
 
 pub(super) fn surplus(ctx: &mut Context) -> Result<()> {
-    let lab = up(ctx, 5, 5)?;
+    let lab = ctx.cluster().servers(5).up()?;
     let certificate = ctx.certificate(&lab.hosts)?;
     // An operator wants three from now on: on every machine, as the documents say.
     agents(&lab, "stop")?;
@@ -56,7 +56,7 @@ pub(super) fn surplus(ctx: &mut Context) -> Result<()> {
 }
 
 pub(super) fn zones(ctx: &mut Context) -> Result<()> {
-    let lab = up(ctx, 5, 3)?;
+    let lab = ctx.cluster().servers(3).agents(2).up()?;
     let (servers, mut spares): (Vec<Host>, Vec<Host>) =
         lab.hosts.iter().cloned().partition(|host| role(host) == "server");
     // The spare that would be taken without zones stands where most servers stay.
@@ -185,7 +185,7 @@ fn leaf_days(host: &Host) -> Result<i64> {
 }
 
 pub(super) fn member_without_node(ctx: &mut Context) -> Result<()> {
-    let lab = up(ctx, 4, 3)?;
+    let lab = ctx.cluster().servers(3).agents(1).up()?;
     let dead = lab.hosts.iter().find(|host| role(host) == "server").context("no server")?.clone();
     let rest = without(&lab, &dead);
     dead.power_cut()?;

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::Scenario;
 use super::context::Context;
-use super::heal::{FILLED, NOTICED, formed_after, quick, role, up};
+use super::heal::{FILLED, NOTICED, quick, role};
 use crate::host::Host;
 use crate::prometheus::{self, Prometheus};
 use crate::run::Run;
@@ -56,7 +56,7 @@ fn says(ctx: &Context, host: &Host, code: i64, rules: &[&str], seconds: u64) -> 
 }
 
 pub(super) fn cluster(ctx: &mut Context) -> Result<()> {
-    let lab = up(ctx, 4, 3)?;
+    let lab = ctx.cluster().servers(3).agents(1).up()?;
     for host in &lab.hosts {
         says(ctx, host, 0, &[], 60)?;
     }
@@ -98,7 +98,7 @@ pub(super) fn database_full(ctx: &mut Context) -> Result<()> {
     let spec = ctx.spec(3, 3);
     let others = quick(&spec.conf.kubelet_args);
     let limit = |mib: u64| format!("{others}etcd-arg = [\"quota-backend-bytes={}\"]\n", mib << 20);
-    let lab = formed_after(ctx, &spec, |host| host.write(SETTINGS, limit(32)))?;
+    let lab = ctx.cluster().servers(3).file(SETTINGS, limit(32)).up()?;
     let one = &lab.hosts[0];
     let write = |text: &str| {
         format!(
@@ -164,9 +164,8 @@ fn impatient(rules: &str) -> String {
 }
 
 pub(super) fn alerts(ctx: &mut Context) -> Result<()> {
-    let spec = ctx.spec(4, 3);
     let open = "metrics-listen = \"0.0.0.0:7847\"\nmetrics-access = \"network\"\n";
-    let lab = formed_after(ctx, &spec, |host| host.write("/etc/muster/conf.d/50-metrics.toml", open))?;
+    let lab = ctx.cluster().servers(3).agents(1).file("/etc/muster/conf.d/50-metrics.toml", open).up()?;
     let rules = lab.hosts[0].shell("muster metrics rules")?;
 
     let room = tempfile::tempdir()?;

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::Scenario;
 use super::context::Context;
-use super::heal::{formed_after, quick};
+use super::heal::quick;
 use crate::host::Host;
 use crate::paths;
 
@@ -54,10 +54,11 @@ fn gone(ctx: &Context, host: &Host, rule: &str, seconds: u64) -> Result<()> {
 /// Muster restarts k3s once in vain, and says so: k3s goes on signing for days.
 pub(super) fn certificate(ctx: &mut Context) -> Result<()> {
     const DAYS: &str = "/etc/systemd/system/k3s.service.d/50-scenario.conf";
-    let spec = ctx.spec(1, 1);
-    let lab = formed_after(ctx, &spec, |host| {
-        host.write(DAYS, "[Service]\nEnvironment=CATTLE_NEW_SIGNED_CERT_EXPIRATION_DAYS=10\n")
-    })?;
+    let lab = ctx
+        .cluster()
+        .servers(1)
+        .file(DAYS, "[Service]\nEnvironment=CATTLE_NEW_SIGNED_CERT_EXPIRATION_DAYS=10\n")
+        .up()?;
     let one = &lab.hosts[0];
     ctx.until("k3s was restarted for it", 60, || {
         let why = one.status().unwrap_or_default().why;
@@ -73,7 +74,7 @@ pub(super) fn kubernetes(ctx: &mut Context) -> Result<()> {
     let spec = ctx.spec(1, 1);
     let lease = "kube-scheduler-arg = [\"leader-elect-lease-duration=3600s\"]\n";
     let settings = format!("{}{lease}", quick(&spec.conf.kubelet_args));
-    let lab = formed_after(ctx, &spec, |host| host.write(SETTINGS, &settings))?;
+    let lab = ctx.cluster().servers(1).file(SETTINGS, &settings).up()?;
     let one = &lab.hosts[0];
     let labels = json!({"app": "addon"});
     let container = json!({"name": "addon", "image": "addon", "imagePullPolicy": "Never"});
@@ -106,8 +107,7 @@ pub(super) fn kubernetes(ctx: &mut Context) -> Result<()> {
 
 /// The host's disk takes a few writes a second, and is a fast one again when k3s starts the next time.
 pub(super) fn disk(ctx: &mut Context) -> Result<()> {
-    let spec = ctx.spec(1, 1);
-    let lab = formed_after(ctx, &spec, |host| host.write(SETTINGS, "[host]\nmax-fsync-ms = 100\n"))?;
+    let lab = ctx.cluster().servers(1).file(SETTINGS, "[host]\nmax-fsync-ms = 100\n").up()?;
     let one = &lab.hosts[0];
     let disk = paths::work_dir(&one.lab);
     one.cgroup().limit_writes(&disk, Some(WRITES))?;

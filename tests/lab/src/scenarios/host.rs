@@ -34,7 +34,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 const ID: &str = "0123456789abcdef0123456789abcdef\n";
 
 pub(super) fn copied_id(ctx: &mut Context) -> Result<()> {
-    let lab = ctx.lab(&ctx.spec(2, 3))?;
+    let lab = ctx.cluster().servers(3).default_waits().off()?;
     for host in &lab.hosts {
         host.write("/etc/machine-id", ID)?;
     }
@@ -97,9 +97,7 @@ fn way(ctx: &mut Context, from: &Host, to: &Host) -> Result<()> {
 
 /// A hardening run switches forwarding off under a server that serves: it is on again within a minute, and said. Nothing is undone there.
 pub(super) fn hardened(ctx: &mut Context) -> Result<()> {
-    let lab = ctx.lab(&ctx.spec(1, 1))?;
-    lab.start(&lab.hosts)?;
-    ctx.formed(&lab, &lab.hosts, 1, 60)?;
+    let lab = ctx.cluster().servers(1).default_waits().up()?;
     let host = &lab.hosts[0];
     let refused = host.inside(&["muster", "revert"], Duration::from_secs(10))?;
     ensure!(

@@ -17,7 +17,7 @@ use crate::check::Checker;
 use crate::conf;
 use crate::faults::{self, Kind};
 use crate::host::Host;
-use crate::lab::{Lab, Spec};
+use crate::lab::Lab;
 use crate::rules;
 use crate::scan::{self, Report};
 use crate::setup::layer;
@@ -106,7 +106,7 @@ impl Noise {
 }
 
 pub(super) fn noise(ctx: &mut Context) -> Result<()> {
-    let lab = ctx.lab(&ctx.spec(3, 3))?;
+    let lab = ctx.cluster().servers(3).default_waits().off()?;
     let tap = Tap::start(&lab.net(), GOSSIP)?;
     let stranger = || Stranger::new(&lab.net());
     let noise = Noise { junk: stranger()?, changed: stranger()?, replayed: stranger()? };
@@ -187,7 +187,7 @@ fn under_noise(ctx: &mut Context, lab: &Lab) -> Result<()> {
 
 /// Somebody on the path lets the small datagrams of one machine through and drops the large ones, which carry what it says.
 pub(super) fn selective_path(ctx: &mut Context) -> Result<()> {
-    let lab = ctx.lab(&ctx.spec(3, 3))?;
+    let lab = ctx.cluster().servers(3).default_waits().off()?;
     let deaf = [(1, 2), (1, 3)].map(|(from, to)| faults::Fault { from, to, kind: Kind::Large(300) });
     lab.set_faults(&deaf)?;
     lab.start(&lab.hosts)?;
@@ -256,8 +256,7 @@ pub(super) fn two_groups(ctx: &mut Context) -> Result<()> {
 
 /// A machine that is a copy of another one, identity and all, switched on beside it.
 pub(super) fn copied_disk(ctx: &mut Context) -> Result<()> {
-    let mut lab = ctx.up(3, 3)?;
-    ctx.formed(&lab, &lab.hosts, 3, 90)?;
+    let mut lab = ctx.cluster().servers(3).default_waits().up()?;
     let before = ctx.certificate(&lab.hosts)?;
     // The copy is not watched: that it has the original's identity is the point.
     let copy = lab.add_host(4, "node4")?;
@@ -348,7 +347,7 @@ pub(super) fn copied_first_boot(ctx: &mut Context) -> Result<()> {
 
 /// After a formation no secret stands anywhere it must not; and the search finds what is planted.
 pub(super) fn secrets(ctx: &mut Context) -> Result<()> {
-    let lab = ctx.lab(&Spec { ..ctx.spec(4, 3) })?;
+    let lab = ctx.cluster().servers(3).agents(1).default_waits().off()?;
     let tap = Tap::start(&lab.net(), GOSSIP)?;
     lab.start(&lab.hosts)?;
     ctx.formed(&lab, &lab.hosts, 3, 90)?;

@@ -67,8 +67,7 @@ fn k3s(lab: &Lab) -> Result<Vec<(String, String)>> {
 }
 
 pub(super) fn lying_member(ctx: &mut Context) -> Result<()> {
-    let lab = ctx.up(4, 3)?;
-    ctx.formed(&lab, &lab.hosts, 3, 120)?;
+    let lab = ctx.cluster().servers(3).agents(1).default_waits().up()?;
     let before = Before::look(ctx, &lab)?;
     ensure!(
         before.voters.len() == 3 && before.k3s.iter().all(|(_, pid)| !pid.is_empty()),

@@ -94,15 +94,8 @@ fn versions(ctx: &mut Context, release: &Release) -> Result<Option<[Version; 2]>
 
 /// A cluster with short waits of healing, of which some hosts run the released program from their first boot on.
 fn formed(ctx: &mut Context, hosts: u8, old: &Version, is_old: impl Fn(&Host) -> bool) -> Result<Lab> {
-    let spec = ctx.spec(hosts, 3);
-    let lab = ctx.lab(&spec)?;
-    for host in &lab.hosts {
-        host.write(conf::DROP_IN, quick(&spec.conf.kubelet_args))?;
-        if is_old(host) {
-            old.put(host)?;
-        }
-    }
-    lab.start(&lab.hosts)?;
+    let install = |host: &Host| if is_old(host) { old.put(host) } else { Ok(()) };
+    let lab = ctx.cluster().servers(3).agents(hosts - 3).each(install).start()?;
     ctx.formed(&lab, &lab.hosts, 3, 120)?;
     Ok(lab)
 }

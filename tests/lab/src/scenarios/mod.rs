@@ -7,6 +7,7 @@ mod backups;
 mod bad_host;
 mod bad_input;
 mod clouds;
+mod cluster;
 mod context;
 mod database;
 mod death;

@@ -28,7 +28,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 ];
 
 pub(super) fn wrong_token(ctx: &mut Context) -> Result<()> {
-    let mut lab = ctx.lab(&ctx.spec(3, 3))?;
+    let mut lab = ctx.cluster().servers(3).default_waits().off()?;
     let stranger = ctx.add_host(&mut lab, 4, "node4")?;
     stranger.write_mode(conf::TOKEN_FILE, format!("{}\n", layer::token()), 0o600)?;
     lab.start(&lab.hosts)?;
@@ -59,7 +59,7 @@ pub(super) fn wrong_token(ctx: &mut Context) -> Result<()> {
 }
 
 pub(super) fn different_parameters(ctx: &mut Context) -> Result<()> {
-    let lab = ctx.lab(&ctx.spec(3, 3))?;
+    let lab = ctx.cluster().servers(3).default_waits().off()?;
     let odd = &lab.hosts[2];
     odd.write(conf::DROP_IN, "servers = 5\n")?;
     lab.start(&lab.hosts)?;

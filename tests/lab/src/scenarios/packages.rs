@@ -294,9 +294,8 @@ fn leaves_when_asked(host: &Host) -> Result<()> {
 /// A package on a machine where a person has put the program and its unit, and where a cluster runs.
 pub(super) fn over_hand(ctx: &mut Context) -> Result<()> {
     let made = Made::new(ctx, "deb", &[""])?;
-    let lab = ctx.up(1, 1)?;
+    let lab = ctx.cluster().servers(1).default_waits().up()?;
     let host = &lab.hosts[0];
-    ctx.formed(&lab, &lab.hosts, 1, 60)?;
     let before = ctx.certificate(&lab.hosts)?;
     host.shell("systemctl enable --now muster-leave.service")?;
     let agent = pid(host, "muster.service")?;

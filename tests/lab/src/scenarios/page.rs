@@ -6,7 +6,6 @@ use anyhow::{Context as _, Result, ensure};
 
 use super::Scenario;
 use super::context::Context;
-use super::heal::{formed_after, up};
 use crate::browser;
 use crate::host::Host;
 
@@ -86,7 +85,7 @@ fn costs(ctx: &mut Context, host: &Host) -> Result<()> {
 
 /// What it costs to look at a cluster, and how long `muster health --all` takes on a bad day.
 pub(super) fn measured(ctx: &mut Context) -> Result<()> {
-    let lab = up(ctx, 3, 3)?;
+    let lab = ctx.cluster().servers(3).up()?;
     let [one, _, three] = &lab.hosts[..] else { anyhow::bail!("three hosts") };
     costs(ctx, one)?;
     ctx.fact("health_ms", slowest(one, Duration::from_secs(10))?);
@@ -109,9 +108,8 @@ fn slowest(host: &Host, time: Duration) -> Result<u64> {
 }
 
 pub(super) fn cluster(ctx: &mut Context) -> Result<()> {
-    let spec = ctx.spec(3, 3);
     let open = "metrics-listen = \"0.0.0.0:7847\"\nmetrics-access = \"network\"\n";
-    let lab = formed_after(ctx, &spec, |host| host.write("/etc/muster/conf.d/50-metrics.toml", open))?;
+    let lab = ctx.cluster().servers(3).file("/etc/muster/conf.d/50-metrics.toml", open).up()?;
     let [one, two, three] = &lab.hosts[..] else { anyhow::bail!("three hosts") };
     says(
         ctx,

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use super::Scenario;
 use super::context::Context;
-use super::heal::{FILLED, NOTICED, add, role, up, voters};
+use super::heal::{FILLED, NOTICED, add, role, voters};
 use crate::faults;
 use crate::host::Host;
 use crate::lab::Lab;
@@ -51,7 +51,7 @@ fn recover(ctx: &mut Context, survivor: &Host, words: &str) -> Result<()> {
 
 /// Two of three servers are destroyed; one of their disks turns up later.
 pub(super) fn recovered(ctx: &mut Context) -> Result<()> {
-    let mut lab = up(ctx, 4, 3)?;
+    let mut lab = ctx.cluster().servers(3).agents(1).up()?;
     let certificate = ctx.certificate(&lab.hosts)?;
     let (survivor, destroyed) = one_and_others(&lab)?;
     // While the cluster serves there is nothing to recover.
@@ -105,7 +105,7 @@ pub(super) fn recovered(ctx: &mut Context) -> Result<()> {
 
 /// Both old servers return together, and hear nothing of the recovery for a while.
 pub(super) fn old_pair(ctx: &mut Context) -> Result<()> {
-    let lab = up(ctx, 3, 3)?;
+    let lab = ctx.cluster().servers(3).up()?;
     let certificate = ctx.certificate(&lab.hosts)?;
     let (survivor, old) = one_and_others(&lab)?;
     for host in &old {
@@ -144,7 +144,7 @@ pub(super) fn old_pair(ctx: &mut Context) -> Result<()> {
 
 /// All servers come back with new addresses: the command that `muster why` names, on the server that it names, leads on.
 pub(super) fn renumbered(ctx: &mut Context) -> Result<()> {
-    let lab = up(ctx, 3, 3)?;
+    let lab = ctx.cluster().servers(3).up()?;
     let certificate = ctx.certificate(&lab.hosts)?;
     let new = |host: &Host| format!("10.77.0.{}", 200 + host.index);
     let seeds: Vec<String> = lab.hosts.iter().map(|host| format!("\"{}\"", new(host))).collect();
@@ -188,7 +188,7 @@ pub(super) fn renumbered(ctx: &mut Context) -> Result<()> {
 /// One server is cut off and replaced, and somebody who knows k3s resets its etcd by hand: two clusters under one certificate, which
 /// meet again. While the others still list it, etcd itself makes one of both again (docs/healing.md).
 pub(super) fn split(ctx: &mut Context) -> Result<()> {
-    let lab = up(ctx, 4, 3)?;
+    let lab = ctx.cluster().servers(3).agents(1).up()?;
     let certificate = ctx.certificate(&lab.hosts)?;
     let (one, _) = one_and_others(&lab)?;
     let rest: Vec<Host> = lab.hosts.iter().filter(|host| host.index != one.index).cloned().collect();

@@ -256,9 +256,8 @@ pub(super) fn balancer(ctx: &mut Context) -> Result<()> {
 
 /// A single server that is moved elsewhere gets another name and another address at once.
 pub(super) fn moved(ctx: &mut Context) -> Result<()> {
-    let lab = ctx.up(1, 1)?;
+    let lab = ctx.cluster().servers(1).default_waits().up()?;
     let host = &lab.hosts[0];
-    ctx.formed(&lab, &lab.hosts, 1, 60)?;
     host.shell(
         "systemctl stop k3s muster; echo k3s-main > /etc/hostname; hostname k3s-main
         ip addr flush dev host0; ip addr add 10.77.0.52/24 dev host0; ip route replace default via 10.77.0.254

@@ -61,8 +61,7 @@ fn founds_nothing(ctx: &Context, image: &Host) -> Result<()> {
 }
 
 fn by_hand(ctx: &mut Context) -> Result<()> {
-    let mut lab = ctx.up(3, 3)?;
-    ctx.formed(&lab, &lab.hosts, 3, 120)?;
+    let mut lab = ctx.cluster().servers(3).default_waits().up()?;
     let servers = lab.hosts.clone();
     let old = servers[0].read(conf::TOKEN_FILE).context("the lab's token")?;
     let new = servers[0].shell("muster token new")?;
@@ -105,8 +104,7 @@ fn started(host: &Host) -> Result<String> {
 }
 
 fn by_command(ctx: &mut Context) -> Result<()> {
-    let mut lab = ctx.up(4, 3)?;
-    ctx.formed(&lab, &lab.hosts, 3, 120)?;
+    let mut lab = ctx.cluster().servers(3).agents(1).default_waits().up()?;
     let is_server = |host: &&Host| host.status().is_some_and(|status| status.k3s.voter == Some(true));
     let servers: Vec<Host> = lab.hosts.iter().filter(is_server).cloned().collect();
     let (server, off) = (&servers[0], &servers[2]);

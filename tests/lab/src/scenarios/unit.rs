@@ -54,7 +54,7 @@ pub(super) fn credential(ctx: &mut Context) -> Result<()> {
 
 /// An agent that hangs is ended and started again by systemd's watchdog, beside a k3s that does not notice.
 pub(super) fn watchdog(ctx: &mut Context) -> Result<()> {
-    let lab = ctx.lab(&ctx.spec(1, 1))?;
+    let lab = ctx.cluster().servers(1).default_waits().off()?;
     let host = &lab.hosts[0];
     // As shipped it is minutes: a test has no time for that.
     host.write("/etc/systemd/system/muster.service.d/10-watchdog.conf", "[Service]\nWatchdogSec=10s\n")?;

@@ -9,9 +9,8 @@ use serde_json::Value;
 use super::Scenario;
 use super::address::{self, ADDRESS};
 use super::context::Context;
-use super::heal::quick;
 use super::heal_shape::kubectl;
-use crate::conf::{self, K3S_SOURCE};
+use crate::conf::K3S_SOURCE;
 use crate::host::Host;
 use crate::lab::Lab;
 use crate::setup::layer::k3s_names;
@@ -47,18 +46,14 @@ fn put(host: &Host, release: &str) -> Result<()> {
 }
 
 fn up(ctx: &mut Context) -> Result<Lab> {
-    let spec = ctx.spec(4, 3);
-    let lab = ctx.lab(&spec)?;
     let sources = [K3S_SOURCE.to_owned(), format!("{K3S_SOURCE}-v1.37.1"), format!("{K3S_SOURCE}-v1.37.2")];
     let sources = serde_json::json!(sources);
-    for host in &lab.hosts {
-        host.write(conf::DROP_IN, quick(&spec.conf.kubelet_args))?;
-        host.write(address::SETTINGS.0, address::SETTINGS.1)?;
-        host.write("/etc/muster/conf.d/70-sources.toml", format!("[k3s]\nsources = {sources}\n"))?;
-    }
-    lab.start(&lab.hosts)?;
-    ctx.formed(&lab, &lab.hosts, 3, 120)?;
-    Ok(lab)
+    ctx.cluster()
+        .servers(3)
+        .agents(1)
+        .file(address::SETTINGS.0, address::SETTINGS.1)
+        .file("/etc/muster/conf.d/70-sources.toml", format!("[k3s]\nsources = {sources}\n"))
+        .up()
 }
 
 /// Which release runs on each Node.

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::Scenario;
 use super::context::Context;
-use super::heal::{role, up};
+use super::heal::role;
 use crate::host::Host;
 use crate::net::Net;
 
@@ -32,7 +32,7 @@ fn holds(server: &Host, agent: &Host) -> Result<(bool, bool, bool)> {
 }
 
 fn dead_agent(ctx: &mut Context) -> Result<()> {
-    let lab = up(ctx, 4, 3)?;
+    let lab = ctx.cluster().servers(3).agents(1).up()?;
     let (servers, agents): (Vec<_>, Vec<_>) = lab.hosts.iter().partition(|host| role(host) == "server");
     let (server, agent) = (servers[0], agents[0]);
     let pod = json!({

@@ -1,0 +1,108 @@
+//! The one way in which a scenario gets a cluster.
+
+use anyhow::Result;
+
+use super::Context;
+use super::heal::{quick, role};
+use crate::conf::{self, Conf};
+use crate::host::Host;
+use crate::lab::Lab;
+
+type Change<'a> = Box<dyn Fn(&Host) -> Result<()> + 'a>;
+
+/// The plan of a cluster: `ctx.cluster().servers(3).agents(1).up()`.
+#[must_use]
+pub(super) struct Cluster<'a> {
+    ctx: &'a mut Context,
+    servers: u8,
+    agents: u8,
+    quick: bool,
+    configure: fn(&mut Conf),
+    changes: Vec<Change<'a>>,
+}
+
+impl Context {
+    /// Plans a cluster of one server, with the short waits of healing that [`quick`] sets.
+    pub(super) fn cluster(&mut self) -> Cluster<'_> {
+        Cluster { ctx: self, servers: 1, agents: 0, quick: true, configure: |_| (), changes: Vec::new() }
+    }
+}
+
+impl<'a> Cluster<'a> {
+    pub fn servers(self, servers: u8) -> Self {
+        Self { servers, ..self }
+    }
+
+    /// Adds hosts beyond the servers. Muster chooses which of all hosts become the agents.
+    pub fn agents(self, agents: u8) -> Self {
+        Self { agents, ..self }
+    }
+
+    /// Keeps the waits of healing that users get.
+    pub fn default_waits(self) -> Self {
+        Self { quick: false, ..self }
+    }
+
+    /// Changes `muster.toml`, which all hosts share, also those that are added later.
+    pub fn configure(self, configure: fn(&mut Conf)) -> Self {
+        Self { configure, ..self }
+    }
+
+    /// Writes a file on every host before its first boot.
+    pub fn file(self, path: &'a str, text: impl AsRef<[u8]> + 'a) -> Self {
+        self.each(move |host| host.write(path, &text))
+    }
+
+    /// Changes every host before its first boot.
+    pub fn each(mut self, change: impl Fn(&Host) -> Result<()> + 'a) -> Self {
+        self.changes.push(Box::new(change));
+        self
+    }
+
+    /// Makes the hosts and leaves them powered off. The invariants are watched from here on.
+    pub fn off(&mut self) -> Result<Lab> {
+        let mut spec = self.ctx.spec(self.servers + self.agents, self.servers);
+        (self.configure)(&mut spec.conf);
+        let lab = self.ctx.lab(&spec)?;
+        for host in &lab.hosts {
+            if self.quick {
+                host.write(conf::DROP_IN, quick(&spec.conf.kubelet_args))?;
+            }
+            self.changes.iter().try_for_each(|change| change(host))?;
+        }
+        Ok(lab)
+    }
+
+    /// Makes the hosts and powers them on.
+    pub fn start(&mut self) -> Result<Lab> {
+        let lab = self.off()?;
+        lab.start(&lab.hosts)?;
+        Ok(lab)
+    }
+
+    /// Makes the hosts, powers them on and waits until they are one cluster. With short waits it is also ready to heal.
+    pub fn up(&mut self) -> Result<Lab> {
+        let lab = self.start()?;
+        let seconds = if lab.hosts.len() == 1 { 60 } else { 90 };
+        self.ctx.formed(&lab, &lab.hosts, usize::from(self.servers), seconds)?;
+        if self.quick {
+            ready_to_heal(self.ctx, &lab)?;
+        }
+        Ok(lab)
+    }
+}
+
+/// The healer must know every machine before one of them can be missed, and every server must know who votes.
+fn ready_to_heal(ctx: &Context, lab: &Lab) -> Result<()> {
+    ctx.until("every server's Node says whose machine it is, and its ledger who votes", 30, || {
+        let servers: Vec<&Host> = lab.hosts.iter().filter(|host| role(host) == "server").collect();
+        let known =
+            |host: &Host| host.status().is_some_and(|status| status.k3s.voters.len() == servers.len());
+        Ok((servers.iter().all(|host| known(host)) && servers.iter().all(|host| marked(host))).then_some(()))
+    })
+}
+
+fn marked(host: &Host) -> bool {
+    let ask = format!("kubectl get node {} -o json", host.name);
+    host.shell(&ask).is_ok_and(|text| text.contains("muster.internal/identity"))
+}
