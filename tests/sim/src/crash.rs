@@ -7,6 +7,7 @@ use crate::run::{Totals, run_all};
 use crate::scene::Scene;
 
 /// What the enumeration came to.
+#[derive(Default)]
 pub struct Points {
     /// Histories without faults that it started from.
     pub bases: usize,

@@ -18,7 +18,6 @@ mod faults;
 mod gossip;
 mod heal;
 mod healing;
-mod healing_report;
 mod history;
 mod k3s;
 mod kube;
@@ -30,12 +29,13 @@ mod operator;
 mod person;
 mod power;
 mod recovery;
-mod recovery_report;
 mod release;
 mod removal;
+mod report;
 mod run;
 mod scene;
 mod store;
+mod suite;
 mod survey;
 #[cfg(test)]
 mod tests;
@@ -48,8 +48,7 @@ use clap::{Parser, ValueEnum};
 use control::Control;
 use history::{Kind, Script};
 use machine::Crash;
-use run::{Totals, run_all};
-use serde_json::json;
+use run::run_all;
 
 /// A fifth of a history's time was the system's allocator: a view is many small maps, made anew in every turn.
 #[global_allocator]
@@ -150,38 +149,27 @@ struct Cli {
     output: Output,
 }
 
-/// Seeds that once failed: replayed first, every time.
-///
-/// 8, 82: the gate took the next era's provisional cluster for the annulled one; a removed learner did not say so.
-/// 273, 1317: a server whose k3s data was lost joined again under a name that was still in the list.
-/// 2814, 8177: the gate let k3s run on a copied disk once the copy's new identity knew the certificate.
-/// 5658, 6575: k3s waited for ever for the server it was first sent to, which had been replaced.
-/// 14875: the same, and the replacement waited in turn for the server that waited for it.
-/// 58522: a member kept the address of a server whose place another machine had taken in its configuration.
-/// 9046938: a copied disk's configuration to found was taken for the machine's own, which no ledger had armed.
-/// 9025726, 555011115, 7100047216: a copy with the original's name was imaged anew, and nobody gave it a name of its own.
-/// 1683, 2395, 9065, 12315, 372051649068: the simulator's own operator and checks were wrong.
-const FAILED_ONCE: &[u64] = &[
-    8,
-    82,
-    273,
-    1317,
-    1683,
-    2395,
-    2814,
-    5658,
-    6575,
-    8177,
-    9065,
-    12315,
-    14875,
-    58522,
-    9046938,
-    9025726,
-    555011115,
-    7100047216,
-    372051649068,
-];
+impl Cli {
+    fn kind(&self) -> Kind {
+        match self.control.kind() {
+            _ if self.recovery => Kind::Recovery,
+            _ if self.healing => Kind::Healing,
+            _ if self.restoring => Kind::Restoring,
+            _ if self.upgrading => Kind::Upgrading,
+            kind => kind,
+        }
+    }
+
+    fn script(&self, seed: u64) -> Script {
+        Script {
+            control: self.control,
+            kind: self.kind(),
+            lies: self.lying,
+            listed: self.listed,
+            ..Script::of(seed)
+        }
+    }
+}
 
 fn main() -> ExitCode {
     let mut cli = Cli::parse();
@@ -210,12 +198,6 @@ fn main() -> ExitCode {
     }
     let threads =
         cli.threads.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, std::num::NonZero::get));
-    #[expect(clippy::disallowed_methods, reason = "the rate is wall-clock time")]
-    let started = std::time::Instant::now();
-    let seed_of = |place: usize| match FAILED_ONCE.get(place) {
-        Some(seed) => *seed,
-        None => cli.seed + (place - FAILED_ONCE.len()) as u64,
-    };
     if cli.decision {
         return decision::bench(cli.histories, cli.seed, threads, cli.output == Output::Json);
     }
@@ -225,57 +207,13 @@ fn main() -> ExitCode {
     if cli.controls {
         return controls(&cli, threads);
     }
-    if cli.healing {
-        return healing_report::run(&cli, threads);
-    }
-    if cli.recovery {
-        return recovery_report::run(&cli, threads);
-    }
-    if cli.upgrading || cli.control.kind() == Kind::Upgrading {
-        return release::report(&cli, threads);
-    }
-    let kind = if cli.restoring { Kind::Restoring } else { cli.control.kind() };
-    let script = |place: usize| Script {
-        control: cli.control,
-        kind,
-        lies: cli.lying,
-        listed: cli.listed,
-        ..Script::of(seed_of(place))
-    };
-    let totals = run_all(cli.histories + FAILED_ONCE.len(), threads, &script);
-    let seconds = started.elapsed().as_secs_f64();
-    if cli.control != Control::None {
-        return caught(cli.control, &totals, &seed_of);
-    }
-    let points = crash::enumerate(cli.crash_points, cli.seed, threads);
-    let rate = Rate {
-        seconds,
-        threads,
-        per_second: totals.histories as f64 / seconds,
-        per_core: totals.histories as f64 / totals.processor.as_secs_f64(),
-    };
-    if cli.output == Output::Json {
-        print_json(&totals, &points, &rate, &seed_of);
-    } else {
-        print_table(&totals, &points, &rate, &seed_of);
-    }
-    if totals.is_clean() && points.totals.is_clean() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    report::run(&cli, threads)
 }
 
 /// Short enough to be typed, and far from the seeds that are always played.
 fn fresh_seed() -> std::io::Result<u64> {
     let drawn = muster::edge::clock::random::<8>()?;
     Ok(1_000_000_000 + u64::from_be_bytes(drawn) % 999_000_000_000)
-}
-
-/// Whether an agent that is broken on purpose was caught.
-fn caught(control: Control, totals: &Totals, seed_of: &dyn Fn(usize) -> u64) -> ExitCode {
-    let caught = totals.violations.len() + totals.stuck.len();
-    println!("{control:?}: caught in {caught} of {} histories", totals.histories);
-    for (place, violation) in totals.violations.iter().take(5) {
-        println!("  seed {}: {violation}", seed_of(*place));
-    }
-    if caught > 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 /// Every control in turn, or those of one kind of histories: all must be caught.
@@ -314,128 +252,19 @@ fn controls(cli: &Cli, threads: usize) -> ExitCode {
     if all { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-struct Rate {
-    seconds: f64,
-    threads: usize,
-    per_second: f64,
-    per_core: f64,
-}
-
 fn replay(seed: u64, cli: &Cli) -> ExitCode {
     let kind = if cli.agent_only { Crash::Agent } else { Crash::Power };
     // Effect 0 is none: the calm history itself.
     let calm = cli.crash_after.map(|at| (at > 0).then_some((at, kind)));
-    let kind = match cli.control.kind() {
-        _ if cli.recovery => Kind::Recovery,
-        _ if cli.healing => Kind::Healing,
-        _ if cli.restoring => Kind::Restoring,
-        _ if cli.upgrading => Kind::Upgrading,
-        kind => kind,
-    };
+    let kind = cli.kind();
     let scene = cli.scene.filter(|_| kind == Kind::Healing);
     let scene = scene.and_then(|at| scene::Scene::ENUMERATED.get(at).copied());
     let case = cli.scene.filter(|_| kind == Kind::Recovery);
     let case = case.and_then(|at| recovery::Case::ENUMERATED.get(at).copied());
-    let control = cli.control;
-    let history = history::run(Script {
-        control,
-        calm,
-        tell: true,
-        kind,
-        scene,
-        case,
-        lies: cli.lying,
-        listed: cli.listed,
-        ..Script::of(seed)
-    });
+    let history = history::run(Script { calm, tell: true, scene, case, ..cli.script(seed) });
     for line in &history.story {
         println!("{line}");
     }
     println!("{}", history.verdict());
     if history.violation.is_none() && !history.stuck { ExitCode::SUCCESS } else { ExitCode::FAILURE }
-}
-
-/// How to see the story of a crash point.
-fn point(script: &Script) -> String {
-    let (at, kind) = script.calm.flatten().unwrap_or((0, Crash::Power));
-    let only = if kind == Crash::Agent { " --agent-only" } else { "" };
-    format!("cargo sim --replay {} --crash-after {at}{only}", script.seed)
-}
-
-fn print_json(totals: &Totals, points: &crash::Points, rate: &Rate, seed_of: &dyn Fn(usize) -> u64) {
-    let mut coverage = totals.coverage.json();
-    coverage["crash_points"] = json!({
-        "bases": points.bases, "effects": points.effects, "points": points.points, "formed": points.totals.formed,
-        "violations": points.totals.violations.len(), "stuck": points.totals.stuck.len(),
-    });
-    let violation = totals.violations.first().map(|(place, text)| (seed_of(*place), text));
-    let report = json!({
-        "histories": totals.histories, "formed": totals.formed,
-        "violations": totals.violations.len() + points.totals.violations.len(),
-        "stuck": totals.stuck.len() + points.totals.stuck.len(),
-        "lost_quorum": totals.lost_quorum, "too_few": totals.too_few,
-        "per_second": rate.per_second.round(), "per_second_per_core": rate.per_core.round(), "threads": rate.threads,
-        "first_violation": violation, "first_stuck": totals.stuck.first().map(|place| seed_of(*place)),
-        "formed_seconds": {"p50": totals.percentile(50), "p99": totals.percentile(99)},
-        "coverage": coverage,
-    });
-    println!("{report}");
-}
-
-fn print_table(totals: &Totals, points: &crash::Points, rate: &Rate, seed_of: &dyn Fn(usize) -> u64) {
-    let all = totals.histories;
-    println!(
-        "{all} histories in {:.1} s on {} threads: {:.0} a second, {:.0} a second of one core",
-        rate.seconds, rate.threads, rate.per_second, rate.per_core
-    );
-    let percentile = |p| totals.percentile(p).unwrap_or_default();
-    println!(
-        "{} formed a cluster; virtual seconds to all at rest: P50 {:.1}, P99 {:.1}",
-        totals.formed,
-        percentile(50),
-        percentile(99)
-    );
-    println!(
-        "{} violations, {} stuck; {} lost a majority of their disks, {} had too few machines left",
-        totals.violations.len(),
-        totals.stuck.len(),
-        totals.lost_quorum,
-        totals.too_few
-    );
-    for (place, violation) in totals.violations.iter().take(5) {
-        let seed = seed_of(*place);
-        println!("  seed {seed}: {violation}   (cargo sim --replay {seed})");
-    }
-    for place in totals.stuck.iter().take(5) {
-        let seed = seed_of(*place);
-        println!("  seed {seed}: stuck   (cargo sim --replay {seed})");
-    }
-    let each = |sum: u64| sum / totals.histories.max(1);
-    let (ticks, effects, checks) = (totals.coverage.ticks, totals.coverage.effects, totals.coverage.checks);
-    println!(
-        "in each, on average: {} turns of an agent, {} effects, {} checks of all promises",
-        each(ticks),
-        each(effects),
-        each(checks)
-    );
-    println!(
-        "crash points: {} after the {} effects of {} histories, machine and agent alone; {} formed, {} violations, {} stuck",
-        points.points,
-        points.effects,
-        points.bases,
-        points.totals.formed,
-        points.totals.violations.len(),
-        points.totals.stuck.len()
-    );
-    let stuck = points.totals.stuck.iter().map(|place| (*place, "stuck"));
-    let violated = points.totals.violations.iter().map(|(place, text)| (*place, text.as_str()));
-    for (place, text) in violated.chain(stuck).take(5) {
-        println!("  {text}   ({})", point(&points.scripts[place]));
-    }
-    for (title, counts) in totals.coverage.groups() {
-        println!("{title}:");
-        for (name, count) in counts {
-            println!("  {name:28} {count}");
-        }
-    }
 }

@@ -1,7 +1,6 @@
 //! Histories of upgrades: another release of k3s is named for a cluster that serves, while machines fail. What must never happen then is
 //! checked at every start of k3s.
 
-use std::process::ExitCode;
 use std::time::Duration;
 
 use muster::config::Settings;
@@ -10,14 +9,11 @@ use muster::decide::Observed;
 use muster::decide::heal::{HealSeen, ReleaseSeen};
 use muster::k3s::upgrade::{Aim, OwnRelease, choose};
 
-use crate::Cli;
 use crate::control::Control;
 use crate::dice::Dice;
 use crate::healing::{FORMS, one, tell_ends, until};
-use crate::healing_report::print_bad;
-use crate::history::{History, Kind, Script};
+use crate::history::{History, Script};
 use crate::machine::Data;
-use crate::run::run_all;
 use crate::scene::{Heals, Scene};
 use crate::world::World;
 
@@ -344,25 +340,4 @@ impl World {
             self.say_release(release, true);
         }
     }
-}
-
-/// Many histories, and what they came to.
-pub fn report(cli: &Cli, threads: usize) -> ExitCode {
-    let seed_of = |place: usize| cli.seed + place as u64;
-    let script = |place| Script { kind: Kind::Upgrading, control: cli.control, ..Script::of(seed_of(place)) };
-    let totals = run_all(cli.histories, threads, &script);
-    if cli.control != Control::None {
-        return crate::caught(cli.control, &totals, &seed_of);
-    }
-    println!(
-        "{} upgrades: {} ended as they should; {} violations, {} stuck; virtual seconds: P50 {:.0}, P99 {:.0}",
-        totals.histories,
-        totals.formed,
-        totals.violations.len(),
-        totals.stuck.len(),
-        totals.percentile(50).unwrap_or_default(),
-        totals.percentile(99).unwrap_or_default()
-    );
-    print_bad(&totals, &seed_of, "--upgrading");
-    if totals.is_clean() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

@@ -1,0 +1,163 @@
+//! What a run of each kind of histories plays first, and what it must have covered.
+
+use crate::history::Kind;
+
+pub struct Suite {
+    /// What the report calls the histories.
+    pub name: &'static str,
+    /// The command that plays them.
+    pub command: &'static str,
+    /// Seeds that once failed: replayed first, every time.
+    pub failed_once: &'static [u64],
+    /// What must have been done or refused at least once in a large run.
+    pub remedies: &'static [&'static str],
+    /// What must have been reported at least once in a large run.
+    pub rules: &'static [&'static str],
+}
+
+impl Suite {
+    pub fn of(kind: Kind) -> Self {
+        match kind {
+            Kind::Founding => FOUNDING,
+            Kind::Restoring => Self { name: "restores", command: "cargo sim --restoring", ..FOUNDING },
+            Kind::Healing => HEALING,
+            Kind::Recovery => RECOVERY,
+            Kind::Upgrading => UPGRADING,
+        }
+    }
+}
+
+const FOUNDING: Suite = Suite {
+    name: "foundings",
+    command: "cargo sim",
+    // 8, 82: the gate took the next era's provisional cluster for the annulled one; a removed learner did not say so.
+    // 273, 1317: a server whose k3s data was lost joined again under a name that was still in the list.
+    // 2814, 8177: the gate let k3s run on a copied disk once the copy's new identity knew the certificate.
+    // 5658, 6575: k3s waited for ever for the server it was first sent to, which had been replaced.
+    // 14875: the same, and the replacement waited in turn for the server that waited for it.
+    // 58522: a member kept the address of a server whose place another machine had taken in its configuration.
+    // 9046938: a copied disk's configuration to found was taken for the machine's own, which no ledger had armed.
+    // 9025726, 555011115, 7100047216: a copy with the original's name was imaged anew, and nobody gave it a name of its own.
+    // 1683, 2395, 9065, 12315, 372051649068: the simulator's own operator and checks were wrong.
+    failed_once: &[
+        8,
+        82,
+        273,
+        1317,
+        1683,
+        2395,
+        2814,
+        5658,
+        6575,
+        8177,
+        9065,
+        12315,
+        14875,
+        58522,
+        9046938,
+        9025726,
+        555011115,
+        7100047216,
+        372051649068,
+    ],
+    remedies: &[],
+    rules: &[],
+};
+
+const HEALING: Suite = Suite {
+    name: "healings",
+    command: "cargo sim --healing",
+    failed_once: &[
+        555_000_999,
+        600_004_689,
+        600_018_845,
+        600_023_387,
+        100_677,
+        100_748,
+        320_892,
+        321_125,
+        325_227,
+        329_817,
+        344_060,
+        346_601,
+        350_516,
+        351_019,
+        555_006_907,
+        731_000_464,
+        731_003_242,
+        731_008_231,
+        731_013_284,
+        731_017_581,
+        731_007_230,
+        731_015_804,
+        731_016_032,
+        731_001_177,
+    ],
+    remedies: &[
+        "remove",
+        "demote",
+        "leave",
+        "promote",
+        "withdraw",
+        "settle",
+        "free-volumes",
+        "drain",
+        "lease-taken",
+        "lease-write-lost",
+    ],
+    rules: &[
+        "draining",
+        "members-differ",
+        "order-done",
+        "spare-failed",
+        "promoting",
+        "cordon-left",
+        "heal-waits-for-learner",
+        "server-silent",
+        "no-spare",
+        "removal-refused",
+        "member-without-node",
+        "removing",
+        "server-removed",
+        "volumes-freed",
+        "servers-surplus",
+        "surplus-demoted",
+        "servers-missing",
+        "server-joining",
+        "spare-promoted",
+        "removal-unverified",
+        "rejoining",
+        "promoted",
+        "servers-full",
+        "leaving",
+        "leave-refused",
+        "left-cluster",
+        "name-held",
+        "quorum-lost",
+        "remedy-failed",
+    ],
+};
+
+const RECOVERY: Suite = Suite {
+    name: "recoveries",
+    command: "cargo sim --recovery",
+    failed_once: &[],
+    remedies: &[],
+    rules: &[
+        "quorum-lost",
+        "recovering",
+        "recovery-waits-for-fence",
+        "recovered",
+        "recovery-heard",
+        "recovery-refused",
+        "recovery-unproven",
+        "recovery-against-quorum",
+        "recovery-disputed",
+        "two-recoveries",
+        "cluster-kept",
+        "folding",
+    ],
+};
+
+const UPGRADING: Suite =
+    Suite { name: "upgrades", command: "cargo sim --upgrading", failed_once: &[], remedies: &[], rules: &[] };
