@@ -127,8 +127,8 @@ impl Proxy {
         self.at
     }
 
-    /// Closes every connection, if possible while all of them are idle. A client that was told begins anew
-    /// at once, and one that was not may wait for half a minute.
+    /// Closes every connection, if possible while all are idle. A disconnected client reconnects at once;
+    /// otherwise it may wait for half a minute.
     pub async fn end(mut self, patience: Duration) {
         let until = clock::since_boot() + patience;
         while !self.talk.is_quiet() && clock::since_boot() < until {

@@ -1,4 +1,4 @@
-//! The settings of a running agent, looked at again: what was changed since it started, and what that needs.
+//! Watches a running agent's settings: what changed since its start, and what it takes to apply that.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -36,7 +36,7 @@ pub struct ConfigWatcher {
     changed: Option<Why>,
     /// Whether the cluster's own values are in force instead of some in the files.
     kept: bool,
-    /// Whether the files hold now, and say something else than at the start.
+    /// Whether the files are valid and differ from those at the start.
     differs: bool,
 }
 
@@ -58,7 +58,7 @@ impl ConfigWatcher {
         }
     }
 
-    /// What there is to say of the settings at this time since boot. The files are looked at every few seconds.
+    /// The current warnings about the settings. The files are checked every few seconds.
     pub fn why(&mut self, now: Duration) -> Vec<Why> {
         if self.looked.is_none_or(|looked| now.saturating_sub(looked) >= EVERY) {
             self.looked = Some(now);
@@ -149,7 +149,8 @@ mod tests {
         assert_eq!(watch.why(2 * EVERY), Vec::new());
     }
 
-    /// A machine that stands still with wrong settings, and is in no cluster, starts anew when they are put right.
+    /// A machine that stands still with wrong settings, and is in no cluster, starts again when they are put
+    /// right.
     #[test]
     fn only_a_parked_agent_starts_anew_for_changed_settings() {
         let root = tempfile::tempdir().unwrap();

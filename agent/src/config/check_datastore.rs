@@ -18,7 +18,7 @@ const OTHERS: [Key; 6] = [
 ];
 
 impl Checker<'_> {
-    /// The database that keeps the cluster; none where k3s's own etcd does. The outer one is none where something was refused.
+    /// The inner `None` means embedded etcd; the outer one means that a value was refused.
     pub(super) fn datastore(&mut self) -> Option<Option<DatastoreSettings>> {
         let kind = self.text(Key::DatastoreKind, |text| match text {
             "postgres" | "postgresql" => Ok(DatabaseKind::Postgres),
@@ -95,7 +95,7 @@ impl Checker<'_> {
     }
 }
 
-/// A host alone: what people copy from elsewhere has more around it.
+/// Accepts only a host. Copied values often have more around it.
 fn host(text: &str) -> Result<String, String> {
     if text.contains("://") || text.contains('@') || text.contains('/') {
         return Err(

@@ -11,7 +11,7 @@ use crate::founding::quorum::{votes_among, votes_of_list};
 
 /// Most founders that are listed. More make a founding slower and no safer.
 const MOST_LISTED: usize = 15;
-/// The largest `machines`: so many votes are more than gossip brings together in good time.
+/// The largest `machines`. Gossip cannot collect more votes in reasonable time.
 const MOST_MACHINES: u64 = 500;
 /// The line that fits a group of any size.
 const LIST: &str = "founders = [\"10.0.0.11\", \"10.0.0.12\", \"10.0.0.13\"]";

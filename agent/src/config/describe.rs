@@ -59,7 +59,7 @@ pub fn all_keys() -> String {
     text
 }
 
-/// The key that a flag was meant for which does not exist: most keys are set in files alone.
+/// The key that an unknown flag probably meant. Most keys have no flag.
 #[must_use]
 pub fn key_of_flag(flag: &str) -> Option<&'static str> {
     Key::ALL.iter().find(|key| key.flag() == flag).map(|key| key.name())

@@ -82,7 +82,7 @@ impl CloudKind {
 /// Which machines of a cloud are asked for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Find {
-    /// Nobody's addresses: the metadata service alone, for zone and notices.
+    /// No peers: only the metadata service, for the zone and notices.
     Metadata,
     /// Those of this machine's own scaling group.
     Group,
@@ -130,7 +130,7 @@ impl Cidr {
     #[must_use]
     pub fn host(self, number: u64) -> Option<Ipv4Addr> {
         let IpAddr::V4(first) = self.first() else { return None };
-        // The first and the last address of a network are no machine's, except where there are no others.
+        // The first and the last address belong to no host, unless the network has no others.
         let number = number + u64::from(self.prefix() < 31);
         Some(Ipv4Addr::from(u32::from(first).checked_add(u32::try_from(number).ok()?)?))
     }

@@ -51,7 +51,7 @@ pub(super) fn inline_secret(key: &str) -> Option<&'static str> {
     INLINE_SECRETS.iter().find(|(name, _)| *name == key).map(|(_, hint)| *hint)
 }
 
-/// What the writer of an unknown key should have written.
+/// Suggests a replacement for an unknown key.
 pub(super) fn unknown_hint(key: &str) -> String {
     let name = key.strip_prefix("k3s.").unwrap_or(key);
     if super::k3s_flags::free().any(|flag| flag == name) {

@@ -1,7 +1,7 @@
-//! What k3s's own files say of the whole cluster, as it belongs into Muster's settings.
+//! Translates cluster-wide keys in k3s's own files into Muster's settings.
 //!
-//! A machine alone cannot decide such a key, and a cluster keeps most of them for life. So they are not taken over from a file that may
-//! lie on one machine only: nothing is founded before the settings, which all machines compare, say the same.
+//! One machine cannot decide such a key, and most are permanent. So Muster does not adopt them from a local
+//! file. It creates no cluster until the settings, which all machines compare, agree with that file.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -20,21 +20,21 @@ use crate::database::DatabaseKind;
 pub(crate) struct Unsettled {
     /// The key, as k3s calls it.
     pub(crate) key: String,
-    /// What belongs into the section `k3s` of the settings, in TOML; else why Muster cannot do the same.
+    /// The TOML line for the `k3s` section, or the reason why Muster has no equivalent.
     pub(crate) line: Result<String, &'static str>,
 }
 
-/// Whether a key of k3s's, plain, is one that all machines of a cluster share by a setting of Muster's.
+/// Whether a normalised k3s key corresponds to a cluster-wide setting of Muster.
 pub(crate) fn is_for_group(key: &str) -> bool {
     group_setting(key).is_some()
 }
 
-/// Whether a cluster keeps it for life: only what k3s packs with it can be changed later.
+/// Whether the key is permanent. Only the packaged components can be changed later.
 pub(crate) fn is_for_life(key: &str) -> bool {
     group_setting(key).is_some_and(|setting| setting != "k3s.disable")
 }
 
-/// The keys of a file of k3s's that the settings do not answer.
+/// The keys of a k3s file that the settings do not match.
 pub(crate) fn unsettled(keys: &BTreeMap<String, Value>, settings: &K3sSettings) -> Vec<Unsettled> {
     let mut found = Vec::new();
     for (key, value) in keys {
@@ -57,7 +57,7 @@ pub(crate) fn unsettled(keys: &BTreeMap<String, Value>, settings: &K3sSettings) 
             "k3s.disable" => disabled(&told, &settings.disable),
             // The keys beside the endpoint go into the same section.
             _ if plain_key(key) != "datastore-endpoint" => None,
-            // k3s's word for its own.
+            // This is k3s's name for its embedded datastore.
             _ if told == ["etcd"] && settings.datastore.is_none() => None,
             _ => match EndpointParts::of(&told.join(","), keys) {
                 Err(reason) => {
@@ -97,7 +97,7 @@ fn networks(told: &[String]) -> String {
     told.iter().map(plain).collect::<Vec<_>>().join(",")
 }
 
-/// What k3s takes without a word: the tenth address of each service network.
+/// k3s's default: the tenth address of each service network.
 fn usual_dns(services: &str) -> String {
     let tenth = |network: Cidr| match network.first() {
         IpAddr::V4(first) => IpAddr::from(Ipv4Addr::from(u32::from(first).saturating_add(10))),
@@ -111,7 +111,7 @@ fn differs(setting: &str, told: String, has: &str) -> Option<String> {
     (told != has).then(|| assign(setting.trim_start_matches("k3s."), &told))
 }
 
-/// What is disabled there and not here, with what is disabled here.
+/// The combined list of disabled components, if k3s's file disables more than the settings.
 fn disabled(told: &[String], has: &[String]) -> Option<String> {
     let more = told.iter().filter(|name| names::component(name).is_ok() && !has.contains(name));
     let all: Vec<&String> = has.iter().chain(more).collect();

@@ -1,21 +1,21 @@
-//! The flags of k3s that Muster knows, and whose each of them is. The names are those of k3s's own flags (`pkg/cli/cmds` of k3s), with
-//! the old ones that it still takes.
+//! The flags of k3s that Muster knows, and who may set each. The names are those of k3s's own flags
+//! (`pkg/cli/cmds` of k3s), with the old ones that it still takes.
 
-/// Whose a flag is.
+/// Who may set a flag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Whose {
-    /// Muster's, for this reason: what an operator uses instead, or why there is nothing.
+    /// Muster manages it. The text names the alternative, or says why there is none.
     Muster(&'static str),
-    /// The same, and it decides which cluster a node is in: a file of somebody else's must not have it either.
+    /// The same, and it decides which cluster a node is in, so no other file may set it either.
     Cluster(&'static str),
-    /// A property of the whole cluster, with a setting of Muster's: this one. What k3s's own files say of it must stand there, too, before a
-    /// cluster is founded.
+    /// A cluster-wide value with this Muster setting. Before a cluster is created, k3s's own files must agree
+    /// with it.
     Group(&'static str),
     /// The same, and it decides which cluster a node is in.
     GroupCluster(&'static str),
-    /// An operator's. Agents know it, too.
+    /// An operator may set it for servers and agents.
     Free,
-    /// An operator's, and servers alone know it.
+    /// An operator may set it for servers only.
     Servers,
     /// The same, and k3s compares it between servers at their first join, or documents a difference as an error
     /// (`server.CriticalControlArgs`). What is compared and has a setting of its own is compared there.
@@ -36,7 +36,6 @@ const TOKEN: &str = "use k3s.token-file";
 pub(super) const NETWORK: &str = "use k3s.cluster-cidr";
 pub(super) const SERVICES: &str = "use k3s.service-cidr";
 
-/// Every flag.
 pub(super) const FLAGS: [(&str, Whose); 122] = [
     ("advertise-address", Muster("it is the node's address: use node-ip or interface")),
     ("advertise-port", Muster(ADDRESS)),
@@ -179,7 +178,7 @@ pub(crate) fn plain_key(key: &str) -> &str {
     key.trim_end_matches(|c: char| c == '+' || c.is_whitespace())
 }
 
-/// Whose a flag is, by its plain name; none where Muster does not know it.
+/// Who may set a flag; `None` if Muster does not know it.
 pub(super) fn whose(key: &str) -> Option<Whose> {
     let family = || FAMILIES.iter().find(|(begin, _)| key.starts_with(begin)).map(|(_, whose)| *whose);
     FLAGS.iter().find(|(name, _)| *name == key).map(|(_, whose)| *whose).or_else(family)

@@ -39,7 +39,8 @@ const WHICH: &str = "k3s tells etcd which cluster it is in";
 const PLACE: &str = "k3s sees by what lies in its own place whether it is a member already";
 const SHOWN: &str = "it decides which data the API shows";
 
-/// Arguments that are not free. k3s lays `etcd-arg` over etcd's configuration at every start (`ToConfigFile` of its executor).
+/// Reserved arguments. k3s applies `etcd-arg` to etcd's configuration at every start (`ToConfigFile` of its
+/// executor).
 const ARGUMENTS: [Argument; 25] = [
     argument("etcd-arg", "force-new-cluster", true, ONE_EACH),
     argument("etcd-arg", "force-new-cluster-", true, ONE_EACH),
@@ -122,7 +123,7 @@ pub(crate) fn deciding_argument(key: &str, value: &Value) -> Option<&'static str
     arguments(key, value).find(|argument| argument.decides).map(|argument| argument.name)
 }
 
-/// The arguments in a value that are not free.
+/// The reserved arguments in a value.
 ///
 /// The names are read as their readers do: etcd's without regard to case, those of Kubernetes with `_` for `-`. Releases of k3s differ
 /// in whether a comma begins another argument: what follows one is judged, too.

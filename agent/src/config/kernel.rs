@@ -20,9 +20,9 @@ use crate::identity::GroupToken;
 pub(super) const COMMAND_LINE: &str = "/proc/cmdline";
 /// systemd writes it in a container, where the command line is that of the machine outside.
 pub(super) const CONTAINER: &str = "/run/systemd/container";
-/// The file that what `muster.config-url` leads to is kept in, for this boot.
+/// Holds the download from `muster.config-url` until the next boot.
 pub(super) const FETCHED_CONFIG: &str = "/run/muster/conf.d/40-kernel-url.toml";
-/// The file that what `muster.token-url` leads to is kept in, for this boot.
+/// Holds the download from `muster.token-url` until the next boot.
 pub(super) const FETCHED_TOKEN: &str = "/run/muster/kernel-token";
 
 const PREFIX: &str = "muster.";
@@ -42,7 +42,7 @@ impl BootUrl {
         &self.url
     }
 
-    /// Whether everybody on the way reads and can change what is fetched.
+    /// Whether the download is unencrypted.
     #[must_use]
     pub fn is_plain(&self) -> bool {
         self.url.starts_with("http://")
@@ -70,7 +70,7 @@ impl fmt::Display for BootUrl {
     }
 }
 
-/// Addresses that no route of the internet leads to.
+/// Whether an address is not routed on the internet.
 fn is_private(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(v4) => v4.is_private() || v4.is_loopback() || v4.is_link_local(),
@@ -92,7 +92,7 @@ pub(super) struct CommandLine {
 }
 
 impl CommandLine {
-    /// Reads it: words that begin with `muster.`; all others are somebody else's.
+    /// Reads the words that begin with `muster.`, and ignores all others.
     pub(super) fn parse(text: &str) -> Self {
         let mut line = Self::default();
         for word in words(text) {

@@ -473,7 +473,7 @@ fn nobody_else_makes_a_token() {
         ]
     );
     assert_eq!(row(&errors.shown, "token").origin, "none");
-    // Something else is wrong beside it: mended first.
+    // Something else is wrong beside it: fixed first.
     make(&Flags { servers: Some(1), node_ip: Some("x".into()), ..Flags::default() });
     make(&Flags { servers: Some(1), seeds: Some(vec!["host2".into()]), ..Flags::default() });
     assert!(!root.path("/var").exists());

@@ -58,15 +58,15 @@ impl Merged {
         matches!(self.text(Key::Role), Some("agent" | "balancer"))
     }
 
-    /// Lays a file over what is there: a key that it sets replaces the earlier value whole, lists and tables too, so that what
-    /// holds can be read off one place.
+    /// Applies a file. Each key replaces the earlier value completely, even a list or table, so every value
+    /// has one source.
     pub(super) fn lay_file(&mut self, path: &Path, fragment: Fragment) {
         for (key, (value, line)) in fragment {
             self.set(key, value, SetBy::File { path: path.to_owned(), line });
         }
     }
 
-    /// Sets one value, without the blanks around it that nobody sees, and a word in its own letter case.
+    /// Sets one value, trims it, and normalises the case of keywords.
     pub(super) fn set(&mut self, key: Key, value: Value, origin: SetBy) {
         let value = match value {
             Value::Text(text) => Value::Text(spelt(key, trimmed(text))),

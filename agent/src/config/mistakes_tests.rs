@@ -6,7 +6,7 @@ use std::path::Path;
 use super::{ConfigError, Env, Flags, load};
 use crate::edge::fs;
 
-/// Characters that cannot be seen, or are easily mended by an editor.
+/// Characters that cannot be seen, or are easily fixed by an editor.
 const SIGNS: [(&str, &str); 3] = [("{nbsp}", "\u{a0}"), ("{bom}", "\u{feff}"), ("{curly}", "\u{201d}")];
 const MAIN: &str = "/etc/muster/muster.toml";
 

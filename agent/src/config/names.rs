@@ -1,4 +1,4 @@
-//! Readers of single values: text in, checked value or one sentence about what is allowed out.
+//! Parsers of single values. Each returns the value, or one sentence about what is allowed.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use super::settings::{BinarySource, Seed};
 
 const API_PORT: u16 = 6443;
 
-/// A seed as people write it: with the port of the API, which they know from k3s, its machine is meant.
+/// Parses a seed. People often add the API's port, which is taken to mean that machine.
 pub(super) fn peer(text: &str, port: u16) -> Result<Seed, String> {
     if let Some((_, rest)) = text.split_once("://") {
         let host = rest.split('/').next().unwrap_or_default();
@@ -39,7 +39,7 @@ pub(super) fn peer(text: &str, port: u16) -> Result<Seed, String> {
     Ok(seed)
 }
 
-/// What is wrong with a seed that was meant as a range of addresses: it could be a name, and is none.
+/// Refuses a range of addresses, which would otherwise pass as a host name.
 pub(super) fn range(text: &str) -> Option<String> {
     let (first, last) = text.split_once('-')?;
     let first: Ipv4Addr = first.parse().ok()?;
@@ -366,7 +366,7 @@ pub(super) fn url(text: &str, schemes: &[&str]) -> Result<String, String> {
     }
     match seed(authority, 443) {
         Ok(_) => {
-            // An address of IPv6 is known by itself, and no client finds it without brackets.
+            // A bare IPv6 address parses, but clients need brackets.
             let bare = authority.parse::<Ipv6Addr>().is_ok();
             let authority = if bare { format!("[{authority}]") } else { authority.to_owned() };
             Ok(format!("{scheme}://{authority}{}", path.trim_end_matches('/')))
@@ -411,15 +411,14 @@ pub(super) fn component(text: &str) -> Result<String, String> {
     }
 }
 
-/// Longest name of one of k3s's flags, in characters: three times the longest of its own, and far from the 1,024 from which on YAML
-/// has no such key.
+/// The longest flag name: three times k3s's longest, and far below YAML's limit of 1,024 for a key.
 const LONGEST_FLAG: usize = 100;
 
 /// Why a key for k3s is refused that [`is_flag`] does not know.
 pub(crate) const NOT_A_FLAG: &str = "a key is the name of one of k3s's flags, of lower-case letters, digits and hyphens, at most 100, with a letter in front";
 
-/// Whether a key is spelt as k3s spells its flags. It is written into k3s's file as it is: a line break would begin another key, and
-/// what YAML takes for a number, a truth or nothing would be no text.
+/// Whether a key is spelt as k3s spells its flags. It is written into k3s's file as it is: a line break would
+/// begin another key, and what YAML takes for a number, a boolean or null would not be a string.
 pub(crate) fn is_flag(key: &str) -> bool {
     const NO_TEXT: [&str; 9] = ["true", "false", "null", "yes", "no", "on", "off", "y", "n"];
     key.starts_with(|c: char| c.is_ascii_lowercase())
@@ -432,7 +431,7 @@ fn is_of_flags(c: char) -> bool {
     c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-'
 }
 
-/// What is shown of a key that is no flag: its beginning, as far as it is spelt like one. Behind it may stand a value, and a secret.
+/// The printable prefix of an invalid key. The rest may be a secret value.
 pub(crate) fn flag_begin(key: &str) -> String {
     key.chars().take_while(|c| is_of_flags(*c)).take(32).chain("...".chars()).collect()
 }

@@ -1,4 +1,4 @@
-//! The values that must fit each other by their families: the node's addresses, the networks of pods and services, the DNS.
+//! Checks that the address families of the node, the pod and service networks and the DNS agree.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

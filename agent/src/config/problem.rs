@@ -19,11 +19,10 @@ pub enum ConfigError {
     #[error("cannot read the configuration {}", path.display())]
     Unreadable {
         path: PathBuf,
-        /// What the system said.
         #[source]
         source: std::io::Error,
     },
-    /// The text is not TOML: a slip of the writer, or a file that was caught half-written.
+    /// The text is not TOML: a typo, or a file that was caught half-written.
     #[error("{place}: {message}")]
     Syntax {
         /// File and line.
@@ -107,7 +106,6 @@ pub enum ConfigError {
     #[error("cannot read {what}")]
     TokenUnreadable {
         what: String,
-        /// What the system said.
         #[source]
         source: std::io::Error,
     },
@@ -145,15 +143,14 @@ pub enum ConfigError {
     #[error("cannot keep a new token as {}", path.display())]
     KeepToken {
         path: PathBuf,
-        /// What the system said.
         #[source]
         source: std::io::Error,
     },
 }
 
 impl ConfigError {
-    /// Whether only a machine that has run before accepts it. On every other one it would stop k3s, or others could change what
-    /// root obeys.
+    /// Whether only a machine that has run before accepts it. Elsewhere it would stop k3s, or let other users
+    /// control root.
     pub(super) fn needs_a_past(&self) -> bool {
         matches!(self, Self::Loose { .. } | Self::NoDirectory { .. } | Self::Unfit { .. })
     }
@@ -168,7 +165,8 @@ impl ConfigError {
         }
     }
 
-    /// What is said of it on a machine that has been running with it: there the way out of a new cluster would do harm.
+    /// The message for a machine that already runs with this setting. The advice for new clusters would do
+    /// harm there.
     #[must_use]
     pub fn note(&self) -> String {
         match self {
@@ -196,8 +194,8 @@ pub(super) fn escaped(text: &str) -> String {
     out
 }
 
-/// Why there are no settings: the first problem of each file, or every value that the check refused; and what could be read all
-/// the same.
+/// Why there are no settings: the first problem of each file, or every value that the check refused; and what
+/// could be read anyway.
 #[derive(Debug)]
 pub struct ConfigErrors {
     /// At least one, in the order of precedence of their sources.

@@ -57,7 +57,7 @@ pub(super) fn token_row(token: Option<(&GroupToken, String)>) -> ShownSetting {
 /// A text as it may be shown for this key.
 pub(super) fn masked_text(key: Key, text: &str) -> String {
     if key.names_secret_file() && !text.starts_with('/') {
-        // Whoever puts the secret itself where its file belongs must not read it in the log.
+        // A secret that was put in place of its path must not reach the log.
         return MASK.to_owned();
     }
     masked_url(text)
@@ -74,7 +74,7 @@ fn json(key: Key, value: &Value) -> Json {
     }
 }
 
-/// A key for k3s; of one that is refused, only what cannot be a value that was written into it.
+/// A k3s key for display. An invalid one is cut before anything that could be a value.
 pub(crate) fn key_of(name: &str) -> String {
     if is_flag(plain_key(name)) { name.to_owned() } else { flag_begin(name) }
 }

@@ -127,7 +127,7 @@ pub(super) struct SourceValues {
     pub(super) problems: Vec<ConfigError>,
     /// Probable mistakes that do not show in the values.
     pub(super) doubts: Vec<ConfigError>,
-    /// What is worth a word and nothing more.
+    /// Remarks that need no action.
     pub(super) notes: Vec<String>,
     /// Lists that a file sets, and the empty variables of their names.
     pub(super) emptied: Vec<(Key, String)>,
@@ -279,7 +279,7 @@ impl Places {
             return Ok(CommandLine::default());
         }
         match fs::read(&path) {
-            // Bytes that are no text are some other parameter's.
+            // Invalid UTF-8 belongs to some other parameter.
             Ok(bytes) => Ok(CommandLine::parse(&String::from_utf8_lossy(&bytes.unwrap_or_default()))),
             Err(error) => Err(ConfigError::Unreadable {
                 path: kernel::COMMAND_LINE.into(),
@@ -343,8 +343,8 @@ fn stem(name: &str) -> &str {
     name.split('.').next().unwrap_or_default()
 }
 
-/// The name that would be read, of one that looks as if it was meant to be: `10-a.conf`, `10-a.toml.txt`, `10-a.TOML`. A copy that an
-/// editor or a package manager left, or that was put out of use (`.bak`, `.off`), has another ending.
+/// The corrected name of a file that was probably meant to be read: `10-a.conf`, `10-a.toml.txt`,
+/// `10-a.TOML`. Backups and disabled files (`.bak`, `.off`) do not count.
 fn renamed(name: &str) -> Option<String> {
     const MEANT: [&str; 6] = [".toml.txt", ".toml", ".conf", ".cfg", ".ini", ".txt"];
     let lower = name.to_ascii_lowercase();
@@ -386,7 +386,7 @@ fn lay_environment(
             problems.push(unknown_variable(name, place));
             continue;
         };
-        // An empty variable is one that somebody did not fill in. It takes nothing away that a file sets.
+        // An empty variable was left unfilled. It does not override a file.
         if text.trim().is_empty() && (key.kind() != ValueKind::List || merged.origin(key) != SetBy::Default) {
             if key.kind() == ValueKind::List {
                 emptied.push((key, name.clone()));

@@ -1,4 +1,4 @@
-//! What is wrong with a line that is not TOML, in words of the person who wrote it. [pure]
+//! Explains a TOML syntax error in the writer's terms. [pure]
 //!
 //! The parser says what it expected; people want to know what to type. A value is shown only for a key that is known and names no secret.
 
@@ -8,7 +8,7 @@ use super::keys::{Key, Value, ValueKind};
 use super::names::is_flag;
 use super::show::masked_text;
 
-/// Characters that look like a blank and are none, and what they are called.
+/// Names a character that looks like a space but is not one.
 fn odd_blank(c: char) -> Option<&'static str> {
     match c {
         '\u{a0}' | '\u{202f}' | '\u{2007}' => Some("a non-breaking space"),
@@ -167,7 +167,7 @@ impl<'a> Line<'a> {
         }
     }
 
-    /// A key of k3s's, or one that is unknown: its value is not looked at but for words that everybody knows.
+    /// For a k3s key or an unknown one, only well-known words in the value are examined.
     fn free(&self, value: &str) -> Option<String> {
         if ["true", "false", "yes", "no", "on", "off"].contains(&value.to_ascii_lowercase().as_str()) {
             return Some("write true or false, in lower case and without quotes".to_owned());

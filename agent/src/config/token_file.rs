@@ -28,7 +28,7 @@ pub(super) enum TokenUnread {
     Failed(io::Error),
 }
 
-/// Reads a file of this machine that holds a secret. Whose it is was judged with the configuration.
+/// Reads a local secret. Its ownership was checked with the configuration.
 pub(crate) fn read_token(path: &Path) -> TokenText {
     match read(path, Trusted::of(Path::new("/"), None)) {
         Ok((text, _)) => TokenText::Text(text),
@@ -40,10 +40,10 @@ pub(crate) fn read_token(path: &Path) -> TokenText {
     }
 }
 
-/// Reads a file that holds a secret: a regular file that not every user can read or replace, judged on the file that is open. Beside the
-/// text stands who else can change it.
+/// Reads a secret from a regular file that is neither world-readable nor world-writable, checked on the open
+/// descriptor. Also returns who else can change it.
 pub(super) fn read(path: &Path, trusted: Trusted) -> Result<(Zeroizing<String>, Option<Loose>), TokenUnread> {
-    // Without O_NONBLOCK a pipe in the place of the file would hold the agent for ever.
+    // Without O_NONBLOCK a pipe in the place of the file would hold the agent forever.
     let opened = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path);
     let file = opened.map_err(|error| match error.kind() {
         io::ErrorKind::NotFound => TokenUnread::Absent,
@@ -57,7 +57,7 @@ pub(super) fn read(path: &Path, trusted: Trusted) -> Result<(Zeroizing<String>, 
     if let (Some(loose), true) = (loose, at.mode() & 0o006 != 0) {
         return Err(TokenUnread::Loose(loose));
     }
-    // Room for the longest token in UTF-16 with its line end, and one byte more: what is longer is told from what fits.
+    // Room for the longest token in UTF-16 with its newline, plus one byte to detect a longer file.
     let limit = 2 * (token::LONGEST + 16);
     let mut bytes = Zeroizing::new(Vec::with_capacity(limit));
     file.take(limit as u64).read_to_end(&mut bytes).map_err(TokenUnread::Failed)?;
@@ -82,7 +82,7 @@ pub enum Around {
 }
 
 impl Around {
-    /// What it is, and the way out.
+    /// Names the mistake and its fix.
     pub(super) fn words(self) -> &'static str {
         match self {
             Around::Example => "is the text of the example. Replace it by the output of: muster token new",
@@ -104,7 +104,8 @@ impl Around {
         }
     }
 
-    /// The same where it counts as a part of the token: taken away on one machine, it would cut that one off from the others.
+    /// The message if the text already counts as part of the token. Removing it on one machine would cut that
+    /// machine off.
     pub(super) fn kept(self) -> &'static str {
         match self {
             Around::Example => "is the text of the example",
@@ -166,7 +167,7 @@ pub(super) fn keep(path: &Path, token: &Secret) -> io::Result<()> {
     file.as_file().sync_all()?;
     match file.persist_noclobber(path) {
         Ok(_) => std::fs::File::open(directory)?.sync_all(),
-        // Another process of this machine was first: its token is the one.
+        // Another local process was faster, so use its token.
         Err(error) if error.error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
         Err(error) => Err(error.error),
     }

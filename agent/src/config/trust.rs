@@ -1,8 +1,8 @@
 //! Who can change what the agent obeys as root: a configuration names programs that it runs, and a token makes servers. [edge]
 //!
-//! A file counts if it belongs to root, or to the owner of the root directory that it is in: the builder of an image. Its group
-//! may write when it is root's. Whoever names a directory with `--config-dir` vouches for its owner, too. In a container with user ids of its own, files from outside belong to nobody whom it knows; nobody in
-//! there can change them.
+//! A file is trusted if it belongs to root or to the owner of its root directory, such as an image's builder.
+//! Only root's group may write to it. `--config-dir` also trusts that directory's owner. In a user namespace,
+//! files from outside have an unmapped owner, and nobody inside can change them.
 
 use std::fmt;
 use std::fs::Metadata;

@@ -1,9 +1,9 @@
-//! Settings that take one of a few words. People and their editors write such a word with capitals, and it means the same.
+//! Settings that take one of a few keywords. Letter case does not matter.
 
 use super::keys::Key;
 
-/// The words of a key in their own spelling; one that ends in a colon begins a value. What else the key takes may differ by letter case
-/// alone, and is left as it is.
+/// A key's keywords in canonical spelling; one that ends in a colon is a prefix. Other values may be
+/// case-sensitive and stay unchanged.
 fn words(key: Key) -> &'static [&'static str] {
     match key {
         Key::Role => &["auto", "server", "agent", "balancer"],
@@ -33,7 +33,7 @@ fn words(key: Key) -> &'static [&'static str] {
     }
 }
 
-/// A value with its word in that word's own spelling.
+/// The value with its keyword in canonical spelling.
 pub(super) fn spelt(key: Key, text: String) -> String {
     if key == Key::HostSkip {
         return crate::profile::row(&text.to_ascii_lowercase()).map_or(text, |row| row.name.to_owned());

@@ -5,10 +5,9 @@ use std::path::PathBuf;
 
 use crate::core::Secret;
 
-/// What speaks there.
+/// The kind of database server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum DatabaseKind {
-    /// PostgreSQL.
     Postgres,
     /// MySQL or MariaDB.
     Mysql,
@@ -37,26 +36,22 @@ pub enum DatabaseTrust {
 /// A database as k3s and Muster reach it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DatabaseAddress {
-    /// What speaks there.
     pub kind: DatabaseKind,
     /// A name or an address, an IPv6 address without brackets.
     pub host: String,
-    /// The port.
     pub port: u16,
     /// The database's name.
     pub database: String,
-    /// Who signs in.
     pub user: String,
-    /// With this.
     pub password: Secret,
     /// How its certificate is checked.
     pub trust: DatabaseTrust,
-    /// The certificate and the key with which this machine shows itself, if the database asks for one.
+    /// This machine's client certificate and key, if the database requires them.
     pub client: Option<(PathBuf, PathBuf)>,
 }
 
 impl fmt::Display for DatabaseAddress {
-    /// As people are told of it: without user and password.
+    /// Leaves out user and password.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "the database {} at {}", self.database, self.authority())
     }

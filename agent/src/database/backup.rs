@@ -1,4 +1,5 @@
-//! The mark in the database that its own tools have backed it up: whoever runs them leaves it, and Muster says when it is old.
+//! A row that records the database's last backup. The operator's backup job writes it, and Muster warns when
+//! it is old.
 
 use super::session::{Session, SqlError, SqlErrorKind, within};
 use super::{DatabaseAddress, DatabaseKind};
@@ -19,7 +20,7 @@ async fn note(session: &mut Session, kind: DatabaseKind, at_unix: i64) -> Result
     let table = "CREATE TABLE IF NOT EXISTS muster_backup
         (one INTEGER PRIMARY KEY CHECK (one = 1), at_unix BIGINT NOT NULL)";
     match session.change(table, &[]).await {
-        // PostgreSQL says so to whoever makes it in the same moment as another.
+        // PostgreSQL reports this when two clients create it concurrently.
         Err(trouble) if trouble.why != SqlErrorKind::Exists => return Err(trouble),
         _ => {}
     }
@@ -32,8 +33,7 @@ async fn note(session: &mut Session, kind: DatabaseKind, at_unix: i64) -> Result
     session.change(&row, &[]).await.map(drop)
 }
 
-/// When it was backed up last, as far as somebody noted it. That is for people alone: a table that cannot be read says nothing, and is no
-/// reason to take the database for silent.
+/// The time of the last recorded backup. It is only informational, so an unreadable table is not an error.
 pub(super) async fn noted(session: &mut Session) -> Option<i64> {
     session.ask("SELECT at_unix FROM muster_backup", &[]).await.ok()?.first()?.number(0)
 }

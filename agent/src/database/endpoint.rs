@@ -1,4 +1,4 @@
-//! What k3s is told of the database, and what it could not be told.
+//! Builds k3s's datastore settings, and refuses values that they cannot express.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -17,7 +17,8 @@ const SYSTEM: [&str; 6] = [
 ];
 
 impl DatabaseAddress {
-    /// The value of k3s's `datastore-endpoint`. It holds for a place without a [`problem`](Self::problem).
+    /// The value of k3s's `datastore-endpoint`. It is valid for an address without a
+    /// [`problem`](Self::problem).
     #[must_use]
     pub fn endpoint(&self) -> Secret {
         let DatabaseAddress { database, user, password, .. } = self;
@@ -42,8 +43,7 @@ impl DatabaseAddress {
         match &self.trust {
             DatabaseTrust::Plain => None,
             DatabaseTrust::Authorities(Some(file)) => Some(file.clone()),
-            // On a system without any, the first is named nevertheless: k3s then says that it is missing, and
-            // sends nothing plain.
+            // If none exists, name the first anyway. k3s then fails instead of connecting unencrypted.
             DatabaseTrust::Authorities(None) => Some(
                 SYSTEM
                     .map(Path::new)
@@ -55,7 +55,7 @@ impl DatabaseAddress {
         }
     }
 
-    /// Why k3s could not reach this database although it is there, with the way out.
+    /// Why k3s could not connect with these values, and how to fix them.
     #[must_use]
     pub fn problem(&self) -> Option<String> {
         let DatabaseAddress { kind, host, database, user, password, .. } = self;

@@ -1,4 +1,5 @@
-//! The one machine that may found in the database. A table with a single possible row decides it, however many ask at once.
+//! Picks the one machine that may create the cluster. A table with a single possible row decides, however
+//! many machines compete.
 
 use super::inspect::founder;
 use super::session::{Session, SqlError, SqlErrorKind, within};
@@ -8,7 +9,7 @@ use crate::core::Known;
 /// How often a statement is repeated that failed because somebody else was faster.
 const TRIES: u32 = 20;
 
-/// The statements whose words depend on the kind.
+/// The statements that differ between PostgreSQL and MySQL.
 struct Dialect {
     table: &'static str,
     insert: &'static str,
@@ -30,8 +31,8 @@ fn words(kind: DatabaseKind) -> Dialect {
     }
 }
 
-/// Claims the right to found in this database, and says who has it: this machine, or another that was faster. A missing
-/// database is made first, if the user may.
+/// Claims the right to create the cluster, and returns its holder: this machine or a faster one. Creates a
+/// missing database first, if the user may.
 pub async fn hold(place: &DatabaseAddress, me: &Founder) -> Known<Founder> {
     within(place, async {
         let mut session = open_or_make(place).await?;
@@ -42,7 +43,7 @@ pub async fn hold(place: &DatabaseAddress, me: &Founder) -> Known<Founder> {
     .await
 }
 
-/// Gives the right to found back, if this machine has it. True when it had.
+/// Releases the right to create the cluster. Returns whether this machine had it.
 pub async fn free(place: &DatabaseAddress, who: &Founder) -> Known<bool> {
     within(place, async {
         let mut session = match Session::open(place).await {
@@ -70,7 +71,7 @@ async fn claim(session: &mut Session, kind: DatabaseKind, me: &Founder) -> Resul
             },
             Err(trouble) if trouble.why == SqlErrorKind::NoTable => {
                 match session.change(words.table, &[]).await {
-                    // PostgreSQL says so to whoever makes it in the same moment as another.
+                    // PostgreSQL reports this when two clients create it concurrently.
                     Err(trouble) if trouble.why != SqlErrorKind::Exists => return Err(trouble),
                     _ => {}
                 }

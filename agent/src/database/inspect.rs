@@ -1,4 +1,4 @@
-//! One look at the database.
+//! Reads the state of the database.
 
 use super::backup::noted;
 use super::keys;
@@ -41,7 +41,7 @@ pub async fn inspect(place: &DatabaseAddress, token: &str) -> Known<DatabaseSeen
     .await
 }
 
-/// What a server without this database says.
+/// Inspects a server that lacks this database.
 async fn missing(place: &DatabaseAddress) -> Result<DatabaseSeen, SqlError> {
     let seen = |release, faults| DatabaseSeen {
         keys: Keys::None,
@@ -56,7 +56,7 @@ async fn missing(place: &DatabaseAddress) -> Result<DatabaseSeen, SqlError> {
     };
     let mut session = match Session::open_server(place).await {
         Ok(session) => session,
-        // It can be made only from beside it.
+        // Creating it needs a connection to the server outside this database.
         Err(trouble) if trouble.why == SqlErrorKind::Denied => {
             let fault = Fault::Missing(format!("create the database {}: {}", place.database, trouble.text));
             return Ok(seen(String::new(), vec![fault]));
@@ -113,7 +113,7 @@ async fn read(session: &mut Session, token: &str) -> Result<DatabaseSeen, SqlErr
     })
 }
 
-/// Who may found here.
+/// The machine that may create the cluster here.
 pub(super) async fn founder(session: &mut Session) -> Result<Option<Founder>, SqlError> {
     let rows = session.ask(FOUNDER, &[]).await?;
     Ok(rows.first().map(|row| Founder { node: row.text(0), name: row.text(1) }))

@@ -9,15 +9,14 @@ const PREFIX: &str = "/bootstrap/";
 /// The last row with keys of some name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct BootstrapRow {
-    /// Its name.
     pub name: String,
-    /// It was deleted.
     pub deleted: bool,
-    /// It holds keys; an empty one is the lock of a k3s that founds.
+    /// It holds keys; an empty one is the lock of a k3s that is creating the cluster.
     pub filled: bool,
 }
 
-/// What of a token k3s encrypts with: what follows the hash of the CA and the user. None for a token that k3s refuses.
+/// The part of a token that k3s encrypts with, after the CA hash and the user. `None` if k3s refuses the
+/// token.
 fn normalised(token: &str) -> Option<&str> {
     let secret = match token.strip_prefix("K10") {
         None => token,
@@ -35,7 +34,7 @@ fn row_of(text: &str) -> String {
 /// Whose keys these rows hold, for a k3s with this token. None when k3s refuses the token.
 pub(super) fn of(token: &str, rows: &[BootstrapRow]) -> Option<Keys> {
     let own = row_of(normalised(token)?);
-    // k3s encrypts keys from its early releases anew: those without a token, and those of the whole token.
+    // k3s encrypts keys from its early releases again: those without a token, and those of the whole token.
     let early = [row_of(""), row_of(token)];
     let mut there = rows.iter().filter(|row| !row.deleted && row.name.starts_with(PREFIX)).peekable();
     if there.peek().is_none() {

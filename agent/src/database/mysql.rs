@@ -17,8 +17,8 @@ pub(super) struct MysqlSession {
     place: DatabaseAddress,
 }
 
-/// Something of the driver's that is dropped on a thread of its own. Inside the runtime the driver would leave a task
-/// behind that waits for the server's last answer, for ever if that has stopped to answer.
+/// Drops a driver's value on its own thread. Inside the runtime, the driver would leave a task behind that
+/// waits forever for an unresponsive server.
 struct DropOnThread<T: Send + 'static>(Option<T>);
 
 impl<T: Send + 'static> Drop for DropOnThread<T> {
@@ -37,7 +37,7 @@ impl<T: Send + 'static> DropOnThread<T> {
 }
 
 impl MysqlSession {
-    /// Signs in to this database of the place's server, or to none.
+    /// Connects to the server, with or without a database.
     pub(super) async fn open(place: &DatabaseAddress, database: Option<&str>) -> Result<Self, SqlError> {
         let encryption = match tls::authorities(place)? {
             None => None,
@@ -100,13 +100,12 @@ impl MysqlSession {
         };
         match prepared.map_err(|error| trouble(&self.place, &error)) {
             Err(trouble) if trouble.why == SqlErrorKind::Denied => Ok(false),
-            // A table or database that is not there is no matter of rights.
+            // A missing table or database is not a permission error.
             Err(trouble) if trouble.why == SqlErrorKind::Other => Err(trouble),
             _ => Ok(true),
         }
     }
 
-    /// Says goodbye.
     pub(super) async fn close(mut self) {
         if let Some(connection) = self.connection.0.take() {
             // An error on the way out changes nothing.
@@ -133,7 +132,7 @@ impl MysqlSession {
         Ok(server)
     }
 
-    /// The same for a server without this database, from beside it.
+    /// The same for a server that lacks this database.
     pub(super) async fn without(&mut self) -> Result<ServerInfo, SqlError> {
         let database = self.place.database.clone();
         let rows = self.ask(SERVER, &[]).await?;
@@ -167,7 +166,7 @@ impl MysqlSession {
     }
 }
 
-/// The server and its limits. A limit of 0 for a user is none.
+/// The server and its limits. A limit of 0 for a user means unlimited.
 const SERVER: &str = "
     SELECT VERSION(), @@max_connections, @@max_user_connections, @@lower_case_table_names";
 
@@ -190,7 +189,7 @@ const WRITES: [&str; 3] = [
     "DELETE FROM kine WHERE id = 0",
 ];
 
-/// `10.11.19-MariaDB-0+deb12u1` as people say it.
+/// Shortens a version such as `10.11.19-MariaDB-0+deb12u1`.
 fn release(version: &str) -> String {
     let number = version.split('-').next().unwrap_or_default();
     format!("{} {number}", if version.contains("MariaDB") { "MariaDB" } else { "MySQL" })

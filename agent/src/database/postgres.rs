@@ -18,7 +18,7 @@ use crate::core::first_cause;
 /// How long a second connection may take.
 const SECOND: Duration = Duration::from_secs(1);
 
-/// One connection. It moves only while somebody waits for an answer, and so ends with whoever holds it.
+/// One connection. It is polled only while a query waits, so it ends with its owner.
 pub(super) struct PostgresSession {
     client: Client,
     connection: Connection<TcpStream, Encrypted>,
@@ -28,7 +28,7 @@ pub(super) struct PostgresSession {
 }
 
 impl PostgresSession {
-    /// Signs in to this database of the place's server.
+    /// Connects to the named database on this server.
     pub(super) async fn open(place: &DatabaseAddress, database: &str) -> Result<Self, SqlError> {
         let connector = Connector::new(place)?;
         let addresses = session::addresses(place).await?;
@@ -47,7 +47,7 @@ impl PostgresSession {
         Ok(Self { client, connection, place: place.clone(), port })
     }
 
-    /// The rows of one statement, which the server keeps nothing of: a pooler may hand it to any connection.
+    /// Runs a query that leaves no state on the server, so that a pooler may use any connection.
     pub(super) async fn ask(&mut self, statement: &str, values: &[&str]) -> Result<Vec<SqlRow>, SqlError> {
         let (statement, values) = (numbered(statement), typed(values));
         let rows =
@@ -64,7 +64,6 @@ impl PostgresSession {
         moved(&self.place, &mut self.connection, self.client.execute_typed(&statement, &values)).await
     }
 
-    /// Says goodbye.
     pub(super) async fn close(self) {
         drop(self.client);
         // It ends by itself now that nobody can ask any more; an error on the way out changes nothing.
@@ -72,7 +71,7 @@ impl PostgresSession {
     }
 }
 
-/// The answer to a statement, while the connection moves.
+/// Awaits an answer while polling the connection.
 async fn moved<T>(
     place: &DatabaseAddress,
     connection: &mut Connection<TcpStream, Encrypted>,
@@ -205,8 +204,8 @@ const WITHOUT: &str = "
 const PROCESS: &str =
     "SELECT pid || ' since ' || backend_start FROM pg_stat_activity WHERE pid = pg_backend_pid()";
 
-/// Whether kine's table sorts names by their bytes, as k3s needs it to find them, and by which rules it sorts. A language
-/// passes over the slash, or puts `a` before `B`.
+/// Whether kine's table sorts names bytewise, as k3s needs, and its collation. A language's collation ignores
+/// the slash, or puts `a` before `B`.
 const SORTED: &str = "
     SELECT sample.name < '/a0' AND sample.name > '/B', (
         SELECT CASE collname WHEN 'default' THEN datcollate::text ELSE collname::text END
@@ -246,7 +245,7 @@ impl PostgresSession {
         self.traps(server, port).await
     }
 
-    /// Adds what takes a look of its own.
+    /// Adds the faults that need their own queries.
     async fn traps(&mut self, mut server: ServerInfo, port: Option<i64>) -> Result<ServerInfo, SqlError> {
         if server.kine {
             let rows = self.ask(SORTED, &[]).await?;
@@ -260,8 +259,8 @@ impl PostgresSession {
         Ok(server)
     }
 
-    /// Whether a pooler hands each transaction to another process of the server, and there does not know what was prepared before: k3s prepares
-    /// each of its statements once for a connection. It is asked only where the server sees another client than this machine.
+    /// Whether a pooler loses prepared statements between transactions. k3s prepares each statement once per
+    /// connection. This is tested only if the server sees a client other than this machine.
     async fn forgets_statements(&mut self) -> bool {
         let look = async {
             let mut other = PostgresSession::open(&self.place, &self.place.database).await.ok()?;
@@ -298,7 +297,7 @@ impl PostgresSession {
         moved(&self.place, &mut self.connection, self.client.batch_execute(statement)).await
     }
 
-    /// The same for a server without this database, from beside it.
+    /// The same for a server that lacks this database.
     pub(super) async fn without(&mut self) -> Result<ServerInfo, SqlError> {
         let database = self.place.database.clone();
         let rows = self.ask(WITHOUT, &[&database]).await?;
@@ -312,7 +311,7 @@ impl PostgresSession {
     }
 }
 
-/// What is said of an answer without a row.
+/// The error for an answer without a row.
 fn silent() -> SqlError {
     "it says nothing of itself".to_owned().into()
 }

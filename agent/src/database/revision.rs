@@ -5,12 +5,12 @@ use super::session::{Session, SqlError, SqlErrorKind, within};
 use super::{DatabaseAddress, DatabaseKind};
 use crate::core::Known;
 
-/// How far it is raised above the highest that was seen: more than a cluster writes between two looks.
+/// How far it is raised above the highest that was seen: more than a cluster writes between two inspections.
 const RAISE: i64 = 1_000_000;
 
-/// Whether a database with this revision is another one than that which was last seen at `known`: it was put back to an earlier state, or
-/// another server has raised it since, `raised` being the last time. By how much it grew meanwhile tells nothing: this machine may have been
-/// off for months.
+/// Whether the database was restored since revision `known`: its revision is lower, or another server has
+/// raised it since (`raised`). Growth alone proves nothing, because this machine may have been off for
+/// months.
 #[must_use]
 pub fn is_restored(known: i64, now: i64, raised: i64) -> bool {
     now < known || known < raised
@@ -21,7 +21,7 @@ pub async fn raise(place: &DatabaseAddress, known: i64) -> Known<i64> {
     within(place, async {
         let mut session = Session::open(place).await?;
         let raised = match lift(&mut session, place.kind, known).await {
-            // k3s must start all the same.
+            // k3s must start anyway.
             Err(trouble) if trouble.why == SqlErrorKind::Denied => {
                 tracing::warn!(
                     cause = trouble.text,
@@ -65,8 +65,8 @@ async fn lift(session: &mut Session, kind: DatabaseKind, known: i64) -> Result<(
         );
         session.ask(&sequence, &[]).await?;
     }
-    // As kine fills a gap, which it shows to nobody. kine's own rows of this name count as deleted, and go when it compacts: this one stays, for
-    // servers that are off now.
+    // Write a row like those that kine fills gaps with, which clients never see. kine's own count as deleted
+    // and are compacted; this one stays for servers that are off now.
     let row = format!(
         "INSERT INTO kine (id, name, created, deleted, create_revision, prev_revision, lease)
          SELECT {to}, 'gap-{to}', 0, 0, 0, 0, 0 FROM (SELECT max(id) AS top FROM kine) AS rows_there WHERE top < {known}"
@@ -76,7 +76,7 @@ async fn lift(session: &mut Session, kind: DatabaseKind, known: i64) -> Result<(
         Err(trouble) if trouble.why != SqlErrorKind::Exists => return Err(trouble),
         _ => {}
     }
-    // Whoever watches from before is told to begin anew. k3s itself begins with the last row, which must not count as compacted.
+    // Make older watches restart. k3s starts at the last row, which must not count as compacted.
     let compacted = "UPDATE kine SET prev_revision = (SELECT one_before FROM (SELECT max(id) - 1 AS one_before FROM kine) AS newest)
                      WHERE name = 'compact_rev_key'";
     session.change(compacted, &[]).await.map(drop)

@@ -5,7 +5,7 @@
 pub enum Keys {
     /// None: no cluster was ever begun here.
     None,
-    /// A k3s has begun to found and has not saved them.
+    /// A k3s has begun to create the cluster and has not saved the keys yet.
     Begun,
     /// Those of this token: every k3s with it continues this cluster.
     Saved,
@@ -13,7 +13,8 @@ pub enum Keys {
     Foreign,
 }
 
-/// The machine that may found a cluster in this database: the only one whose k3s starts before the keys are saved.
+/// The machine that may create a cluster in this database: the only one whose k3s starts before the keys are
+/// saved.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Founder {
     /// Its identity.
@@ -27,7 +28,7 @@ pub struct Founder {
 pub enum Fault {
     /// The table sorts names by a language's rules, and k3s finds nothing in it.
     Collation(String),
-    /// A pooler hands each transaction to another connection, and does not know there what k3s has prepared.
+    /// A pooler switches connections between transactions and loses k3s's prepared statements.
     Pooled,
     /// The server numbers rows in steps of this size, and k3s waits for each number.
     Steps(u64),
@@ -46,14 +47,14 @@ pub enum Fault {
     Missing(String),
 }
 
-/// One look at the database.
+/// The result of one inspection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DatabaseSeen {
     /// The keys of its cluster.
     pub keys: Keys,
     /// The UID of the namespace `kube-system`: which cluster it is. An emptied database gets another one under the same CA.
     pub cluster: Option<String>,
-    /// Who may found here.
+    /// The machine that may create the cluster here.
     pub founder: Option<Founder>,
     /// When its own tools backed it up last, seconds since 1970, as far as somebody noted it.
     pub backed_up_unix: Option<i64>,

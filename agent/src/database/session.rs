@@ -12,19 +12,19 @@ const DEADLINE: Duration = Duration::from_secs(5);
 /// Fewer connections than this are too few: 50 for each of two servers.
 const CONNECTIONS: u64 = 100;
 
-/// How often a statement is tried that was in the way of another one.
+/// How often a statement is tried after conflicts.
 const TRIES: u32 = 10;
 
-/// Why a statement failed, as far as it matters what is done next.
+/// The kinds of failure that are handled differently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SqlErrorKind {
     /// There is no such database.
     NoDatabase,
     /// There is no such table.
     NoTable,
-    /// Somebody else has just made the same.
+    /// Another client has just created the same object.
     Exists,
-    /// Another statement was in its way, and the server has undone it.
+    /// The server rolled the statement back after a conflict.
     Again,
     /// The user may not do this.
     Denied,
@@ -32,12 +32,10 @@ pub(super) enum SqlErrorKind {
     Other,
 }
 
-/// A statement that failed, in words that never hold the password.
+/// A failed statement. Its text never contains the password.
 #[derive(Debug)]
 pub(super) struct SqlError {
-    /// Its kind.
     pub why: SqlErrorKind,
-    /// Its words.
     pub text: String,
 }
 
@@ -50,9 +48,8 @@ impl From<String> for SqlError {
 /// One value of a row.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Cell {
-    /// No value.
     Null,
-    /// A number, or 0 and 1 for a truth.
+    /// A number, or 0 and 1 for a boolean.
     Number(i64),
     /// A text or bytes.
     Bytes(Vec<u8>),
@@ -93,7 +90,6 @@ impl SqlRow {
 /// What a server is.
 #[derive(Debug)]
 pub(super) struct ServerInfo {
-    /// Its release.
     pub release: String,
     /// The database has kine's table.
     pub kine: bool,
@@ -123,19 +119,17 @@ pub(super) fn refused(place: &DatabaseAddress) -> String {
 
 /// One connection.
 pub(super) enum Session {
-    /// To PostgreSQL.
     Postgres(Box<postgres::PostgresSession>),
-    /// To MySQL or MariaDB.
     Mysql(mysql::MysqlSession),
 }
 
 impl Session {
-    /// Signs in to this place's database.
+    /// Connects to the configured database.
     pub(super) async fn open(place: &DatabaseAddress) -> Result<Self, SqlError> {
         Self::to(place, Some(&place.database)).await
     }
 
-    /// Signs in to the server where this place's database is missing.
+    /// Connects to the server when the configured database is missing.
     pub(super) async fn open_server(place: &DatabaseAddress) -> Result<Self, SqlError> {
         Self::to(place, None).await
     }
@@ -185,7 +179,7 @@ impl Session {
         }
     }
 
-    /// The same for a server without this database, from beside it.
+    /// The same for a server that lacks this database.
     pub(super) async fn without(&mut self) -> Result<ServerInfo, SqlError> {
         match self {
             Session::Postgres(session) => session.without().await,
@@ -193,7 +187,6 @@ impl Session {
         }
     }
 
-    /// Says goodbye.
     pub(super) async fn close(self) {
         match self {
             Session::Postgres(session) => session.close().await,

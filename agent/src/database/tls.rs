@@ -44,11 +44,10 @@ pub(super) fn authorities(place: &DatabaseAddress) -> Result<Option<Vec<Certific
     Ok(Some(usable))
 }
 
-/// What tokio-postgres encrypts its stream with; nothing for a place that is not to be encrypted.
+/// The TLS connector for tokio-postgres; empty for an unencrypted connection.
 pub(super) struct Connector(Option<(TlsConnector, ServerName<'static>)>);
 
 impl Connector {
-    /// For this place.
     pub(super) fn new(place: &DatabaseAddress) -> Result<Self, String> {
         let Some(authorities) = authorities(place)? else { return Ok(Self(None)) };
         let mut roots = RootCertStore::empty();
@@ -74,7 +73,6 @@ impl Connector {
         Ok(Self(Some((TlsConnector::from(Arc::new(config)), name))))
     }
 
-    /// Whether it encrypts.
     pub(super) fn encrypts(&self) -> bool {
         self.0.is_some()
     }

@@ -16,14 +16,14 @@ use crate::k3s::{K3sRole, Paths, lease};
 
 /// Name of the Lease in `kube-system`.
 const LEASE: &str = "muster-drill";
-/// Pause between two looks.
+/// The pause between two rounds.
 const PAUSE: Duration = Duration::from_millis(200);
 /// A holder that has not renewed its Lease for so long is gone: longer than an election of etcd takes.
 const STALE: Duration = Duration::from_secs(10);
 /// How often every address is tried before a drill begins.
 const TRIES: usize = 3;
 
-/// What one kind of request came to.
+/// The results of one kind of request.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Answers {
     /// Requests.
@@ -59,9 +59,7 @@ impl Answers {
 pub struct ClientReport {
     /// The addresses that it used, one after the other when one fails.
     pub through: Vec<String>,
-    /// Its reads.
     pub reads: Answers,
-    /// Its writes.
     pub writes: Answers,
 }
 
@@ -83,7 +81,6 @@ impl ClientReport {
     }
 }
 
-/// The client.
 pub struct DrillClient {
     paths: Paths,
     /// Addresses of the API, as URLs.
@@ -161,7 +158,7 @@ impl DrillClient {
         }
     }
 
-    /// Joins the machines that wait for a drill which so many are needed for, or is the first of them.
+    /// Joins the machines that wait for a drill of this size, or starts waiting as the first.
     ///
     /// # Errors
     /// Another drill runs, or the API does not answer.
@@ -211,7 +208,7 @@ impl DrillClient {
         }
     }
 
-    /// Reads and writes until it is dropped. Each look makes a connection of its own, as `kubectl` does.
+    /// Reads and writes until it is dropped. Each round makes a connection of its own, as `kubectl` does.
     pub async fn use_api(&mut self, seen: &mut ClientReport) -> Infallible {
         seen.through.clone_from(&self.endpoints);
         loop {
@@ -236,7 +233,7 @@ impl DrillClient {
         let Some(over) = self.last.as_ref().filter(|last| last.holder == self.holder) else { return answers };
         let sent = clock::since_boot();
         let written = api.write_lease(LEASE, Some(over), &self.holder, &clock::wall_text(), STALE).await;
-        // An earlier write without an answer was taken after all: the next look reads what it wrote.
+        // An earlier, unanswered write succeeded after all. The next round reads it.
         if !matches!(written, Err(KubeError::Status { status: 409, .. })) {
             seen.writes.take(sent, clock::since_boot(), written.is_ok());
         }

@@ -32,7 +32,6 @@ pub struct DrillRecord {
     pub node: String,
     /// When it began, seconds since 1970.
     pub began_unix: i64,
-    /// How it went.
     pub outcome: DrillOutcome,
     /// What happened, one sentence each.
     #[serde(default)]

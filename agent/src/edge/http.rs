@@ -55,7 +55,7 @@ pub struct HttpRequest<'a> {
     pub url: &'a str,
     pub trust: &'a Trust,
     pub credentials: Credentials<'a>,
-    /// Bound on the whole exchange.
+    /// The timeout of the whole exchange.
     pub deadline: Duration,
     /// The longest body that is accepted, in bytes.
     pub most_bytes: usize,

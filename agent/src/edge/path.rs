@@ -221,7 +221,8 @@ impl PathProbe for Socket {
 mod tests {
     use super::*;
 
-    /// A network: what the own interface sends, what a router that speaks lets through, what gets through at all.
+    /// A network: what the local interface sends, what a router that speaks lets through, what gets through
+    /// at all.
     struct Network {
         own: u32,
         told: u32,

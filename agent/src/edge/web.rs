@@ -19,7 +19,7 @@ pub struct WebRequest<'a> {
     /// Header lines that may not.
     pub secrets: &'a [(&'a str, &'a Secret)],
     pub body: Option<Vec<u8>>,
-    /// Bound on the whole exchange.
+    /// The timeout of the whole exchange.
     pub deadline: Duration,
     /// The longest body that is accepted, in bytes.
     pub most_bytes: usize,
@@ -39,8 +39,8 @@ impl WebResponse {
         self.headers.get(name)?.to_str().ok()
     }
 
-    /// For how long the server asks for no more requests: `Retry-After`, in seconds or as a date, which
-    /// counts from the server's own.
+    /// How long the server asks for no more requests: `Retry-After`, in seconds or as a date, which counts
+    /// from the server's own.
     #[must_use]
     pub fn retry_after(&self) -> Option<Duration> {
         let said = self.header("retry-after")?.trim();

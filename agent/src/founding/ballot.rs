@@ -20,8 +20,8 @@ pub struct Ballot {
     pub node: NodeId,
 }
 
-/// The fact that a cluster exists: chosen once per era, kept by every node for ever. No field is ever added: agents of the first release refuse a
-/// claim whose certificate or annulment has one more.
+/// The fact that a cluster exists: chosen once per era, kept by every node forever. No field is ever added:
+/// agents of the first release refuse a claim whose certificate or annulment has one more.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Certificate {
     /// The cluster's own name, drawn by the proposer.
@@ -36,7 +36,7 @@ pub struct Certificate {
     pub founder_name: String,
     /// Where the others find it.
     pub founder_address: IpAddr,
-    /// The servers of the first hour, founder first, in the order in which they join.
+    /// The initial servers, founder first, in the order in which they join.
     pub first_servers: Vec<NodeId>,
     /// The parameters that every voter shared.
     pub parameters_hash: ParametersHash,
@@ -64,7 +64,6 @@ pub struct Register {
 /// published; the certificate of a ballot is written once and never changed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Proposal {
-    /// The ballot.
     pub ballot: Ballot,
     /// The certificate proposed under it, once a quorum has promised.
     pub certificate: Option<Arc<Certificate>>,
@@ -109,7 +108,6 @@ impl Parameters {
 pub struct HashedParameters {
     /// By configuration key.
     pub values: Parameters,
-    /// Their hash.
     pub hash: ParametersHash,
 }
 
@@ -119,15 +117,15 @@ impl From<Parameters> for HashedParameters {
     }
 }
 
-/// An operator's word, or authoritative evidence, that the certificate of an era will never serve: it opens the next era.
+/// An operator's declaration, or authoritative evidence, that the certificate of an era will never serve: it
+/// opens the next era.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Annulment {
     /// The era that ends.
     pub era: u64,
-    /// The cluster that is annulled, if a certificate was known where the word was given.
+    /// The annulled cluster, if the annulling node knew a certificate.
     pub cluster_id: Option<ClusterId>,
-    /// The node on which it was given.
+    /// The node that annulled it.
     pub by: NodeId,
-    /// The reason given.
     pub reason: String,
 }

@@ -1,9 +1,9 @@
-//! The door to founding, which closes by itself some days after the token was made. [pure]
+//! The permission to create a cluster, which expires a few days after the token was made. [pure]
 //!
-//! Machines that know no cluster cannot tell a group that has none from one whose machines are away: an autoscaling group that replaces
-//! them would found a second cluster. A token is a few days old when its cluster is founded, so nobody begins to found with an older
-//! one, unless an operator says so. Whoever took part while the door was open may end what was begun: that adds no voter, and the
-//! bound on voters is what keeps a second certificate from being chosen.
+//! New machines cannot tell a group without a cluster from one whose machines are away, so an autoscaling
+//! group could create a second cluster. A cluster is normally created within days of its token. An older
+//! token therefore needs an operator's request. Machines that took part in time may finish: that adds no
+//! voter, and the bound on voters is what prevents a second certificate.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use time::Date;
 use crate::core::{Known, Rule, Why};
 use crate::identity::Birth;
 
-/// The days on which a token founds, in UTC.
+/// The days on which a token can create a cluster, in UTC.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FoundingDays {
     /// The day on which the token was made, if it says so: a clock that shows an earlier one is wrong.
@@ -22,11 +22,10 @@ pub struct FoundingDays {
 }
 
 impl FoundingDays {
-    /// That of a token which followed another one: there is a cluster, or there was one.
+    /// For a token that replaced another one, whose cluster exists or existed.
     pub const NEVER: Self = Self { from: None, until: Date::MIN };
 
-    /// From the token's own date, and from the configuration, which counts where both are given. None without either: such a token
-    /// founds at any time.
+    /// The configured date overrides the token's. `None` without either: such a token never expires.
     #[must_use]
     pub fn of(birth: Option<Birth>, configured: Option<Date>) -> Option<Self> {
         let until = configured.or_else(|| birth.map(Birth::until))?;
@@ -34,62 +33,62 @@ impl FoundingDays {
     }
 }
 
-/// An operator's word that this group may found, as it was given on this machine.
+/// An operator's request on this machine to allow creating a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct OpenRequest {
-    /// The era that may be founded.
+    /// The era that it allows.
     pub era: u64,
-    /// When it lapses, in milliseconds since boot. The file does not outlive a boot either: no wall clock is needed.
+    /// When it expires, in milliseconds since boot. The file does not outlive a boot either: no wall clock is
+    /// needed.
     pub until_ms: u64,
     /// The operator's reason.
     pub reason: String,
     /// The backup that the cluster begins with; none for an empty one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restores: Option<String>,
-    /// A machine that brought the same cluster back before, and is gone for good by the operator's word.
+    /// A machine that restored the same cluster before, and that the operator declared destroyed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaces: Option<String>,
 }
 
-/// A cluster with this group's name and token that has backups in the store.
+/// The newest backup in the store of a cluster with this group's name and token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewestBackup {
-    /// The newest of them.
+    /// The backup's id.
     pub id: String,
     /// The era of its cluster.
     pub era: u64,
-    /// For how long no server of it has said in the store that it serves. Absent where the configuration restores nothing by itself;
-    /// unknown where no server keeps that mark: the cluster may run.
+    /// The age of the cluster's heartbeat in the store. Absent without automatic restore. Unknown if no
+    /// server writes one, in which case the cluster may still run.
     pub silent_for: Known<Duration>,
 }
 
-/// What a node tells the others of its door.
+/// The part of a claim about the permission to create a cluster.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
 )]
 pub struct PermissionClaim {
-    /// It does not take part in a founding, because its door is closed.
+    /// The node lacks permission and takes no part in a founding.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub closed: bool,
-    /// An operator's word was given on it: whoever hears it may take part.
+    /// An operator gave permission on this node. It extends to every node that hears this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub opened: bool,
 }
 
 impl PermissionClaim {
-    /// Whether there is nothing to say.
     #[must_use]
     pub fn is_nothing(&self) -> bool {
         *self == Self::default()
     }
 }
 
-/// What was seen of the door.
+/// The facts that decide the permission.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PermissionSeen {
     /// Today's date by this machine's clock; unknown where the clock cannot be right.
     pub today: Known<Date>,
-    /// An operator's word that was given here and still holds.
+    /// An operator's local request, if it has not expired.
     pub opened: Option<OpenRequest>,
     /// What the store has; absent where there is none, or nothing in it.
     pub backups: Known<NewestBackup>,
@@ -102,19 +101,13 @@ impl Default for PermissionSeen {
     }
 }
 
-/// Whether a node that has not taken part yet may begin to.
+/// Whether a node that has not taken part in a founding yet may start.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Permission {
-    /// It may.
     #[default]
     Open,
     /// The token's last day is over.
-    Closed {
-        /// That day.
-        until: Date,
-        /// Today.
-        today: Date,
-    },
+    Closed { until: Date, today: Date },
     /// The store has backups: there was a cluster, and an empty one must not take its place.
     Backups {
         /// The newest.
@@ -122,20 +115,14 @@ pub enum Permission {
         /// As in [`NewestBackup`].
         silent_for: Known<Duration>,
     },
-    /// It cannot be told whether the store has backups.
-    BackupsUnknown {
-        /// Why not.
-        cause: String,
-    },
-    /// Nobody can tell what day it is. That never opens the door.
-    Unknown {
-        /// Why not.
-        cause: String,
-    },
+    /// It is unknown whether the store has backups.
+    BackupsUnknown { cause: String },
+    /// The date is unknown, which never gives permission.
+    Unknown { cause: String },
 }
 
 impl Permission {
-    /// The door as a node sees it; `opened` says that an operator's word holds.
+    /// `opened` says whether an operator's request is in force.
     #[must_use]
     pub fn of(
         window: Option<FoundingDays>,
@@ -167,7 +154,7 @@ impl Permission {
         }
     }
 
-    /// Why nobody begins to found here; nothing while the door is open.
+    /// Why this node may not start a founding; `None` if it may.
     #[must_use]
     pub fn why(&self) -> Option<Why> {
         match self {
@@ -249,7 +236,7 @@ mod tests {
             (told, Known::Yes(day("2026-12-01")), false, None),
             (told, Known::Yes(day("2026-12-21")), false, Some("founding-closed")),
             (told, unset.clone(), false, Some("founding-date-unknown")),
-            // An operator's word needs no clock.
+            // An operator's request needs no clock.
             (dated, Known::Yes(day("2027-12-21")), true, None),
             (dated, unset.clone(), true, None),
             // A token without a date founds as it always did.
@@ -265,7 +252,7 @@ mod tests {
             |today: &str, opened, backups| Permission::of(longer, &Known::Yes(day(today)), opened, &backups);
         assert_eq!(of("2027-06-30", false, Known::Absent), Permission::Open);
         assert!(of("2026-12-16", false, Known::Absent).why().is_some());
-        // Where there are backups, or may be, no empty cluster is founded without a word.
+        // Where there are backups, or may be, no empty cluster is created without a word.
         let found = Known::Yes(NewestBackup { id: "one".to_owned(), era: 1, silent_for: Known::Absent });
         for (backups, rule) in
             [(found, "backups-found"), (Known::unknown("the store", "503"), "backups-unknown")]

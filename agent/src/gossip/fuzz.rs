@@ -227,7 +227,8 @@ pub(crate) fn claims(data: &[u8]) {
             let again = serde_json::from_str::<Parameters>(&again).expect("what was written can be read");
             assert_eq!((again.hash(), &again), (read.hash(), &read));
         }
-        // What was sent unsigned may hold a signature all the same, of an earlier run: `check_opening` has looked at it.
+        // What was sent unsigned may hold a signature anyway, of an earlier run: `check_opening` has looked
+        // at it.
         if !is_signed {
             continue;
         }

@@ -15,7 +15,7 @@ pub struct GossipKeys {
     pub seal: [u8; 32],
     /// More keys whose datagrams are opened, for the time of a rotation.
     pub open: Vec<[u8; 32]>,
-    /// Keys of tokens that this cluster uses no more: who speaks under one is told so, and nothing else.
+    /// Keys of retired tokens. A sender that uses one gets only a refusal.
     pub retired: Vec<[u8; 32]>,
 }
 
@@ -69,7 +69,7 @@ impl KeyType for IdLength {
     }
 }
 
-/// The keys in use, of which the first seals and all open, and those that are in use no more.
+/// The active keys, of which the first seals and all open, and the retired ones.
 pub(super) struct Ring {
     used: Vec<RingKey>,
     retired: Vec<RingKey>,

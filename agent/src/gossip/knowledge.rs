@@ -24,7 +24,8 @@ const VERSION: u8 = 1;
 pub(super) const MAX_VALUE: usize = 16 * 1024;
 /// Nodes remembered.
 const MAX_PEERS: usize = 5_000;
-/// Silent nodes remembered: as many as a group may have members, so that nobody is forgotten whom the gossip still speaks of.
+/// Silent nodes to remember. This is the largest group size, so no node is forgotten while gossip still
+/// mentions it.
 const MAX_SILENT: usize = MOST_MEMBERS as usize;
 /// Parameters of one node that wait for the claim with their hash.
 const MAX_CANDIDATES: usize = 3;
@@ -66,7 +67,7 @@ struct KnownPeer {
     candidates: VecDeque<Parameters>,
     live: bool,
     address: Option<SocketAddr>,
-    /// Which one it was to fall silent; the first are forgotten first.
+    /// The order in which it fell silent. The earliest are forgotten first.
     silent: u64,
 }
 
@@ -124,7 +125,7 @@ impl Knowledge {
         }
     }
 
-    /// Takes a value that a member passed on. Says whether it is news.
+    /// Accepts a value that a member forwarded, and returns whether it is new.
     pub(super) fn take(&mut self, key: &str, value: &str) -> bool {
         if value.len() > MAX_VALUE {
             return false;
@@ -133,7 +134,7 @@ impl Knowledge {
         self.offer_signed(owner, key, text, value) == OfferResult::New
     }
 
-    /// Takes over a member's list: who stands in it is live. Says whether anything changed.
+    /// Adopts a member's list of live machines, and returns whether anything changed.
     pub(super) fn list(&mut self, listed: &[Listed]) -> bool {
         let mut changed = false;
         for entry in self.entries.values_mut() {
@@ -151,7 +152,6 @@ impl Knowledge {
         changed | self.forget()
     }
 
-    /// The live ones.
     pub(super) fn members(&self) -> Vec<SignedMember> {
         let live = self.entries.values().filter(|entry| entry.live);
         let member = |entry: &KnownPeer| {
@@ -161,19 +161,19 @@ impl Knowledge {
         live.filter_map(member).collect()
     }
 
-    /// Whether all live ones know how a group rests; those of version 0.1.0 do not.
+    /// Whether all live peers support idle mode. Version 0.1.0 does not.
     pub(super) fn all_can_rest(&self) -> bool {
         let mut live = self.entries.values().filter(|entry| entry.live);
         live.all(|entry| entry.claim.as_ref().is_some_and(|claim| claim.answers))
     }
 
-    /// The same of one.
+    /// Whether this peer supports idle mode.
     pub(super) fn can_rest(&self, node: &str) -> bool {
         let entry = node.parse::<NodeId>().ok().and_then(|id| self.entries.get(&id));
         entry.and_then(|entry| entry.claim.as_ref()).is_some_and(|claim| claim.answers)
     }
 
-    /// Names of the live ones' claims.
+    /// The digests of the live peers' claims.
     pub(super) fn names(&self) -> Vec<u64> {
         self.entries.values().filter(|entry| entry.live).map(|entry| name_of(&entry.value)).collect()
     }
@@ -212,7 +212,7 @@ impl Knowledge {
             self.echo = Some(echo);
             verdict = OfferResult::New;
         }
-        // What is older than everything remembered may have been said by this process, too.
+        // A claim older than all remembered ones may also have come from this process.
         let is_remembered = self.said.first_key_value().is_some_and(|((generation, counter), _)| {
             *generation == claim.generation && *counter <= claim.counter
         });
@@ -245,7 +245,7 @@ impl Knowledge {
         gone.is_some_and(|id| self.entries.remove(&id).is_some())
     }
 
-    /// Takes over who is live, and from where each node was heard last. Says whether anything changed.
+    /// Updates which nodes are live and their last addresses. Returns whether anything changed.
     pub(super) fn set_live(
         &mut self,
         live: &HashSet<NodeId>,
@@ -267,8 +267,8 @@ impl Knowledge {
         changed | self.forget()
     }
 
-    /// Forgets those that have been silent for longest, when there are too many. A server that voted is kept until another machine has
-    /// its name: without a quorum it is the servers of last that count.
+    /// Forgets those that have been silent for longest, when there are too many. A server that voted is kept
+    /// until another machine has its name: without a quorum the last known voters are needed.
     fn forget(&mut self) -> bool {
         let silent = self.entries.values().filter(|entry| !entry.live).count();
         let Some(surplus) = silent.checked_sub(MAX_SILENT).filter(|surplus| *surplus > 0) else {
@@ -290,7 +290,8 @@ impl Knowledge {
         !going.is_empty()
     }
 
-    /// Addresses of the remembered nodes, with the place at which each fell silent: the latest has the highest.
+    /// The remembered nodes' addresses, with the order in which they fell silent. The latest has the highest
+    /// number.
     pub(super) fn addresses(&self) -> Vec<(u64, SocketAddr)> {
         self.entries.values().filter_map(|entry| Some((entry.silent, entry.address?))).collect()
     }

@@ -31,7 +31,7 @@ pub trait Wire: Send + Sync + 'static {
     async fn recv_from(&self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)>;
 }
 
-/// Gives wires.
+/// Binds [`Wire`]s.
 #[async_trait]
 pub trait Network: Send + Sync + 'static {
     /// Binds an address; port 0 takes a free port.
@@ -45,10 +45,9 @@ pub trait Network: Send + Sync + 'static {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct UdpNetwork;
 
-/// The host's own UDP, in a multicast group of one interface beside: probes that are sent to the group reach it.
+/// The host's UDP, which also joins a multicast group on one interface to receive probes.
 #[derive(Debug, Clone, Copy)]
 pub struct GroupNetwork {
-    /// The group.
     pub group: Ipv6Addr,
     /// Index of the interface.
     pub interface: u32,
@@ -70,7 +69,7 @@ impl Network for GroupNetwork {
 /// counts against the socket: with the usual 208 KiB a sweep stands still after some 280 addresses, and all of gossip with it.
 const WAITING: usize = 4 << 20;
 
-/// The socket with room to wait. Without the right to that much it takes what the system allows.
+/// Enlarges the socket's buffer, as far as the system allows.
 fn roomy(socket: tokio::net::UdpSocket) -> tokio::net::UdpSocket {
     use nix::sys::socket::{setsockopt, sockopt};
     if setsockopt(&socket, sockopt::SndBufForce, &WAITING).is_err() {

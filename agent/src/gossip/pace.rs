@@ -1,4 +1,4 @@
-//! When to gossip beside the interval, and with whom. Time and chance are arguments.
+//! When to gossip between regular rounds, and with whom. Time and randomness are arguments.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -13,7 +13,7 @@ const BURST: f64 = 40.0;
 const EARNED: f64 = 4.0;
 /// Shortest time between two rounds: news that arrives together is told together.
 const APART: Duration = Duration::from_millis(10);
-/// Suspects asked at a time: a question and its answer are a small datagram each.
+/// Suspects pinged at a time. A ping and its answer are one small datagram each.
 pub(super) const QUESTIONS: usize = 16;
 
 /// Decides when an extra round is due. News makes one due; a bucket of tokens bounds them.
@@ -59,10 +59,10 @@ impl Rounds {
     }
 }
 
-/// How far the wall clock may go from the time since boot between two looks, in milliseconds: a clock that is corrected bit by bit stays far
-/// below, and one that is set is no harm.
+/// How far the wall clock may jump between two checks, in milliseconds. Slewing stays far below this, and a
+/// false alarm does no harm.
 const LEAP: i64 = 1_000;
-/// How long a session lasts at most: a clock that nobody corrects after a restore tells nothing.
+/// The longest session. After a restore, a clock that nothing corrects shows no jump.
 const SESSION: Duration = Duration::from_secs(4 * 3_600);
 
 /// When this node begins another session. A virtual machine that was restored with its memory has keys and counters that were used already.
@@ -95,8 +95,8 @@ fn apart(boot: Duration, wall: i64) -> i64 {
 /// How many of those that fell silent last are greeted more often than the others.
 const LATEST: usize = 8;
 
-/// Whom to choose from for a greeting, of silent members with the place at which each fell silent: every other time those of last, for the
-/// other half of a broken network is among them; else all.
+/// The silent members from which to pick one to greet. Every other time these are the most recent ones, which
+/// include the other side of a partition; otherwise all.
 pub(super) fn worth_greeting(mut silent: Vec<(u64, SocketAddr)>, turn: u64) -> Vec<SocketAddr> {
     if turn.is_multiple_of(2) {
         silent.sort_by_key(|(place, _)| std::cmp::Reverse(*place));

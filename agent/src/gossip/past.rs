@@ -20,11 +20,12 @@ fn key(prk: &Prk, cluster: &str) -> Option<LessSafeKey> {
     Some(LessSafeKey::new(UnboundKey::from(okm)))
 }
 
-/// Seals an old key with the one that seals now. The same input gives the same text, so that a claim does not change with each look.
+/// Seals an old key with the one that seals now. The same input gives the same text, so that a claim does not
+/// change on every tick.
 #[must_use]
 pub fn seal(keys: &GossipKeys, cluster: &str, old: &Raw) -> Option<String> {
     let prk = Salt::new(HKDF_SHA256, SALT).extract(&keys.seal);
-    // Of the old key alone: another one has another nonce.
+    // The nonce depends only on the old key, so each key has its own.
     let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &keys.seal), &[SALT, old].concat());
     let nonce: [u8; NONCE_LEN] = tag.as_ref().get(..NONCE_LEN)?.try_into().ok()?;
     let mut sealed = old.to_vec();

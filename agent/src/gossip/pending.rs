@@ -7,7 +7,7 @@ use std::time::Duration;
 
 /// How long an answer is waited for.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// Times that one message is said again.
+/// How often one message is resent.
 const REPEATS: u8 = 3;
 /// Addresses remembered.
 const MAX_ADDRESSES: usize = 1_024;
@@ -43,7 +43,7 @@ impl Pending {
         self.insert(now, to, last);
     }
 
-    /// The message to say again because a challenge names a counter; none when nothing like it was sent there lately.
+    /// The message to resend for a challenged counter; `None` if no such message went there recently.
     pub(super) fn take(&mut self, now: Duration, from: SocketAddr, counter: u64) -> Option<Repeat> {
         let last = self.by_address.get(&from)?;
         if !is_waiting(last, now) || !last.counters.contains(&counter) || last.repeats >= REPEATS {

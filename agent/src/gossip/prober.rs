@@ -16,11 +16,11 @@ use super::seal::Sealer;
 use super::task::StartError;
 use crate::edge::clock;
 
-/// Knocks at addresses that nobody was heard from. Only holders of the key answer.
+/// Probes unknown addresses. Only holders of the key answer.
 #[derive(Clone)]
 pub struct Prober {
     link: Arc<TransportState>,
-    /// What receives, where no gossip does.
+    /// The receiving task, if no gossip runs.
     _receives: Option<Arc<JoinSet<()>>>,
 }
 
@@ -30,7 +30,7 @@ impl Prober {
         Self { link, _receives: None }
     }
 
-    /// One that needs no gossip: on a free port of its own, for a command beside the agent.
+    /// A prober on its own free port, for a command that runs next to the agent.
     ///
     /// # Errors
     /// When no socket can be had, or the kernel has no random bytes.

@@ -1,17 +1,17 @@
-//! How many challenges go out. There is a bound for all, and nobody can use it up for the others: whoever recorded datagrams of the group may
-//! say them again as often as it likes.
+//! Limits the rate of challenges. An attacker can replay recorded datagrams without end, so no single address
+//! may use up the total.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// Challenges in a burst, and per second, to addresses that this node has not written to lately.
+/// Challenges in a burst, and per second, to addresses that this node has not written to recently.
 const STRANGERS: f64 = 192.0;
 /// The same to those that it has: seeds and members.
 const EXPECTED: f64 = 64.0;
 /// How many of them one address gets.
 const EACH: f64 = 32.0;
-/// Addresses counted. When there are more, all begin anew: the bound for all still holds.
+/// The most addresses to track. Beyond it all counts are reset; the total limit still holds.
 const MAX_ADDRESSES: usize = 1_024;
 
 struct TokenBucket {
@@ -24,7 +24,7 @@ impl TokenBucket {
         Self { left: rate, at: Duration::ZERO }
     }
 
-    /// Whether there is one left, after what has been earned since the last look.
+    /// Refills the bucket, and returns whether a token is left.
     fn has_one(&mut self, now: Duration, rate: f64) -> bool {
         let waited = now.saturating_sub(self.at).as_secs_f64();
         self.at = now;

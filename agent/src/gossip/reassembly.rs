@@ -1,5 +1,5 @@
-//! Putting sealed fragments together, within bounds in time, number and bytes. What is missing is asked for again a few times: a
-//! message is whole only with all of its fragments, and of sixty every one comes through a network that loses a tenth once in 550 times.
+//! Reassembles sealed fragments, within limits of time, number and size. Missing fragments are requested a
+//! few times: at 10% loss, a message of sixty fragments arrives whole only once in 550 tries.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -12,13 +12,13 @@ const PER_SESSION: usize = 4;
 pub(super) const TOTAL_BYTES: usize = 4 * 1024 * 1024;
 /// Fragments of one message: one bit each in `Partial::got`.
 pub(super) const MAX_FRAGMENTS: u8 = 64;
-/// How long nothing of a message has come when the rest is asked for: its fragments are sent together. Doubled by every question that
-/// brings nothing, since the way there and back may be longer.
+/// The silence after which missing fragments are requested. It doubles with each unanswered request, because
+/// the round trip may be longer.
 const ASK_AFTER: Duration = Duration::from_millis(30);
 /// Times that the rest of one message is asked for.
 pub(super) const QUESTIONS: u8 = 10;
-/// Messages remembered as whole. Where the way is long, a question is asked twice and answered twice: what comes after the message was
-/// whole must not begin it anew, which would ask for all of it.
+/// Completed messages to remember. On a slow path fragments arrive twice, and a late one must not start the
+/// message again.
 const REMEMBERED: usize = 256;
 
 /// Where a fragment belongs.
@@ -43,7 +43,7 @@ struct Partial {
     ask_at: Duration,
 }
 
-/// What of a message has not come: a bit for each fragment, the lowest for the first.
+/// The missing fragments of a message, one bit each, starting at the lowest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Missing {
     /// The sender's number for the message.
@@ -132,12 +132,12 @@ impl<K: Copy + Eq + std::hash::Hash> Reassembly<K> {
         Some(whole.parts.concat())
     }
 
-    /// When the rest of some message is to be asked for; none while nothing is missing that was not asked for often enough.
+    /// When the next request is due; `None` if nothing is missing or all retries are used up.
     pub(super) fn due(&self) -> Option<Duration> {
         self.partials.values().filter(|partial| partial.asked < QUESTIONS).map(|partial| partial.ask_at).min()
     }
 
-    /// What is to be asked for now, and of whom. Each counts as asked for.
+    /// The requests that are due, with their sessions. Each counts as sent.
     pub(super) fn missing(&mut self, now: Duration) -> Vec<(K, Missing)> {
         self.expire(now);
         let mut missing = Vec::new();

@@ -6,7 +6,7 @@ use super::signed::{Signer, open};
 use crate::core::Recovery;
 use crate::identity::NodeKey;
 
-/// What the signature is for, beside the keys of gossip: no claim passes for a decision.
+/// The signature's context. It differs from gossip's keys, so a claim cannot pass for a decision.
 const KEY: &str = "recovery";
 
 /// Signs this node's own decision that has no signature yet: a new one, or one of an agent that did not sign.
@@ -83,7 +83,7 @@ mod tests {
         assert!(!is_signed(&forged, "lab"));
     }
 
-    /// Made once, kept for ever: another text or another key in the signature locks old decisions out.
+    /// Made once, kept forever: another text or another key in the signature locks old decisions out.
     #[test]
     fn the_signed_text_is_part_of_the_format() {
         let pair = Ed25519KeyPair::from_seed_unchecked(&[1; 32]).unwrap();

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// A group that rests, and does not boot on the same millisecond.
+/// an idle group, and does not boot on the same millisecond.
 async fn resting(network: &MemoryNetwork, count: u8) -> Vec<Gossip> {
     let mut dice = super::super::super::pace::Dice(count.into());
     let mut nodes: Vec<Gossip> = Vec::new();

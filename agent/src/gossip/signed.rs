@@ -110,7 +110,7 @@ const SMALL_ORDER: [[u8; 32]; 7] = [
     ends(0xee, 0xff, 0x7f),
 ];
 
-/// A number of 32 bytes, least first, of its first byte, those between, and its last.
+/// Builds a little-endian number of 32 bytes from its first, middle and last bytes.
 const fn ends(first: u8, between: u8, last: u8) -> [u8; 32] {
     let mut bytes = [between; 32];
     bytes[0] = first;

@@ -26,7 +26,7 @@ use crate::core::{NodeId, Phase, lock};
 use crate::edge::clock;
 use crate::founding::Parameters;
 
-/// Wait before the first restart, doubled for each further one, up to the second.
+/// The first and the longest back-off between restarts.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
 /// A run longer than this counts as healthy: the next restart waits the short time again.
 const HEALTHY: Duration = Duration::from_secs(60);
@@ -34,14 +34,13 @@ const HEALTHY: Duration = Duration::from_secs(60);
 /// Questions and answers that wait; more are dropped, as a network would.
 const POST: usize = 1_024;
 
-/// How long an end that was asked for is waited for.
+/// How long a shutdown may take.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 /// Gives the next generation from the durable counter: incremented and synced before it returns. Called from a thread
 /// that may block.
 pub type NextGeneration = dyn Fn() -> Result<u64, Box<dyn std::error::Error + Send + Sync>> + Send + Sync;
 
-/// What a gossip needs to run.
 pub struct GossipConfig {
     /// Name of the cluster: part of every key and every signature.
     pub cluster: String,
@@ -55,7 +54,7 @@ pub struct GossipConfig {
     pub advertise: SocketAddr,
     /// Keys of the datagrams.
     pub keys: GossipKeys,
-    /// Keys of the talk with machines that do not gossip.
+    /// The keys for polls and their replies.
     pub directory: Option<DirectoryKeys>,
     /// Whether it gossips from the start.
     pub speaks: bool,
@@ -73,9 +72,7 @@ pub enum StartError {
     /// The address is taken, or not of this host.
     #[error("cannot listen for gossip on UDP {address}")]
     Bind {
-        /// Which address.
         address: SocketAddr,
-        /// What the system said.
         #[source]
         source: std::io::Error,
     },
@@ -120,7 +117,7 @@ pub(super) struct Published {
 }
 
 impl Published {
-    /// Whether nothing is to change soon.
+    /// Whether no change is expected soon.
     pub(super) fn rests(&self) -> bool {
         self.claim.phase == Phase::Serving && self.claim.asks().is_none()
     }
@@ -147,7 +144,7 @@ pub(super) struct GossipState {
     pub(super) post: tokio::sync::Mutex<mpsc::Receiver<PollMessage>>,
     clients: Mutex<Clients>,
     invited: Mutex<Invited>,
-    /// What members say to this node: come, and nothing at all.
+    /// Whether members invite this node, or do not answer it.
     told: Mutex<Told>,
     knowledge: Mutex<Knowledge>,
     published: Mutex<Option<Published>>,
@@ -170,19 +167,20 @@ impl GossipState {
         lock(&self.invited)
     }
 
-    /// Notes whether members want this node among them. Says whether that is news.
+    /// Records whether members invite this node, and returns whether that changed.
     pub(super) fn set_invited(&self, invited: bool) -> bool {
         std::mem::replace(&mut lock(&self.told).invited, invited) != invited
     }
 
-    /// Notes whether nobody has answered for a while, as where members of the first release are alone. Says whether that is news.
+    /// Records whether polls go unanswered, as with members of the first release. Returns whether that
+    /// changed.
     pub(super) fn set_unanswered(&self, unanswered: bool) -> bool {
         std::mem::replace(&mut lock(&self.told).unanswered, unanswered) != unanswered
     }
 
     /// Shows the present knowledge to readers, if it differs from what they see.
     pub(super) fn show(&self) {
-        // One lock at a time: whoever publishes holds the other one first.
+        // Take one lock at a time, because `publish` takes them in the other order.
         let own = self.published().map(|own| own.claim);
         let (mut view, members) = {
             let knowledge = self.knowledge();
@@ -289,14 +287,13 @@ impl Gossip {
         self.address
     }
 
-    /// This node.
     #[must_use]
     pub fn node_id(&self) -> &NodeId {
         &self.shared.node
     }
 
-    /// Signs and publishes what this node says. A claim that changed goes out at once. Publishing the same again does
-    /// nothing. Whatever stands in the claim must be on the disk by now.
+    /// Signs and publishes what this node says. A claim that changed goes out at once. Publishing the same
+    /// again does nothing. Whatever is in the claim must be on the disk by now.
     ///
     /// # Errors
     /// When others would ignore it, or it is too large; nothing is published then.
@@ -334,7 +331,7 @@ impl Gossip {
         Ok(())
     }
 
-    /// Gossips from here on, or asks members now and then. The change takes a new generation.
+    /// Switches between gossiping and polling. A switch takes a new generation.
     pub fn speak(&self, speaks: bool) {
         if self.shared.speaks.send_if_modified(|now| std::mem::replace(now, speaks) != speaks) {
             *lock(&self.shared.told) = Told::default();
@@ -348,7 +345,6 @@ impl Gossip {
         self.shared.view.subscribe()
     }
 
-    /// The counters now.
     #[must_use]
     pub fn counters(&self) -> GossipCounters {
         self.shared.link.counters.snapshot()
@@ -374,7 +370,7 @@ impl Gossip {
         }
     }
 
-    /// Knocks at addresses from this gossip's own socket.
+    /// A prober that uses the gossip socket.
     #[must_use]
     pub fn prober(&self) -> Prober {
         Prober::of(Arc::clone(&self.shared.link))

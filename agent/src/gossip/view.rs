@@ -7,10 +7,10 @@ use crate::core::NodeId;
 use crate::founding::Parameters;
 use crate::gossip::Claim;
 
-/// One other node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
-    /// Its latest claim with a good signature. Shared: a view is made anew for every change of any node, and a claim is large.
+    /// Its latest claim with a good signature. Shared: a view is made again for every change of any node, and
+    /// a claim is large.
     pub claim: Arc<Claim>,
     /// Its parameters by name, once they have arrived and match the hash in the claim.
     pub parameters: Option<Parameters>,
@@ -18,12 +18,12 @@ pub struct Peer {
     pub live: bool,
     /// Where its gossip comes from.
     pub gossip_address: std::net::SocketAddr,
-    /// Whether it does not gossip, and asks members now and then: it is heard of more seldom.
+    /// Whether it polls instead of gossiping, so that news of it is rarer.
     pub quiet: bool,
 }
 
 impl Peer {
-    /// Its claim, to make another of it: no node changes what a peer has signed, only made-up worlds do.
+    /// For tests and the simulator. A real node never changes what a peer has signed.
     pub fn claim_mut(&mut self) -> &mut Claim {
         Arc::make_mut(&mut self.claim)
     }
@@ -51,9 +51,7 @@ pub struct GossipCounters {
     pub sent_bytes: u64,
     /// Bytes received, UDP payload, whatever became of them.
     pub received_bytes: u64,
-    /// Datagrams sent.
     pub sent_datagrams: u64,
-    /// Datagrams received.
     pub received_datagrams: u64,
     /// Dropped: they did not open under any key (another token, or noise).
     pub dropped_unopened: u64,

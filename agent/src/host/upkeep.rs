@@ -26,7 +26,7 @@ pub struct Checked {
     reports: Vec<StepReport>,
 }
 
-/// What was found lately.
+/// What was found recently.
 #[derive(Debug, Default)]
 pub struct Upkeep {
     repaired: BTreeMap<&'static str, Repaired>,

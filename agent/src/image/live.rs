@@ -1,11 +1,10 @@
-//! Who runs from an image's tree: what is being sealed must not be written to by anybody else. [edge]
+//! Finds processes that run from an image, because nothing may write to it while it is sealed. [edge]
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use crate::edge::fs;
 
-/// A process that was seen.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Runner {
     pub pid: u32,
@@ -47,7 +46,7 @@ pub fn refusal(live: bool, this_machine: bool, me: u32, runners: &[Runner]) -> O
             runner.name, runner.pid
         ));
     }
-    // k3s gives its processes names that begin so; a shim outlives it, and holds pods.
+    // k3s's process names have these prefixes. A shim outlives k3s and keeps pods running.
     let k3s = |name: &str| name.starts_with("k3s") || name.starts_with("containerd-shim");
     if let Some(runner) = within.iter().find(|runner| k3s(&runner.name)) {
         return Some(format!(

@@ -30,7 +30,7 @@ pub use rows::{Class, ImageRow, PathPattern, ROWS, document_table};
 pub use scan::{Offence, Scan, ScanFor, SealAction, Skipped, survey};
 pub use tree::{EntryKind, ImageTree, TreeEntry, TreeError};
 
-/// Most looks that one sealing takes.
+/// The most scans in one sealing.
 const ROUNDS: usize = 16;
 
 /// An image that cannot be judged or must not be sealed. Nothing was changed, unless it says so.
@@ -39,13 +39,12 @@ pub enum ImageError {
     /// Its files cannot be reached.
     #[error("{0}")]
     Tree(#[from] TreeError),
-    /// Something of this machine's own cannot be read.
+    /// A file of the building machine cannot be read.
     #[error(
         "cannot read {what}, so what is mounted or running in the tree cannot be told; nothing was changed"
     )]
     Machine {
         what: &'static str,
-        /// What the system said.
         #[source]
         source: std::io::Error,
     },
@@ -77,7 +76,7 @@ pub struct ImageOptions {
     pub keep: Vec<String>,
     /// A file with a secret that must not be in the image.
     pub secret_file: Option<PathBuf>,
-    /// The root of the machine that runs may be sealed.
+    /// Allows sealing the running machine's root.
     pub this_machine: bool,
 }
 
@@ -94,12 +93,11 @@ pub struct ImageFinding {
     pub next: String,
 }
 
-/// What verifying says.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Verified {
     /// The image's root.
     pub root: PathBuf,
-    /// None: the image may be copied.
+    /// Empty if the image may be copied.
     pub findings: Vec<ImageFinding>,
     /// Rows that were left out.
     pub kept: Vec<&'static str>,
@@ -112,7 +110,7 @@ pub struct Verified {
 pub struct SealReport {
     /// Removed or replaced, in this order.
     pub done: Vec<Done>,
-    /// What a look afterwards says.
+    /// The result of verifying the image afterwards.
     pub verified: Verified,
 }
 
@@ -173,8 +171,8 @@ pub fn verify(order: &ImageOptions) -> Result<Verified, ImageError> {
     Ok(OpenImage::of(order)?.verified(&[]))
 }
 
-/// Removes from an image what must not be copied, and looks again. What cannot be removed is among the findings, and the rest
-/// goes all the same.
+/// Removes what must not be copied, then verifies the image. What cannot be removed becomes a finding and
+/// does not stop the rest.
 ///
 /// # Errors
 /// When it cannot or must not be sealed; nothing was changed then.
@@ -182,7 +180,7 @@ pub fn seal(order: &ImageOptions) -> Result<SealReport, ImageError> {
     sealed(order, ImageTree::sync)
 }
 
-/// One sync at the end is enough: after a power cut before it, whatever came back is found by the next look.
+/// One sync at the end is enough: the next scan finds whatever a power cut brings back.
 fn sealed(
     order: &ImageOptions,
     sync: impl FnOnce(&ImageTree) -> Result<(), TreeError>,
@@ -197,7 +195,8 @@ fn sealed(
         return Err(ImageError::Shared { path: path.clone() });
     }
     let (mut done, mut failed) = (Vec::new(), Vec::new());
-    // What goes may have been what kept something else: a link to a directory, say. Each round but the last takes something away.
+    // One removal, such as a link to a directory, can enable another. Every round but the last removes
+    // something.
     for _ in 0..ROUNDS {
         let before = done.len();
         failed.clear();
@@ -225,7 +224,7 @@ fn perform(tree: &ImageTree, offence: &Offence) -> Result<Option<Done>, TreeErro
             "removed"
         }
         SealAction::Put(text) => {
-            // The id is everybody's to read; what names an initiator is not.
+            // The machine id is world-readable; an initiator's name is not.
             tree.put(&offence.path, text, if text.is_empty() { 0o444 } else { 0o600 })?;
             "replaced"
         }
@@ -252,7 +251,7 @@ fn findings(survey: &Scan, failed: &[(PathBuf, String)]) -> Vec<ImageFinding> {
                 ),
             },
         };
-        // Lines of one row that say the same are one line.
+        // Merge a row's identical findings.
         let same =
             |one: &&mut ImageFinding| one.row == offence.row.name && one.what == what && one.next == next;
         match all.iter_mut().find(same) {

@@ -5,7 +5,6 @@ use std::fmt::Write;
 use crate::core::brief;
 use crate::image::{ImageFinding, SealReport, Verified};
 
-/// What verifying says.
 #[must_use]
 pub fn render_verified(verified: &Verified) -> String {
     let mut text = String::new();

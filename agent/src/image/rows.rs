@@ -8,7 +8,7 @@ use std::fmt::Write;
 pub enum Class {
     /// A secret: anyone who has the image has the cluster.
     Secret,
-    /// Who a machine is: copies would take each other for themselves.
+    /// A machine's identity, which all copies would share.
     Identity,
     /// Data of k3s: copies would be members of a cluster that they never joined.
     K3s,
@@ -47,8 +47,8 @@ pub enum PathPattern {
     Blank(&'static str),
     /// Absent, or a link to that; else removed.
     LinkTo(&'static str, &'static str),
-    /// Absent, or exactly this text, which has the distribution make a new one at boot; else replaced by it, or removed where the
-    /// second path stands, whose service makes one if there is none.
+    /// Absent, or exactly this text, which makes the distribution generate a new one at boot. Anything else
+    /// is replaced by the text, or removed if the second path exists, whose service generates a missing file.
     Renewed(&'static str, &'static str, &'static str),
     /// k3s's own directory: it may have settings for every machine, and nothing that one machine or a cluster left.
     K3sSettings(&'static str),
@@ -58,7 +58,8 @@ pub enum PathPattern {
     ConfiguredTokens,
     /// The files of Muster's state and k3s's data where the image's own configuration puts them.
     ConfiguredState,
-    /// Text anywhere in the image's own files that can only be a token. Sealing does not cut in files: it names them.
+    /// Text in any of the image's files that can only be a token. Sealing reports such files and does not
+    /// edit them.
     TokenText,
 }
 
@@ -72,9 +73,9 @@ pub struct ImageRow {
     pub reason: &'static str,
 }
 
-/// What of k3s's data an image may bring: images for a start without a network, and the operator's own manifests.
+/// The k3s data that an image may contain: air-gap images and the operator's manifests.
 pub const K3S_STAYS: &[&str] = &["agent/images", "agent/pod-manifests", "server/manifests", "server/static"];
-/// What of Muster's state an image may bring: how its preparation is undone.
+/// The state that an image may contain: the journal that undoes its preparation.
 pub const STATE_STAYS: &[&str] = &["host-journal.jsonl"];
 
 use PathPattern::{
@@ -91,8 +92,8 @@ const fn row(
     ImageRow { name, class, places, reason }
 }
 
-/// The table, in the order in which an image is sealed: what is worst when it stays goes first. The search for text comes last,
-/// so that it names nothing that goes anyway.
+/// The rows in sealing order, most dangerous first. The text search comes last, so that it reports nothing
+/// that is removed anyway.
 pub const ROWS: &[ImageRow] = &[
     row(
         "token",
@@ -131,7 +132,7 @@ pub const ROWS: &[ImageRow] = &[
         "k3s-data",
         Class::K3s,
         &[
-            // By themselves first: each may be a link to a disk of its own.
+            // List these separately and first, because each may link to its own disk.
             Gone("/var/lib/rancher/k3s/server/db/etcd"),
             Gone("/var/lib/rancher/k3s/server/db"),
             Gone("/var/lib/rancher/k3s/server/tls"),

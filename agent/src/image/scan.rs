@@ -1,4 +1,4 @@
-//! What of the table is not met in an image: read only, and the same for sealing and for verifying.
+//! Finds what violates the table in an image. It only reads, and serves both sealing and verifying.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use crate::k3s::own::MARK;
 const LARGEST: u64 = 4 << 20;
 /// Largest file that is searched for a secret that is known, and largest empty-to-be file.
 const SMALL: u64 = 64 << 10;
-/// Directories at the root that are not searched for the text of tokens, but for the second list within them.
+/// Top-level directories that are not searched for tokens, except for the paths in the second list.
 const NOT_SEARCHED: [&str; 8] = ["usr", "bin", "sbin", "lib", "lib32", "lib64", "libx32", "lost+found"];
 const SEARCHED_IN_USR: [&str; 2] = ["/usr/local", "/usr/lib/muster"];
 /// Deepest directory that is searched.
@@ -42,7 +42,7 @@ pub struct Offence {
     pub act: SealAction,
 }
 
-/// Something that could not be looked at: the image is not known to be clean.
+/// A path that could not be read, so the image is not known to be clean.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Skipped {
     pub row: &'static ImageRow,
@@ -102,7 +102,7 @@ struct Scanner<'a> {
 
 impl Scanner<'_> {
     fn offend(&mut self, path: PathBuf, act: SealAction) {
-        // A path within one that goes anyway is not told twice.
+        // Do not report a path inside one that is removed anyway.
         if !self
             .found
             .offences
@@ -117,7 +117,7 @@ impl Scanner<'_> {
         self.found.unlooked.push(Skipped { row: self.row, path: path.to_owned(), cause });
     }
 
-    /// The value, or a note that it could not be told.
+    /// Returns the value, or records that it could not be read.
     fn told<T>(&mut self, path: &Path, said: Result<Option<T>, TreeError>) -> Option<T> {
         match said {
             Ok(value) => value,
@@ -230,9 +230,9 @@ impl Scanner<'_> {
         self.offend(path, SealAction::Remove);
     }
 
-    /// A link is only the way to a secret or an identity: the file that it leads to goes first. A directory that it leads to
-    /// may hold anything, so a person is asked, and the link stays, because without it the next look would find nothing. Gives
-    /// whether that is so.
+    /// Handles a link to a secret or an identity. A target file is removed first. A target directory may hold
+    /// anything, so it is reported, and the link stays for the next scan to find. Returns whether the link
+    /// stays.
     fn behind(&mut self, link: &Path) -> bool {
         let real = self.tree.real(link);
         let Some(real) = self.told(link, real) else { return false };
@@ -342,7 +342,8 @@ impl Scanner<'_> {
         if self.hidden(&real) {
             return;
         }
-        // Two rows that each want another text in one file would take turns for ever: an empty file takes the place of the link.
+        // Two rows that want different texts in one file would alternate forever, so replace the link with an
+        // empty file.
         if self.is_renewed(&real) {
             return self.offend(path.to_owned(), SealAction::Put(""));
         }
@@ -362,8 +363,8 @@ impl Scanner<'_> {
         }
     }
 
-    /// Whether a file is one that some row gives a text of its own. A row whose path cannot be resolved gives nothing to anything, and
-    /// says so itself.
+    /// Whether some row writes its own text to this file. A row whose path cannot be resolved reports that
+    /// itself.
     fn is_renewed(&self, real: &Path) -> bool {
         ROWS.iter().flat_map(|row| row.places).any(|place| match place {
             PathPattern::Renewed(path, ..) => {
@@ -411,7 +412,7 @@ impl Scanner<'_> {
         for path in self.configured.tokens.clone() {
             let path = inner(&path);
             let kind = self.tree.kind(&path);
-            // A directory is no token, and an image's configuration does not say what else of it is removed.
+            // A directory is not a token, and an image's configuration must not cause other removals.
             if matches!(self.told(&path, kind), Some(EntryKind::File | EntryKind::Link | EntryKind::Other)) {
                 self.gone(path);
             }
@@ -498,7 +499,7 @@ impl Scanner<'_> {
     }
 }
 
-/// A configured path as one of the image: `..` in it is the kernel's to resolve, within the image.
+/// A configured path inside the image. The kernel resolves `..` within the image.
 fn inner(path: &str) -> PathBuf {
     Path::new("/").join(path.trim_start_matches('/'))
 }

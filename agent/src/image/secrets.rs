@@ -59,7 +59,7 @@ pub fn stream_holds(mut from: impl Read, secret: &[u8]) -> io::Result<bool> {
         if finder.find(&window[..filled]).is_some() {
             return Ok(true);
         }
-        // What may be the secret's beginning stays.
+        // Keep the tail, which may be the start of the secret.
         let keep = filled.min(overlap);
         window.copy_within(filled - keep..filled, 0);
         filled = keep;
@@ -154,7 +154,7 @@ pub struct Configured {
 }
 
 impl Configured {
-    /// Takes one file's text in; later files do not take back what earlier ones say, because any of them may come to count.
+    /// Adds one file. Later files do not override earlier ones, because any of them may take effect.
     ///
     /// # Errors
     /// When it is no TOML; what the parser said, which quotes nothing of the text.

@@ -1,4 +1,5 @@
-//! The only door to an image's files: every path is resolved as if the image's root were `/`, by the kernel. [edge]
+//! The only access to an image's files: every path is resolved as if the image's root were `/`, by the
+//! kernel. [edge]
 //!
 //! An image is somebody else's data. Its links may point anywhere, absolute ones most of all: `openat2` with
 //! `RESOLVE_IN_ROOT` resolves them within the image, `..` included, so that nothing here can read, write or remove a file of
@@ -26,7 +27,6 @@ pub struct TreeError {
     pub doing: &'static str,
     /// The path within the image.
     pub path: PathBuf,
-    /// What the system said.
     #[source]
     pub source: std::io::Error,
 }
@@ -174,7 +174,7 @@ impl ImageTree {
     /// # Errors
     /// When it cannot be opened.
     pub fn file(&self, path: &Path) -> Result<Option<std::fs::File>, TreeError> {
-        // Without O_NONBLOCK a pipe would hold us for ever.
+        // Without O_NONBLOCK a pipe would hold us forever.
         let flags = OFlag::O_RDONLY | OFlag::O_NONBLOCK | OFlag::O_NOCTTY;
         let fd = match self.resolve(path, flags) {
             Ok(Some(fd)) => fd,

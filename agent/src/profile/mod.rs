@@ -197,7 +197,7 @@ pub enum Check {
     TimeOffset,
     /// k3s's certificates hold for a while.
     Certificates,
-    /// Packets of the own interface's size get to the peers.
+    /// Packets of the local interface's size get to the peers.
     PathMtu,
     /// Peers that were given answer on this TCP port; on ports that have no row of their own, when it is none.
     Peers(Option<u16>),

@@ -54,7 +54,7 @@ pub struct Finding {
     /// The rule, what it saw, and what to do.
     #[serde(flatten)]
     pub why: Why,
-    /// For how long, where that is known.
+    /// How long, where that is known.
     pub since_seconds: Option<u64>,
     /// Who fixes it.
     pub fixed_by: FixedBy,

@@ -179,7 +179,7 @@ impl<'a> Cluster<'a> {
     }
 }
 
-/// What servers do for the cluster: they vote in etcd, or serve from a database outside.
+/// What servers do for the cluster: they vote in etcd, or serve from an external database.
 pub(super) fn serves_how(status: &Status, servers: usize) -> &'static str {
     match (status.vitals.datastore.is_some(), servers) {
         (false, 1) => "votes",

@@ -1,7 +1,9 @@
-//! The end of an era by an operator's word, and who stands against it: everybody who may still hold data of its cluster. The agent that is
-//! asked judges by it, so do those that hear of it, and the command shows it from the status.
+//! Annulment: an operator ends an era. Every machine that may still hold the cluster's data is an objector.
+//! The agent that gets the request and those that hear of it apply this rule; the command prints the result
+//! from the status.
 //!
-//! It is meant for one case: a machine was chosen as founder and is gone for good before anybody joined it.
+//! It is meant for one case: a machine was chosen as founder and is permanently gone before anybody joined
+//! it.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -20,22 +22,19 @@ use crate::founding::{Annulment, Certificate, Register};
 use crate::gossip::{Claim, Role};
 use crate::ledger::{Data, Record};
 
-/// How long the others must be the same before this machine goes back to a cluster that was annulled and lives: a founder that returns
-/// alone gives it up as soon as it has heard of that.
+/// How long the view must be stable before this machine returns to an annulled cluster that still runs. A
+/// founder that comes back alone gives that cluster up as soon as it hears of the annulment.
 const SETTLED: Duration = Duration::from_secs(15);
 
 /// Another machine, as far as it matters here.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct AnnulPeer {
-    /// Its identity.
     id: NodeId,
     /// Its name; the short form of its identity where nobody here knows it.
     name: String,
-    /// Its address, where it is known.
     address: Option<IpAddr>,
-    /// Whether it is live.
     live: bool,
-    /// Whether its own last word was that it holds data of this cluster.
+    /// Whether its last claim said that it holds data of this cluster.
     holds: bool,
     /// Whether it has begun to join: the founder's own list may show it.
     begun: bool,
@@ -45,7 +44,7 @@ struct AnnulPeer {
     agent: bool,
 }
 
-/// Who stands against an annulment.
+/// The machines that block an annulment.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Objectors {
     /// This machine itself.
@@ -59,7 +58,6 @@ pub struct Objectors {
 }
 
 impl Objectors {
-    /// Whether nobody does.
     #[must_use]
     pub fn is_nobody(&self) -> bool {
         self.has_no_holder() && self.silent.is_empty() && self.agents.is_empty()
@@ -71,7 +69,8 @@ impl Objectors {
         !self.own && self.live.is_empty()
     }
 
-    /// The command of an operator who knows that the disks of all silent machines are gone; none while a live one holds the data.
+    /// The command to run if the disks of all silent machines are gone; `None` while a live machine holds the
+    /// data.
     #[must_use]
     pub fn command(&self, destroyed: &BTreeSet<String>) -> Option<String> {
         let names: BTreeSet<&str> = self.silent.iter().chain(destroyed).map(String::as_str).collect();
@@ -118,11 +117,11 @@ fn began(seen: &Observed) -> bool {
     matches!(seen.record.data, Data::Joining { .. }) && !bare
 }
 
-/// Who stands against it that an operator ends this era on this machine. `destroyed` are the names of silent machines that will never
-/// start again with their disks, by the operator's word.
+/// The objectors to an annulment on this machine. `destroyed` names silent machines that, according to the
+/// operator, will never start with their disks again.
 ///
-/// The founder need not be among them where this machine took part in the founding, and nobody has begun to join: then the founder is who
-/// the operator speaks of, and nobody else can have data of the cluster.
+/// The founder does not object if this machine took part in the founding and nobody has begun to join. The
+/// operator then means the founder, and no other machine can have data.
 fn against(seen: &Observed, others: &[AnnulPeer], destroyed: &BTreeSet<String>) -> Objectors {
     let (record, me) = (&*seen.record, &seen.node);
     let own = match &record.data {
@@ -154,7 +153,8 @@ fn against(seen: &Observed, others: &[AnnulPeer], destroyed: &BTreeSet<String>) 
     against
 }
 
-/// Whether the founder was last heard at another place than that on the certificate: a copy of its disk may have spoken there.
+/// Whether the founder was last seen at an address other than the certificate's. That may have been a copy of
+/// its disk.
 fn has_moved(other: &AnnulPeer, record: &Record) -> bool {
     let certificate = record.certificate.as_ref().filter(|certificate| certificate.founder == other.id);
     certificate.is_some_and(|certificate| {
@@ -162,7 +162,7 @@ fn has_moved(other: &AnnulPeer, record: &Record) -> bool {
     })
 }
 
-/// Whether another identity lives in the very place of this one: its machine was imaged anew.
+/// Whether another live identity has taken this one's place, which means that the machine was reimaged.
 fn is_replaced(gone: &AnnulPeer, me: &NodeFacts, others: &[AnnulPeer]) -> bool {
     let here = gone.name == me.name && gone.address == Some(me.address);
     let lives = |other: &AnnulPeer| {
@@ -201,7 +201,7 @@ fn remembered(record: &Record, known: &BTreeSet<&NodeId>) -> Vec<AnnulPeer> {
 /// Whether a claim is that of a machine that holds data of a cluster of this era, or of an earlier one.
 fn holds(claim: &Claim, era: u64) -> bool {
     let says = says_it_holds(claim.role, claim.phase, claim.voter, claim.ready);
-    // The founder holds them before its k3s has started.
+    // The founder counts as holding data even before its k3s starts.
     let founder = || claim.certificate.as_ref().is_some_and(|certificate| certificate.founder == claim.owner);
     of_era(claim, era) && (says || claim.role == Role::Server && founder())
 }
@@ -225,7 +225,7 @@ fn others(seen: &Observed, era: u64) -> Vec<AnnulPeer> {
     heard.chain(remembered(&seen.record, &known)).collect()
 }
 
-/// Who stands against an annulment that an operator would ask for here now, without another word.
+/// The objectors to an annulment requested here now, with no machine declared destroyed.
 pub(crate) fn stands(seen: &Observed) -> Objectors {
     against(seen, &others(seen, seen.record.era), &BTreeSet::new())
 }
@@ -256,12 +256,12 @@ pub(in crate::decide) fn judge(seen: &Observed, settings: &Settings) -> Option<R
     if let Some((era, reason)) = seek::ends(seen, settings) {
         return Some(Ok(Annulment { era, cluster_id: None, by: seen.node.id.clone(), reason }));
     }
-    // No era follows the last one there can be: whoever claims its end would have it written anew with every look.
+    // No era follows the highest one. Accepting its end would rewrite the ledger on every tick.
     let ends = |annulment: &&Annulment| (record.era..u64::MAX).contains(&annulment.era);
     let said = seen.heard().filter_map(|claim| claim.annulment.as_ref());
     let mut said: Vec<&Annulment> = said.filter(ends).collect();
     said.sort_by_key(|annulment| std::cmp::Reverse(annulment.era));
-    // Whoever makes one up must not stand before the one that is true.
+    // A forged annulment must not hide a real one.
     let proven = said.iter().find(|annulment| trust::ends(seen, settings, annulment));
     let annulment = *proven.or(said.first())?;
     let against = heard(seen, settings, annulment.era);
@@ -297,8 +297,8 @@ pub(in crate::decide) fn judge(seen: &Observed, settings: &Settings) -> Option<R
     Some(Err(Refused { why: Why::new(Rule::AnnulmentRefused, detail, next), asked: false }))
 }
 
-/// An agent whose servers are all gone goes on in the cluster that came after its own, where that has the same authority: one that was
-/// brought back from a backup. Its pods run on; it has nothing of the old cluster to lose.
+/// An agent whose servers are all gone moves to a restored cluster with the same CA. Its pods keep running,
+/// and it has no cluster data to lose.
 pub(in crate::decide) fn goes_on(seen: &Observed) -> Option<Plan> {
     let record = &seen.record;
     let Data::Member { role: Role::Agent, .. } = record.data else { return None };
@@ -334,7 +334,7 @@ pub(in crate::decide) fn goes_on(seen: &Observed) -> Option<Plan> {
     ))
 }
 
-/// A server that serves this machine's cluster in a later era: brought back from a backup, it has the same authority.
+/// A server of this machine's cluster in a later era. A restored cluster keeps its CA.
 fn successor(seen: &Observed) -> Option<&Claim> {
     let own = seen.record.certificate.as_ref()?;
     let later = |claim: &&Claim| {
@@ -346,21 +346,21 @@ fn successor(seen: &Observed) -> Option<&Claim> {
 
 /// An annulment that is not followed.
 pub(in crate::decide) struct Refused {
-    /// Why.
     pub(in crate::decide) why: Why,
     /// Whether it was asked for on this machine.
     pub(in crate::decide) asked: bool,
 }
 
-/// Who stands against an annulment that others speak of. The operator has answered for machines that were silent there and never said
-/// that they hold data; for those that said so he answers on every machine, until the next cluster exists.
+/// The objectors to an annulment that others announce. The operator has already ruled out silent machines
+/// that never claimed to hold data. Those that did must be ruled out on every machine, until the next cluster
+/// exists.
 fn heard(seen: &Observed, settings: &Settings, era: u64) -> Objectors {
     let others = others(seen, era);
     let mut against = against(seen, &others, &BTreeSet::new());
     let claims = || seen.peers.peers.values();
     let is_over =
         claims().any(|peer| peer.live && peer.claim.certificate.as_ref().is_some_and(|c| c.era > era));
-    // Who has begun to join is in the founder's own list, perhaps: an operator answers for that on this machine.
+    // A machine that began to join may be in the founder's member list, so an operator must confirm here.
     against.own = in_use(seen, settings, &others) || (began(seen) && !is_over);
     let founder = claims()
         .filter_map(|peer| peer.claim.certificate.as_ref())
@@ -371,7 +371,8 @@ fn heard(seen: &Observed, settings: &Settings, era: u64) -> Objectors {
         others.iter().any(|other| other.name == *name && other.holds && Some(&other.id) != founder)
     };
     against.silent.retain(|name| !is_over && said(name));
-    // Who brings a cluster back answers for its servers, and agents have none of its data: a live server alone stands against it.
+    // An operator who restores a cluster declares its servers lost, and agents have no data. Only a live
+    // server objects.
     if seen.is_restored(era) {
         let server =
             |name: &String| claims().any(|peer| peer.claim.name == *name && peer.claim.role == Role::Server);
@@ -393,16 +394,17 @@ fn in_use(seen: &Observed, settings: &Settings, others: &[AnnulPeer]) -> bool {
     if whole || founder(record) != Some(&seen.node.id) || others.iter().any(|other| other.holds) {
         return true;
     }
-    // Unknown is not alone: only a member list that shows this node alone lets a founder give up a cluster that has served. One that
-    // shows another does not, whatever this node says of itself: the other may have come before it noticed that it serves.
+    // A founder gives up a cluster that has served only if the member list shows it alone; an unknown list is
+    // not enough. Its own claim does not matter, because another member may have joined before it noticed
+    // that it serves.
     match seen.k3s.members.yes().map(Vec::len) {
-        // Whoever had begun to join, and is not in it any more, has nothing of it.
+        // A machine that began to join and is no longer in the cluster has none of its data.
         Some(members) => members > 1,
         None => record.served || others.iter().any(|other| other.begun),
     }
 }
 
-/// Reasons of a founding that lead to an annulment. They are told from claims alone, which do not say who else may have joined.
+/// Reasons whose advice is to annul. They come only from claims, which do not show who else may have joined.
 const LEAD_HERE: [Rule; 3] = [Rule::VotedFounderSilent, Rule::VotedParametersDiffer, Rule::BallotsUsedUp];
 
 /// Takes the advice to annul out of a plan while somebody may hold data of the cluster that may have been chosen.
@@ -440,7 +442,7 @@ pub(in crate::decide) fn follow(seen: &Observed, settings: &Settings, annulment:
     commits(Phase::Seeking, Why::new(Rule::EraAnnulled, detail, "the next era begins"), next)
 }
 
-/// A cluster that was annulled and lives all the same: no other is founded beside it. Who has not voted since goes back to it.
+/// An annulled cluster that still runs blocks a new one. A machine that has not voted since returns to it.
 pub(in crate::decide) fn in_vain(seen: &Observed) -> Option<Plan> {
     let record = &seen.record;
     let annulment = record.annulment.as_ref().filter(|_| record.certificate.is_none())?;
@@ -474,8 +476,8 @@ pub(in crate::decide) fn in_vain(seen: &Observed) -> Option<Plan> {
     Some(commits(Phase::Joining, Why::new(Rule::AnnulmentUndone, detail, "this machine joins it"), next))
 }
 
-/// The last word on every plan that gives k3s's data up, whoever made it: data of a server in use go only where another server was seen
-/// to serve the same cluster, or where there is nothing to lose.
+/// The final check on every plan that discards k3s's data. A server's data in use may go only if another
+/// server was seen serving the same cluster, or if there is nothing to lose.
 ///
 /// # Errors
 /// With the reason, where nobody else is known to have them.
@@ -500,7 +502,7 @@ pub(in crate::decide) fn gives_up(seen: &Observed, settings: &Settings, next: &R
     let survives = survives.is_some_and(|recovery| recovery.survivor != seen.node.id);
     let later = next.era > record.era;
     let annulled = later && !in_use(seen, settings, &others(seen, record.era));
-    // By an operator's word alone, into a cluster that serves.
+    // This happens only on an operator's request, and only into a cluster that serves.
     let folded = later && next.certificate.is_some() && seen.heal.fold.is_some();
     if nothing || served || survives || annulled || folded {
         return Ok(());

@@ -1,4 +1,4 @@
-//! What answers at the configured API addresses: no cluster is founded beside one that serves there.
+//! No cluster is created while another one answers at a configured API address.
 
 use super::founders;
 use crate::config::Settings;
@@ -8,7 +8,7 @@ use crate::decide::plan::Act;
 use crate::gossip::Claim;
 use crate::ledger::Data;
 
-/// Why this machine may neither vote nor found, if an API address is the cause.
+/// Why an API address keeps this machine from voting and from creating a cluster.
 ///
 /// An address that does not answer usually belongs to a load balancer that has no server behind it yet: it takes connections and closes
 /// them, or lets them time out. A cluster that this machine cannot reach looks the same. The founders tell the two apart. Each cluster of
@@ -62,7 +62,7 @@ pub(in crate::decide) fn asks(seen: &Observed) -> Vec<Act> {
         .collect()
 }
 
-/// The machines that try to found now.
+/// The machines that are trying to create the cluster.
 fn nominees(seen: &Observed) -> impl Iterator<Item = &Claim> {
     seen.live().filter(|claim| claim.certificate.is_none() && claim.proposal.is_some())
 }

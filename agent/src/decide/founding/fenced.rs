@@ -1,4 +1,5 @@
-//! Why a machine without a certificate may neither vote nor found. It goes on listening: a certificate of the others ends the wait.
+//! Why a machine without a certificate may neither vote nor create a cluster. It keeps listening: a
+//! certificate from the others ends the wait.
 
 use super::{api, founders};
 use crate::config::{FoundingMode, Settings};
@@ -9,22 +10,22 @@ use crate::decide::ready::{lacks_binary, lacks_host};
 use crate::decide::rules::{Says, first};
 use crate::gossip::{MOST_MEMBERS, WantedRole};
 
-/// Peers with other parameters that are named at most: one line must stay one.
+/// The most peers with other parameters to name, so that the message fits on one line.
 const MOST_NAMED: usize = 4;
 
-/// The first that answers decides: what a person must mend comes before what ends by itself.
+/// The first match wins. Faults that need a person come before those that end by themselves.
 const FENCES: &[fn(&Observed, &Settings) -> Option<Says>] = &[
     each_machine_could_found,
     no_peer_answers,
     parameters_differ,
-    // Who founds nothing needs none of what follows.
+    // A machine that never creates a cluster needs none of the later checks.
     is_to_be_an_agent,
     is_never_to_found,
     is_not_listed,
     // There may be a cluster already.
     lost_its_certificate,
     an_api_stands_in_the_way,
-    // This machine could not carry one.
+    // This machine could not run one.
     host_is_not_ready,
     no_server_may_run_here,
     k3s_is_not_there,
@@ -40,7 +41,7 @@ fn stays_out(phase: Phase, why: Why) -> Option<Says> {
 }
 
 fn each_machine_could_found(seen: &Observed, settings: &Settings) -> Option<Says> {
-    // One with a list, or that never founds, cannot found a second cluster.
+    // A machine with a list of founders, or one that never votes, cannot create a second cluster.
     let bound = !settings.listed_founders.is_empty() || settings.founding == FoundingMode::Never;
     if settings.founders != 1 || bound || settings.role != WantedRole::Auto || !settings.looks_for_peers() {
         return None;

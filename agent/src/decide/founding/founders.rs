@@ -1,4 +1,5 @@
-//! Machines that the configuration lists as founders: who waits for whom, and the line that lets a group of any size found.
+//! The list of founders: which ones are missing, and the configuration line that lets a group of any size
+//! create a cluster.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -8,7 +9,7 @@ use crate::core::{NodeId, Rule, Why};
 use crate::decide::observed::Observed;
 use crate::gossip::{Peer, WantedRole};
 
-/// Founders that an advice names: with three, two may be replaced before the cluster exists.
+/// How many founders the advice names. With three, two may be replaced before the cluster exists.
 const NAMED: usize = 3;
 
 /// Why this machine has no vote, if the configuration lists others as founders.
@@ -47,7 +48,7 @@ pub(in crate::decide) fn heard(seen: &Observed, settings: &Settings) -> BTreeSet
     if counts { record.heard.clone() } else { BTreeSet::new() }
 }
 
-/// Says with addresses what the judgement says in numbers.
+/// Adds addresses to reasons that give only numbers.
 pub(in crate::decide) fn explain(seen: &Observed, settings: &Settings, why: &mut Why) {
     let listed = !settings.listed_founders.is_empty();
     let waits = why.rule == Rule::WaitingForFounders;
@@ -67,7 +68,8 @@ pub(in crate::decide) fn explain(seen: &Observed, settings: &Settings, why: &mut
                         --yes"
                 .into();
         }
-        // Who heard too many takes no part any more, so that the others may never hear so many themselves.
+        // A machine that has heard too many voters stops taking part, so the others may never reach that
+        // count themselves.
         (true, false) => {
             let parked = |peer: &&Peer| peer.live && peer.claim.why == Rule::TooManyFounders;
             if let Some(peer) = seen.peers.peers.values().find(parked) {
@@ -81,7 +83,7 @@ pub(in crate::decide) fn explain(seen: &Observed, settings: &Settings, why: &mut
     }
 }
 
-/// What lets a group found that has more machines than its number of founders is safe for.
+/// The advice for a group that is too large for its number of founders.
 pub(in crate::decide) fn advice(seen: &Observed, settings: &Settings) -> String {
     let line = line(seen, settings);
     format!(
@@ -90,7 +92,7 @@ pub(in crate::decide) fn advice(seen: &Observed, settings: &Settings) -> String 
     )
 }
 
-/// The machines that are up and may found, this one included.
+/// The live machines that may create the cluster, including this one.
 fn up(seen: &Observed) -> BTreeSet<IpAddr> {
     let live = seen.live().filter(|claim| claim.wants != WantedRole::Agent);
     live.map(|claim| claim.address).chain([seen.node.address]).map(|ip| ip.to_canonical()).collect()
@@ -101,7 +103,7 @@ pub(in crate::decide) fn lowest(seen: &Observed) -> IpAddr {
     up(seen).first().copied().unwrap_or(seen.node.address)
 }
 
-/// The line that lists founders, with machines that are up as far as enough are.
+/// The configuration line that lists founders, using live machines where possible.
 fn line(seen: &Observed, settings: &Settings) -> String {
     let mut named: Vec<String> =
         up(seen).iter().take(NAMED).map(|address| format!("\"{address}\"")).collect();

@@ -6,7 +6,8 @@
 //!                 +-- overtaken, or the nominee is gone -----------------------+
 //! ```
 //!
-//! [`judge`] is the whole of it, and the exhaustive model plays it. `seek.rs` makes a plan of its judgement.
+//! [`judge`] holds the whole algorithm, and the exhaustive model checks it. `seek.rs` turns its result into a
+//! plan.
 
 pub mod annul;
 mod api;

@@ -1,7 +1,7 @@
 //! The founding judgement: a pure function from what this node has on disk and what the others signed to the next moves.
 //!
-//! The same function runs in the agent, in the tests of every interleaving, and in the simulator. It says at most one durable
-//! move at a time; the caller writes it, sees it written, publishes it, and asks again.
+//! The same function runs in the agent, in the tests of every interleaving, and in the simulator. It returns
+//! at most one durable move at a time; the caller writes it, sees it written, publishes it, and asks again.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeSet;
@@ -40,7 +40,8 @@ pub fn judge(own: &Own, others: &[Other], terms: &Terms, check: &dyn LiveCheck) 
         );
     }
 
-    // Nobody begins to found behind a closed door. Who promised before it closed ends what was begun, beside those who did so, too.
+    // Without permission no machine starts a founding. Machines that promised while they had it may finish
+    // together.
     let Some(closed) = terms.permission.why() else { return begun(own, others, &registers, terms, check) };
     if own.register.promised.is_none() {
         return Judgement { moves: Vec::new(), phase: Phase::Seeking, why: vec![closed] };
@@ -62,15 +63,15 @@ fn begun(
     check: &dyn LiveCheck,
 ) -> Judgement {
     let same_era = |other: &&Other| other.era == own.era;
-    // Whoever has been heard counts against the bound for ever, so it is written down before anything is promised.
-    // Whoever promised or voted counts although it is not eligible any more, and so does a nominee known by its ballot only.
+    // Every identity ever heard counts against the bound, so it is saved before any promise. This includes
+    // machines that promised or voted and are no longer eligible, and nominees known only by their ballot.
     let eligible = others.iter().filter(same_era).filter(|other| other.eligible).map(|other| &other.id);
     let known = registers.iter().flat_map(|(owner, register)| {
         let promised = register.promised.iter().flat_map(|promised| [*owner, &promised.node]);
         promised.chain(register.accepted.iter().map(|accepted| &accepted.ballot.node))
     });
     let heard = eligible.chain([&own.id]).chain(known);
-    // But not whoever has no vote under these parameters, unless it cast one.
+    // A machine without a vote under these parameters counts only if it cast one.
     let voted = |other: &Other| {
         let accepted = other.register.as_ref().and_then(|register| register.accepted.as_ref());
         accepted.is_some_and(|accepted| fits(&accepted.certificate, own, terms))
@@ -129,7 +130,7 @@ fn fits(certificate: &Certificate, own: &Own, terms: &Terms) -> bool {
     certificate.era == own.era && certificate.parameters_hash == terms.parameters
 }
 
-/// The acceptor's part: answers the highest proposal that is in front of it, its own included.
+/// The acceptor's part: answers the highest visible proposal, including this node's own.
 fn vote(
     own: &Own,
     voters: &[&Other],
@@ -237,7 +238,7 @@ fn carry(
     check: &dyn LiveCheck,
 ) -> Judgement {
     let (ballot, founders) = (&proposal.ballot, terms.founders);
-    // Only a live voter's promise stands in the way: a register whose owner is gone can be done without.
+    // Only a live voter's promise blocks the ballot. The register of a machine that is gone is not needed.
     let overtaken = voters
         .iter()
         .filter_map(|other| other.register.as_ref())
@@ -299,8 +300,9 @@ fn waits_for_others(own: &Own, voters: &[&Other], terms: &Terms) -> Option<Judge
         let next = "this machine votes when it has seen that cluster's CA";
         return Some(Judgement::wait(Phase::Electing, Rule::FoundingElsewhere, detail, next));
     }
-    // A nominee that used up its time hands on to the next in rank, round and round: two machines that cannot start k3s must
-    // not hand the turn to each other for ever. Whoever's turn it is may be stuck as well: the one after it waits once more.
+    // A nominee that timed out passes the turn to the next in rank, cyclically, so two machines that cannot
+    // start k3s do not trade it forever. The next one may be stuck too, so each later one waits one more
+    // period.
     let key = |fitness: u8, id: &NodeId| (fitness, Reverse(id.clone()));
     let spent = nominee.map(|other| key(other.fitness, &other.id));
     let turn = |fitness: u8, id: &NodeId| {
@@ -338,7 +340,8 @@ fn waits_for_others(own: &Own, voters: &[&Other], terms: &Terms) -> Option<Judge
 fn nominate(own: &Own, voters: &[&Other], registers: &Registers) -> Judgement {
     let highest =
         quorum::highest_promise(registers).map_or(0, |ballot| ballot.counter).max(own.ballot_counter);
-    // A ballot is never used twice, so the last one there is ends the matter. Only a member that lies gets counters there.
+    // A ballot is never reused, so nothing follows the highest counter. Only a lying member can push counters
+    // that far.
     let Some(counter) = highest.checked_add(1) else {
         return Judgement::wait(
             Phase::Parked,
@@ -361,7 +364,7 @@ fn value(
     own_allowed: bool,
     adopt: &[&Arc<Certificate>],
 ) -> Judgement {
-    // A vote that was cast for a founder that answers is carried on: it may already be chosen, and it is nearest to it.
+    // Adopt a vote for a founder that answers: it may already be chosen, and is closest to a quorum.
     let adopt: Vec<&Arc<Certificate>> = adopt.iter().copied().filter(|c| fits(c, own, terms)).collect();
     let proven = adopt.iter().find(|c| check.served(c.founder_address) == Known::Yes(c.ca_hash.clone()));
     if let Some(certificate) = proven {

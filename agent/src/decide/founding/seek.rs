@@ -1,4 +1,4 @@
-//! Without a certificate: look for peers, vote, found.
+//! Without a certificate: find peers, vote, and create the cluster.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -15,9 +15,9 @@ use crate::founding::{NewestBackup, Permission, PermissionClaim, Proposal};
 use crate::gossip::Role;
 use crate::ledger::{Data, Record};
 
-/// For how long nobody may have said that a cluster serves before the configuration alone brings it back: it says so every minute.
+/// How long the store's heartbeat must be silent before an automatic restore. Servers write it every minute.
 const SILENT: Duration = Duration::from_secs(300);
-/// The pause between two tries to bring a backup back.
+/// The pause between attempts to restore a backup.
 const AGAIN: Duration = Duration::from_secs(30);
 
 struct Checks<'a>(&'a BTreeMap<IpAddr, Known<CaHash>>);
@@ -26,8 +26,8 @@ impl LiveCheck for Checks<'_> {
     fn served(&self, address: IpAddr) -> Known<CaHash> {
         match self.0.get(&address) {
             Some(Known::Yes(ca)) => Known::Yes(ca.clone()),
-            // Asked, and no CA was shown: a time-out is no vote, and must not keep a nominee asking for ever either. Nothing
-            // that safety rests on follows from it.
+            // The probe returned no CA. A timeout earns no vote, but must not keep a nominee asking forever.
+            // Safety does not depend on this.
             Some(Known::Absent | Known::Unknown(_)) => Known::Absent,
             None => Known::unknown(address.to_string(), "not asked yet"),
         }
@@ -44,7 +44,7 @@ pub(in crate::decide) fn decide(seen: &Observed, settings: &Settings) -> Plan {
     if plan.why.first().is_some_and(|why| why.rule == Rule::ApiAnswers) {
         plan.acts.extend(api::asks(seen));
     }
-    // A machine alone waits for a peer first; that a peer may not be enough is said at once.
+    // A lone machine waits for a peer first, but reports at once that one peer may not be enough.
     let alone = plan.why.first().is_some_and(|why| why.rule == Rule::NoPeerAnswers);
     if alone && permission_claim(seen, settings, &seen.record).closed {
         plan.why.extend(permission(seen, settings).why());
@@ -65,7 +65,7 @@ pub(in crate::decide) fn decide(seen: &Observed, settings: &Settings) -> Plan {
     if matches!(seen.record.data, Data::Provisional { .. }) {
         plan.wake = plan.wake.min(SOON);
         plan.why.splice(0..0, restoring(seen));
-        // What k3s says stands first while it is what is waited for, here as everywhere.
+        // While the machine waits for k3s, k3s's own reasons come first.
         let at = if plan.phase == Phase::Founding { 0 } else { plan.why.len() };
         plan.why.splice(at..at, seen.k3s.trouble.iter().cloned());
         plan.why.splice(0..0, database::hinders(seen));
@@ -78,7 +78,7 @@ fn judged(seen: &Observed, settings: &Settings) -> Plan {
         return plan;
     }
     let own = own(seen, settings);
-    // Who does not gossip does not vote.
+    // A machine that does not gossip does not vote.
     let speaking = seen.peers.peers.values().filter(|peer| !peer.quiet);
     let others: Vec<Other> = speaking.map(|peer| other(peer, settings)).collect();
     let terms = terms(seen, settings);
@@ -101,7 +101,7 @@ fn judged(seen: &Observed, settings: &Settings) -> Plan {
                 if matches!(record.data, Data::Provisional { .. }) {
                     continue;
                 }
-                // Only a directory that is known to be empty may be founded in.
+                // Create a cluster only in a directory that is known to be empty.
                 if let Some(why) = not_empty(seen) {
                     plan.why.insert(0, why);
                     continue;
@@ -144,7 +144,8 @@ fn judged(seen: &Observed, settings: &Settings) -> Plan {
 fn own(seen: &Observed, settings: &Settings) -> Own {
     let record = &seen.record;
     let provisional = match (&record.data, serves(seen)) {
-        // Others vote for what they are shown: what was brought back from a backup is shown when nobody else can do the same.
+        // Others vote for what they see, so show a restored cluster only once no other machine can restore
+        // it.
         (Data::Provisional { restores, .. }, Some(ca)) if restores.is_none() || seen.heal.sealed => {
             Known::Yes(ca.clone())
         }
@@ -179,7 +180,7 @@ fn serves(seen: &Observed) -> Option<&CaHash> {
     (ready && saved).then_some(ca)
 }
 
-/// Why nothing may be founded in k3s's data directory.
+/// Why no cluster may be created in k3s's data directory.
 fn not_empty(seen: &Observed) -> Option<Why> {
     let data = [(&seen.k3s.server_data, "server"), (&seen.k3s.agent_data, "agent")];
     let (found, role) = data.into_iter().find(|(found, _)| !found.is_absent())?;
@@ -194,24 +195,25 @@ fn not_empty(seen: &Observed) -> Option<Why> {
     Some(Why::new(Rule::DataNotEmpty, detail, next))
 }
 
-/// The door to founding as this node sees it. An operator's word counts wherever the machine on which it was given is heard, so that it need
-/// not be given on every voter.
+/// Whether this node may start a founding. An operator's request counts on every machine that hears of it, so
+/// one request is enough.
 fn permission(seen: &Observed, settings: &Settings) -> Permission {
     let opened =
         seen.opened().is_some() || seen.record.restores.is_some() || by_itself(seen, settings).is_some();
     Permission::of(settings.founds, &seen.permission.today, opened, &seen.permission.backups)
 }
 
-/// The backup that the configuration allows to bring back, when nobody has said for a while that its cluster serves.
+/// The backup to restore automatically, if the configuration allows it and the cluster's heartbeat has
+/// stopped.
 fn by_itself<'a>(seen: &'a Observed, settings: &Settings) -> Option<&'a NewestBackup> {
     let found = seen.permission.backups.yes()?;
     let restores = settings.backups.store.as_ref().is_some_and(|store| store.restores);
-    // A cluster whose servers keep no mark in the store may run: only a person knows.
+    // A cluster without a heartbeat in the store may still run. Only a person can know.
     (restores && found.silent_for.yes().is_some_and(|silent| *silent >= SILENT)).then_some(found)
 }
 
-/// The era that is over because its cluster is brought back on this machine, with the reason: a server of that time knows by it that its
-/// data are old.
+/// The era that a restore on this machine ends, and the reason. It tells a server of that era that its data
+/// is old.
 pub(in crate::decide) fn ends(seen: &Observed, settings: &Settings) -> Option<(u64, String)> {
     let record = &seen.record;
     if record.certificate.is_some() && !seen.is_bare() {
@@ -240,7 +242,7 @@ pub(crate) fn requested_backup(seen: &Observed) -> Option<String> {
     }
 }
 
-/// The backup with which the era after this one begins: by a word on this machine or on a live one, or by the configuration.
+/// The backup that starts the next era, chosen by a request here or on a live peer, or by the configuration.
 pub(in crate::decide) fn restores_after(seen: &Observed, settings: &Settings, era: u64) -> Option<String> {
     let request = seen
         .permission
@@ -254,7 +256,7 @@ pub(in crate::decide) fn restores_after(seen: &Observed, settings: &Settings, er
     request.or_else(heard).or_else(allowed)
 }
 
-/// The backup that a cluster founded now begins with: a word that was given counts before the configuration.
+/// The backup that a new cluster starts from. An operator's request takes precedence over the configuration.
 fn restores(seen: &Observed, settings: &Settings) -> Option<String> {
     let era = seen.record.era;
     if seen.permission.opened.as_ref().is_some_and(|request| request.era == era) {
@@ -268,7 +270,7 @@ fn restores(seen: &Observed, settings: &Settings) -> Option<String> {
     }
 }
 
-/// What this node says of its door, while no certificate ends the matter.
+/// The part of the claim about the permission, while there is no certificate.
 pub(crate) fn permission_claim(seen: &Observed, settings: &Settings, record: &Record) -> PermissionClaim {
     if record.certificate.is_some() {
         return PermissionClaim::default();
@@ -314,8 +316,8 @@ fn terms(seen: &Observed, settings: &Settings) -> Terms {
     }
 }
 
-/// What is wrong with the size that this machine's group may grow to. It stops nothing: identities heard are counted on disk, and the
-/// count stops the node in time. But who reads it now can mend it before a machine too many comes.
+/// Warns that the group may grow too large, so that an operator can fix it early. It blocks nothing: the
+/// count of identities on disk stops the node in time.
 fn large_group(seen: &Observed, settings: &Settings) -> Option<Why> {
     let max = usize::try_from(seen.discovery.group_max?).ok()?;
     let most = crate::founding::quorum::most_voters(settings.founders);
@@ -331,7 +333,7 @@ fn large_group(seen: &Observed, settings: &Settings) -> Option<Why> {
     Some(Why::new(Rule::GroupExceedsFounders, detail, next))
 }
 
-/// What is to be said while a provisional cluster is made of a backup.
+/// The reason to show while a backup is being restored.
 fn restoring(seen: &Observed) -> Option<Why> {
     let Data::Provisional { restores: Some(backup), .. } = &seen.record.data else { return None };
     if let Some(other) = &seen.heal.restorer {

@@ -1,4 +1,4 @@
-//! What the judgement is given and what it gives back.
+//! The input and the output of the founding judgement.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -11,47 +11,39 @@ use crate::founding::{Accepted, Ballot, Certificate, Permission, Proposal, Regis
 /// What this node has on its own disk. Never taken from gossip.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Own {
-    /// This node.
     pub id: NodeId,
-    /// Its name.
     pub name: String,
-    /// Its address.
     pub address: IpAddr,
-    /// The era it is in.
     pub era: u64,
     /// Its acceptor's register.
     pub register: Register,
-    /// Its proposal.
     pub proposal: Option<Proposal>,
     /// Highest ballot counter it ever used.
     pub ballot_counter: u64,
     /// Server-eligible identities ever heard in this era, its own included, as they stand on disk.
     pub heard: BTreeSet<NodeId>,
-    /// The CA of the provisional cluster that runs here, once its etcd is healthy: the proof that it can be founded.
+    /// The CA of the provisional cluster that runs here, once its etcd is healthy: the proof that it works.
     pub provisional: Known<CaHash>,
 }
 
 /// Another server-eligible node, as its own signed claim says.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Other {
-    /// The node.
     pub id: NodeId,
     /// Its name, for people.
     pub name: String,
-    /// Whether the failure detector takes it for live.
+    /// Whether the failure detector considers it live.
     pub live: bool,
-    /// Whether it may vote and found, by its own word.
+    /// Whether it claims that it may vote and create the cluster.
     pub eligible: bool,
     /// Whether the parameters give it no vote, because they list other machines as founders. What it promised under other parameters does
     /// not count towards the bound.
     pub unlisted: bool,
-    /// The era it is in.
     pub era: u64,
     /// Hash of its parameters.
     pub parameters: ParametersHash,
     /// Its register, if it published one.
     pub register: Option<Register>,
-    /// Its proposal.
     pub proposal: Option<Proposal>,
     /// Rank by fitness; more is better.
     pub fitness: u8,
@@ -59,7 +51,7 @@ pub struct Other {
     pub zone: String,
 }
 
-/// What is agreed beforehand, and this node's present standing.
+/// The agreed parameters, and this node's current situation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Terms {
     /// Votes a certificate needs.
@@ -82,13 +74,13 @@ pub struct Terms {
     pub patience: Duration,
     /// Whether this node's pause after an overtaken ballot is over.
     pub may_retry: bool,
-    /// Whether who has not taken part yet may begin to.
+    /// Whether a machine that has not taken part yet may start.
     pub permission: Permission,
     /// Random bits for the id of a cluster that this node may propose.
     pub fresh_cluster: ClusterId,
 }
 
-/// What `/cacerts` at a founder's address was found to hold, if it has been asked lately.
+/// Recent results of fetching `/cacerts` from founders.
 pub trait LiveCheck {
     /// The hash served at an address: yes, absent (nothing answers), unknown (not asked yet, or no clear answer).
     fn served(&self, address: IpAddr) -> Known<CaHash>;
@@ -97,7 +89,7 @@ pub trait LiveCheck {
 /// One move. All but [`Move::Check`] and [`Move::StartProvisional`] change the ledger and are synced before they are published.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Move {
-    /// Note identities heard, before anything is promised in their presence.
+    /// Record the identities heard, before making any promise.
     Hear(BTreeSet<NodeId>),
     /// Store the certificate that was chosen.
     Store(Arc<Certificate>),
@@ -109,7 +101,7 @@ pub enum Move {
     Nominate(Ballot),
     /// Propose this certificate under the ballot that was promised.
     Propose(Arc<Certificate>),
-    /// Give up the own ballot: a higher one was promised elsewhere.
+    /// Give up this node's ballot: a higher one was promised elsewhere.
     Withdraw,
     /// Ask what a founder's address serves.
     Check(IpAddr),
@@ -132,7 +124,6 @@ pub struct Judgement {
     pub moves: Vec<Move>,
     /// Seeking, electing or founding.
     pub phase: Phase,
-    /// Why.
     pub why: Vec<Why>,
 }
 

@@ -1,8 +1,8 @@
-//! Whom this machine believes that the cluster was founded, or that an era is over.
+//! When this machine accepts a claim that the cluster exists, or that an era is over.
 //!
-//! Anybody with the cluster token can claim either in gossip, under a new identity. So each machine's claim counts as one vote. A machine that
-//! takes part in the founding believes `founders` of them. A machine that has no part in it knows none of the others: it listens for a moment,
-//! and believes what nobody contradicts.
+//! Anyone with the cluster token can claim either under a new identity, so each claim counts as one vote. A
+//! machine that takes part in the founding needs `founders` of them. Any other machine knows no peers: it
+//! listens briefly and accepts what nobody contradicts.
 //!
 //! Claims of version 0.1.0 are enough for this: they are signed, and hold their owner's vote or the certificate that it knows to be chosen.
 
@@ -64,7 +64,7 @@ pub(in crate::decide) fn certificate(seen: &Observed, settings: &Settings) -> Op
     if enough || voted_for_who_says_so(seen, certificate) {
         return Some(store(seen, certificate.clone()));
     }
-    // The vote on this certificate goes on. It is safe even if somebody lies about its outcome.
+    // Voting on this certificate continues, which is safe even if a peer lies about the outcome.
     if is_voted_on(seen, certificate) {
         return None;
     }
@@ -75,8 +75,9 @@ pub(in crate::decide) fn certificate(seen: &Observed, settings: &Settings) -> Op
     unproven(cause, next, WAITING)
 }
 
-/// How many machines vouch for a certificate: those that know it to be chosen, and those that voted for it under one ballot. Whoever invents a
-/// certificate can invent machines, too. So strangers count only as far as one founding has room for them beside the machines that are known.
+/// Counts the machines that report a certificate as chosen, or voted for it under one ballot. A forger can
+/// also invent machines, so unknown ones count only as far as a founding has room for them next to the known
+/// ones.
 fn confirm(seen: &Observed, settings: &Settings, certificate: &Certificate) -> usize {
     let knows = |claim: &Claim| claim.certificate.as_deref() == Some(certificate);
     let voters = seen.heard().filter(|claim| !knows(claim) && claim.era == certificate.era);
@@ -94,8 +95,8 @@ fn confirm(seen: &Observed, settings: &Settings, certificate: &Certificate) -> u
     met.len() + strange.len().min(most_voters(settings.founders).saturating_sub(heard.len()))
 }
 
-/// Whether this machine is the founder and may still vote. The founder votes last, and machines that know the certificate to be chosen show their
-/// votes no more: it would wait for them for ever.
+/// Whether this machine is the founder and may still vote. The founder votes last, and machines that know the
+/// certificate to be chosen stop publishing their votes, so it would wait forever.
 fn votes_last(seen: &Observed, certificate: &Certificate) -> bool {
     let (record, id) = (&seen.record, &seen.node.id);
     let asked = |proposal: &Proposal| {
@@ -126,12 +127,13 @@ fn is_voted_on(seen: &Observed, certificate: &Certificate) -> bool {
     })
 }
 
-/// Whether this machine believes an annulment: a machine of the founding has gone on to the next era, or `founders` others have. The second rule
-/// is for a machine that returns to a group in which all others were replaced: it knows none of them, and must not stay behind for ever.
+/// Whether this machine believes an annulment: a machine of the founding has gone on to the next era, or
+/// `founders` others have. The second rule is for a machine that returns to a group in which all others were
+/// replaced: it knows none of them, and must not stay behind forever.
 pub(in crate::decide) fn ends(seen: &Observed, settings: &Settings, annulment: &Annulment) -> bool {
     let record = &seen.record;
     let is_new = record.certificate.is_none() && record.heard.len() < 2;
-    // A person brings the cluster back from a backup, and this machine has no data that speaks against it.
+    // An operator is restoring the cluster, and this machine has no data that contradicts it.
     let takes_part = seen.is_bare() && seen.is_restored(annulment.era);
     let gone_on = || seen.heard().filter(|claim| claim.era > annulment.era);
     is_new

@@ -39,8 +39,9 @@ pub(in crate::decide) fn asks(
     Some(ask_members(server, certificate))
 }
 
-/// Gives up once a server that serves has shown that this machine is no voter. If its etcd has run, it may be promoted at any moment: it
-/// then goes on until the cluster removes it, and gives up before it is added again.
+/// Gives up once a server that serves has shown that this machine is no voter. If its etcd has run, it may be
+/// promoted at any moment: it then continues until the cluster removes it, and gives up before it is added
+/// again.
 pub(in crate::decide) fn cannot_become_a_server(case: &Case<'_>) -> Option<Says> {
     let Case { seen, settings, .. } = *case;
     if !is_overdue(seen, settings) || !seen.heal.wal.is_absent() {

@@ -16,7 +16,7 @@ const JOINING: &[Step] = &[
     waits_for_host_and_k3s,
     stops_its_old_role,
     votes_by_its_own_log,
-    // Who is not to come in gives up what it has begun.
+    // A machine that should not join abandons what it has begun.
     was_asked_to_leave,
     removed::was_removed,
     heal::is_one_server_too_many,
@@ -39,7 +39,7 @@ const JOINING: &[Step] = &[
 
 pub(in crate::decide) fn decide(case: &Case<'_>) -> Plan {
     let (plan, _) = first(JOINING.iter().map(|rule| rule(case)));
-    // While no server can take anybody in, that is the fact that blocks, and not the order of those who wait.
+    // If no server can admit anybody, report that instead of the queue.
     let mut plan = plan.unwrap_or_else(|| finds_no_server(case));
     let asks =
         give_up::asks(case.seen, case.settings, case.certificate).filter(|ask| !plan.acts.contains(ask));
@@ -51,7 +51,7 @@ fn waits_for_host_and_k3s(case: &Case<'_>) -> Option<Says> {
     waits_to_run(case.seen).map(Says::Plan)
 }
 
-/// What runs in the pods of the old role goes on under containerd.
+/// The old role's pods keep running under containerd.
 fn stops_its_old_role(case: &Case<'_>) -> Option<Says> {
     let other = if case.is_server() { Role::Agent } else { Role::Server };
     if !case.seen.runs(other) {
@@ -62,8 +62,8 @@ fn stops_its_old_role(case: &Case<'_>) -> Option<Says> {
     Says::plan(acts(Phase::Joining, why, vec![Act::Retire { role: other }], SOON))
 }
 
-/// Its cluster may be gone before this agent has seen its member vote. The log on the disk knows, and then the cluster's data is here: it is
-/// kept, and `muster recover` may bring the cluster back with it.
+/// The cluster may be lost before this agent sees its member vote. If etcd's log shows a vote, this disk has
+/// the cluster's data: keep it for `muster recover`.
 fn votes_by_its_own_log(case: &Case<'_>) -> Option<Says> {
     let Case { seen, certificate, role, .. } = *case;
     let own_data = seen.k3s.disk_ca.yes() == Some(&certificate.ca_hash);
@@ -145,8 +145,8 @@ fn has_data_of_another_cluster(case: &Case<'_>) -> Option<Says> {
     discard(case, format!("the disk holds CA {}, which is not the certificate's", ca.short()))
 }
 
-/// A machine that lost power while it joined may be a voter by now that the others cannot do without: on data of this very cluster it
-/// starts again and asks nobody.
+/// A machine that lost power while joining may already be a voter that the others need. With data of this
+/// cluster, it restarts without asking.
 fn starts_on_its_own_data(case: &Case<'_>) -> Option<Says> {
     let k3s = &case.seen.k3s;
     let begun = k3s.server_data.yes().is_some() && k3s.configured_server.yes().is_some();
@@ -170,8 +170,8 @@ fn waits_for_its_turn(case: &Case<'_>) -> Option<Says> {
     Says::plan(acts(Phase::Joining, why, vec![ask_members(server, certificate)], WAITING))
 }
 
-/// It was configured to join before and has no data: what it became then may still be a member under this name, and k3s joins no second
-/// one.
+/// A machine that tried to join before and has no data may still be a member under its name. k3s refuses a
+/// second one.
 fn waits_for_its_name(case: &Case<'_>) -> Option<Says> {
     let Case { seen, certificate, .. } = *case;
     let server = seen.target(certificate)?;
@@ -233,7 +233,7 @@ fn finds_no_server(case: &Case<'_>) -> Plan {
     plan
 }
 
-/// Puts what k3s or its gate says first: it is the fact that blocks.
+/// Puts the reasons of k3s and the gate first, because they are what blocks.
 fn after_trouble(case: &Case<'_>, mut plan: Plan) -> Plan {
     plan.why.splice(0..0, case.seen.k3s.trouble.iter().cloned());
     plan

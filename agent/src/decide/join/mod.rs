@@ -36,7 +36,7 @@ pub(super) fn decide(seen: &Observed, settings: &Settings, certificate: &Certifi
         }
         Data::Joining { role, .. } => joining::decide(&Case { seen, settings, certificate, role: *role }),
         Data::Member { role, .. } => member::decide(&Case { seen, settings, certificate, role: *role }),
-        // Handled before, as what parks is; kept for the moment at which something else stands in its way.
+        // The parking rules handle this earlier, unless something else took precedence.
         Data::Recovering { number, .. } => {
             let detail = format!("recovery {number} waits");
             waits(Phase::Degraded, Why::new(Rule::Recovering, detail, "continues by itself"), WAITING)

@@ -1,4 +1,4 @@
-//! A member that its cluster may have removed: what tells it so, whom it asks, and when it joins anew.
+//! A member that its cluster may have removed: how it finds out, and when it rejoins.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::gossip::Role;
 /// moment ago says the same until etcd has written its name into the list.
 const OUT: Duration = Duration::from_secs(10);
 
-/// The question to a server that serves, while this member runs without a vote and no answer is young enough.
+/// Asks a working server for the members, if this one runs without a vote and has no recent answer.
 pub(in crate::decide) fn asks(seen: &Observed, certificate: &Certificate) -> Option<Act> {
     if seen.datastore() == Datastore::Database {
         return None;
@@ -26,7 +26,7 @@ pub(in crate::decide) fn asks(seen: &Observed, certificate: &Certificate) -> Opt
     Some(ask_members(server, certificate))
 }
 
-/// What a server or a machine on its way does about itself, before anything else: `None` when nothing is amiss.
+/// Checks whether this server, or joining machine, was removed. `None` if it was not.
 ///
 /// A member that the cluster has removed makes itself a new node, once a server that serves has shown, under the certificate's CA,
 /// a list of members without it. A machine whose address changed does the same: the cluster holds its member at an address
@@ -34,11 +34,11 @@ pub(in crate::decide) fn asks(seen: &Observed, certificate: &Certificate) -> Opt
 pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<Says> {
     let Case { seen, certificate, .. } = *case;
     if !case.is_server() || seen.datastore() == Datastore::Database {
-        // There is no member to remove: whoever has the token is a server again.
+        // There is no member to remove: any machine with the token can be a server again.
         return None;
     }
     if let Some(why) = recover::renumbered(seen, certificate) {
-        // One that stands where it stood may still be found by the others.
+        // The others may still reach a machine that kept its address.
         let stands = matches!(seen.k3s.server_unit, Known::Yes(UnitSeen::Inactive | UnitSeen::Failed));
         let start = stands.then_some(Act::Start { role: Role::Server });
         return Says::plan(acts(Phase::Degraded, why, start.into_iter().collect(), WAITING));
@@ -58,7 +58,7 @@ pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<Says> {
         (false, false) => "its etcd runs and does not vote",
     };
     let said = says.map_or(silent, |why| &*why.detail);
-    // Where nothing but the missing vote speaks for it, no answer is none: it goes on as a member, and asks beside that.
+    // If the missing vote is the only sign, a missing answer proves nothing. Stay a member and keep asking.
     if says.is_none()
         && !tombstone
         && !moved
@@ -80,7 +80,7 @@ pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<Says> {
     let Known::Yes(members) = &seen.members else {
         return asking(format!("{said}; asking {} for the cluster's members", server.name));
     };
-    // A list without any voter is nobody's.
+    // A list without voters is not valid.
     if !members.iter().any(|member| !member.learner) {
         return asking(format!("{said}; {} lists no voters", server.name));
     }
@@ -112,7 +112,7 @@ pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<Says> {
             }
             detail
         }
-        // Listed where it is: k3s goes on trying, and its own words stand in the plan.
+        // It is listed at its address, so k3s keeps trying and the plan shows k3s's messages.
         Some(_) => return None,
     };
     let then = "its data is moved aside, not deleted, and it joins as a new node";

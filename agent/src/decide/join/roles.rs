@@ -44,12 +44,12 @@ pub(in crate::decide) fn choose(seen: &Observed, settings: &Settings, certificat
         let detail = "named among the first servers on the certificate";
         Choice::Take(Role::Server, Why::new(Rule::FirstServer, detail, "joins as a server"))
     };
-    // Where data were moved aside, the member that they were may still be in the cluster under this node's name, and k3s joins no
-    // second one of a name: the list is asked first.
+    // After data was moved aside, the old member may still exist under this name, and k3s refuses a second
+    // one. Fetch the list first.
     if listed && seen.record.discarded == 0 {
         return as_listed();
     }
-    // While every first server is accounted for by its own word, the servers are full without asking anybody.
+    // If every first server's own claim accounts for it, no place is free and no list is needed.
     let servers = || seen.live().filter(|claim| is_server(claim, certificate));
     if !listed && servers().count() >= settings.servers {
         return Choice::Take(Role::Agent, full(settings, servers().count()));
@@ -61,8 +61,8 @@ pub(in crate::decide) fn choose(seen: &Observed, settings: &Settings, certificat
     // A first server that is live and not yet in the list has its place kept.
     let coming = servers().filter(|claim| members.iter().all(|member| member.node != claim.name)).count();
     let taken = members.len() + coming;
-    // A first server that was removed since, and whose place was filled, has none any more: as a server it would be demoted again,
-    // for ever.
+    // A first server that was removed since, and whose place was filled, has none any more: as a server it
+    // would be demoted again, forever.
     if listed && taken < settings.servers {
         return as_listed();
     }
@@ -88,7 +88,7 @@ pub(in crate::decide) fn choose(seen: &Observed, settings: &Settings, certificat
         (wants == WantedRole::Server, zones.rank(zone, fitness), Reverse(id.clone()))
     };
     let mine = rank(seen.zone(settings), seen.node.fitness, settings.role, me);
-    // Whoever has no vote in the founding says that it may become a server only when it knows of the certificate.
+    // A machine without a founding vote offers to be a server only once it knows the certificate.
     let may_serve = |claim: &Claim| {
         let waits = claim.certificate.is_none() && !settings.gives_vote(claim.address);
         claim.eligible || (waits && claim.wants != WantedRole::Agent)
@@ -147,10 +147,10 @@ fn is_server(claim: &Claim, certificate: &Certificate) -> bool {
         || (claim.role == Role::Undecided && certificate.first_servers.contains(&claim.owner))
 }
 
-/// The server that must become a voter before this one may join: k3s admits one learner at a time, and from one to two
-/// members is the most fragile moment of a cluster. A server that takes newcomers in lists a new voter seconds before the voter
-/// itself can tell (k3s answers for the member list only when its own API serves), and etcd promotes once in 15 seconds: who
-/// waits for the voter's own word misses a promotion.
+/// The server that must become a voter before this one may join: k3s admits one learner at a time, and from
+/// one to two members is the most fragile moment of a cluster. A server that takes newcomers in lists a new
+/// voter seconds before the voter itself can tell (k3s answers for the member list only when its own API
+/// serves), and etcd promotes once in 15 seconds: waiting for the voter's own claim would miss a promotion.
 pub(in crate::decide) fn ahead<'a>(seen: &'a Observed, certificate: &Certificate) -> Option<&'a Claim> {
     let place = |id: &NodeId| {
         let position = certificate.first_servers.iter().position(|server| server == id);
@@ -163,12 +163,13 @@ pub(in crate::decide) fn ahead<'a>(seen: &'a Observed, certificate: &Certificate
     };
     seen.live()
         .filter(|claim| is_server(claim, certificate) && claim.voter != Some(true))
-        // Who is parked waits for a person, and nobody waits for it.
+        // Do not wait for a parked machine, which needs an operator.
         .filter(|claim| place(&claim.owner) < mine && !listed(claim) && claim.phase != Phase::Parked)
         .min_by_key(|claim| place(&claim.owner))
 }
 
-/// Whether this server is the one to see to newcomers' names: it holds the Lease, or nobody is known to and its identity is the lowest.
+/// Whether this server frees newcomers' names: it holds the Lease, or no holder is known and it has the
+/// lowest identity.
 fn sees_to_names(seen: &Observed) -> bool {
     if seen.heal.lease.yes().is_some() {
         return seen.heal.is_mine(seen.now);
@@ -176,8 +177,8 @@ fn sees_to_names(seen: &Observed) -> bool {
     !seen.live().any(|claim| claim.serves() && claim.owner < seen.node.id)
 }
 
-/// A machine that was reimaged under the same name and asks for it, if this server is the one to see to it: its claim, and whether
-/// its old identity was seen dead.
+/// A machine that was reimaged under the same name and asks for it, if this server is responsible: its claim,
+/// and whether its old identity was seen dead.
 pub(in crate::decide) fn reimaged(seen: &Observed) -> Option<(&Claim, bool)> {
     if !sees_to_names(seen) {
         return None;
@@ -193,8 +194,8 @@ pub(in crate::decide) fn reimaged(seen: &Observed) -> Option<(&Claim, bool)> {
         });
         // While another live machine has the name, the newcomer is not let in, and the next one in line is looked at.
         let alive = seen.live().any(|other| other.owner != newcomer.owner && other.name == newcomer.name);
-        // An agent asks with its k3s running: its new Node appears as soon as the old one is gone, while its word may still be the
-        // old one. So there Kubernetes must say that it does not hear the kubelet, or the new one would be deleted under a living one.
+        // An agent asks while its k3s runs, so its new Node may appear before its claim changes. Require a
+        // silent kubelet, or the new Node could be deleted.
         let seen_dead = seen_dead && matches!(newcomer.role, Role::Undecided | Role::Server);
         (!alive && newcomer.name != seen.node.name).then_some((newcomer, seen_dead))
     })

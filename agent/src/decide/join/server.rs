@@ -1,4 +1,5 @@
-//! The server through which a machine's k3s joins. k3s would wait for ever for a server that is gone, so Muster sends it to another one.
+//! The server through which a machine's k3s joins. k3s would wait forever for a server that is gone, so
+//! Muster sends it to another one.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -12,7 +13,7 @@ use crate::decide::rules::{Case, Says};
 use crate::founding::Certificate;
 use crate::gossip::{Claim, Peer, Role};
 
-/// For how long a server must be gone before k3s is sent to another one.
+/// How long a server must be gone before k3s is sent to another one.
 const LEFT: Duration = Duration::from_secs(60);
 
 /// Whether k3s joins through a machine that is no server any more, while there is a server.
@@ -77,8 +78,8 @@ fn serves(seen: &Observed, address: IpAddr) -> bool {
         .any(|peer| peer.live && peer.claim.role == Role::Server && peer.claim.phase != Phase::Joining)
 }
 
-/// For how long the machine at an address has been silent; where another lives there, or nobody was ever heard, for how long
-/// nothing has changed among the others.
+/// How long the machine at an address has been silent. If another machine is there, or none was ever heard:
+/// how long the view has been stable.
 fn gone_for(seen: &Observed, address: IpAddr) -> Duration {
     let settled = seen.watch.settled_since;
     let since = |peer: &Peer| {
@@ -123,8 +124,8 @@ pub(in crate::decide) fn stable_server(seen: &Observed, certificate: &Certificat
     listed.chain(seen.k3s.configured_server.yes().copied()).find(|address| *address != me)
 }
 
-/// Why there is no server to join through, and who is missing. To end the founding is advised only where nobody can hold data of the
-/// cluster: see [`annul`].
+/// Why there is no server to join through, and who is missing. It advises an annulment only if nobody can
+/// hold data of the cluster: see [`annul`].
 pub(in crate::decide) fn no_server(seen: &Observed, certificate: &Certificate) -> Why {
     if let Some(fold) = &seen.record.fold {
         let detail =
@@ -152,7 +153,7 @@ pub(in crate::decide) fn no_server(seen: &Observed, certificate: &Certificate) -
             let detail = format!("no server of the cluster serves now; {them} is on its way back");
             return Why::new(Rule::NoServerLive, detail, "joins when one serves");
         }
-        // A machine that was imaged anew is there, and its server is not.
+        // A reimaged machine is live, but the server that it was is gone.
         let missing = if missing.is_empty() { "see there".to_owned() } else { missing.join("; ") };
         let detail = format!("{them} cannot serve without a quorum; missing: {missing}");
         let next = format!(

@@ -1,4 +1,4 @@
-//! Two clusters under one certificate: a machine of the side that is given up goes over to the other, by an operator's word.
+//! Repairs a split cluster: on an operator's request, a machine moves from the abandoned side to the other.
 
 use std::sync::Arc;
 
@@ -74,7 +74,7 @@ pub(in crate::decide) fn decide(seen: &Observed, certificate: &Certificate) -> R
         return Ok(Some(acts(Phase::Degraded, why, vec![ask], WAITING)));
     };
     if role == Role::Server {
-        // One cluster is no two: only a list of this server's own without the other one tells them apart.
+        // The two are separate clusters only if this server's own list lacks the other server.
         let lists_me = theirs.iter().any(|member| member.node == seen.node.name);
         let apart = seen
             .k3s
@@ -101,7 +101,7 @@ pub(in crate::decide) fn decide(seen: &Observed, certificate: &Certificate) -> R
     Ok(Some(commits(Phase::Joining, Why::new(Rule::Folding, reason, then), next)))
 }
 
-/// A machine of the time before goes over to the cluster that came after its own, such as one that was brought back from a backup.
+/// Moves a machine of an earlier era to the cluster that replaced its own, such as a restored one.
 fn into_later(seen: &Observed, server: &Claim, theirs: &Arc<Certificate>) -> Result<Option<Plan>, Why> {
     let refused = |cause: String| {
         Err(Why::new(Rule::FoldRefused, cause, "nothing was changed; the request expires after 5 minutes"))

@@ -1,8 +1,8 @@
-//! Whether a recovery that others speak of counts here.
+//! Whether this machine accepts a recovery that others announce.
 //!
-//! Whoever has the cluster token can say anything in gossip. So a server gives its data up only for a decision that its survivor signed
-//! or says itself now, when its own ledger knew that survivor as a voter, and never while its own etcd has a quorum. A machine without
-//! a server's data has nothing to lose: it follows the servers that vote.
+//! Anyone with the cluster token can gossip anything. So a server discards its data only if the survivor
+//! signed or announces the decision, the local ledger lists that survivor as a voter, and the local etcd has
+//! no quorum. A machine without server data has nothing to lose, and follows the voters.
 
 use std::cmp::Reverse;
 
@@ -17,10 +17,10 @@ use crate::gossip::recovery_signature::is_signed;
 use crate::gossip::{Claim, Role};
 use crate::ledger::{Data, Record, RecoveryStep};
 
-/// A number that nobody reaches by recovering clusters is made up: taking it over would leave none for a true decision.
+/// A higher number must be forged. Adopting it could leave no number for a real decision.
 const MOST: u64 = 1 << 32;
 
-/// A decision with everybody who speaks of it.
+/// A decision and the machines that announce it.
 struct Announced<'a> {
     recovery: &'a Recovery,
     by: Vec<(&'a Claim, bool)>,
@@ -30,7 +30,7 @@ struct Announced<'a> {
 fn spoken<'a>(seen: &'a Observed, certificate: &'a Certificate) -> Vec<Announced<'a>> {
     let own = seen.record.recovery.as_ref();
     let mut found: Vec<Announced<'a>> = Vec::new();
-    // Who was told where to go listens to that server alone.
+    // A machine that was told to fold into a server listens only to that server.
     for (claim, live) in seen.of_cluster(certificate).filter(|(claim, _)| seen.may_join_through(claim)) {
         let Some(recovery) = &claim.recovery else { continue };
         let news = recovery.number >= number(own).max(1) && own.is_none_or(|own| !own.is(recovery));
@@ -39,7 +39,7 @@ fn spoken<'a>(seen: &'a Observed, certificate: &'a Certificate) -> Vec<Announced
         }
         match found.iter_mut().find(|spoken| spoken.recovery.is(recovery)) {
             Some(spoken) => {
-                // One with its signature stands for those that lost it on the way through older agents.
+                // Prefer a signed copy: older agents drop the signature when they pass it on.
                 if spoken.recovery.signature.is_empty() {
                     spoken.recovery = recovery;
                 }
@@ -58,7 +58,7 @@ pub(in crate::decide) fn highest(seen: &Observed, certificate: &Certificate) -> 
     heard.max(number(seen.record.recovery.as_ref()))
 }
 
-/// A decision that others hold against the cluster that this server votes in.
+/// A decision of others that conflicts with the cluster in which this server votes.
 pub(in crate::decide) fn against<'a>(
     seen: &'a Observed,
     certificate: &'a Certificate,
@@ -67,15 +67,17 @@ pub(in crate::decide) fn against<'a>(
     spoken(seen, certificate).first().map(|spoken| spoken.recovery).filter(|heard| heard.number > own)
 }
 
-/// Servers of the cluster that live and vote, by their own word.
+/// Live servers of the cluster that claim to vote.
 fn voting<'a>(seen: &'a Observed, certificate: &'a Certificate) -> impl Iterator<Item = &'a Claim> {
     seen.of_cluster(certificate).filter(|(claim, live)| *live && claim.votes()).map(|(claim, _)| claim)
 }
 
-/// A machine without a server's data that took a decision while no server voted lets it go when those that vote know nothing of it.
+/// A machine without server data may have accepted a decision while no server voted. It drops the decision if
+/// the voters do not know it.
 fn lets_go(seen: &Observed, certificate: &Certificate) -> Option<Plan> {
     let own = seen.record.recovery.as_ref()?;
-    // Without its signature, the survivor's own word is better than what was heard of it: the copy of its disk that decided is gone.
+    // For an unsigned decision, trust the survivor's own claim over hearsay: the copy of its disk that
+    // decided is gone.
     let denies = |claim: &Claim| claim.owner == own.survivor && number(claim.recovery.as_ref()) < own.number;
     let denied = own.signature.is_empty() && voting(seen, certificate).any(denies);
     if seen.holds_data() || !denied && knew(&seen.record, certificate, own) {
@@ -92,7 +94,7 @@ fn lets_go(seen: &Observed, certificate: &Certificate) -> Option<Plan> {
     Some(commits(seen_phase(seen), why, record))
 }
 
-/// What follows from it: a plan, or a word about a decision that does not count here.
+/// Returns a plan, or the reason why a decision is not accepted here.
 pub(in crate::decide) fn judge(seen: &Observed, certificate: &Certificate) -> Result<Option<Plan>, Why> {
     if let Some(plan) = lets_go(seen, certificate).or_else(|| completes(seen, certificate)) {
         return Ok(Some(plan));
@@ -102,7 +104,7 @@ pub(in crate::decide) fn judge(seen: &Observed, certificate: &Certificate) -> Re
     for spoken in spoken(seen, certificate) {
         match credit(seen, certificate, &spoken) {
             Ok(()) => counts.push(spoken),
-            // One of the own number that does not count is nobody's.
+            // Ignore an invalid decision that has this node's own number.
             Err(why) if spoken.recovery.number > number(own) => doubt = doubt.or(Some(why)),
             Err(_) => {}
         }
@@ -154,7 +156,7 @@ enum RecoveryStage {
 /// Which of several decisions of one number counts: the one whose cluster serves, and before there is any, that of the survivor with the
 /// lowest identity. None where two clusters serve, or no survivor speaks.
 ///
-/// Two survivors never give way to each other: a decision only ever comes further, and identities do not change.
+/// Two survivors never give way to each other: a decision only advances, and identities do not change.
 fn outranks<'a>(seen: &Observed, certificate: &Certificate, rivals: &[&'a Recovery]) -> Option<&'a Recovery> {
     let stands = rivals.iter().map(|one| (stand(seen, certificate, one), Reverse(&one.survivor), *one));
     let mut stands: Vec<_> = stands.collect();
@@ -189,8 +191,8 @@ fn is_undone(seen: &Observed) -> bool {
     step == RecoveryStep::Fencing || step == RecoveryStep::Resetting && not_run()
 }
 
-/// A decision that was taken without its survivor's signature is kept with it, once somebody has it: when the survivor is gone, nothing
-/// else proves it to a server that returns.
+/// Adds the survivor's signature to a stored decision once a peer has it. If the survivor is lost, nothing
+/// else proves the decision to a returning server.
 fn completes(seen: &Observed, certificate: &Certificate) -> Option<Plan> {
     let own = seen.record.recovery.as_ref().filter(|own| own.signature.is_empty())?;
     let heard = seen.of_cluster(certificate).filter_map(|(claim, _)| claim.recovery.as_ref());
@@ -262,11 +264,11 @@ fn knew(record: &Record, certificate: &Certificate, recovery: &Recovery) -> bool
         return true;
     }
     let noted = || record.peers.values().filter(|peer| peer.voter);
-    // Etcd's list has names alone: it stands for the machine of that name on the certificate, until another one is noted under it. The
-    // power may go before the machine of each voter is noted.
+    // etcd lists only names. A name means the machine on the certificate until another identity is recorded
+    // for it, because the power may fail before all are recorded.
     let founded = certificate.founder == *survivor || certificate.first_servers.contains(survivor);
     let listed = record.voters.contains_key(name) && noted().all(|peer| peer.name != *name);
-    // A ledger that an older agent wrote notes nobody's machine.
+    // An older agent's ledger records no identities of voters.
     let met =
         || noted().next().is_none() && record.peers.get(survivor).is_some_and(|peer| peer.name == *name);
     if record.voters.is_empty() { founded && noted().next().is_none() } else { listed && (founded || met()) }
@@ -311,7 +313,7 @@ fn seen_phase(seen: &Observed) -> Phase {
 
 /// A server whose etcd has a quorum keeps its data: whatever was decided elsewhere, people may use this cluster.
 fn has_quorum(seen: &Observed, recovery: &Recovery) -> Option<Plan> {
-    // That is what an operator means who goes back to a backup: what was written since is given up, wherever it is.
+    // An operator who restores a backup intends to discard all later writes, everywhere.
     if recovery.restores.is_some() {
         return None;
     }
@@ -321,7 +323,8 @@ fn has_quorum(seen: &Observed, recovery: &Recovery) -> Option<Plan> {
     };
     let has = seen.k3s.voter == Known::Yes(true);
     let kept = seen.record.kept_against.is_some_and(|kept| kept > number(seen.record.recovery.as_ref()));
-    // The survivor's cluster ends the etcd of whom it has removed, and k3s runs on without one: what it was before counts.
+    // The survivor's cluster stops the etcd of a removed member while k3s keeps running. So use the last
+    // known state.
     let ended =
         seen.k3s.voter.is_unknown() && seen.k3s.trouble.iter().any(|why| why.rule == Rule::K3sRemoved);
     let had = !recovery.keeps && (kept || ended && seen.watch.voted);
@@ -372,7 +375,7 @@ fn has_quorum(seen: &Observed, recovery: &Recovery) -> Option<Plan> {
     Some(Plan { commit: Some(Box::new(record)), ..plan })
 }
 
-/// Servers that vote beside the survivor's cluster and do not know of its recovery.
+/// Servers that vote outside the survivor's cluster and do not know of its recovery.
 pub(in crate::decide) fn disputed(seen: &Observed, certificate: &Certificate) -> Option<Why> {
     let recovery = seen.record.recovery.as_ref()?;
     let members = seen.k3s.members.yes().filter(|_| seen.k3s.voter == Known::Yes(true))?;

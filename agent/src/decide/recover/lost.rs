@@ -1,4 +1,4 @@
-//! Whether a quorum is lost, told from who is live.
+//! Decides from the live machines whether the quorum is lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::core::LogEnd;
 use crate::decide::heal::quorum::majority;
 
-/// How long a request counts, in seconds of the wall clock: what was refused must not come true days later.
+/// How long a request is valid, in wall-clock seconds. A refused request must not take effect days later.
 pub const REQUEST_LASTS: i64 = 300;
 
 /// What `muster recover` left for the agent. What a later version adds to it is ignored.
@@ -22,9 +22,9 @@ pub struct RecoverRequest {
     pub survivor: String,
     /// Why, for everybody's ledger.
     pub reason: String,
-    /// Servers that will never start again with their old disks, by the operator's word.
+    /// Servers that the operator declared destroyed.
     pub destroyed: BTreeSet<String>,
-    /// The operator's word that the others may return, and what that means.
+    /// The operator accepts the risk that the other servers return.
     pub may_return: bool,
     /// The backup that the cluster goes back to, ready on this machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -42,7 +42,7 @@ pub struct FoldRequest {
     pub asked_unix: i64,
 }
 
-/// Where k3s's reset stands, as far as it can be told from its unit and its files.
+/// The state of k3s's reset, read from its unit and its files.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ResetSeen {
     /// It was not run yet.
@@ -51,20 +51,18 @@ pub enum ResetSeen {
     Running,
     /// Its log says that the membership has been reset, and etcd's files are there.
     Succeeded,
-    /// It ended otherwise; its last word, and how long ago it was begun, if this agent began it.
+    /// It failed: its last message, and how long ago this agent started it, if it did.
     Failed(String, Option<Duration>),
-    /// It cannot be told; nothing follows from that.
+    /// The state is unknown, so nothing is concluded.
     Unknown(String),
 }
 
 /// A machine, as its agent or gossip knows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Witness {
-    /// Its name.
     pub name: String,
     /// Its address now.
     pub address: IpAddr,
-    /// Whether it is live.
     pub live: bool,
     /// Whether it says that it is a server, or on its way to be one.
     pub server: bool,
@@ -82,7 +80,7 @@ impl Witness {
     }
 }
 
-/// Voters that live at another address than the one under which they vote, with both: etcd looks for each of its members at the old one.
+/// Voters whose address has changed, with both addresses. etcd still uses the old one.
 #[must_use]
 pub fn moved<'a>(
     own: &'a Witness,
@@ -92,7 +90,7 @@ pub fn moved<'a>(
     let living = others.iter().filter(|one| one.holds_data()).chain([own]);
     let mut found = BTreeMap::new();
     for (one, was) in living.filter_map(|one| Some((one, *voters.get(&one.name)?))) {
-        // One of two machines of a name that stands where the voter stood is the voter.
+        // Of two machines with one name, the one at the voter's address is the voter.
         if one.address == was {
             found.insert(one.name.as_str(), (was, was));
         } else {
@@ -144,9 +142,8 @@ pub enum NotLost {
         /// How many voters there are.
         voters: usize,
     },
-    /// Another voter that lives has data that this one has not.
+    /// Another live voter has newer data.
     Newer {
-        /// Its name.
         name: String,
         /// How far its log reaches.
         theirs: LogEnd,
@@ -200,10 +197,11 @@ impl fmt::Display for NotLost {
     }
 }
 
-/// What a recovery by this server would mean, before an operator answers for the silent ones: the agent's judgement, for its status.
+/// The agent's judgement of a recovery on this server, for the status. It does not yet include what the
+/// operator declares about silent servers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outlook {
-    /// What stands against it.
+    /// What prevents the recovery.
     pub against: Option<NotLost>,
     /// Voters that are silent.
     pub silent: Vec<String>,
@@ -231,7 +229,7 @@ impl Outlook {
         }
     }
 
-    /// What still stands against it when the operator has answered for the others.
+    /// What still prevents the recovery after the operator's declaration about the other servers.
     #[must_use]
     pub fn against(&self, destroyed: &BTreeSet<String>, may_return: bool) -> Option<NotLost> {
         match self.against.clone()? {
@@ -272,7 +270,7 @@ pub fn lost(
     if !voters.contains_key(&own.name) {
         return Err(NotLost::NotAVoter(voters.keys().cloned().collect()));
     }
-    // A machine that gave its data up has the name of a voter and is none.
+    // A machine that discarded its data is not the voter, despite its name.
     let lives = |name: &String| {
         *name == own.name || others.iter().any(|other| other.name == *name && other.holds_data())
     };
@@ -287,7 +285,7 @@ pub fn lost(
     {
         return Err(NotLost::Newer { name: newest.name.clone(), theirs, own: own_log });
     }
-    // A machine that is an agent now, in the very place of the voter, comes back as nothing else.
+    // A voter whose place an agent has taken cannot come back.
     let gave_up = |name: &String| {
         others
             .iter()

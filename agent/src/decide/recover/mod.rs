@@ -1,4 +1,5 @@
-//! A recovery decision: heard, taken, and carried out on the surviving server in steps that a crash resumes.
+//! Accepts a recovery decision, and carries it out on the surviving server in steps that resume after a
+//! crash.
 //!
 //! ```text
 //!  request --> ledger: decision, Recovering(Fencing) --> every live server gave its data up --> Resetting --> Starting --> Member
@@ -28,14 +29,14 @@ use crate::founding::Certificate;
 use crate::gossip::{Claim, Role};
 use crate::ledger::{Data, Record, RecoveryStep};
 
-/// How long the agent must have listened before it takes a silent machine for silent.
+/// How long the agent must listen before it considers a machine silent.
 const HEARD: Duration = Duration::from_secs(15);
 /// How soon a reset that failed is tried again.
 const AGAIN: Duration = Duration::from_secs(30);
-/// Resets that are tried before a person must look: the result was not a cluster of one.
+/// How many resets may fail to give a cluster of one before an operator is needed.
 const ATTEMPTS: u32 = 3;
 
-/// What recovery says: a plan that stands before every other, or a word about why what was asked for is not done.
+/// Returns a plan that overrides all others, or the reason why a request is refused.
 pub(super) fn decide(seen: &Observed, settings: &Settings) -> Result<Option<Plan>, Why> {
     let Some(certificate) = &seen.record.certificate else { return Ok(None) };
     if seen.record.cluster != settings.cluster || matches!(seen.record.data, Data::Discarding { .. }) {
@@ -47,13 +48,13 @@ pub(super) fn decide(seen: &Observed, settings: &Settings) -> Result<Option<Plan
     }
     let asked_for =
         seen.heal.recover.as_ref().filter(|request| request.after == number(seen.record.recovery.as_ref()));
-    // An operator who keeps the cluster that serves here ends what parks it.
+    // A request to keep the local cluster also unparks the machine.
     if let Some(request) = asked_for
         && let Some(against) = keeps(seen, certificate)
     {
         return asked_to_keep(seen, certificate, request, against).map(Some);
     }
-    // Before everything that parks: a machine that stands still must not keep serving a cluster that was given up.
+    // This comes before parking: a parked machine must not keep serving an abandoned cluster.
     let heard = heard::judge(seen, certificate);
     if let Ok(Some(plan)) = heard {
         return Ok(Some(plan));
@@ -84,7 +85,7 @@ pub(crate) fn outlook(seen: &Observed) -> Option<Outlook> {
     Some(Outlook::of(&this(seen), &seen.record.voters, &witnesses(seen, certificate)))
 }
 
-/// The decision that others hold against the cluster that serves here.
+/// The decision of others that conflicts with the local cluster.
 fn keeps<'a>(seen: &'a Observed, certificate: &'a Certificate) -> Option<&'a Recovery> {
     heard::against(seen, certificate)
         .filter(|_| is_member(seen, certificate) && seen.k3s.voter == Known::Yes(true))
@@ -275,7 +276,7 @@ fn witnesses(seen: &Observed, certificate: &Certificate) -> Vec<Witness> {
         .collect()
 }
 
-/// Says that so many servers have new addresses that etcd finds no majority, and which way leads on.
+/// Reports that too many servers changed their address for etcd to find a majority, and what to do.
 pub(super) fn renumbered(seen: &Observed, certificate: &Certificate) -> Option<Why> {
     let (own, voters) = (this(seen), &seen.record.voters);
     let others = witnesses(seen, certificate);
@@ -315,7 +316,7 @@ pub(super) fn renumbered(seen: &Observed, certificate: &Certificate) -> Option<W
     Some(Why::new(Rule::ServersRenumbered, detail, next))
 }
 
-/// A live machine that may still run a server of the time before.
+/// A live machine that may still run a server from before the recovery.
 fn unfenced<'a>(seen: &'a Observed, certificate: &'a Certificate) -> Option<&'a Claim> {
     let recovery = seen.record.recovery.as_ref();
     seen.of_cluster(certificate)
@@ -358,7 +359,7 @@ fn survive(
             return waits(Phase::Degraded, at(1, "Muster cannot tell whether k3s runs"), WAITING);
         }
     }
-    // A reset that has begun is ended: whoever comes now hears the decision, which is older than it.
+    // Finish a reset that has begun. A machine that arrives now learns of the decision, which came first.
     let begun = step == RecoveryStep::Resetting && seen.heal.reset != ResetSeen::NotRun;
     if !begun && let Some(other) = unfenced(seen, certificate) {
         let detail = format!(

@@ -245,7 +245,7 @@ impl Aws {
         .await
     }
 
-    /// The name of the own group, and its details. The list needs only the name.
+    /// The name of the local group, and its details. The list needs only the name.
     async fn group(&mut self, api: &Api) -> Result<(String, Result<AwsGroup, Failure>), Failure> {
         let identity = self.identity(api).await?;
         let what = "DescribeAutoScalingInstances";

@@ -313,7 +313,7 @@ async fn aws_errors_are_told_by_their_code_without_what_was_sent_and_throttling_
         assert!(failure.cause.starts_with(wanted), "{}", failure.cause);
         assert!(!failure.cause.contains("canary"), "{}", failure.cause);
         assert_eq!(left_alone(&aws), throttled.then_some(30), "{wanted}");
-        // What the metadata service says is known all the same.
+        // What the metadata service says is known anyway.
         assert_eq!(failure.facts.unwrap().zone.as_deref(), Some("eu-west-1b"));
     }
 }

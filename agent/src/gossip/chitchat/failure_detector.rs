@@ -1,7 +1,8 @@
-//! Who counts as live. Time is an argument.
+//! Decides which members are live. Time is an argument.
 //!
-//! A member is live while its heartbeat advances or it answers when asked. Who was silent for a while is asked, as SWIM does with a suspect, and
-//! is dead when it does not answer. In a group that rests two members look out for each one, and the others ask only when these give the alarm.
+//! A member is live while its heartbeat advances or it answers pings. As in SWIM, a silent member becomes a
+//! suspect, is pinged, and counts as dead if it does not answer. In an idle group two members watch each one;
+//! the others ping only after an alarm.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -16,28 +17,28 @@ const GREETINGS: u8 = 3;
 /// Intervals without a sign of life after which a node is asked directly: in a group of forty news of a heartbeat takes two rounds, and at 10%
 /// loss one of them is often lost.
 const SUSPECT: f64 = 1.5;
-/// The same for a node that others look out for: should both be wrong or gone, it is noticed all the same.
+/// The same for a node that others watch, in case both of its watchers fail.
 const LEFT: u32 = 60;
 /// Intervals that a suspect has to answer. A fixed time and not chitchat's estimate: a burst of rounds teaches that to expect heartbeats every
 /// few milliseconds, and it would take the silence afterwards for death.
 const ANSWER: f64 = 1.5;
-/// How often a suspect is asked per interval. Twelve times before it counts as dead: at 10% loss all twelve fail twice in a billion.
+/// Pings to a suspect per interval, twelve in all. At 10% loss, all twelve fail twice in a billion times.
 const ASKED: u32 = 8;
 
-/// How often somebody is asked who may be back, each time that its heartbeat advances.
+/// Pings to a node that may be back, each time its heartbeat advances.
 const RETURNS: u8 = 6;
 
 struct Heartbeat {
     heartbeat: u64,
     advances: u8,
     greetings: u8,
-    /// Questions since it was last heard of.
+    /// Pings since its last sign of life.
     asked: u8,
     /// It was dead, and may be back.
     returns: bool,
     /// How long it may be silent before it is asked.
     patience: Duration,
-    /// When it is to be asked unless it is heard of.
+    /// When it becomes a suspect unless it shows a sign of life.
     suspect: Instant,
     /// When it may be asked again.
     next: Instant,
@@ -70,12 +71,13 @@ impl FailureDetector {
         Self { interval, answer: interval.mul_f64(ANSWER), beats: HashMap::new() }
     }
 
-    /// Takes a heartbeat in. In a group that rests news of it may be old by many intervals: it must answer by itself then.
+    /// Records a heartbeat. In an idle group it may be many intervals old, so the node must also answer a
+    /// ping.
     pub(super) fn beat(&mut self, now: Instant, id: &ChitchatId, heartbeat: u64, may_be_old: bool) {
         let answer = self.answer;
         match self.beats.get_mut(id) {
             Some(beat) if heartbeat > beat.heartbeat => {
-                // Of somebody new there is no old news.
+                // A new node has no stale heartbeats.
                 let may_be_old = may_be_old && beat.advances >= ADVANCES;
                 beat.heartbeat = heartbeat;
                 beat.advances = beat.advances.saturating_add(1);
@@ -103,7 +105,7 @@ impl FailureDetector {
         }
     }
 
-    /// Whether a node was heard of lately, or has no need to be.
+    /// Whether a node was heard of recently, or has no need to be.
     pub(super) fn is_beating(&self, now: Instant, id: &ChitchatId) -> bool {
         self.beats.get(id).is_some_and(|beat| beat.is_live(now, self.answer))
     }
@@ -118,24 +120,25 @@ impl FailureDetector {
         self.beats.iter().filter(|(_, beat)| asked(beat)).map(|(id, _)| id.clone()).collect()
     }
 
-    /// Leaves some members to others, who look out for them. Who is not left any more is asked soon.
+    /// Leaves these members to other watchers. A member that drops out of the set is pinged soon.
     pub(super) fn leave(&mut self, now: Instant, left: impl Fn(&ChitchatId) -> bool) {
         let (short, long) = (self.interval.mul_f64(SUSPECT), self.interval * LEFT);
         for (id, beat) in &mut self.beats {
-            // A longer patience begins with the next sign of life: nobody is believed to live for having been left.
+            // The longer timeout starts with the next sign of life, so a change of watcher keeps no node
+            // alive.
             beat.patience = if left(id) { long } else { short };
             beat.suspect = beat.suspect.min(now + beat.patience);
         }
     }
 
-    /// Somebody fell silent elsewhere: every member is asked now.
+    /// Pings every member, because another one raised the alarm.
     pub(super) fn alarm(&mut self, now: Instant) {
         for beat in self.beats.values_mut() {
             beat.suspect = beat.suspect.min(now);
         }
     }
 
-    /// Nobody looked since `last`, for this process stood still: who was live then has time to answer from now on.
+    /// This process was suspended since `last`. Members that were live then get fresh time to answer.
     pub(super) fn resume(&mut self, last: Instant, now: Instant) {
         let answer = self.answer;
         for beat in self.beats.values_mut().filter(|beat| beat.is_live(last, answer)) {
@@ -143,7 +146,7 @@ impl FailureDetector {
         }
     }
 
-    /// Counts a question. Gives how many there were since it was last heard of.
+    /// Counts a ping, and returns the number since the last sign of life.
     pub(super) fn questioned(&mut self, now: Instant, id: &ChitchatId) -> u8 {
         let next = now + self.interval / ASKED;
         self.beats.get_mut(id).map_or(u8::MAX, |beat| {
@@ -153,7 +156,8 @@ impl FailureDetector {
         })
     }
 
-    /// Takes in that those live who are named so. It keeps who is live alive; who is not must have shown its heartbeat.
+    /// Records answers to pings. They keep a live member live; a dead one must also have advanced its
+    /// heartbeat.
     pub(super) fn answered(&mut self, now: Instant, named: impl Fn(&ChitchatId) -> bool) {
         let answer = self.answer;
         let counts = |beat: &Heartbeat| beat.is_live(now, answer) || beat.returns;
@@ -162,7 +166,7 @@ impl FailureDetector {
         }
     }
 
-    /// When to look again although nothing has come: a member becomes a suspect, is to be asked once more, or stops being live.
+    /// The next deadline: a member becomes a suspect, needs another ping, or counts as dead.
     pub(super) fn due(&self, now: Instant) -> Option<Instant> {
         let of = |beat: &Heartbeat| {
             if !beat.is_live(now, self.answer) {
@@ -181,12 +185,10 @@ impl FailureDetector {
         strangers.map(|(id, _)| id.clone()).collect()
     }
 
-    /// Whether there are any.
     pub(super) fn has_strangers(&self) -> bool {
         self.beats.values().any(is_stranger)
     }
 
-    /// Counts a greeting.
     pub(super) fn greeted(&mut self, id: &ChitchatId) {
         if let Some(beat) = self.beats.get_mut(id) {
             beat.greetings = beat.greetings.saturating_add(1);

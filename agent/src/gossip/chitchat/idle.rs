@@ -1,4 +1,4 @@
-//! When a group rests, and for whom each member looks out meanwhile. No socket, no clock.
+//! When a group is idle, and which members each one then watches. No socket, no clock.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,16 +7,16 @@ use tokio::time::Instant;
 
 use crate::gossip::seal::ping::Incarnation;
 
-/// Intervals without news after which a group rests.
+/// Intervals without news after which a group is idle.
 const QUIET: u32 = 10;
-/// Members that look out for each one.
+/// The number of members that watch each one.
 const WATCHERS: usize = 2;
-/// Questions without an answer after which the others are told, and the group rests no more.
+/// Unanswered pings after which the alarm is raised and the group stops being idle.
 const ALARM: u8 = 5;
-/// Intervals after a rest in which news of heartbeats may still be old.
+/// Intervals after an idle period in which heartbeats may still be stale.
 const LATELY: u32 = 10;
 
-/// Whether this member rests.
+/// Whether this member is idle.
 pub(super) struct Idle {
     interval: Duration,
     disturbed: Instant,
@@ -33,7 +33,7 @@ impl Idle {
         self.disturbed = now;
     }
 
-    /// Whether it rests from here on, if its group can.
+    /// Whether this member is idle from now on, if its group supports that.
     pub(super) fn rests(&mut self, now: Instant, group_can: bool) -> bool {
         let rests = group_can && now.duration_since(self.disturbed) >= self.interval * QUIET;
         if rests {
@@ -42,22 +42,23 @@ impl Idle {
         rests
     }
 
-    /// Whether it rested a moment ago.
+    /// Whether it was idle a moment ago.
     pub(super) fn rested_lately(&self, now: Instant) -> bool {
         self.rested.is_some_and(|rested| now.duration_since(rested) <= self.interval * LATELY)
     }
 
-    /// Takes in how often somebody was asked in vain; whether the others are to be told.
+    /// Records unanswered pings, and returns whether to raise the alarm.
     pub(super) fn unanswered(&mut self, now: Instant, times: u8) -> bool {
         if times >= ALARM {
             self.disturb(now);
         }
-        // A second time, should the first be lost.
+        // Raise it twice, in case the first is lost.
         times == ALARM || times == ALARM + 2
     }
 }
 
-/// For whom a member looks out: those that follow it in the ring of all who live. So somebody looks out for each, whoever else is silent.
+/// The members that this one watches: its successors in the ring of live members. So each has a watcher,
+/// whichever others fail.
 pub(super) fn followers(own: Incarnation, live: &BTreeSet<Incarnation>) -> BTreeSet<Incarnation> {
     let after = live.range(own..).chain(live.range(..own));
     after.filter(|mark| **mark != own).take(WATCHERS).copied().collect()

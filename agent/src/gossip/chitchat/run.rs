@@ -26,11 +26,11 @@ use crate::gossip::view::{GossipCounters, MOST_MEMBERS};
 const CLUSTER_ID: &str = "muster";
 /// How long chitchat remembers the dead. Every remembered member makes every message longer, and too many end it.
 const DEAD_GRACE: Duration = Duration::from_secs(15 * 60);
-/// Mean intervals without a heartbeat after which chitchat takes a member for dead: its own default. It only decides whom
-/// chitchat's rounds choose; who counts as live is `Pulse`'s matter.
+/// Mean intervals without a heartbeat after which chitchat takes a member for dead: its own default. It only
+/// decides whom chitchat's rounds choose; [`FailureDetector`] decides who is live.
 const PHI: f64 = 8.0;
-/// Longest time between two heartbeats that chitchat learns from, in intervals, and what it expects at first: in a group that rests
-/// news of a heartbeat takes a while.
+/// Longest time between two heartbeats that chitchat learns from, in intervals, and what it expects at first:
+/// in an idle group news of a heartbeat takes a while.
 const SLOWEST: u32 = 300;
 const USUAL: u32 = 5;
 /// Samples of the detector for each peer, instead of 1,000: 8 KB less each.
@@ -43,13 +43,12 @@ const ACQUAINT: Duration = Duration::from_millis(20);
 const REMIND_TICKS: u64 = 10;
 /// Time between two log lines about dropped datagrams.
 const LOG_EVERY: Duration = Duration::from_secs(60);
-/// Light questions to a suspect before it is greeted instead: a greeting works also where the sessions have not met, and with an
-/// agent that knows no light question.
+/// Pings to a suspect before it gets a full greeting. A greeting also works between new sessions, and with
+/// agents that know no pings.
 const LIGHT: u8 = 4;
 /// Versions above this leave no room to count on: only a hostile member writes them.
 const POISONED: u64 = u64::MAX / 2;
 
-/// What one run needs.
 pub(in crate::gossip) struct Run {
     pub(in crate::gossip) shared: Arc<GossipState>,
     pub(in crate::gossip) listen: SocketAddr,
@@ -75,7 +74,7 @@ pub(in crate::gossip) enum Ended {
     Poisoned,
 }
 
-/// What a look at chitchat's state gave.
+/// A copy of what changed in chitchat's state.
 #[derive(Default)]
 struct ChitchatSnapshot {
     heartbeats: Vec<(ChitchatId, u64)>,
@@ -91,9 +90,9 @@ struct Driver {
     rounds: Rounds,
     detector: FailureDetector,
     idle: Idle,
-    /// When a member has been silent for so long that something is due.
+    /// The failure detector's next deadline.
     silence: Option<Instant>,
-    /// When the next members are asked, where too many are silent to ask all at once.
+    /// When the next batch of suspects is pinged.
     asks: Instant,
     looked: Instant,
     dice: Dice,
@@ -206,7 +205,7 @@ fn config(run: &Run) -> ChitchatConfig {
         cluster_id: CLUSTER_ID.to_owned(),
         gossip_interval: interval,
         listen_addr: run.listen,
-        // Seeds are the discovery loop's matter: chitchat drops the ones that do not resolve at the moment.
+        // Discovery handles seeds, because chitchat drops those that do not resolve at first.
         seed_nodes: Vec::new(),
         failure_detector_config: FailureDetectorConfig::new(
             PHI,
@@ -222,7 +221,7 @@ fn config(run: &Run) -> ChitchatConfig {
 }
 
 impl Driver {
-    /// Puts what this node says into its gossip state, and tells it at once where it changed.
+    /// Writes this node's values into its gossip state, and sends changes at once.
     async fn say(&mut self) -> Result<(), Ended> {
         let Some(published) = self.run.shared.published() else { return Ok(()) };
         let mut chitchat = self.chitchat.lock().await;
@@ -244,7 +243,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Looks at what gossip has brought: new values are checked, liveness is judged, news is passed on.
+    /// Verifies new values, updates liveness, and forwards news.
     async fn refresh(&mut self) -> Result<(), Ended> {
         let now = Instant::now();
         let last = std::mem::replace(&mut self.looked, now);
@@ -277,7 +276,7 @@ impl Driver {
         }
         if shared.link.take_alarm() && self.is_small() {
             self.detector.alarm(now);
-            // Should the way to somebody be broken for one member alone, it hears of it through the others.
+            // If only one member's path to a peer is broken, it still hears of that peer through the others.
             self.idle.disturb(now);
         }
         self.silence = self.detector.due(now).map(|due| due.max(self.asks));
@@ -298,12 +297,12 @@ impl Driver {
         Ok(())
     }
 
-    /// Whether all can be asked at once: a larger group does not rest.
+    /// Whether all members can be pinged at once. A larger group is never idle.
     fn is_small(&self) -> bool {
         self.live.len() <= QUESTIONS
     }
 
-    /// Where nothing happens, this member looks out for a few and leaves the others to others.
+    /// In an idle group, this member watches only a few others.
     fn rest(&mut self) {
         let now = Instant::now();
         let live = self.known.iter().filter(|id| self.detector.is_beating(now, id));
@@ -402,10 +401,10 @@ impl Driver {
         }
     }
 
-    /// Asks some of those who were silent for long whether they live: at most [`QUESTIONS`] at a time.
+    /// Pings up to [`QUESTIONS`] suspects.
     async fn ask(&mut self) -> Result<(), Ended> {
         let now = Instant::now();
-        // In a group that is busy one is always greeted: that also tells of the others, whose news are late, too.
+        // In a busy group one suspect gets a full greeting, which also brings late news of the others.
         let (mut greeted, busy) = (0, !(self.is_small() && self.idle.rested_lately(now)));
         let mut alarm = false;
         let suspects = self.detector.suspects(now);
@@ -418,17 +417,17 @@ impl Driver {
             alarm |= self.detector.is_beating(now, &suspect) && self.idle.unanswered(now, times);
             let light = times <= LIGHT || !busy && times.is_multiple_of(2);
             if light && (greeted > 0 || !busy) {
-                // What is not sent is asked again in a moment.
+                // A ping that cannot be sent is retried shortly.
                 let _ = self.run.shared.link.ping(address, named(&suspect)).await;
             } else if greeted < FANOUT {
                 greeted += 1;
                 self.greet(address);
             }
         }
-        // Whoever rests relies on it, also when this member does not. Its group may be a little smaller than it seems from here.
+        // Idle members rely on the alarm even if this one is not idle. They may see a slightly smaller group.
         if alarm && self.live.len() <= 2 * QUESTIONS && self.run.shared.knowledge().all_can_rest() {
             for address in &self.live {
-                // It is said twice, and by another one, too.
+                // The alarm goes out twice, and from a second watcher, too.
                 let _ = self.run.shared.link.alarm(*address).await;
             }
         }
@@ -473,7 +472,7 @@ impl Driver {
         if self.renewal.is_due(clock::since_boot(), clock::wall_milliseconds()) {
             self.run.shared.link.renew();
             if self.is_small() {
-                // Nobody takes an answer from a session that it has not met.
+                // A peer accepts no answer from an unknown session.
                 self.live.iter().for_each(|address| self.greet(*address));
             }
         }

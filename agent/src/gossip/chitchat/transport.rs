@@ -1,5 +1,5 @@
-//! chitchat's transport over a [`Wire`], every message sealed. What does not open, does not decode or is not wanted is noise:
-//! counted, never an error, because an error from `recv` would end the gossip for good.
+//! chitchat's transport over a [`Wire`], with every message sealed. Invalid and unwanted datagrams are
+//! counted and dropped, because an error from `recv` would end gossip permanently.
 
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::io;
@@ -26,11 +26,12 @@ use crate::gossip::view::{GossipCounters, MOST_MEMBERS};
 
 /// Replies waiting to be sent; more are dropped, as a network would.
 const MAX_OUTBOX: usize = 512;
-/// How long after its last word a member still counts as speaking from its address: less than Kubernetes needs to miss a machine.
+/// How long a member's last datagram proves its address. Kubernetes takes longer to notice a silent machine.
 const LATELY: Duration = Duration::from_secs(30);
 /// Receive errors in a row after which the socket is taken for broken.
 const MAX_ERRORS: u32 = 64;
-/// Intervals between two of chitchat's own rounds in a group that rests: they repair what was lost of the last news.
+/// Intervals between two of chitchat's own rounds in an idle group: they repair what was lost of the last
+/// news.
 const REST: u32 = 10;
 /// Compressed blocks in one message. Each may unpack to 64 KiB; chitchat fills a block with 16 KiB, and its largest message holds some
 /// 25 of them. Without a bound one message unpacks to gigabytes.
@@ -124,34 +125,34 @@ fn greetings(live: usize) -> usize {
     if live < 12 { 2 } else { 3 }
 }
 
-/// Under which key something came, or is said.
+/// The key under which a message travels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::gossip) enum Lane {
-    /// The group's: who has it has the cluster token.
+    /// The group's key, which needs the cluster token.
     Group,
-    /// The workers'.
+    /// The workers' key.
     Workers,
 }
 
-/// A question or an answer, where it came from, and how.
+/// A poll or its reply, with its source and key.
 pub(in crate::gossip) type PollMessage = (SocketAddr, Vec<u8>, Lane);
 
 /// What the transport, the gossip task and the handle share; it outlives restarts of chitchat.
 pub(in crate::gossip) struct TransportState {
     pub(in crate::gossip) counters: Counters,
-    /// Rings after each message that chitchat has processed.
+    /// Notified after each message that chitchat has processed.
     pub(in crate::gossip) processed: Notify,
     sealer: Mutex<Sealer>,
-    /// Seals the talk with machines that have no more than a worker token.
+    /// Seals messages for machines that have only a worker token.
     clients: Option<Mutex<Sealer>>,
-    /// What came from them, and from members to this one.
+    /// Incoming polls and replies.
     post: mpsc::Sender<PollMessage>,
     /// The wire of the present run, for probes. Not held: its address must be free for the next run.
     wire: Mutex<Option<Weak<dyn Wire>>>,
     here: broadcast::Sender<SocketAddr>,
-    /// Incarnations that said they live since the last look.
+    /// Incarnations that answered a ping since the last refresh.
     living: Mutex<HashSet<Incarnation>>,
-    /// Whether a member has given the alarm since the last look.
+    /// Whether a member raised the alarm since the last refresh.
     alarmed: AtomicBool,
     /// Whether a member has said that this node's token is retired.
     retired: AtomicBool,
@@ -198,7 +199,7 @@ impl TransportState {
         Some(lock(self.clients.as_ref()?))
     }
 
-    /// Begins other sessions: after a clock that jumped, the machine may be a copy that was brought back.
+    /// Starts new sessions. After a clock jump, the machine may be a restored snapshot.
     pub(in crate::gossip) fn renew(&self) {
         if let Ok(session) = clock::random() {
             self.sealer().renew(session);
@@ -208,7 +209,7 @@ impl TransportState {
         }
     }
 
-    /// Says something to a machine that does not gossip, or as one.
+    /// Sends a poll or its reply.
     pub(in crate::gossip) async fn write(
         &self,
         to: SocketAddr,
@@ -228,7 +229,7 @@ impl TransportState {
         Ok(())
     }
 
-    /// When something is to be asked for again.
+    /// When missing fragments must be requested.
     fn repairs(&self) -> Option<Instant> {
         let clients = self.clients().and_then(|clients| clients.due());
         let due = self.sealer().due().into_iter().chain(clients).min()?;
@@ -239,7 +240,7 @@ impl TransportState {
         lock(&self.throttle)
     }
 
-    /// Addresses from which members have spoken lately.
+    /// Addresses from which members have spoken recently.
     pub(in crate::gossip) fn speakers(&self) -> BTreeSet<IpAddr> {
         let mut speakers = self.sealer().speakers(self.now(), LATELY);
         speakers.extend(self.clients().into_iter().flat_map(|clients| clients.speakers(self.now(), LATELY)));
@@ -256,7 +257,6 @@ impl TransportState {
         self.throttle().live = live;
     }
 
-    /// Tells whether the group rests.
     pub(in crate::gossip) fn set_rests(&self, rests: bool) {
         self.throttle().rests = rests;
     }
@@ -292,7 +292,7 @@ impl TransportState {
     /// Takes another key ring.
     pub(in crate::gossip) fn rotate(&self, keys: &GossipKeys) {
         self.sealer().rotate(keys);
-        // Said of the key before.
+        // The refusal applied to the previous key.
         self.retired.store(false, Ordering::Relaxed);
     }
 
@@ -307,7 +307,7 @@ impl TransportState {
 
     fn lives(&self, mark: Incarnation) {
         let mut living = lock(&self.living);
-        // Between two looks there are as many as were asked; a member that says more is not listened to.
+        // Expect no more answers than pings between two refreshes, and ignore the excess.
         if living.len() < MAX_OUTBOX {
             living.insert(mark);
         }
@@ -367,7 +367,7 @@ struct SealedSocket {
 impl SealedSocket {
     async fn put(&self, datagram: &Datagram) {
         let counters = &self.link.counters;
-        // A peer that is down, a route that is missing, a full queue: the next round says it again.
+        // After a dead peer, a missing route or a full queue, the next round sends it again.
         match self.wire.send_to(&datagram.bytes, datagram.to).await {
             Ok(()) => {
                 add(&counters.sent_datagrams, 1);
@@ -396,7 +396,7 @@ impl SealedSocket {
         {
             opened = clients.open(now, from, &self.buffer[..length], &mut replies);
             if let Opened::Message(bytes) = opened {
-                // Nobody waits for who cannot keep up: what is lost is asked again.
+                // Do not wait for a slow consumer. The sender retries.
                 let _ = self.link.post.try_send((from, bytes, Lane::Workers));
                 opened = Opened::Partial;
             }
@@ -438,7 +438,7 @@ impl SealedSocket {
         None
     }
 
-    /// Asks for what is missing of messages that came in part.
+    /// Requests the missing fragments of partial messages.
     fn ask(&mut self) {
         let mut questions = Vec::new();
         self.link.sealer().ask(self.link.now(), &mut questions);
@@ -504,7 +504,7 @@ impl Socket for SealedSocket {
     }
 }
 
-/// Waits until then; without a moment for ever.
+/// Sleeps until the deadline, or forever without one.
 pub(in crate::gossip) async fn sleep_until(due: Option<Instant>) {
     match due {
         Some(due) => tokio::time::sleep_until(due).await,
@@ -512,18 +512,18 @@ pub(in crate::gossip) async fn sleep_until(due: Option<Instant>) {
     }
 }
 
-/// Errors after which the socket gives nothing any more. Everything else is weather: ICMP messages, memory, firewalls.
+/// Errors that break the socket. All others are transient: ICMP messages, memory, firewalls.
 fn is_fatal(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EBADF | libc::ENOTSOCK | libc::EINVAL | libc::EFAULT))
         || error.kind() == io::ErrorKind::BrokenPipe
 }
 
-/// Reads a message; none for what chitchat does not understand, or would be harmed by.
+/// Returns `None` for a message that chitchat cannot parse safely.
 pub(in crate::gossip) fn decode(bytes: &[u8]) -> Option<ChitchatMessage> {
     if is_crowded(bytes) || compressed_blocks(bytes)? > MAX_BLOCKS {
         return None;
     }
-    // Only members get this far, but a decoder that panics would end the gossip all the same.
+    // Only members get this far, but a decoder that panics would end the gossip anyway.
     let read = catch_unwind(AssertUnwindSafe(|| {
         let mut rest = bytes;
         ChitchatMessage::deserialize(&mut rest).ok().filter(|_| rest.is_empty())

@@ -19,33 +19,32 @@ use crate::founding::{Certificate, PermissionClaim};
 const MOST: usize = 10_000;
 /// Silent ones remembered.
 const MOST_SILENT: usize = 500;
-/// Beyond the time that it named a machine has this long before it counts as silent.
+/// How long a poll may be overdue before the machine counts as silent.
 const GRACE: Duration = Duration::from_secs(15);
 
 struct Client {
-    /// Without what only members may say, where it has no more than the workers' key.
+    /// With only the workers' key, the fields reserved for members are removed.
     claim: Arc<Claim>,
     value: Arc<str>,
     said: u64,
     at: SocketAddr,
     until: Instant,
     live: bool,
-    /// It has the cluster token: its word counts as in gossip.
+    /// It has the cluster token, so its claim counts as in gossip.
     trusted: bool,
 }
 
-/// What a member makes of a question.
+/// How a poll relates to what this member knows.
 #[derive(Debug, PartialEq, Eq)]
 pub(in super::super) enum Recognition {
-    /// It is who it was.
+    /// Its claim is known.
     Known,
-    /// It must say its claim.
+    /// It must send its claim.
     Unknown,
     /// Another claim of its identity is known, a later one or one of the same number: it was copied, or its disk was rolled back.
     Other(Arc<str>),
 }
 
-/// All of them.
 #[derive(Default)]
 pub(in super::super) struct Clients {
     list: BTreeMap<NodeId, Client>,
@@ -55,7 +54,7 @@ pub(in super::super) struct Clients {
 }
 
 impl Clients {
-    /// Takes a question's word about the asker.
+    /// Records what a poll says about its sender.
     pub(in super::super) fn hear(
         &mut self,
         cluster: &str,
@@ -63,7 +62,7 @@ impl Clients {
         (owner, from, lane): (&NodeId, SocketAddr, Lane),
         question: &PollRequest,
     ) -> Recognition {
-        // Whoever has no more than the workers' key speaks for no machine that has the group's.
+        // A message under the workers' key cannot speak for a machine that has the group's key.
         if lane == Lane::Workers
             && let Some(known) = self.list.get(owner).filter(|known| known.trusted && known.live)
             && !has_changed_its_token(cluster, owner, question, known)
@@ -111,8 +110,8 @@ impl Clients {
         }
     }
 
-    /// Takes the claim of a machine that has answered. Says whether that is news. A member asks under the group's key, and is answered under
-    /// it: an answer under the workers' key was recorded, and is said again.
+    /// Records the claim in a reply, and returns whether it is new. A member polls under the group's key, so
+    /// a reply under the workers' key is a replay.
     pub(in super::super) fn hear_answer(
         &mut self,
         cluster: &str,
@@ -142,7 +141,7 @@ impl Clients {
         silent.is_some_and(|id| self.list.remove(&id).is_some())
     }
 
-    /// Whether anything changed since this was last asked: who is overdue is silent from here on.
+    /// Marks overdue machines as silent, and returns whether anything changed since the last call.
     pub(in super::super) fn settle(&mut self, now: Instant) -> bool {
         for client in self.list.values_mut().filter(|client| client.live && client.until < now) {
             client.live = false;
@@ -163,7 +162,8 @@ impl Clients {
         std::mem::take(&mut self.changed)
     }
 
-    /// The claims of others that share a name, an address or an identity hash with this one: what was copied is found by them.
+    /// The claims of others that share a name, an address or an identity hash with this one: they reveal
+    /// copies.
     pub(in super::super) fn like(&self, owner: &NodeId) -> Vec<(Arc<str>, SocketAddr)> {
         let Some(own) = self.list.get(owner).map(|client| &client.claim) else { return Vec::new() };
         let alike = |claim: &Claim| {
@@ -181,7 +181,8 @@ impl Clients {
         self.list.get(owner).map(|client| Arc::clone(&client.claim))
     }
 
-    /// Adds them to what gossip shows. Who gossips, or did so after it had asked, speaks for itself there.
+    /// Adds the clients to the view. A machine's gossip takes precedence if it is current or newer than its
+    /// poll.
     pub(in super::super) fn join(&self, view: &mut PeerView, own: &NodeId, known: &[Arc<Claim>]) {
         for (id, client) in &self.list {
             let number = |claim: &Claim| (claim.generation, claim.counter);
@@ -202,11 +203,12 @@ impl Clients {
     }
 }
 
-/// Whether a machine that had the group's key asks under the workers': it was given a worker token, and has started anew.
+/// Whether a machine that had the group's key asks under the workers': it was given a worker token, and has
+/// started again.
 ///
-/// The question is signed by the machine itself and holds a later claim than the known one. While it has the group's key, all its questions are
-/// sealed with that: nobody who has only the workers' key can read one, and say it again. What it asked before it had the group's key holds an
-/// earlier claim.
+/// The machine signed the poll, and its claim is later than the known one, so this is no replay. A holder of
+/// the workers' key cannot read polls under the group's key, and polls from before that key have earlier
+/// claims.
 fn has_changed_its_token(cluster: &str, owner: &NodeId, question: &PollRequest, known: &Client) -> bool {
     let number = |claim: &Claim| (claim.generation, claim.counter);
     let claim = question.claim.as_deref().and_then(|value| read(cluster, owner, value));
@@ -219,19 +221,19 @@ fn read(cluster: &str, owner: &NodeId, value: &str) -> Option<Claim> {
     (by == *owner && claim.owner == *owner && claim.v == 1).then_some(claim)
 }
 
-/// Takes from a claim what only members may say: who knows no more than the workers' key brings no decision and no vote.
+/// Removes the fields reserved for members. The workers' key carries no decision and no vote.
 fn restrict_to_worker(claim: &mut Claim) {
     (claim.register, claim.proposal, claim.annulment, claim.log, claim.restores) =
         (None, None, None, None, None);
     (claim.voter, claim.api, claim.door, claim.backup) = (None, None, PermissionClaim::default(), None);
-    // It only works: it holds no place of a server free, and counts for no copy of a backup.
+    // A worker reserves no server's place, and counts as no copy of a backup.
     (claim.eligible, claim.wants) = (false, WantedRole::Agent);
     if claim.role == Role::Server {
         claim.role = Role::Undecided;
     }
 }
 
-/// The claim without a cluster or a recovery that no member names, too.
+/// The claim without any cluster or recovery that no member confirms.
 fn vouched(claim: &Arc<Claim>, known: &[Arc<Claim>]) -> Arc<Claim> {
     let certified =
         claim.certificate.is_none() || known.iter().any(|member| member.certificate == claim.certificate);

@@ -1,4 +1,4 @@
-//! What a machine that does not gossip and a member say to each other.
+//! The polls of machines that do not gossip, and the members' replies.
 //!
 //! ```text
 //! question: "muster?1" | signed by the asker under `q`          answer: "muster!1" | signed with the group's directory key under `a`
@@ -20,45 +20,43 @@ const ANSWERS: &[u8] = b"muster!1";
 const QUESTION: &str = "q";
 const ANSWER: &str = "a";
 
-/// Names a signed value: nobody who signs values gains anything by two of one name.
+/// A short digest of a signed value. A signer gains nothing from a collision.
 pub(in super::super) fn name_of(value: &str) -> u64 {
     let sum = digest(&SHA256, value.as_bytes());
     let first = sum.as_ref().first_chunk::<4>().copied().unwrap_or_default();
     u64::from(u32::from_be_bytes(first))
 }
 
-/// A question.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in super::super) struct PollRequest {
-    /// Drawn for it: the answer repeats it.
+    /// A random number that the reply repeats.
     pub(in super::super) n: u64,
-    /// Name of the asker's claim.
+    /// The digest of the sender's claim.
     pub(in super::super) said: u64,
     /// The claim, where the member may not know it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(in super::super) claim: Option<String>,
-    /// Names of the members' claims that the asker holds, in order.
+    /// The sorted digests of the members' claims that the sender has.
     #[serde(default)]
     pub(in super::super) have: Vec<u64>,
-    /// In how many seconds the member hears from it again at the latest.
+    /// The most seconds until its next poll.
     pub(in super::super) again: u32,
 }
 
 /// A machine in an answer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(in super::super) struct Listed {
-    /// Name of its claim.
+    /// The digest of its claim.
     #[serde(rename = "s")]
     pub(in super::super) said: u64,
     /// Where it is asked.
     #[serde(rename = "a")]
     pub(in super::super) at: SocketAddr,
-    /// Whether it does not gossip either: it is listed because it is like the asker.
+    /// Whether it does not gossip either, and is listed as a possible copy of the sender.
     #[serde(rename = "q", default, skip_serializing_if = "std::ops::Not::not")]
     pub(in super::super) quiet: bool,
 }
 
-/// An answer.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in super::super) struct PollReply {
     /// The question's number.
@@ -66,13 +64,13 @@ pub(in super::super) struct PollReply {
     /// Nothing differs from what the asker holds: no list follows.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(in super::super) same: bool,
-    /// The live members, and who is like the asker.
+    /// The live members, and possible copies of the polling machine.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(in super::super) list: Vec<Listed>,
     /// Signed values that the asker does not hold, each under its key.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(in super::super) values: Vec<(String, String)>,
-    /// Whoever answers does not gossip either: what it says of others is hearsay, and its own claim is the first value.
+    /// The responder does not gossip either. Its own claim is the first value, and the rest is second-hand.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(in super::super) quiet: bool,
     /// There are more values: ask again.
@@ -81,7 +79,7 @@ pub(in super::super) struct PollReply {
     /// The member does not know the asker's claim.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(in super::super) tell: bool,
-    /// Members want the asker among them.
+    /// The members invite the polling machine to gossip.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(in super::super) come: bool,
 }

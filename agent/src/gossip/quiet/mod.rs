@@ -1,5 +1,5 @@
-//! Machines that do not gossip: they ask a member now and then, and members keep a list of them. What they cost does not grow with their
-//! number.
+//! Machines that do not gossip. They poll a member periodically, and members keep a list of them. The cost of
+//! each does not grow with their number.
 //!
 //! ```text
 //! quiet machine: asker  --question: who I am, what I hold-->  member: responder -> Clients -> PeerView
@@ -22,11 +22,11 @@ use crate::core::NodeId;
 /// Live members that are no servers, at most: enough to take the place of servers, few enough that gossip stays cheap.
 pub const SPARES: usize = 7;
 
-/// The keys of the talk between members and machines that do not gossip.
+/// The keys for polls and their replies.
 pub struct DirectoryKeys {
-    /// Seal it with machines that have a worker token, which have them as their only ones.
+    /// The keys shared with machines that have only a worker token.
     pub seal: Option<GossipKeys>,
-    /// Whose signature makes an answer count.
+    /// The identity that must sign replies.
     pub id: NodeId,
     /// Signs answers; none on a machine that has only a worker token.
     pub signer: Option<Signer>,

@@ -1,4 +1,4 @@
-//! A run of a machine that does not gossip: whom it asks, when, and what it makes of the answers.
+//! The loop of a machine that does not gossip: which member it polls, when, and how it uses the replies.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -16,19 +16,20 @@ use super::super::task::{GossipCommand, GossipState};
 use super::messages::{PollReply, PollRequest, name_of};
 use crate::edge::clock;
 
-/// Time between two questions of a machine that serves.
+/// The interval between polls once the machine serves.
 const REST: Duration = Duration::from_secs(60);
 /// The same while it is on its way into the cluster.
 const BUSY: Duration = Duration::from_secs(2);
 /// How long an answer is waited for.
 const PATIENCE: Duration = Duration::from_millis(1_500);
-/// Longest wait after a round of questions that nobody answers. Where no member is known, greetings of candidates are questions, too.
+/// The longest back-off after a round without replies. While no member is known, greeting a candidate also
+/// polls it.
 const LONGEST: Duration = Duration::from_secs(30);
 /// How long a machine that has just started asks before it gossips, if nobody answers: members of the first release do not.
 const NOBODY: Duration = Duration::from_secs(5);
-/// The same for one that was answered. The first to gossip answer the others.
+/// The same after it has had a reply. The first machines to gossip then answer the others.
 const SILENCE: Duration = Duration::from_secs(60);
-/// Addresses remembered that were to be met.
+/// The most addresses from discovery to remember.
 const MET: usize = 64;
 /// Servers that hear of a new claim at once.
 const NEWS: usize = 5;
@@ -51,7 +52,7 @@ struct MemberPoller {
     alone: Instant,
 }
 
-/// Asks until it is to end or to gossip.
+/// Polls until it must stop or start gossiping.
 pub(in super::super) async fn run(
     run: Run,
     wire: Arc<dyn Wire>,
@@ -123,7 +124,7 @@ impl MemberPoller {
         knowledge.members().iter().filter(|one| !one.quiet && one.serves()).map(|one| one.at).collect()
     }
 
-    /// Whom it asks: live servers, else live members, else whoever it has heard of.
+    /// The addresses to poll: live servers, or else live members, or else any known machine.
     fn targets(&self) -> Vec<SocketAddr> {
         let servers = self.servers();
         if !servers.is_empty() {
@@ -149,13 +150,13 @@ impl MemberPoller {
             self.met.truncate(MET - 1);
             self.met.push_front(address);
         }
-        // Again, too: it may have booted meanwhile.
+        // Poll a known address again, because its machine may have booted since.
         if self.shared.knowledge().members().is_empty() {
             self.ask(address, true).await;
         }
     }
 
-    /// What is due: a question that nobody answered is asked elsewhere.
+    /// Does what is due. An unanswered poll is retried elsewhere.
     async fn go_on(&mut self) {
         let now = Instant::now();
         let late: Vec<u64> =
@@ -172,7 +173,7 @@ impl MemberPoller {
             if self.failed >= all && self.shared.knowledge().list(&[]) {
                 self.shared.show();
             }
-            // All are asked in turn, and then it waits: whoever is back answers in the next round.
+            // Poll all in turn, then back off. A member that returns answers in the next round.
             let (rounds, within) = ((self.failed / all.max(1)).min(8), self.failed % all.max(1));
             let wait = if within == 0 { (BUSY * 2_u32.pow(rounds) / 4).min(LONGEST) } else { Duration::ZERO };
             self.next = now + self.jittered(wait);
@@ -193,7 +194,7 @@ impl MemberPoller {
         if rests { REST } else { BUSY }
     }
 
-    /// Up to a fifth more or less: machines that booted together do not ask together for ever.
+    /// Up to a fifth more or less: machines that booted together do not ask together forever.
     fn jittered(&mut self, wait: Duration) -> Duration {
         let part = u32::try_from(self.dice.roll() % 400).unwrap_or_default();
         wait * (800 + part) / 1_000
@@ -203,7 +204,7 @@ impl MemberPoller {
         let Some(published) = self.shared.published() else { return };
         let claim = &published.values[0].1;
         let servers = u32::try_from(self.targets().len()).unwrap_or(1).clamp(1, MOST as u32);
-        // It may rest from the answer on: the member must not miss it meanwhile.
+        // The reply may slow the polls down, and the member must not count that as silence.
         let longest = if published.rests() { REST } else { BUSY };
         let again = longest * servers * 3 / 2;
         let question = PollRequest {
@@ -215,7 +216,7 @@ impl MemberPoller {
         };
         self.open.insert(question.n, (at, Instant::now()));
         if let Some(bytes) = question.signed(&self.shared.cluster, &self.shared.signer) {
-            // What is not sent is not answered, and asked elsewhere.
+            // A poll that cannot be sent times out and is retried elsewhere.
             let _ = self.shared.link.write(at, &bytes, Lane::Group).await;
         }
     }
@@ -233,7 +234,7 @@ impl MemberPoller {
             return;
         }
         if answer.quiet {
-            // It knows where members were, and is none.
+            // The responder is not a member, but knows where members were.
             self.hear_of(answer);
             return;
         }
@@ -259,7 +260,7 @@ impl MemberPoller {
         self.next = Instant::now() + self.jittered(self.pace());
     }
 
-    /// Takes over what an answer says. Gives whether that is news, and whether a listed claim is still missing.
+    /// Applies a reply. Returns whether it had news, and whether a listed claim is still missing.
     fn learn(&self, answer: &PollReply) -> (bool, bool) {
         let mut knowledge = self.shared.knowledge();
         let mut changed = false;
@@ -274,7 +275,7 @@ impl MemberPoller {
         (changed, answer.list.iter().any(|one| !names.contains(&one.said)))
     }
 
-    /// Whoever gossips here and is no member that this machine knows is told who gossips, and which cluster this machine knows.
+    /// Answers an unknown machine's greeting with the known members and cluster.
     async fn point_on(&self, from: SocketAddr) {
         let known = self.shared.knowledge().members().iter().any(|one| one.at == from);
         if !known && let Some(answer) = self.shared.pointer(from) {

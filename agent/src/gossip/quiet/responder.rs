@@ -22,12 +22,12 @@ const BYTES: usize = 40_000;
 /// How long an invitation stands for a machine that is on its way.
 const INVITED: Duration = Duration::from_secs(20);
 
-/// Members that were invited lately.
+/// Members that were invited recently.
 #[derive(Default)]
 pub(in super::super) struct Invited(Vec<(NodeId, Instant)>);
 
 impl Invited {
-    /// Whether this machine is wanted among the members, beside so many that are no servers.
+    /// Whether to invite this machine to gossip, given the current spares.
     fn wants(&mut self, now: Instant, who: &NodeId, spares: usize) -> bool {
         self.0.retain(|(_, at)| now.duration_since(*at) < INVITED);
         let known = self.0.iter().any(|(id, _)| id == who);
@@ -42,7 +42,7 @@ impl Invited {
 }
 
 impl GossipState {
-    /// Reads a letter. A question is answered; an answer is given back.
+    /// Answers a poll, or returns a reply to the caller.
     pub(in super::super) async fn serve(&self, letter: &PollMessage, gossips: bool) -> Option<PollReply> {
         let (from, bytes, lane) = letter;
         match read(&self.cluster, &self.directory.as_ref()?.id, bytes)? {

@@ -5,15 +5,16 @@
 //! version 1 | key id 4 | session 16 | counter 8 | AES-256-GCM( kind 1 | cookie 0 or 16 | body ) | tag 16
 //! ```
 //!
-//! The header is authenticated; each boot session of a sender has a key of its own, so its counter is a sound nonce. A
-//! receiver knows a session together with its address and a window of counters. Whatever comes from an unknown session, or
-//! from a known one at another address, is answered with a challenge smaller than three times the request, and nothing
-//! of it is delivered; the sender says its last message for that address again, this time with the challenge's cookie. The
-//! cookie is a MAC over session, address and a coarse tick, so the receiver remembers nothing meanwhile. A challenge counts only
-//! where it names a datagram that was sent to the very address it comes from a moment ago: it then proves its own session
-//! fresh, too, and first contact costs one extra round trip for both sides together. Fragments that were lost on the way are asked for
-//! by the receiver: see `repair`. A member that was silent for long is asked whether it lives: see `ping`. Who greets under the key of a
-//! token that was changed is told so: see `retired`.
+//! The header is authenticated; each boot session of a sender has a key of its own, so its counter is a sound
+//! nonce. A receiver knows a session together with its address and a window of counters. Whatever comes from
+//! an unknown session, or from a known one at another address, is answered with a challenge smaller than
+//! three times the request, and nothing of it is delivered; the sender says its last message for that address
+//! again, this time with the challenge's cookie. The cookie is a MAC over session, address and a coarse tick,
+//! so the receiver remembers nothing meanwhile. A challenge counts only where it names a datagram that was
+//! sent to the very address it comes from a moment ago: it then proves its own session fresh, too, and first
+//! contact costs one extra round trip for both sides together. Fragments that were lost on the way are asked
+//! for by the receiver: see `repair`. A member that was silent for long is asked whether it lives: see
+//! `ping`. A machine that greets under the key of a token that was changed is told so: see `retired`.
 
 #[cfg(any(test, fuzzing))]
 pub(super) mod fuzz;
@@ -65,7 +66,6 @@ pub enum SealError {
 /// Bytes for an address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Datagram {
-    /// Where to.
     pub to: SocketAddr,
     /// UDP payload, at most [`MAX_DATAGRAM`] bytes.
     pub bytes: Vec<u8>,
@@ -80,21 +80,21 @@ pub enum Opened {
     Partial,
     /// It opened, and its session or address is new: a challenge goes out, nothing was delivered.
     Challenged,
-    /// It was a challenge to something said a moment ago, which is said again.
+    /// It challenged a recent message, which is resent.
     Answered,
-    /// It asked for lost fragments of a message to this address, which are said again where the message is still there.
+    /// It requested lost fragments, which are resent if they are still kept.
     Asked,
     /// It was a probe: it was answered, where this node has an address to tell.
     Probed,
     /// It answers a probe of a moment ago: this address is to be greeted.
     Here(SocketAddr),
-    /// It asked whether this incarnation lives: that is said.
+    /// It was a ping, and was answered.
     Pinged,
-    /// It answers such a question of a moment ago: this incarnation lives.
+    /// It answers a recent ping: this incarnation is live.
     Lives(ping::Incarnation),
-    /// It says that somebody fell silent, and not who.
+    /// It reports that some member fell silent.
     Alarm,
-    /// It greets under the key of a token that is not this cluster's any more: that was said, and nothing else.
+    /// It is a greeting under a retired key, and got only a refusal.
     Refused,
     /// A member of the cluster says that this node's own token is not the cluster's any more.
     Retired,
@@ -249,7 +249,7 @@ impl Sealer {
         if sealed.cookie.is_some_and(|cookie| self.is_cookie(now, &sealed.known.1, from, cookie)) {
             self.admit(now, sealed.known, from, counter);
         } else if self.sessions.get(&known).is_none_or(|session| session.address != from) {
-            // Only who has met this node has something to ask it, and a challenge would be of no use to it.
+            // Only a known session has a reason to ask, so a challenge would be useless.
             if matches!(sealed.kind, KIND_MISSING | KIND_PING | KIND_PONG | KIND_ALARM) {
                 return Opened::Replayed;
             }

@@ -1,4 +1,5 @@
-//! A light question to a member that was silent for long: does this very incarnation live? Only sessions that have met ask and answer.
+//! Pings ask a silent member whether this exact incarnation is live. They work only between established
+//! sessions.
 //!
 //! ```text
 //! ping: kind | mark of the incarnation, 16 | when it was asked, 8 | padding, 16
@@ -6,9 +7,9 @@
 //! alarm: kind
 //! ```
 //!
-//! The windows of both sessions drop what is repeated. The time is the asker's own and comes back sealed: an answer that was held back
-//! on the way is too old, and a dead member is not kept alive by it. Whoever took the address of another has another mark and says nothing.
-//! An alarm says that somebody fell silent, and not who: who hears it asks all, and believes nobody but them.
+//! Both replay windows drop duplicates. The sender's timestamp comes back sealed, so a delayed answer cannot
+//! keep a dead member alive. A machine that took over an address is another incarnation and does not answer.
+//! An alarm names no member: its receiver pings all of them and trusts only their answers.
 
 use ring::digest;
 
@@ -19,7 +20,7 @@ use super::{
 /// Names one incarnation of a node.
 pub type Incarnation = [u8; 16];
 
-/// Bytes of both.
+/// The size of a ping and of its answer.
 const BODY: usize = 16 + 8 + 16;
 /// How long an answer is good for.
 const PATIENCE: Duration = Duration::from_secs(1);
@@ -43,7 +44,7 @@ fn millis(now: Duration) -> u64 {
 }
 
 impl Sealer {
-    /// Says which incarnation this is, from here on: questions after another are not answered.
+    /// Sets this node's incarnation. Pings for any other get no answer.
     pub fn set_mark(&mut self, mark: Incarnation) {
         self.mark = Some(mark);
     }
@@ -65,7 +66,7 @@ impl Sealer {
         Ok(Datagram { to, bytes: self.seal_one(&mut plain)? })
     }
 
-    /// Tells a member that somebody does not answer: it looks for itself.
+    /// Tells a member that some peer is silent, so that it pings them itself.
     ///
     /// # Errors
     /// When the session cannot seal any more.
@@ -98,7 +99,6 @@ impl Sealer {
         }
     }
 
-    /// Reads an answer.
     pub(super) fn read_pong(&self, now: Duration, sealed: &Unsealed<'_>) -> Opened {
         let Some((mark, rest)) = sealed.body.split_first_chunk::<16>() else { return Opened::Unopened };
         let Some((asked, session)) = rest.split_first_chunk::<8>() else { return Opened::Unopened };

@@ -1,13 +1,14 @@
-//! Probes of a sweep: a sealed knock at an address that nobody was heard from, and a sealed answer no larger. Neither side's sessions,
-//! windows or pending messages change by either.
+//! A sweep's probes: a sealed datagram to an unknown address, and a sealed answer that is no larger. Neither
+//! changes any session, window or pending message.
 //!
 //! ```text
 //! probe:  kind | cookie of the address knocked at | address it is sent from, 16 | padding, 18
 //! answer: kind | the same cookie                  | session of the probe, 16    | address to greet, 16, and port, 2
 //! ```
 //!
-//! Who has no key sees noise, and gets no answer: a probe that was recorded names the address it was sent from, so it is answered
-//! there and nowhere else, and once. Who knocked remembers nothing: the cookie is a MAC over the address, good for some seconds.
+//! Without the key, a probe looks like noise and nothing gets an answer. A probe names its source address, so
+//! a replay is answered only there, and only once. The sender keeps no state: the cookie is a MAC over the
+//! address, valid for a few seconds.
 
 use std::collections::{HashSet, VecDeque};
 use std::net::Ipv6Addr;
@@ -33,7 +34,7 @@ pub(super) struct Probes {
     counted: Duration,
     /// Where this node is to be greeted.
     own: Option<SocketAddr>,
-    /// The multicast address that was knocked at: its answers come from others.
+    /// The probed multicast address. Its answers come from other addresses.
     group: Option<SocketAddr>,
 }
 
@@ -65,7 +66,7 @@ fn bytes_of(ip: IpAddr) -> [u8; 16] {
 }
 
 impl Sealer {
-    /// Says where this node is to be greeted: told to whoever knocks.
+    /// Sets the address that answers to probes advertise.
     pub fn set_address(&mut self, own: SocketAddr) {
         self.probes.own = Some(own);
     }

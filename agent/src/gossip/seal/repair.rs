@@ -1,6 +1,6 @@
-//! Lost fragments of large messages: the receiver asks for them, the sender says them again. A digest of a hundred members is seven
-//! fragments and what a newcomer is told of them is fifty; without this a group of that size takes some five times as long to come
-//! together where a tenth of the datagrams is lost, and does not where three tenths are. A network without loss carries nothing more.
+//! Retransmits lost fragments on request. With a hundred members, a digest has seven fragments and a
+//! newcomer's first state has fifty. Without retransmission such a group converges about five times slower at
+//! 10% loss, and not at all at 30%. A lossless network carries no extra traffic.
 //!
 //! ```text
 //! question: kind | number of the message 4 | missing fragments, a bit for each 8
@@ -49,7 +49,7 @@ impl SentMessages {
         }
     }
 
-    /// A message that was sent to this address lately and may be answered for once more.
+    /// A message that was sent to this address recently and may be answered for once more.
     fn find(&mut self, now: Duration, to: SocketAddr, number: u32) -> Option<&[u8]> {
         let message =
             self.messages.iter_mut().rfind(|message| message.number == number && message.to == to)?;
@@ -68,7 +68,7 @@ impl Sealer {
         self.reassembly.due()
     }
 
-    /// Adds questions for what has not come of messages that came in part.
+    /// Adds requests for the missing fragments of partial messages.
     pub fn ask(&mut self, now: Duration, out: &mut Vec<Datagram>) {
         for (known, missing) in self.reassembly.missing(now) {
             let Some(to) = self.sessions.get(&known).map(|session| session.address) else { continue };

@@ -5,9 +5,9 @@
 //! refusal:  kind | session of the greeting, 16      sealed under the same key
 //! ```
 //!
-//! A retired key opens greetings and seals refusals. Nothing of a greeting is delivered, so whoever stole the old token says nothing here.
-//! Nor does it make anybody here believe anything: a refusal counts only under the key that its receiver seals with. No refusal is
-//! answered, and none is larger than a greeting.
+//! A retired key only opens greetings and seals refusals. No such greeting is delivered, so a thief of the
+//! old token can inject nothing. A refusal counts only under its receiver's current key, so the thief cannot
+//! forge one for a member either. A refusal is never answered, and is no larger than a greeting.
 
 use super::{
     Datagram, Duration, HEADER, KIND_FRAGMENT, KIND_PROBE, KIND_RETIRED, KIND_WHOLE, Opened, Sealer,
@@ -37,7 +37,7 @@ impl Sealer {
             return Opened::Unopened;
         }
         let Some(key) = retired.session(&self.cluster, &self.session) else { return Opened::Unopened };
-        // Whoever repeats old greetings takes nothing from new machines, which get challenges.
+        // Replayed greetings must not use up the challenges for new machines.
         if !self.refusals.take(now, from.ip(), false) {
             return Opened::Refused;
         }
@@ -49,7 +49,7 @@ impl Sealer {
         Opened::Refused
     }
 
-    /// Reads such an answer: it must be one to this very run, under the key that seals here.
+    /// Accepts a refusal only for this session and under the current key.
     pub(super) fn read_refusal(&self, sealed: &Unsealed<'_>) -> Opened {
         let own = [Some(&self.session), self.former.as_ref()];
         let meant = own.into_iter().flatten().any(|session| session[..] == *sealed.body);

@@ -353,7 +353,7 @@ fn challenges_are_limited_in_number() {
         receiver.open(NOW, ([10, 0, high, low], 7846).into(), &first[0].bytes, &mut out);
     }
     assert_eq!(out.len(), 192);
-    // A machine that this one greets gets in all the same.
+    // A machine that this one greets gets in anyway.
     let (member, mut peer, mut greeting) = (([10, 9, 9, 9], 7846).into(), sealer(1, 8), Vec::new());
     receiver.seal(NOW, member, b"hello", &mut greeting).unwrap();
     peer.seal(NOW, address(60_000), b"hello", &mut greeting).unwrap();

@@ -136,7 +136,7 @@ fn a_line_of_a_newer_version_is_whole_and_the_chain_goes_on_behind_it() {
     assert_eq!((walked.faults.len(), walked.head.n), (0, 4));
     assert_eq!(rules, ["one", "r", "", "two"]);
     assert!(String::from_utf8(content(state.path(), files::NEWER)).unwrap().starts_with(&text));
-    // Whoever changes such a line is found all the same.
+    // Whoever changes such a line is found anyway.
     assert_eq!(faults(text.replace("drill", "grill").as_bytes()).len(), 2);
 }
 

@@ -163,7 +163,7 @@ fn a_database_outside_has_its_own_words_and_no_etcd() {
         &["The database Not known here", "Kind MySQL or MariaDB Host 10.0.0.9:3306"],
     );
 
-    // Nobody lists the members there, and a silent server is missed all the same.
+    // Nobody lists the members there, and a silent server is missed anyway.
     (status.peers[0].live, status.peers[0].silent_seconds) = (false, Some(75));
     says(&words(&shown(&status, &[])), &["node2 has not answered for 75 s", "Who serves 1 of 2"]);
 }

@@ -20,7 +20,7 @@ pub(super) enum Violation {
     BelowPromise,
     /// One ballot carried two certificates.
     BallotTwice,
-    /// Faults stopped, nothing stands in the way, and no cluster was founded.
+    /// Faults stopped, nothing stands in the way, and no cluster was created.
     Stalled(String),
 }
 

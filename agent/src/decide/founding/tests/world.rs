@@ -600,8 +600,8 @@ impl<'a> World<'a> {
         self.tell(|| format!("{name} stores {certificate:?}"));
     }
 
-    /// Faults stop: links heal, machines return (but for one that may be gone for good), opinions are true, k3s starts where
-    /// it can. Returns the reason when nothing is founded although that is allowed.
+    /// Faults stop: links heal, machines return (but for one that may be permanently gone), opinions are
+    /// true, k3s starts where it can. Returns the reason when nothing is founded although that is allowed.
     fn calm(&mut self) -> Option<String> {
         self.calm = true;
         let n = self.machines.len();
