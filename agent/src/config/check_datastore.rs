@@ -58,7 +58,7 @@ impl Checker<'_> {
         let client = self.pair();
         let backup_within = self.whole(Key::DatastoreBackupWithinH, |hours| match hours {
             0..=8_760 => Ok(Duration::from_secs(3_600 * hours)),
-            _ => Err("allowed are 0 to 8760 hours".into()),
+            _ => Err("use 0 to 8760 hours".into()),
         });
         let kind = kind?;
         let trust = if tls? { DatabaseTrust::Authorities(authority) } else { DatabaseTrust::Plain };
@@ -99,7 +99,7 @@ impl Checker<'_> {
 fn host(text: &str) -> Result<String, String> {
     if text.contains("://") || text.contains('@') || text.contains('/') {
         return Err(
-            "allowed is a name or an address alone; port, user and database have keys of their own".into()
+            "write only a name or an address; port, user and database have keys of their own".into()
         );
     }
     let bare = text.trim_start_matches('[').trim_end_matches(']');
@@ -115,7 +115,7 @@ fn host(text: &str) -> Result<String, String> {
 /// The name of a database or of a user.
 fn word(text: &str, most: usize) -> Result<String, String> {
     if text.is_empty() || text.len() > most || text.chars().any(|c| c.is_control() || c.is_whitespace()) {
-        return Err(format!("allowed are 1 to {most} characters without spaces"));
+        return Err(format!("use 1 to {most} characters without spaces"));
     }
     Ok(text.to_owned())
 }

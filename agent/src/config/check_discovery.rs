@@ -33,7 +33,7 @@ impl Checker<'_> {
         let servers = self.list(Key::DiscoveryDnsServers, name_server);
         let rate = self.whole(Key::DiscoverySweepRate, |rate| match rate {
             16..=10_000 => u32::try_from(rate).map_err(|_| "too large".into()),
-            _ => Err("allowed are 16 to 10000 probes in a second".into()),
+            _ => Err("use 16 to 10000 probes per second".into()),
         });
         let sweep = self.sweep(lone);
         let mdns = self.text(Key::DiscoveryMdns, |text| match text {
@@ -43,7 +43,7 @@ impl Checker<'_> {
         });
         let timeout = self.whole(Key::DiscoveryExecTimeoutMs, |number| match number {
             100..=60_000 => Ok(Duration::from_millis(number)),
-            _ => Err("allowed are 100 to 60000 milliseconds".into()),
+            _ => Err("use 100 to 60000 milliseconds".into()),
         });
         let command = self.merged.list(Key::DiscoveryExecCommand).to_vec();
         if let Some(program) = command.first()
@@ -76,7 +76,7 @@ impl Checker<'_> {
                 return Ok(SweepNetwork::Local);
             }
             let network =
-                Cidr::parse(text).map_err(|reason| format!("{reason}; allowed are local and networks"))?;
+                Cidr::parse(text).map_err(|reason| format!("{reason}; use local or a network"))?;
             match network.unfit_for_sweep() {
                 Some(reason) => Err(reason.to_owned()),
                 None => Ok(SweepNetwork::Of(network)),
@@ -186,7 +186,7 @@ pub(in crate::config) fn plain_word(text: &str) -> Result<String, String> {
     if (1..=64).contains(&text.len()) && text.bytes().all(holds) {
         Ok(text.to_owned())
     } else {
-        Err("allowed are letters, digits, hyphen and underscore".into())
+        Err("use only letters, digits, hyphens and underscores".into())
     }
 }
 
@@ -200,7 +200,7 @@ fn service_name(text: &str) -> Result<String, String> {
 fn name_server(text: &str) -> Result<SocketAddr, String> {
     match names::seed(text, 53) {
         Ok(crate::config::Seed::Address(address)) => Ok(address),
-        _ => Err("allowed are address, address:port and [v6 address]:port".into()),
+        _ => Err("use address, address:port or [v6 address]:port".into()),
     }
 }
 
@@ -266,13 +266,13 @@ mod tests {
         for (toml, wanted) in [
             ("sweep.networks = [\"10.0.0.0/15\"]", "larger than /16"),
             ("sweep.networks = [\"10.0.0.0/8\"]", "larger than /16"),
-            ("sweep.networks = [\"10.0.0.1/20\"]", "bits are set behind the prefix"),
-            ("sweep.networks = [\"everything\"]", "allowed are local and networks"),
+            ("sweep.networks = [\"10.0.0.1/20\"]", "host bits are set after the prefix"),
+            ("sweep.networks = [\"everything\"]", "use local or a network"),
             ("sweep.networks = [\"fd00::/64\"]", "multicast"),
             ("sweep.rate = 1000000", "16 to 10000"),
             ("mdns = \"maybe\"", "allowed are on and off"),
             ("dns.names = [\"-\"]", "neither an address nor a DNS name"),
-            ("dns.servers = [\"dns.example.org\"]", "allowed are address"),
+            ("dns.servers = [\"dns.example.org\"]", "use address"),
             ("exec.command = [\"peers\"]", "full path"),
             ("file = \"peers\"", "full path"),
             ("aws.find = \"groups\"", "allowed are group, tag:NAME=VALUE"),

@@ -41,7 +41,7 @@ impl Checker<'_> {
         let least = self.whole(Key::Machines, |machines| match machines {
             0 => Err("at least 1 machine boots".into()),
             n if n > MOST_MACHINES => {
-                Err(format!("allowed are 1 to {MOST_MACHINES}. For a larger group write {LIST} instead"))
+                Err(format!("use 1 to {MOST_MACHINES}. For a larger group write {LIST} instead"))
             }
             n => usize::try_from(n).map(votes_among).map_err(|_| "too large".into()),
         });
@@ -79,7 +79,7 @@ impl Checker<'_> {
             Some(format!("the list is empty. Name the machines that create the cluster: {LIST}"))
         } else if listed.len() > MOST_LISTED {
             Some(format!(
-                "{} machines are listed, and allowed are {MOST_LISTED}. Three are enough for a group of any size",
+                "{} machines are listed, and the limit is {MOST_LISTED}. Three are enough for a group of any size",
                 listed.len()
             ))
         } else if listed.len() == 1 && servers.is_some_and(|servers| servers != 1) {

@@ -115,7 +115,7 @@ fn every_refusal_names_key_value_origin_and_what_is_allowed() {
         (
             "node-ip = \"10.0.0.5,10.0.0.6\"",
             "node-ip = \"10.0.0.5,10.0.0.6\" (",
-            "one of IPv4 and one of IPv6",
+            "one IPv4 and one IPv6",
         ),
         ("node-ip = \"10.0.0.5,::1\"", "node-ip = \"10.0.0.5,::1\" (", "loopback"),
         ("node-ip = \"10.0.0.5,\"", "node-ip = \"10.0.0.5,\" (", "not an IPv4 or IPv6 address"),
@@ -365,7 +365,7 @@ fn listed_founders_are_seeds_and_one_list_however_they_are_written() {
         checked(&format!("founders = [{}]", all.join(",")))
     };
     assert_eq!(list(15).expect("settings").founders, 9);
-    assert!(list(16).expect_err("a refusal")[0].contains("16 machines are listed, and allowed are 15"));
+    assert!(list(16).expect_err("a refusal")[0].contains("16 machines are listed, and the limit is 15"));
 }
 
 #[test]

@@ -51,7 +51,7 @@ pub fn with_texts(command: clap::Command) -> clap::Command {
 #[must_use]
 pub fn all_keys() -> String {
     let mut text = String::from(
-        "Example:\n  muster config show\n\nEvery setting of muster.toml, with what holds when it is not set:\n",
+        "Example:\n  muster config show\n\nEvery setting of muster.toml, with its default:\n",
     );
     for key in Key::ALL {
         let _ = write!(text, "\n  {} ({})\n      {}\n", key.name(), plain(&key.otherwise()), key.plain());

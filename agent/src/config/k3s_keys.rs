@@ -36,7 +36,7 @@ const fn argument(of: &'static str, name: &'static str, decides: bool, why: &'st
 
 const ONE_EACH: &str = "with it every start makes a cluster of one member out of the data";
 const WHICH: &str = "k3s tells etcd which cluster it is in";
-const PLACE: &str = "k3s sees by what lies in its own place whether it is a member already";
+const PLACE: &str = "k3s reads its own directory to tell whether it is already a member";
 const SHOWN: &str = "it decides which data the API shows";
 
 /// Reserved arguments. k3s applies `etcd-arg` to etcd's configuration at every start (`ToConfigFile` of its
@@ -57,13 +57,13 @@ const ARGUMENTS: [Argument; 25] = [
         "etcd-arg",
         "strict-reconfig-check",
         false,
-        "etcd must go on refusing what would cost the quorum",
+        "etcd must keep refusing changes that would break the quorum",
     ),
     argument(
         "etcd-arg",
         "unsafe-no-fsync",
         false,
-        "a power cut would take back what this member has promised",
+        "a power cut would lose writes that this member has acknowledged",
     ),
     argument("kube-apiserver-arg", "etcd-servers", true, SHOWN),
     argument("kube-apiserver-arg", "etcd-servers-", true, SHOWN),

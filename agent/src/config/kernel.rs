@@ -55,7 +55,7 @@ impl BootUrl {
         }
         match url_host(&url).parse::<IpAddr>() {
             Ok(address) if is_private(address) => Ok(Self { url }),
-            Ok(_) => Err("plain http is for an address of a private network alone; use https".to_owned()),
+            Ok(_) => Err("plain http is allowed only for a private address; use https".to_owned()),
             Err(_) => {
                 Err("plain http is for an address, not for a name, which may lead anywhere; use https"
                     .to_owned())

@@ -53,13 +53,13 @@ pub(super) fn range(text: &str) -> Option<String> {
 
 /// A seed: address, `address:port`, `[v6]:port`, host name or `host:port`; without a port the gossip port is taken.
 pub(super) fn seed(text: &str, port: u16) -> Result<Seed, String> {
-    let allowed = "allowed are an address or a name, with or without :port";
+    let allowed = "use an address or a name, with or without :port";
     if let Some(address) = address_and_port(text, port) {
         if address.port() == 0 {
             return Err(format!("port 0 cannot be reached; {allowed}"));
         }
         if address.ip().is_unspecified() || address.ip().is_multicast() {
-            return Err(format!("a seed is one machine, not every or many; {allowed}"));
+            return Err(format!("a seed is one machine, not a wildcard or multicast address; {allowed}"));
         }
         return Ok(Seed::Address(address));
     }
@@ -148,7 +148,7 @@ pub(super) fn cluster(text: &str) -> Result<String, String> {
     if (1..=63).contains(&text.len()) && text.bytes().all(holds) {
         Ok(text.to_owned())
     } else {
-        Err("allowed are 1 to 63 characters of a-z, 0-9 and hyphen".into())
+        Err("use 1 to 63 characters of a-z, 0-9 and hyphen".into())
     }
 }
 
@@ -202,7 +202,7 @@ pub(super) fn floating_address(text: &str) -> Result<IpAddr, String> {
         Ok(address) if text.parse::<IpAddr>().is_ok() => Ok(address),
         Ok(address) => Err(format!("it is an address alone. Write \"{address}\"")),
         Err(_) => {
-            Err("allowed is one IPv4 or IPv6 address that machines can reach, such as 10.0.1.100".into())
+            Err("use one IPv4 or IPv6 address that machines can reach, such as 10.0.1.100".into())
         }
     }
 }
@@ -213,7 +213,7 @@ pub(super) fn node_ips(text: &str) -> Result<Vec<IpAddr>, String> {
     match ips.as_slice() {
         [_] => Ok(ips),
         [one, two] if one.is_ipv4() != two.is_ipv4() => Ok(ips),
-        _ => Err("allowed are one address, or one of IPv4 and one of IPv6".into()),
+        _ => Err("use one address, or one IPv4 and one IPv6 address".into()),
     }
 }
 
@@ -247,7 +247,7 @@ impl Cidr {
             .ok_or_else(|| format!("the prefix length must be from 1 to {bits}"))?;
         let network = Self::around(ip, prefix);
         if network.first() != ip {
-            return Err(format!("bits are set behind the prefix; the network is {network}"));
+            return Err(format!("host bits are set after the prefix; the network is {network}"));
         }
         Ok(network)
     }
@@ -295,7 +295,7 @@ pub(super) fn networks(text: &str) -> Result<Vec<Cidr>, String> {
     match networks.as_slice() {
         [_] => Ok(networks),
         [one, two] if one.is_ipv4() != two.is_ipv4() => Ok(networks),
-        _ => Err("allowed are one network, or one of IPv4 and one of IPv6".into()),
+        _ => Err("use one network, or one IPv4 and one IPv6 network".into()),
     }
 }
 
@@ -537,7 +537,7 @@ mod tests {
         }
         assert_eq!(
             networks("10.42.1.0/16").expect_err("a refusal"),
-            "bits are set behind the prefix; the network is 10.42.0.0/16"
+            "host bits are set after the prefix; the network is 10.42.0.0/16"
         );
     }
 

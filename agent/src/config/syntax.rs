@@ -53,7 +53,7 @@ pub(super) fn explain(text: &str, at: usize, said: &str) -> String {
         return format!("the text has no {quote} at its end");
     }
     if !line.trim().is_empty() && DeTable::parse(line).is_ok() {
-        return "this line is right, and something above it has no end. Look for a missing ] or \""
+        return "this line is valid, but something above it is not closed. Look for a missing ] or \""
             .to_owned();
     }
     Line::of(&text[..begin], line).and_then(|line| line.fault()).unwrap_or_else(|| {

@@ -162,7 +162,7 @@ impl Permission {
             Self::Closed { until, today } => Some(Why::new(
                 Rule::FoundingClosed,
                 if *until == FoundingDays::NEVER.until {
-                    "this token followed another one, so there was a cluster, and no machine that answers knows it"
+                    "this token replaced another one, so there was a cluster, and no machine that answers knows it"
                         .to_owned()
                 } else {
                     format!(
@@ -199,7 +199,7 @@ impl Permission {
             Self::BackupsUnknown { cause } => Some(Why::new(
                 Rule::BackupsUnknown,
                 format!("Muster cannot tell whether the store has backups of an older cluster: {cause}"),
-                "asked again by itself. To create an empty cluster all the same: muster founding open",
+                "Muster retries. To create an empty cluster anyway: muster founding open",
             )),
             Self::Unknown { cause } => Some(Why::new(
                 Rule::FoundingDateUnknown,

@@ -22,7 +22,7 @@ pub enum SignatureError {
     #[error("the value is not in the form of a signed value")]
     Malformed,
     /// The signature is not that of the key on it, over this cluster, key and text.
-    #[error("the signature does not fit the value")]
+    #[error("the signature does not match the value")]
     Wrong,
 }
 

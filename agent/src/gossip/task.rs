@@ -96,7 +96,7 @@ pub enum PublishError {
         counter: u64,
     },
     /// It is too large for gossip.
-    #[error("{what} of {bytes} bytes is over the bound of {MAX_VALUE}")]
+    #[error("{what} of {bytes} bytes exceeds the limit of {MAX_VALUE}")]
     TooLarge {
         /// The claim, or the parameters.
         what: &'static str,

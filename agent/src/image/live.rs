@@ -63,8 +63,8 @@ pub fn refusal(live: bool, this_machine: bool, me: u32, runners: &[Runner]) -> O
         ));
     }
     (!this_machine).then(|| {
-        "this is the root of the machine that runs; add --this-machine if it is to become an image: its identity, logs and \
-         keys are removed at once, and it is to be switched off afterwards. Nothing was changed"
+        "this is the running machine's root; add --this-machine to turn it into an image: its identity, logs and \
+         keys are removed at once, and you must switch it off afterwards. Nothing was changed"
             .to_owned()
     })
 }

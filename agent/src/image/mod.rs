@@ -41,7 +41,7 @@ pub enum ImageError {
     Tree(#[from] TreeError),
     /// A file of the building machine cannot be read.
     #[error(
-        "cannot read {what}, so what is mounted or running in the tree cannot be told; nothing was changed"
+        "cannot read {what}, so Muster cannot tell what is mounted or running in the tree; nothing was changed"
     )]
     Machine {
         what: &'static str,

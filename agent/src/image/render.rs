@@ -12,7 +12,7 @@ pub fn render_verified(verified: &Verified) -> String {
         let _ = writeln!(text, "{}", line(finding));
     }
     for path in &verified.volatile {
-        let _ = writeln!(text, "not looked at: {} (made anew by every boot)", shown(path));
+        let _ = writeln!(text, "not looked at: {} (every boot recreates it)", shown(path));
     }
     for row in &verified.kept {
         let _ = writeln!(text, "not looked at: the row {row} (--keep)");

@@ -280,7 +280,7 @@ pub const ROWS: &[ImageRow] = &[
             Bare("/var/lib/systemd/coredump", &[]),
             Bare("/var/crash", &[]),
         ],
-        "they tell of another machine, and may hold what was typed or dumped there",
+        "they describe another machine, and may hold what was typed or dumped there",
     ),
     row(
         "histories",
@@ -306,7 +306,7 @@ pub const ROWS: &[ImageRow] = &[
         "token-text",
         Class::Secret,
         &[TokenText],
-        "a token in an environment file, a script, a log or a drop-in is as open as the image; sealing cuts in no file of yours",
+        "a token in an environment file, a script, a log or a drop-in is as open as the image; sealing does not edit your files",
     ),
 ];
 

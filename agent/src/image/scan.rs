@@ -135,7 +135,7 @@ impl Scanner<'_> {
         }
         if !self.wanted.live {
             let cause =
-                "a file system that no boot keeps is mounted over it; unmount it and look again".to_owned();
+                "a temporary file system is mounted over it; unmount it and verify again".to_owned();
             self.unlooked(path, cause);
         }
         true
@@ -159,7 +159,7 @@ impl Scanner<'_> {
             if let Err(cause) = added {
                 self.unlooked(
                     file,
-                    format!("where it puts its token cannot be told, it is no TOML: {cause}"),
+                    format!("it is not TOML, so Muster cannot tell where its token is: {cause}"),
                 );
             }
         }
@@ -353,7 +353,7 @@ impl Scanner<'_> {
             Some(EntryKind::File) => {}
             // A bind mount of a file, or a device in the place of the file.
             Some(_) => {
-                return self.unlooked(&real, "it is no regular file; put an empty one there".to_owned());
+                return self.unlooked(&real, "it is not a regular file; put an empty one there".to_owned());
             }
         }
         let read = self.tree.read(&real, SMALL);

@@ -247,7 +247,7 @@ fn what_cannot_be_looked_at_is_not_clean() {
     file(image.path(), "/etc/muster/muster.toml", "token-file = \"/srv/x");
     let verified = verify(&order(image.path())).unwrap();
     assert_eq!(rows(&verified), ["token", "kubelet", "kubelet", "cloud-init", "logs", "logs"]);
-    assert!(verified.findings.iter().any(|finding| finding.what.contains("no TOML")), "{verified:?}");
+    assert!(verified.findings.iter().any(|finding| finding.what.contains("not TOML")), "{verified:?}");
     assert!(verified.findings.iter().any(|finding| finding.what.contains("cannot")), "{verified:?}");
     assert!(verify(&order(Path::new("/no/such/image"))).is_err());
 }

@@ -85,7 +85,7 @@ fn votes_by_its_own_log(case: &Case<'_>) -> Option<Says> {
 
 fn was_asked_to_leave(case: &Case<'_>) -> Option<Says> {
     case.seen.heal.leave.as_ref()?;
-    discard(case, "asked to leave while it was on its way in".to_owned())
+    discard(case, "asked to leave while it was joining".to_owned())
 }
 
 fn has_joined(case: &Case<'_>) -> Option<Says> {

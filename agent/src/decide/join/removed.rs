@@ -67,7 +67,7 @@ pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<Says> {
         return None;
     }
     let Some(server) = seen.target(certificate) else {
-        let detail = format!("{said}; no server that serves can be asked");
+        let detail = format!("{said}; no working server can be asked");
         let next = "continues when one answers: its member list decides";
         return Says::plan(waits(Phase::Degraded, Why::new(Rule::RemovalUnverified, detail, next), WAITING));
     };

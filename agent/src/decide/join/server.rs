@@ -31,7 +31,7 @@ pub(in crate::decide) fn is_left(seen: &Observed, role: Role, certificate: &Cert
 pub(in crate::decide) fn gone(seen: &Observed) -> Why {
     let through = seen.k3s.configured_server.yes();
     let place = through.map_or_else(|| "no address".to_owned(), |address| address.to_string());
-    let detail = format!("k3s joins through {place}, which is no server any more");
+    let detail = format!("k3s joins through {place}, which is no longer a server");
     Why::new(Rule::ServerGone, detail, "k3s is stopped and joins through another one")
 }
 

@@ -46,7 +46,7 @@ pub(in crate::decide) fn decide(seen: &Observed, certificate: &Certificate) -> R
         ));
     }
     if !server.serves() {
-        return refused(format!("{} does not serve as a server now", server.name));
+        return refused(format!("{} is not a working server now", server.name));
     }
     let role = match &seen.record.data {
         Data::Member { role, .. } | Data::Joining { role, .. } => *role,
@@ -107,7 +107,7 @@ fn into_later(seen: &Observed, server: &Claim, theirs: &Arc<Certificate>) -> Res
         Err(Why::new(Rule::FoldRefused, cause, "nothing was changed; the request expires after 5 minutes"))
     };
     if !server.serves() {
-        return refused(format!("{} does not serve as a server now", server.name));
+        return refused(format!("{} is not a working server now", server.name));
     }
     match seen.checks.get(&server.address) {
         Some(Known::Yes(ca)) if *ca == theirs.ca_hash => {}

@@ -191,7 +191,7 @@ fn moved_alone(seen: &Observed, certificate: &Certificate) -> Option<Plan> {
     let (was, now) = *moved(&own, voters, &others).get(own.name.as_str())?;
     lost(&own, voters, &others, &Default::default(), false).ok()?;
     let reason = format!("its address was {was} and is {now}");
-    let detail = format!("the address of this only server was {was} and is {now}");
+    let detail = format!("the address of the only server was {was} and is {now}");
     if let Some(plan) = may_be_a_copy(seen, certificate, was, Rule::RecoveryWaitsForGossip, &detail) {
         return Some(plan);
     }

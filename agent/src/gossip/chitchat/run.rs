@@ -68,9 +68,9 @@ pub(in crate::gossip) enum Ended {
     Silently,
     #[error("it was asked to end")]
     Asked,
-    #[error("it speaks in another way from here on")]
+    #[error("it switches between gossiping and polling")]
     Turned,
-    #[error("a member has driven this node's version to its end")]
+    #[error("a member has exhausted this node's version counter")]
     Poisoned,
 }
 

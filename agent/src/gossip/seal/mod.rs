@@ -56,7 +56,7 @@ const COOKIE_TICK: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SealError {
     /// It is larger than what any receiver puts together.
-    #[error("a gossip message of {0} bytes is over the bound of {MAX_MESSAGE}")]
+    #[error("a gossip message of {0} bytes exceeds the limit of {MAX_MESSAGE}")]
     TooLarge(usize),
     /// The counter of this boot session is used up, or the cipher refused its input: neither happens in a lifetime.
     #[error("the gossip session cannot seal any more")]
