@@ -179,7 +179,7 @@ fn lay_out(
     let from = open.join(SNAPSHOT);
     let length = snapshot::checked(&from).map_err(|error| bad(&error))?;
     let needed = FREE_MIB.max(1_000 + (length >> 20));
-    let free = free_mib().ok_or_else(|| unfit("it cannot be told how much memory is free"))?;
+    let free = free_mib().ok_or_else(|| unfit("Muster cannot tell how much memory is free"))?;
     if free < needed {
         return Err(unfit(format!("{free} MiB of memory are free, and {needed} are needed")));
     }

@@ -149,20 +149,27 @@ mod tests {
         assert_eq!(watch.why(2 * EVERY), Vec::new());
     }
 
-    /// A machine that stands still with wrong settings, and is in no cluster, starts again when they are put
-    /// right.
-    #[test]
-    fn only_a_parked_agent_starts_anew_for_changed_settings() {
+    /// A watcher of valid settings, and a function that replaces them.
+    fn watched() -> (ConfigWatcher, impl Fn(&str)) {
         let root = tempfile::tempdir().unwrap();
-        let write = |text: &str| {
+        let directory = root.path().to_owned();
+        let write = move |text: &str| {
             let path = root.path().join("etc/muster/muster.toml");
             fs::create_directory(path.parent().unwrap(), 0o755).unwrap();
             fs::write_atomic(&path, text.as_bytes(), 0o644).unwrap();
         };
         let env = Env::of(&[("MUSTER_TOKEN", "a-token-for-tests-only-0123456789")]);
         write("founding = \"never\"\nseeds = [\"10.0.0.1\"]\n");
-        let loaded = load(root.path(), &env, &Flags::default()).unwrap_or_else(|errors| panic!("{errors}"));
-        let mut watch = ConfigWatcher::of(root.path(), env, &Flags::default(), &loaded);
+        let loaded = load(&directory, &env, &Flags::default()).unwrap_or_else(|errors| panic!("{errors}"));
+        let watch = ConfigWatcher::of(&directory, env, &Flags::default(), &loaded);
+        (watch, write)
+    }
+
+    /// A machine that stands still with wrong settings, and is in no cluster, starts again when they are put
+    /// right.
+    #[test]
+    fn only_a_parked_agent_starts_anew_for_changed_settings() {
+        let (mut watch, write) = watched();
         let mut now = Duration::ZERO;
         for (text, anew) in [
             ("founding = \"never\"\nseeds = [\"10.0.0.1\"]\n", false),
@@ -179,19 +186,10 @@ mod tests {
 
     #[test]
     fn a_change_is_named_with_what_it_needs_and_one_that_is_taken_back_is_forgotten() {
-        let root = tempfile::tempdir().unwrap();
-        let write = |text: &str| {
-            let path = root.path().join("etc/muster/muster.toml");
-            fs::create_directory(path.parent().unwrap(), 0o755).unwrap();
-            fs::write_atomic(&path, text.as_bytes(), 0o644).unwrap();
-        };
-        let env = Env::of(&[("MUSTER_TOKEN", "a-token-for-tests-only-0123456789")]);
-        write("founding = \"never\"\nseeds = [\"10.0.0.1\"]\n");
-        let loaded = load(root.path(), &env, &Flags::default()).unwrap_or_else(|errors| panic!("{errors}"));
-        let mut watch = ConfigWatcher::of(root.path(), env, &Flags::default(), &loaded);
+        let (mut watch, write) = watched();
         let mut now = Duration::ZERO;
         let mut said = |text: Option<&str>| {
-            text.into_iter().for_each(write);
+            text.into_iter().for_each(&write);
             now += EVERY;
             watch
                 .why(now)

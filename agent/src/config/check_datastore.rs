@@ -98,9 +98,7 @@ impl Checker<'_> {
 /// Accepts only a host. Copied values often have more around it.
 fn host(text: &str) -> Result<String, String> {
     if text.contains("://") || text.contains('@') || text.contains('/') {
-        return Err(
-            "write only a name or an address; port, user and database have keys of their own".into()
-        );
+        return Err("write only a name or an address; port, user and database have keys of their own".into());
     }
     let bare = text.trim_start_matches('[').trim_end_matches(']');
     if bare.parse::<std::net::IpAddr>().is_ok() {

@@ -75,8 +75,7 @@ impl Checker<'_> {
             if text == "local" {
                 return Ok(SweepNetwork::Local);
             }
-            let network =
-                Cidr::parse(text).map_err(|reason| format!("{reason}; use local or a network"))?;
+            let network = Cidr::parse(text).map_err(|reason| format!("{reason}; use local or a network"))?;
             match network.unfit_for_sweep() {
                 Some(reason) => Err(reason.to_owned()),
                 None => Ok(SweepNetwork::Of(network)),

@@ -112,11 +112,7 @@ fn every_refusal_names_key_value_origin_and_what_is_allowed() {
         ("node-ip = \"224.0.0.1\"", "node-ip = \"224.0.0.1\" (", "multicast"),
         ("node-ip = \"0.0.0.0\"", "node-ip = \"0.0.0.0\" (", "unspecified"),
         ("node-ip = \"255.255.255.255\"", "node-ip = \"255.255.255.255\" (", "broadcast"),
-        (
-            "node-ip = \"10.0.0.5,10.0.0.6\"",
-            "node-ip = \"10.0.0.5,10.0.0.6\" (",
-            "one IPv4 and one IPv6",
-        ),
+        ("node-ip = \"10.0.0.5,10.0.0.6\"", "node-ip = \"10.0.0.5,10.0.0.6\" (", "one IPv4 and one IPv6"),
         ("node-ip = \"10.0.0.5,::1\"", "node-ip = \"10.0.0.5,::1\" (", "loopback"),
         ("node-ip = \"10.0.0.5,\"", "node-ip = \"10.0.0.5,\" (", "not an IPv4 or IPv6 address"),
         (

@@ -50,9 +50,8 @@ pub fn with_texts(command: clap::Command) -> clap::Command {
 /// Every key with its default and text, for a person who reads help or a manual page.
 #[must_use]
 pub fn all_keys() -> String {
-    let mut text = String::from(
-        "Example:\n  muster config show\n\nEvery setting of muster.toml, with its default:\n",
-    );
+    let mut text =
+        String::from("Example:\n  muster config show\n\nEvery setting of muster.toml, with its default:\n");
     for key in Key::ALL {
         let _ = write!(text, "\n  {} ({})\n      {}\n", key.name(), plain(&key.otherwise()), key.plain());
     }

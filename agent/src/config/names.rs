@@ -201,9 +201,7 @@ pub(super) fn floating_address(text: &str) -> Result<IpAddr, String> {
     match node_ip(&alone) {
         Ok(address) if text.parse::<IpAddr>().is_ok() => Ok(address),
         Ok(address) => Err(format!("it is an address alone. Write \"{address}\"")),
-        Err(_) => {
-            Err("use one IPv4 or IPv6 address that machines can reach, such as 10.0.1.100".into())
-        }
+        Err(_) => Err("use one IPv4 or IPv6 address that machines can reach, such as 10.0.1.100".into()),
     }
 }
 

@@ -21,7 +21,7 @@ async fn note(session: &mut Session, kind: DatabaseKind, at_unix: i64) -> Result
         (one INTEGER PRIMARY KEY CHECK (one = 1), at_unix BIGINT NOT NULL)";
     match session.change(table, &[]).await {
         // PostgreSQL reports this when two clients create it concurrently.
-        Err(trouble) if trouble.why != SqlErrorKind::Exists => return Err(trouble),
+        Err(sql_error) if sql_error.why != SqlErrorKind::Exists => return Err(sql_error),
         _ => {}
     }
     let or = match kind {

@@ -47,13 +47,13 @@ pub async fn hold(place: &DatabaseAddress, me: &Founder) -> Known<Founder> {
 pub async fn free(place: &DatabaseAddress, who: &Founder) -> Known<bool> {
     within(place, async {
         let mut session = match Session::open(place).await {
-            Err(trouble) if trouble.why == SqlErrorKind::NoDatabase => return Ok(false),
+            Err(sql_error) if sql_error.why == SqlErrorKind::NoDatabase => return Ok(false),
             other => other?,
         };
         let freed = session.change("DELETE FROM muster_founder WHERE node = ?", &[&who.node]).await;
         session.close().await;
         match freed {
-            Err(trouble) if trouble.why == SqlErrorKind::NoTable => Ok(false),
+            Err(sql_error) if sql_error.why == SqlErrorKind::NoTable => Ok(false),
             freed => freed.map(|rows| rows > 0),
         }
     })
@@ -69,14 +69,14 @@ async fn claim(session: &mut Session, kind: DatabaseKind, me: &Founder) -> Resul
                 // Somebody else had it and has just given it back.
                 None => continue,
             },
-            Err(trouble) if trouble.why == SqlErrorKind::NoTable => {
+            Err(sql_error) if sql_error.why == SqlErrorKind::NoTable => {
                 match session.change(words.table, &[]).await {
                     // PostgreSQL reports this when two clients create it concurrently.
-                    Err(trouble) if trouble.why != SqlErrorKind::Exists => return Err(trouble),
+                    Err(sql_error) if sql_error.why != SqlErrorKind::Exists => return Err(sql_error),
                     _ => {}
                 }
             }
-            Err(trouble) => return Err(trouble),
+            Err(sql_error) => return Err(sql_error),
         }
     }
     Err("other machines keep taking the right to create the cluster".to_owned().into())
@@ -86,7 +86,7 @@ async fn claim(session: &mut Session, kind: DatabaseKind, me: &Founder) -> Resul
 async fn open_or_make(place: &DatabaseAddress) -> Result<Session, SqlError> {
     for _ in 0..TRIES {
         match Session::open(place).await {
-            Err(trouble) if trouble.why == SqlErrorKind::NoDatabase => {}
+            Err(sql_error) if sql_error.why == SqlErrorKind::NoDatabase => {}
             other => return other,
         }
         let name = match place.kind {
@@ -97,7 +97,7 @@ async fn open_or_make(place: &DatabaseAddress) -> Result<Session, SqlError> {
         let made = session.change(&format!("CREATE DATABASE {name}"), &[]).await;
         session.close().await;
         match made {
-            Err(trouble) if trouble.why != SqlErrorKind::Exists => return Err(trouble),
+            Err(sql_error) if sql_error.why != SqlErrorKind::Exists => return Err(sql_error),
             _ => {}
         }
     }

@@ -29,8 +29,8 @@ pub(super) const FOUNDER: &str = "SELECT node, name FROM muster_founder";
 pub async fn inspect(place: &DatabaseAddress, token: &str) -> Known<DatabaseSeen> {
     within(place, async {
         match Session::open(place).await {
-            Err(trouble) if trouble.why == SqlErrorKind::NoDatabase => missing(place).await,
-            Err(trouble) => Err(trouble),
+            Err(sql_error) if sql_error.why == SqlErrorKind::NoDatabase => missing(place).await,
+            Err(sql_error) => Err(sql_error),
             Ok(mut session) => {
                 let seen = read(&mut session, token).await;
                 session.close().await;
@@ -57,11 +57,11 @@ async fn missing(place: &DatabaseAddress) -> Result<DatabaseSeen, SqlError> {
     let mut session = match Session::open_server(place).await {
         Ok(session) => session,
         // Creating it needs a connection to the server outside this database.
-        Err(trouble) if trouble.why == SqlErrorKind::Denied => {
-            let fault = Fault::Missing(format!("create the database {}: {}", place.database, trouble.text));
+        Err(sql_error) if sql_error.why == SqlErrorKind::Denied => {
+            let fault = Fault::Missing(format!("create the database {}: {}", place.database, sql_error.text));
             return Ok(seen(String::new(), vec![fault]));
         }
-        Err(trouble) => return Err(trouble),
+        Err(sql_error) => return Err(sql_error),
     };
     let server = session.without().await;
     session.close().await;

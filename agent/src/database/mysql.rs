@@ -70,14 +70,14 @@ impl MysqlSession {
         let mut opening = DropOnThread(Some(Conn::new(options)));
         let opened = opening.there()?.await;
         opening.0 = None;
-        let connection = opened.map_err(|error| trouble(place, &error))?;
+        let connection = opened.map_err(|error| sql_error(place, &error))?;
         Ok(Self { connection: DropOnThread(Some(connection)), place: place.clone() })
     }
 
     /// The rows of one statement.
     pub(super) async fn ask(&mut self, statement: &str, values: &[&str]) -> Result<Vec<SqlRow>, SqlError> {
         let answer = self.connection.there()?.exec(statement, params(values)).await;
-        let rows: Vec<mysql_async::Row> = answer.map_err(|error| trouble(&self.place, &error))?;
+        let rows: Vec<mysql_async::Row> = answer.map_err(|error| sql_error(&self.place, &error))?;
         Ok(rows.into_iter().map(|row| SqlRow(row.unwrap().into_iter().map(cell).collect())).collect())
     }
 
@@ -87,7 +87,7 @@ impl MysqlSession {
         connection
             .exec_drop(statement, params(values))
             .await
-            .map_err(|error| trouble(&self.place, &error))?;
+            .map_err(|error| sql_error(&self.place, &error))?;
         Ok(connection.affected_rows())
     }
 
@@ -98,10 +98,10 @@ impl MysqlSession {
             Ok(prepared) => connection.close(prepared).await,
             Err(error) => Err(error),
         };
-        match prepared.map_err(|error| trouble(&self.place, &error)) {
-            Err(trouble) if trouble.why == SqlErrorKind::Denied => Ok(false),
+        match prepared.map_err(|error| sql_error(&self.place, &error)) {
+            Err(sql_error) if sql_error.why == SqlErrorKind::Denied => Ok(false),
             // A missing table or database is not a permission error.
-            Err(trouble) if trouble.why == SqlErrorKind::Other => Err(trouble),
+            Err(sql_error) if sql_error.why == SqlErrorKind::Other => Err(sql_error),
             _ => Ok(true),
         }
     }
@@ -212,7 +212,7 @@ fn cell(value: Value) -> Cell {
 }
 
 /// An error of the driver or the server in our words.
-fn trouble(place: &DatabaseAddress, error: &mysql_async::Error) -> SqlError {
+fn sql_error(place: &DatabaseAddress, error: &mysql_async::Error) -> SqlError {
     let said = match error {
         mysql_async::Error::Server(said) => said,
         mysql_async::Error::Driver(DriverError::NoClientSslFlagFromServer) => {

@@ -43,7 +43,7 @@ impl PostgresSession {
             .application_name("muster")
             .ssl_mode(if connector.encrypts() { SslMode::Require } else { SslMode::Disable });
         let (client, connection) =
-            config.connect_raw(stream, connector).await.map_err(|error| trouble(place, &error))?;
+            config.connect_raw(stream, connector).await.map_err(|error| sql_error(place, &error))?;
         Ok(Self { client, connection, place: place.clone(), port })
     }
 
@@ -55,7 +55,7 @@ impl PostgresSession {
         rows.iter()
             .map(|row| (0..row.len()).map(|at| row.try_get(at)).collect::<Result<_, _>>().map(SqlRow))
             .collect::<Result<_, _>>()
-            .map_err(|error| trouble(&self.place, &error))
+            .map_err(|error| sql_error(&self.place, &error))
     }
 
     /// Runs one statement without an answer, and says how many rows it changed.
@@ -85,7 +85,7 @@ async fn moved<T>(
             Ok(()) => return Err("the server ended the connection".to_owned().into()),
         },
     };
-    answer.map_err(|error| trouble(place, &error))
+    answer.map_err(|error| sql_error(place, &error))
 }
 
 /// The values as the driver takes them: each is a text.
@@ -131,7 +131,7 @@ impl<'a> FromSql<'a> for Cell {
 }
 
 /// An error of the driver or the server in our words.
-fn trouble(place: &DatabaseAddress, error: &tokio_postgres::Error) -> SqlError {
+fn sql_error(place: &DatabaseAddress, error: &tokio_postgres::Error) -> SqlError {
     let Some(said) = error.as_db_error() else {
         return tls::refused(place, error).unwrap_or_else(|| first_cause(error)).into();
     };
@@ -285,7 +285,7 @@ impl PostgresSession {
     /// Which process of the server answers to a statement that was prepared.
     async fn run(&mut self, prepared: &Statement) -> Result<String, SqlError> {
         let row = moved(&self.place, &mut self.connection, self.client.query_one(prepared, &[])).await?;
-        row.try_get(0).map_err(|error| trouble(&self.place, &error))
+        row.try_get(0).map_err(|error| sql_error(&self.place, &error))
     }
 
     async fn run_once(&mut self) -> Result<String, SqlError> {

@@ -22,9 +22,9 @@ pub async fn raise(place: &DatabaseAddress, known: i64) -> Known<i64> {
         let mut session = Session::open(place).await?;
         let raised = match lift(&mut session, place.kind, known).await {
             // k3s must start anyway.
-            Err(trouble) if trouble.why == SqlErrorKind::Denied => {
+            Err(sql_error) if sql_error.why == SqlErrorKind::Denied => {
                 tracing::warn!(
-                    cause = trouble.text,
+                    cause = sql_error.text,
                     "the revision of the restored database cannot be raised: restart k3s on every agent"
                 );
                 Ok(())
@@ -73,7 +73,7 @@ async fn lift(session: &mut Session, kind: DatabaseKind, known: i64) -> Result<(
     );
     match session.change(&row, &[]).await {
         // Another server was faster.
-        Err(trouble) if trouble.why != SqlErrorKind::Exists => return Err(trouble),
+        Err(sql_error) if sql_error.why != SqlErrorKind::Exists => return Err(sql_error),
         _ => {}
     }
     // Make older watches restart. k3s starts at the last row, which must not count as compacted.

@@ -162,7 +162,7 @@ impl Session {
                 Session::Mysql(session) => session.change(statement, values).await,
             };
             match changed {
-                Err(trouble) if trouble.why == SqlErrorKind::Again && tries < TRIES => {
+                Err(sql_error) if sql_error.why == SqlErrorKind::Again && tries < TRIES => {
                     tokio::time::sleep(Duration::from_millis(10) * tries).await;
                     tries += 1;
                 }
@@ -212,7 +212,7 @@ pub(super) async fn within<T>(
 ) -> Known<T> {
     match tokio::time::timeout(DEADLINE, call).await {
         Ok(Ok(value)) => Known::Yes(value),
-        Ok(Err(trouble)) => Known::unknown(place.to_string(), trouble.text),
+        Ok(Err(sql_error)) => Known::unknown(place.to_string(), sql_error.text),
         Err(_) => {
             Known::unknown(place.to_string(), format!("it gave no answer for {} s", DEADLINE.as_secs()))
         }

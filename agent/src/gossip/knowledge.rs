@@ -162,13 +162,13 @@ impl Knowledge {
     }
 
     /// Whether all live peers support idle mode. Version 0.1.0 does not.
-    pub(super) fn all_can_rest(&self) -> bool {
+    pub(super) fn all_can_idle(&self) -> bool {
         let mut live = self.entries.values().filter(|entry| entry.live);
         live.all(|entry| entry.claim.as_ref().is_some_and(|claim| claim.answers))
     }
 
     /// Whether this peer supports idle mode.
-    pub(super) fn can_rest(&self, node: &str) -> bool {
+    pub(super) fn can_idle(&self, node: &str) -> bool {
         let entry = node.parse::<NodeId>().ok().and_then(|id| self.entries.get(&id));
         entry.and_then(|entry| entry.claim.as_ref()).is_some_and(|claim| claim.answers)
     }

@@ -56,7 +56,7 @@ pub struct GroupNetwork {
 #[async_trait]
 impl Network for GroupNetwork {
     async fn bind(&self, address: SocketAddr) -> io::Result<Arc<dyn Wire>> {
-        let socket = roomy(tokio::net::UdpSocket::bind(address).await?);
+        let socket = with_large_buffer(tokio::net::UdpSocket::bind(address).await?);
         // Gossip must go on without it: then this node is found in other ways.
         if let Err(error) = socket.join_multicast_v6(&self.group, self.interface) {
             tracing::warn!(group = %self.group, %error, "not in the multicast group: sweeps of others do not reach this node");
@@ -70,7 +70,7 @@ impl Network for GroupNetwork {
 const WAITING: usize = 4 << 20;
 
 /// Enlarges the socket's buffer, as far as the system allows.
-fn roomy(socket: tokio::net::UdpSocket) -> tokio::net::UdpSocket {
+fn with_large_buffer(socket: tokio::net::UdpSocket) -> tokio::net::UdpSocket {
     use nix::sys::socket::{setsockopt, sockopt};
     if setsockopt(&socket, sockopt::SndBufForce, &WAITING).is_err() {
         // Cut to the system's bound, never an error that matters.
@@ -87,7 +87,7 @@ struct UdpWire {
 #[async_trait]
 impl Network for UdpNetwork {
     async fn bind(&self, address: SocketAddr) -> io::Result<Arc<dyn Wire>> {
-        let socket = roomy(tokio::net::UdpSocket::bind(address).await?);
+        let socket = with_large_buffer(tokio::net::UdpSocket::bind(address).await?);
         Ok(Arc::new(UdpWire { socket, six: address.is_ipv6() }))
     }
 }

@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 /// How long an answer is waited for.
-const PATIENCE: Duration = Duration::from_secs(3);
+const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often one message is resent.
 const REPEATS: u8 = 3;
 /// Addresses remembered.
@@ -105,7 +105,7 @@ impl std::ops::Deref for Repeat {
 }
 
 fn is_waiting(last: &Last, now: Duration) -> bool {
-    now.saturating_sub(last.at) <= PATIENCE
+    now.saturating_sub(last.at) <= CHALLENGE_TIMEOUT
 }
 
 #[cfg(test)]

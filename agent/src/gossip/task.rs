@@ -32,10 +32,10 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::fro
 const HEALTHY: Duration = Duration::from_secs(60);
 
 /// Questions and answers that wait; more are dropped, as a network would.
-const POST: usize = 1_024;
+const POLL_QUEUE: usize = 1_024;
 
 /// How long a shutdown may take.
-const PATIENCE: Duration = Duration::from_secs(2);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Gives the next generation from the durable counter: incremented and synced before it returns. Called from a thread
 /// that may block.
@@ -118,7 +118,7 @@ pub(super) struct Published {
 
 impl Published {
     /// Whether no change is expected soon.
-    pub(super) fn rests(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         self.claim.phase == Phase::Serving && self.claim.asks().is_none()
     }
 }
@@ -247,7 +247,7 @@ impl Gossip {
             }
             None => None,
         };
-        let (sender, post) = mpsc::channel(POST);
+        let (sender, post) = mpsc::channel(POLL_QUEUE);
         let node = config.signer.node_id().clone();
         let shared = Arc::new(GossipState {
             knowledge: Mutex::new(Knowledge::new(&config.cluster, node.clone())),
@@ -384,7 +384,7 @@ impl Gossip {
     /// Ends it and waits until its socket is closed; a gossip that does not end within two seconds is cut off.
     pub async fn shutdown(mut self) {
         let _ = self.commands.send(GossipCommand::Shutdown);
-        let _ = tokio::time::timeout(PATIENCE, &mut self.supervisor).await;
+        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, &mut self.supervisor).await;
     }
 }
 

@@ -134,8 +134,7 @@ impl Scanner<'_> {
             return false;
         }
         if !self.wanted.live {
-            let cause =
-                "a temporary file system is mounted over it; unmount it and verify again".to_owned();
+            let cause = "a temporary file system is mounted over it; unmount it and verify again".to_owned();
             self.unlooked(path, cause);
         }
         true

@@ -18,7 +18,7 @@ use crate::ledger::{Data, Record};
 /// How long the store's heartbeat must be silent before an automatic restore. Servers write it every minute.
 const SILENT: Duration = Duration::from_secs(300);
 /// The pause between attempts to restore a backup.
-const AGAIN: Duration = Duration::from_secs(30);
+const RETRY_AFTER: Duration = Duration::from_secs(30);
 
 struct Checks<'a>(&'a BTreeMap<IpAddr, Known<CaHash>>);
 
@@ -198,14 +198,15 @@ fn not_empty(seen: &Observed) -> Option<Why> {
 /// Whether this node may start a founding. An operator's request counts on every machine that hears of it, so
 /// one request is enough.
 fn permission(seen: &Observed, settings: &Settings) -> Permission {
-    let opened =
-        seen.opened().is_some() || seen.record.restores.is_some() || by_itself(seen, settings).is_some();
+    let opened = seen.opened().is_some()
+        || seen.record.restores.is_some()
+        || automatic_restore(seen, settings).is_some();
     Permission::of(settings.founds, &seen.permission.today, opened, &seen.permission.backups)
 }
 
 /// The backup to restore automatically, if the configuration allows it and the cluster's heartbeat has
 /// stopped.
-fn by_itself<'a>(seen: &'a Observed, settings: &Settings) -> Option<&'a NewestBackup> {
+fn automatic_restore<'a>(seen: &'a Observed, settings: &Settings) -> Option<&'a NewestBackup> {
     let found = seen.permission.backups.yes()?;
     let restores = settings.backups.store.as_ref().is_some_and(|store| store.restores);
     // A cluster without a heartbeat in the store may still run. Only a person can know.
@@ -230,7 +231,8 @@ pub(in crate::decide) fn ends(seen: &Observed, settings: &Settings) -> Option<(u
     if record.certificate.is_some() {
         return None;
     }
-    let found = by_itself(seen, settings).filter(|found| (record.era..u64::MAX).contains(&found.era))?;
+    let found =
+        automatic_restore(seen, settings).filter(|found| (record.era..u64::MAX).contains(&found.era))?;
     Some((found.era, format!("back to backup {}", found.id)))
 }
 
@@ -252,7 +254,8 @@ pub(in crate::decide) fn restores_after(seen: &Observed, settings: &Settings, er
         .and_then(|request| request.restores.clone());
     let heard =
         || seen.live().filter(|claim| claim.era > era).filter_map(|claim| claim.restores.clone()).max();
-    let allowed = || by_itself(seen, settings).filter(|found| found.era == era).map(|found| found.id.clone());
+    let allowed =
+        || automatic_restore(seen, settings).filter(|found| found.era == era).map(|found| found.id.clone());
     request.or_else(heard).or_else(allowed)
 }
 
@@ -264,9 +267,11 @@ fn restores(seen: &Observed, settings: &Settings) -> Option<String> {
     }
     match seen.live().find(|claim| claim.opens(era)) {
         Some(claim) => claim.restores.clone(),
-        None => {
-            seen.record.restores.clone().or_else(|| by_itself(seen, settings).map(|found| found.id.clone()))
-        }
+        None => seen
+            .record
+            .restores
+            .clone()
+            .or_else(|| automatic_restore(seen, settings).map(|found| found.id.clone())),
     }
 }
 
@@ -371,7 +376,7 @@ fn keep_provisional(seen: &Observed) -> Vec<Act> {
     {
         let due = match &seen.heal.reset {
             ResetSeen::NotRun => true,
-            ResetSeen::Failed(_, since) => since.is_none_or(|since| since >= AGAIN),
+            ResetSeen::Failed(_, since) => since.is_none_or(|since| since >= RETRY_AFTER),
             ResetSeen::Running | ResetSeen::Unknown(_) | ResetSeen::Succeeded => false,
         };
         let restore = Act::Restore { backup: backup.clone(), ballot: ballot.counter };

@@ -59,17 +59,19 @@ pub(in crate::decide) fn certificate(seen: &Observed, settings: &Settings) -> Op
         }
         return Some(store(seen, certificate.clone()));
     }
-    let confirm = confirm(seen, settings, certificate);
-    let enough = confirm + usize::from(votes_last(seen, certificate)) >= settings.founders;
-    if enough || voted_for_who_says_so(seen, certificate) {
+    let confirmations = confirmations(seen, settings, certificate);
+    let enough = confirmations + usize::from(votes_last(seen, certificate)) >= settings.founders;
+    if enough || voted_for_claimant(seen, certificate) {
         return Some(store(seen, certificate.clone()));
     }
     // Voting on this certificate continues, which is safe even if a peer lies about the outcome.
     if is_voted_on(seen, certificate) {
         return None;
     }
-    let cause =
-        format!("{confirm} of {} machines confirm it, and this one has voted for another", settings.founders);
+    let cause = format!(
+        "{confirmations} of {} machines confirm it, and this one has voted for another",
+        settings.founders
+    );
     let next = "no cluster is created meanwhile. Continues when more machines of that cluster answer. To \
                 join it at once, make this machine a new node: muster reset";
     unproven(cause, next, WAITING)
@@ -78,7 +80,7 @@ pub(in crate::decide) fn certificate(seen: &Observed, settings: &Settings) -> Op
 /// Counts the machines that report a certificate as chosen, or voted for it under one ballot. A forger can
 /// also invent machines, so unknown ones count only as far as a founding has room for them next to the known
 /// ones.
-fn confirm(seen: &Observed, settings: &Settings, certificate: &Certificate) -> usize {
+fn confirmations(seen: &Observed, settings: &Settings, certificate: &Certificate) -> usize {
     let knows = |claim: &Claim| claim.certificate.as_deref() == Some(certificate);
     let voters = seen.heard().filter(|claim| !knows(claim) && claim.era == certificate.era);
     let registers = voters.filter_map(|claim| Some((&claim.owner, claim.register.as_ref()?)));
@@ -109,7 +111,7 @@ fn votes_last(seen: &Observed, certificate: &Certificate) -> bool {
 }
 
 /// Whether this machine voted for a founder that claims to be chosen. A founder that lies misleads only its own voters.
-fn voted_for_who_says_so(seen: &Observed, certificate: &Certificate) -> bool {
+fn voted_for_claimant(seen: &Observed, certificate: &Certificate) -> bool {
     let voted = seen.record.register.accepted.as_ref().is_some_and(|vote| *vote.certificate == *certificate);
     let founder = seen.peers.peers.get(&certificate.founder);
     voted && founder.is_some_and(|peer| peer.claim.certificate.as_deref() == Some(certificate))

@@ -84,7 +84,7 @@ fn votes_count_together_under_one_ballot_alone() {
     record(&mut seen).register = older;
     hears(&mut seen, Claim { register: Some(votes(&real)), ..claim(2, &ours) }, &ours);
     comes_later(&mut seen, server(9, &real, &ours), &ours);
-    assert_eq!(confirm(&seen, &ours, &real), 2);
+    assert_eq!(confirmations(&seen, &ours, &real), 2);
     assert_eq!(stored(&decide(&seen, &ours)), None);
 }
 
@@ -186,7 +186,7 @@ fn machines_that_are_made_up_do_not_make_a_quorum() {
     for n in 9..99 {
         comes_later(&mut seen, server(n, &invented, &ours), &ours);
     }
-    assert_eq!(confirm(&seen, &ours, &invented), 2, "three were heard, and five may ever vote");
+    assert_eq!(confirmations(&seen, &ours, &invented), 2, "three were heard, and five may ever vote");
     assert_eq!(stored(&decide(&seen, &ours)), None);
     record(&mut seen).heard.remove(&id(2));
     assert!(stored(&decide(&seen, &ours)).is_some(), "beside two, three strangers can be the founders");

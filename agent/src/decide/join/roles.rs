@@ -170,7 +170,7 @@ pub(in crate::decide) fn ahead<'a>(seen: &'a Observed, certificate: &Certificate
 
 /// Whether this server frees newcomers' names: it holds the Lease, or no holder is known and it has the
 /// lowest identity.
-fn sees_to_names(seen: &Observed) -> bool {
+fn frees_names(seen: &Observed) -> bool {
     if seen.heal.lease.yes().is_some() {
         return seen.heal.is_mine(seen.now);
     }
@@ -180,7 +180,7 @@ fn sees_to_names(seen: &Observed) -> bool {
 /// A machine that was reimaged under the same name and asks for it, if this server is responsible: its claim,
 /// and whether its old identity was seen dead.
 pub(in crate::decide) fn reimaged(seen: &Observed) -> Option<(&Claim, bool)> {
-    if !sees_to_names(seen) {
+    if !frees_names(seen) {
         return None;
     }
     seen.live().filter(|claim| claim.asks() == Some(Ask::Name)).find_map(|newcomer| {

@@ -168,11 +168,12 @@ pub(in crate::decide) fn no_server(seen: &Observed, certificate: &Certificate) -
             them if them.is_empty() => ("no server of it is left".to_owned(), ""),
             them => (format!("missing: {them}"), "start them. Only if all of them are destroyed, "),
         };
-        let anew = against.command(&BTreeSet::new());
-        let anew = anew.map_or_else(String::new, |anew| {
-            format!(". Without a backup its data is lost. To create an empty cluster: {anew}")
+        let start_empty = against.command(&BTreeSet::new());
+        let start_empty = start_empty.map_or_else(String::new, |start_empty| {
+            format!(". Without a backup its data is lost. To create an empty cluster: {start_empty}")
         });
-        let next = format!("{first}restore the cluster from a backup: muster recover --from latest{anew}");
+        let next =
+            format!("{first}restore the cluster from a backup: muster recover --from latest{start_empty}");
         let (rule, detail) = match (certificate.founder == seen.node.id, was_here) {
             (true, _) => (
                 Rule::NoServerLive,

@@ -27,7 +27,7 @@ struct Announced<'a> {
 }
 
 /// What others decided about this cluster and this node has not taken: the highest number first.
-fn spoken<'a>(seen: &'a Observed, certificate: &'a Certificate) -> Vec<Announced<'a>> {
+fn announced<'a>(seen: &'a Observed, certificate: &'a Certificate) -> Vec<Announced<'a>> {
     let own = seen.record.recovery.as_ref();
     let mut found: Vec<Announced<'a>> = Vec::new();
     // A machine that was told to fold into a server listens only to that server.
@@ -37,24 +37,24 @@ fn spoken<'a>(seen: &'a Observed, certificate: &'a Certificate) -> Vec<Announced
         if recovery.cluster != certificate.cluster_id || !news || recovery.number >= MOST {
             continue;
         }
-        match found.iter_mut().find(|spoken| spoken.recovery.is(recovery)) {
-            Some(spoken) => {
+        match found.iter_mut().find(|announced| announced.recovery.is(recovery)) {
+            Some(announced) => {
                 // Prefer a signed copy: older agents drop the signature when they pass it on.
-                if spoken.recovery.signature.is_empty() {
-                    spoken.recovery = recovery;
+                if announced.recovery.signature.is_empty() {
+                    announced.recovery = recovery;
                 }
-                spoken.by.push((claim, live));
+                announced.by.push((claim, live));
             }
             None => found.push(Announced { recovery, by: vec![(claim, live)] }),
         }
     }
-    found.sort_by_key(|spoken| std::cmp::Reverse(spoken.recovery.number));
+    found.sort_by_key(|announced| std::cmp::Reverse(announced.recovery.number));
     found
 }
 
 /// The highest number that any decision about this cluster has.
 pub(in crate::decide) fn highest(seen: &Observed, certificate: &Certificate) -> u64 {
-    let heard = spoken(seen, certificate).first().map_or(0, |spoken| spoken.recovery.number);
+    let heard = announced(seen, certificate).first().map_or(0, |announced| announced.recovery.number);
     heard.max(number(seen.record.recovery.as_ref()))
 }
 
@@ -64,7 +64,10 @@ pub(in crate::decide) fn against<'a>(
     certificate: &'a Certificate,
 ) -> Option<&'a Recovery> {
     let own = number(seen.record.recovery.as_ref());
-    spoken(seen, certificate).first().map(|spoken| spoken.recovery).filter(|heard| heard.number > own)
+    announced(seen, certificate)
+        .first()
+        .map(|announced| announced.recovery)
+        .filter(|heard| heard.number > own)
 }
 
 /// Live servers of the cluster that claim to vote.
@@ -74,7 +77,7 @@ fn voting<'a>(seen: &'a Observed, certificate: &'a Certificate) -> impl Iterator
 
 /// A machine without server data may have accepted a decision while no server voted. It drops the decision if
 /// the voters do not know it.
-fn lets_go(seen: &Observed, certificate: &Certificate) -> Option<Plan> {
+fn drops_decision(seen: &Observed, certificate: &Certificate) -> Option<Plan> {
     let own = seen.record.recovery.as_ref()?;
     // For an unsigned decision, trust the survivor's own claim over hearsay: the copy of its disk that
     // decided is gone.
@@ -96,31 +99,31 @@ fn lets_go(seen: &Observed, certificate: &Certificate) -> Option<Plan> {
 
 /// Returns a plan, or the reason why a decision is not accepted here.
 pub(in crate::decide) fn judge(seen: &Observed, certificate: &Certificate) -> Result<Option<Plan>, Why> {
-    if let Some(plan) = lets_go(seen, certificate).or_else(|| completes(seen, certificate)) {
+    if let Some(plan) = drops_decision(seen, certificate).or_else(|| completes(seen, certificate)) {
         return Ok(Some(plan));
     }
     let own = seen.record.recovery.as_ref();
     let (mut counts, mut doubt) = (Vec::new(), None);
-    for spoken in spoken(seen, certificate) {
-        match credit(seen, certificate, &spoken) {
-            Ok(()) => counts.push(spoken),
+    for announced in announced(seen, certificate) {
+        match credit(seen, certificate, &announced) {
+            Ok(()) => counts.push(announced),
             // Ignore an invalid decision that has this node's own number.
-            Err(why) if spoken.recovery.number > number(own) => doubt = doubt.or(Some(why)),
+            Err(why) if announced.recovery.number > number(own) => doubt = doubt.or(Some(why)),
             Err(_) => {}
         }
     }
     let Some(first) = counts.first() else { return doubt.map_or(Ok(None), Err) };
     let highest = first.recovery.number;
-    let is_live = |spoken: &&Announced<'_>| spoken.by.iter().any(|(_, live)| *live);
+    let is_live = |announced: &&Announced<'_>| announced.by.iter().any(|(_, live)| *live);
     let rivals = counts.iter().filter(|one| one.recovery.number == highest).filter(is_live);
     let mine = own.filter(|own| own.number == highest);
-    let rivals: Vec<&Recovery> = rivals.map(|spoken| spoken.recovery).chain(mine).collect();
+    let rivals: Vec<&Recovery> = rivals.map(|announced| announced.recovery).chain(mine).collect();
     let mut chosen = first.recovery;
     if let [one, other, ..] = rivals.as_slice() {
         match outranks(seen, certificate, &rivals) {
             Some(winner) => chosen = winner,
             // Once it serves, a person can keep it or give it up.
-            None if matches!(seen.record.data, Data::Recovering { .. }) && !is_undone(seen) => {
+            None if matches!(seen.record.data, Data::Recovering { .. }) && !has_not_started(seen) => {
                 return Ok(None);
             }
             None => {
@@ -172,7 +175,7 @@ fn outranks<'a>(seen: &Observed, certificate: &Certificate, rivals: &[&'a Recove
 fn stand(seen: &Observed, certificate: &Certificate, recovery: &Recovery) -> RecoveryStage {
     let record = &seen.record;
     if seen.holds_data() && record.recovery.as_ref().is_some_and(|own| own.is(recovery)) {
-        return if is_undone(seen) { RecoveryStage::Decided } else { RecoveryStage::Serves };
+        return if has_not_started(seen) { RecoveryStage::Decided } else { RecoveryStage::Serves };
     }
     let live = seen.of_cluster(certificate).filter(|(_, live)| *live).map(|(claim, _)| claim);
     let speaks = live.filter(|claim| claim.recovery.as_ref().is_some_and(|theirs| theirs.is(recovery)));
@@ -185,7 +188,7 @@ fn stand(seen: &Observed, certificate: &Certificate, recovery: &Recovery) -> Rec
 }
 
 /// Whether this survivor has decided, and changed nothing yet.
-fn is_undone(seen: &Observed) -> bool {
+fn has_not_started(seen: &Observed) -> bool {
     let Data::Recovering { step, .. } = seen.record.data else { return false };
     let not_run = || seen.heal.reset == ResetSeen::NotRun;
     step == RecoveryStep::Fencing || step == RecoveryStep::Resetting && not_run()
@@ -204,8 +207,8 @@ fn completes(seen: &Observed, certificate: &Certificate) -> Option<Plan> {
     Some(commits(seen_phase(seen), why, record))
 }
 
-fn credit(seen: &Observed, certificate: &Certificate, spoken: &Announced<'_>) -> Result<(), Why> {
-    let Announced { recovery, by } = spoken;
+fn credit(seen: &Observed, certificate: &Certificate, announced: &Announced<'_>) -> Result<(), Why> {
+    let Announced { recovery, by } = announced;
     let (record, name) = (&seen.record, &recovery.name);
     let signed = is_signed(recovery, &record.cluster);
     // A claim has its owner's signature: what the survivor says itself needs no other.

@@ -18,12 +18,12 @@ const GREETINGS: u8 = 3;
 /// loss one of them is often lost.
 const SUSPECT: f64 = 1.5;
 /// The same for a node that others watch, in case both of its watchers fail.
-const LEFT: u32 = 60;
+const SUSPECT_UNWATCHED: u32 = 60;
 /// Intervals that a suspect has to answer. A fixed time and not chitchat's estimate: a burst of rounds teaches that to expect heartbeats every
 /// few milliseconds, and it would take the silence afterwards for death.
 const ANSWER: f64 = 1.5;
 /// Pings to a suspect per interval, twelve in all. At 10% loss, all twelve fail twice in a billion times.
-const ASKED: u32 = 8;
+const PINGS_PER_INTERVAL: u32 = 8;
 
 /// Pings to a node that may be back, each time its heartbeat advances.
 const RETURNS: u8 = 6;
@@ -122,7 +122,7 @@ impl FailureDetector {
 
     /// Leaves these members to other watchers. A member that drops out of the set is pinged soon.
     pub(super) fn leave(&mut self, now: Instant, left: impl Fn(&ChitchatId) -> bool) {
-        let (short, long) = (self.interval.mul_f64(SUSPECT), self.interval * LEFT);
+        let (short, long) = (self.interval.mul_f64(SUSPECT), self.interval * SUSPECT_UNWATCHED);
         for (id, beat) in &mut self.beats {
             // The longer timeout starts with the next sign of life, so a change of watcher keeps no node
             // alive.
@@ -147,8 +147,8 @@ impl FailureDetector {
     }
 
     /// Counts a ping, and returns the number since the last sign of life.
-    pub(super) fn questioned(&mut self, now: Instant, id: &ChitchatId) -> u8 {
-        let next = now + self.interval / ASKED;
+    pub(super) fn count_ping(&mut self, now: Instant, id: &ChitchatId) -> u8 {
+        let next = now + self.interval / PINGS_PER_INTERVAL;
         self.beats.get_mut(id).map_or(u8::MAX, |beat| {
             beat.next = next;
             beat.asked = beat.asked.saturating_add(1);
@@ -249,7 +249,7 @@ mod tests {
             now = due;
             for suspect in detector.suspects(now) {
                 asked += 1;
-                detector.questioned(now, &suspect);
+                detector.count_ping(now, &suspect);
             }
         }
         assert_eq!(asked, 13, "from 1.5 s on, eight times a second, and when it is over");
@@ -263,13 +263,13 @@ mod tests {
     fn questions_are_counted_until_there_is_a_sign_of_life() {
         let (start, silent) = (Instant::now(), id("silent"));
         let mut detector = FailureDetector::new(SECOND);
-        assert_eq!(detector.questioned(start, &silent), u8::MAX, "who is not known is not asked lightly");
+        assert_eq!(detector.count_ping(start, &silent), u8::MAX, "who is not known is not asked lightly");
         live(&mut detector, start, "silent");
-        assert_eq!((detector.questioned(start, &silent), detector.questioned(start, &silent)), (1, 2));
+        assert_eq!((detector.count_ping(start, &silent), detector.count_ping(start, &silent)), (1, 2));
         detector.beat(start, &silent, 4, false);
-        assert_eq!(detector.questioned(start, &silent), 1);
+        assert_eq!(detector.count_ping(start, &silent), 1);
         detector.answered(start, |_| true);
-        assert_eq!(detector.questioned(start, &silent), 1);
+        assert_eq!(detector.count_ping(start, &silent), 1);
     }
 
     #[test]
@@ -325,7 +325,7 @@ mod tests {
         detector.beat(later, &id("dead"), 7, true);
         assert!(!detector.is_beating(later, &id("dead")));
         assert_eq!((detector.suspects(later).len(), detector.due(later)), (1, Some(later)), "it may be back");
-        assert_eq!((0..RETURNS).map(|_| detector.questioned(later, &id("dead"))).last(), Some(RETURNS));
+        assert_eq!((0..RETURNS).map(|_| detector.count_ping(later, &id("dead"))).last(), Some(RETURNS));
         assert!(detector.suspects(later).is_empty() && detector.due(later).is_none(), "it is not");
         detector.beat(later, &id("dead"), 8, true);
         detector.answered(later, |_| true);
@@ -341,7 +341,7 @@ mod tests {
         while detector.is_beating(now, &id("silent")) {
             detector.alarm(now);
             for suspect in detector.suspects(now) {
-                asked = detector.questioned(now, &suspect);
+                asked = detector.count_ping(now, &suspect);
             }
             now += MS;
         }

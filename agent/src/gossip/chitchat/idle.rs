@@ -8,13 +8,13 @@ use tokio::time::Instant;
 use crate::gossip::seal::ping::Incarnation;
 
 /// Intervals without news after which a group is idle.
-const QUIET: u32 = 10;
+const IDLE_AFTER: u32 = 10;
 /// The number of members that watch each one.
 const WATCHERS: usize = 2;
 /// Unanswered pings after which the alarm is raised and the group stops being idle.
 const ALARM: u8 = 5;
 /// Intervals after an idle period in which heartbeats may still be stale.
-const LATELY: u32 = 10;
+const RECENT: u32 = 10;
 
 /// Whether this member is idle.
 pub(super) struct Idle {
@@ -34,17 +34,17 @@ impl Idle {
     }
 
     /// Whether this member is idle from now on, if its group supports that.
-    pub(super) fn rests(&mut self, now: Instant, group_can: bool) -> bool {
-        let rests = group_can && now.duration_since(self.disturbed) >= self.interval * QUIET;
-        if rests {
+    pub(super) fn is_idle(&mut self, now: Instant, group_can: bool) -> bool {
+        let is_idle = group_can && now.duration_since(self.disturbed) >= self.interval * IDLE_AFTER;
+        if is_idle {
             self.rested = Some(now);
         }
-        rests
+        is_idle
     }
 
     /// Whether it was idle a moment ago.
-    pub(super) fn rested_lately(&self, now: Instant) -> bool {
-        self.rested.is_some_and(|rested| now.duration_since(rested) <= self.interval * LATELY)
+    pub(super) fn was_idle_recently(&self, now: Instant) -> bool {
+        self.rested.is_some_and(|rested| now.duration_since(rested) <= self.interval * RECENT)
     }
 
     /// Records unanswered pings, and returns whether to raise the alarm.
@@ -74,12 +74,12 @@ mod tests {
     fn a_group_rests_ten_intervals_after_the_last_news() {
         let start = Instant::now();
         let mut idle = Idle::new(start, SECOND);
-        assert!(!idle.rests(start + 9 * SECOND, true));
-        assert!(!idle.rests(start + 10 * SECOND, false), "somebody cannot");
-        assert!(idle.rests(start + 10 * SECOND, true));
+        assert!(!idle.is_idle(start + 9 * SECOND, true));
+        assert!(!idle.is_idle(start + 10 * SECOND, false), "somebody cannot");
+        assert!(idle.is_idle(start + 10 * SECOND, true));
         idle.disturb(start + 11 * SECOND);
-        assert!(!idle.rests(start + 12 * SECOND, true));
-        assert!(idle.rested_lately(start + 20 * SECOND) && !idle.rested_lately(start + 21 * SECOND));
+        assert!(!idle.is_idle(start + 12 * SECOND, true));
+        assert!(idle.was_idle_recently(start + 20 * SECOND) && !idle.was_idle_recently(start + 21 * SECOND));
     }
 
     #[test]
@@ -87,10 +87,10 @@ mod tests {
         let start = Instant::now();
         let mut idle = Idle::new(start, SECOND);
         let later = start + 10 * SECOND;
-        assert!(idle.rests(later, true));
+        assert!(idle.is_idle(later, true));
         let told: Vec<u8> = (1..20).filter(|times| idle.unanswered(later, *times)).collect();
         assert_eq!(told, [5, 7]);
-        assert!(!idle.rests(later + SECOND, true));
+        assert!(!idle.is_idle(later + SECOND, true));
     }
 
     #[test]

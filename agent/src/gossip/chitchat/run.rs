@@ -45,7 +45,7 @@ const REMIND_TICKS: u64 = 10;
 const LOG_EVERY: Duration = Duration::from_secs(60);
 /// Pings to a suspect before it gets a full greeting. A greeting also works between new sessions, and with
 /// agents that know no pings.
-const LIGHT: u8 = 4;
+const PINGS_BEFORE_GREETING: u8 = 4;
 /// Versions above this leave no room to count on: only a hostile member writes them.
 const POISONED: u64 = u64::MAX / 2;
 
@@ -169,9 +169,9 @@ pub(in crate::gossip) async fn run(
             }
             () = sleep_until(silence) => driver.ask().await,
             _ = speaks.changed() => Ok(()),
-            Some(letter) = post.recv() => {
-                if let Some(answer) = shared.serve(&letter, true).await {
-                    driver.hear(&letter, &answer);
+            Some(poll_message) = post.recv() => {
+                if let Some(answer) = shared.serve(&poll_message, true).await {
+                    driver.hear(&poll_message, &answer);
                 }
                 Ok(())
             }
@@ -264,13 +264,13 @@ impl Driver {
                 OfferResult::Ignored => add(&shared.link.counters.ignored_claims, 1),
             }
         }
-        let may_be_old = self.is_small() && self.idle.rested_lately(now);
+        let may_be_old = self.is_small() && self.idle.was_idle_recently(now);
         for (id, heartbeat) in &look.heartbeats {
             // Agents of version 0.1.0 answer no ping.
-            let may_be_old = may_be_old && knowledge.can_rest(&id.node_id);
+            let may_be_old = may_be_old && knowledge.can_idle(&id.node_id);
             self.detector.beat(now, id, *heartbeat, may_be_old);
         }
-        let living = shared.link.take_living();
+        let living = shared.link.take_pongs();
         if !living.is_empty() {
             self.detector.answered(now, |id| living.contains(&named(id)));
         }
@@ -310,11 +310,11 @@ impl Driver {
         let group_can = !live.is_empty()
             && self.is_small()
             && !self.detector.has_strangers()
-            && self.run.shared.knowledge().all_can_rest();
-        let rests = self.idle.rests(now, group_can);
+            && self.run.shared.knowledge().all_can_idle();
+        let is_idle = self.idle.is_idle(now, group_can);
         let own = followers(named(&self.own), &live);
-        self.detector.leave(now, |id| rests && !own.contains(&named(id)));
-        self.run.shared.link.set_rests(rests);
+        self.detector.leave(now, |id| is_idle && !own.contains(&named(id)));
+        self.run.shared.link.set_idle(is_idle);
     }
 
     /// Copies what changed out of chitchat's state: its lock is held for as short as possible.
@@ -405,7 +405,7 @@ impl Driver {
     async fn ask(&mut self) -> Result<(), Ended> {
         let now = Instant::now();
         // In a busy group one suspect gets a full greeting, which also brings late news of the others.
-        let (mut greeted, busy) = (0, !(self.is_small() && self.idle.rested_lately(now)));
+        let (mut greeted, busy) = (0, !(self.is_small() && self.idle.was_idle_recently(now)));
         let mut alarm = false;
         let suspects = self.detector.suspects(now);
         if suspects.len() > QUESTIONS {
@@ -413,9 +413,9 @@ impl Driver {
         }
         for suspect in self.dice.choose(suspects, QUESTIONS) {
             let address = suspect.gossip_advertise_addr;
-            let times = self.detector.questioned(now, &suspect);
+            let times = self.detector.count_ping(now, &suspect);
             alarm |= self.detector.is_beating(now, &suspect) && self.idle.unanswered(now, times);
-            let light = times <= LIGHT || !busy && times.is_multiple_of(2);
+            let light = times <= PINGS_BEFORE_GREETING || !busy && times.is_multiple_of(2);
             if light && (greeted > 0 || !busy) {
                 // A ping that cannot be sent is retried shortly.
                 let _ = self.run.shared.link.ping(address, named(&suspect)).await;
@@ -425,7 +425,7 @@ impl Driver {
             }
         }
         // Idle members rely on the alarm even if this one is not idle. They may see a slightly smaller group.
-        if alarm && self.live.len() <= 2 * QUESTIONS && self.run.shared.knowledge().all_can_rest() {
+        if alarm && self.live.len() <= 2 * QUESTIONS && self.run.shared.knowledge().all_can_idle() {
             for address in &self.live {
                 // The alarm goes out twice, and from a second watcher, too.
                 let _ = self.run.shared.link.alarm(*address).await;
@@ -435,11 +435,11 @@ impl Driver {
     }
 
     /// Takes the answer of a machine that does not gossip.
-    fn hear(&self, letter: &PollMessage, answer: &PollReply) {
+    fn hear(&self, poll_message: &PollMessage, answer: &PollReply) {
         let shared = &self.run.shared;
         if answer.quiet
             && let Some((_, claim)) = answer.values.first()
-            && shared.clients().hear_answer(&shared.cluster, Instant::now(), letter, claim)
+            && shared.clients().hear_answer(&shared.cluster, Instant::now(), poll_message, claim)
         {
             shared.show();
         }

@@ -27,7 +27,7 @@ use crate::gossip::view::{GossipCounters, MOST_MEMBERS};
 /// Replies waiting to be sent; more are dropped, as a network would.
 const MAX_OUTBOX: usize = 512;
 /// How long a member's last datagram proves its address. Kubernetes takes longer to notice a silent machine.
-const LATELY: Duration = Duration::from_secs(30);
+const RECENT: Duration = Duration::from_secs(30);
 /// Receive errors in a row after which the socket is taken for broken.
 const MAX_ERRORS: u32 = 64;
 /// Intervals between two of chitchat's own rounds in an idle group: they repair what was lost of the last
@@ -93,7 +93,7 @@ struct Throttle {
     since: Option<Instant>,
     greeted: usize,
     /// Whether the group rests.
-    rests: bool,
+    is_idle: bool,
 }
 
 impl Throttle {
@@ -108,7 +108,7 @@ impl Throttle {
         if !self.live.contains(&to) {
             return true;
         }
-        let (intervals, most) = if self.rests { (REST, 1) } else { (1, greetings(self.live.len())) };
+        let (intervals, most) = if self.is_idle { (REST, 1) } else { (1, greetings(self.live.len())) };
         let round = self.interval * (2 * intervals - 1) / 2;
         if self.since.is_none_or(|since| now.duration_since(since) >= round) {
             self.since = Some(now);
@@ -173,7 +173,7 @@ impl TransportState {
             asked: HashMap::new(),
             since: None,
             greeted: 0,
-            rests: false,
+            is_idle: false,
         };
         Self {
             counters: Counters::default(),
@@ -242,8 +242,8 @@ impl TransportState {
 
     /// Addresses from which members have spoken recently.
     pub(in crate::gossip) fn speakers(&self) -> BTreeSet<IpAddr> {
-        let mut speakers = self.sealer().speakers(self.now(), LATELY);
-        speakers.extend(self.clients().into_iter().flat_map(|clients| clients.speakers(self.now(), LATELY)));
+        let mut speakers = self.sealer().speakers(self.now(), RECENT);
+        speakers.extend(self.clients().into_iter().flat_map(|clients| clients.speakers(self.now(), RECENT)));
         speakers
     }
 
@@ -257,8 +257,8 @@ impl TransportState {
         self.throttle().live = live;
     }
 
-    pub(in crate::gossip) fn set_rests(&self, rests: bool) {
-        self.throttle().rests = rests;
+    pub(in crate::gossip) fn set_idle(&self, is_idle: bool) {
+        self.throttle().is_idle = is_idle;
     }
 
     /// Sends a probe; `source` is the address that it leaves from.
@@ -316,7 +316,7 @@ impl TransportState {
     }
 
     /// The incarnations that said they live since this was last called.
-    pub(in crate::gossip) fn take_living(&self) -> HashSet<Incarnation> {
+    pub(in crate::gossip) fn take_pongs(&self) -> HashSet<Incarnation> {
         std::mem::take(&mut *lock(&self.living))
     }
 
@@ -596,7 +596,7 @@ mod tests {
             asked: HashMap::new(),
             since: None,
             greeted: 0,
-            rests: false,
+            is_idle: false,
         };
         for _ in 0..3 {
             let now = Instant::now();
@@ -608,7 +608,7 @@ mod tests {
             assert!(!throttle.allows(now, address(3)), "once");
             tokio::time::advance(Duration::from_secs(1)).await;
         }
-        throttle.rests = true;
+        throttle.is_idle = true;
         tokio::time::advance(Duration::from_secs(10)).await;
         let mut greeted = 0;
         for _ in 0..20 {

@@ -116,18 +116,18 @@ impl Clients {
         &mut self,
         cluster: &str,
         now: Instant,
-        letter: &PollMessage,
+        poll_message: &PollMessage,
         value: &str,
     ) -> bool {
         let Ok((owner, _)) = signed::open(cluster, super::super::knowledge::CLAIM, value) else {
             return false;
         };
-        if letter.2 == Lane::Workers {
+        if poll_message.2 == Lane::Workers {
             return false;
         }
         let question = PollRequest { claim: Some(value.to_owned()), again: 120, ..PollRequest::default() };
         let before = std::mem::take(&mut self.changed);
-        self.hear(cluster, now, (&owner, letter.0, letter.2), &question);
+        self.hear(cluster, now, (&owner, poll_message.0, poll_message.2), &question);
         let news = self.changed;
         self.changed |= before;
         news
@@ -192,7 +192,11 @@ impl Clients {
                 continue;
             }
             let peer = Peer {
-                claim: if client.trusted { Arc::clone(&client.claim) } else { vouched(&client.claim, known) },
+                claim: if client.trusted {
+                    Arc::clone(&client.claim)
+                } else {
+                    confirmed(&client.claim, known)
+                },
                 parameters: None,
                 live: client.live,
                 gossip_address: client.at,
@@ -234,7 +238,7 @@ fn restrict_to_worker(claim: &mut Claim) {
 }
 
 /// The claim without any cluster or recovery that no member confirms.
-fn vouched(claim: &Arc<Claim>, known: &[Arc<Claim>]) -> Arc<Claim> {
+fn confirmed(claim: &Arc<Claim>, known: &[Arc<Claim>]) -> Arc<Claim> {
     let certified =
         claim.certificate.is_none() || known.iter().any(|member| member.certificate == claim.certificate);
     let recovered = claim.recovery.is_none() || known.iter().any(|member| member.recovery == claim.recovery);
@@ -360,7 +364,7 @@ mod tests {
         };
         let mut humble = bold.clone();
         restrict_to_worker(&mut humble);
-        let heard = vouched(&Arc::new(humble), &[]);
+        let heard = confirmed(&Arc::new(humble), &[]);
         let works = |claim: Claim| Claim { eligible: false, wants: WantedRole::Agent, ..claim };
         assert_eq!(*heard, works(Claim { role: Role::Undecided, ..claim(&id, 1, 1) }));
         // What a member says, too, is nothing new.
@@ -370,6 +374,6 @@ mod tests {
         let worker = Arc::new(works(worker));
         let mut humble = Claim::clone(&worker);
         restrict_to_worker(&mut humble);
-        assert_eq!(vouched(&Arc::new(humble), &[member]), worker);
+        assert_eq!(confirmed(&Arc::new(humble), &[member]), worker);
     }
 }

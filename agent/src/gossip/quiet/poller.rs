@@ -17,14 +17,14 @@ use super::messages::{PollReply, PollRequest, name_of};
 use crate::edge::clock;
 
 /// The interval between polls once the machine serves.
-const REST: Duration = Duration::from_secs(60);
+const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 /// The same while it is on its way into the cluster.
-const BUSY: Duration = Duration::from_secs(2);
+const BUSY_INTERVAL: Duration = Duration::from_secs(2);
 /// How long an answer is waited for.
-const PATIENCE: Duration = Duration::from_millis(1_500);
+const REPLY_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The longest back-off after a round without replies. While no member is known, greeting a candidate also
 /// polls it.
-const LONGEST: Duration = Duration::from_secs(30);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// How long a machine that has just started asks before it gossips, if nobody answers: members of the first release do not.
 const NOBODY: Duration = Duration::from_secs(5);
 /// The same after it has had a reply. The first machines to gossip then answer the others.
@@ -34,7 +34,7 @@ const MET: usize = 64;
 /// Servers that hear of a new claim at once.
 const NEWS: usize = 5;
 /// Most servers that are asked in turn.
-const MOST: usize = 12;
+const MAX_SERVERS: usize = 12;
 
 struct MemberPoller {
     shared: Arc<GossipState>,
@@ -93,12 +93,12 @@ pub(in super::super) async fn run(
         let due = asker.due();
         tokio::select! {
             received = socket.recv() => match received {
-                Ok((from, _)) => asker.point_on(from).await,
+                Ok((from, _)) => asker.redirect(from).await,
                 Err(error) => return Ended::Chitchat(error),
             },
-            Some(letter) = post.recv() => {
-                if let Some(answer) = shared.serve(&letter, false).await {
-                    asker.take(letter.0, &answer).await;
+            Some(poll_message) = post.recv() => {
+                if let Some(answer) = shared.serve(&poll_message, false).await {
+                    asker.take(poll_message.0, &answer).await;
                 }
             }
             () = shared.republished.notified() => asker.tell_news().await,
@@ -108,14 +108,14 @@ pub(in super::super) async fn run(
                 Some(GossipCommand::Meet(address)) => asker.meet(address).await,
                 Some(GossipCommand::Shutdown) | None => return Ended::Asked,
             },
-            () = sleep_until(Some(due)) => asker.go_on().await,
+            () = sleep_until(Some(due)) => asker.poll_due().await,
         }
     }
 }
 
 impl MemberPoller {
     fn due(&self) -> Instant {
-        let late = self.open.values().map(|(_, at)| *at + PATIENCE).min();
+        let late = self.open.values().map(|(_, at)| *at + REPLY_TIMEOUT).min();
         late.map_or(self.next, |late| late.min(self.next))
     }
 
@@ -157,10 +157,10 @@ impl MemberPoller {
     }
 
     /// Does what is due. An unanswered poll is retried elsewhere.
-    async fn go_on(&mut self) {
+    async fn poll_due(&mut self) {
         let now = Instant::now();
         let late: Vec<u64> =
-            self.open.iter().filter(|(_, (_, at))| *at + PATIENCE <= now).map(|(n, _)| *n).collect();
+            self.open.iter().filter(|(_, (_, at))| *at + REPLY_TIMEOUT <= now).map(|(n, _)| *n).collect();
         self.open.retain(|number, _| !late.contains(number));
         if self.alone <= now && self.shared.set_unanswered(true) {
             tracing::info!("no member has answered this machine for a while");
@@ -175,7 +175,11 @@ impl MemberPoller {
             }
             // Poll all in turn, then back off. A member that returns answers in the next round.
             let (rounds, within) = ((self.failed / all.max(1)).min(8), self.failed % all.max(1));
-            let wait = if within == 0 { (BUSY * 2_u32.pow(rounds) / 4).min(LONGEST) } else { Duration::ZERO };
+            let wait = if within == 0 {
+                (BUSY_INTERVAL * 2_u32.pow(rounds) / 4).min(MAX_BACKOFF)
+            } else {
+                Duration::ZERO
+            };
             self.next = now + self.jittered(wait);
         }
         if self.next > now {
@@ -190,8 +194,8 @@ impl MemberPoller {
     }
 
     fn pace(&self) -> Duration {
-        let rests = self.steady && self.shared.published().is_some_and(|published| published.rests());
-        if rests { REST } else { BUSY }
+        let is_idle = self.steady && self.shared.published().is_some_and(|published| published.is_idle());
+        if is_idle { IDLE_INTERVAL } else { BUSY_INTERVAL }
     }
 
     /// Up to a fifth more or less: machines that booted together do not ask together forever.
@@ -203,9 +207,9 @@ impl MemberPoller {
     async fn ask(&mut self, at: SocketAddr, tells: bool) {
         let Some(published) = self.shared.published() else { return };
         let claim = &published.values[0].1;
-        let servers = u32::try_from(self.targets().len()).unwrap_or(1).clamp(1, MOST as u32);
+        let servers = u32::try_from(self.targets().len()).unwrap_or(1).clamp(1, MAX_SERVERS as u32);
         // The reply may slow the polls down, and the member must not count that as silence.
-        let longest = if published.rests() { REST } else { BUSY };
+        let longest = if published.is_idle() { IDLE_INTERVAL } else { BUSY_INTERVAL };
         let again = longest * servers * 3 / 2;
         let question = PollRequest {
             n: self.dice.roll() >> 12,
@@ -244,12 +248,12 @@ impl MemberPoller {
         if servers.iter().any(|at| *at != from && !known.contains(at)) {
             // A new server hears of this machine at once: it would seem to be silent there until its turn comes. With more servers the
             // turn of the others comes later, too.
-            for at in servers.into_iter().take(MOST) {
+            for at in servers.into_iter().take(MAX_SERVERS) {
                 self.ask(at, !known.contains(&at)).await;
             }
         }
         (self.failed, self.steady) = (0, !changed && !answer.tell);
-        self.alone = Instant::now() + REST + self.jittered(SILENCE);
+        self.alone = Instant::now() + IDLE_INTERVAL + self.jittered(SILENCE);
         changed |= self.shared.set_invited(answer.come) | self.shared.set_unanswered(false);
         if changed {
             self.shared.show();
@@ -276,7 +280,7 @@ impl MemberPoller {
     }
 
     /// Answers an unknown machine's greeting with the known members and cluster.
-    async fn point_on(&self, from: SocketAddr) {
+    async fn redirect(&self, from: SocketAddr) {
         let known = self.shared.knowledge().members().iter().any(|one| one.at == from);
         if !known && let Some(answer) = self.shared.pointer(from) {
             // It greets again.

@@ -43,8 +43,12 @@ impl Invited {
 
 impl GossipState {
     /// Answers a poll, or returns a reply to the caller.
-    pub(in super::super) async fn serve(&self, letter: &PollMessage, gossips: bool) -> Option<PollReply> {
-        let (from, bytes, lane) = letter;
+    pub(in super::super) async fn serve(
+        &self,
+        poll_message: &PollMessage,
+        gossips: bool,
+    ) -> Option<PollReply> {
+        let (from, bytes, lane) = poll_message;
         match read(&self.cluster, &self.directory.as_ref()?.id, bytes)? {
             Heard::Answered(answer) => Some(answer),
             Heard::Asked(owner, question) => {
@@ -64,11 +68,11 @@ impl GossipState {
 
     fn reply(
         &self,
-        asker: (&NodeId, SocketAddr, Lane),
+        client: (&NodeId, SocketAddr, Lane),
         question: &PollRequest,
         gossips: bool,
     ) -> Option<Vec<u8>> {
-        let owner = asker.0;
+        let owner = client.0;
         let signer = self.directory.as_ref()?.signer.as_ref()?;
         let now = Instant::now();
         let mut answer = PollReply { n: question.n, quiet: !gossips, ..PollReply::default() };
@@ -76,16 +80,16 @@ impl GossipState {
         let mut list = Vec::new();
         let known = self.knowledge().members();
         let mut clients = self.clients();
-        match clients.hear(&self.cluster, now, asker, question) {
+        match clients.hear(&self.cluster, now, client, question) {
             Recognition::Known => {}
             Recognition::Unknown => answer.tell = true,
             Recognition::Other(value) => values.push((CLAIM, value.to_string())),
         }
-        let asker = clients.claim(owner);
+        let client = clients.claim(owner);
         // Another machine gossips under the asker's identity, or did so later.
         let number = |claim: &Claim| (claim.generation, claim.counter);
         let twin = known.iter().find(|one| one.claim.owner == *owner && name_of(&one.value) != question.said);
-        if let (Some(twin), Some(claim)) = (twin, &asker)
+        if let (Some(twin), Some(claim)) = (twin, &client)
             && number(&twin.claim) >= number(claim)
         {
             values.push((CLAIM, twin.value.to_string()));
@@ -113,11 +117,11 @@ impl GossipState {
                 .map(|one| one.claim.zone.as_str())
                 .collect();
             let bare = |claim: &Claim| !claim.zone.is_empty() && !zones.contains(claim.zone.as_str());
-            let bare = zones.len() < SPARES && asker.as_deref().is_some_and(bare);
+            let bare = zones.len() < SPARES && client.as_deref().is_some_and(bare);
             let spares = if bare { spares.min(SPARES - 1) } else { spares };
             answer.come = gossips
                 && own.certificate.is_some()
-                && asker.is_some_and(|claim| may(&claim))
+                && client.is_some_and(|claim| may(&claim))
                 && self.invited().wants(now, owner, spares);
         }
         let mut members: Vec<_> =
