@@ -127,7 +127,7 @@ async fn a_lost_fragment_costs_milliseconds_and_not_the_message() {
     let id = nodes[0].node_id();
     let took = until(&nodes[1], "the news has come", |view| view.peers[id].claim.as_ref() == &said).await;
     assert!(took < INTERVAL / 4, "{took:?}");
-    assert!(nodes[0].counters().resent > 0, "nothing was lost: the case shows nothing");
+    assert!(nodes[0].counters().said_again > 0, "nothing was lost: the case shows nothing");
 }
 
 #[tokio::test(start_paused = true)]

@@ -61,7 +61,7 @@ pub struct GossipCounters {
     pub challenged: u64,
     /// Messages of which a peer had lost a part, and was sent it again.
     #[serde(default)]
-    pub resent: u64,
+    pub said_again: u64,
     /// Values ignored: unsigned, foreign, malformed or older than what is known.
     pub ignored_claims: u64,
     /// Times the gossip task was started again after it had died.

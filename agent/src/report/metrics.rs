@@ -187,7 +187,11 @@ fn gossip(page: &mut MetricsText, status: &Status) {
             counters.dropped_crowded,
         ),
         ("challenged", "Challenges sent to unknown sessions.", counters.challenged),
-        ("said_again", "Messages of which a peer had lost a part, and was sent it again.", counters.resent),
+        (
+            "said_again",
+            "Messages of which a peer had lost a part, and was sent it again.",
+            counters.said_again,
+        ),
         ("ignored_claims", "Values unsigned, foreign, malformed or old.", counters.ignored_claims),
         ("send_failed", "Datagrams or messages that could not be sent.", counters.send_failed),
         ("restarts", "Restarts of the gossip task.", counters.restarts),

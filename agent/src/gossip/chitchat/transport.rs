@@ -49,7 +49,7 @@ pub(in crate::gossip) struct Counters {
     dropped_undecoded: AtomicU64,
     dropped_crowded: AtomicU64,
     challenged: AtomicU64,
-    resent: AtomicU64,
+    said_again: AtomicU64,
     send_failed: AtomicU64,
     probed: AtomicU64,
     pub(in crate::gossip) ignored_claims: AtomicU64,
@@ -71,7 +71,7 @@ impl Counters {
             dropped_unopened: read(&self.dropped_unopened),
             dropped_replayed: read(&self.dropped_replayed),
             challenged: read(&self.challenged),
-            resent: read(&self.resent),
+            said_again: read(&self.said_again),
             ignored_claims: read(&self.ignored_claims),
             restarts: read(&self.restarts),
             dropped_undecoded: read(&self.dropped_undecoded),
@@ -421,7 +421,7 @@ impl SealedSocket {
             Opened::Probed => add(&counters.probed, 1),
             // Nobody listens while no sweep runs.
             Opened::Here(address) => drop(self.link.here.send(address)),
-            Opened::Asked => add(&counters.resent, 1),
+            Opened::Asked => add(&counters.said_again, 1),
             Opened::Lives(mark) => self.link.lives(mark),
             Opened::Alarm => {
                 self.link.alarmed.store(true, Ordering::Relaxed);
