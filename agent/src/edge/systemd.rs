@@ -1,6 +1,8 @@
 //! The init system: unit state, start, stop, enable. Starting never waits: k3s reports READY only when the cluster has a
 //! quorum, and that may need other nodes that wait for us.
 
+mod bus;
+
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +17,8 @@ use crate::edge::openrc::OpenRc;
 
 /// How long a question to the init system may take.
 pub(super) const ASK: Duration = Duration::from_secs(5);
+/// How long systemd's socket may take before `systemctl` is asked instead.
+const SHORTCUT: Duration = Duration::from_secs(1);
 /// How long the init system may take to accept a command. Muster does not wait for the work itself.
 pub(super) const ORDER: Duration = Duration::from_secs(15);
 
@@ -182,7 +186,7 @@ pub fn detect() -> Known<Arc<dyn Init>> {
     }
 }
 
-/// systemd, by `systemctl` and `journalctl`.
+/// systemd, by its socket, `systemctl` and `journalctl`.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Systemd;
 
@@ -207,10 +211,12 @@ impl Init for Systemd {
     }
 
     async fn states(&self, services: &[&str]) -> Vec<Known<UnitState>> {
-        const PROPERTIES: &str = "--property=LoadState,ActiveState,SubState,Result,NRestarts,ExecMainStatus,\
-            MainPID,UnitFileState,StateChangeTimestampMonotonic";
         let units: Vec<String> = services.iter().map(|service| unit(service)).collect();
-        let mut args = vec!["show", PROPERTIES];
+        if let Ok(Some(text)) = tokio::time::timeout(SHORTCUT, bus::show(&units)).await {
+            return parse_show(&text, services.len());
+        }
+        let properties = format!("--property={}", bus::PROPERTIES.map(|(_, name)| name).join(","));
+        let mut args = vec!["show", &properties];
         args.extend(units.iter().map(String::as_str));
         match exec::run("systemctl", &args, ASK).await {
             Ok(out) => parse_show(&out.stdout, services.len()),

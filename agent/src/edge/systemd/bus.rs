@@ -1,0 +1,196 @@
+//! Reads the state of units from systemd's own D-Bus socket, which `systemctl` uses too. The agent asks several
+//! times a second while k3s starts, and `systemctl show` makes systemd compute hundreds of properties each time.
+//!
+//! This is only a shortcut: anything unexpected gives `None`, and the caller runs `systemctl`.
+
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::UnixStream;
+
+const SOCKET: &str = "/run/systemd/private";
+const MAX_MESSAGE: usize = 1 << 20;
+const METHOD_CALL: u8 = 1;
+const METHOD_RETURN: u8 = 2;
+const SIGNAL: u8 = 4;
+
+/// An interface and the name of a property.
+type Property = (&'static str, &'static str);
+
+const LOADED: Property = ("Unit", "LoadState");
+const CHANGED: Property = ("Unit", "StateChangeTimestampMonotonic");
+pub(super) const PROPERTIES: [Property; 9] = [
+    CHANGED,
+    LOADED,
+    ("Unit", "ActiveState"),
+    ("Unit", "SubState"),
+    ("Unit", "UnitFileState"),
+    ("Service", "Result"),
+    ("Service", "NRestarts"),
+    ("Service", "ExecMainStatus"),
+    ("Service", "MainPID"),
+];
+
+/// The text that `systemctl show` prints for these units.
+pub(super) async fn show(units: &[String]) -> Option<String> {
+    let mut bus = Bus::open(UnixStream::connect(SOCKET).await.ok()?).await?;
+    let mut blocks = Vec::new();
+    for unit in units {
+        blocks.push(bus.block(unit).await?);
+    }
+    Some(blocks.join("\n"))
+}
+
+struct Bus {
+    stream: BufReader<UnixStream>,
+    serial: u32,
+}
+
+impl Bus {
+    async fn open(stream: UnixStream) -> Option<Self> {
+        let mut stream = BufReader::new(stream);
+        let user = hex::encode(nix::unistd::geteuid().to_string());
+        stream.write_all(format!("\0AUTH EXTERNAL {user}\r\nBEGIN\r\n").as_bytes()).await.ok()?;
+        let mut line = String::new();
+        stream.read_line(&mut line).await.ok()?;
+        line.starts_with("OK ").then_some(Self { stream, serial: 0 })
+    }
+
+    async fn block(&mut self, unit: &str) -> Option<String> {
+        // systemd searches the disk for a missing unit again at every question.
+        if self.get(unit, &[LOADED]).await? == ["not-found"] {
+            return Some("LoadState=not-found\n".to_owned());
+        }
+        let values = self.get(unit, &[&PROPERTIES[..], &[CHANGED]].concat()).await?;
+        let lines =
+            PROPERTIES.iter().zip(&values).map(|((_, name), value)| [name, "=", value, "\n"].concat());
+        // If the state changed between the answers, they may not fit together.
+        (values.first() == values.last()).then(|| lines.collect())
+    }
+
+    /// systemd answers in the order of the questions, and may send signals in between.
+    async fn get(&mut self, unit: &str, properties: &[Property]) -> Option<Vec<String>> {
+        let mut calls = Vec::new();
+        for property in properties {
+            self.serial += 1;
+            calls.extend(call(self.serial, unit, *property)?);
+        }
+        self.stream.write_all(&calls).await.ok()?;
+        let mut values = Vec::new();
+        while values.len() < properties.len() {
+            match self.receive().await? {
+                (METHOD_RETURN, body) => values.push(variant(&body)?),
+                (SIGNAL, _) => {}
+                _ => return None,
+            }
+        }
+        Some(values)
+    }
+
+    /// The type and the body of the next message.
+    async fn receive(&mut self) -> Option<(u8, Vec<u8>)> {
+        let mut head = [0; 16];
+        self.stream.read_exact(&mut head).await.ok()?;
+        let [b'l', kind, ..] = head else { return None };
+        let (body, fields) = (length(&head, 4)?, length(&head, 12)?.next_multiple_of(8));
+        let mut rest = vec![0; fields + body];
+        self.stream.read_exact(&mut rest).await.ok()?;
+        Some((kind, rest.split_off(fields)))
+    }
+}
+
+/// The message that calls `Properties.Get`.
+fn call(serial: u32, unit: &str, (interface, name): Property) -> Option<Vec<u8>> {
+    let escape = |byte: u8| {
+        if byte.is_ascii_alphanumeric() { char::from(byte).to_string() } else { format!("_{byte:02x}") }
+    };
+    let path = format!("/org/freedesktop/systemd1/unit/{}", unit.bytes().map(escape).collect::<String>());
+    let mut fields = Vec::new();
+    for (code, kind, text) in
+        [(1, b'o', path.as_str()), (2, b's', "org.freedesktop.DBus.Properties"), (3, b's', "Get")]
+    {
+        fields.extend([code, 1, kind, 0]);
+        put_string(&mut fields, text)?;
+        fields.resize(fields.len().next_multiple_of(8), 0);
+    }
+    // The signature of the body: two strings.
+    fields.extend(b"\x08\x01g\0\x02ss\0");
+    let mut body = Vec::new();
+    put_string(&mut body, &format!("org.freedesktop.systemd1.{interface}"))?;
+    put_string(&mut body, name)?;
+    let numbers = [body.len().try_into().ok()?, serial, fields.len().try_into().ok()?].map(u32::to_le_bytes);
+    Some([&[b'l', METHOD_CALL, 0, 1], numbers.as_flattened(), &fields, &body].concat())
+}
+
+fn put_string(to: &mut Vec<u8>, text: &str) -> Option<()> {
+    to.resize(to.len().next_multiple_of(4), 0);
+    to.extend(u32::try_from(text.len()).ok()?.to_le_bytes());
+    to.extend(text.bytes().chain([0]));
+    Some(())
+}
+
+/// A string or a number, as text.
+fn variant(body: &[u8]) -> Option<String> {
+    Some(match body.get(..3)? {
+        b"\x01s\0" => String::from_utf8(body.get(8..8 + length(body, 4)?)?.to_vec()).ok()?,
+        b"\x01u\0" => u32::from_le_bytes(bytes(body, 4)?).to_string(),
+        b"\x01i\0" => i32::from_le_bytes(bytes(body, 4)?).to_string(),
+        b"\x01t\0" => u64::from_le_bytes(bytes(body, 8)?).to_string(),
+        _ => return None,
+    })
+}
+
+fn length(message: &[u8], at: usize) -> Option<usize> {
+    usize::try_from(u32::from_le_bytes(bytes(message, at)?)).ok().filter(|length| *length <= MAX_MESSAGE)
+}
+
+fn bytes<const N: usize>(message: &[u8], at: usize) -> Option<[u8; N]> {
+    message.get(at..)?.first_chunk().copied()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn message(kind: u8, body: &[u8]) -> Vec<u8> {
+        let head = [b'l', kind, 0, 1, body.len().try_into().unwrap(), 0, 0, 0, 1, 0, 0, 0, 7, 0, 0, 0];
+        [&head[..], b"\x08\x01g\0\x01v\0\0", body].concat()
+    }
+
+    fn text(value: &str) -> Vec<u8> {
+        let mut body = b"\x01s\0".to_vec();
+        put_string(&mut body, value).unwrap();
+        message(METHOD_RETURN, &body)
+    }
+
+    fn answers(changed_at_the_end: u8) -> Vec<u8> {
+        let time = |at| message(METHOD_RETURN, &[1, b't', 0, 0, 0, 0, 0, 0, at, 0, 0, 0, 0, 0, 0, 0]);
+        let number = |(kind, value)| message(METHOD_RETURN, &[1, kind, 0, 0, value, 0, 0, 0]);
+        let texts = ["loaded", "active", "running", "enabled", "success"].map(text).concat();
+        let numbers = [(b'u', 2), (b'i', 1), (b'u', 77)].map(number).concat();
+        [text("loaded"), time(9), message(SIGNAL, b"news"), texts, numbers, time(changed_at_the_end)].concat()
+    }
+
+    async fn block(answers: &[u8]) -> Option<String> {
+        let (ours, mut systemd) = UnixStream::pair().unwrap();
+        systemd.write_all(&[b"OK 1234\r\n", answers].concat()).await.unwrap();
+        systemd.shutdown().await.unwrap();
+        Bus::open(ours).await?.block("k3s.service").await
+    }
+
+    #[tokio::test]
+    async fn answers_read_like_the_output_of_systemctl() {
+        let shown = "StateChangeTimestampMonotonic=9\nLoadState=loaded\nActiveState=active\nSubState=running\n\
+                     UnitFileState=enabled\nResult=success\nNRestarts=2\nExecMainStatus=1\nMainPID=77\n";
+        assert_eq!(block(&answers(9)).await.unwrap(), shown);
+        assert_eq!(block(&text("not-found")).await.unwrap(), "LoadState=not-found\n");
+    }
+
+    #[tokio::test]
+    async fn a_change_of_state_an_error_or_an_early_end_gives_no_answer() {
+        assert_eq!(block(&answers(10)).await, None);
+        let whole = answers(9);
+        assert_eq!(block(&[message(3, b""), whole.clone()].concat()).await, None);
+        for end in 0..whole.len() {
+            assert_eq!(block(&whole[..end]).await, None);
+        }
+    }
+}
