@@ -108,6 +108,8 @@ where
                 continue;
             }
         };
+        // As in Go.
+        let _ = stream.set_nodelay(true);
         let (acceptor, handler) = (acceptor.clone(), handler.clone());
         let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
         connections.spawn(async move {

@@ -14,6 +14,8 @@ use crate::logs;
 use crate::shared::{Phase, Shared};
 
 const LIMIT: Duration = Duration::from_secs(15);
+/// For how long the conditions of healthy voters are left alone: a little less than k3s's period.
+const RECORD: Duration = Duration::from_secs(13);
 /// A learner without raft progress for this long is removed.
 const STALL: Duration = Duration::from_secs(300);
 /// How old an unchanged condition may get.
@@ -33,11 +35,20 @@ pub const REMOVED_NAME: &str = "etcd.k3s.cattle.io/removed-node-name";
 /// Looks at learners for ever, on the member that leads.
 pub async fn manage(shared: Arc<Shared>) {
     let mut progress: BTreeMap<u64, (u64, Instant)> = BTreeMap::new();
+    let mut recorded: Option<(Instant, Vec<Member>)> = None;
     let mut tick = tokio::time::interval(shared.settings.agent.knobs.learner_period);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
         let Some(client) = shared.etcd.get() else { continue };
+        // Only learners and new members are looked at sooner than k3s does it.
+        if let Some((at, known)) = &recorded
+            && at.elapsed() < RECORD
+            && client.local_members(LIMIT).await.is_ok_and(|members| members == *known)
+        {
+            continue;
+        }
+        recorded = None;
         match client.status(LIMIT).await {
             Ok(status) if status.leader == status.member_id => {}
             Ok(_) => {
@@ -60,8 +71,8 @@ pub async fn manage(shared: Arc<Shared>) {
             track(client, member, &mut progress).await;
         }
         progress.retain(|id, _| members.iter().any(|m| m.id == *id && m.is_learner));
-        if shared.phase() >= Phase::Core {
-            record(&shared, client, &members).await;
+        if shared.phase() >= Phase::Core && record(&shared, client, &members).await == members.len() {
+            recorded = Some((Instant::now(), members));
         }
     }
 }
@@ -93,10 +104,11 @@ async fn track(client: &Client, member: &Member, progress: &mut BTreeMap<u64, (u
     }
 }
 
-/// Sets the condition `EtcdIsVoter` on every server's Node.
-async fn record(shared: &Shared, client: &Client, members: &[Member]) {
-    let Some(store) = shared.store() else { return };
-    let Ok((nodes, _)) = objects::list(store, &NODES, "").await else { return };
+/// Sets the condition `EtcdIsVoter` on every server's Node. Returns on how many it was true already.
+async fn record(shared: &Shared, client: &Client, members: &[Member]) -> usize {
+    let Some(store) = shared.store() else { return 0 };
+    let Ok((nodes, _)) = objects::list(store, &NODES, "").await else { return 0 };
+    let mut voters = 0;
     for node in nodes.iter().filter(|n| !n["metadata"]["labels"][ETCD_ROLE].is_null()) {
         let member = members.iter().find(|m| node["metadata"]["annotations"][NAME] == m.name.as_str());
         let health = match member.and_then(|m| m.client_urls.first()) {
@@ -115,11 +127,16 @@ async fn record(shared: &Shared, client: &Client, members: &[Member]) {
         };
         let name = node["metadata"]["name"].as_str().unwrap_or_default();
         let wanted = condition("EtcdIsVoter", status, reason, message);
+        if with_condition(node, &wanted) == *node {
+            voters += usize::from(status == "True");
+            continue;
+        }
         let change = |node: &Value| Ok::<_, Failure>(with_condition(node, &wanted));
         if let Err(e) = objects::change(store, &NODES, "", name, None, change).await {
             logs::error(format!("Unable to set etcd status condition {name}: {}", e.message));
         }
     }
+    voters
 }
 
 /// A Node condition as of now.

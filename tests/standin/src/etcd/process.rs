@@ -62,6 +62,8 @@ pub struct Member {
 
 /// For how long an etcd that starts has not set up its listeners yet.
 const STARTING: Duration = Duration::from_secs(2);
+/// etcd logs this at every request of the stand-in. k3s speaks gRPC, so its log has no such lines.
+const GATEWAY_WARNING: &str = "ignoring common name in gRPC-gateway proxy request";
 /// Words with which etcd says that it was removed.
 const REMOVED: [&str; 2] =
     ["the member has been permanently removed", "this member has been permanently removed"];
@@ -158,6 +160,9 @@ impl Member {
             let mut removed = false;
             let mut lines = BufReader::new(stderr).lines();
             while let Ok(Some(line)) = lines.next_line().await {
+                if line.contains(GATEWAY_WARNING) {
+                    continue;
+                }
                 removed |= REMOVED.iter().any(|words| line.contains(words));
                 if let (Some(error), Ok(mut last)) = (fatal_error(&line), errors.lock()) {
                     *last = error;
