@@ -10,8 +10,26 @@ use rand::Rng;
 use super::binaries::{self, Binaries};
 use crate::conf::{self, Conf};
 use crate::net;
-use crate::run::Run;
 use crate::{cgroup, paths};
+
+const UNUSED: &[&str] = &[
+    "modprobe@.service",
+    "dev-hugepages.mount",
+    "sys-kernel-debug.mount",
+    "sys-kernel-tracing.mount",
+    "sys-kernel-config.mount",
+    "sys-fs-fuse-connections.mount",
+    "systemd-update-utmp.service",
+    "systemd-update-utmp-runlevel.service",
+    "systemd-sysusers.service",
+    "systemd-tmpfiles-setup-dev.service",
+    "systemd-pstore.service",
+    "systemd-repart.service",
+    "getty.target",
+];
+/// Setting up logind's own mounts and filters costs more than all that it does in a host.
+const PLAIN_LOGIND: &str = "[Service]\nPrivateTmp=no\nProtectSystem=no\nProtectHome=no\nProtectControlGroups=no\n\
+    ProtectKernelLogs=no\nProtectKernelModules=no\nProtectHostname=no\nReadWritePaths=\nSystemCallFilter=\n";
 
 /// What the common layer holds.
 #[derive(Debug)]
@@ -71,6 +89,9 @@ impl Layer<'_> {
                 "[Manager]\nDefaultEnvironment=K3S_STANDIN_LEARNER_SECONDS=2 K3S_STANDIN_LEASE_SECONDS=25\n";
             put("etc/systemd/system.conf.d/50-lab.conf", 0o644, text.as_bytes())?;
         }
+        if !self.binaries.real {
+            lighten_boot(&root)?;
+        }
         put("etc/hosts", 0o644, hosts_file().as_bytes())?;
         // With this directory the journal outlives a power cut.
         fs::create_dir_all(root.join("var/log/journal")).context("make the journal's directory")?;
@@ -80,6 +101,17 @@ impl Layer<'_> {
         }
         Ok(root)
     }
+}
+
+/// Leaves out of the boot what neither Muster nor the stand-in uses. A whole run boots hundreds of hosts.
+fn lighten_boot(root: &Path) -> Result<()> {
+    for unit in UNUSED {
+        let link = target(root, &format!("etc/systemd/system/{unit}"))?;
+        symlink("/dev/null", link).with_context(|| format!("mask {unit}"))?;
+    }
+    // Every host would copy this machine's kernel log.
+    put(root, "etc/systemd/journald.conf.d/50-lab.conf", 0o644, b"[Journal]\nReadKMsg=no\n")?;
+    put(root, "etc/systemd/system/systemd-logind.service.d/50-lab.conf", 0o644, PLAIN_LOGIND.as_bytes())
 }
 
 /// The file names of a k3s release for this machine's architecture: the binary and its checksums.
@@ -103,8 +135,8 @@ pub fn token() -> String {
 /// # Errors
 /// It cannot be read.
 pub fn sha256(file: &Path) -> Result<String> {
-    let said = Run::new("sha256sum").arg(file).ok()?;
-    Ok(said.split_whitespace().next().unwrap_or_default().to_owned())
+    let bytes = fs::read(file).with_context(|| format!("read {}", file.display()))?;
+    Ok(hex::encode(ring::digest::digest(&ring::digest::SHA256, &bytes)))
 }
 
 fn target(root: &Path, path: &str) -> Result<PathBuf> {
