@@ -11,18 +11,21 @@ const MAX_MESSAGE: usize = 1 << 20;
 const METHOD_CALL: u8 = 1;
 const METHOD_RETURN: u8 = 2;
 const SIGNAL: u8 = 4;
+/// A service whose state has never changed. All its numbers are 0.
+const NEVER_STARTED: &str = "ActiveState=inactive\nSubState=dead\nResult=success\n";
 
 /// An interface and the name of a property.
 type Property = (&'static str, &'static str);
 
 const LOADED: Property = ("Unit", "LoadState");
+const ENABLED: Property = ("Unit", "UnitFileState");
 const CHANGED: Property = ("Unit", "StateChangeTimestampMonotonic");
 pub(super) const PROPERTIES: [Property; 9] = [
     CHANGED,
     LOADED,
     ("Unit", "ActiveState"),
     ("Unit", "SubState"),
-    ("Unit", "UnitFileState"),
+    ENABLED,
     ("Service", "Result"),
     ("Service", "NRestarts"),
     ("Service", "ExecMainStatus"),
@@ -55,9 +58,14 @@ impl Bus {
     }
 
     async fn block(&mut self, unit: &str) -> Option<String> {
-        // systemd searches the disk for a missing unit again at every question.
-        if self.get(unit, &[LOADED]).await? == ["not-found"] {
+        // systemd keeps no unused unit in memory: it reads the disk again for each property.
+        let loaded = self.get(unit, &[LOADED]).await?.pop()?;
+        if loaded == "not-found" {
             return Some("LoadState=not-found\n".to_owned());
+        }
+        if self.get(unit, &[CHANGED]).await? == ["0"] {
+            let enabled = self.get(unit, &[ENABLED]).await?.pop()?;
+            return Some(format!("LoadState={loaded}\nUnitFileState={enabled}\n{NEVER_STARTED}"));
         }
         let values = self.get(unit, &[&PROPERTIES[..], &[CHANGED]].concat()).await?;
         let lines =
@@ -161,12 +169,16 @@ mod tests {
         message(METHOD_RETURN, &body)
     }
 
+    fn time(at: u8) -> Vec<u8> {
+        message(METHOD_RETURN, &[1, b't', 0, 0, 0, 0, 0, 0, at, 0, 0, 0, 0, 0, 0, 0])
+    }
+
     fn answers(changed_at_the_end: u8) -> Vec<u8> {
-        let time = |at| message(METHOD_RETURN, &[1, b't', 0, 0, 0, 0, 0, 0, at, 0, 0, 0, 0, 0, 0, 0]);
         let number = |(kind, value)| message(METHOD_RETURN, &[1, kind, 0, 0, value, 0, 0, 0]);
         let texts = ["loaded", "active", "running", "enabled", "success"].map(text).concat();
         let numbers = [(b'u', 2), (b'i', 1), (b'u', 77)].map(number).concat();
-        [text("loaded"), time(9), message(SIGNAL, b"news"), texts, numbers, time(changed_at_the_end)].concat()
+        [text("loaded"), time(9), time(9), message(SIGNAL, b"news"), texts, numbers, time(changed_at_the_end)]
+            .concat()
     }
 
     async fn block(answers: &[u8]) -> Option<String> {
@@ -181,6 +193,8 @@ mod tests {
         let shown = "StateChangeTimestampMonotonic=9\nLoadState=loaded\nActiveState=active\nSubState=running\n\
                      UnitFileState=enabled\nResult=success\nNRestarts=2\nExecMainStatus=1\nMainPID=77\n";
         assert_eq!(block(&answers(9)).await.unwrap(), shown);
+        let unused = block(&[text("loaded"), time(0), text("disabled")].concat()).await.unwrap();
+        assert_eq!(unused, format!("LoadState=loaded\nUnitFileState=disabled\n{NEVER_STARTED}"));
         assert_eq!(block(&text("not-found")).await.unwrap(), "LoadState=not-found\n");
     }
 
