@@ -53,6 +53,8 @@ struct Source {
 enum Command {
     /// Start identical hosts and show how they form one cluster.
     Up(up::Up),
+    /// Install the lab's packages and build the hosts' root file system ahead of time.
+    Prepare,
     /// Show the state of every node.
     Status {
         #[arg(long, value_enum, default_value = "table")]
@@ -180,6 +182,11 @@ fn run(cli: Cli) -> Result<ExitCode> {
     }
     match cli.command {
         Command::Up(_) | Command::Scenario(_) | Command::Bench(_) | Command::Carry { .. } => {}
+        Command::Prepare => {
+            let tell = |text: &str| eprintln!("==> {text}");
+            packages::ensure(&tell)?;
+            rootfs::ensure(&tell)?;
+        }
         Command::Status { output } => rehearse::status(name, output)?,
         Command::Why { host } => return rehearse::why(name, &host),
         Command::Logs { host, follow, unit } => return rehearse::logs(name, &host, follow, unit.as_deref()),
