@@ -130,7 +130,7 @@ pub fn owner(public_key: &[u8]) -> NodeId {
     NodeId::from_digest(digest(&SHA256, public_key).as_ref())
 }
 
-/// What is signed. Lengths stand before the parts, so that no two triples give the same bytes.
+/// What is signed. Each part has a length prefix, so that no two triples give the same bytes.
 fn statement(cluster: &str, key: &str, text: &str) -> Vec<u8> {
     let mut bytes = b"muster signed value v1\n".to_vec();
     for part in [cluster, key, text] {

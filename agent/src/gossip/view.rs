@@ -39,8 +39,8 @@ pub struct Echo {
     pub counter: u64,
 }
 
-/// Members of a group at most, those remembered as dead included: a message that speaks of more is dropped. chitchat asserts at about 890,
-/// at fewer with IPv6 addresses.
+/// Members of a group at most, those remembered as dead included: a message that lists more is dropped.
+/// chitchat asserts at about 890, at fewer with IPv6 addresses.
 pub const MOST_MEMBERS: u16 = 600;
 
 /// Datagram counters since the agent started.
@@ -69,7 +69,7 @@ pub struct GossipCounters {
     /// Dropped after opening: not a message that this version understands.
     #[serde(default)]
     pub dropped_undecoded: u64,
-    /// Messages dropped because they speak of more than 600 members: such a group does not gossip.
+    /// Messages dropped because they list more than 600 members: such a group does not gossip.
     #[serde(default)]
     pub dropped_crowded: u64,
     /// Datagrams or messages that could not be sent.

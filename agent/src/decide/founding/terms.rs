@@ -20,7 +20,7 @@ pub struct Own {
     pub proposal: Option<Proposal>,
     /// Highest ballot counter it ever used.
     pub ballot_counter: u64,
-    /// Server-eligible identities ever heard in this era, its own included, as they stand on disk.
+    /// Server-eligible identities ever heard in this era, its own included, as they are on disk.
     pub heard: BTreeSet<NodeId>,
     /// The CA of the provisional cluster that runs here, once its etcd is healthy: the proof that it works.
     pub provisional: Known<CaHash>,

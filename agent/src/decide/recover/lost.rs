@@ -133,7 +133,7 @@ pub enum NotLost {
     OwnVotes,
     /// A live server says that it votes.
     Serves(String),
-    /// This machine is none of the voters.
+    /// This machine is not a voter.
     NotAVoter(Vec<String>),
     /// Enough voters live: k3s must only be started on them.
     Startable {

@@ -92,7 +92,7 @@ struct Throttle {
     asked: HashMap<SocketAddr, u32>,
     since: Option<Instant>,
     greeted: usize,
-    /// Whether the group rests.
+    /// Whether the group is idle.
     is_idle: bool,
 }
 
@@ -531,7 +531,7 @@ pub(in crate::gossip) fn decode(bytes: &[u8]) -> Option<ChitchatMessage> {
     read.ok().flatten()
 }
 
-/// Whether a message speaks of more members than a digest may have.
+/// Whether a message lists more members than a digest may have.
 fn is_crowded(bytes: &[u8]) -> bool {
     // Magic number, protocol version, type; SYN and SYN-ACK go on with the number of members in the digest.
     matches!(bytes, [_, _, _, 0 | 1, low, high, ..] if u16::from_le_bytes([*low, *high]) > MOST_MEMBERS)
