@@ -103,3 +103,10 @@ impl<T> Known<T> {
         }
     }
 }
+
+/// What nobody has read is unknown, never absent.
+impl<T> Default for Known<T> {
+    fn default() -> Self {
+        Self::unknown("this fact", "not looked at yet")
+    }
+}

@@ -21,10 +21,10 @@ pub(super) fn hold(seen: &Observed, settings: &Settings) -> Option<Act> {
 fn may_hold(seen: &Observed, address: AddressSeen, settings: &Settings) -> Option<bool> {
     let data = &seen.record.data;
     if settings.balances && *data == Data::None {
-        let stays = seen.heal.leave.is_none() && seen.discovery.ending.is_none();
+        let stays = seen.heal.requests.leave.is_none() && seen.discovery.ending.is_none();
         return Some(stays && seen.record.certificate.is_some());
     }
-    let drilled = seen.heal.drill.is_some_and(|hold| hold.off == Off::Address);
+    let drilled = seen.heal.requests.drill.is_some_and(|hold| hold.off == Off::Address);
     // Balancers hold it before servers do.
     if drilled || address.balancers {
         return Some(false);
@@ -103,7 +103,7 @@ mod tests {
                 "a drill",
                 |seen| {
                     let hold = Hold::begin(Off::Address, seen.now, Duration::from_secs(9));
-                    heal_of(seen).drill = Some(hold);
+                    heal_of(seen).requests.drill = Some(hold);
                 },
                 Some(false),
             ),
@@ -128,9 +128,9 @@ mod tests {
         let mut seen = serving(&ours);
         record(&mut seen).data = Data::None;
         assert_eq!(hold(&seen, &ours), Some(Act::HoldAddress { may: true }));
-        heal_of(&mut seen).leave = Some(LeaveRequest { reason: "told to".into() });
+        heal_of(&mut seen).requests.leave = Some(LeaveRequest { reason: "told to".into() });
         assert_eq!(hold(&seen, &ours), None);
-        heal_of(&mut seen).leave = None;
+        heal_of(&mut seen).requests.leave = None;
         record(&mut seen).certificate = None;
         assert_eq!(hold(&seen, &ours), None);
     }

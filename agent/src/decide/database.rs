@@ -302,7 +302,7 @@ pub(super) fn place_kept(
 pub(super) fn was_replaced(case: &Case<'_>) -> Option<Says> {
     let Case { seen, settings, certificate, .. } = *case;
     let since =
-        seen.heal.nodeless_since.filter(|_| case.is_server() && seen.datastore() == Datastore::Database)?;
+        seen.heal.since.nodeless.filter(|_| case.is_server() && seen.datastore() == Datastore::Database)?;
     // The own API's list: while it does not answer, a Node may be there. Who is not in it has no place either, or is on its way.
     let members = seen.k3s.members.yes()?;
     let mut others = seen.alive(certificate);

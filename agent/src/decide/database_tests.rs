@@ -165,7 +165,7 @@ fn member(ours: &Settings, running: bool) -> Observed {
     record(&mut seen).data = Data::Member { role: Role::Server, cluster: born.cluster_id.clone() };
     record(&mut seen).served = true;
     seen.k3s.disk_ca = Known::Yes(born.ca_hash.clone());
-    (seen.k3s.server_data, heal_of(&mut seen).wal) = (Known::Yes(()), Known::Yes(()));
+    (seen.k3s.server_data, heal_of(&mut seen).own.wal) = (Known::Yes(()), Known::Yes(()));
     if running {
         seen.k3s.server_unit = Known::Yes(UnitSeen::Active);
         (seen.k3s.voter, seen.k3s.api, seen.k3s.ready) =
@@ -336,7 +336,7 @@ fn a_server_whose_place_was_filled_becomes_an_agent() {
             hears(&mut seen, server(*n, &born, &ours), &ours);
         }
         (seen.k3s.voter, seen.k3s.ready) = (Known::Absent, Known::Absent);
-        heal_of(&mut seen).nodeless_since = Some(seen.now - std::time::Duration::from_secs(nodeless));
+        heal_of(&mut seen).since.nodeless = Some(seen.now - std::time::Duration::from_secs(nodeless));
         let with_node = |n: &u8| MemberSeen {
             node: format!("node{n}"),
             learner: false,
@@ -380,7 +380,7 @@ fn a_server_that_leaves_moves_its_pods_first() {
         datastore: Datastore::Database,
     };
     seen.k3s.members = Known::Yes(vec![node(1), node(2)]);
-    heal_of(&mut seen).leave = Some(crate::decide::heal::LeaveRequest { reason: "told".to_owned() });
+    heal_of(&mut seen).requests.leave = Some(crate::decide::heal::LeaveRequest { reason: "told".to_owned() });
     let plan = decide(&seen, &ours);
     assert!(plan.commit.is_none() && plan.acts.iter().any(|act| matches!(act, Act::Heal { .. })), "{plan:?}");
     seen.k3s.members = Known::Yes(vec![node(2)]);

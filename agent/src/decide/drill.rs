@@ -8,7 +8,7 @@ use crate::core::{Phase, Rule, Why};
 /// What a member does whose k3s is to be off; none where there is no such drill.
 pub(super) fn is_off(case: &Case<'_>) -> Option<Says> {
     let seen = case.seen;
-    let hold = seen.heal.drill.filter(|_| case.is_server())?;
+    let hold = seen.heal.requests.drill.filter(|_| case.is_server())?;
     let costs_quorum = match hold.off {
         Off::K3s => false,
         Off::Quorum => true,
@@ -38,7 +38,7 @@ mod tests {
         let (mut seen, born) = certified(&ours);
         record(&mut seen).data = Data::Member { role: Role::Server, cluster: born.cluster_id.clone() };
         record(&mut seen).served = true;
-        (seen.k3s.server_data, heal_of(&mut seen).wal) = (Known::Yes(()), Known::Yes(()));
+        (seen.k3s.server_data, heal_of(&mut seen).own.wal) = (Known::Yes(()), Known::Yes(()));
         let starts = |seen: &Observed| decide(seen, &ours).acts.contains(&Act::Start { role: Role::Server });
         seen.k3s.server_unit = Known::Yes(UnitSeen::Inactive);
         assert!(starts(&seen), "{:?}", decide(&seen, &ours));
@@ -46,7 +46,7 @@ mod tests {
         for (off, costs_quorum) in [(Off::K3s, Some(false)), (Off::Quorum, Some(true)), (Off::Address, None)]
         {
             seen.k3s.server_unit = Known::Yes(UnitSeen::Inactive);
-            heal_of(&mut seen).drill = Some(Hold::begin(off, seen.now, minute));
+            heal_of(&mut seen).requests.drill = Some(Hold::begin(off, seen.now, minute));
             assert_eq!(starts(&seen), costs_quorum.is_none(), "{off:?}");
             seen.k3s.server_unit = Known::Yes(UnitSeen::Active);
             let plan = decide(&seen, &ours);

@@ -32,15 +32,15 @@ const SERVER: &[Step] = &[
 ];
 
 pub(super) fn decide(case: &Case<'_>) -> Option<Says> {
-    if case.seen.heal.leave.is_none() {
-        return case.seen.heal.stays.clone().map(Says::Note);
+    if case.seen.heal.requests.leave.is_none() {
+        return case.seen.heal.requests.stays.clone().map(Says::Note);
     }
     let rules = if case.role == Role::Agent { AGENT } else { SERVER };
     rules.iter().find_map(|rule| rule(case))
 }
 
 fn reason<'a>(case: &Case<'a>) -> &'a str {
-    case.seen.heal.leave.as_ref().map_or("", |request| &request.reason)
+    case.seen.heal.requests.leave.as_ref().map_or("", |request| &request.reason)
 }
 
 fn discard(case: &Case<'_>, reason: String) -> Option<Says> {
@@ -59,7 +59,7 @@ fn waits_for_a_server(case: &Case<'_>) -> Option<Says> {
     if is_drained(case) || !seen.k3s.ready.is_unknown() {
         return None;
     }
-    let asked = seen.heal.unheard_since.map_or(Duration::ZERO, |since| seen.now.saturating_sub(since));
+    let asked = seen.heal.since.unheard.map_or(Duration::ZERO, |since| seen.now.saturating_sub(since));
     let left = UNHEARD.checked_sub(asked).filter(|left| !left.is_zero())?;
     let detail = format!("this agent leaves ({}), and no server answers for its Node", reason(case));
     let next = format!("asked for {} s more; then it leaves without moving its pods", left.as_secs() + 1);

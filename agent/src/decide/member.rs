@@ -44,7 +44,7 @@ fn waits_for_host_and_k3s(case: &Case<'_>) -> Option<Says> {
 /// Without etcd's log a server has lost its data, whatever k3s has made anew beside it meanwhile.
 fn has_lost_a_servers_data(case: &Case<'_>) -> Option<Says> {
     let Case { seen, certificate, .. } = *case;
-    let lost = seen.k3s.server_data.is_absent() || seen.heal.wal.is_absent();
+    let lost = seen.k3s.server_data.is_absent() || seen.heal.own.wal.is_absent();
     if !case.is_server() || !lost || seen.k3s.voter == Known::Yes(true) {
         return None;
     }
@@ -85,7 +85,7 @@ fn has_lost_an_agents_data(case: &Case<'_>) -> Option<Says> {
 fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     let Case { seen, settings, certificate, role } = *case;
     if !seen.record.served {
-        let ran = seen.heal.release.runs.clone();
+        let ran = seen.heal.restart.release.runs.clone();
         let next = Record { served: true, ran, ..Record::clone(&seen.record) };
         let why = Why::new(Rule::Joined, "this machine is in the cluster and Ready", "it serves");
         return commits(Phase::Joining, why, next);
@@ -129,7 +129,7 @@ fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
 fn learned(case: &Case<'_>) -> Option<Box<Record>> {
     let Case { seen, certificate, .. } = *case;
     let (voters, upgrade) = (heal::voters_changed(seen), heal::learns(seen, certificate));
-    let ran = seen.heal.release.runs.as_ref().filter(|runs| seen.record.ran.as_ref() != Some(runs));
+    let ran = seen.heal.restart.release.runs.as_ref().filter(|runs| seen.record.ran.as_ref() != Some(runs));
     if voters.is_none() && upgrade.is_none() && ran.is_none() {
         return None;
     }

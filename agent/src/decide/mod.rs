@@ -5,7 +5,6 @@
 //! another one.
 
 pub mod address;
-mod ages;
 mod database;
 mod drill;
 mod firewall;
@@ -25,14 +24,13 @@ mod report;
 mod retired;
 mod rules;
 mod settled;
+mod since;
 #[cfg(test)]
 pub(crate) mod tests;
 mod view;
 
 use std::collections::BTreeMap;
 
-pub use ages::Ages;
-pub(crate) use ages::lasts;
 pub(crate) use database::bar;
 pub use database::{cluster_of, complete as complete_by_database};
 pub(crate) use founding::{permission_claim, requested_backup};
@@ -43,6 +41,7 @@ pub use observed::{
 };
 pub use plan::{Act, K3sWanted, Plan};
 pub use report::{Outcome, Report};
+pub use since::{Since, Watcher};
 pub use view::says_removed;
 
 use plan::{WAITING, waits};

@@ -38,7 +38,7 @@ pub(super) fn decide(seen: &Observed, settings: &Settings) -> Option<Plan> {
         return Some(plan);
     }
     let newcomer = matches!(record.data, Data::None);
-    if let (true, Some(leave)) = (newcomer, &seen.heal.leave) {
+    if let (true, Some(leave)) = (newcomer, &seen.heal.requests.leave) {
         let next = "it stays out, also after a reboot. To join again: muster leave --cancel";
         return Some(waits(Phase::Parked, Why::new(Rule::LeftCluster, leave.reason.clone(), next), STEADY));
     }

@@ -84,10 +84,10 @@ fn a_request_is_carried_out_only_while_the_quorum_is_lost() {
         // A request of an earlier state of things does nothing, and is no refusal either.
         ("quorum-lost", false, |seen, _| record(seen).recovery = Some(recovery(3, 1))),
         ("recovery-refused", false, |seen, _| {
-            heal_of(seen).recover.as_mut().unwrap().survivor = "node2".into();
+            heal_of(seen).requests.recover.as_mut().unwrap().survivor = "node2".into();
         }),
         ("recovery-refused", false, |seen, _| {
-            heal_of(seen).recover.as_mut().unwrap().destroyed.clear();
+            heal_of(seen).requests.recover.as_mut().unwrap().destroyed.clear();
         }),
         ("recovery-refused", false, |seen, _| seen.k3s.voter = Known::Yes(true)),
         ("recovery-refused", false, |seen, ours| hears(seen, server(2, &certificate(1), ours), ours)),
@@ -100,7 +100,7 @@ fn a_request_is_carried_out_only_while_the_quorum_is_lost() {
     ];
     for (wanted, done, change) in cases {
         let mut seen = stranded(&ours);
-        heal_of(&mut seen).recover = Some(request());
+        heal_of(&mut seen).requests.recover = Some(request());
         change(&mut seen, &ours);
         let plan = decide(&seen, &ours);
         assert_eq!(rule(&plan), *wanted, "{:?}", plan.why);
@@ -315,7 +315,7 @@ fn an_operator_goes_back_to_a_backup_although_the_cluster_has_a_quorum() {
         let mut seen = stranded(&ours);
         seen.k3s.voter = Known::Yes(true);
         seen.k3s.api = Known::Yes(true);
-        heal_of(&mut seen).recover =
+        heal_of(&mut seen).requests.recover =
             Some(RecoverRequest { restores: restores.clone(), destroyed: BTreeSet::new(), ..request() });
         let plan = decide(&seen, &ours);
         assert_eq!(rule(&plan), wanted, "{:?}", plan.why);
@@ -351,7 +351,7 @@ fn an_operator_keeps_the_cluster_that_serves_against_a_recovery_elsewhere() {
     let mut seen = stranded(&ours);
     seen.k3s.voter = Known::Yes(true);
     says(&mut seen, 2, recovery(1, 2), &ours);
-    heal_of(&mut seen).recover = Some(request());
+    heal_of(&mut seen).requests.recover = Some(request());
     let plan = decide(&seen, &ours);
     assert_eq!(rule(&plan), "cluster-kept", "{:?}", plan.why);
     let next = plan.commit.unwrap();
@@ -363,7 +363,7 @@ fn an_operator_keeps_the_cluster_that_serves_against_a_recovery_elsewhere() {
         record(&mut other).recovery = Some(recovery(1, 1));
         let claim = Claim { recovery: theirs, ..server(2, &certificate(1), &ours) };
         hears(&mut other, claim, &ours);
-        heal_of(&mut other).fold = Some(FoldRequest { into: "node2".into(), asked_unix: 0 });
+        heal_of(&mut other).requests.fold = Some(FoldRequest { into: "node2".into(), asked_unix: 0 });
         assert_eq!(rule(&decide(&other, &ours)), wanted);
     }
 }
@@ -507,7 +507,7 @@ fn of_two_decisions_of_one_number_one_gives_way_until_both_serve() {
             record(&mut seen).recovery = Some(recovery(2, ME));
             record(&mut seen).data = data.clone();
             seen.k3s.server_unit = Known::Yes(UnitSeen::Inactive);
-            heal_of(&mut seen).reset = if begun { ResetSeen::Running } else { ResetSeen::NotRun };
+            heal_of(&mut seen).restore.reset = if begun { ResetSeen::Running } else { ResetSeen::NotRun };
             let other = Claim { role, ..server(n, &certificate(1), &ours) };
             let serves = (role == Role::Server).then_some(true);
             let other = Claim { recovery: Some(recovery(2, n)), voter: serves, api: serves, ..other };
@@ -536,7 +536,7 @@ fn renumbered(ours: &Settings, logs: [u64; 3]) -> Observed {
         hears(&mut seen, claim, ours);
     }
     seen.node.address = [10, 0, 1, 1].into();
-    heal_of(&mut seen).log = end(0);
+    heal_of(&mut seen).own.log = end(0);
     seen.k3s.trouble = vec![Why::new(Rule::K3sNotAMember, "it is not a member", "")];
     seen
 }
@@ -589,7 +589,8 @@ fn servers_with_new_addresses_are_told_where_to_recover_and_it_works_there_alone
         let why = &plan.why[0];
         assert!(why.detail.starts_with("All servers have new addresses"), "{}", why.detail);
         assert!(why.next.contains(&format!("{place}, where the newest data is")), "{}", why.next);
-        heal_of(&mut seen).recover = Some(RecoverRequest { destroyed: BTreeSet::new(), ..request() });
+        heal_of(&mut seen).requests.recover =
+            Some(RecoverRequest { destroyed: BTreeSet::new(), ..request() });
         let plan = decide(&seen, &ours);
         assert_eq!(rule(&plan), wanted, "{:?}", plan.why);
     }
@@ -736,7 +737,7 @@ fn a_machine_goes_over_only_to_a_server_that_is_proven_and_another_cluster() {
         seen.k3s.members = list(&[1]);
         seen.checks.insert(address(2), ca());
         seen.members = list(&[2, 3]);
-        heal_of(&mut seen).fold = Some(FoldRequest { into: into.into(), asked_unix: 0 });
+        heal_of(&mut seen).requests.fold = Some(FoldRequest { into: into.into(), asked_unix: 0 });
         seen
     };
     type Change<'a> = &'a dyn Fn(&mut Observed);
@@ -888,7 +889,7 @@ impl World {
         };
         hears(&mut seen, other, ours);
         *record(&mut seen) = self.record.clone();
-        heal_of(&mut seen).recover = self.record.recovery.is_none().then(|| RecoverRequest {
+        heal_of(&mut seen).requests.recover = self.record.recovery.is_none().then(|| RecoverRequest {
             destroyed: BTreeSet::new(),
             may_return: true,
             ..request()
@@ -917,7 +918,7 @@ impl World {
             Data::Recovering { attempt, .. } => attempt,
             _ => 0,
         };
-        heal_of(&mut seen).reset = match (self.resets, self.log) {
+        heal_of(&mut seen).restore.reset = match (self.resets, self.log) {
             (Some(_), _) => ResetSeen::Running,
             // Every attempt has a log of its own.
             (None, _) if self.done < attempt as usize && self.log.is_none() => ResetSeen::NotRun,
@@ -1079,7 +1080,7 @@ fn a_reset_says_whether_it_failed_goes_on_or_is_over() {
         let mut seen = stranded(&ours);
         record(&mut seen).recovery = Some(recovery(1, 1));
         record(&mut seen).data = recovering(1, 1, step);
-        heal_of(&mut seen).reset = reset.clone();
+        heal_of(&mut seen).restore.reset = reset.clone();
         let running = if step == RecoveryStep::Starting { UnitSeen::Active } else { UnitSeen::Inactive };
         seen.k3s.server_unit = Known::Yes(running);
         let me = MemberSeen {

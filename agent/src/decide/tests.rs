@@ -837,7 +837,7 @@ fn an_agent_whose_server_is_gone_is_sent_through_another() {
     view(&mut seen).peers.get_mut(&id(7)).unwrap().live = false;
     let silent = |seen: &mut Observed, seconds: u64| {
         let at = seen.now - Duration::from_secs(seconds);
-        heal_of(seen).silent.insert(id(7), at);
+        heal_of(seen).since.silent.insert(id(7), at);
     };
     silent(&mut seen, 59);
     assert!(!sent(&seen), "not for long");

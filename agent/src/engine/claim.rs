@@ -55,7 +55,7 @@ impl ClaimInput {
             register: (!certified).then(|| record.register.clone()),
             proposal: record.proposal.clone().filter(|_| !certified),
             certificate: record.certificate.clone(),
-            log: seen.heal.log.filter(|_| server),
+            log: seen.heal.own.log.filter(|_| server),
             annulment: record.annulment.clone(),
             recovery: record.recovery.clone(),
             // Data that are still being moved aside may still be served: only what has been moved is fenced.
@@ -76,7 +76,7 @@ impl ClaimInput {
             pods_by_route: false,
             balances: settings.balances && record.data == Data::None,
             answers: true,
-            ending: seen.heal.notice.is_some(),
+            ending: seen.heal.requests.notice.is_some(),
             backup: None,
             restores: requested_backup(seen).filter(|_| record.certificate.is_none()),
             asks,
@@ -92,7 +92,7 @@ fn restart_claim(seen: &Observed, record: &Record, role: Option<Role>) -> Restar
     let server = role == Role::Server;
     RestartClaim {
         due: heal::is_due(seen),
-        next: seen.heal.release.next.clone(),
+        next: seen.heal.restart.release.next.clone(),
         wanted: record.wanted().cloned().filter(|_| server),
         halted: record.halted().cloned().filter(|_| server),
     }

@@ -7,14 +7,12 @@ mod claim;
 pub mod real;
 mod remedy;
 pub(crate) mod requests;
-mod watch;
 
 use std::time::Duration;
 
-pub use crate::decide::{Outcome, Report};
+pub use crate::decide::{Outcome, Report, Watcher};
 pub use claim::ClaimInput;
 pub use remedy::{ClusterOps, EtcdMember, NodeChange, carry_out};
-pub use watch::Watcher;
 
 use crate::config::Settings;
 use crate::core::{Rule, Why};

@@ -404,7 +404,7 @@ pub fn status(
                 live: peer.live,
                 quiet: peer.quiet,
                 silent_seconds: (!peer.live)
-                    .then(|| seen.heal.silent.get(&peer.claim.owner))
+                    .then(|| seen.heal.since.silent.get(&peer.claim.owner))
                     .flatten()
                     .map(|since| seen.now.saturating_sub(*since).as_secs()),
                 balances: peer.claim.balances,
@@ -422,7 +422,7 @@ pub fn status(
         k3s: StatusK3s {
             unit: unit_state(unit).to_owned(),
             version: fixed.k3s_version.clone(),
-            next: seen.heal.release.next.clone(),
+            next: seen.heal.restart.release.next.clone(),
             voter: fact(&seen.k3s.voter).filter(|_| server),
             ready: fact(&seen.k3s.ready),
             api: fact(&seen.k3s.api).filter(|_| server),

@@ -75,20 +75,21 @@ impl One<'_> {
         let machine = self.world.machine(number);
         machine.healer.keep(serves, (ask, names), now);
         let leave = machine.healer.leave.clone();
-        let mut heal = HealSeen { leave, order, terminated, ..HealSeen::default() };
-        if heal.leave.is_none() {
+        let mut heal = HealSeen { terminated, ..HealSeen::default() };
+        (heal.requests.leave, heal.own.order) = (leave, order);
+        if heal.requests.leave.is_none() {
             machine.healer.forget_drain(&machine.name);
         }
         machine.healer.fill(seen.now, &mut heal);
         if let Some(marked) = marked {
-            heal.marked = marked;
+            heal.own.marked = marked;
         }
         if let Some(own_node) = own_node {
-            heal.own_node = own_node;
+            heal.own.node = own_node;
         }
-        heal.restarted = machine.healer.restarted;
-        heal.tombstone = if machine.disk.tombstone { Known::Yes(()) } else { Known::Absent };
-        heal.wal = seen.k3s.server_data.clone();
+        heal.restart.restarted = machine.healer.restarted;
+        heal.own.tombstone = if machine.disk.tombstone { Known::Yes(()) } else { Known::Absent };
+        heal.own.wal = seen.k3s.server_data.clone();
         if control == Control::WithoutLease && serves {
             let id = seen.node.id.as_str().to_owned();
             heal.lease = Known::Yes(Holder { id, until: Some(seen.now + Duration::from_secs(9)) });
@@ -102,7 +103,7 @@ impl One<'_> {
         let healer = &mut self.world.machine(number).healer;
         healer.watch.take(seen, &mut heal, target, grace);
         if control == Control::NoGrace {
-            for (_, since) in heal.since.values_mut() {
+            for (_, since) in heal.since.verdicts.values_mut() {
                 *since = Duration::ZERO;
             }
         }

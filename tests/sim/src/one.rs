@@ -92,17 +92,17 @@ impl One<'_> {
         let now = self.world.now;
         let words = &mut self.world.machine(self.number).words;
         let heal = Arc::make_mut(&mut seen.heal);
-        heal.recover = words.recovery(now, &seen.record);
-        heal.fold = words.folding(now, &seen.record);
+        heal.requests.recover = words.recovery(now, &seen.record);
+        heal.requests.fold = words.folding(now, &seen.record);
         let stranded = matches!(seen.record.data, Kept::Member { role: Role::Server, .. })
             && seen.k3s.voter != Known::Yes(true);
         if let Kept::Recovering { number, attempt, .. } = &seen.record.data
             && words.reset == Some((*number, *attempt))
         {
-            heal.reset = ResetSeen::Succeeded;
+            heal.restore.reset = ResetSeen::Succeeded;
         }
-        heal.log = if stranded { self.world.log_end(self.number) } else { None };
-        heal.votes_by_log = matches!(seen.record.data, Kept::Joining { role: Role::Server, .. })
+        heal.own.log = if stranded { self.world.log_end(self.number) } else { None };
+        heal.own.votes_by_log = matches!(seen.record.data, Kept::Joining { role: Role::Server, .. })
             && seen.k3s.voter != Known::Yes(true)
             && self.world.votes_by_log(self.number);
     }

@@ -112,13 +112,13 @@ impl World {
         }
         let other = running && k3s.installed != k3s.runs;
         let next = k3s.beside.filter(|next| running && *next != k3s.runs);
-        heal.leads = leads;
-        heal.release = ReleaseSeen {
+        heal.restart.leads = leads;
+        heal.restart.release = ReleaseSeen {
             runs: running.then(|| k3s.runs.to_owned()),
             next: next.or(other.then_some(k3s.installed)).map(str::to_owned),
             replaced: other,
         };
-        heal.upgrade = k3s.word.clone().filter(|word| Some(word) > seen.record.wanted());
+        heal.requests.upgrade = k3s.word.clone().filter(|word| Some(word) > seen.record.wanted());
     }
 
     /// k3s starts with what is on the disk; none where it never gets ready.

@@ -88,10 +88,10 @@ impl World {
         let done = self.machines[usize::from(number) - 1].restoring;
         let heal = Arc::make_mut(&mut seen.heal);
         if done.ballot == Some(ballot.counter) {
-            heal.reset = ResetSeen::Succeeded;
+            heal.restore.reset = ResetSeen::Succeeded;
         }
-        heal.sealed = done.sealed;
-        heal.restorer = done.elsewhere.then(|| "another machine".to_owned());
+        heal.restore.sealed = done.sealed;
+        heal.restore.restorer = done.elsewhere.then(|| "another machine".to_owned());
     }
 
     fn nominee(&self, number: u8) -> Restorer {

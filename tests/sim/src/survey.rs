@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use muster::core::Known;
 use muster::decide::heal::{HealSeen, Holder, LeaveRequest, NodeSeen, Reach};
-use muster::decide::{Ages, K3sSeen};
+use muster::decide::{K3sSeen, Since};
 use muster::k3s::lease::{LeaseAction, LeaseSeen, LeaseTracker};
 
 use crate::address::Floating;
@@ -25,7 +25,7 @@ const QUESTION: Duration = Duration::from_millis(2_500);
 #[derive(Debug, Default)]
 pub struct Healer {
     /// Since when things are as they are.
-    pub watch: Ages,
+    pub watch: Since,
     /// The last look at k3s, which is not repeated at every turn.
     pub k3s: Option<(Duration, K3sSeen)>,
     /// A request to leave: on the disk, so that a restart keeps it.

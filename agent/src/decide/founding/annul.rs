@@ -495,7 +495,7 @@ pub(in crate::decide) fn gives_up(seen: &Observed, settings: &Settings, next: &R
         return Ok(());
     };
     let nothing = seen.k3s.server_data.is_absent()
-        || seen.heal.wal.is_absent()
+        || seen.heal.own.wal.is_absent()
         || seen.k3s.disk_ca.yes().is_some_and(|ca| *ca != certificate.ca_hash);
     let served = seen.live().any(|claim| claim.is_of(&certificate.cluster_id) && claim.serves());
     let survives = next.recovery.as_ref().filter(|_| next.recovery != record.recovery);
@@ -503,7 +503,7 @@ pub(in crate::decide) fn gives_up(seen: &Observed, settings: &Settings, next: &R
     let later = next.era > record.era;
     let annulled = later && !in_use(seen, settings, &others(seen, record.era));
     // This happens only on an operator's request, and only into a cluster that serves.
-    let folded = later && next.certificate.is_some() && seen.heal.fold.is_some();
+    let folded = later && next.certificate.is_some() && seen.heal.requests.fold.is_some();
     if nothing || served || survives || annulled || folded {
         return Ok(());
     }

@@ -180,7 +180,7 @@ fn while_anybody_may_hold_the_clusters_data_nothing_is_annulled_nor_advised() {
             |seen, born, _| {
                 record(seen).data = Data::Member { role: Role::Server, cluster: born.cluster_id.clone() };
                 seen.k3s.server_data = Known::Yes(());
-                heal_of(seen).wal = Known::Yes(());
+                heal_of(seen).own.wal = Known::Yes(());
             },
             &[],
         ),
@@ -246,7 +246,7 @@ fn serves_alone(ours: &Settings) -> Observed {
     record(&mut seen).certificate = Some(born);
     record(&mut seen).served = true;
     seen.k3s.server_data = Known::Yes(());
-    heal_of(&mut seen).wal = Known::Yes(());
+    heal_of(&mut seen).own.wal = Known::Yes(());
     for fact in [&mut seen.k3s.voter, &mut seen.k3s.api, &mut seen.k3s.ready] {
         *fact = Known::Yes(true);
     }
@@ -449,7 +449,7 @@ fn no_plan_discards_data_that_nobody_else_holds() {
     record(&mut seen).data = Data::Member { role: Role::Server, cluster: born.cluster_id.clone() };
     record(&mut seen).served = true;
     (seen.k3s.server_data, seen.k3s.disk_ca) = (Known::Yes(()), Known::Yes(born.ca_hash.clone()));
-    heal_of(&mut seen).wal = Known::Yes(());
+    heal_of(&mut seen).own.wal = Known::Yes(());
     let next = Record { data: Data::Discarding { reason: "a whim".into() }, ..Record::clone(&seen.record) };
     let gives_up = |seen: &Observed, next: &Record| gives_up(seen, &ours, next).is_ok();
     assert!(gives_up(&seen, &next), "node2 serves the same cluster");
@@ -476,7 +476,7 @@ fn no_plan_discards_data_that_nobody_else_holds() {
     assert!(!gives_up(&seen, &Record { recovery: Some(own), ..next.clone() }), "this machine survives");
     for nothing in [
         (|seen| seen.k3s.server_data = Known::Absent) as fn(&mut Observed),
-        |seen| heal_of(seen).wal = Known::Absent,
+        |seen| heal_of(seen).own.wal = Known::Absent,
         |seen| seen.k3s.disk_ca = Known::Yes(crate::core::CaHash::from_digest(&[77; 32])),
         |seen| record(seen).data = Data::Provisional { ballot: ballot(1, 1), restores: None },
     ] {

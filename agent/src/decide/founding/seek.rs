@@ -146,7 +146,7 @@ fn own(seen: &Observed, settings: &Settings) -> Own {
     let provisional = match (&record.data, serves(seen)) {
         // Others vote for what they see, so show a restored cluster only once no other machine can restore
         // it.
-        (Data::Provisional { restores, .. }, Some(ca)) if restores.is_none() || seen.heal.sealed => {
+        (Data::Provisional { restores, .. }, Some(ca)) if restores.is_none() || seen.heal.restore.sealed => {
             Known::Yes(ca.clone())
         }
         (Data::Provisional { .. }, _) => {
@@ -341,7 +341,7 @@ fn large_group(seen: &Observed, settings: &Settings) -> Option<Why> {
 /// The reason to show while a backup is being restored.
 fn restoring(seen: &Observed) -> Option<Why> {
     let Data::Provisional { restores: Some(backup), .. } = &seen.record.data else { return None };
-    if let Some(other) = &seen.heal.restorer {
+    if let Some(other) = &seen.heal.restore.restorer {
         let detail = format!("{other} restores this cluster from its backup, or has done so");
         let next = format!(
             "fix the network between this machine and {other}: it then joins. Only if {other} is destroyed: \
@@ -349,7 +349,7 @@ fn restoring(seen: &Observed) -> Option<Why> {
         );
         return Some(Why::new(Rule::RestoredElsewhere, detail, next));
     }
-    match &seen.heal.reset {
+    match &seen.heal.restore.reset {
         ResetSeen::Succeeded => None,
         ResetSeen::Failed(cause, _) | ResetSeen::Unknown(cause) => {
             let detail = format!("backup {backup} could not be restored here: {cause}");
@@ -372,9 +372,9 @@ fn keep_provisional(seen: &Observed) -> Vec<Act> {
         return Vec::new();
     }
     if let Data::Provisional { ballot, restores: Some(backup) } = &seen.record.data
-        && seen.heal.reset != ResetSeen::Succeeded
+        && seen.heal.restore.reset != ResetSeen::Succeeded
     {
-        let due = match &seen.heal.reset {
+        let due = match &seen.heal.restore.reset {
             ResetSeen::NotRun => true,
             ResetSeen::Failed(_, since) => since.is_none_or(|since| since >= RETRY_AFTER),
             ResetSeen::Running | ResetSeen::Unknown(_) | ResetSeen::Succeeded => false,
@@ -391,7 +391,7 @@ fn keep_provisional(seen: &Observed) -> Vec<Act> {
     }
     if let Data::Provisional { restores: Some(backup), .. } = &seen.record.data
         && serves(seen).is_some()
-        && !seen.heal.sealed
+        && !seen.heal.restore.sealed
     {
         steps.push(Act::Seal { backup: backup.clone() });
     }

@@ -164,7 +164,7 @@ fn where_the_store_has_backups_no_empty_cluster_is_founded_and_a_word_brings_the
     assert_eq!(keep_provisional(&seen), [restore]);
     // k3s starts when its reset has succeeded, and others are shown the cluster when nobody else can bring it back.
     let heal = crate::decide::tests::heal_of(&mut seen);
-    heal.reset = ResetSeen::Succeeded;
+    heal.restore.reset = ResetSeen::Succeeded;
     assert!(matches!(keep_provisional(&seen)[0], Act::Configure { .. }));
     let ca = certificate(1).ca_hash.clone();
     (seen.k3s.disk_ca, seen.k3s.served_ca) = (Known::Yes(ca.clone()), Known::Yes(ca.clone()));
@@ -176,7 +176,7 @@ fn where_the_store_has_backups_no_empty_cluster_is_founded_and_a_word_brings_the
     seen.k3s.api = Known::Yes(true);
     assert_eq!(keep_provisional(&seen).last(), Some(&Act::Seal { backup: "one".to_owned() }));
     assert!(own_of(&seen).is_unknown());
-    crate::decide::tests::heal_of(&mut seen).sealed = true;
+    crate::decide::tests::heal_of(&mut seen).restore.sealed = true;
     assert_eq!(own_of(&seen), Known::Yes(ca));
 }
 
@@ -214,7 +214,7 @@ fn a_cluster_that_comes_back_from_its_backup_says_how_far_it_is() {
         (failed(), Some("node2"), Some("restored-elsewhere")),
     ] {
         let heal = heal_of(&mut seen);
-        (heal.reset, heal.restorer) = (reset.clone(), restorer.map(str::to_owned));
+        (heal.restore.reset, heal.restore.restorer) = (reset.clone(), restorer.map(str::to_owned));
         let said = restoring(&seen).map(|why| why.rule.to_string());
         assert_eq!(said.as_deref(), wanted, "{reset:?} {restorer:?}");
     }

@@ -67,7 +67,7 @@ impl Advice {
 impl Input<'_> {
     /// How long a server has had its verdict.
     pub(super) fn age(&self, judged: &Judged) -> Duration {
-        match self.seen.since.get(&judged.name) {
+        match self.seen.since.verdicts.get(&judged.name) {
             Some((verdict, since)) if *verdict == judged.verdict => self.now.saturating_sub(*since),
             _ => Duration::ZERO,
         }
@@ -121,7 +121,7 @@ impl Input<'_> {
 
     /// How long a machine has been on its way to be a server.
     pub(super) fn waited(&self, name: &str) -> Duration {
-        self.seen.on_way.get(name).map_or(Duration::ZERO, |since| self.now.saturating_sub(*since))
+        self.seen.since.on_way.get(name).map_or(Duration::ZERO, |since| self.now.saturating_sub(*since))
     }
 }
 

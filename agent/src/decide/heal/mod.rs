@@ -36,7 +36,9 @@ pub(super) use quorum_lost::{quorum_lost, servers_lost};
 pub use remedy::{REMOVING, Remedy, SPLIT, VACANT, choose};
 pub use restart::{RENEW_BEFORE, is_due, wants_turn};
 pub(super) use restart::{RENEW_NOW, in_turn};
-pub use seen::{HealSeen, Held, Holder, LeaveRequest, NodeSeen, Order, Reach, ReleaseSeen};
+pub use seen::{
+    HealSeen, Held, Holder, LeaveRequest, NodeSeen, Order, OwnSeen, Reach, ReleaseSeen, Requests, RestartSeen,
+};
 pub(super) use upgrade::{gives_up_release, goes_back, is_back, is_tried, learns};
 pub use verdict::{Evidence, Judged, OwnServer, Seat, Verdict, judge, strangers};
 pub use volumes::ended;

@@ -19,7 +19,7 @@ const NODELESS_AGAIN: Duration = Duration::from_secs(600);
 
 /// A kubelet registers its Node when it starts, and not again when somebody deletes it: its k3s is restarted.
 pub(in crate::decide) fn registers(seen: &Observed, role: Role, certificate: &Certificate, plan: &mut Plan) {
-    let Some(since) = seen.heal.nodeless_since else { return };
+    let Some(since) = seen.heal.since.nodeless else { return };
     let serves = seen.k3s.voter == Known::Yes(true) && seen.k3s.api == Known::Yes(true);
     if role == Role::Server && !serves {
         return;
@@ -39,7 +39,7 @@ pub(in crate::decide) fn registers(seen: &Observed, role: Role, certificate: &Ce
     if lasts < Duration::from_secs(15) || !seen.record.served && lasts < needed {
         return;
     }
-    let again = seen.heal.restarted.is_none_or(|at| seen.now.saturating_sub(at) >= NODELESS_AGAIN);
+    let again = seen.heal.restart.restarted.is_none_or(|at| seen.now.saturating_sub(at) >= NODELESS_AGAIN);
     let detail = format!(
         "this machine has had no Node for {} s, and k3s registers one only at its start",
         lasts.as_secs()

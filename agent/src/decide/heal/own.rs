@@ -18,7 +18,8 @@ use crate::ledger::{Data, Record};
 /// An agent that was ordered to become a server.
 pub(in crate::decide) fn was_promoted(case: &Case<'_>) -> Option<Says> {
     let Case { seen, settings, certificate, role } = *case;
-    if role != Role::Agent || seen.heal.order != Some(Order::Server) || settings.role == WantedRole::Agent {
+    if role != Role::Agent || seen.heal.own.order != Some(Order::Server) || settings.role == WantedRole::Agent
+    {
         return None;
     }
     if let Some(why) = give_up::unfit(seen) {
@@ -73,7 +74,7 @@ pub(in crate::decide) fn split(seen: &Observed, certificate: &Certificate) -> Op
     let next = "there may be two clusters, and nothing is changed. Run muster status on both sides, choose \
                 one, and on every machine of the other run muster fold --into NODE";
     let age = |since: &Duration| seen.now.saturating_sub(*since);
-    if let Some((name, since)) = seen.heal.strangers.iter().find(|(_, since)| age(since) >= SPLIT) {
+    if let Some((name, since)) = seen.heal.since.strangers.iter().find(|(_, since)| age(since) >= SPLIT) {
         let detail = format!(
             "{name} reports that it votes, and has been missing in this server's member list for {} s",
             age(since).as_secs()
@@ -104,7 +105,7 @@ fn of_old_name(seen: &Observed, node: &NodeSeen) -> Option<Why> {
 
 /// Frees the volumes of machines that are gone for good. It changes no member, so that it waits for no other remedy, and none waits for it.
 pub(in crate::decide) fn frees(seen: &Observed, settings: &Settings) -> Option<(Why, Act)> {
-    if !seen.heal.is_mine(seen.now) || !seen.heal.strangers.is_empty() {
+    if !seen.heal.is_mine(seen.now) || !seen.heal.since.strangers.is_empty() {
         return None;
     }
     let (why, remedy) = volumes::frees(seen, settings.healing.mode != HealingMode::Off)?;
@@ -120,8 +121,8 @@ pub(in crate::decide) fn cluster(
 ) {
     if seen.k3s.voter == Known::Yes(true)
         && seen.k3s.api == Known::Yes(true)
-        && matches!(&seen.heal.marked, Known::Absent)
-        || matches!(&seen.heal.marked, Known::Yes(id) if *id != seen.node.id)
+        && matches!(&seen.heal.own.marked, Known::Absent)
+        || matches!(&seen.heal.own.marked, Known::Yes(id) if *id != seen.node.id)
     {
         plan.acts.push(Act::Mark);
     }

@@ -33,11 +33,11 @@ fn certificates_are_renewed_one_server_at_a_time() {
             until: Some(seen.now + std::time::Duration::from_secs(5)),
         })
     };
-    heal_of(&mut seen).leaf_ends = Known::Yes(20 * day);
+    heal_of(&mut seen).restart.leaf_ends = Known::Yes(20 * day);
     assert!(!restarts(&seen), "it is not its turn");
     // One that was restarted in vain says so, and does not keep the turn from the others.
     let mut vain = seen.clone();
-    heal_of(&mut vain).restarted = Some(vain.now - std::time::Duration::from_secs(1));
+    heal_of(&mut vain).restart.restarted = Some(vain.now - std::time::Duration::from_secs(1));
     let said = decide(&vain, &ours).why.into_iter().find(|why| why.rule == "certificate-renewal").unwrap();
     assert!(said.next.contains("less than a day ago"), "{said:?}");
     assert!(!heal::wants_turn(&vain) && heal::wants_turn(&seen));
@@ -45,13 +45,16 @@ fn certificates_are_renewed_one_server_at_a_time() {
     heal_of(&mut seen).turn = mine(&seen);
     assert!(restarts(&seen));
     for (what, change) in [
-        ("time enough", (|seen| heal_of(seen).leaf_ends = Known::Yes(40 * 86_400)) as fn(&mut Observed)),
-        ("not known", |seen| heal_of(seen).leaf_ends = Known::unknown("certificates", "unread")),
+        (
+            "time enough",
+            (|seen| heal_of(seen).restart.leaf_ends = Known::Yes(40 * 86_400)) as fn(&mut Observed),
+        ),
+        ("not known", |seen| heal_of(seen).restart.leaf_ends = Known::unknown("certificates", "unread")),
         ("another server does not vote", |seen| {
             view(seen).peers.get_mut(&id(3)).unwrap().claim_mut().voter = Some(false);
         }),
         ("another server is dead", |seen| view(seen).peers.get_mut(&id(3)).unwrap().live = false),
-        ("it was just restarted", |seen| heal_of(seen).restarted = Some(seen.now)),
+        ("it was just restarted", |seen| heal_of(seen).restart.restarted = Some(seen.now)),
     ] {
         let mut other = seen.clone();
         change(&mut other);
@@ -63,13 +66,13 @@ fn certificates_are_renewed_one_server_at_a_time() {
     let fourth = server(4, &born, &ours);
     hears(&mut late, fourth, &ours);
     view(&mut late).peers.get_mut(&id(4)).unwrap().live = false;
-    heal_of(&mut late).leaf_ends = Known::Yes(7 * day);
+    heal_of(&mut late).restart.leaf_ends = Known::Yes(7 * day);
     assert!(!restarts(&late), "two of four are no majority");
     late.k3s.members = Known::Yes((1..=3).map(|n| listed(n, n)).collect());
     let mut dead = late.clone();
     view(&mut dead).peers.get_mut(&id(3)).unwrap().live = false;
     assert!(!restarts(&dead), "one of three is no majority");
-    heal_of(&mut dead).leaf_ends = Known::Yes(2 * day);
+    heal_of(&mut dead).restart.leaf_ends = Known::Yes(2 * day);
     assert!(restarts(&dead));
     heal_of(&mut dead).turn = Known::Absent;
     assert!(!restarts(&dead), "it is not its turn");
@@ -107,7 +110,7 @@ pub(in crate::decide) fn healer(ours: &Settings) -> (Observed, Arc<Certificate>)
         }),
         nodes: Known::Yes((1..=3).map(node).collect()),
         reach: [2, 3].map(|n| (address(n), Reach::Answers)).into(),
-        marked: Known::Yes(id(1)),
+        own: heal::OwnSeen { marked: Known::Yes(id(1)), ..Default::default() },
         ..HealSeen::default()
     };
     (seen, born)
@@ -162,7 +165,7 @@ fn a_server_that_sees_two_clusters_says_so_beside_a_lost_quorum() {
     let ours = settings(&[]);
     let (mut seen, _) = member(&ours);
     let since = seen.now - heal::SPLIT;
-    heal_of(&mut seen).strangers = [("node9".to_owned(), since)].into();
+    heal_of(&mut seen).since.strangers = [("node9".to_owned(), since)].into();
     for peer in view(&mut seen).peers.values_mut() {
         peer.live = false;
     }
@@ -184,7 +187,7 @@ fn an_agent_names_the_lost_quorum_that_the_servers_tell_it_of() {
     let told = view(&mut seen).peers.get_mut(&id(2)).unwrap().claim_mut();
     (told.voter, told.api, told.why) = (Some(false), Some(false), "quorum-lost".into());
     view(&mut seen).peers.get_mut(&id(3)).unwrap().live = false;
-    heal_of(&mut seen).silent = [(id(3), seen.now - Duration::from_secs(7))].into();
+    heal_of(&mut seen).since.silent = [(id(3), seen.now - Duration::from_secs(7))].into();
     let why = decide(&seen, &ours).why.swap_remove(0);
     assert_eq!(why.rule, "quorum-lost");
     for part in ["node2 reports", "node3 at 10.0.0.3, silent for 7 s"] {
@@ -235,24 +238,24 @@ fn a_machine_whose_node_was_deleted_restarts_k3s_which_registers_it_again() {
     assert!(!restarts(&seen), "unknown is not gone");
     let ago = |seen: &Observed, seconds| Some(seen.now.saturating_sub(Duration::from_secs(seconds)));
     seen.now += Duration::from_secs(1_000);
-    heal_of(&mut seen).nodeless_since = ago(&seen, 59);
+    heal_of(&mut seen).since.nodeless = ago(&seen, 59);
     assert!(!restarts(&seen));
     assert_eq!(rule(&decide(&seen, &ours)), "node-deleted");
     let mut first = seen.clone();
     record(&mut first).served = false;
-    heal_of(&mut first).nodeless_since = ago(&first, 599);
+    heal_of(&mut first).since.nodeless = ago(&first, 599);
     assert_ne!(rule(&decide(&first, &ours)), "node-deleted", "its first start is slow");
-    heal_of(&mut first).nodeless_since = ago(&first, 600);
+    heal_of(&mut first).since.nodeless = ago(&first, 600);
     assert!(restarts(&first));
-    heal_of(&mut seen).nodeless_since = ago(&seen, 60);
+    heal_of(&mut seen).since.nodeless = ago(&seen, 60);
     assert!(restarts(&seen));
     let mut alone = seen.clone();
     view(&mut alone).peers.get_mut(&id(3)).unwrap().live = false;
     assert!(!restarts(&alone), "the others have no quorum without it");
-    heal_of(&mut alone).nodeless_since = ago(&alone, 300);
+    heal_of(&mut alone).since.nodeless = ago(&alone, 300);
     assert!(restarts(&alone), "an outage of seconds is less than a server without a Node");
     let mut vain = seen.clone();
-    heal_of(&mut vain).restarted = ago(&vain, 500);
+    heal_of(&mut vain).restart.restarted = ago(&vain, 500);
     assert!(!restarts(&vain));
     seen.k3s.voter = Known::Yes(false);
     assert!(!restarts(&seen), "it may have been removed");
@@ -262,7 +265,7 @@ fn a_machine_whose_node_was_deleted_restarts_k3s_which_registers_it_again() {
 fn a_server_that_leaves_and_whose_node_does_not_go_has_its_member_removed_by_etcd() {
     let ours = settings(&[]);
     let (mut seen, _) = healer(&ours);
-    heal_of(&mut seen).leave = Some(LeaveRequest { reason: "told to".into() });
+    heal_of(&mut seen).requests.leave = Some(LeaveRequest { reason: "told to".into() });
     let Known::Yes(nodes) = &mut heal_of(&mut seen).nodes else { panic!("no nodes") };
     nodes[0].deleting = true;
     let stuck = |seen: &Observed| {
@@ -272,9 +275,9 @@ fn a_server_that_leaves_and_whose_node_does_not_go_has_its_member_removed_by_etc
             .any(|act| matches!(act, Act::Heal { remedy: Remedy::Demote { stuck: true, .. }, .. }))
     };
     seen.now += heal::REMOVING;
-    heal_of(&mut seen).going = [("u".to_owned(), seen.now)].into();
+    heal_of(&mut seen).since.going = [("u".to_owned(), seen.now)].into();
     assert!(!stuck(&seen));
-    heal_of(&mut seen).going = [("u".to_owned(), seen.now - heal::REMOVING)].into();
+    heal_of(&mut seen).since.going = [("u".to_owned(), seen.now - heal::REMOVING)].into();
     assert!(stuck(&seen));
 }
 
@@ -306,7 +309,7 @@ fn a_member_that_was_just_added_keeps_its_data_whatever_k3s_says_meanwhile() {
 fn a_removed_member_joins_anew_only_on_the_word_of_a_server_that_serves() {
     let ours = settings(&[]);
     let (mut seen, _) = member(&ours);
-    heal_of(&mut seen).tombstone = Known::Yes(());
+    heal_of(&mut seen).own.tombstone = Known::Yes(());
     // Nobody was asked yet.
     let plan = decide(&seen, &ours);
     assert_eq!(rule(&plan), "removal-unverified");
@@ -401,7 +404,7 @@ fn a_server_without_its_log_or_its_address_needs_no_word_of_k3s() {
     let (mut seen, _) = member(&ours);
     assert!(!discards(&decide(&seen, &ours)));
     // k3s has made certificates anew on an empty disk, so that there is data of a kind.
-    heal_of(&mut seen).wal = Known::Absent;
+    heal_of(&mut seen).own.wal = Known::Absent;
     assert!(discards(&decide(&seen, &ours)));
     // While nobody serves, nobody can take it in: the disk may be mounted late.
     let mut alone = seen.clone();
@@ -409,9 +412,9 @@ fn a_server_without_its_log_or_its_address_needs_no_word_of_k3s() {
         view(&mut alone).peers.get_mut(&id(n)).unwrap().claim_mut().voter = Some(false);
     }
     assert_eq!(rule(&decide(&alone, &ours)), "data-missing");
-    heal_of(&mut seen).wal = Known::unknown("etcd's log", "unread");
+    heal_of(&mut seen).own.wal = Known::unknown("etcd's log", "unread");
     assert!(!discards(&decide(&seen, &ours)));
-    heal_of(&mut seen).wal = Known::Yes(());
+    heal_of(&mut seen).own.wal = Known::Yes(());
     record(&mut seen).voters.insert("node1".into(), address(99));
     assert_eq!(rule(&decide(&seen, &ours)), "removal-unverified");
     seen.members = Known::Yes(vec![listed(1, 99), listed(2, 2), listed(3, 3)]);
@@ -433,7 +436,7 @@ fn an_ordered_agent_changes_its_role_and_stops_the_old_one_first() {
     seen.k3s.agent_unit = Known::Yes(UnitSeen::Active);
     seen.k3s.ready = Known::Yes(true);
     assert_eq!(decide(&seen, &ours).phase, Phase::Serving);
-    heal_of(&mut seen).order = Some(Order::Server);
+    heal_of(&mut seen).own.order = Some(Order::Server);
     let plan = decide(&seen, &ours);
     assert_eq!(rule(&plan), "promoted");
     let next = *plan.commit.unwrap();
@@ -468,7 +471,7 @@ fn who_finds_the_servers_complete_goes_back() {
 fn leaving_needs_a_quorum_without_this_machine() {
     let ours = settings(&[]);
     let (mut seen, _) = healer(&ours);
-    heal_of(&mut seen).leave = Some(LeaveRequest { reason: "workshop".into() });
+    heal_of(&mut seen).requests.leave = Some(LeaveRequest { reason: "workshop".into() });
     let plan = decide(&seen, &ours);
     assert_eq!(rule(&plan), "leaving");
     assert!(
@@ -489,7 +492,7 @@ fn leaving_needs_a_quorum_without_this_machine() {
     assert!(discards(&decide(&seen, &ours)));
     // One of the others is dead: two of three live, and one of two would.
     let (mut seen, _) = healer(&ours);
-    heal_of(&mut seen).leave = Some(LeaveRequest { reason: "workshop".into() });
+    heal_of(&mut seen).requests.leave = Some(LeaveRequest { reason: "workshop".into() });
     view(&mut seen).peers.get_mut(&id(3)).unwrap().live = false;
     let plan = decide(&seen, &ours);
     assert_eq!(plan.phase, Phase::Serving);
@@ -517,7 +520,7 @@ fn an_agent_that_leaves_moves_its_pods_away_first() {
     record(&mut seen).served = true;
     (seen.k3s.agent_unit, seen.k3s.agent_data) = (Known::Yes(UnitSeen::Active), Known::Yes(()));
     seen.k3s.ready = Known::Yes(true);
-    heal_of(&mut seen).leave = Some(LeaveRequest { reason: "workshop".into() });
+    heal_of(&mut seen).requests.leave = Some(LeaveRequest { reason: "workshop".into() });
     let plan = decide(&seen, &ours);
     assert_eq!((rule(&plan), plan.phase), ("leaving", Phase::Degraded));
     assert!(
@@ -541,7 +544,7 @@ fn an_agent_that_leaves_moves_its_pods_away_first() {
     ] {
         seen.k3s.ready = ready;
         seen.now = Duration::from_secs(500);
-        heal_of(&mut seen).unheard_since = asked.map(|asked| seen.now - Duration::from_secs(asked));
+        heal_of(&mut seen).since.unheard = asked.map(|asked| seen.now - Duration::from_secs(asked));
         let plan = decide(&seen, &ours);
         assert_eq!(discards(&plan), goes, "{asked:?}");
         if !goes {
@@ -554,13 +557,13 @@ fn an_agent_that_leaves_moves_its_pods_away_first() {
 fn ages_begin_with_what_is_seen_and_an_unread_list_keeps_them() {
     let ours = settings(&[]);
     let (mut seen, _) = healer(&ours);
-    heal_of(&mut seen).leave = Some(LeaveRequest { reason: "workshop".into() });
+    heal_of(&mut seen).requests.leave = Some(LeaveRequest { reason: "workshop".into() });
     seen.k3s.members = Known::Yes(vec![listed(1, 1), listed(2, 2)]);
     let at = Duration::from_secs;
     let no_answer = || Known::unknown("this node's Node", "no answer");
     let nodes = seen.heal.nodes.clone();
     let unread = Known::unknown("the Nodes", "no answer");
-    let mut watch = crate::decide::Ages::default();
+    let mut watch = crate::decide::Since::default();
     // Seconds, Nodes, Ready; then: since when node2 has its verdict, there are too few voters, and nothing is heard; verdicts or none.
     for (now, nodes, ready, judged, uneven, unheard) in [
         (1, &nodes, Known::Yes(true), true, Some(at(1)), None),
@@ -571,27 +574,27 @@ fn ages_begin_with_what_is_seen_and_an_unread_list_keeps_them() {
     ] {
         (seen.now, seen.k3s.ready) = (at(now), ready);
         let mut heal =
-            HealSeen { nodes: nodes.clone(), leave: seen.heal.leave.clone(), ..HealSeen::default() };
+            HealSeen { nodes: nodes.clone(), requests: seen.heal.requests.clone(), ..HealSeen::default() };
         let verdicts = watch.take(&seen, &mut heal, 3, Duration::from_secs(60));
         assert_eq!(verdicts.is_some(), judged, "{now}");
-        assert_eq!((heal.uneven_since, heal.unheard_since), (uneven, unheard), "{now}");
-        assert_eq!(heal.since["node2"].1, at(1), "{now}");
+        assert_eq!((heal.since.uneven, heal.since.unheard), (uneven, unheard), "{now}");
+        assert_eq!(heal.since.verdicts["node2"].1, at(1), "{now}");
     }
     // Nobody asked it to leave.
     let mut heal = HealSeen::default();
     seen.now = at(6);
     watch.take(&seen, &mut heal, 3, Duration::from_secs(60));
-    assert_eq!(heal.unheard_since, None);
+    assert_eq!(heal.since.unheard, None);
 }
 
 #[test]
 fn a_machine_that_left_stays_out_until_that_is_taken_back() {
     let ours = settings(&[]);
     let (mut seen, _) = certified(&ours);
-    heal_of(&mut seen).leave = Some(LeaveRequest { reason: "workshop".into() });
+    heal_of(&mut seen).requests.leave = Some(LeaveRequest { reason: "workshop".into() });
     let plan = decide(&seen, &ours);
     assert_eq!((rule(&plan), plan.phase), ("left-cluster", Phase::Parked));
-    heal_of(&mut seen).leave = None;
+    heal_of(&mut seen).requests.leave = None;
     assert_ne!(rule(&decide(&seen, &ours)), "left-cluster");
 }
 
@@ -606,7 +609,7 @@ fn a_lost_quorum_names_who_is_missing() {
     assert_ne!(rule(&decide(&seen, &ours)), "quorum-lost", "two of three are enough");
     view(&mut seen).peers.get_mut(&id(3)).unwrap().live = false;
     let at = seen.now - std::time::Duration::from_secs(7);
-    heal_of(&mut seen).silent.insert(id(2), at);
+    heal_of(&mut seen).since.silent.insert(id(2), at);
     let plan = decide(&seen, &ours);
     assert_eq!(rule(&plan), "quorum-lost");
     let detail = &plan.why[0].detail;
@@ -629,13 +632,13 @@ fn two_clusters_under_one_certificate_freeze_both_sides() {
     let (seen, born) = healer(&ours);
     let freezes = |plan: &Plan| plan.phase == Phase::Degraded && plan.acts.is_empty();
     let mut one = seen.clone();
-    heal_of(&mut one).leaf_ends = Known::Yes(86_400);
+    heal_of(&mut one).restart.leaf_ends = Known::Yes(86_400);
     let at = one.now - std::time::Duration::from_secs(29);
-    heal_of(&mut one).strangers.insert("node3".into(), at);
+    heal_of(&mut one).since.strangers.insert("node3".into(), at);
     let plan = decide(&one, &ours);
     assert_eq!((plan.phase, rule(&plan)), (Phase::Serving, "serving"), "a moment may be a list that is late");
     let at = one.now - std::time::Duration::from_secs(30);
-    heal_of(&mut one).strangers.insert("node3".into(), at);
+    heal_of(&mut one).since.strangers.insert("node3".into(), at);
     let plan = decide(&one, &ours);
     assert_eq!(rule(&plan), "members-split");
     assert!(freezes(&plan), "{plan:?}");
@@ -669,7 +672,10 @@ fn only_the_holder_of_the_lease_heals_and_only_while_it_holds_it() {
     if let Known::Yes(nodes) = &mut heal_of(&mut seen).nodes {
         nodes[2].ready = Known::Yes(NodeReady::NotReady);
     }
-    heal_of(&mut seen).since.insert("node3".into(), (heal::Verdict::Dead, std::time::Duration::ZERO));
+    heal_of(&mut seen)
+        .since
+        .verdicts
+        .insert("node3".into(), (heal::Verdict::Dead, std::time::Duration::ZERO));
     seen.now = std::time::Duration::from_secs(1_000);
     let heals = |seen: &Observed| {
         decide(seen, &ours)

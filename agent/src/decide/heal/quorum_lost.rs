@@ -41,7 +41,7 @@ pub(in crate::decide) fn quorum_lost(seen: &Observed) -> Option<Why> {
 /// For how long a server has been silent.
 fn silence(seen: &Observed, name: &str, address: IpAddr) -> String {
     let known = seen.peers.peers.values().find(|peer| peer.claim.name == name);
-    match known.and_then(|peer| seen.heal.silent.get(&peer.claim.owner)) {
+    match known.and_then(|peer| seen.heal.since.silent.get(&peer.claim.owner)) {
         Some(since) => silent_for(name, address, seen.now.saturating_sub(*since)),
         None => unheard(name, address),
     }
@@ -61,7 +61,7 @@ fn nobody_left<'a>(
     claims: impl Iterator<Item = &'a Claim>,
     servers: usize,
 ) -> Option<Why> {
-    let since = |claim: &Claim| seen.heal.silent.get(&claim.owner).copied();
+    let since = |claim: &Claim| seen.heal.since.silent.get(&claim.owner).copied();
     let mut latest: BTreeMap<&str, &Claim> = BTreeMap::new();
     for claim in claims.filter(|claim| claim.role == Role::Server) {
         let known = latest.entry(&claim.name).or_insert(claim);

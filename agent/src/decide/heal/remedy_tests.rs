@@ -140,7 +140,7 @@ impl World {
         let own = OwnServer { id: &own_id, name: &own_name };
         let judged = super::super::judge(own, &self.members, &self.peers, &self.seen);
         // Everything has been as it is since second 0.
-        self.seen.since =
+        self.seen.since.verdicts =
             judged.iter().map(|one| (one.name.clone(), (one.verdict, Duration::ZERO))).collect();
         let certificate = certificate(1);
         choose(&Input {
@@ -348,11 +348,11 @@ fn a_dead_member_whose_node_does_not_go_is_removed_by_etcd_itself() {
     let mut hangs = world(3, 1);
     hangs.dies(3);
     hangs.node(3).deleting = true;
-    hangs.seen.going.insert("uid3".into(), Duration::from_secs(250));
+    hangs.seen.since.going.insert("uid3".into(), Duration::from_secs(250));
     assert_eq!(hangs.says(309), waits("removing"));
     assert_eq!(hangs.says(310), acts("member-without-node", 3));
     assert!(matches!(hangs.at(310).remedy, Some((_, Remedy::RemoveMember { .. }))));
-    hangs.seen.going.insert("uid3".into(), Duration::ZERO);
+    hangs.seen.since.going.insert("uid3".into(), Duration::ZERO);
     assert_eq!(hangs.says(299), waits("removing"), "it is not dead for long enough");
     // The only voter stays until there is another one: whoever waited for its Node to go would wait for ever.
     let mut last = world(1, 1);
@@ -363,7 +363,7 @@ fn a_dead_member_whose_node_does_not_go_is_removed_by_etcd_itself() {
     for n in [2, 3] {
         alone.dies(n);
         alone.node(n).deleting = true;
-        alone.seen.going.insert(format!("uid{n}"), Duration::ZERO);
+        alone.seen.since.going.insert(format!("uid{n}"), Duration::ZERO);
     }
     assert_eq!(alone.says(10_000), waits("removal-refused"));
 }
@@ -441,7 +441,7 @@ fn who_is_to_come_needs_every_dead_member_out() {
 #[test]
 fn a_vacancy_goes_to_the_fittest_live_spare() {
     let mut world = world(2, 3);
-    world.seen.uneven_since = Some(Duration::ZERO);
+    world.seen.since.uneven = Some(Duration::ZERO);
     assert_eq!(world.says(1), waits("servers-missing"), "a moment may be a list that is late");
     assert_eq!(world.says(10), acts("spare-promoted", 3), "equals: the lowest identity");
     world.peers.get_mut(&id(5)).unwrap().claim_mut().fitness = Fitness { class: 3 };
@@ -463,7 +463,7 @@ fn servers_are_spread_over_zones() {
     // The healer stands in zone a, as everybody does who is not named here.
     let zoned = |servers: u8, agents: u8, elsewhere: &[(u8, &str)]| {
         let mut world = world(servers, agents);
-        world.seen.uneven_since = Some(Duration::ZERO);
+        world.seen.since.uneven = Some(Duration::ZERO);
         for peer in world.peers.values_mut() {
             peer.claim_mut().zone = "a".into();
         }
@@ -492,7 +492,7 @@ fn servers_are_spread_over_zones() {
 #[test]
 fn of_too_many_servers_one_without_a_node_goes_first() {
     let mut world = world(4, 0);
-    world.seen.uneven_since = Some(Duration::ZERO);
+    world.seen.since.uneven = Some(Duration::ZERO);
     assert_eq!(world.says(30), acts("surplus-demoted", 4));
     world.nodes().retain(|node| node.name != name(2));
     assert_eq!(world.says(29), waits("servers-surplus"));
@@ -507,21 +507,21 @@ fn of_too_many_servers_one_without_a_node_goes_first() {
 fn one_change_at_a_time() {
     // Somebody is on its way.
     let mut one = world(2, 2);
-    one.seen.uneven_since = Some(Duration::ZERO);
+    one.seen.since.uneven = Some(Duration::ZERO);
     let mut joining = claim(9, Role::Server);
     (joining.voter, joining.phase) = (Some(false), Phase::Joining);
     one.hears(joining.clone(), true);
     assert_eq!(one.says(100), waits("server-joining"));
     // But not for ever, and not while it is parked.
-    one.seen.on_way.insert(name(9), Duration::ZERO);
+    one.seen.since.on_way.insert(name(9), Duration::ZERO);
     assert_eq!(one.says(200), acts("spare-promoted", 3));
-    one.seen.on_way.clear();
+    one.seen.since.on_way.clear();
     // One that falls silent has as long to return as a member.
     one.hears(joining.clone(), false);
-    one.seen.silent.insert(id(9), Duration::from_secs(100));
+    one.seen.since.silent.insert(id(9), Duration::from_secs(100));
     assert_eq!(one.says(399), waits("server-joining"));
     assert_eq!(one.says(400), acts("spare-promoted", 3));
-    one.seen.silent.clear();
+    one.seen.since.silent.clear();
     let mut leaver = joining.clone();
     (leaver.role, leaver.why) = (Role::Server, "leaving".into());
     one.hears(leaver, true);
@@ -573,7 +573,7 @@ fn an_order_that_cannot_be_carried_out_keeps_no_other_change_waiting() {
         (node.order, node.cordoned, node.ready) =
             (Some(Order::Server), true, Known::Yes(NodeReady::NotReady));
         world.nodes().push(node);
-        world.seen.on_way.insert(name(3), Duration::ZERO);
+        world.seen.since.on_way.insert(name(3), Duration::ZERO);
         world.members.push(MemberSeen {
             node: name(3),
             learner: !votes,
@@ -594,7 +594,7 @@ fn an_order_that_cannot_be_carried_out_keeps_no_other_change_waiting() {
     assert_eq!(learns.says(200), waits("promoting"));
     // It died between its vote and its Node's readiness, or as a learner: longer ago than the grace.
     for mut dead in [ordered(true), ordered(false)] {
-        dead.seen.on_way.insert(name(3), Duration::from_secs(250));
+        dead.seen.since.on_way.insert(name(3), Duration::from_secs(250));
         dead.dies(3);
         assert_eq!(dead.says(299), waits("promoting"));
         assert_eq!(dead.says(300), acts("spare-failed", 3));
@@ -607,11 +607,11 @@ fn an_order_that_cannot_be_carried_out_keeps_no_other_change_waiting() {
 #[test]
 fn an_order_is_followed_to_its_end() {
     let mut world = world(2, 2);
-    world.seen.uneven_since = Some(Duration::ZERO);
+    world.seen.since.uneven = Some(Duration::ZERO);
     let mut ordered = node(3, false);
     (ordered.order, ordered.cordoned) = (Some(Order::Server), true);
     world.nodes().push(ordered);
-    world.seen.on_way.insert(name(3), Duration::ZERO);
+    world.seen.since.on_way.insert(name(3), Duration::ZERO);
     assert_eq!(world.says(199), waits("promoting"));
     assert_eq!(world.says(200), acts("spare-failed", 3));
     world.members.push(MemberSeen {
@@ -635,7 +635,7 @@ fn an_order_is_followed_to_its_end() {
 #[test]
 fn a_surplus_is_demoted_when_all_are_well_for_a_while() {
     let mut world = world(4, 0);
-    world.seen.uneven_since = Some(Duration::ZERO);
+    world.seen.since.uneven = Some(Duration::ZERO);
     assert_eq!(world.says(29), waits("servers-surplus"));
     assert_eq!(world.says(30), acts("surplus-demoted", 4), "equals: the highest identity");
     world.peers.get_mut(&id(2)).unwrap().claim_mut().fitness = Fitness { class: 1 };

@@ -71,7 +71,7 @@ pub fn wants_turn(seen: &Observed) -> bool {
 
 /// etcd's leader restarts after the others, so that it changes only once.
 fn goes_last(seen: &Observed) -> bool {
-    seen.heal.leads && seen.live().any(|claim| claim.role == Role::Server && claim.restart.due)
+    seen.heal.restart.leads && seen.live().any(|claim| claim.role == Role::Server && claim.restart.due)
 }
 
 /// Restarts k3s where that is due and may begin, and says what it waits for where it may not.
@@ -144,7 +144,7 @@ pub(in crate::decide) const RENEW_NOW: i64 = 2 * 86_400;
 const SPREAD: i64 = 5 * 86_400;
 
 fn certificates_end(seen: &Observed, role: Role) -> Option<Due> {
-    let left = *seen.heal.leaf_ends.yes()?;
+    let left = *seen.heal.restart.leaf_ends.yes()?;
     let spread = if role == Role::Agent { place(&seen.node.id) % SPREAD } else { 0 };
     (left <= RENEW_BEFORE - spread).then(|| Due {
         rule: Rule::CertificateRenewal,
@@ -166,7 +166,7 @@ pub(super) const SHOWS: Duration = Duration::from_secs(60);
 
 /// Somebody changed what k3s reads when it starts.
 fn settings_changed(seen: &Observed, role: Role) -> Option<Due> {
-    let changed = &seen.heal.changed;
+    let changed = &seen.heal.restart.changed;
     (!changed.is_empty()).then(|| Due {
         rule: Rule::K3sSettingsChanged,
         detail: format!("k3s was started before these settings were changed: {}", changed.join(", ")),
@@ -186,7 +186,7 @@ const BY_HAND: Duration = Duration::from_secs(300);
 
 /// Two servers would be away if a person began at the same moment.
 pub(super) fn leaves_it_to_a_person(seen: &Observed) -> Option<Cow<'static, str>> {
-    let left = BY_HAND.checked_sub(seen.now.saturating_sub(seen.heal.ready_since?))?;
+    let left = BY_HAND.checked_sub(seen.now.saturating_sub(seen.heal.restart.ready_since?))?;
     let text =
         format!("k3s is restarted for it in {} s, in turns, if you do not do that before", left.as_secs());
     (!left.is_zero()).then(|| text.into())
@@ -204,7 +204,7 @@ pub(super) fn voters(seen: &Observed) -> usize {
 }
 
 pub(super) fn restarted_within(seen: &Observed, time: Duration) -> bool {
-    seen.heal.restarted.is_some_and(|at| seen.now.saturating_sub(at) < time)
+    seen.heal.restart.restarted.is_some_and(|at| seen.now.saturating_sub(at) < time)
 }
 
 /// How long each agent has to begin a restart that all agents are to do, in seconds.

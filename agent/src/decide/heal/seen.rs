@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::Verdict;
 use crate::core::labels::Labelled;
 use crate::core::{Known, NodeId, NodeReady, Upgrade, Why};
 use crate::decide::recover::{FoldRequest, RecoverRequest, ResetSeen};
+use crate::decide::since::Since;
 
 /// Who holds the Lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -125,150 +125,97 @@ pub struct ReleaseSeen {
     pub replaced: bool,
 }
 
-/// Everything healing looks at.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// Everything that healing reads: the cluster as a server surveys it, and the parts about this machine.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HealSeen {
-    /// The Lease.
+    /// The healer's Lease.
     pub lease: Known<Holder>,
-    /// Nodes of servers, and Nodes with an order; looked at by the holder alone.
-    pub nodes: Known<Vec<NodeSeen>>,
-    /// All Nodes with their labels, while the configuration asks for any; looked at once a minute by the holder.
-    pub labelled: Option<Vec<Labelled>>,
-    /// What a direct question to the addresses of the members brought.
-    pub reach: BTreeMap<IpAddr, Reach>,
-    /// Addresses that live machines call theirs, and from which none has spoken lately: whoever has the token can claim any.
-    pub mute: BTreeSet<IpAddr>,
-    /// Since when each server has had its verdict, by name; kept in memory, so that a restart begins to count anew.
-    pub since: BTreeMap<String, (Verdict, Duration)>,
-    /// Since when each machine has been on its way to be a server, by name.
-    pub on_way: BTreeMap<String, Duration>,
-    /// Since when each silent peer has been silent.
-    pub silent: BTreeMap<NodeId, Duration>,
-    /// Since when each live server that says it votes has not been in this server's own list of members, by name.
-    pub strangers: BTreeMap<String, Duration>,
-    /// Since when each Node that is being deleted has been, by uid.
-    pub going: BTreeMap<String, Duration>,
-    /// Whether there is a Node of this machine's name.
-    pub own_node: Known<()>,
-    /// Since when there has been none.
-    pub nodeless_since: Option<Duration>,
-    /// Since when there have been too many, or too few servers.
-    pub uneven_since: Option<Duration>,
-    /// Since when this machine, which was asked to leave, has heard nothing of its own Node.
-    pub unheard_since: Option<Duration>,
-    /// Addresses whose machine is terminated for good, with who said so.
-    pub terminated: BTreeMap<IpAddr, String>,
-    /// Seconds until the first of this machine's own certificates of k3s ends.
-    pub leaf_ends: Known<i64>,
-    /// The Lease of the one server that may restart its k3s now.
+    /// The Lease of the one server that may restart now.
     pub turn: Known<Holder>,
+    /// Nodes of servers, and Nodes that Muster has cordoned or marked as destroyed.
+    pub nodes: Known<Vec<NodeSeen>>,
+    /// All Nodes, if the configuration asks for labels. The healer lists them once a minute.
+    pub labelled: Option<Vec<Labelled>>,
+    /// The result of a direct probe of each member.
+    pub reach: BTreeMap<IpAddr, Reach>,
+    /// Addresses that live machines claim and do not send from. Anyone with the token can claim any address.
+    pub mute: BTreeSet<IpAddr>,
+    /// Addresses of machines that are destroyed, and who reported it.
+    pub terminated: BTreeMap<IpAddr, String>,
+    pub draining: Option<String>,
+    /// The last machine that this agent has drained.
+    pub drained: Option<String>,
+    pub since: Since,
+    pub own: OwnSeen,
+    pub restart: RestartSeen,
+    pub requests: Requests,
+    pub restore: RestoreSeen,
+}
+
+/// This machine's Node and its etcd data.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct OwnSeen {
+    pub node: Known<()>,
+    pub order: Option<Order>,
+    /// The identity that its Node names.
+    pub marked: Known<NodeId>,
+    /// The end of etcd's log, while its member does not vote.
+    pub log: Option<crate::core::LogEnd>,
+    /// Whether that log lists its member as a voter. Read while it joins and no server answers.
+    pub votes_by_log: bool,
+    pub wal: Known<()>,
+    /// etcd leaves one when the cluster has removed this member.
+    pub tombstone: Known<()>,
+}
+
+/// What can make a planned restart due on this machine.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RestartSeen {
+    /// Seconds until the first of k3s's certificates expires.
+    pub leaf_ends: Known<i64>,
     /// When this agent last restarted k3s.
     pub restarted: Option<Duration>,
     /// Whether this server leads etcd.
     pub leads: bool,
-    /// The release of k3s here.
     pub release: ReleaseSeen,
-    /// Since when k3s does not get ready with a release that it has never been ready with here.
-    pub tried_since: Option<Duration>,
-    /// An operator's word on the release of the whole cluster.
-    pub upgrade: Option<Upgrade>,
-    /// Names of the settings that were changed since k3s was started here.
+    /// The settings that have changed since k3s started.
     pub changed: Vec<String>,
-    /// Since when k3s would start with what lies ready now; none where that is long ago.
+    /// When k3s's binary or files last changed; none if that was long ago.
     pub ready_since: Option<Duration>,
-    /// The order on this node's own Node.
-    pub order: Option<Order>,
-    /// Whether this node's own Node says whose machine it is.
-    pub marked: Known<NodeId>,
-    /// A request of an operator that cannot be read: nothing is done for it.
-    pub unread: Option<crate::core::Why>,
-    /// How far etcd's log on this disk reaches, while its member does not vote.
-    pub log: Option<crate::core::LogEnd>,
-    /// Whether that log says that its member votes; looked at while this machine joins and no server answers.
-    pub votes_by_log: bool,
-    /// Whether etcd's log is on this disk.
-    pub wal: Known<()>,
-    /// Whether etcd left a tombstone here: the cluster has removed this member.
-    pub tombstone: Known<()>,
-    /// The machine that is being drained now.
-    pub draining: Option<String>,
-    /// The machine that was drained last by this agent.
-    pub drained: Option<String>,
-    /// An operator's word that this machine leaves, or a termination notice that is followed.
+}
+
+/// What an operator or a cloud asks of this machine.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Requests {
+    pub upgrade: Option<Upgrade>,
+    /// From `muster leave`, or from a notice that is followed.
     pub leave: Option<LeaveRequest>,
-    /// A cloud's notice that this machine will be taken away; none while the configuration ignores notices.
+    /// A cloud's notice that it will end this machine; none if the configuration ignores notices.
     pub notice: Option<String>,
     /// Why that notice is not followed.
     pub stays: Option<Why>,
-    /// An operator's word that the quorum is given up and this server survives.
     pub recover: Option<RecoverRequest>,
-    /// An operator's word that this machine goes over to another cluster.
     pub fold: Option<FoldRequest>,
-    /// Where k3s's reset stands; looked at while the ledger says that it is due.
-    pub reset: ResetSeen,
-    /// The machine that has the right to bring this cluster back in this one's place.
-    pub restorer: Option<String>,
-    /// Whether nobody else may bring the same cluster back any more.
-    pub sealed: bool,
-    /// What is off on this machine for a drill.
     pub drill: Option<super::Hold>,
+    /// A request that cannot be read, and is not carried out.
+    pub unread: Option<Why>,
 }
 
-impl Default for HealSeen {
-    fn default() -> Self {
-        let not_yet = "not looked at yet";
-        Self {
-            lease: Known::unknown("the Lease kube-system/muster", not_yet),
-            nodes: Known::unknown("the servers' Nodes", not_yet),
-            labelled: None,
-            reach: BTreeMap::new(),
-            mute: BTreeSet::new(),
-            since: BTreeMap::new(),
-            on_way: BTreeMap::new(),
-            silent: BTreeMap::new(),
-            strangers: BTreeMap::new(),
-            going: BTreeMap::new(),
-            own_node: Known::unknown("this node's Node", not_yet),
-            nodeless_since: None,
-            uneven_since: None,
-            unheard_since: None,
-            terminated: BTreeMap::new(),
-            leaf_ends: Known::unknown("k3s's certificates", not_yet),
-            turn: Known::unknown("the Lease kube-system/muster-restart", not_yet),
-            restarted: None,
-            leads: false,
-            release: ReleaseSeen::default(),
-            tried_since: None,
-            upgrade: None,
-            changed: Vec::new(),
-            ready_since: None,
-            order: None,
-            marked: Known::unknown("this node's Node", not_yet),
-            unread: None,
-            log: None,
-            votes_by_log: false,
-            wal: Known::unknown("etcd's log", not_yet),
-            tombstone: Known::Absent,
-            draining: None,
-            drained: None,
-            leave: None,
-            notice: None,
-            stays: None,
-            recover: None,
-            fold: None,
-            reset: ResetSeen::NotRun,
-            restorer: None,
-            sealed: false,
-            drill: None,
-        }
-    }
+/// How far a recovery or a restore is on this machine.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RestoreSeen {
+    pub reset: ResetSeen,
+    /// Another machine that has the right to restore this cluster.
+    pub restorer: Option<String>,
+    /// Whether no other machine can restore it any more.
+    pub sealed: bool,
 }
 
 impl HealSeen {
     /// For how long a Node has been going.
     #[must_use]
     pub fn going_for(&self, node: &NodeSeen, now: Duration) -> Duration {
-        let since = self.going.get(&node.uid).filter(|_| node.deleting);
+        let since = self.since.going.get(&node.uid).filter(|_| node.deleting);
         since.map_or(Duration::ZERO, |since| now.saturating_sub(*since))
     }
 

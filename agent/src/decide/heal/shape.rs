@@ -15,7 +15,7 @@ use crate::gossip::{Claim, Peer, WantedRole};
 /// More voters than wanted, all of them alive.
 pub(super) fn surplus(input: &Input<'_>, voters: usize) -> Advice {
     let detail = format!("{voters} servers vote and {} are wanted", input.target);
-    let lasts = input.seen.uneven_since.map_or(Duration::ZERO, |since| input.now.saturating_sub(since));
+    let lasts = input.seen.since.uneven.map_or(Duration::ZERO, |since| input.now.saturating_sub(since));
     let mut living: Vec<&Claim> = input.of_cluster().filter(|claim| claim.votes()).collect();
     // A Node that was deleted without k3s's label leaves a member that goes on: it is not healthy, and it is the one to go.
     let nodeless = |name: &str| input.seen.nodes.yes().is_some() && input.node(name).is_none();
@@ -62,12 +62,12 @@ pub(super) fn vacancy(input: &Input<'_>, voters: usize) -> Advice {
         return labels(input);
     }
     let detail = format!("{voters} of {} servers", input.target);
-    let there = |peer: &Peer| keeps_place(peer, &input.seen.silent, input.now, input.grace);
+    let there = |peer: &Peer| keeps_place(peer, &input.seen.since.silent, input.now, input.grace);
     if let Some(claim) = input.coming(there).first() {
         let next = format!("{} is on its way", claim.name);
         return Advice::wait(Why::new(Rule::ServerJoining, detail, next));
     }
-    let lasts = input.seen.uneven_since.map_or(Duration::ZERO, |since| input.now.saturating_sub(since));
+    let lasts = input.seen.since.uneven.map_or(Duration::ZERO, |since| input.now.saturating_sub(since));
     let spares = input.spares();
     let Some(spare) = spares.first() else {
         let next = "no agent can become a server: start a machine, and it joins by itself";

@@ -35,14 +35,14 @@ fn servers<'a>(seen: &'a Observed, cluster: &'a ClusterId) -> impl Iterator<Item
 pub(in crate::decide) fn learns(seen: &Observed, certificate: &Certificate) -> Option<Upgrade> {
     let cluster = &certificate.cluster_id;
     let told = servers(seen, cluster).filter(|claim| seen.is_voter(&claim.owner) == Some(true));
-    let all = told.filter_map(|claim| claim.restart.wanted.as_ref()).chain(&seen.heal.upgrade);
+    let all = told.filter_map(|claim| claim.restart.wanted.as_ref()).chain(&seen.heal.requests.upgrade);
     let newest = all.filter(|wanted| wanted.cluster == *cluster).max()?;
     (Some(newest) > seen.record.wanted()).then(|| newest.clone())
 }
 
 /// The release that did not get ready on some server, if it is the one that lies ready here.
 pub(super) fn halted(seen: &Observed) -> Option<Cow<'static, str>> {
-    let next = seen.heal.release.next.as_ref()?;
+    let next = seen.heal.restart.release.next.as_ref()?;
     let cluster = &seen.record.certificate.as_ref()?.cluster_id;
     let number = seen.record.wanted().map_or(0, |wanted| wanted.number);
     let stops = |halted: &Upgrade| halted.release == *next && halted.number >= number;
@@ -59,7 +59,7 @@ pub(super) fn halted(seen: &Observed) -> Option<Cow<'static, str>> {
 
 /// Another release lies ready than the one that runs.
 pub(super) fn other_release(seen: &Observed, role: Role) -> Option<Due> {
-    let release = &seen.heal.release;
+    let release = &seen.heal.restart.release;
     let (runs, next) = release.runs.as_ref().zip(release.next.as_ref())?;
     let ordered = || seen.record.wanted().is_some_and(|wanted| wanted.release == *next);
     let by_hand = || leaves_it_to_a_person(seen).filter(|_| !ordered());
@@ -113,8 +113,8 @@ pub(in crate::decide) fn is_tried(seen: &Observed, release: &ReleaseSeen) -> boo
 /// A server that does not get ready with another release gives it up, and goes back to the one before.
 pub(in crate::decide) fn gives_up_release(case: &Case<'_>) -> Option<Says> {
     let Case { seen, certificate, .. } = *case;
-    let (release, from) = seen.heal.release.runs.as_ref().zip(seen.record.ran.as_ref())?;
-    let lasts = seen.now.saturating_sub(seen.heal.tried_since?);
+    let (release, from) = seen.heal.restart.release.runs.as_ref().zip(seen.record.ran.as_ref())?;
+    let lasts = seen.now.saturating_sub(seen.heal.since.tried?);
     if seen.record.halted().is_some_and(|halted| halted.release == *release) {
         return None;
     }
@@ -143,8 +143,8 @@ pub(in crate::decide) fn goes_back(seen: &Observed, role: Role, plan: &mut Plan)
 
 /// Whether k3s does not get ready with its release, and another one lies ready.
 pub(in crate::decide) fn is_back(seen: &Observed) -> bool {
-    let release = &seen.heal.release;
-    seen.heal.tried_since.is_some() && (release.replaced || release.next.is_some())
+    let release = &seen.heal.restart.release;
+    seen.heal.since.tried.is_some() && (release.replaced || release.next.is_some())
 }
 
 #[cfg(test)]

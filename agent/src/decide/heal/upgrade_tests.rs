@@ -26,7 +26,7 @@ fn all_ready(ours: &Settings) -> Observed {
     }
     let until = Some(seen.now + Duration::from_secs(5));
     heal_of(&mut seen).turn = Known::Yes(Holder { id: id(1).as_str().into(), until });
-    heal_of(&mut seen).release = release(OLD, Some(NEW));
+    heal_of(&mut seen).restart.release = release(OLD, Some(NEW));
     seen
 }
 
@@ -82,12 +82,12 @@ fn a_release_begins_when_every_server_has_it_and_the_others_are_well() {
         (
             "it leads etcd, and another one is due",
             |seen| {
-                heal_of(seen).leads = true;
+                heal_of(seen).restart.leads = true;
                 other(seen).restart.due = true;
             },
             false,
         ),
-        ("it leads etcd, and is the last", |seen| heal_of(seen).leads = true, true),
+        ("it leads etcd, and is the last", |seen| heal_of(seen).restart.leads = true, true),
     ];
     for (what, change, may) in cases {
         let mut seen = seen.clone();
@@ -104,7 +104,7 @@ fn other(seen: &mut Observed) -> &mut Claim {
 fn a_restart_for_other_certificates_starts_no_release_that_waits() {
     let ours = settings(&[]);
     let mut seen = all_ready(&ours);
-    heal_of(&mut seen).leaf_ends = Known::Yes(20 * 86_400);
+    heal_of(&mut seen).restart.leaf_ends = Known::Yes(20 * 86_400);
     assert!(restarts(&seen, &ours), "both at once");
     other(&mut seen).restart.next = None;
     let acts = decide(&seen, &ours).acts;
@@ -144,20 +144,20 @@ fn a_server_that_does_not_get_ready_gives_the_release_up() {
     let ours = settings(&[]);
     let mut seen = all_ready(&ours);
     record(&mut seen).ran = Some(OLD.into());
-    heal_of(&mut seen).release = release(NEW, None);
+    heal_of(&mut seen).restart.release = release(NEW, None);
     let ran = decide(&seen, &ours).commit.and_then(|record| record.ran);
     assert_eq!(ran.as_deref(), Some(NEW), "ready: it is the one to go back to from now on");
-    assert!(!is_tried(&seen, &seen.heal.release));
+    assert!(!is_tried(&seen, &seen.heal.restart.release));
     for fact in [&mut seen.k3s.voter, &mut seen.k3s.api, &mut seen.k3s.ready] {
         *fact = Known::Yes(false);
     }
-    assert!(is_tried(&seen, &seen.heal.release));
+    assert!(is_tried(&seen, &seen.heal.restart.release));
     let failed = |seen: &Observed| {
         let record = decide(seen, &ours).commit;
         record.and_then(|record| record.halted).map(|halted| halted.release)
     };
     let began = seen.now;
-    heal_of(&mut seen).tried_since = Some(began);
+    heal_of(&mut seen).since.tried = Some(began);
     seen.now = began + Duration::from_secs(299);
     assert_eq!(failed(&seen), None);
     seen.now = began + Duration::from_secs(300);
@@ -165,9 +165,9 @@ fn a_server_that_does_not_get_ready_gives_the_release_up() {
     assert_eq!(rule(&decide(&seen, &ours)), "k3s-upgrade-halted");
     let mut alone = seen.clone();
     view(&mut alone).peers.clear();
-    assert!(!is_tried(&alone, &alone.heal.release), "without the others no release gets ready");
+    assert!(!is_tried(&alone, &alone.heal.restart.release), "without the others no release gets ready");
     record(&mut seen).halted = Some(wanted(&seen, 0, false));
     assert!(!restarts(&seen, &ours), "the old binary is not in place yet");
-    heal_of(&mut seen).release.replaced = true;
+    heal_of(&mut seen).restart.release.replaced = true;
     assert!(restarts(&seen, &ours));
 }

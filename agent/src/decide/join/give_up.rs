@@ -44,7 +44,7 @@ pub(in crate::decide) fn asks(
 /// again.
 pub(in crate::decide) fn cannot_become_a_server(case: &Case<'_>) -> Option<Says> {
     let Case { seen, settings, .. } = *case;
-    if !is_overdue(seen, settings) || !seen.heal.wal.is_absent() {
+    if !is_overdue(seen, settings) || !seen.heal.own.wal.is_absent() {
         return None;
     }
     let members = seen.members.yes()?;

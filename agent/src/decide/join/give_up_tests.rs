@@ -20,7 +20,7 @@ fn trying(ours: &Settings) -> Observed {
     seen.k3s.trouble = vec![Why::new(Rule::K3sPortTaken, "another program holds a port", "")];
     seen.watch.trying_for = ours.healing.patience + MARGIN;
     seen.members = Known::Yes(vec![listed("node2", false, 2), listed("node3", false, 3)]);
-    heal_of(&mut seen).wal = Known::Absent;
+    heal_of(&mut seen).own.wal = Known::Absent;
     seen
 }
 
@@ -52,10 +52,10 @@ fn it_gives_up_when_its_time_is_over_and_it_is_known_to_be_no_voter() {
         ("a learner that never started", |seen| learner(seen, "", 1), true),
         ("a learner of its name", |seen| learner(seen, "node1", 1), true),
         ("another's learner", |seen| learner(seen, "", 4), true),
-        ("its etcd has run", |seen| heal_of(seen).wal = Known::Yes(()), false),
+        ("its etcd has run", |seen| heal_of(seen).own.wal = Known::Yes(()), false),
         (
             "whether its etcd has run is not known",
-            |seen| heal_of(seen).wal = Known::unknown("wal", "unread"),
+            |seen| heal_of(seen).own.wal = Known::unknown("wal", "unread"),
             false,
         ),
         ("it votes, by another's word", |seen| votes(seen, "node1", 1), false),
@@ -122,10 +122,10 @@ fn who_gave_up_is_an_agent_and_no_spare_for_a_while() {
     assert_eq!(rule(&plan), "serving");
     assert!(plan.why.iter().any(|why| why.rule == "server-start-failed"), "{:?}", plan.why);
     assert!(!plan.eligible);
-    heal_of(&mut seen).order = Some(crate::decide::heal::Order::Server);
+    heal_of(&mut seen).own.order = Some(crate::decide::heal::Order::Server);
     assert_eq!(role(&seen), None, "an order that still stands is not carried out");
     assert_eq!(rule(&decide(&seen, &ours)), "host-unfit-for-server");
-    heal_of(&mut seen).order = None;
+    heal_of(&mut seen).own.order = None;
     seen.watch.gave_up = Some(seen.now - AGAIN);
     assert!(decide(&seen, &ours).eligible);
 }

@@ -67,7 +67,7 @@ fn stops_its_old_role(case: &Case<'_>) -> Option<Says> {
 fn votes_by_its_own_log(case: &Case<'_>) -> Option<Says> {
     let Case { seen, certificate, role, .. } = *case;
     let own_data = seen.k3s.disk_ca.yes() == Some(&certificate.ca_hash);
-    if !case.is_server() || !seen.heal.votes_by_log || !own_data || seen.target(certificate).is_some() {
+    if !case.is_server() || !seen.heal.own.votes_by_log || !own_data || seen.target(certificate).is_some() {
         return None;
     }
     let voted = seen.of_cluster(certificate).map(|(claim, _)| claim).filter(|claim| claim.votes());
@@ -84,7 +84,7 @@ fn votes_by_its_own_log(case: &Case<'_>) -> Option<Says> {
 }
 
 fn was_asked_to_leave(case: &Case<'_>) -> Option<Says> {
-    case.seen.heal.leave.as_ref()?;
+    case.seen.heal.requests.leave.as_ref()?;
     discard(case, "asked to leave while it was joining".to_owned())
 }
 

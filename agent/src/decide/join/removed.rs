@@ -44,7 +44,7 @@ pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<Says> {
         return Says::plan(acts(Phase::Degraded, why, start.into_iter().collect(), WAITING));
     }
     let says = removal_notice(&seen.k3s.trouble);
-    let tombstone = seen.heal.tombstone.yes().is_some();
+    let tombstone = seen.heal.own.tombstone.yes().is_some();
     let moved = seen.record.voters.get(&seen.node.name).is_some_and(|address| *address != seen.node.address);
     // A member whose address changed may vote by the connections that it opens itself; its API never serves.
     let well = seen.k3s.voter == Known::Yes(true) && !(moved && seen.k3s.api != Known::Yes(true));

@@ -83,7 +83,7 @@ fn serves(seen: &Observed, address: IpAddr) -> bool {
 fn gone_for(seen: &Observed, address: IpAddr) -> Duration {
     let settled = seen.watch.settled_since;
     let since = |peer: &Peer| {
-        let silent = seen.heal.silent.get(&peer.claim.owner).filter(|_| !peer.live);
+        let silent = seen.heal.since.silent.get(&peer.claim.owner).filter(|_| !peer.live);
         silent.copied().unwrap_or(settled)
     };
     let since = at(seen, address).map(since).max().unwrap_or(settled);
@@ -208,7 +208,7 @@ fn missing(seen: &Observed, certificate: &Certificate, silent: &BTreeSet<String>
     }
     let since = |name: &String| {
         let peers = seen.peers.peers.values().filter(|peer| peer.claim.name == *name && !peer.live);
-        peers.filter_map(|peer| seen.heal.silent.get(&peer.claim.owner)).max()
+        peers.filter_map(|peer| seen.heal.since.silent.get(&peer.claim.owner)).max()
     };
     let words = |name: String| match since(&name) {
         Some(since) => format!("{name}, silent for {} s", seen.now.saturating_sub(*since).as_secs()),

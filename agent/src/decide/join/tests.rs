@@ -287,19 +287,19 @@ fn a_server_whose_log_says_that_it_votes_can_recover_the_cluster() {
         let next = decide(seen, &ours).commit;
         next.filter(|next| matches!(next.data, Data::Member { role: Role::Server, .. }))
     };
-    Arc::make_mut(&mut seen.heal).votes_by_log = true;
+    Arc::make_mut(&mut seen.heal).own.votes_by_log = true;
     assert!(votes(&seen).is_none(), "a server serves: its list of members will tell");
     for peer in view(&mut seen).peers.values_mut() {
         peer.live = false;
     }
     // Whoever is asked to leave at that moment keeps the only data that is left.
-    Arc::make_mut(&mut seen.heal).leave = Some(LeaveRequest { reason: "told".to_owned() });
+    Arc::make_mut(&mut seen.heal).requests.leave = Some(LeaveRequest { reason: "told".to_owned() });
     let next = votes(&seen).expect("it is the last one that has the data");
     assert_eq!(next.voters.keys().map(String::as_str).collect::<Vec<_>>(), ["node1", "node2"]);
-    Arc::make_mut(&mut seen.heal).votes_by_log = false;
+    Arc::make_mut(&mut seen.heal).own.votes_by_log = false;
     assert!(votes(&seen).is_none(), "etcd cannot be reset with a learner's data");
     seen.record = next.into();
-    Arc::make_mut(&mut seen.heal).leave = None;
+    Arc::make_mut(&mut seen.heal).requests.leave = None;
     let plan = decide(&seen, &ours);
     assert_eq!(rule(&plan), "quorum-lost");
     assert!(plan.why[0].next.contains("muster recover"), "{:?}", plan.why[0]);

@@ -12,7 +12,7 @@ use crate::ledger::{Data, Fold, Record};
 
 /// What `muster fold` asked for: a plan, or why it is not done.
 pub(in crate::decide) fn decide(seen: &Observed, certificate: &Certificate) -> Result<Option<Plan>, Why> {
-    let Some(request) = &seen.heal.fold else { return Ok(None) };
+    let Some(request) = &seen.heal.requests.fold else { return Ok(None) };
     let refused = |cause: String| {
         Err(Why::new(Rule::FoldRefused, cause, "nothing was changed; the request expires after 5 minutes"))
     };

@@ -190,7 +190,7 @@ fn stand(seen: &Observed, certificate: &Certificate, recovery: &Recovery) -> Rec
 /// Whether this survivor has decided, and changed nothing yet.
 fn has_not_started(seen: &Observed) -> bool {
     let Data::Recovering { step, .. } = seen.record.data else { return false };
-    let not_run = || seen.heal.reset == ResetSeen::NotRun;
+    let not_run = || seen.heal.restore.reset == ResetSeen::NotRun;
     step == RecoveryStep::Fencing || step == RecoveryStep::Resetting && not_run()
 }
 

@@ -43,9 +43,9 @@ pub struct FoldRequest {
 }
 
 /// The state of k3s's reset, read from its unit and its files.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum ResetSeen {
-    /// It was not run yet.
+    #[default]
     NotRun,
     /// It runs, or is being prepared.
     Running,

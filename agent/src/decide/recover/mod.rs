@@ -46,8 +46,12 @@ pub(super) fn decide(seen: &Observed, settings: &Settings) -> Result<Option<Plan
     if let Ok(Some(plan)) = folds {
         return Ok(Some(plan));
     }
-    let asked_for =
-        seen.heal.recover.as_ref().filter(|request| request.after == number(seen.record.recovery.as_ref()));
+    let asked_for = seen
+        .heal
+        .requests
+        .recover
+        .as_ref()
+        .filter(|request| request.after == number(seen.record.recovery.as_ref()));
     // A request to keep the local cluster also unparks the machine.
     if let Some(request) = asked_for
         && let Some(against) = keeps(seen, certificate)
@@ -73,7 +77,7 @@ pub(super) fn decide(seen: &Observed, settings: &Settings) -> Result<Option<Plan
         return Ok(Some(plan));
     }
     heard?;
-    heard::disputed(seen, certificate).or_else(|| seen.heal.unread.clone()).map_or(Ok(None), Err)
+    heard::disputed(seen, certificate).or_else(|| seen.heal.requests.unread.clone()).map_or(Ok(None), Err)
 }
 
 /// What a recovery by this server would mean now; none on a machine that is no server of the cluster.
@@ -258,7 +262,7 @@ fn this(seen: &Observed) -> Witness {
         server: true,
         agent: false,
         votes: seen.k3s.voter == Known::Yes(true),
-        log: seen.heal.log,
+        log: seen.heal.own.log,
     }
 }
 
@@ -360,7 +364,7 @@ fn survive(
         }
     }
     // Finish a reset that has begun. A machine that arrives now learns of the decision, which came first.
-    let begun = step == RecoveryStep::Resetting && seen.heal.reset != ResetSeen::NotRun;
+    let begun = step == RecoveryStep::Resetting && seen.heal.restore.reset != ResetSeen::NotRun;
     if !begun && let Some(other) = unfenced(seen, certificate) {
         let detail = format!(
             "{} at {} is live and has not moved its data aside yet (it reports: {})",
@@ -380,7 +384,7 @@ fn survive(
     }
     let reset = Act::ResetEtcd { number, attempt };
     let doing = at(2, "k3s resets the members of etcd to this one");
-    match &seen.heal.reset {
+    match &seen.heal.restore.reset {
         ResetSeen::NotRun => acts(Phase::Degraded, doing, vec![reset], SOON),
         ResetSeen::Running => waits(Phase::Degraded, doing, SOON),
         ResetSeen::Succeeded => {

@@ -10,7 +10,7 @@ use super::survey::{Questions, Surveyor, node_seen};
 use crate::core::labels::{CORDONED, IDENTITY, ORDER};
 use crate::core::{Known, NodeId, Upgrade, Why, chain, lock};
 use crate::decide::Observed;
-use crate::decide::heal::{HealSeen, LeaveRequest, NodeSeen, Order, Remedy, ended, wants_turn};
+use crate::decide::heal::{HealSeen, LeaveRequest, NodeSeen, Order, Remedy, Requests, ended, wants_turn};
 use crate::engine::{ClusterOps, EtcdMember, NodeChange, Outcome, carry_out, requests};
 use crate::gossip::Role;
 use crate::k3s::etcd::EtcdApi;
@@ -70,30 +70,27 @@ impl Real {
         let claimed = seen.peers.peers.values().filter(|peer| peer.live).map(|peer| peer.claim.address);
         let mut heal = HealSeen {
             mute: claimed.filter(|address| !heard.contains(address)).collect(),
-            leave,
-            stays,
-            notice,
+            requests: Requests { leave, stays, notice, drill: self.drill(seen.now), ..Requests::default() },
             terminated: seen.discovery.terminated.clone(),
-            drill: self.drill(seen.now),
             ..HealSeen::default()
         };
         self.survey.fill(seen.now, &mut heal);
-        heal.leaf_ends = self.k3s.leaf_ends();
-        heal.restarted = self.k3s.restarted;
-        heal.changed.clone_from(&self.k3s.changed);
-        heal.release = self.k3s.running.clone();
-        heal.ready_since = Some(self.k3s.on_disk.1);
-        heal.leads = server && self.leads(seen.now);
+        heal.restart.leaf_ends = self.k3s.leaf_ends();
+        heal.restart.restarted = self.k3s.restarted;
+        heal.restart.changed.clone_from(&self.k3s.changed);
+        heal.restart.release = self.k3s.running.clone();
+        heal.restart.ready_since = Some(self.k3s.on_disk.1);
+        heal.restart.leads = server && self.leads(seen.now);
         // One that was taken up, or that a later word has overtaken, is cleared.
         let counts = |wanted: &Upgrade| Some(wanted) > record.wanted();
-        heal.upgrade = requests::read(&self.settings.state_dir, counts).unwrap_or_default();
+        heal.requests.upgrade = requests::read(&self.settings.state_dir, counts).unwrap_or_default();
         if let Some(facts) = self.k3s.facts() {
-            heal.tombstone = facts.disk.tombstone.clone();
-            heal.wal = facts.kept();
+            heal.own.tombstone = facts.disk.tombstone.clone();
+            heal.own.wal = facts.kept();
             if let Known::Yes(live) = &facts.live {
-                heal.marked = marked(&live.node);
-                heal.own_node = live.node.clone().map(|_| ());
-                heal.order = live.node.yes().and_then(order);
+                heal.own.marked = marked(&live.node);
+                heal.own.node = live.node.clone().map(|_| ());
+                heal.own.order = live.node.yes().and_then(order);
             }
         }
         if let Some(judged) =
@@ -101,7 +98,7 @@ impl Real {
         {
             self.decisions.note_verdicts(&judged);
         }
-        if heal.leave.is_none() && heal.drained.as_ref() == Some(&self.node.name) {
+        if heal.requests.leave.is_none() && heal.drained.as_ref() == Some(&self.node.name) {
             // The leave was taken back, and pods may run here again.
             self.survey.forget_drain(&self.node.name);
             heal.drained = None;

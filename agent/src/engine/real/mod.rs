@@ -52,7 +52,7 @@ use crate::balance::Ready;
 use crate::config::Settings;
 use crate::core::{Rule, Why, chain, lock};
 use crate::decide::guard::{GuardFacts, Question};
-use crate::decide::{Act, Ages, Observed, should_gossip};
+use crate::decide::{Act, Observed, Since, should_gossip};
 use crate::discovery::Discovery;
 use crate::edge::http::Http;
 use crate::founding::HashedParameters;
@@ -85,7 +85,7 @@ pub struct Real {
     database: database::Database,
     watcher: Watcher,
     survey: survey::Survey,
-    healing: Ages,
+    healing: Since,
     reset: recover::Reset,
     backups: backups::Backups,
     floating: floating::Floating,

@@ -127,8 +127,9 @@ impl Real {
             let under_way = record.fold.as_ref().is_some_and(|fold| fold.is(&request.into));
             !under_way && is_fresh(request.asked_unix)
         });
-        heal.unread = [recover.as_ref().err(), fold.as_ref().err()].into_iter().flatten().next().cloned();
-        (heal.recover, heal.fold) = (recover.unwrap_or_default(), fold.unwrap_or_default());
+        heal.requests.unread =
+            [recover.as_ref().err(), fold.as_ref().err()].into_iter().flatten().next().cloned();
+        (heal.requests.recover, heal.requests.fold) = (recover.unwrap_or_default(), fold.unwrap_or_default());
         let voteless = seen.k3s.voter != Known::Yes(true) && seen.k3s.server_data.yes().is_some();
         let member = matches!(record.data, Data::Member { role: Role::Server, .. });
         let serves = || seen.peers.peers.values().any(|peer| peer.live && peer.claim.serves());
@@ -138,17 +139,17 @@ impl Real {
             true => self.reset.log(seen.now, logs).await,
             false => (None, false),
         };
-        (heal.log, heal.votes_by_log) = (end.filter(|_| member), votes && left);
+        (heal.own.log, heal.own.votes_by_log) = (end.filter(|_| member), votes && left);
         match &record.data {
             Data::Recovering { number, attempt, step: RecoveryStep::Resetting, .. } => {
-                heal.reset =
+                heal.restore.reset =
                     self.reset.seen(&ResetFiles::new(&self.k3s.paths, *number, *attempt), &self.k3s).await;
             }
             Data::Provisional { ballot, restores: Some(backup) } => {
-                heal.reset =
+                heal.restore.reset =
                     self.reset.seen(&restore_files(&self.k3s.paths, ballot.counter), &self.k3s).await;
-                heal.sealed = self.reset.sealed.as_ref() == Some(backup);
-                heal.restorer.clone_from(&self.reset.restorer);
+                heal.restore.sealed = self.reset.sealed.as_ref() == Some(backup);
+                heal.restore.restorer.clone_from(&self.reset.restorer);
             }
             _ => {}
         }

@@ -28,7 +28,7 @@ use super::vitals::Vitals;
 use super::{Real, SharedLedger, background, listen};
 use crate::config::{Seed, Settings, SweepNetwork};
 use crate::core::{Known, Rule, Why, chain, lock};
-use crate::decide::{Ages, gossips_at_start};
+use crate::decide::{Since, gossips_at_start};
 use crate::discovery::{self, Discovery, DiscoveryInputs, GroupSize, SourceInputs};
 use crate::edge::http::Http;
 use crate::edge::netif::AddressError;
@@ -137,7 +137,7 @@ pub async fn begin(settings: &Settings) -> Result<Real, StartFailure> {
         database,
         watcher: Watcher::new(started),
         survey: Survey::default(),
-        healing: Ages::default(),
+        healing: Since::default(),
         reset: Reset::default(),
         backups,
         floating,

@@ -3,8 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use super::lasts;
 use crate::core::{Known, NodeId};
-use crate::decide::{K3sSeen, UnitSeen, Watch, lasts, says_removed};
+use crate::decide::observed::{K3sSeen, UnitSeen, Watch};
+use crate::decide::view::says_removed;
 use crate::founding::Ballot;
 use crate::gossip::{PeerView, Role};
 use crate::ledger::{Data, Record};

@@ -1,49 +1,44 @@
-//! Since when things are as they are: memory only, so that an agent that starts anew waits the whole grace again.
+//! When each fact about the cluster and its members began.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::heal::{
+use super::{follow, lasts};
+use crate::core::recovery::number;
+use crate::core::{Known, NodeId};
+use crate::decide::heal::{
     HealSeen, Judged, LeaveRequest, OwnServer, Verdict, is_tried, judge, keeps_place, notice, on_their_way,
     strangers,
 };
-use super::observed::Observed;
-use crate::core::recovery::number;
-use crate::core::{Known, NodeId};
+use crate::decide::observed::Observed;
 use crate::gossip::Peer;
 use crate::ledger::Data;
 
-/// Since when each of these has been there: one that was there before keeps its moment.
-fn follow<K: Ord>(known: &mut BTreeMap<K, Duration>, now: Duration, there: impl IntoIterator<Item = K>) {
-    let aged = there.into_iter().map(|key| {
-        let since = known.get(&key).copied().unwrap_or(now);
-        (key, since)
-    });
-    *known = aged.collect();
-}
-
-/// Since when a thing has been so without a break.
-pub(crate) fn lasts(since: &mut Option<Duration>, now: Duration, holds: bool) {
-    *since = holds.then_some(since.unwrap_or(now));
-}
-
-/// Follows the verdicts from look to look.
-#[derive(Debug, Clone, Default)]
-pub struct Ages {
-    since: BTreeMap<String, (Verdict, Duration)>,
-    on_way: BTreeMap<String, Duration>,
-    silent: BTreeMap<NodeId, Duration>,
-    strangers: BTreeMap<String, Duration>,
-    at: Duration,
-    uneven: Option<(bool, Duration)>,
-    unheard: Option<Duration>,
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Since {
+    /// Each server's verdict, by name.
+    pub verdicts: BTreeMap<String, (Verdict, Duration)>,
+    /// Machines on their way to become servers, by name.
+    pub on_way: BTreeMap<String, Duration>,
+    pub silent: BTreeMap<NodeId, Duration>,
+    /// Live servers that claim to vote and are missing in this server's member list.
+    pub strangers: BTreeMap<String, Duration>,
+    /// Nodes that are being deleted, by uid.
+    pub going: BTreeMap<String, Duration>,
+    /// There are too many or too few servers.
+    pub uneven: Option<Duration>,
+    /// This machine should leave, and cannot read its own Node.
+    pub unheard: Option<Duration>,
+    /// This machine has no Node.
+    pub nodeless: Option<Duration>,
+    /// k3s is not ready with a release that is new on this machine.
+    pub tried: Option<Duration>,
     notice: Option<Duration>,
-    nodeless: Option<Duration>,
-    tried: Option<Duration>,
-    going: BTreeMap<String, Duration>,
+    too_many: bool,
+    at: Duration,
 }
 
-impl Ages {
+impl Since {
     /// Takes a whole look in, with what healing saw of it, and writes the ages into that. Gives the verdicts; none where the members or
     /// the Nodes are unread: unknown is no other verdict, and keeps the ages.
     pub fn take(
@@ -56,15 +51,15 @@ impl Ages {
         let (now, peers, members) = (seen.now, &seen.peers.peers, seen.k3s.members.yes());
         let silent = peers.values().filter(|peer| !peer.live).map(|peer| peer.claim.owner.clone());
         follow(&mut self.silent, now, silent);
-        lasts(&mut self.nodeless, now, heal.own_node.is_absent());
-        lasts(&mut self.tried, now, is_tried(seen, &heal.release));
+        lasts(&mut self.nodeless, now, heal.own.node.is_absent());
+        lasts(&mut self.tried, now, is_tried(seen, &heal.restart.release));
         if let Known::Yes(nodes) = &heal.nodes {
             let going = nodes.iter().filter(|node| node.deleting).map(|node| node.uid.clone());
             follow(&mut self.going, now, going);
         }
-        lasts(&mut self.notice, now, heal.notice.is_some());
-        if heal.leave.is_none()
-            && let (Some(notice), Some(since)) = (&heal.notice, self.notice)
+        lasts(&mut self.notice, now, heal.requests.notice.is_some());
+        if heal.requests.leave.is_none()
+            && let (Some(notice), Some(since)) = (&heal.requests.notice, self.notice)
         {
             // Who holds no data costs nobody anything, and does not even begin.
             let lasts = match seen.record.data {
@@ -76,11 +71,11 @@ impl Ages {
                 None => Ok(()),
             };
             match follows {
-                Ok(()) => heal.leave = Some(LeaveRequest { reason: notice.clone() }),
-                Err(why) => heal.stays = Some(why),
+                Ok(()) => heal.requests.leave = Some(LeaveRequest { reason: notice.clone() }),
+                Err(why) => heal.requests.stays = Some(why),
             }
         }
-        let unheard = heal.leave.is_some() && matches!(seen.k3s.ready, Known::Unknown(_));
+        let unheard = heal.requests.leave.is_some() && matches!(seen.k3s.ready, Known::Unknown(_));
         lasts(&mut self.unheard, now, unheard);
         let mut verdicts = None;
         if let Some(certificate) = &seen.record.certificate {
@@ -104,7 +99,7 @@ impl Ages {
                 verdicts = Some(judged);
             }
         }
-        self.fill(heal);
+        heal.since = self.clone();
         verdicts
     }
 
@@ -119,23 +114,19 @@ impl Ages {
     ) {
         let mut since = BTreeMap::new();
         for (name, verdict) in verdicts {
-            let at = match self.since.get(name) {
+            let at = match self.verdicts.get(name) {
                 Some((last, at)) if *last == verdict => *at,
                 _ => now,
             };
             since.insert(name.to_owned(), (verdict, at));
         }
-        self.since = since;
+        self.verdicts = since;
         follow(&mut self.on_way, now, on_way.into_iter().map(str::to_owned));
-        self.uneven = match uneven {
-            None => self.uneven,
-            Some(std::cmp::Ordering::Equal) => None,
-            Some(order) => {
-                let more = order == std::cmp::Ordering::Greater;
-                let at = self.uneven.filter(|(was, _)| *was == more).map_or(now, |(_, at)| at);
-                Some((more, at))
-            }
-        };
+        if let Some(order) = uneven {
+            let turned = std::mem::replace(&mut self.too_many, order.is_gt()) != order.is_gt();
+            self.uneven.take_if(|_| turned);
+            lasts(&mut self.uneven, now, order.is_ne());
+        }
     }
 
     /// Which live servers say that they vote and are not in this server's own list. While the list cannot be read nobody gets older: a
@@ -148,19 +139,6 @@ impl Ages {
         };
         follow(&mut self.strangers, now, strangers.into_iter().map(str::to_owned));
     }
-
-    /// Writes what is remembered into a look.
-    fn fill(&self, seen: &mut HealSeen) {
-        seen.since.clone_from(&self.since);
-        seen.on_way.clone_from(&self.on_way);
-        seen.silent.clone_from(&self.silent);
-        seen.strangers.clone_from(&self.strangers);
-        seen.going.clone_from(&self.going);
-        seen.nodeless_since = self.nodeless;
-        seen.tried_since = self.tried;
-        seen.uneven_since = self.uneven.map(|(_, at)| at);
-        seen.unheard_since = self.unheard;
-    }
 }
 
 #[cfg(test)]
@@ -171,7 +149,7 @@ mod tests {
 
     #[test]
     fn a_stranger_gets_no_older_while_the_list_of_members_cannot_be_read() {
-        let mut watch = Ages::default();
+        let mut watch = Since::default();
         let mut age = |now: u64, strangers: Option<[&str; 1]>| {
             watch.strangers(Duration::from_secs(now), strangers);
             now - watch.strangers["d"].as_secs()
@@ -185,13 +163,12 @@ mod tests {
 
     #[test]
     fn an_age_begins_anew_with_every_other_verdict() {
-        let mut watch = Ages::default();
+        let mut watch = Since::default();
         let at = Duration::from_secs;
         let mut look = |now, verdict, uneven| {
             watch.update(at(now), [("a", verdict)], [], uneven);
-            let mut seen = HealSeen::default();
-            watch.fill(&mut seen);
-            (seen.since["a"].1, seen.uneven_since)
+            let seen = HealSeen { since: watch.clone(), ..HealSeen::default() };
+            (seen.since.verdicts["a"].1, seen.since.uneven)
         };
         assert_eq!(look(1, Verdict::Dead, Some(Ordering::Less)), (at(1), Some(at(1))));
         assert_eq!(look(5, Verdict::Dead, None), (at(1), Some(at(1))));

@@ -1,0 +1,23 @@
+//! How long things have been as they are. It is kept in memory only, so an agent that restarts waits the whole time again.
+
+mod cluster;
+mod joining;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+pub use cluster::Since;
+pub use joining::Watcher;
+
+/// Keeps the moment of each key that was there before.
+fn follow<K: Ord>(known: &mut BTreeMap<K, Duration>, now: Duration, there: impl IntoIterator<Item = K>) {
+    let aged = there.into_iter().map(|key| {
+        let since = known.get(&key).copied().unwrap_or(now);
+        (key, since)
+    });
+    *known = aged.collect();
+}
+
+fn lasts(since: &mut Option<Duration>, now: Duration, holds: bool) {
+    *since = holds.then_some(since.unwrap_or(now));
+}
