@@ -23,6 +23,8 @@ pub const FILES: &[(&str, &str)] = &[
     ("ETCDPeerCAKey", "tls/etcd/peer-ca.key"),
     ("ETCDServerCA", "tls/etcd/server-ca.crt"),
     ("ETCDServerCAKey", "tls/etcd/server-ca.key"),
+    ("EncryptionConfig", crate::encryption::CONFIG),
+    ("EncryptionHash", crate::encryption::STATE),
     ("IPSECKey", "cred/ipsec.psk"),
     ("PasswdFile", "cred/passwd"),
     ("RequestHeaderCA", "tls/request-header-ca.crt"),

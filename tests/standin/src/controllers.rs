@@ -364,6 +364,9 @@ async fn own_node(shared: &Shared) -> Result<(), String> {
         if !node["metadata"]["deletionTimestamp"].is_null() {
             return Ok(node);
         }
+        if let Some(state) = crate::encryption::annotation(&shared.paths) {
+            node["metadata"]["annotations"][crate::encryption::ANNOTATION] = json!(state);
+        }
         let labels = &mut node["metadata"]["labels"];
         labels["node-role.kubernetes.io/control-plane"] = json!("true");
         if settings::has_master_role() {

@@ -12,6 +12,7 @@ mod clock;
 mod controllers;
 mod datastore;
 mod document;
+mod encryption;
 mod etcd;
 mod external;
 mod flags;

@@ -138,6 +138,9 @@ fn different(mine: &serde_json::Value, theirs: &serde_json::Value) -> Vec<&'stat
 /// When a file cannot be written or an authority cannot be used.
 pub fn generate(settings: &Server, paths: &Paths, password: &str) -> Result<String, String> {
     material::certificates(paths, settings)?;
+    if settings.critical.secrets_encryption {
+        crate::encryption::load(paths)?;
+    }
     material::passwords_and_tokens(paths, settings, password)
 }
 

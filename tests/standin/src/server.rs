@@ -310,7 +310,7 @@ pub async fn wait_for_etcd(shared: &Shared) {
 }
 
 /// Makes sure the datastore holds the bootstrap data under this token, and no other.
-async fn save_bootstrap(shared: &Shared) -> Result<(), String> {
+pub async fn save_bootstrap(shared: &Shared) -> Result<(), String> {
     let client = shared.etcd.get().ok_or("etcd datastore is not started")?;
     let key = bootstrap::key_of(&shared.password);
     for _ in 0..5 {

@@ -14,7 +14,7 @@ use crate::api::{Failure, objects, rest};
 use crate::auth::{self, User};
 use crate::http::{self, Request};
 use crate::shared::{Phase, Shared};
-use crate::{bootstrap, document, issue, logs, paths, snapshot, token};
+use crate::{bootstrap, document, encryption, issue, logs, paths, snapshot, token};
 
 /// How many GET and POST requests of agents may be in flight.
 const MAX_GET: usize = 20;
@@ -129,7 +129,14 @@ async fn supervisor(shared: &Shared, request: &Request, name: &str) -> Response<
             }
             return match name {
                 "server-bootstrap" => server_bootstrap(shared, request).await,
-                "encrypt/status" => http::json(200, &json!({"stage": "", "activekey": ""})),
+                "encrypt/status" => http::json(200, &encryption::status(&shared.paths)),
+                "encrypt/config" if request.method != Method::PUT => {
+                    http::send_error(request, 405, "method not allowed")
+                }
+                "encrypt/config" => match encryption::step(shared, &request.body).await {
+                    Ok(()) => http::text(200, ""),
+                    Err(e) => http::send_error(request, 400, &e),
+                },
                 _ => http::send_error(request, 501, "not served by the stand-in"),
             };
         }

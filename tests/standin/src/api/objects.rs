@@ -20,6 +20,7 @@ fn text(object: &Value) -> String {
     if let Some(metadata) = stored["metadata"].as_object_mut() {
         metadata.remove("resourceVersion");
     }
+    crate::encryption::seal(&mut stored);
     stored.to_string()
 }
 
@@ -51,7 +52,7 @@ pub fn conflict(resource: &Resource, name: &str) -> Failure {
 /// 404, or a failure of the store.
 pub async fn get(store: &Store, resource: &Resource, namespace: &str, name: &str) -> Result<Value, Failure> {
     let entry = store.get(&resource.key(namespace, name)).await.map_err(|e| Failure::store(&e))?;
-    entry.as_ref().map(of).ok_or_else(|| not_found(resource, name))
+    entry.as_ref().map(of).ok_or_else(|| not_found(resource, name)).and_then(crate::encryption::open)
 }
 
 /// All objects of a namespace (empty: of all), and the store's revision.
