@@ -8,6 +8,7 @@ use super::address::AddressCommand;
 use super::backup::BackupCommand;
 use super::drill::DrillCommand;
 use super::metrics::MetricsCommand;
+use super::secrets::SecretsCommand;
 use super::upgrade::UpgradeCommand;
 use super::{discarded, kubeconfig, log, reset};
 use crate::config::Flags;
@@ -201,7 +202,10 @@ pub(super) enum Command {
     /// Make, list and check backups of the cluster. Muster makes one every hour.
     #[command(subcommand)]
     Backup(BackupCommand),
-    /// Upgrade k3s in the whole cluster. Without a release: show what runs, what is wanted, and what it waits for.
+    /// Replace the key with which k3s encrypts Secrets.
+    #[command(subcommand)]
+    Secrets(SecretsCommand),
+    /// Upgrade k3s or Muster in the whole cluster. Without a release: show what runs, what is wanted, and what it waits for.
     #[command(after_help = "Examples:\n  muster upgrade\n  muster upgrade k3s v1.37.1")]
     Upgrade {
         #[command(subcommand)]
@@ -358,7 +362,11 @@ pub(super) enum TokenCommand {
     /// they are back, for 30 days. k3s's own passwords and the worker token stay the same.
     #[command(after_help = "Example:\n  (umask 077; muster token rotate > new-token)\n\n\
                             Exit codes: 0 every machine that runs has it, 1 it was refused, or some do not have it yet.")]
-    Rotate,
+    Rotate {
+        /// Somebody else has the token: wait only for the servers, give it to no machine that is off, and list what else to do.
+        #[arg(long)]
+        leaked: bool,
+    },
     /// Print this machine's cluster token, to copy it to a new machine.
     #[command(after_help = "Example:\n  (umask 077; muster token show > token)")]
     Show,
@@ -414,6 +422,7 @@ impl Command {
             | Self::Apply(_)
             | Self::Drill(_)
             | Self::Upgrade { command: Some(_) }
+            | Self::Secrets(_)
             | Self::Discarded(_)
             | Self::Revert { .. }
             | Self::Founding(FoundingCommand::Annul { .. } | FoundingCommand::Open { .. })

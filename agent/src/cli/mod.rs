@@ -30,9 +30,13 @@ mod page;
 mod recover;
 mod reset;
 mod restore;
+mod rollout;
 mod rotate;
 mod run;
+mod secrets;
+mod self_upgrade;
 mod status;
+mod trial;
 mod unknown;
 mod up;
 mod upgrade;
@@ -183,7 +187,8 @@ pub fn main() -> ExitCode {
         Command::Config(ConfigCommand::Check) => config::check(&flags, json),
         Command::Token(TokenCommand::New { founds_for }) => config::new_token(founds_for, json),
         Command::Token(TokenCommand::Worker) => config::worker_token(&flags, json),
-        Command::Token(TokenCommand::Rotate) => rotate::rotate(&flags, json),
+        Command::Token(TokenCommand::Rotate { leaked }) => rotate::rotate(&flags, leaked, json),
+        Command::Secrets(secrets::SecretsCommand::Rotate { yes }) => secrets::rotate(&flags, yes),
         Command::Token(TokenCommand::Show) => rotate::show(&flags, json),
         Command::Kubeconfig(args) => kubeconfig::kubeconfig(&flags, &args),
         Command::Address(command) => address::address(&flags, &command),

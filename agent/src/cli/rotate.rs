@@ -5,18 +5,22 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 
 use super::config::print_token;
-use super::{DONE, backup, record, runtime, settings, status};
+use super::rollout::ServingServer;
+use super::{DONE, backup, settings};
 use crate::config::{Flags, NextToken, Stage};
-use crate::core::{Phase, Rule};
+use crate::core::Rule;
 use crate::edge::clock;
-use crate::gossip::Role;
 use crate::identity::successor;
-use crate::ledger::Data;
 
 /// How long the command waits for all machines.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// How often it looks.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const STILL_OPEN: &str = "
+The old token still opens:
+  k3s itself, as a server or an agent. Let only your machines reach TCP port 6443 of the servers.
+  Every backup from before now. Change the credentials of your store.
+  The worker token, which stays the same.
+If somebody has used it, they may have k3s's CA keys and every Secret. Only a new cluster with a new
+token locks them out. Also change the passwords that your Secrets contain.";
 const WORKS_ONLY: &str =
     "this machine has a worker token, and no cluster token. Run this on a server. Nothing was changed";
 
@@ -27,23 +31,15 @@ pub(super) fn show(flags: &Flags, json: bool) -> anyhow::Result<u8> {
 }
 
 /// Gives the cluster another token, and waits until every machine that runs uses it.
-pub(super) fn rotate(flags: &Flags, json: bool) -> anyhow::Result<u8> {
-    if !nix::unistd::geteuid().is_root() {
-        bail!("muster token rotate changes the cluster. Run it as root");
-    }
-    let settings = settings(flags)?.settings;
-    let state_dir = &settings.state_dir;
+pub(super) fn rotate(flags: &Flags, leaked: bool, json: bool) -> anyhow::Result<u8> {
+    let server = ServingServer::here(flags, "muster token rotate")?;
+    let (settings, state_dir) = (&server.settings, &server.settings.state_dir);
     let token = settings.token.cluster().context(WORKS_ONLY)?;
-    let record = record(state_dir)?;
-    if !matches!(record.data, Data::Member { role: Role::Server, .. })
-        || status::read(flags)?.phase != Phase::Serving
-    {
-        bail!(
-            "this machine is no server that serves. Run this on one that does: muster status. Nothing was changed"
-        );
-    }
     let begun = || NextToken::read(state_dir).filter(|next| next.stage != Stage::Done && next.follows(token));
-    if begun().is_some() {
+    if let Some(next) = begun() {
+        if leaked && !next.leaked {
+            NextToken { leaked, ..next }.keep(state_dir)?;
+        }
         eprintln!("A change of the token has begun already. It continues.");
     } else if settings.previous_token.is_some() {
         bail!(
@@ -54,24 +50,13 @@ pub(super) fn rotate(flags: &Flags, json: bool) -> anyhow::Result<u8> {
         let token = successor::next(token, random)
             .context("the first token of this cluster is too long to be followed by another one")?;
         let (members, made_unix) = (Default::default(), clock::wall_seconds());
-        NextToken { token, stage: Stage::Known, members, made_unix }.keep(state_dir)?;
+        NextToken { token, stage: Stage::Known, members, made_unix, leaked }.keep(state_dir)?;
         eprintln!("Every machine gets the new token. k3s keeps running.");
     }
-    let (until, mut said, runtime) = (clock::since_boot() + PATIENCE, String::new(), runtime()?);
-    while begun().is_some() {
-        runtime.block_on(async { tokio::time::sleep(POLL_INTERVAL).await });
-        let all = status::read(flags).map(|status| [status.why, status.host].concat()).unwrap_or_default();
-        let waits = all.iter().find(|why| why.rule == Rule::TokenChanging);
-        if let Some(why) = waits.filter(|why| *why.detail != said) {
-            said = why.detail.to_string();
-            eprintln!("{said}");
-        }
-        if clock::since_boot() >= until {
-            bail!(
-                "the token is not changed everywhere yet. This continues by itself. To see how far it is, and to get the token, run the \
-                 command again"
-            );
-        }
+    if !server.follow(Rule::TokenChanging, PATIENCE, || begun().is_none())? {
+        bail!(
+            "the token is not changed everywhere yet. This continues by itself. When it is over: muster token show"
+        );
     }
     let settings = super::settings(flags)?.settings;
     if backup::outside(&settings).is_none() {
@@ -81,6 +66,14 @@ pub(super) fn rotate(flags: &Flags, json: bool) -> anyhow::Result<u8> {
         }
     }
     eprintln!("Keep the new token outside the cluster, too. It also opens the older backups.");
+    if leaked {
+        let given = NextToken::read(state_dir).map(|next| next.members).unwrap_or_default();
+        let others =
+            server.status.peers.iter().filter(|peer| peer.id.parse().is_ok_and(|id| given.contains(&id)));
+        eprintln!("\nThese other machines get it. If one is not yours, switch it off and run this again:");
+        others.for_each(|peer| eprintln!("  {}  {}", peer.name, peer.address));
+        eprintln!("{STILL_OPEN}");
+    }
     print_token(settings.token.cluster().context(WORKS_ONLY)?.expose(), json)?;
     Ok(DONE)
 }

@@ -44,6 +44,9 @@ async fn serve(flags: &Flags, made: &mut Option<real::Real>) -> anyhow::Result<(
         tracing::warn!(rule = %why.rule, next = %why.next, "{}", why.detail);
     }
     let settings = loaded.settings;
+    if super::trial::run(&settings, ready_and_alive).await {
+        return Ok(());
+    }
     tracing::info!(cluster = %settings.cluster, servers = settings.servers, token = %loaded.token_source, kind = settings.token.kind(), "configuration read");
     let metrics = Metrics::begin(settings.metrics_listen);
     let mut shown = None;
@@ -74,7 +77,7 @@ async fn serve(flags: &Flags, made: &mut Option<real::Real>) -> anyhow::Result<(
     tracing::info!(address = %world.gossip_address(), "gossip listens");
     engine::run(world, &settings).await;
     tracing::info!(
-        "the service restarts: the cluster's token was changed, or the settings or addresses of a machine that is in no cluster"
+        "the service restarts to take up a new token, a new Muster, or other settings or addresses"
     );
     Ok(())
 }

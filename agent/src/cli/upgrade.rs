@@ -1,15 +1,15 @@
 //! `muster upgrade`: the release of k3s for the whole cluster.
 
-use anyhow::{Context, bail};
+use anyhow::bail;
 use serde::Serialize;
 
-use super::{DONE, backup, print_json, record, settings, status};
+use super::rollout::ServingServer;
+use super::{DONE, print_json, self_upgrade, status};
 use crate::config::{Flags, k3s_version};
-use crate::core::{Phase, Rule, Upgrade, Why, columns};
+use crate::core::{MusterProgress, Rule, Upgrade, Why, columns};
 use crate::engine::requests;
 use crate::gossip::Role;
 use crate::k3s::step::{Release, upgrades};
-use crate::ledger::Data;
 use crate::report::Status;
 
 #[derive(Debug, Clone, clap::Subcommand)]
@@ -29,6 +29,18 @@ pub(super) enum UpgradeCommand {
         #[arg(long)]
         yes: bool,
     },
+    /// Upgrade Muster on every machine: the servers one at a time, then the agents. Run it on a server, as root.
+    ///
+    /// The machines fetch the program from the servers. Each one keeps its old program until the new one has served, and the first failure
+    /// stops the others. k3s keeps running. A program that belongs to a package or a read-only image is left alone.
+    #[command(
+        after_help = "Example:\n  muster upgrade muster ./muster-0.3.0-linux-amd64\n\nExit codes: 0 it begins, 1 it was refused."
+    )]
+    Muster {
+        /// The new program. Name two files if the cluster has both x86-64 and arm64 machines.
+        #[arg(value_name = "FILE", required = true)]
+        files: Vec<std::path::PathBuf>,
+    },
 }
 
 /// Reads a release; the first build of a version is meant where none is named.
@@ -39,12 +51,18 @@ fn release(text: &str) -> Result<String, String> {
 pub(super) fn upgrade(flags: &Flags, command: Option<UpgradeCommand>, json: bool) -> anyhow::Result<u8> {
     match command {
         Some(UpgradeCommand::K3s { release, yes }) => k3s(flags, release, yes),
+        Some(UpgradeCommand::Muster { files }) => self_upgrade::begin(flags, &files),
         None => show(&status::read(flags)?, json),
     }
 }
 
 /// What is said of upgrades and restarts.
-const ABOUT: [Rule; 8] = [
+const ABOUT: &[Rule] = &[
+    Rule::MusterUpgrade,
+    Rule::MusterUpgradeHalted,
+    Rule::MusterUpgradeSkipped,
+    Rule::RebootDue,
+    Rule::Rebooting,
     Rule::K3sUpgrade,
     Rule::K3sUpgradeHalted,
     Rule::K3sUpgradeRefused,
@@ -62,6 +80,7 @@ struct UpgradeRow<'a> {
     role: Role,
     runs: Option<&'a str>,
     next: Option<&'a str>,
+    muster: Option<&'a MusterProgress>,
 }
 
 fn machines(status: &Status) -> Vec<UpgradeRow<'_>> {
@@ -70,12 +89,14 @@ fn machines(status: &Status) -> Vec<UpgradeRow<'_>> {
         role: status.node.role,
         runs: Some(&*status.k3s.version),
         next: status.k3s.next.as_deref(),
+        muster: status.wanted.muster.as_ref(),
     };
     let others = status.peers.iter().filter(|peer| peer.live).map(|peer| UpgradeRow {
         name: &peer.name,
         role: peer.role,
         runs: peer.k3s_version.as_deref(),
         next: peer.k3s_next.as_deref(),
+        muster: peer.muster.as_deref(),
     });
     let mut all: Vec<UpgradeRow> = std::iter::once(own).chain(others).collect();
     all.retain(|one| matches!(one.role, Role::Server | Role::Agent));
@@ -85,7 +106,7 @@ fn machines(status: &Status) -> Vec<UpgradeRow<'_>> {
 
 fn show(status: &Status, json: bool) -> anyhow::Result<u8> {
     let machines = machines(status);
-    let about: Vec<&Why> = status.why.iter().chain(&status.host).filter(|why| why.is_any(&ABOUT)).collect();
+    let about: Vec<&Why> = status.why.iter().chain(&status.host).filter(|why| why.is_any(ABOUT)).collect();
     let wanted = status.wanted.k3s.as_ref();
     if json {
         print_json(&serde_json::json!({ "wanted": wanted, "machines": machines, "why": about }))?;
@@ -93,10 +114,16 @@ fn show(status: &Status, json: bool) -> anyhow::Result<u8> {
     }
     let word = |role: Role| if role == Role::Server { "server" } else { "agent" };
     let text = |text: Option<&str>| text.unwrap_or("-").to_owned();
-    let head = ["MACHINE", "ROLE", "K3S", "READY FOR"].map(str::to_owned);
-    let rows = machines
-        .iter()
-        .map(|one| [one.name.to_owned(), word(one.role).to_owned(), text(one.runs), text(one.next)]);
+    let head = ["MACHINE", "ROLE", "K3S", "READY FOR", "NEW MUSTER"].map(str::to_owned);
+    let rows = machines.iter().map(|one| {
+        [
+            one.name.to_owned(),
+            word(one.role).to_owned(),
+            text(one.runs),
+            text(one.next),
+            text(one.muster.map(ToString::to_string).as_deref()),
+        ]
+    });
     print!("{}", columns(&std::iter::once(head).chain(rows).collect::<Vec<_>>()));
     println!();
     match wanted {
@@ -110,46 +137,27 @@ fn show(status: &Status, json: bool) -> anyhow::Result<u8> {
 }
 
 fn k3s(flags: &Flags, release: String, yes: bool) -> anyhow::Result<u8> {
-    if !nix::unistd::geteuid().is_root() {
-        bail!("muster upgrade k3s changes the cluster. Run it as root");
-    }
-    let settings = settings(flags)?.settings;
-    let record = record(&settings.state_dir)?;
-    let status = status::read(flags)?;
-    if !matches!(record.data, Data::Member { role: Role::Server, .. }) || status.phase != Phase::Serving {
-        bail!(
-            "this machine is no server that serves. Run this on one that does: muster status. Nothing was changed"
-        );
-    }
-    let certificate =
-        record.certificate.as_ref().context("this machine is in no cluster yet: see muster why")?;
+    let here = ServingServer::here(flags, "muster upgrade k3s")?;
+    let ServingServer { settings, record, status, .. } = &here;
     let named = &settings.k3s.version;
     if settings.k3s.version_named && Release::parse(named) > Release::parse(&release) {
         bail!(
             "k3s.version names {named} on this machine, and the newest counts. Change it on all servers first. Nothing was changed"
         );
     }
-    let machines = machines(&status);
+    let machines = machines(status);
     let servers: Vec<&UpgradeRow> = machines.iter().filter(|one| one.role == Role::Server).collect();
     for server in &servers {
         if let Some(reason) = server.runs.and_then(|runs| upgrades(runs, &release).err()) {
             bail!("{reason}. Nothing was changed");
         }
     }
-    let outage = servers.len() < 3;
-    if outage && !yes {
-        println!(
-            "With fewer than three servers the API is away for some seconds while k3s restarts. Pods keep running."
-        );
-        println!("Nothing was changed. To begin: muster upgrade k3s {release} --yes");
+    if !here.may_restart(yes, &format!("muster upgrade k3s {release}")) {
         return Ok(DONE);
     }
-    match backup::outside(&settings) {
-        None => println!("Backup {} is made and checked.", backup::taken(flags, &settings)?.id),
-        Some(_) => println!("The cluster is in an external database: Muster has made no backup of it."),
-    }
+    here.back_up()?;
     let number = record.wanted().map_or(0, |wanted| wanted.number) + 1;
-    let cluster = certificate.cluster_id.clone();
+    let (cluster, outage) = (here.cluster.clone(), here.restart_stops_api());
     requests::leave(&settings.state_dir, &Upgrade { number, release: release.clone(), cluster, outage })?;
     println!("Every server gets {release} now. Then they restart one at a time, and the agents follow.");
     println!("To see how far it is: muster upgrade");

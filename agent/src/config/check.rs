@@ -350,8 +350,16 @@ impl Checker<'_> {
             "ignore" => Ok(false),
             _ => Err("allowed are leave and ignore".into()),
         });
-        let notices = notices?;
-        Some(Healing { mode: mode?, grace: grace?, patience: patience?, drain: drain?, notices })
+        let reboots = self.text(Key::HostReboots, |text| match text {
+            "by-hand" => Ok(false),
+            "in-turn" if mode == Some(HealingMode::Off) => {
+                Err("in-turn needs healing.mode = \"auto\"".into())
+            }
+            "in-turn" => Ok(true),
+            _ => Err("allowed are by-hand and in-turn".into()),
+        });
+        let (notices, reboots) = (notices?, reboots?);
+        Some(Healing { mode: mode?, grace: grace?, patience: patience?, drain: drain?, notices, reboots })
     }
 
     fn backups(&mut self) -> Option<BackupSettings> {

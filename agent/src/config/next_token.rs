@@ -34,6 +34,8 @@ pub struct NextToken {
     pub members: BTreeSet<NodeId>,
     /// When it was made, seconds since 1970.
     pub made_unix: i64,
+    /// Somebody else has the old token: only servers are waited for, and machines that are off do not get the new one.
+    pub leaked: bool,
 }
 
 /// The same as text, on the disk and sealed between two machines.
@@ -44,16 +46,18 @@ struct NextTokenText<T> {
     #[serde(default)]
     members: BTreeSet<NodeId>,
     made_unix: i64,
+    #[serde(default)]
+    leaked: bool,
 }
 
 impl NextToken {
     /// Reads its text.
     #[must_use]
     pub fn parse(text: &[u8]) -> Option<Self> {
-        let NextTokenText::<String> { token, stage, members, made_unix } =
+        let NextTokenText::<String> { token, stage, members, made_unix, leaked } =
             serde_json::from_slice(text).ok()?;
         let token = token::parse(Secret::new(token).expose()).ok().filter(successor::follows)?;
-        Some(Self { token, stage, members, made_unix })
+        Some(Self { token, stage, members, made_unix, leaked })
     }
 
     /// Its text, which is as secret as the token.
@@ -64,6 +68,7 @@ impl NextToken {
             stage: self.stage,
             members: self.members.clone(),
             made_unix: self.made_unix,
+            leaked: self.leaked,
         };
         // Room for all of it: a growing text leaves copies in memory.
         let mut bytes = Zeroizing::new(Vec::with_capacity(4_096 + 64 * self.members.len()));
@@ -124,8 +129,13 @@ mod tests {
         let state = tempfile::tempdir().unwrap();
         let old = Secret::new("correct-horse-battery-staple".to_owned());
         let token = successor::next(&old, [7; 32]).unwrap();
-        let one =
-            NextToken { token: token.clone(), stage: Stage::Known, members: [id(1)].into(), made_unix: 5 };
+        let one = NextToken {
+            token: token.clone(),
+            stage: Stage::Known,
+            members: [id(1)].into(),
+            made_unix: 5,
+            leaked: true,
+        };
         assert_eq!(NextToken::read(state.path()), None);
         one.keep(state.path()).unwrap();
         assert_eq!(NextToken::read(state.path()).as_ref(), Some(&one));

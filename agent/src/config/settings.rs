@@ -261,6 +261,8 @@ pub struct Healing {
     pub drain: Duration,
     /// Whether a cloud's notice that this machine will be taken away makes it leave.
     pub notices: bool,
+    /// Whether this machine asks the healer for a reboot when its system needs one.
+    pub reboots: bool,
 }
 
 impl Default for Healing {
@@ -274,6 +276,7 @@ impl Default for Healing {
             patience: Duration::from_secs(240),
             drain: Duration::from_secs(60),
             notices: true,
+            reboots: false,
         }
     }
 }

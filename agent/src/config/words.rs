@@ -27,6 +27,7 @@ fn words(key: Key) -> &'static [&'static str] {
         Key::DiscoveryOpenstackFind => &["none", "metadata:"],
         Key::DiscoveryDigitaloceanFind => &["none", "tag:"],
         Key::HealingMode | Key::BackupMode => &["auto", "off"],
+        Key::HostReboots => &["by-hand", "in-turn"],
         Key::HealingNotices => &["leave", "ignore"],
         Key::BackupRestore => &["ask", "latest"],
         _ => &[],

@@ -5,6 +5,7 @@
 mod causes;
 mod columns;
 mod datastore;
+mod encryption;
 #[cfg(test)]
 pub(crate) mod generated;
 mod ids;
@@ -27,6 +28,7 @@ pub mod zones;
 pub use causes::{chain, first_cause};
 pub use columns::columns;
 pub use datastore::Datastore;
+pub use encryption::{KeyState, KeyStep};
 pub use ids::{CaHash, ClusterId, IdError, NodeId, ParametersHash};
 pub use known::{Known, Unread, brief};
 pub use lock::lock;
@@ -38,6 +40,6 @@ pub use rule::{Rule, SECTIONS, Section};
 pub use secret::Secret;
 pub use sha256::Sha256;
 pub use supervisor::{SUPERVISOR_PORT, server_url};
-pub use upgrade::Upgrade;
+pub use upgrade::{MusterProgress, MusterRelease, MusterStage, Upgrade};
 pub use url::{url_encoded, url_host};
 pub use why::Why;

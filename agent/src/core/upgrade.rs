@@ -1,4 +1,8 @@
-//! The release of k3s that is wanted for a whole cluster.
+//! The releases of k3s and of Muster that are wanted for a whole cluster.
+
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
@@ -16,4 +20,68 @@ pub struct Upgrade {
     /// Whether the API may be away for it: with one server, or two, it is.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub outage: bool,
+}
+
+/// What `muster upgrade muster` asked for. The highest number counts, and each machine installs it only once.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct MusterRelease {
+    pub number: u64,
+    pub version: String,
+    pub cluster: ClusterId,
+    /// The SHA-256 of the program, by architecture.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub sums: BTreeMap<String, String>,
+}
+
+impl MusterRelease {
+    #[must_use]
+    pub fn at(self, stage: MusterStage, cause: &str) -> MusterProgress {
+        MusterProgress { release: self, stage, cause: cause.to_owned() }
+    }
+
+    /// Its version against that of this program. A pre-release counts as its release.
+    #[must_use]
+    pub fn compared_to_own(&self) -> Ordering {
+        let numbers =
+            |text: &str| -> Vec<u64> { text.split(['.', '-', '+']).take(3).flat_map(str::parse).collect() };
+        numbers(&self.version).cmp(&numbers(env!("CARGO_PKG_VERSION")))
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum MusterStage {
+    Fetching,
+    Ready,
+    Trial,
+    Done,
+    Failed,
+    Skipped,
+    #[serde(other)]
+    Unknown,
+}
+
+/// How far one machine is with a new Muster.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct MusterProgress {
+    pub release: MusterRelease,
+    pub stage: MusterStage,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub cause: String,
+}
+
+impl fmt::Display for MusterProgress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let stage = match self.stage {
+            MusterStage::Fetching => "is being fetched",
+            MusterStage::Ready => "waits for its turn",
+            MusterStage::Trial => "is on trial",
+            MusterStage::Done => "is installed",
+            MusterStage::Failed => "failed",
+            MusterStage::Skipped => "is not installed",
+            MusterStage::Unknown => "is in an unknown state",
+        };
+        let colon = if self.cause.is_empty() { "" } else { ": " };
+        write!(f, "{} {stage}{colon}{}", self.release.version, self.cause)
+    }
 }

@@ -70,7 +70,10 @@ impl GuardFacts {
 pub fn asks(act: &Act) -> Vec<Question> {
     match act {
         Act::RemoveNode { name, .. } => vec![Question::Quorum, Question::Node(name.clone())],
-        Act::Restart { role: Role::Server, .. } | Act::Pause { costs_quorum: false } => {
+        Act::Restart { role: Role::Server, .. }
+        | Act::Reboot { role: Role::Server }
+        | Act::ChangeKeys { .. }
+        | Act::Pause { costs_quorum: false } => {
             vec![Question::Quorum]
         }
         Act::ResetEtcd { .. } | Act::Restore { .. } | Act::RaiseDatabase => vec![Question::ServerDown],
@@ -78,6 +81,8 @@ pub fn asks(act: &Act) -> Vec<Question> {
         Act::PrepareHost
         | Act::HoldAddress { .. }
         | Act::FetchK3s
+        | Act::FetchMuster { .. }
+        | Act::TryMuster
         | Act::Check { .. }
         | Act::AskMembers { .. }
         | Act::Configure { .. }
@@ -85,6 +90,7 @@ pub fn asks(act: &Act) -> Vec<Question> {
         | Act::Stop { .. }
         | Act::Retire { .. }
         | Act::Restart { role: Role::Agent | Role::Undecided | Role::Unknown, .. }
+        | Act::Reboot { role: Role::Agent | Role::Undecided | Role::Unknown }
         | Act::Pause { costs_quorum: true }
         | Act::Mark
         | Act::Seal { .. }
@@ -110,6 +116,8 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
         Act::PrepareHost
         | Act::HoldAddress { .. }
         | Act::FetchK3s
+        | Act::FetchMuster { .. }
+        | Act::TryMuster
         | Act::Check { .. }
         | Act::AskMembers { .. }
         | Act::Seal { .. } => Ok(()),
@@ -138,6 +146,15 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
         Act::Restart { role, .. } => {
             ledger(matches!(data, Data::Member { role: own, .. } if own == role))?;
             if *role == Role::Server { restarts(facts) } else { Ok(()) }
+        }
+        Act::Reboot { role } => {
+            ledger(matches!(data, Data::Member { role: own, .. } if own == role))?;
+            if *role == Role::Server { pauses(facts) } else { Ok(()) }
+        }
+        // k3s cannot save the keys without a quorum. It compares the servers' keys itself.
+        Act::ChangeKeys { .. } => {
+            ledger(matches!(data, Data::Member { role: Role::Server, .. }))?;
+            needed(&facts.quorum, "the members of etcd").map(drop)
         }
         Act::Pause { costs_quorum } => {
             ledger(matches!(data, Data::Member { role: Role::Server, .. }))?;
@@ -200,7 +217,7 @@ fn restarts(facts: &GuardFacts) -> Result<(), Refusal> {
     if voters == 1 { Ok(()) } else { quorum.allows(&MemberChange::RemoveLiving(&facts.name)) }
 }
 
-/// Nobody needs a drill: every other voter must live, and they must be a majority of all.
+/// A drill or a reboot can wait: every other voter must live, and they must be a majority of all.
 fn pauses(facts: &GuardFacts) -> Result<(), Refusal> {
     let quorum = needed(&facts.quorum, "the members of etcd")?;
     let others = || quorum.members.iter().filter(|member| member.node != facts.name);

@@ -109,6 +109,7 @@ fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
         plan.why.push(why);
         plan.acts.push(act);
     }
+    heal::fetches_muster(seen, role, &mut plan);
     plan.why.extend(notes);
     plan.why.extend(database::notes(seen));
     plan.why.extend(give_up::gave_up(seen).filter(|_| role == Role::Agent));

@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::heal::Remedy;
 use super::observed::Observed;
-use crate::core::{CaHash, Datastore, NodeId, Phase, Rule, Why};
+use crate::core::{CaHash, Datastore, KeyStep, MusterRelease, NodeId, Phase, Rule, Why};
 use crate::founding::Certificate;
 use crate::gossip::{Claim, Role};
 use crate::ledger::{Data, Record};
@@ -94,6 +94,14 @@ pub enum Act {
         /// Whether the release that lies ready takes its place first.
         next: bool,
     },
+    /// Reboot this machine.
+    Reboot { role: Role },
+    /// Have k3s take a step towards a new key for Secrets.
+    ChangeKeys { step: KeyStep },
+    /// Fetch a new Muster from these servers.
+    FetchMuster { release: Box<MusterRelease>, from: Vec<IpAddr> },
+    /// Restart the agent, so that it tries the new Muster.
+    TryMuster,
     /// Stop k3s on this server for a drill; it starts again when the drill is over.
     Pause {
         /// Whether the quorum may go with it.

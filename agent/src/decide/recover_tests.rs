@@ -642,6 +642,7 @@ fn the_cluster_itself_says_whose_machine_a_voter_is() {
     });
     seen.k3s.members = Known::Yes(members.into());
     let node = |name: &str, n: u8| NodeSeen {
+        keys: None,
         name: name.into(),
         uid: n.to_string(),
         ready: Known::Yes(NodeReady::Ready),

@@ -85,6 +85,15 @@ impl Observed {
         quorum::living(&certificate.cluster_id, &self.peers.peers, own)
     }
 
+    /// The other live servers of this machine's cluster.
+    pub(super) fn other_servers(&self) -> impl Iterator<Item = &Claim> {
+        let is_ours = |claim: &Claim| {
+            self.record.certificate.as_ref().is_some_and(|ours| claim.is_of(&ours.cluster_id))
+        };
+        self.live()
+            .filter(move |claim| claim.role == Role::Server && is_ours(claim) && self.is_current(claim))
+    }
+
     /// Addresses of the cluster's live servers.
     pub(crate) fn servers(&self) -> BTreeSet<IpAddr> {
         let Some(certificate) = &self.record.certificate else { return BTreeSet::new() };

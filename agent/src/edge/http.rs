@@ -274,7 +274,7 @@ impl Http {
             return Ok(client.clone());
         }
         let mut builder =
-            plain_builder().no_proxy().redirect(redirect::Policy::none()).pool_max_idle_per_host(1);
+            plain_builder().no_proxy().redirect(redirect::Policy::none()).pool_max_idle_per_host(2);
         builder = match request.trust {
             Trust::Anyone => builder.tls_danger_accept_invalid_certs(true),
             Trust::Only(pem) => {

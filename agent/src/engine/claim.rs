@@ -95,6 +95,13 @@ fn restart_claim(seen: &Observed, record: &Record, role: Option<Role>) -> Restar
         next: seen.heal.restart.release.next.clone(),
         wanted: record.wanted().cloned().filter(|_| server),
         halted: record.halted().cloned().filter(|_| server),
+        reboot: heal::asks_for_reboot(seen),
+        keys: heal::keys_claim(seen),
+        muster: seen.heal.restart.muster.clone().map(|mut own| {
+            // Servers keep the claims of thousands of agents.
+            own.release.sums.retain(|_, _| server);
+            Box::new(own)
+        }),
     }
 }
 

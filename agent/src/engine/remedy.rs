@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use super::Outcome;
 use crate::core::{Known, MemberSeen};
-use crate::decide::heal::{NodeSeen, Remedy};
+use crate::decide::heal::{NodeSeen, Order, Remedy};
 
 /// A member of etcd, with the number by which it is removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,8 +22,7 @@ pub struct EtcdMember {
 /// What is changed on a Node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NodeChange<'a> {
-    /// Its machine is ordered to become a server.
-    Order,
+    Order(Order),
     /// It carries no order and no cordon of Muster's any more.
     Settle,
     /// These labels are set.
@@ -46,7 +45,8 @@ pub trait ClusterOps {
     /// Changes a Node, if it still is this one.
     async fn change_node(&mut self, node: &NodeSeen, change: NodeChange<'_>) -> Outcome;
     /// Begins to move a machine's pods away, beside the loop.
-    async fn drain(&mut self, node: &NodeSeen) -> Outcome;
+    /// A machine that `returns` keeps its pods without a controller.
+    async fn drain(&mut self, node: &NodeSeen, returns: bool) -> Outcome;
     /// Whether this agent has moved a machine's pods away.
     fn is_drained(&self, name: &str) -> bool;
 }
@@ -62,7 +62,9 @@ pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
     if let Remedy::RemoveMember { address, .. } = remedy {
         // A Node whose deletion does not end stands for nobody any more.
         return match node {
-            Some(node) if !node.deleting => Outcome::Refused(format!("there is a Node named {name}")),
+            Some(node) if !node.deleting && (node.is_ready() || !node.held.volumes) => {
+                Outcome::Refused(format!("there is a Node named {name}"))
+            }
             _ => remove_member(ops, name, Some(*address)).await,
         };
     }
@@ -86,8 +88,15 @@ pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
         Remedy::Remove { .. } if node.is_ready() => Outcome::Refused(format!("node {name} is Ready")),
         Remedy::Remove { .. } => ops.delete_node(&node).await,
         Remedy::Demote { .. } if drained => ops.delete_node(&node).await,
-        Remedy::Promote { .. } if drained => ops.change_node(&node, NodeChange::Order).await,
-        Remedy::Demote { .. } | Remedy::Promote { .. } | Remedy::DrainSelf { .. } => ops.drain(&node).await,
+        Remedy::Promote { .. } if drained => ops.change_node(&node, NodeChange::Order(Order::Server)).await,
+        // An order on a Node without the cordon would never be listed, and never be lifted.
+        Remedy::Reboot { .. } if drained && node.cordoned => {
+            ops.change_node(&node, NodeChange::Order(Order::Reboot)).await
+        }
+        Remedy::Reboot { .. } => ops.drain(&node, true).await,
+        Remedy::Demote { .. } | Remedy::Promote { .. } | Remedy::DrainSelf { .. } => {
+            ops.drain(&node, false).await
+        }
         Remedy::Label { labels, .. } => ops.change_node(&node, NodeChange::Labels(labels)).await,
         Remedy::Withdraw { .. } | Remedy::Settle { .. } => ops.change_node(&node, NodeChange::Settle).await,
         Remedy::Free { .. } if node.is_ready() => Outcome::Refused(format!("node {name} is Ready")),
@@ -153,7 +162,7 @@ mod tests {
         async fn change_node(&mut self, _node: &NodeSeen, change: NodeChange<'_>) -> Outcome {
             self.does(format!("{change:?}"))
         }
-        async fn drain(&mut self, _node: &NodeSeen) -> Outcome {
+        async fn drain(&mut self, _node: &NodeSeen, _: bool) -> Outcome {
             self.does("drain".to_owned())
         }
         fn is_drained(&self, _name: &str) -> bool {
@@ -167,6 +176,7 @@ mod tests {
 
     fn node(ready: bool, deleting: bool) -> Known<NodeSeen> {
         Known::Yes(NodeSeen {
+            keys: None,
             name: "c".into(),
             uid: "u1".into(),
             ready: Known::Yes(if ready { NodeReady::Ready } else { NodeReady::NotReady }),
@@ -228,7 +238,7 @@ mod tests {
             (stuck(), node(true, true), true, &["remove 33"]),
             (stuck(), node(true, false), true, &["delete u1"]),
             (promote.clone(), node(true, false), false, &["drain"]),
-            (promote.clone(), node(true, false), true, &["Order"]),
+            (promote.clone(), node(true, false), true, &["Order(Server)"]),
             (promote, Known::Absent, true, &[]),
             (settle.clone(), node(true, false), true, &["Settle"]),
             (settle, unread(), true, &[]),

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::core::{Known, Rule, Upgrade, Why, chain};
+use crate::core::{Known, MusterProgress, Rule, Upgrade, Why, chain};
 use crate::decide::AnnulRequest;
-use crate::decide::heal::{Hold, LeaveRequest};
+use crate::decide::heal::{Hold, KeysRequest, LeaveRequest};
 use crate::decide::recover::{FoldRequest, RecoverRequest};
 use crate::edge::fs::{self, FsError};
 use crate::founding::OpenRequest;
@@ -40,6 +40,8 @@ requests! {
     RecoverRequest: "recover.json", "nothing is done for it, and the file is kept; give the command again, or delete the file";
     FoldRequest: "fold.json", "nothing is done for it, and the file is kept; give the command again, or delete the file";
     Upgrade: "upgrade.json", "nothing is upgraded for it; give the command again: muster upgrade k3s";
+    MusterProgress: "muster-upgrade.json", "delete the file: this machine asks the servers again";
+    KeysRequest: "secrets.json", "give the command again: muster secrets rotate";
     Hold: "drill.json", "";
 }
 

@@ -7,7 +7,9 @@ use std::sync::Arc;
 use serde::de::value::{Error as ValueError, StrDeserializer};
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::core::{ClusterId, NodeId, ParametersHash, Phase, Recovery, Rule, Upgrade};
+use crate::core::{
+    ClusterId, KeyState, MusterProgress, NodeId, ParametersHash, Phase, Recovery, Rule, Upgrade,
+};
 use crate::founding::{Annulment, Certificate, PermissionClaim, Proposal, Register};
 use crate::identity::IdentityHashes;
 
@@ -128,6 +130,21 @@ pub struct RestartClaim {
     /// The release that did not get ready there: nobody else begins with it before an operator's next word.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub halted: Option<Upgrade>,
+    /// Whether it asks for its turn to reboot.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub reboot: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keys: Option<KeysClaim>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub muster: Option<Box<MusterProgress>>,
+}
+
+/// Published by a server while it drives a change of the key for Secrets.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct KeysClaim {
+    /// The keys that its k3s runs with; none between a step and its restart.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub loaded: Option<KeyState>,
 }
 
 impl RestartClaim {
@@ -267,6 +284,50 @@ pub struct Claim {
 }
 
 impl Claim {
+    /// The first claim of an ordinary machine that knows no cluster. Tests build their claims from it.
+    #[must_use]
+    pub fn new(owner: NodeId, name: String, address: IpAddr, parameters: ParametersHash) -> Self {
+        Self {
+            v: 1,
+            owner,
+            generation: 1,
+            counter: 1,
+            name,
+            address,
+            wants: WantedRole::Auto,
+            eligible: true,
+            fitness: Fitness { class: 2 },
+            parameters,
+            era: 1,
+            register: None,
+            proposal: None,
+            certificate: None,
+            log: None,
+            annulment: None,
+            recovery: None,
+            fenced: false,
+            door: PermissionClaim::default(),
+            phase: Phase::Seeking,
+            role: Role::Undecided,
+            voter: None,
+            api: None,
+            ready: None,
+            zone: String::new(),
+            identity_hashes: IdentityHashes::default(),
+            asks: None,
+            k3s_version: None,
+            restart: RestartClaim::default(),
+            token: TokenClaim::default(),
+            pods_by_route: false,
+            backup: None,
+            restores: None,
+            ending: false,
+            balances: false,
+            answers: false,
+            why: "".into(),
+        }
+    }
+
     /// What it asks of others. An agent of version 0.1.0 says it by the name of its first reason.
     #[must_use]
     pub fn asks(&self) -> Option<Ask> {

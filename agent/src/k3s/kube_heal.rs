@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::kube::{KubeApi, KubeError, refused, says_not_found};
 use super::lease::LeaseSeen;
-use crate::core::labels::{DESTROYED, OUT_OF_SERVICE};
+use crate::core::labels::{CORDONED, DESTROYED, ORDER, OUT_OF_SERVICE};
 use crate::core::{Known, chain, url_encoded};
 use crate::edge::http::WriteMode;
 
@@ -189,7 +189,24 @@ impl KubeApi<'_> {
     /// # Errors
     /// When the API refused, or it is not known whether it was written.
     pub async fn tell_gone(&self, name: &str, uid: &str, gone: bool) -> Result<(), KubeError> {
-        let what = format!("the taints of node {name}");
+        self.edit_node(name, uid, |node| told_gone(node, gone)).await
+    }
+
+    /// Takes Muster's order and Muster's cordon off a Node.
+    ///
+    /// # Errors
+    /// As [`Self::merge_node`].
+    pub async fn uncordon(&self, name: &str, uid: &str) -> Result<(), KubeError> {
+        self.edit_node(name, uid, uncordoned).await
+    }
+
+    async fn edit_node(
+        &self,
+        name: &str,
+        uid: &str,
+        patch: impl FnOnce(&Value) -> Value,
+    ) -> Result<(), KubeError> {
+        let what = format!("node {name}");
         let answer =
             self.get(&format!("/api/v1/nodes/{name}"), 1024 * 1024).await.map_err(KubeError::Http)?;
         if answer.status != 200 {
@@ -197,7 +214,7 @@ impl KubeApi<'_> {
         }
         let node: Value =
             serde_json::from_slice(&answer.body).map_err(|source| KubeError::Body { what, source })?;
-        self.merge_node(name, told_gone(&node, gone), Some(uid)).await
+        self.merge_node(name, patch(&node), Some(uid)).await
     }
 
     /// The pods on a machine that can be moved: not those of DaemonSets, not those that the kubelet itself runs from files, and
@@ -255,11 +272,7 @@ impl KubeApi<'_> {
         ends: bool,
         at_most: Duration,
     ) -> Result<Vec<Pod>, KubeError> {
-        let cordon = json!({
-            "spec": { "unschedulable": true },
-            "metadata": { "labels": { crate::core::labels::CORDONED: "muster" } }
-        });
-        self.merge_node(node, cordon, Some(uid)).await?;
+        self.edit_node(node, uid, cordoned).await?;
         let end = tokio::time::Instant::now() + at_most;
         loop {
             let left = self.movable_pods(node).await?;
@@ -275,6 +288,22 @@ impl KubeApi<'_> {
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
     }
+}
+
+/// The label records who cordoned the Node first.
+fn cordoned(node: &Value) -> Value {
+    let before = node["metadata"]["labels"][CORDONED].as_str().unwrap_or("operator");
+    let by = if node["spec"]["unschedulable"] == true { before } else { "muster" };
+    json!({ "spec": { "unschedulable": true }, "metadata": { "labels": { CORDONED: by } } })
+}
+
+/// An operator's cordon stays.
+fn uncordoned(node: &Value) -> Value {
+    let mut patch = json!({ "metadata": { "labels": { ORDER: null, CORDONED: null } } });
+    if node["metadata"]["labels"][CORDONED] == "muster" {
+        patch["spec"] = json!({ "unschedulable": null });
+    }
+    patch
 }
 
 /// What is written on a Node whose machine is gone for good, or there again.

@@ -14,6 +14,7 @@ pub mod authorities;
 mod ca;
 mod config_file;
 pub mod discard;
+pub mod encryption;
 pub mod etcd;
 pub mod facts;
 pub mod fetch;

@@ -13,7 +13,7 @@ use super::Paths;
 use super::config_file::{items, read_mapping};
 use super::facts::ForeignKind;
 use super::probe::extra_config_files;
-use crate::core::{Known, chain};
+use crate::core::{KeyState, Known, chain};
 use crate::edge::fs;
 
 /// Keys of `config.yaml` that k3s needs only on its way into a cluster, or that say which machine it is. What follows from a new
@@ -22,6 +22,8 @@ const NOT_SETTINGS: [&str; 7] =
     ["advertise-address", "agent-token-file", "cluster-init", "node-ip", "node-name", "server", "token-file"];
 /// The name under which the binary stands.
 const BINARY: &str = "k3s";
+/// The name of the state of the keys for Secrets.
+const KEYS: &str = "encryption-state.json";
 
 /// A digest of each setting by its name, and which file the binary is. No values: they may be secrets.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,7 +65,13 @@ impl Started {
         let binary = std::fs::metadata(&paths.binary).ok()?;
         let which = format!("{}-{}-{}", binary.ino(), binary.size(), binary.mtime());
         parts.insert(BINARY.to_owned(), which);
+        parts.extend(super::encryption::state(paths).yes().map(|state| (KEYS.to_owned(), state.0.clone())));
         Some(Self(parts))
+    }
+
+    #[must_use]
+    pub fn keys(&self) -> Option<KeyState> {
+        self.0.get(KEYS).cloned().map(KeyState)
     }
 
     fn path(paths: &Paths) -> PathBuf {
@@ -113,7 +121,9 @@ impl Started {
     #[must_use]
     pub fn changed(&self, now: &Self) -> Vec<String> {
         let all = self.0.keys().chain(now.0.keys().filter(|key| !self.0.contains_key(*key)));
-        all.filter(|key| *key != BINARY && self.0.get(*key) != now.0.get(*key)).cloned().collect()
+        all.filter(|key| *key != BINARY && *key != KEYS && self.0.get(*key) != now.0.get(*key))
+            .cloned()
+            .collect()
     }
 
     /// Whether k3s was started from the binary that is there now.

@@ -41,6 +41,12 @@ impl Release {
         }
     }
 
+    /// Whether it starts again after a change of the key for Secrets was interrupted (k3s#13763).
+    #[must_use]
+    pub fn survives_key_rotation(self) -> bool {
+        matches!((self.minor, self.patch), (33, 10..) | (34, 6..) | (35, 3..) | (36.., _))
+    }
+
     fn has_etcd_36(self) -> bool {
         (self.minor, self.patch) >= (33, 11)
     }

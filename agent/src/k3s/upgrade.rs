@@ -89,6 +89,8 @@ pub struct OwnRelease<'a> {
     pub runs: Option<&'a str>,
     /// The servers that k3s on an agent knows.
     pub listed: &'a [IpAddr],
+    /// How many servers the cluster should have.
+    pub servers: usize,
 }
 
 /// The choice for a machine, by its ledger and what others say.
@@ -108,6 +110,12 @@ pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Aim {
         Data::Joining { .. } | Data::Member { role: Role::Agent, .. } => DataRole::Follows,
         Data::Provisional { .. } | Data::Recovering { .. } | Data::Member { .. } => DataRole::Server,
     };
+    if matches!(record.data, Data::Joining { role: Role::Agent, .. })
+        && servers.len() < here.servers
+        && let Some(release) = of_a_silent_server(&servers, peers)
+    {
+        return Aim::Have(release.to_owned());
+    }
     let number = record.wanted().map_or(0, |wanted| wanted.number);
     let own = record.halted().map(|halted| {
         let others = || servers.iter().flatten().cloned();
@@ -244,6 +252,18 @@ pub fn listed(text: &str) -> Vec<IpAddr> {
     }
     let kept = serde_json::from_str::<Kept>(text).ok().and_then(|kept| kept.addresses);
     kept.iter().flatten().filter_map(|at| at.parse::<SocketAddr>().ok()).map(|at| at.ip()).collect()
+}
+
+/// The release of a silent server, if it is one step behind all live ones. Its API may still serve, so a new kubelet must not be newer.
+fn of_a_silent_server<'a>(live: &[Option<String>], peers: &'a PeerView) -> Option<&'a str> {
+    let lowest = live.iter().flatten().min_by_key(|release| Release::parse(release))?;
+    let silent = peers.peers.values().filter(|peer| !peer.live && peer.claim.role == Role::Server);
+    let is_behind =
+        |release: &&str| Release::parse(release) < Release::parse(lowest) && step(release, lowest).is_ok();
+    silent
+        .filter_map(|peer| peer.claim.k3s_version.as_deref())
+        .filter(is_behind)
+        .min_by_key(|release| Release::parse(release))
 }
 
 #[cfg(test)]

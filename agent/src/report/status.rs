@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::discarded::Discarded;
 use super::vitals::StatusVitals;
-use crate::core::{Known, LogEnd, Phase, Upgrade, Why};
+use crate::core::{Known, LogEnd, MusterProgress, Phase, Upgrade, Why};
 use crate::decide::founding::annul::{self, Objectors};
 use crate::decide::recover::{Outlook, outlook};
 use crate::decide::{Observed, Plan, SourceSeen, UnitSeen};
@@ -238,6 +238,8 @@ pub struct StatusPeer {
     /// Another release that lies ready there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub k3s_next: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub muster: Option<Box<MusterProgress>>,
 }
 
 /// The wanted size of the cluster by the settings of this machine, and the number of spares.
@@ -257,6 +259,8 @@ pub struct StatusWanted {
     /// The release of k3s that an operator wants for the whole cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub k3s: Option<Upgrade>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub muster: Option<MusterProgress>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -412,11 +416,13 @@ pub fn status(
                 zone: peer.claim.zone.clone(),
                 k3s_version: peer.claim.k3s_version.clone(),
                 k3s_next: peer.claim.restart.next.clone(),
+                muster: peer.claim.restart.muster.clone(),
             })
             .collect(),
         wanted: StatusWanted {
             spares: seen.peers.peers.values().filter(|peer| peer.live && is_spare(&peer.claim)).count(),
             k3s: record.wanted().cloned(),
+            muster: seen.heal.restart.muster.clone(),
             ..fixed.wanted.clone()
         },
         k3s: StatusK3s {

@@ -12,7 +12,6 @@ use muster::founding::{Certificate, Parameters};
 use muster::gossip::{
     Claim, DirectoryKeys, Fitness, Gossip, GossipConfig, GossipKeys, Role, Signer, UdpNetwork, WantedRole,
 };
-use muster::identity::IdentityHashes;
 use muster::identity::keys::ClusterKeys;
 use ring::rand::SystemRandom;
 use ring::signature::Ed25519KeyPair;
@@ -139,43 +138,17 @@ pub(crate) fn claim(
     certificate: Option<Certificate>,
 ) -> Claim {
     Claim {
-        v: 1,
-        owner: id.clone(),
-        generation: 1,
         counter,
-        name: "liar".to_owned(),
-        address,
         wants: WantedRole::Server,
-        eligible: true,
         fitness: Fitness { class: 3 },
-        parameters,
         era: certificate.as_ref().map_or(1, |certificate| certificate.era),
-        register: None,
-        proposal: None,
         certificate: certificate.map(Arc::new),
-        log: None,
-        annulment: None,
-        recovery: None,
-        fenced: false,
-        door: muster::founding::PermissionClaim::default(),
         phase: Phase::Serving,
         role: Role::Server,
         voter: Some(true),
         api: Some(true),
         ready: Some(true),
-        zone: String::new(),
-        identity_hashes: IdentityHashes::default(),
-        asks: None,
-        k3s_version: None,
-        restart: muster::gossip::RestartClaim::default(),
-        token: muster::gossip::TokenClaim::default(),
-        pods_by_route: false,
-        backup: None,
-        restores: None,
-        ending: false,
-        balances: false,
-        answers: false,
-        why: "".into(),
+        ..Claim::new(id.clone(), "liar".to_owned(), address, parameters)
     }
 }
 

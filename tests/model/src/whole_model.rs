@@ -52,6 +52,10 @@ impl Whole {
                 | Act::Mark
                 | Act::Restart { .. }
                 | Act::Pause { .. }
+                | Act::Reboot { .. }
+                | Act::ChangeKeys { .. }
+                | Act::FetchMuster { .. }
+                | Act::TryMuster
                 | Act::Heal { .. }
                 | Act::ResetEtcd { .. }
                 | Act::Restore { .. }

@@ -2,6 +2,7 @@
 //! a command that nobody follows breaks the history.
 
 use std::collections::BTreeMap;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use muster::core::{Phase, Rule, Why};
@@ -77,6 +78,12 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::ClusterRenamed, FILES),
     (Rule::TokenRetired, FILES),
     (Rule::TokenChanging, FILES),
+    (Rule::RebootDue, Restores),
+    (Rule::Rebooting, Restores),
+    (Rule::SecretsKeyChanging, Looks),
+    (Rule::MusterUpgrade, FILES),
+    (Rule::MusterUpgradeHalted, FILES),
+    (Rule::MusterUpgradeSkipped, FILES),
     (Rule::WaitingForFounders, Restores),
     (Rule::TooManyFounders, Runs),
     (Rule::NotAFounder, Restores),
@@ -211,7 +218,9 @@ pub fn does(rule: &str) -> Option<Does> {
     if rule.starts_with("host.") {
         return Some(HOST);
     }
-    ADVICE.iter().find(|(name, _)| *rule == *name).map(|(_, does)| *does)
+    static BY_NAME: LazyLock<BTreeMap<&str, Does>> =
+        LazyLock::new(|| ADVICE.iter().map(|(rule, does)| (rule.name(), *does)).collect());
+    BY_NAME.get(rule).copied()
 }
 
 /// A command that changes something.

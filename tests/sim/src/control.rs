@@ -43,10 +43,16 @@ pub enum Control {
     UnknownIsDead,
     /// Healing: the volumes of an agent are freed as soon as it is silent.
     FreesSilent,
+    /// Healing: the Node of a silent server is deleted although it has volumes.
+    VolumesOverlooked,
     /// Healing: a server keeps the floating address while it cannot ask whose it is.
     AddressKept,
     /// Upgrades: the next release takes its place at once, and whatever starts k3s starts it.
     EarlyRelease,
+    /// Upgrades: the healer overlooks an agent that reboots.
+    RebootsTogether,
+    /// Upgrades: the server that changed the keys for Secrets does not restart.
+    KeysNotLoaded,
     /// Recovery: nobody looks at the survivor's signature.
     NoSignature,
     /// Recovery: the survivor waits for nobody, and nobody gives its data up.
@@ -80,6 +86,7 @@ impl Control {
         Control::UnknownIsDead,
         Control::NoDoor,
         Control::FreesSilent,
+        Control::VolumesOverlooked,
         Control::AddressKept,
     ];
 
@@ -94,7 +101,7 @@ impl Control {
             Kind::Recovery
         } else if Self::RESTORING.contains(&self) {
             Kind::Restoring
-        } else if self == Control::EarlyRelease {
+        } else if matches!(self, Control::EarlyRelease | Control::RebootsTogether | Control::KeysNotLoaded) {
             Kind::Upgrading
         } else {
             Kind::Founding

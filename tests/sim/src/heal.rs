@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use muster::core::{Known, NodeId, NodeReady};
-use muster::decide::heal::{HealSeen, Holder, NodeSeen, Order, Remedy, ended, wants_turn};
+use muster::decide::heal::{HealSeen, Holder, NodeSeen, Remedy, ended, keys_are_rotated, wants_turn};
 use muster::decide::{K3sSeen, Observed};
 use muster::engine::{ClusterOps, EtcdMember, NodeChange, Outcome, carry_out};
 use muster::gossip::Role;
@@ -71,13 +71,13 @@ impl One<'_> {
         let own = self.world.own_node(number);
         let marked = own.as_ref().map(marked);
         let own_node = own.clone().map(|node| node.map(|_| ()));
-        let order = own.and_then(|node| node.yes().and_then(|node| node.order.then_some(Order::Server)));
+        let order = own.and_then(|node| node.yes().and_then(|node| node.order));
         let machine = self.world.machine(number);
         machine.healer.keep(serves, (ask, names), now);
         let leave = machine.healer.leave.clone();
         let mut heal = HealSeen { terminated, ..HealSeen::default() };
         (heal.requests.leave, heal.own.order) = (leave, order);
-        if heal.requests.leave.is_none() {
+        if heal.requests.leave.is_none() && !machine.maintenance.needs_reboot {
             machine.healer.forget_drain(&machine.name);
         }
         machine.healer.fill(seen.now, &mut heal);
@@ -93,6 +93,17 @@ impl One<'_> {
         if control == Control::WithoutLease && serves {
             let id = seen.node.id.as_str().to_owned();
             heal.lease = Known::Yes(Holder { id, until: Some(seen.now + Duration::from_secs(9)) });
+        }
+        if control == Control::RebootsTogether
+            && let Known::Yes(nodes) = &mut heal.nodes
+        {
+            nodes.retain(|node| node.server || node.order.is_none());
+            heal.drained.take_if(|name| nodes.iter().all(|node| node.name != *name));
+        }
+        if control == Control::VolumesOverlooked
+            && let Known::Yes(nodes) = &mut heal.nodes
+        {
+            nodes.iter_mut().for_each(|node| node.held.volumes = false);
         }
         if control == Control::UnknownIsDead {
             unknown_is_dead(&mut heal);
@@ -111,6 +122,7 @@ impl One<'_> {
         seen.heal = heal.into();
         let wants = self.world.releases.is_some() && wants_turn(seen);
         self.world.machine(number).healer.wants_turn = wants;
+        self.world.machine(number).maintenance.keys_request.take_if(|_| keys_are_rotated(seen));
     }
 
     /// Addresses of machines that their cloud has ended, where it tells; the broken agent takes the silence of an agent for that.
@@ -155,6 +167,11 @@ impl One<'_> {
         }
         let leaves = remedy.subject().0 == self.world.machine(self.number).name;
         let kind = match remedy {
+            Remedy::RemoveMember { name, .. }
+                if self.node(name).is_ok_and(|(_, node)| node.deleting.is_none()) =>
+            {
+                Removal::Dead
+            }
             Remedy::RemoveMember { .. } => Removal::Nodeless,
             Remedy::Demote { .. } if leaves => Removal::Leaves,
             Remedy::Demote { .. } => Removal::Surplus,
@@ -175,7 +192,7 @@ impl One<'_> {
         let number = self.number;
         if let Some(node) = self.world.etcds[cluster].kube.nodes.get_mut(name) {
             change(node);
-            let text = format!("{name}: order {}, cordoned {}", node.order, node.cordoned);
+            let text = format!("{name}: order {}, cordoned {}", node.order.is_some(), node.cordoned);
             self.world.say(number, || text);
         }
         Outcome::Done
@@ -303,18 +320,18 @@ impl ClusterOps for InMemory<'_, '_> {
     async fn change_node(&mut self, node: &NodeSeen, change: NodeChange<'_>) -> Outcome {
         let Some(cluster) = self.cluster() else { return Outcome::Failed("no answer".to_owned()) };
         match change {
-            NodeChange::Order => self.one.change(cluster, &node.name, |node| node.order = true),
+            NodeChange::Order(order) => self.one.change(cluster, &node.name, |node| node.order = Some(order)),
             NodeChange::Gone(gone) => self.one.tell_gone(cluster, &node.name, gone),
             // No history asks for labels.
             NodeChange::Labels(_) => Outcome::Done,
             NodeChange::Settle => {
                 self.one.world.machine(self.one.number).healer.forget_drain(&node.name);
-                self.one.change(cluster, &node.name, |node| (node.order, node.cordoned) = (false, false))
+                self.one.change(cluster, &node.name, |node| (node.order, node.cordoned) = (None, false))
             }
         }
     }
 
-    async fn drain(&mut self, node: &NodeSeen) -> Outcome {
+    async fn drain(&mut self, node: &NodeSeen, _: bool) -> Outcome {
         let Some(cluster) = self.cluster() else { return Outcome::Failed("no answer".to_owned()) };
         let (world, number) = (&mut *self.one.world, self.one.number);
         let most = world.settings[usize::from(number) - 1].healing.drain;

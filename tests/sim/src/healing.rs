@@ -255,7 +255,11 @@ impl World {
         let Some((cluster, etcd)) = listed.next() else { return false };
         let serving = etcd.members.iter().filter(|m| !m.learner && self.serves(cluster, m)).count();
         let settled = etcd.members.iter().all(|m| !m.learner)
-            && etcd.kube.nodes.values().all(|node| node.deleting.is_none() && !node.order && !node.cordoned);
+            && etcd
+                .kube
+                .nodes
+                .values()
+                .all(|node| node.deleting.is_none() && node.order.is_none() && !node.cordoned);
         let full = if able >= target { etcd.members.len() == target } else { etcd.members.len() >= able };
         settled && full && serving == able.min(target)
     }

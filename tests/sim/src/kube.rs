@@ -28,6 +28,8 @@ pub struct Kube {
     pub turn: Option<LeaseSeen>,
     /// Every write has a version of its own.
     pub version: u64,
+    /// The keys for Secrets in the datastore.
+    pub keys: u32,
     /// The Nodes by name.
     pub nodes: BTreeMap<String, Node>,
     /// When its controllers were last seen at work.
@@ -47,8 +49,9 @@ pub struct Node {
     pub password: u64,
     /// Muster's mark.
     pub identity: Option<String>,
-    /// It is to become a server.
-    pub order: bool,
+    pub order: Option<Order>,
+    /// The keys for Secrets that its server shows.
+    pub keys: Option<u32>,
     /// Muster cordoned it.
     pub cordoned: bool,
     /// Its etcd member, while it is a server.
@@ -69,6 +72,10 @@ impl Node {
         if self.silent >= SILENT { NodeReady::Unheard("NodeStatusUnknown".into()) } else { NodeReady::Ready }
     }
 
+    pub fn has_volumes(&self) -> bool {
+        !self.freed && self.uid.is_multiple_of(2)
+    }
+
     fn labelled(&self) -> bool {
         self.member.is_some() && !self.unlabelled
     }
@@ -80,12 +87,13 @@ impl Node {
             uid: self.uid.to_string(),
             ready: Known::Yes(self.ready()),
             identity: self.identity.clone(),
-            order: self.order.then_some(Order::Server),
+            order: self.order,
+            keys: self.keys.map(crate::maintenance::key_state),
             cordoned: self.cordoned,
             server: self.labelled(),
             deleting: self.deleting.is_some(),
             addresses: vec![address(self.at)],
-            held: Held { volumes: !self.freed, destroyed: self.freed, freed: self.freed },
+            held: Held { volumes: self.has_volumes(), destroyed: self.freed, freed: self.freed },
         }
     }
 }
@@ -230,7 +238,8 @@ impl World {
             at: machine.at,
             password,
             identity: None,
-            order: false,
+            order: None,
+            keys: None,
             cordoned: false,
             member: None,
             silent: Duration::ZERO,
@@ -243,6 +252,7 @@ impl World {
         node.silent = Duration::ZERO;
         if member.is_some() {
             node.member = member;
+            node.keys = Some(machine.maintenance.keys_loaded);
             node.unlabelled = unlabelled;
             if unlabelled {
                 self.coverage.fault("label-missing");

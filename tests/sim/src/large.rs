@@ -10,12 +10,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use muster::config::Timing;
-use muster::core::Phase;
 use muster::discovery::pace;
 use muster::founding::Parameters;
-use muster::gossip::{
-    Claim, Fitness, Gossip, GossipConfig, GossipKeys, MemoryNetwork, PeerView, Role, Signer, WantedRole,
-};
+use muster::gossip::{Claim, Gossip, GossipConfig, GossipKeys, MemoryNetwork, PeerView, Signer};
 use ring::signature::Ed25519KeyPair;
 use serde_json::json;
 use tokio::sync::watch;
@@ -109,43 +106,8 @@ pub fn address(n: usize) -> SocketAddr {
 
 pub fn claim(owner: &muster::core::NodeId, n: usize, parameters: &Parameters) -> Claim {
     Claim {
-        v: 1,
-        owner: owner.clone(),
-        generation: 1,
-        counter: 1,
-        name: format!("node{n}"),
-        address: address(n).ip(),
-        wants: WantedRole::Auto,
-        eligible: true,
-        fitness: Fitness { class: 2 },
-        parameters: parameters.hash(),
-        era: 1,
-        register: None,
-        proposal: None,
-        certificate: None,
-        log: None,
-        annulment: None,
-        recovery: None,
-        fenced: false,
-        door: muster::founding::PermissionClaim::default(),
-        phase: Phase::Seeking,
-        role: Role::Undecided,
-        voter: None,
-        api: None,
-        ready: None,
-        zone: String::new(),
-        identity_hashes: muster::identity::IdentityHashes::default(),
-        asks: None,
-        k3s_version: None,
-        restart: muster::gossip::RestartClaim::default(),
-        token: muster::gossip::TokenClaim::default(),
-        pods_by_route: false,
-        backup: None,
-        restores: None,
-        ending: false,
-        balances: false,
         answers: true,
-        why: "".into(),
+        ..Claim::new(owner.clone(), format!("node{n}"), address(n).ip(), parameters.hash())
     }
 }
 

@@ -169,6 +169,7 @@ pub struct Machine {
     pub words: Words,
     /// What it remembers of healing.
     pub healer: Healer,
+    pub maintenance: crate::maintenance::Maintenance,
     /// Crash at the n-th effect from now on.
     pub crash_in: Option<(u32, Crash)>,
 }

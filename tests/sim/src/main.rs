@@ -24,6 +24,7 @@ mod kube;
 mod large;
 mod liar;
 mod machine;
+mod maintenance;
 mod one;
 mod operator;
 mod person;
@@ -108,7 +109,7 @@ struct Cli {
     /// Histories of recoveries instead: a cluster that lost its quorum, or seems to have, and persons who say `muster recover`.
     #[arg(long, conflicts_with = "healing")]
     recovery: bool,
-    /// Histories of upgrades instead: another release of k3s for a cluster that serves, while machines fail.
+    /// Histories of upgrades instead: another release of k3s, reboots or a new key for Secrets in a cluster that serves, while machines fail.
     #[arg(long, conflicts_with_all = ["healing", "recovery"])]
     upgrading: bool,
     /// Histories of founding in which a lost cluster comes back from a backup, in groups that are larger than `founders` allows.

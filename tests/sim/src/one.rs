@@ -318,6 +318,8 @@ impl Door for One<'_> {
 
     async fn perform(&mut self, act: Act) -> Outcome {
         let heals = matches!(act, Act::Heal { .. } | Act::RemoveNode { .. } | Act::ResetEtcd { .. });
+        let in_turn = matches!(act, Act::Restart { .. } | Act::Reboot { .. } | Act::ChangeKeys { .. });
+        let heals = heals || in_turn && self.world.releases.is_some();
         if self.heal_point(heals) || self.effect() {
             return Outcome::Failed("power cut".to_owned());
         }
@@ -393,6 +395,15 @@ impl Door for One<'_> {
                 Outcome::Done
             }
             Act::Restart { next, .. } => self.restart_k3s(next),
+            Act::Reboot { .. } => {
+                self.world.reboot(number);
+                self.crashed = true;
+                Outcome::Done
+            }
+            Act::ChangeKeys { step } => self.world.change_keys(number, step),
+            Act::FetchMuster { .. } | Act::TryMuster => {
+                unreachable!("every machine has the same Muster here")
+            }
             Act::Pause { .. } => Outcome::Refused("there are no drills here".to_owned()),
             Act::ResetEtcd { number: recovery, attempt } => {
                 match self.world.reset_etcd(number, recovery, attempt) {

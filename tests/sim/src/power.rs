@@ -86,6 +86,7 @@ impl World {
         machine.crash_in = None;
         if crash == Crash::Power {
             machine.up = false;
+            machine.maintenance.needs_reboot = false;
             machine.paused = None;
             machine.agent_again = None;
             machine.k3s = None;

@@ -83,6 +83,7 @@ impl World {
         if self.releases.is_none() {
             return;
         }
+        self.observe_maintenance(number, heal);
         let machine = &self.machines[usize::from(number) - 1];
         let running = machine.k3s.is_some();
         let leads = self.voters().into_iter().find(|voter| self.api(*voter).is_some()) == Some(number);
@@ -102,6 +103,7 @@ impl World {
             installed: Some(k3s.installed),
             runs: running.then_some(k3s.runs),
             listed: &listed,
+            servers: self.settings[usize::from(number) - 1].servers,
         };
         k3s.beside = None;
         match choose(&here, &seen.record, &seen.peers) {
@@ -124,6 +126,7 @@ impl World {
     /// k3s starts with what is on the disk; none where it never gets ready.
     pub fn starts_release(&mut self, number: u8, ready: Duration) -> Duration {
         let Some(mut releases) = self.releases.take() else { return ready };
+        self.load_keys(number);
         let served = self.machines[usize::from(number) - 1].record.served;
         let k3s = releases.of(number);
         let early = place(k3s.installed) > place(k3s.runs) && !k3s.away && k3s.named.is_none();
@@ -177,7 +180,7 @@ impl World {
         for number in 1..=self.machines.len() as u8 {
             let serves = self.api(number).is_some();
             let k3s = releases.of(number);
-            k3s.away &= !serves && self.machines[usize::from(number) - 1].up;
+            k3s.away &= !serves;
         }
         releases.etcd.resize(self.etcds.len(), 0);
         for (cluster, kept) in self.etcds.iter().enumerate() {
@@ -237,14 +240,29 @@ enum Way {
     OneFile,
     /// By a command, and the release never gets ready; then a good one.
     BadFirst,
+    /// No release: every machine needs a reboot.
+    Reboots,
+    /// No release: the key for Secrets is changed.
+    Keys,
+    /// A command, reboots and a new key at the same time.
+    Everything,
 }
 
-const WAYS: [Way; 4] = [Way::Command, Way::BadFirst, Way::Files, Way::OneFile];
+const WAYS: [Way; 8] = [
+    Way::Command,
+    Way::BadFirst,
+    Way::Reboots,
+    Way::OneFile,
+    Way::Keys,
+    Way::Everything,
+    Way::Files,
+    Way::Everything,
+];
 
 /// Runs a history of an upgrade: a quarter of them without faults.
 pub fn run(script: Script) -> History {
     let mut dice = Dice::new(script.seed.wrapping_mul(0x2545_f491_4f6c_dd1d));
-    let way = WAYS[(script.seed % 4) as usize];
+    let way = WAYS[(script.seed % 8) as usize];
     let group: Vec<Settings> = (0..5).map(|at| one(at, 3, script, &mut dice)).collect();
     let mut world = World::new(script.seed, group, script.control, script.tell);
     (world.heals, world.releases) = (Some(Heals::default()), Some(Releases::default()));
@@ -254,8 +272,11 @@ pub fn run(script: Script) -> History {
     }
     let formed = until(&mut world, FORMS, |_| {}, World::is_whole);
     let reached = formed.and_then(|_| {
+        if let Some(heals) = &mut world.heals {
+            (heals.begun, heals.crash_at) = (true, script.calm.flatten());
+        }
         world.begin(way);
-        if script.seed % 16 >= 4 {
+        if script.seed % 32 < 24 {
             world.upset(&mut dice);
         }
         world.end(way)
@@ -268,7 +289,7 @@ pub fn run(script: Script) -> History {
         lost_quorum: false,
         too_few: false,
         formed_at: reached.map(|after| after.as_secs_f64()),
-        effects: world.effects,
+        effects: world.heals.as_ref().map_or(0, |heals| heals.points),
         filled_ms: Vec::new(),
         decided_ms: None,
         story: world.story.unwrap_or_default(),
@@ -282,6 +303,13 @@ impl World {
         let named = match way {
             Way::Command => return self.say_release(NEW, false),
             Way::BadFirst => return self.say_release(BAD, false),
+            Way::Reboots => {
+                return self.machines.iter_mut().for_each(|machine| machine.maintenance.needs_reboot = true);
+            }
+            Way::Keys => return self.rotate_keys(),
+            Way::Everything => {
+                return [Way::Command, Way::Reboots, Way::Keys].into_iter().for_each(|way| self.begin(way));
+            }
             Way::Files => 1..=5,
             Way::OneFile => 1..=1,
         };
@@ -325,6 +353,22 @@ impl World {
             Way::BadFirst => {
                 until(self, REACHES, peace, |world| world.all_run(OLD))?;
                 self.say_release(NEW, false);
+            }
+            Way::Reboots => {
+                let rebooted =
+                    |world: &World| world.machines.iter().all(|machine| !machine.maintenance.needs_reboot);
+                return until(self, REACHES, peace, |world| rebooted(world) && world.is_whole());
+            }
+            Way::Keys => {
+                let drive = |world: &mut World| {
+                    peace(world);
+                    world.rotate_keys();
+                };
+                return until(self, REACHES, drive, |world| world.has_new_key() && world.is_whole());
+            }
+            Way::Everything => {
+                self.end(Way::Keys)?;
+                self.end(Way::Reboots)?;
             }
             Way::Command | Way::Files => {}
         }

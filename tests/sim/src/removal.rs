@@ -135,6 +135,13 @@ impl World {
         else {
             return;
         };
+        let machine = &self.machines[usize::from(node.number) - 1];
+        let may_write = !machine.gone
+            && machine.at == node.at
+            && machine.disk.data == Data::Server { cluster, member: member.id };
+        if kind == Removal::Dead && node.has_volumes() && may_write {
+            self.broken(|| format!("the Node {name} is deleted with its volumes, and it may still run"));
+        }
         if node.deleting.is_none() {
             self.check_member(by, cluster, &member, name, kind);
         }

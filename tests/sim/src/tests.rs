@@ -77,6 +77,33 @@ fn histories_that_went_wrong_once_end_well() {
 }
 
 #[test]
+fn an_upgrade_with_reboots_and_a_new_key_survives_a_crash_at_every_step() {
+    // All three at once, without other faults.
+    let script = Script { kind: Kind::Upgrading, ..Script::of(29) };
+    let steps = run(script).effects as usize;
+    assert!(steps > 40, "{steps} steps");
+    let crashes = [crate::machine::Crash::Agent, crate::machine::Crash::Power];
+    let totals = run_all(2 * steps, 2, &|place| Script {
+        calm: Some(Some((1 + place as u64 / 2, crashes[place % 2]))),
+        ..script
+    });
+    assert!(totals.is_clean(), "{:?} {:?}", totals.violations, totals.stuck);
+}
+
+#[test]
+fn a_new_agent_is_not_newer_than_a_silent_server() {
+    assert_eq!(run(Script { kind: Kind::Upgrading, ..Script::of(950_406_918_694) }).violation, None);
+}
+
+#[test]
+fn hasty_reboots_keys_and_removals_are_caught() {
+    for control in [Control::RebootsTogether, Control::KeysNotLoaded, Control::VolumesOverlooked] {
+        let script = |seed| Script { kind: control.kind(), control, ..Script::of(seed) };
+        assert!((0..400).any(|seed| run(script(seed)).violation.is_some()), "{control:?}");
+    }
+}
+
+#[test]
 fn an_upgrade_reaches_everybody_and_never_takes_two_servers_away() {
     let script = |place: usize| Script { kind: Kind::Upgrading, ..Script::of(place as u64) };
     let totals = run_all(12, 2, &script);

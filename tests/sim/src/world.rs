@@ -183,6 +183,7 @@ impl World {
             why: Vec::new(),
             words: Words::default(),
             healer: Healer::default(),
+            maintenance: Default::default(),
             crash_in: None,
         };
         self.machines.push(machine);

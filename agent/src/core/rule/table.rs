@@ -659,6 +659,30 @@ rules! {
             "k3s runs with older values of some settings: yours in Muster's configuration, `registries.yaml`, or your own files for k3s"
             | "restarts k3s, which applies them: one server at a time, then the agents. With one or two servers it leaves that to you"
             | "with one or two servers: `systemctl restart k3s`. The API is away for some seconds";
+        RebootDue "reboot-due":
+            "the system needs a reboot, and `host.reboots` is `in-turn`"
+            | "waits until all servers are healthy and no other machine reboots"
+            | "with one or two servers: reboot the servers yourself";
+        Rebooting "rebooting":
+            "a machine has its turn to reboot"
+            | "moves its pods away, and lets pods run there again when it is back. No other machine reboots meanwhile"
+            | "if it lasts, start that machine";
+        SecretsKeyChanging "secrets-key-changing":
+            "somebody ran `muster secrets rotate`"
+            | "takes k3s's three steps, and restarts one server after another after each step"
+            | "if it lasts, look at the server that `muster why` names";
+        MusterUpgrade "muster-upgrade":
+            "somebody ran `muster upgrade muster`"
+            | "fetches the new program and tries it: one server at a time, then the agents"
+            | "if it lasts, look at the machine that `muster why` names";
+        MusterUpgradeHalted "muster-upgrade-halted":
+            "the new Muster ended, or did not serve within three minutes"
+            | "runs the old one again. No other machine begins"
+            | "find the cause: `journalctl -u muster`. Then `muster upgrade muster FILE` on a server";
+        MusterUpgradeSkipped "muster-upgrade-skipped":
+            "a package or a read-only image owns Muster here, or no file was named for this processor"
+            | "leaves the program as it is"
+            | "upgrade this machine as you installed it";
         Draining "draining":
             "pods are moved away from a machine that changes its role"
             | "waits, at most `healing.drain-s`"

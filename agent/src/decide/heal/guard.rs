@@ -92,6 +92,7 @@ pub fn asks(remedy: &Remedy) -> Vec<Question> {
         Remedy::Demote { .. } => vec![Question::Quorum],
         Remedy::Promote { .. }
         | Remedy::DrainSelf { .. }
+        | Remedy::Reboot { .. }
         | Remedy::Withdraw { .. }
         | Remedy::Label { .. }
         | Remedy::Readmit { .. }
@@ -148,6 +149,7 @@ pub fn holds(
         }
         Remedy::Promote { .. }
         | Remedy::DrainSelf { .. }
+        | Remedy::Reboot { .. }
         | Remedy::Withdraw { .. }
         | Remedy::Label { .. }
         | Remedy::Readmit { .. }

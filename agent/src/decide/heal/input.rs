@@ -23,6 +23,7 @@ pub struct Input<'a> {
     pub zone: &'a str,
     /// Whether its own member votes.
     pub votes: bool,
+    pub asks_for_reboot: bool,
     /// The cluster.
     pub cluster: &'a ClusterId,
     /// Wanted servers.

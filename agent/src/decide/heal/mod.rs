@@ -17,9 +17,14 @@ pub(crate) mod notice;
 mod own;
 pub mod quorum;
 mod quorum_lost;
+mod reboot;
 mod remedy;
 mod restart;
+#[cfg(test)]
+mod restart_tests;
+mod secrets;
 mod seen;
+mod self_upgrade;
 mod shape;
 pub mod table;
 mod upgrade;
@@ -33,12 +38,16 @@ pub(super) use nodeless::{NODELESS_ALONE, registers};
 pub(super) use own::tests;
 pub(super) use own::{cluster, frees, is_one_server_too_many, split, voters_changed, was_promoted};
 pub(super) use quorum_lost::{quorum_lost, servers_lost};
+pub use reboot::{RebootOrder, asks_for_reboot};
 pub use remedy::{REMOVING, Remedy, SPLIT, VACANT, choose};
 pub use restart::{RENEW_BEFORE, is_due, wants_turn};
 pub(super) use restart::{RENEW_NOW, in_turn};
+pub(super) use secrets::keys_are_behind;
+pub use secrets::{KeysRequest, KeysSeen, keys_are_rotated, keys_claim};
 pub use seen::{
     HealSeen, Held, Holder, LeaveRequest, NodeSeen, Order, OwnSeen, Reach, ReleaseSeen, Requests, RestartSeen,
 };
+pub(super) use self_upgrade::fetches_muster;
 pub(super) use upgrade::{gives_up_release, goes_back, is_back, is_tried, learns};
 pub use verdict::{Evidence, Judged, OwnServer, Seat, Verdict, judge, strangers};
 pub use volumes::ended;

@@ -139,6 +139,7 @@ pub(in crate::decide) fn cluster(
         own,
         zone: seen.zone(settings),
         votes: seen.k3s.voter == Known::Yes(true),
+        asks_for_reboot: super::asks_for_reboot(seen),
         cluster: &certificate.cluster_id,
         target: settings.servers,
         grace: settings.healing.grace,

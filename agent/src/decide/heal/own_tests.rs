@@ -118,6 +118,7 @@ pub(in crate::decide) fn healer(ours: &Settings) -> (Observed, Arc<Certificate>)
 
 pub(in crate::decide) fn node(n: u8) -> NodeSeen {
     NodeSeen {
+        keys: None,
         name: format!("node{n}"),
         uid: "u".into(),
         ready: Known::Yes(NodeReady::Ready),

@@ -10,8 +10,8 @@ use super::input::{Advice, Input};
 use super::quorum::{self, MemberChange};
 use super::shape::{surplus, vacancy};
 use super::verdict::{Judged, Verdict};
-use super::{NodeSeen, Order, volumes};
-use crate::core::{Rule, Why};
+use super::{NodeSeen, Order, reboot, volumes};
+use crate::core::{Datastore, Rule, Why};
 use crate::gossip::Ask;
 
 /// How long a fact that needs no grace must have lasted: claims and lists are seconds apart.
@@ -41,7 +41,7 @@ pub enum Remedy {
         /// What the verdict rests on.
         evidence: Vec<String>,
     },
-    /// Remove the member of a server that has no Node, or one whose deletion does not end: k3s removes a member with its Node alone.
+    /// Remove the member of a server whose Node is missing, is stuck in its deletion, or must stay for its volumes.
     RemoveMember {
         /// The node's name.
         name: String,
@@ -64,6 +64,8 @@ pub enum Remedy {
         /// Its name.
         name: String,
     },
+    /// Drain a machine and order it to reboot.
+    Reboot { name: String },
     /// Move this agent's own pods away before it leaves, by its kubelet's certificate.
     DrainSelf {
         /// Its name.
@@ -113,6 +115,7 @@ impl Remedy {
             Remedy::RemoveMember { name, .. } => (name, "remove-member"),
             Remedy::Demote { name, .. } => (name, "demote-server"),
             Remedy::Promote { name } => (name, "promote-agent"),
+            Remedy::Reboot { name } => (name, "order-reboot"),
             Remedy::DrainSelf { name } => (name, "drain-agent"),
             Remedy::Withdraw { name } => (name, "withdraw-order"),
             Remedy::Settle { name } => (name, "settle-order"),
@@ -162,7 +165,7 @@ fn wanted(input: &Input<'_>) -> Advice {
         }
         return Advice::wait(Why::new(Rule::MembersDiffer, detail, "checked again"));
     }
-    if let Some(advice) = orders(input) {
+    if let Some(advice) = reboot::finishes(input).or_else(|| orders(input)) {
         return advice;
     }
     let listed = |node: &&NodeSeen| quorum::may_go(input.members, &node.name);
@@ -300,6 +303,20 @@ fn lost(input: &Input<'_>, voters: usize) -> Option<Advice> {
             let why = Why::new(Rule::MemberWithoutNode, said, next);
             return Some(Advice::act(why, Remedy::RemoveMember { name: name.clone(), address, evidence }));
         };
+        // Kubernetes frees the volumes of a deleted Node, and a server that is only cut off still writes to them.
+        if one.verdict == Verdict::Dead && node.held.volumes {
+            let Some(address) = one.address.filter(|_| Datastore::of(input.members) == Datastore::Etcd)
+            else {
+                let next = format!(
+                    "it has volumes, so it is not replaced. Start it. Only if it is destroyed: muster recover --destroyed {name}"
+                );
+                waiting.get_or_insert(Why::new(Rule::ServerSilent, said, next));
+                continue;
+            };
+            let why =
+                Why::new(Rule::ServerRemoved, said, "etcd removes its member; its Node keeps its volumes");
+            return Some(Advice::act(why, Remedy::RemoveMember { name: name.clone(), address, evidence }));
+        }
         if volumes::keeps(input.seen, node, input.age(one)) {
             let next = "its volumes are freed first; then it is replaced";
             waiting.get_or_insert(Why::new(Rule::VolumesFreed, said, next));

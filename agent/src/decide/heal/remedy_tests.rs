@@ -24,48 +24,19 @@ fn name(n: u8) -> String {
 fn claim(n: u8, role: Role) -> Claim {
     let server = role == Role::Server;
     Claim {
-        v: 1,
-        owner: id(n),
-        generation: 1,
-        counter: 1,
-        name: name(n),
-        address: address(n),
-        wants: WantedRole::Auto,
-        eligible: true,
-        fitness: Fitness { class: 2 },
-        parameters: ParametersHash::from_digest(&[1; 32]),
-        era: 1,
-        register: None,
-        proposal: None,
         certificate: Some(certificate(1)),
-        log: None,
-        annulment: None,
         phase: Phase::Serving,
         role,
         voter: server.then_some(true),
         api: server.then_some(true),
         ready: Some(true),
-        asks: None,
-        k3s_version: None,
-        restart: crate::gossip::RestartClaim::default(),
-        token: crate::gossip::TokenClaim::default(),
-        pods_by_route: false,
-        backup: None,
-        restores: None,
-        ending: false,
-        balances: false,
-        answers: false,
-        why: "".into(),
-        zone: String::new(),
-        identity_hashes: crate::identity::IdentityHashes::default(),
-        recovery: None,
-        fenced: false,
-        door: crate::founding::PermissionClaim::default(),
+        ..Claim::new(id(n), name(n), address(n), ParametersHash::from_digest(&[1; 32]))
     }
 }
 
 fn node(n: u8, server: bool) -> NodeSeen {
     NodeSeen {
+        keys: None,
         name: name(n),
         uid: format!("uid{n}"),
         ready: Known::Yes(NodeReady::Ready),
@@ -144,6 +115,7 @@ impl World {
             judged.iter().map(|one| (one.name.clone(), (one.verdict, Duration::ZERO))).collect();
         let certificate = certificate(1);
         choose(&Input {
+            asks_for_reboot: false,
             now: Duration::from_secs(seconds),
             own,
             zone: "a",
@@ -169,18 +141,7 @@ impl World {
         let advice = self.at(seconds);
         match advice.remedy {
             Some((why, remedy)) => {
-                let name = match remedy {
-                    Remedy::Remove { name, .. }
-                    | Remedy::RemoveMember { name, .. }
-                    | Remedy::Demote { name, .. }
-                    | Remedy::Promote { name }
-                    | Remedy::DrainSelf { name }
-                    | Remedy::Withdraw { name }
-                    | Remedy::Label { name, .. }
-                    | Remedy::Free { name, .. }
-                    | Remedy::Readmit { name }
-                    | Remedy::Settle { name } => name,
-                };
+                let name = remedy.subject().0.to_owned();
                 (why.rule.to_string(), Some(name))
             }
             None => (advice.why.first().map(|why| why.rule.to_string()).unwrap_or_default(), None),

@@ -13,6 +13,9 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use super::quorum;
+use super::reboot::system_wants_reboot;
+use super::secrets::keys_change;
+use super::self_upgrade::other_muster;
 use super::upgrade::{halted, other_release};
 use crate::core::{Known, NodeId, Rule, Why};
 use crate::decide::observed::Observed;
@@ -22,7 +25,8 @@ use crate::gossip::{Claim, Role};
 use crate::ledger::Data;
 
 /// Why a restart is due, in the order in which people read it.
-const REASONS: &[fn(&Observed, Role) -> Option<Due>] = &[certificates_end, settings_changed, other_release];
+const REASONS: &[fn(&Observed, Role) -> Option<Due>] =
+    &[certificates_end, settings_changed, other_release, keys_change, other_muster, system_wants_reboot];
 
 /// A restart that is due.
 pub(super) struct Due {
@@ -36,6 +40,8 @@ pub(super) struct Due {
     pub(super) hold: Option<Cow<'static, str>>,
     /// For whom it waits.
     pub(super) patience: Patience,
+    /// What is done in the turn instead of a restart of k3s.
+    pub(super) act: Option<Act>,
 }
 
 /// For whom a server waits before it restarts, beside its turn.
@@ -83,8 +89,11 @@ pub(in crate::decide) fn in_turn(seen: &Observed, role: Role, certificate: &Cert
     });
     if patience.is_some() && waits.is_none() {
         // A restart for another reason starts no release that waits for something else.
-        let next = due.iter().any(|due| due.hold.is_none() && due.rule == Rule::K3sUpgrade);
-        plan.acts.push(Act::Restart { role, next });
+        let ready = || due.iter().filter(|due| due.hold.is_none());
+        let next = ready().any(|due| due.rule == Rule::K3sUpgrade);
+        // The first reason decides. Only that one can have less patience than the others.
+        let instead = ready().next().and_then(|due| due.act.clone());
+        plan.acts.push(instead.unwrap_or(Act::Restart { role, next }));
     }
     for due in due {
         let next = due.hold.or_else(|| waits.clone()).unwrap_or(Cow::Borrowed(due.cure));
@@ -93,7 +102,7 @@ pub(in crate::decide) fn in_turn(seen: &Observed, role: Role, certificate: &Cert
 }
 
 /// Why k3s would not start again here, or not with what lies ready.
-fn is_barred(seen: &Observed) -> Option<Cow<'static, str>> {
+pub(super) fn is_barred(seen: &Observed) -> Option<Cow<'static, str>> {
     let fatal = |why: &&Why| why.is_any(&[Rule::K3sTokenRotated, Rule::K3sCaReplaced]);
     let changed = seen.host.short.iter().find(fatal);
     let said = |why: &Why| format!("waits until {} is settled: k3s would not start again", why.rule).into();
@@ -157,7 +166,7 @@ fn certificates_end(seen: &Observed, role: Role) -> Option<Due> {
             (true, _) => Patience::Nobody,
             (_, true) => Patience::Majority,
             _ => Patience::All,
-        },
+        }, act: None,
     })
 }
 
@@ -177,7 +186,7 @@ fn settings_changed(seen: &Observed, role: Role) -> Option<Due> {
             let leaves = leaves_it_to_a_person(seen).filter(|_| role == Role::Server);
             leaves.or_else(|| just_restarted(seen)).or_else(|| not_its_moment(seen, role))
         },
-        patience: Patience::All,
+        patience: Patience::All, act: None,
     })
 }
 

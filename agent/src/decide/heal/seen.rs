@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::core::labels::Labelled;
-use crate::core::{Known, NodeId, NodeReady, Upgrade, Why};
+use crate::core::{KeyState, Known, MusterProgress, NodeId, NodeReady, Upgrade, Why};
 use crate::decide::recover::{FoldRequest, RecoverRequest, ResetSeen};
 use crate::decide::since::Since;
 
@@ -32,12 +32,14 @@ pub enum Reach {
     Silent,
 }
 
-/// The role that the healer wants a machine to take.
+/// What the healer tells a machine to do, by a label on its Node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Order {
     /// An agent becomes a server.
     Server,
+    /// A drained machine reboots.
+    Reboot,
 }
 
 impl Order {
@@ -46,13 +48,14 @@ impl Order {
     pub fn word(self) -> &'static str {
         match self {
             Order::Server => "server",
+            Order::Reboot => "reboot",
         }
     }
 
     /// Reads the label's value; another one is nobody's order.
     #[must_use]
     pub fn read(word: &str) -> Option<Self> {
-        (word == Order::Server.word()).then_some(Order::Server)
+        [Order::Server, Order::Reboot].into_iter().find(|order| order.word() == word)
     }
 }
 
@@ -79,6 +82,8 @@ pub struct NodeSeen {
     pub addresses: Vec<IpAddr>,
     /// What Kubernetes keeps for its machine.
     pub held: Held,
+    /// The keys for Secrets that its server has.
+    pub keys: Option<KeyState>,
 }
 
 /// What Kubernetes keeps for a machine: while it may still write, no other one gets its volumes.
@@ -182,12 +187,17 @@ pub struct RestartSeen {
     pub changed: Vec<String>,
     /// When k3s's binary or files last changed; none if that was long ago.
     pub ready_since: Option<Duration>,
+    /// Whether the system needs a reboot, and the configuration leaves that to Muster.
+    pub reboot: bool,
+    pub keys: super::KeysSeen,
+    pub muster: Option<MusterProgress>,
 }
 
 /// What an operator or a cloud asks of this machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Requests {
     pub upgrade: Option<Upgrade>,
+    pub keys: Option<super::KeysRequest>,
     /// From `muster leave`, or from a notice that is followed.
     pub leave: Option<LeaveRequest>,
     /// A cloud's notice that it will end this machine; none if the configuration ignores notices.

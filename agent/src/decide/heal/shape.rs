@@ -59,7 +59,8 @@ pub(super) fn surplus(input: &Input<'_>, voters: usize) -> Advice {
 /// Fewer voters than wanted.
 pub(super) fn vacancy(input: &Input<'_>, voters: usize) -> Advice {
     if voters >= input.target {
-        return labels(input);
+        let Advice { why, remedy } = super::reboot::begins(input);
+        return Advice { why, remedy: remedy.or_else(|| labels(input).remedy) };
     }
     let detail = format!("{voters} of {} servers", input.target);
     let there = |peer: &Peer| keeps_place(peer, &input.seen.since.silent, input.now, input.grace);

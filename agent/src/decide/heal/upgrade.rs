@@ -13,28 +13,22 @@ use super::quorum::majority;
 use super::restart::{
     Due, Patience, SHOWS, just_restarted, leaves_it_to_a_person, not_its_moment, restarted_within, voters,
 };
-use crate::core::{ClusterId, Phase, Rule, Upgrade, Why};
+use crate::core::{Phase, Rule, Upgrade, Why};
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan, commits};
 use crate::decide::rules::{Case, Says};
 use crate::founding::Certificate;
-use crate::gossip::{Claim, Role};
+use crate::gossip::Role;
 use crate::ledger::{Data, Record};
 
 /// How long a server may take to get ready with another release.
 const READY_WITHIN: Duration = Duration::from_secs(300);
 
-/// The live servers of this machine's cluster, beside itself.
-fn servers<'a>(seen: &'a Observed, cluster: &'a ClusterId) -> impl Iterator<Item = &'a Claim> {
-    seen.live()
-        .filter(move |claim| claim.role == Role::Server && claim.is_of(cluster) && seen.is_current(claim))
-}
-
 /// An operator's later word, given here or on another server. Whoever has the token can claim to be a server: the cluster itself must name the
 /// machine as that of a voter.
 pub(in crate::decide) fn learns(seen: &Observed, certificate: &Certificate) -> Option<Upgrade> {
     let cluster = &certificate.cluster_id;
-    let told = servers(seen, cluster).filter(|claim| seen.is_voter(&claim.owner) == Some(true));
+    let told = seen.other_servers().filter(|claim| seen.is_voter(&claim.owner) == Some(true));
     let all = told.filter_map(|claim| claim.restart.wanted.as_ref()).chain(&seen.heal.requests.upgrade);
     let newest = all.filter(|wanted| wanted.cluster == *cluster).max()?;
     (Some(newest) > seen.record.wanted()).then(|| newest.clone())
@@ -43,10 +37,9 @@ pub(in crate::decide) fn learns(seen: &Observed, certificate: &Certificate) -> O
 /// The release that did not get ready on some server, if it is the one that lies ready here.
 pub(super) fn halted(seen: &Observed) -> Option<Cow<'static, str>> {
     let next = seen.heal.restart.release.next.as_ref()?;
-    let cluster = &seen.record.certificate.as_ref()?.cluster_id;
     let number = seen.record.wanted().map_or(0, |wanted| wanted.number);
     let stops = |halted: &Upgrade| halted.release == *next && halted.number >= number;
-    let mut all = servers(seen, cluster);
+    let mut all = seen.other_servers();
     let by = all.find(|claim| claim.restart.halted.as_ref().is_some_and(stops))?;
     Some(
         format!(
@@ -72,12 +65,12 @@ pub(super) fn other_release(seen: &Observed, role: Role) -> Option<Due> {
             _ => just_restarted(seen).or_else(|| not_its_moment(seen, role)),
         },
         patience: Patience::All,
+        act: None,
     })
 }
 
 /// Why the servers do not begin with a release: one machine with another file or another default starts nothing.
 fn is_not_agreed(seen: &Observed, next: &str) -> Option<Cow<'static, str>> {
-    let cluster = &seen.record.certificate.as_ref()?.cluster_id;
     let accepted = seen.record.wanted().is_some_and(|wanted| wanted.outage && wanted.release == next);
     if voters(seen) < 3 && !accepted {
         let text = format!(
@@ -86,7 +79,7 @@ fn is_not_agreed(seen: &Observed, next: &str) -> Option<Cow<'static, str>> {
         );
         return Some(text.into());
     }
-    let other = servers(seen, cluster).find(|claim| claim.next_release() != Some(next))?;
+    let other = seen.other_servers().find(|claim| claim.next_release() != Some(next))?;
     let has = match other.next_release() {
         Some(has) => format!("waits until every server has it: {} has {has}", other.name),
         None => format!(
@@ -101,13 +94,13 @@ fn is_not_agreed(seen: &Observed, next: &str) -> Option<Cow<'static, str>> {
 /// gets ready.
 pub(in crate::decide) fn is_tried(seen: &Observed, release: &ReleaseSeen) -> bool {
     let record = &seen.record;
-    let Some(certificate) = record.certificate.as_ref().filter(|_| record.served) else { return false };
     let other = release.runs.as_ref().zip(record.ran.as_ref()).is_some_and(|(runs, ran)| runs != ran);
     let server = matches!(record.data, Data::Member { role: Role::Server, .. });
-    server
+    record.served
+        && server
         && other
         && !seen.is_ready(Role::Server)
-        && servers(seen, &certificate.cluster_id).count() + 1 >= majority(record.voters.len())
+        && seen.other_servers().count() + 1 >= majority(record.voters.len())
 }
 
 /// A server that does not get ready with another release gives it up, and goes back to the one before.

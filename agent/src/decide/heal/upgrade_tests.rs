@@ -8,6 +8,7 @@ use crate::decide::heal::tests::healer;
 use crate::decide::heal::{Holder, ReleaseSeen};
 use crate::decide::tests::{heal_of, hears, record, rule, server, settings, view};
 use crate::founding::testing::id;
+use crate::gossip::Claim;
 
 const OLD: &str = "v1.36.4+k3s1";
 const NEW: &str = "v1.37.1+k3s1";

@@ -7,8 +7,8 @@ use super::{follow, lasts};
 use crate::core::recovery::number;
 use crate::core::{Known, NodeId};
 use crate::decide::heal::{
-    HealSeen, Judged, LeaveRequest, OwnServer, Verdict, is_tried, judge, keeps_place, notice, on_their_way,
-    strangers,
+    HealSeen, Judged, LeaveRequest, Order, OwnServer, RebootOrder, Verdict, is_tried, judge, keeps_place,
+    keys_are_behind, notice, on_their_way, strangers,
 };
 use crate::decide::observed::Observed;
 use crate::gossip::Peer;
@@ -33,6 +33,9 @@ pub struct Since {
     pub nodeless: Option<Duration>,
     /// k3s is not ready with a release that is new on this machine.
     pub tried: Option<Duration>,
+    /// Another server has newer keys for Secrets.
+    pub keys_behind: Option<Duration>,
+    pub reboot: RebootOrder,
     notice: Option<Duration>,
     too_many: bool,
     at: Duration,
@@ -52,6 +55,8 @@ impl Since {
         let silent = peers.values().filter(|peer| !peer.live).map(|peer| peer.claim.owner.clone());
         follow(&mut self.silent, now, silent);
         lasts(&mut self.nodeless, now, heal.own.node.is_absent());
+        lasts(&mut self.keys_behind, now, keys_are_behind(seen, heal));
+        self.reboot = self.reboot.next(heal, now);
         lasts(&mut self.tried, now, is_tried(seen, &heal.restart.release));
         if let Known::Yes(nodes) = &heal.nodes {
             let going = nodes.iter().filter(|node| node.deleting).map(|node| node.uid.clone());
@@ -85,7 +90,7 @@ impl Since {
             if let (Some(members), Known::Yes(nodes)) = (members, &heal.nodes) {
                 let own = OwnServer { id: &seen.node.id, name: &seen.node.name };
                 let judged = judge(own, members, peers, heal);
-                let ordered = nodes.iter().filter(|node| node.order.is_some());
+                let ordered = nodes.iter().filter(|node| node.order == Some(Order::Server));
                 let (cluster, first) = (&certificate.cluster_id, &certificate.first_servers);
                 let there = |peer: &Peer| keeps_place(peer, &self.silent, now, grace);
                 let coming = on_their_way(peers, cluster, first, members, there);

@@ -22,7 +22,7 @@ impl Real {
                     Outcome::AlreadySo
                 }
             }
-            Act::HoldAddress { may } => self.hold_address(may),
+            Act::HoldAddress { may } => self.hold_address(may && !self.is_rebooting()),
             Act::FetchK3s => {
                 self.k3s.fetch();
                 Outcome::Begun
@@ -73,6 +73,10 @@ impl Real {
                 Known::Unknown(unread) => Outcome::Failed(unread.to_string()),
                 Known::Yes(_) | Known::Absent => Outcome::Done,
             },
+            Act::Reboot { role } => self.reboot(role).await,
+            Act::ChangeKeys { step } => self.k3s.change_keys(&self.http, step).await,
+            Act::FetchMuster { release, from } => self.fetch_muster(*release, &from),
+            Act::TryMuster => self.try_muster(),
             Act::Halt => self.stop(K3sRole::Server).await,
             Act::RaiseDatabase => self.database.raise().await,
             Act::Mark => self.mark().await,

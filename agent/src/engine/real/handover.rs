@@ -202,7 +202,7 @@ mod tests {
     async fn a_member_gets_the_token_under_its_own_key_and_nobody_else_does() {
         let token = successor::next(&Secret::new("correct-horse-battery-staple".into()), [7; 32]).unwrap();
         let members = [signer(2).node_id().clone()].into();
-        let next = NextToken { token, stage: Stage::Known, members, made_unix: 1 };
+        let next = NextToken { leaked: false, token, stage: Stage::Known, members, made_unix: 1 };
         let relay = Arc::new(Handover::new("lab", &signer(1).into()));
         let answering = Arc::clone(&relay);
         let answers = Arc::new(move |request: &Request<_>| {

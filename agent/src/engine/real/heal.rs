@@ -7,10 +7,13 @@ use serde_json::json;
 
 use super::Real;
 use super::survey::{Questions, Surveyor, node_seen};
-use crate::core::labels::{CORDONED, IDENTITY, ORDER};
+use crate::core::labels::{IDENTITY, ORDER};
 use crate::core::{Known, NodeId, Upgrade, Why, chain, lock};
 use crate::decide::Observed;
-use crate::decide::heal::{HealSeen, LeaveRequest, NodeSeen, Order, Remedy, Requests, ended, wants_turn};
+use crate::decide::heal::{
+    HealSeen, KeysRequest, LeaveRequest, NodeSeen, Order, Remedy, Requests, ended, keys_are_rotated,
+    wants_turn,
+};
 use crate::engine::{ClusterOps, EtcdMember, NodeChange, Outcome, carry_out, requests};
 use crate::gossip::Role;
 use crate::k3s::etcd::EtcdApi;
@@ -75,12 +78,8 @@ impl Real {
             ..HealSeen::default()
         };
         self.survey.fill(seen.now, &mut heal);
-        heal.restart.leaf_ends = self.k3s.leaf_ends();
-        heal.restart.restarted = self.k3s.restarted;
-        heal.restart.changed.clone_from(&self.k3s.changed);
-        heal.restart.release = self.k3s.running.clone();
-        heal.restart.ready_since = Some(self.k3s.on_disk.1);
-        heal.restart.leads = server && self.leads(seen.now);
+        heal.restart = self.observe_restarts(seen.now, record);
+        heal.requests.keys = requests::read(&self.settings.state_dir, |_| server).unwrap_or_default();
         // One that was taken up, or that a later word has overtaken, is cleared.
         let counts = |wanted: &Upgrade| Some(wanted) > record.wanted();
         heal.requests.upgrade = requests::read(&self.settings.state_dir, counts).unwrap_or_default();
@@ -98,13 +97,21 @@ impl Real {
         {
             self.decisions.note_verdicts(&judged);
         }
-        if heal.requests.leave.is_none() && heal.drained.as_ref() == Some(&self.node.name) {
+        if heal.requests.leave.is_none()
+            && !heal.restart.reboot
+            && heal.drained.as_ref() == Some(&self.node.name)
+        {
             // The leave was taken back, and pods may run here again.
             self.survey.forget_drain(&self.node.name);
             heal.drained = None;
         }
         seen.heal = heal.into();
         self.survey.ask_for_turn(wants_turn(seen));
+        if keys_are_rotated(seen)
+            && let Err(error) = requests::withdraw::<KeysRequest>(&self.settings.state_dir)
+        {
+            tracing::warn!(error = %chain(&error), "a request is over and could not be deleted");
+        }
     }
 
     /// How k3s does here, for the status.
@@ -122,23 +129,6 @@ impl Real {
         vitals.certificates = self.k3s.certificates().iter().map(|one| (file(&one.path), one.ends)).collect();
         vitals.datastore = self.database.status(now);
         vitals
-    }
-
-    /// Whether this server leads etcd, as far as it knows.
-    fn leads(&self, now: Duration) -> bool {
-        let leader = self.vitals(now).etcd.and_then(|etcd| etcd.leader);
-        leader.as_deref() == Some(&*self.node.name)
-    }
-
-    /// Restarts k3s, once nobody is sent here any more.
-    pub(super) async fn restart(&mut self, role: K3sRole, next: bool) -> Outcome {
-        // The next turn asks the guard again.
-        if role == K3sRole::Server && !self.ready.may_stop() {
-            return Outcome::Begun;
-        }
-        self.floating.stop().await;
-        self.ready.stopped();
-        self.k3s.restart(role, next).await
     }
 
     /// An operator's request that this machine leaves.
@@ -216,50 +206,36 @@ impl ClusterOps for Real {
     }
 
     async fn change_node(&mut self, node: &NodeSeen, change: NodeChange<'_>) -> Outcome {
-        let fields = match change {
-            NodeChange::Gone(gone) => return self.tell_gone(node, gone).await,
-            NodeChange::Order => json!({ "metadata": { "labels": { ORDER: Order::Server.word() } } }),
-            NodeChange::Labels(labels) => json!({ "metadata": { "labels": labels } }),
-            NodeChange::Settle => json!({
-                "spec": { "unschedulable": null },
-                "metadata": { "labels": { ORDER: null, CORDONED: null } }
-            }),
-        };
         match change {
             NodeChange::Settle => self.survey.forget_drain(&node.name),
             NodeChange::Labels(_) => self.survey.forget_labels(),
-            NodeChange::Order | NodeChange::Gone(_) => {}
+            NodeChange::Order(_) | NodeChange::Gone(_) => {}
         }
-        let result = match self.speaker().kube() {
-            Known::Yes(api) => api.merge_node(&node.name, fields, Some(&node.uid)).await,
+        let speaker = self.speaker();
+        let api = match speaker.kube() {
+            Known::Yes(api) => api,
             Known::Absent => return Outcome::Failed(UNCERTIFIED.to_owned()),
             Known::Unknown(unread) => return Outcome::Failed(unread.to_string()),
+        };
+        let (name, uid) = (&node.name, &node.uid);
+        let label = |labels| api.merge_node(name, json!({ "metadata": { "labels": labels } }), Some(uid));
+        let result = match change {
+            NodeChange::Gone(gone) => api.tell_gone(name, uid, gone).await,
+            NodeChange::Order(order) => label(json!({ ORDER: order.word() })).await,
+            NodeChange::Labels(labels) => label(json!(labels)).await,
+            NodeChange::Settle => api.uncordon(name, uid).await,
         };
         result.map_or_else(|error| Outcome::Failed(chain(&error)), |()| Outcome::Done)
     }
 
-    async fn drain(&mut self, node: &NodeSeen) -> Outcome {
-        let begun =
-            self.survey.drain(self.speaker(), node, node.name == self.node.name, self.settings.healing.drain);
+    async fn drain(&mut self, node: &NodeSeen, returns: bool) -> Outcome {
+        let leaves = !returns && node.name == self.node.name;
+        let begun = self.survey.drain(self.speaker(), node, leaves, self.settings.healing.drain);
         if begun { Outcome::Begun } else { Outcome::Refused("another machine is being drained".to_owned()) }
     }
 
     fn is_drained(&self, name: &str) -> bool {
         self.survey.is_drained(name)
-    }
-}
-
-impl Real {
-    /// Tells Kubernetes that a machine is gone for good, or that it is there again.
-    async fn tell_gone(&self, node: &NodeSeen, gone: bool) -> Outcome {
-        match self.surveyor().kube() {
-            Known::Yes(api) => match api.tell_gone(&node.name, &node.uid, gone).await {
-                Ok(()) => Outcome::Done,
-                Err(error) => Outcome::Failed(chain(&error)),
-            },
-            Known::Absent => Outcome::Failed(UNCERTIFIED.to_owned()),
-            Known::Unknown(unread) => Outcome::Failed(unread.to_string()),
-        }
     }
 }
 

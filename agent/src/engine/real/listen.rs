@@ -4,6 +4,7 @@
 //! GET /ready       whether the API here takes requests  balance::Ready
 //! GET /address     the Lease of the floating address    desk
 //! GET /token       the token that followed another one  handover
+//! GET /programs/X  a new Muster                         self_upgrade
 //! GET /backups/ID  a backup                             backup::exchange
 //! ```
 
@@ -35,9 +36,11 @@ pub(super) fn begin(
     let any: IpAddr = if own.is_ipv4() { [0, 0, 0, 0].into() } else { [0_u16; 8].into() };
     let (ready, relay, tokens) = (Arc::clone(ready), Arc::clone(relay), Arc::clone(tokens));
     let backups = exchange::answers(BackupDir::new(&settings.state_dir), settings.backup_key());
+    let state_dir = settings.state_dir.clone();
     let answers: Handler = Arc::new(move |request| {
         let other = relay.answer(request).or_else(|| ready.answer(request).map(now));
         let other = other.or_else(|| tokens.answer(request).map(now));
+        let other = other.or_else(|| super::self_upgrade::answer(&state_dir, request).map(now));
         other.unwrap_or_else(|| backups(request))
     });
     HttpServer::start(SocketAddr::new(any, port), answers, AT_MOST)

@@ -31,8 +31,10 @@ mod pods;
 pub(crate) mod programs;
 mod recover;
 mod reporter;
+mod restart;
 mod restore;
 mod rotation;
+pub(crate) mod self_upgrade;
 pub mod start;
 mod supervisors;
 mod survey;
@@ -73,6 +75,8 @@ pub struct Real {
     gossip: Gossip,
     old_tokens: old_tokens::OldTokens,
     rotation: rotation::Rotation,
+    self_upgrade: self_upgrade::SelfUpgrade,
+    reboot_began: Option<Duration>,
     view: watch::Receiver<Arc<PeerView>>,
     /// What this machine said of itself last.
     claim: Option<Claim>,
@@ -162,7 +166,7 @@ impl World for Real {
             ..self.rotation.said()
         };
         claim.counter = counter;
-        self.ready.set(claim.takes_requests(), claim.asks().is_some() || claim.ending);
+        self.ready.set(claim.takes_requests(), claim.asks().is_some() || claim.ending || self.is_rebooting());
         self.backups.note(&claim);
         if self.claim.as_ref() == Some(&claim) {
             return;
@@ -197,6 +201,9 @@ impl World for Real {
 
     fn is_outdated(&self) -> bool {
         let record = lock(&self.ledger).record().clone();
-        self.rotation.is_over() || self.reporter.is_outdated(&record) || self.has_listed_address(&record)
+        self.self_upgrade.begins_trial
+            || self.rotation.is_over()
+            || self.reporter.is_outdated(&record)
+            || self.has_listed_address(&record)
     }
 }

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use super::Real;
 use crate::config::other_networks;
-use crate::core::{ClusterId, Known, Rule, Upgrade, Why, lock};
+use crate::core::{ClusterId, Known, MusterProgress, Rule, Upgrade, Why, lock};
+use crate::decide::heal::KeysRequest;
 use crate::decide::recover::lost::REQUEST_LASTS;
 use crate::decide::{AnnulRequest, HostSeen, NodeFacts, Observed};
 use crate::edge::clock;
@@ -52,7 +53,7 @@ impl Real {
             }
         }
         self.k3s.learn(&record, self.supervisors.shown());
-        self.k3s.aim(&record, &self.node.name, &peers);
+        self.k3s.aim(&record, &self.node.name, &peers, servers);
         self.supervisors.ask_api(&self.settings, self.node.address, now, &record).await;
         let k3s = self.k3s.seen(now, &record);
         let wal = self.k3s.facts().map_or(Known::Absent, K3sFacts::kept);
@@ -103,6 +104,8 @@ impl Real {
         seen.short.extend(self.annulment_request().err());
         seen.short.extend(requests::read::<OpenRequest>(&self.settings.run_dir, |_| true).err());
         seen.short.extend(requests::read::<Upgrade>(&self.settings.state_dir, |_| true).err());
+        seen.short.extend(requests::read::<KeysRequest>(&self.settings.state_dir, |_| true).err());
+        seen.short.extend(requests::read::<MusterProgress>(&self.settings.state_dir, |_| true).err());
         seen.short.extend(self.k3s.short(self.node.address));
         self.k3s.note_stranger(record, &mut seen);
         let heard = || peers.peers.values().map(|peer| &peer.claim);

@@ -210,6 +210,7 @@ impl Real {
             zone: seen.zone(&self.settings).to_owned(),
             k3s_version: self.k3s.version(),
             wanted: StatusWanted {
+                muster: None,
                 servers: self.settings.servers,
                 heals: self.settings.healing.mode == HealingMode::Auto,
                 grace_seconds: self.settings.healing.grace.as_secs(),

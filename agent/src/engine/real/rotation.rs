@@ -125,11 +125,13 @@ impl Rotation {
             // Those that are off, too: they ask when they are back.
             let heard = peers.peers.values().filter(|peer| peer.claim.is_of(&certificate.cluster_id));
             let heard = heard.map(|peer| &peer.claim.owner).chain(record.peers.keys());
+            let is_live = |id: &&NodeId| peers.peers.get(*id).is_some_and(|peer| peer.live);
+            let heard = heard.filter(|id| !next.leaked || is_live(id));
             next.members = heard.chain([self.signer.node_id()]).cloned().collect();
             self.keep(next.clone());
         }
         let id = self.id(&next.token);
-        let members = members.into_iter().filter(|claim| next.members.contains(&claim.owner)).collect();
+        let members = members.into_iter().filter(|claim| is_awaited(claim, &next, record)).collect();
         let whole = match own {
             Some(own) if own.role == Role::Server => leads(record, peers, own, servers),
             _ => peers.peers.values().any(|peer| peer.live && peer.claim.role == Role::Server),
@@ -165,7 +167,7 @@ impl Rotation {
     fn take(&mut self, given: NextToken) {
         let better = match &self.next {
             None => true,
-            Some(own) if own.token == given.token => given.stage > own.stage,
+            Some(own) if own.token == given.token => (given.stage, given.leaked) > (own.stage, own.leaked),
             Some(own) if successor::is_older(&own.token, &given.token) => true,
             // Two that were made at one time.
             Some(own) => own.stage == Stage::Known && self.id(&given.token) > self.id(&own.token),
@@ -274,6 +276,12 @@ fn trusted(record: &Record) -> BTreeSet<NodeId> {
     let known = record.peers.iter().filter(|(_, peer)| agent || peer.voter).map(|(id, _)| id);
     let first = record.certificate.iter().flat_map(|born| &born.first_servers);
     known.chain(first).cloned().collect()
+}
+
+/// After a leak, a thief's machine must not hold the change up. Agents that fall behind hear that their token is retired, and ask for the new one.
+fn is_awaited(claim: &Claim, next: &NextToken, record: &Record) -> bool {
+    next.members.contains(&claim.owner)
+        && (!next.leaked || claim.role == Role::Server && trusted(record).contains(&claim.owner))
 }
 
 #[cfg(test)]

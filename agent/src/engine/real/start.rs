@@ -22,6 +22,7 @@ use super::old_tokens::OldTokens;
 use super::recover::Reset;
 use super::reporter::Reporter;
 use super::rotation::Rotation;
+use super::self_upgrade::SelfUpgrade;
 use super::supervisors::Supervisors;
 use super::survey::Survey;
 use super::vitals::Vitals;
@@ -127,6 +128,8 @@ pub async fn begin(settings: &Settings) -> Result<Real, StartFailure> {
         old_tokens: OldTokens::new(settings),
         rotation,
         view,
+        self_upgrade: SelfUpgrade::default(),
+        reboot_began: None,
         claim: None,
         wake,
         supervisors: Supervisors::new(&http),

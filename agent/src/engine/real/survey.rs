@@ -10,14 +10,14 @@ use tokio::sync::Notify;
 
 use super::tasks::{Job, Periodic};
 use crate::core::labels::{CORDONED, DESTROYED, IDENTITY, Labelled, ORDER, OUT_OF_SERVICE};
-use crate::core::{Known, Secret, chain, lock};
+use crate::core::{KeyState, Known, Secret, chain, lock};
 use crate::decide::heal::{HealSeen, Held, Holder, NodeSeen, Order, Reach};
 use crate::edge::http::{ClientCertificate, Credentials, Http, HttpError, HttpRequest, Trust};
 use crate::edge::{clock, fs};
 use crate::k3s::kube::{KubeApi, NodeInfo};
 use crate::k3s::lease::{self, LeaseAction, LeaseTracker};
 use crate::k3s::spec::server_url;
-use crate::k3s::{K3sRole, Paths};
+use crate::k3s::{K3sRole, Paths, encryption};
 
 /// The pace while all is well.
 const STEADY: Duration = Duration::from_secs(3);
@@ -275,13 +275,18 @@ impl Surveyor {
             Known::Yes(nodes) => nodes,
             Known::Absent | Known::Unknown(_) => return false,
         };
+        // A replaced server keeps its Node while it has volumes.
+        let is_replaced = |node: &NodeSeen| {
+            node.server && node.is_left_behind() && !node.addresses.iter().any(|at| reach.contains_key(at))
+        };
+        let nodes = || nodes.iter().filter(|node| !is_replaced(node));
         let well = |node: &NodeSeen| {
             let is_left = !node.server && node.held.freed;
             is_left || node.is_ready() && node.order.is_none() && !node.cordoned && !node.deleting
         };
         lease.yes().is_some()
-            && nodes.iter().filter(|node| node.server).count() == self.target
-            && nodes.iter().all(well)
+            && nodes().filter(|node| node.server).count() == self.target
+            && nodes().all(well)
             && reach.values().all(|reach| *reach == Reach::Answers)
     }
 
@@ -462,6 +467,7 @@ pub(super) fn node_seen(node: &NodeInfo) -> NodeSeen {
         server: node.roles.iter().any(|role| role == "etcd"),
         deleting: node.deleting,
         addresses: node.addresses.iter().filter_map(|address| address.parse().ok()).collect(),
+        keys: node.annotations.get(encryption::ANNOTATION).cloned().map(KeyState),
         held: Held {
             volumes: node.volumes,
             destroyed: node.labels.contains_key(DESTROYED),

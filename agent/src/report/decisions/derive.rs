@@ -340,6 +340,15 @@ fn description(act: &Act) -> Option<(String, &'static str, String)> {
             let detail = "restart k3s, as muster why says".to_owned();
             Some((format!("k3s {}", role(*as_what)), "restart-k3s", detail))
         }
+        Act::Reboot { .. } => {
+            Some(("machine".to_owned(), "reboot", "reboot this machine in its turn".to_owned()))
+        }
+        Act::ChangeKeys { step } => {
+            Some(("k3s server".to_owned(), "change-keys", format!("change the keys for Secrets: {step:?}")))
+        }
+        Act::TryMuster => {
+            Some(("muster".to_owned(), "try-muster", "restart, and try the new Muster".to_owned()))
+        }
         Act::Pause { .. } => Some(("k3s server".to_owned(), "pause-k3s", "stop k3s for a drill".to_owned())),
         Act::Heal { remedy, why } => {
             let (name, rule) = remedy.subject();
@@ -365,6 +374,7 @@ fn description(act: &Act) -> Option<(String, &'static str, String)> {
         Act::PrepareHost
         | Act::HoldAddress { .. }
         | Act::FetchK3s
+        | Act::FetchMuster { .. }
         | Act::Check { .. }
         | Act::AskMembers { .. }
         | Act::Configure { .. }

@@ -29,6 +29,7 @@ mod itself;
 mod large;
 mod large_founding;
 mod liar;
+mod maintenance;
 mod manual;
 mod mixed;
 mod outside;
@@ -114,6 +115,7 @@ const FILES: &[&[Scenario]] = &[
     health_k3s::SCENARIOS,
     drill::SCENARIOS,
     page::SCENARIOS,
+    maintenance::SCENARIOS,
     upgrade::SCENARIOS,
     database::SCENARIOS,
     heal::SCENARIOS,

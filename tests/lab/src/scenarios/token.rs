@@ -151,5 +151,28 @@ fn by_command(ctx: &mut Context) -> Result<()> {
     fresh.write_mode(conf::TOKEN_FILE, &new, 0o600)?;
     fresh.start()?;
     let all = [members, vec![fresh]].concat();
-    ctx.formed(&lab, &all, 3, 120).map(drop)
+    ctx.formed(&lab, &all, 3, 120)?;
+
+    // After a leak, a machine that is off does not get the next token.
+    let (rest, stolen) = (&all[..4], &all[4]);
+    stolen.power_off()?;
+    ctx.until("the server misses it", 60, || {
+        let peers = server.status().unwrap_or_default().peers;
+        Ok((peers.iter().filter(|peer| peer.live).count() == 3
+            && peers.iter().all(|peer| peer.name != stolen.name || !peer.live))
+        .then_some(()))
+    })?;
+    let done = server.inside(&["muster", "token", "rotate", "--leaked"], Duration::from_secs(150))?;
+    ensure!(done.success() && done.stderr.contains("still opens"), "{}", done.stderr);
+    ctx.fact("said_after_a_leak", &*done.stderr);
+    let has = |host: &Host| host.shell("muster token show").is_ok_and(|said| said == done.stdout);
+    ctx.until("the others have the newest token", 90, || Ok(rest.iter().all(has).then_some(())))?;
+    stolen.start()?;
+    ctx.until("it hears that its token is retired", 60, || {
+        Ok(stolen.status_text().filter(|text| text.contains("token-retired")))
+    })?;
+    // It asks every two seconds.
+    std::thread::sleep(Duration::from_secs(10));
+    ensure!(!has(stolen), "a machine that was off got the token");
+    Ok(())
 }

@@ -7,18 +7,46 @@ use serde_json::{Value, json};
 
 use super::Scenario;
 use super::context::Context;
-use super::heal::role;
+use super::heal::{FILLED, NOTICED, role};
 use crate::host::Host;
 use crate::net::Net;
 
 /// The scenarios of this file.
-pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
-    "volumes-of-a-dead-agent",
-    "an agent loses its power: nothing is taken from it until a person says that it is destroyed, and it may come back after that",
-    dead_agent,
-)];
+pub(super) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "volumes-of-a-dead-agent",
+        "an agent loses its power: nothing is taken from it until a person says that it is destroyed, and it may come back after that",
+        dead_agent,
+    ),
+    Scenario::new(
+        "volumes-of-a-silent-server",
+        "a server with a volume is replaced for its silence: its Node keeps the volume, and the machine joins again later",
+        silent_server,
+    ),
+];
 
 const TAINT: &str = "node.kubernetes.io/out-of-service";
+
+fn send(server: &Host, how: &str, path: &str, body: &Value) -> Result<()> {
+    let tls = "/var/lib/rancher/k3s/server/tls";
+    let curl = format!(
+        "curl -sf -m 10 --cacert {tls}/server-ca.crt --cert {tls}/client-admin.crt --key {tls}/client-admin.key"
+    );
+    server.shell(&format!("{curl} {how} --data '{body}' https://127.0.0.1:6443/api/v1/{path}")).map(drop)
+}
+
+pub(super) fn post(server: &Host, path: &str, body: &Value) -> Result<()> {
+    send(server, "-H 'Content-Type: application/json'", path, body)
+}
+
+pub(super) fn patch(server: &Host, path: &str, body: &Value) -> Result<()> {
+    send(server, "-X PATCH -H 'Content-Type: application/merge-patch+json'", path, body)
+}
+
+fn attach_volume(server: &Host, to: &Host) -> Result<()> {
+    let volume = json!({ "status": { "volumesAttached": [{ "name": "disk", "devicePath": "" }] } });
+    patch(server, &format!("nodes/{}/status", to.name), &volume)
+}
 
 /// Whether its pod and its volume are there, and whether its Node is tainted.
 fn holds(server: &Host, agent: &Host) -> Result<(bool, bool, bool)> {
@@ -39,16 +67,7 @@ fn dead_agent(ctx: &mut Context) -> Result<()> {
         "apiVersion": "v1", "kind": "Pod", "metadata": { "name": "database" },
         "spec": { "nodeName": agent.name, "containers": [{ "name": "none", "image": "none.invalid/none" }] }
     });
-    let volume = json!({ "status": { "volumesAttached": [{ "name": "disk", "devicePath": "" }] } });
-    for (file, text) in [("/root/pod.json", pod), ("/root/volume.json", volume)] {
-        server.write(file, text.to_string())?;
-    }
-    let ask = "T=/var/lib/rancher/k3s/server/tls; curl -sf -m 10 -o /dev/null --cacert $T/server-ca.crt --cert $T/client-admin.crt \
-               --key $T/client-admin.key";
-    let api = "https://127.0.0.1:6443/api/v1";
-    server.shell(&format!(
-        "{ask} -H 'Content-Type: application/json' --data @/root/pod.json {api}/namespaces/default/pods"
-    ))?;
+    post(server, "namespaces/default/pods", &pod)?;
     let say = format!("muster recover --destroyed {} --yes", agent.name);
     ensure!(server.shell(&say).is_err(), "a machine that lives is called destroyed");
 
@@ -64,10 +83,7 @@ fn dead_agent(ctx: &mut Context) -> Result<()> {
         let node = server.shell(&format!("kubectl get node {} -o json", agent.name))?;
         Ok(node.contains("NodeStatusUnknown").then_some(()))
     })?;
-    server.shell(&format!(
-        "{ask} -X PATCH -H 'Content-Type: application/merge-patch+json' --data @/root/volume.json {api}/nodes/{}/status",
-        agent.name
-    ))?;
+    attach_volume(server, agent)?;
     // Many turns of the loop: silence is no reason.
     let (began, mut taken) = (Instant::now(), None);
     ctx.until("the agents have looked at the silent one for long", 60, || {
@@ -84,4 +100,25 @@ fn dead_agent(ctx: &mut Context) -> Result<()> {
     ctx.until("it is back, and takes pods again", 120, || Ok((!holds(server, agent)?.2).then_some(())))?;
     ctx.formed(&lab, &lab.hosts, 3, 90)?;
     Ok(())
+}
+
+fn silent_server(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().servers(3).agents(1).up()?;
+    let servers: Vec<_> = lab.hosts.iter().filter(|host| role(host) == "server").collect();
+    let (server, silent) = (servers[0], servers[2]);
+    attach_volume(server, silent)?;
+    silent.power_off()?;
+    ctx.until("the agent votes in its place", NOTICED + FILLED, || {
+        let voters = crate::probe::members(server).map(|members| members.voting_nodes()).unwrap_or_default();
+        Ok((voters.len() == 3 && !voters.contains(&silent.name)).then_some(()))
+    })?;
+    let (_, volume, tainted) = holds(server, silent)?;
+    ensure!(volume && !tainted, "its volume was taken for silence alone");
+    let why = server.shell("muster why")?;
+    ensure!(
+        why.contains(&format!("recover --destroyed {}", silent.name)),
+        "nobody is told how to free it: {why}"
+    );
+    silent.start()?;
+    ctx.formed(&lab, &lab.hosts, 3, 240).map(drop)
 }

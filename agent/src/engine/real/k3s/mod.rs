@@ -14,10 +14,11 @@ use super::fetch::Fetch;
 use super::pods;
 use crate::config::{K3sSettings, Settings};
 use crate::core::{Known, Rule, Why};
-use crate::decide::heal::{RENEW_BEFORE, ReleaseSeen};
+use crate::decide::heal::{KeysSeen, RENEW_BEFORE, ReleaseSeen};
 use crate::edge::http::Http;
 use crate::edge::systemd::Init;
 use crate::edge::{clock, fs, netif};
+use crate::engine::Outcome;
 use crate::gossip::PeerView;
 use crate::host::CertificateSeen;
 use crate::k3s::discard::Discarder;
@@ -62,6 +63,9 @@ pub(super) struct K3s {
     pub(super) running: ReleaseSeen,
     /// The settings that were changed since it was started.
     pub(super) changed: Vec<String>,
+    pub(super) keys: KeysSeen,
+    /// The last step towards a new key: when it was asked for, and what came of it.
+    key_step: Option<(Duration, Outcome)>,
     /// What it would start with now, and since when that is so.
     pub(super) on_disk: (Option<Started>, Duration),
     aside: Discarder,
@@ -97,6 +101,8 @@ impl K3s {
             restarted: None,
             running: ReleaseSeen::default(),
             changed: Vec::new(),
+            keys: KeysSeen::default(),
+            key_step: None,
             on_disk: (None, Duration::ZERO),
             aside: Discarder::default(),
             permanent: None,
@@ -146,6 +152,10 @@ impl K3s {
             self.on_disk = (on_disk, clock::since_boot());
         }
         (self.running, self.changed) = self.compared();
+        self.keys = KeysSeen {
+            on_disk: self.on_disk.0.as_ref().and_then(Started::keys),
+            at_start: Started::read(&self.paths).as_ref().and_then(Started::keys),
+        };
     }
 
     /// Looks at this moment, for a step that cannot be taken back.
@@ -154,7 +164,7 @@ impl K3s {
     }
 
     /// Decides which release this machine is to have.
-    pub(super) fn aim(&mut self, record: &Record, node: &str, peers: &PeerView) {
+    pub(super) fn aim(&mut self, record: &Record, node: &str, peers: &PeerView, servers: usize) {
         let here = OwnRelease {
             node,
             version: &self.settings.version,
@@ -162,6 +172,7 @@ impl K3s {
             installed: self.installed(),
             runs: self.running.runs.as_deref(),
             listed: &self.listed_servers(),
+            servers,
         };
         let aim = choose(&here, record, peers);
         self.fetch.aim(aim);

@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use super::K3s;
-use crate::core::{Known, chain};
+use crate::core::{KeyStep, Known, chain};
+use crate::edge::http::Http;
 use crate::edge::systemd::InitError;
 use crate::edge::{clock, fs};
 use crate::engine::Outcome;
+use crate::k3s::encryption::EncryptionApi;
 use crate::k3s::spec::K3sSpec;
-use crate::k3s::{K3sRole, kept, own, place, render};
+use crate::k3s::{K3sRole, kept, loopback, own, place, render};
 use crate::profile::LOGIND_FILE;
 
 /// How long k3s may take to stop; its own unit allows 90 s.
@@ -16,6 +18,9 @@ const STOP: Duration = Duration::from_secs(95);
 
 /// How soon a start is ordered again when the unit still does not run.
 const START_AGAIN: Duration = Duration::from_secs(2);
+
+/// How long a step towards a new key takes to show on the Nodes.
+const KEY_STEP_AGAIN: Duration = Duration::from_secs(15);
 
 impl K3s {
     /// Writes its configuration and its unit.
@@ -109,6 +114,21 @@ impl K3s {
         }
         self.forget();
         done([self.init.stop(role.service(), STOP).await, self.init.start(role.service()).await])
+    }
+
+    pub(crate) async fn change_keys(&mut self, http: &Http, step: KeyStep) -> Outcome {
+        match &self.key_step {
+            Some((at, _)) if clock::since_boot().saturating_sub(*at) >= KEY_STEP_AGAIN => {}
+            Some((_, Outcome::Done)) => return Outcome::Begun,
+            Some((_, failed)) => return failed.clone(),
+            None => {}
+        }
+        let loopback = loopback(&self.settings.service_cidr);
+        let api = EncryptionApi { http, paths: &self.paths, loopback, password: &self.passwords.server };
+        let outcome = api.take(step).await.map_or_else(Outcome::Failed, |()| Outcome::Done);
+        self.key_step = Some((clock::since_boot(), outcome.clone()));
+        self.forget();
+        outcome
     }
 
     /// Takes its configuration away, before anything else is discarded: from here on a start by mistake founds nothing.

@@ -1,0 +1,146 @@
+//! Reboots in turn, one machine at a time.
+//!
+//! ```text
+//! machine: asks in its claim                     reboots; a server waits for the restart Lease    asks no more
+//! healer:     drains it, puts the order on its Node                                                  lifts order and cordon
+//! ```
+//!
+//! The order on the Node is the lock. It outlasts every crash, and a machine that does not come back stops all other reboots.
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use super::input::{Advice, Input};
+use super::restart::{Due, Patience, is_barred, voters};
+use super::{HealSeen, NodeSeen, Order, Remedy, Verdict};
+use crate::core::{Phase, Rule, Why};
+use crate::decide::observed::Observed;
+use crate::decide::plan::Act;
+use crate::gossip::{Claim, Role};
+use crate::ledger::Data;
+
+/// How long a drained machine may take to go down. Then it gets its pods back.
+const DEADLINE: Duration = Duration::from_secs(600);
+/// How long it waits after that before it asks again.
+const BACK_OFF: Duration = Duration::from_secs(3_600);
+
+/// What this agent has seen of reboot orders on its own Node.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum RebootOrder {
+    /// An order may be from before this boot. Obeying it could reboot the machine again and again.
+    #[default]
+    MayBeOld,
+    Absent,
+    Since(Duration),
+    /// The machine was still up at the deadline.
+    Expired(Duration),
+}
+
+impl RebootOrder {
+    pub(in crate::decide) fn next(self, heal: &HealSeen, now: Duration) -> Self {
+        match (self, heal.own.order == Some(Order::Reboot)) {
+            (Self::Since(at), _) if now.saturating_sub(at) >= DEADLINE => Self::Expired(now),
+            (Self::Expired(at), _) if now.saturating_sub(at) < BACK_OFF => self,
+            _ if heal.own.node.yes().is_none() => self,
+            (_, false) => Self::Absent,
+            (Self::Absent, true) => Self::Since(now),
+            (_, true) => self,
+        }
+    }
+}
+
+/// Whether this machine asks the healer for a reboot.
+#[must_use]
+pub fn asks_for_reboot(seen: &Observed) -> bool {
+    let Data::Member { role, .. } = seen.record.data else { return false };
+    seen.heal.restart.reboot
+        && match seen.heal.since.reboot {
+            RebootOrder::Since(_) => true,
+            RebootOrder::Absent => objection(seen, role).is_none() && !lets_others_go_first(seen),
+            RebootOrder::MayBeOld | RebootOrder::Expired(_) => false,
+        }
+}
+
+/// etcd's leader reboots after the other servers, so that it changes only once.
+fn lets_others_go_first(seen: &Observed) -> bool {
+    seen.heal.restart.leads && seen.live().any(|claim| claim.role == Role::Server && claim.restart.reboot)
+}
+
+fn objection(seen: &Observed, role: Role) -> Option<Cow<'static, str>> {
+    if role == Role::Server && voters(seen) < 3 {
+        return Some("reboot it yourself: with fewer than three servers, the API is down meanwhile".into());
+    }
+    if seen.heal.restart.release.replaced {
+        return Some("waits for the upgrade of k3s: a reboot would start the new release too early".into());
+    }
+    is_barred(seen)
+}
+
+pub(super) fn system_wants_reboot(seen: &Observed, role: Role) -> Option<Due> {
+    seen.heal.restart.reboot.then(|| Due {
+        rule: Rule::RebootDue,
+        detail: "the system of this machine needs a reboot".to_owned(),
+        cure: "its pods were moved away, and it reboots now",
+        hold: objection(seen, role).or(match seen.heal.since.reboot {
+            RebootOrder::Since(_) => None,
+            RebootOrder::Expired(_) => Some(
+                "it did not reboot within 10 minutes, and asks again after an hour. For the cause: muster log".into(),
+            ),
+            RebootOrder::MayBeOld | RebootOrder::Absent => Some(
+                "waits for its turn: machines reboot one at a time, while all servers are healthy. See muster why on the servers"
+                    .into(),
+            ),
+        }),
+        patience: Patience::All,
+        act: Some(Act::Reboot { role }),
+    })
+}
+
+fn ordered<'a>(input: &Input<'a>) -> impl Iterator<Item = &'a NodeSeen> {
+    let nodes = input.seen.nodes.yes().into_iter().flatten();
+    nodes.filter(|node| node.order == Some(Order::Reboot) && !node.deleting && !node.held.freed)
+}
+
+/// The healer lets pods run again on a machine that serves and asks no more.
+pub(super) fn finishes(input: &Input<'_>) -> Option<Advice> {
+    let is_back = |name: &str| {
+        let done = |claim: &Claim| claim.phase == Phase::Serving && !claim.restart.reboot;
+        if name == input.own.name {
+            !input.asks_for_reboot
+        } else {
+            input.of_cluster().any(|claim| claim.name == name && done(claim))
+        }
+    };
+    let name = &ordered(input).find(|node| node.is_ready() && is_back(&node.name))?.name;
+    let why = Why::new(Rule::Rebooting, format!("the turn of {name} is over"), "pods may run there again");
+    Some(Advice::act(why, Remedy::Settle { name: name.clone() }))
+}
+
+/// The healer gives the next machine its turn, servers first.
+pub(super) fn begins(input: &Input<'_>) -> Advice {
+    if let Some(NodeSeen { name, .. }) = ordered(input).next() {
+        let next = "no other machine reboots before it is back. If it never returns: docs/recovery.md#programs-of-a-dead-machine";
+        return Advice::wait(Why::new(Rule::Rebooting, format!("{name} has its turn to reboot"), next));
+    }
+    // Any worker can claim the name of another machine.
+    let is_unique = |name: &str| {
+        name != input.own.name && input.of_cluster().filter(|claim| claim.name == name).count() == 1
+    };
+    let asking = input.of_cluster().filter(|claim| claim.restart.reboot && claim.phase == Phase::Serving);
+    let mut asking: Vec<_> = asking.map(|claim| (claim.role != Role::Server, &*claim.name, false)).collect();
+    asking.extend(input.asks_for_reboot.then_some((false, input.own.name, true)));
+    asking.sort_by_key(|&(agent, name, _)| (input.seen.drained.as_deref() != Some(name), agent, name));
+    let Some((_, name, _)) = asking.into_iter().find(|&(_, name, own)| own || is_unique(name)) else {
+        return Advice::default();
+    };
+    let detail = format!("{name} needs a reboot");
+    match input.judged.iter().find(|server| server.verdict != Verdict::Healthy) {
+        Some(server) => {
+            Advice::wait(Why::new(Rule::RebootDue, detail, format!("waits until {} is healthy", server.name)))
+        }
+        None => Advice::act(
+            Why::new(Rule::Rebooting, detail, "its pods are moved away first"),
+            Remedy::Reboot { name: name.to_owned() },
+        ),
+    }
+}

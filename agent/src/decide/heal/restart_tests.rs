@@ -1,0 +1,215 @@
+//! Reboots, new keys for Secrets and a new Muster: what each one waits for.
+
+use std::time::Duration;
+
+use super::tests::{healer, node};
+use super::{
+    HealSeen, Holder, KeysRequest, KeysSeen, NodeSeen, Order, RebootOrder, Remedy, keys_are_rotated,
+};
+use crate::core::{KeyState, KeyStep, Known, MusterProgress, MusterRelease, MusterStage, Phase};
+use crate::decide::tests::{heal_of, hears, record, server, settings, view};
+use crate::decide::{Act, Observed, UnitSeen, decide};
+use crate::founding::testing::id;
+use crate::gossip::{Claim, KeysClaim, Role};
+use crate::ledger::Data;
+
+type Obstacle = (&'static str, fn(&mut Observed));
+
+/// Node 1 holds both Leases, next to two healthy servers.
+fn in_its_turn() -> Observed {
+    let ours = settings(&[]);
+    let (mut seen, born) = healer(&ours);
+    for number in [2, 3] {
+        hears(&mut seen, server(number, &born, &ours), &ours);
+    }
+    let until = Some(seen.now + Duration::from_secs(5));
+    heal_of(&mut seen).turn = Known::Yes(Holder { id: id(1).as_str().into(), until });
+    seen
+}
+
+fn acts(seen: &Observed) -> Vec<Act> {
+    decide(seen, &settings(&[])).acts
+}
+
+fn peer(seen: &mut Observed, number: u8) -> &mut Claim {
+    view(seen).peers.get_mut(&id(number)).unwrap().claim_mut()
+}
+
+fn node3(seen: &mut Observed) -> &mut NodeSeen {
+    let Known::Yes(nodes) = &mut heal_of(seen).nodes else { panic!("the Nodes are listed") };
+    &mut nodes[2]
+}
+
+#[track_caller]
+fn happens_unless(seen: &Observed, is_it: impl Fn(&Act) -> bool, obstacles: &[Obstacle]) {
+    assert!(acts(seen).iter().any(&is_it), "{:?}", decide(seen, &settings(&[])));
+    for (what, change) in obstacles {
+        let mut seen = seen.clone();
+        change(&mut seen);
+        assert!(!acts(&seen).iter().any(&is_it), "although {what}");
+    }
+}
+
+const SILENT: Obstacle =
+    ("a server is silent", |seen| view(seen).peers.get_mut(&id(3)).unwrap().live = false);
+const NO_TURN: Obstacle = ("it is not its turn", |seen| heal_of(seen).turn = Known::Absent);
+
+#[test]
+fn the_healer_orders_one_reboot_at_a_time() {
+    let mut seen = in_its_turn();
+    peer(&mut seen, 2).restart.reboot = true;
+    let orders =
+        |act: &Act| matches!(act, Act::Heal { remedy: Remedy::Reboot { name }, .. } if name == "node2");
+    let taken: Obstacle = ("another machine has the turn", |seen| {
+        node3(seen).order = Some(Order::Reboot);
+        peer(seen, 3).restart.reboot = true;
+    });
+    happens_unless(&seen, orders, &[SILENT, taken]);
+
+    node3(&mut seen).order = Some(Order::Reboot);
+    let lifts = |act: &Act| matches!(act, Act::Heal { remedy: Remedy::Settle { .. }, .. });
+    happens_unless(
+        &seen,
+        lifts,
+        &[SILENT, taken, ("it does not serve", |seen| peer(seen, 3).phase = Phase::Degraded)],
+    );
+}
+
+#[test]
+fn a_server_reboots_only_if_it_asked_and_the_others_are_healthy() {
+    let mut seen = in_its_turn();
+    heal_of(&mut seen).restart.reboot = true;
+    heal_of(&mut seen).since.reboot = RebootOrder::Since(seen.now);
+    happens_unless(
+        &seen,
+        |act| matches!(act, Act::Reboot { .. }),
+        &[
+            SILENT,
+            NO_TURN,
+            ("it has no order", |seen| heal_of(seen).since.reboot = RebootOrder::Absent),
+            ("it did not ask", |seen| heal_of(seen).restart.reboot = false),
+            ("another k3s would start", |seen| heal_of(seen).restart.release.replaced = true),
+        ],
+    );
+}
+
+#[test]
+fn an_order_from_before_the_boot_is_not_obeyed_and_a_new_one_expires() {
+    let at = Duration::from_secs;
+    let mut state = RebootOrder::default().next(&HealSeen::default(), at(0));
+    for (second, ordered, expected) in [
+        (1, true, RebootOrder::MayBeOld),
+        (2, false, RebootOrder::Absent),
+        (3, true, RebootOrder::Since(at(3))),
+        (603, true, RebootOrder::Expired(at(603))),
+        (604, false, RebootOrder::Expired(at(603))),
+        (4_203, false, RebootOrder::Absent),
+    ] {
+        let mut heal = HealSeen::default();
+        (heal.own.node, heal.own.order) = (Known::Yes(()), ordered.then_some(Order::Reboot));
+        state = state.next(&heal, at(second));
+        assert_eq!(state, expected, "at {second} s");
+    }
+}
+
+fn keys(text: &str) -> Option<KeyState> {
+    Some(KeyState(text.to_owned()))
+}
+
+fn all_have(state: &str) -> Observed {
+    let mut seen = in_its_turn();
+    let heal = heal_of(&mut seen);
+    heal.requests.keys = keys("start-a").map(|from| KeysRequest { from });
+    heal.restart.keys = KeysSeen { on_disk: keys(state), at_start: keys(state) };
+    heal.nodes = Known::Yes((1..=3).map(|number| NodeSeen { keys: keys(state), ..node(number) }).collect());
+    seen
+}
+
+#[test]
+fn the_old_key_is_deleted_only_when_every_server_writes_with_the_new_one() {
+    happens_unless(
+        &all_have("rotate-c"),
+        |act| *act == Act::ChangeKeys { step: KeyStep::Reencrypt },
+        &[
+            SILENT,
+            NO_TURN,
+            ("nobody asked", |seen| heal_of(seen).requests.keys = None),
+            ("this server has not restarted", |seen| heal_of(seen).restart.keys.at_start = keys("prepare-b")),
+            ("its start is not on record", |seen| heal_of(seen).restart.keys.at_start = None),
+            ("another one has not restarted", |seen| node3(seen).keys = keys("prepare-b")),
+            ("a Node shows no keys", |seen| node3(seen).keys = None),
+            ("it has begun already", |seen| node3(seen).keys = keys("reencrypt_active-c")),
+            ("another driver has not restarted", |seen| {
+                peer(seen, 3).restart.keys = Some(KeysClaim { loaded: None })
+            }),
+            ("the Nodes are unknown", |seen| heal_of(seen).nodes = Known::default()),
+        ],
+    );
+    assert!(!keys_are_rotated(&all_have("start-a")) && keys_are_rotated(&all_have("reencrypt_finished-d")));
+}
+
+fn muster(seen: &Observed, stage: MusterStage) -> MusterProgress {
+    let cluster = seen.record.certificate.as_ref().unwrap().cluster_id.clone();
+    let sums = [("amd64".to_owned(), "a".repeat(64))].into();
+    MusterRelease { number: 1, version: "9.0.0".into(), cluster, sums }.at(stage, "")
+}
+
+fn reaches(seen: &mut Observed, number: u8, stage: MusterStage) {
+    peer(seen, number).restart.muster = Some(Box::new(muster(seen, stage)));
+}
+
+#[test]
+fn a_new_muster_is_tried_on_one_server_at_a_time_until_it_fails() {
+    let mut seen = in_its_turn();
+    heal_of(&mut seen).restart.muster = Some(muster(&seen, MusterStage::Ready));
+    reaches(&mut seen, 2, MusterStage::Skipped);
+    reaches(&mut seen, 3, MusterStage::Ready);
+    happens_unless(
+        &seen,
+        |act| *act == Act::TryMuster,
+        &[
+            SILENT,
+            NO_TURN,
+            ("another server tries it", |seen| reaches(seen, 3, MusterStage::Trial)),
+            ("it failed there", |seen| reaches(seen, 3, MusterStage::Failed)),
+            ("a server does not know it", |seen| peer(seen, 3).restart.muster = None),
+        ],
+    );
+}
+
+#[test]
+fn an_invented_server_installs_no_program() {
+    let fetches = |act: &Act| matches!(act, Act::FetchMuster { .. });
+    let mut seen = in_its_turn();
+    reaches(&mut seen, 3, MusterStage::Done);
+    happens_unless(
+        &seen,
+        fetches,
+        &[
+            ("the cluster does not know that machine", |seen| node3(seen).identity = None),
+            ("it was tried here", |seen| {
+                heal_of(seen).restart.muster = Some(muster(seen, MusterStage::Failed))
+            }),
+        ],
+    );
+
+    let cluster = muster(&seen, MusterStage::Done).release.cluster;
+    record(&mut seen).data = Data::Member { role: Role::Agent, cluster };
+    seen.k3s.agent_unit = Known::Yes(UnitSeen::Active);
+    reaches(&mut seen, 2, MusterStage::Done);
+    happens_unless(
+        &seen,
+        fetches,
+        &[
+            ("only one server offers it", |seen| peer(seen, 2).restart.muster = None),
+            ("a server has not finished", |seen| reaches(seen, 2, MusterStage::Trial)),
+            ("a server restarts for its trial", |seen| {
+                reaches(seen, 3, MusterStage::Ready);
+                SILENT.1(seen);
+            }),
+            ("the checksums differ", |seen| {
+                peer(seen, 2).restart.muster.as_mut().unwrap().release.sums.clear()
+            }),
+        ],
+    );
+}

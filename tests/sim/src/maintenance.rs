@@ -1,0 +1,118 @@
+//! Reboots in turn and new keys for Secrets: what they do to the simulated cluster, and what must never happen.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use muster::core::{KeyState, KeyStep};
+use muster::decide::heal::{HealSeen, KeysRequest, KeysSeen, Order};
+use muster::engine::Outcome;
+
+use crate::control::Control;
+use crate::machine::{Crash, Data};
+use crate::world::World;
+
+/// The steps of one change of the key.
+pub const STEPS: u32 = 3;
+
+/// What one machine has. Keys are counted by the steps that made them.
+#[derive(Debug, Default)]
+pub struct Maintenance {
+    pub needs_reboot: bool,
+    pub keys_request: Option<KeysRequest>,
+    keys_on_disk: u32,
+    keys_at_start: u32,
+    pub keys_loaded: u32,
+}
+
+pub fn key_state(steps: u32) -> KeyState {
+    let stage = ["reencrypt_finished", "prepare", "rotate"][(steps % STEPS) as usize];
+    KeyState(format!("{stage}-{steps}"))
+}
+
+impl World {
+    pub fn observe_maintenance(&mut self, number: u8, heal: &mut HealSeen) {
+        let hasty = self.control == Control::KeysNotLoaded;
+        let machine = self.machine(number);
+        let own = &mut machine.maintenance;
+        heal.restart.reboot = own.needs_reboot;
+        if !matches!(machine.disk.data, Data::Server { .. }) {
+            own.keys_request = None;
+            return;
+        }
+        let at_start = if hasty { own.keys_on_disk } else { own.keys_at_start };
+        heal.restart.keys =
+            KeysSeen { on_disk: Some(key_state(own.keys_on_disk)), at_start: Some(key_state(at_start)) };
+        heal.requests.keys.clone_from(&own.keys_request);
+    }
+
+    /// A server that starts takes the keys from the datastore.
+    pub fn load_keys(&mut self, number: u8) {
+        let Data::Server { cluster, .. } = self.machine(number).disk.data else { return };
+        let stored = self.etcds[cluster].kube.keys;
+        let own = &mut self.machine(number).maintenance;
+        (own.keys_at_start, own.keys_on_disk, own.keys_loaded) = (own.keys_on_disk, stored, stored);
+    }
+
+    /// k3s compares the Nodes. It cannot see which keys a server has loaded.
+    pub fn change_keys(&mut self, number: u8, step: KeyStep) -> Outcome {
+        let Some(cluster) = self.api(number) else { return Outcome::Failed("no answer".to_owned()) };
+        let own = self.machine(number).maintenance.keys_on_disk;
+        let shown: BTreeSet<u32> =
+            self.etcds[cluster].kube.nodes.values().filter_map(|node| node.keys).collect();
+        if shown != [own].into() || key_state(own).next_step() != Some(step) {
+            return Outcome::Failed("hash does not match, or incorrect stage".to_owned());
+        }
+        let running = self.machines.iter().filter(|machine| self.member_up(machine.number, cluster));
+        let behind = running
+            .filter(|machine| machine.maintenance.keys_loaded != own)
+            .map(|machine| machine.number)
+            .next();
+        if let Some(behind) = behind {
+            self.broken(|| format!("{step:?} while node{behind} runs with older keys"));
+        }
+        self.machine(number).maintenance.keys_on_disk = own + 1;
+        let kube = &mut self.etcds[cluster].kube;
+        kube.keys = own + 1;
+        kube.nodes
+            .values_mut()
+            .filter(|node| node.number == number)
+            .for_each(|node| node.keys = Some(own + 1));
+        self.say(number, || format!("k3s secrets-encrypt: {step:?}"));
+        Outcome::Done
+    }
+
+    /// `muster secrets rotate`, where no server drives and the change is not over.
+    pub fn rotate_keys(&mut self) {
+        if self.machines.iter().any(|machine| !machine.gone && machine.maintenance.keys_request.is_some()) {
+            return;
+        }
+        let Some((number, cluster)) =
+            self.voters().into_iter().find_map(|number| Some((number, self.api(number)?)))
+        else {
+            return;
+        };
+        let stored = self.etcds[cluster].kube.keys;
+        let own = &mut self.machine(number).maintenance;
+        if stored < STEPS {
+            own.keys_request = Some(KeysRequest { from: key_state(own.keys_on_disk) });
+            self.say(number, || "muster secrets rotate".to_owned());
+        }
+    }
+
+    pub fn has_new_key(&self) -> bool {
+        self.machines.iter().all(|machine| machine.maintenance.keys_request.is_none())
+            && self.etcds.iter().any(|etcd| etcd.kube.keys == STEPS)
+    }
+
+    pub fn reboot(&mut self, number: u8) {
+        let nodes = || self.etcds.iter().flat_map(|etcd| etcd.kube.nodes.values());
+        let other = nodes().find(|node| node.number != number && node.order == Some(Order::Reboot));
+        if let Some(other) = other.map(|node| node.number) {
+            self.broken(|| format!("node{number} reboots in the turn of node{other}"));
+        }
+        self.restarts_by_plan(number, false);
+        self.say(number, || "reboots".to_owned());
+        self.stop(number, Crash::Power);
+        self.machine(number).back = self.now + Duration::from_secs(5 + self.dice.below(50));
+    }
+}
