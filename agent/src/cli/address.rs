@@ -67,7 +67,7 @@ fn servers(status: &Status) -> BTreeMap<&str, IpAddr> {
     voters.chain(peers.map(|peer| (peer.name.as_str(), peer.address))).chain(own).collect()
 }
 
-/// Without a certificate it hears no more than that an API refuses it.
+/// Without a certificate, the only answer to expect from an API is a refusal.
 fn check(flags: &Flags) -> anyhow::Result<u8> {
     let run_dir = status::path(flags).parent().map(Path::to_owned).unwrap_or_default();
     ensure!(!is_elsewhere(&run_dir), "another machine has the floating address");

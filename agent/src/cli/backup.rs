@@ -125,7 +125,7 @@ pub(super) fn backup(flags: &Flags, command: BackupCommand, json: bool) -> anyho
     }
 }
 
-/// Why there are no backups of this cluster, and no way back through Muster, where a database outside keeps it.
+/// Why Muster neither backs up nor restores a cluster in an external database.
 pub(super) fn outside(settings: &Settings) -> Option<&'static str> {
     settings.k3s.datastore.is_some().then_some(
         "the cluster is in an external database, which is backed up and restored with its own tools: see docs/databases.md. \
@@ -218,7 +218,7 @@ fn list(flags: &Flags, settings: &Settings, json: bool) -> anyhow::Result<u8> {
             [
                 row.about.id.clone(),
                 age(row.about.taken_unix),
-                // Files alone have none.
+                // A backup of only files has none.
                 if row.about.revision == 0 { "-".to_owned() } else { row.about.revision.to_string() },
                 row.bytes.div_ceil(1 << 20).to_string(),
                 row.about.by.clone(),
@@ -300,7 +300,7 @@ pub(super) fn drilled_text(drilled: &DrillResult) -> String {
     }
 }
 
-/// Brings a backup back in a sandbox on this machine, and says first which one.
+/// Names a backup, then restores it in a local sandbox.
 pub(super) fn bring_back(
     flags: &Flags,
     settings: &Settings,

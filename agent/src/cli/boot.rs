@@ -14,9 +14,9 @@ use crate::core::{Known, Rule, Why};
 use crate::edge::{fs, http};
 use crate::engine::real::metrics::Metrics;
 
-/// Bound on one exchange.
+/// The timeout of one exchange.
 const DEADLINE: Duration = Duration::from_secs(20);
-/// How soon a fetch is tried again, and at most how late.
+/// The first and the longest back-off of a fetch.
 const AGAIN: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 /// How often the watchdog hears from an agent that waits.
 const ALIVE: Duration = Duration::from_secs(2);
@@ -66,7 +66,7 @@ fn why(wanted: &ToFetch, cause: &str) -> Why {
     )
 }
 
-/// One try; whether something was fetched. The error's text holds nothing of what came.
+/// Tries once, and returns whether anything was fetched. The error never quotes the content.
 async fn once(wanted: &ToFetch) -> Result<bool, String> {
     match fs::known_there(&wanted.file) {
         Known::Yes(()) => return Ok(false),

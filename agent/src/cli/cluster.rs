@@ -28,7 +28,7 @@ pub(super) struct ClusterHealth {
     /// Whether the agent has written nothing for long.
     pub(super) old: bool,
     pub(super) found: Vec<Finding>,
-    /// Live servers that do not say that their API takes requests.
+    /// Live servers that do not confirm that their API accepts requests.
     pub(super) unsure: Vec<String>,
 }
 
@@ -37,7 +37,7 @@ pub(super) async fn check_cluster(flags: &Flags) -> anyhow::Result<ClusterHealth
     let status = status::read(flags)?;
     let now_unix = clock::wall_seconds();
     let old = now_unix.saturating_sub(status.written_unix).abs() > status::OLD;
-    // Whoever may not read the settings does not know the port, and learns the rest.
+    // A user who may not read the settings does not know the port, but still gets the other findings.
     let takes_requests = match settings(flags) {
         Ok(loaded) if !old => asked(&status, loaded.settings.gossip_port).await,
         _ => BTreeMap::new(),
@@ -91,7 +91,7 @@ fn text(found: &[Finding]) -> String {
     text
 }
 
-/// Asks every server that lives. Who does not say yes or no is left out: a machine of version 0.1.0 has no such page.
+/// Probes every live server. Those without a clear answer are left out: version 0.1.0 has no readiness page.
 async fn asked(status: &Status, port: u16) -> BTreeMap<String, bool> {
     let own = (status.node.role == Role::Server).then_some(status.node.address).flatten();
     let own = own.map(|address| (status.node.name.clone(), address));

@@ -17,7 +17,7 @@ use crate::k3s::{Paths, release};
 pub(super) fn show(flags: &Flags, json: bool) -> anyhow::Result<u8> {
     let (shown, problems) = match load(std::path::Path::new("/"), &Env::of_process(), flags) {
         Ok(loaded) => (loaded.shown, None),
-        // What could be merged is shown all the same: it is what a person mends the rest by.
+        // Show what could be merged anyway, because it helps to fix the rest.
         Err(errors) => (errors.shown.clone(), Some(errors.to_string())),
     };
     if json {
@@ -34,7 +34,8 @@ pub(super) fn show(flags: &Flags, json: bool) -> anyhow::Result<u8> {
     }
 }
 
-/// What a first boot asks before, or while, the agent starts: the faults in one line each, where a person looks for them.
+/// Prints each fault of the configuration on one line. A first boot runs this before or while the agent
+/// starts.
 pub(super) fn check(flags: &Flags, json: bool) -> anyhow::Result<u8> {
     let root = std::path::Path::new("/");
     let env = Env::of_process().with_credentials_of_the_unit(root);
@@ -55,7 +56,7 @@ pub(super) fn check(flags: &Flags, json: bool) -> anyhow::Result<u8> {
             remarks.extend(open.map(|(what, command)| format!("{what}. Run: {command}")));
             remarks.extend(undated(&settings));
             remarks.extend(one_of_many(&settings));
-            remarks.extend(unvouched(&settings));
+            remarks.extend(self_verified(&settings));
             (Vec::new(), holds, Some(settings))
         }
         Err(errors) if errors.lone_token().is_some() => {
@@ -99,7 +100,7 @@ pub(super) fn check(flags: &Flags, json: bool) -> anyhow::Result<u8> {
     Ok(if well { DONE } else { FAILED })
 }
 
-/// What a group should be told whose token founds for ever: nothing is wrong yet.
+/// Warns that the token never stops being able to create a cluster.
 fn undated(settings: &Settings) -> Option<String> {
     let founds = settings.founding == FoundingMode::Auto && settings.role != WantedRole::Agent;
     (founds && settings.founds.is_none() && settings.looks_for_peers()).then(|| {
@@ -121,9 +122,9 @@ fn one_of_many(settings: &Settings) -> Option<String> {
     })
 }
 
-/// Sources whose own word is all that there is for the k3s that they give.
-fn unvouched(settings: &Settings) -> Option<String> {
-    let sources = release::unvouched(&settings.k3s);
+/// Warns of sources that supply their own checksum.
+fn self_verified(settings: &Settings) -> Option<String> {
+    let sources = release::self_verified(&settings.k3s);
     (!sources.is_empty()).then(|| {
         format!(
             "The k3s from {} is checked only by a sum from the same place: anyone who controls that place has root on every machine. Set \
@@ -133,7 +134,8 @@ fn unvouched(settings: &Settings) -> Option<String> {
     })
 }
 
-/// What somebody wrote for k3s on this machine and the settings do not say, where a cluster could still be founded without it.
+/// Reports a value in k3s's own files that the settings lack, while a cluster could still be created without
+/// it.
 fn unsettled(settings: &Settings) -> Option<Why> {
     let founds = settings.founding == FoundingMode::Auto && settings.role != WantedRole::Agent;
     let record = crate::ledger::peek(&settings.state_dir).ok()?;
@@ -142,14 +144,14 @@ fn unsettled(settings: &Settings) -> Option<Why> {
         .filter(|_| founds)
 }
 
-/// What somebody wrote for k3s on this machine, and Muster decides.
+/// Keys in k3s's own files that Muster overrides.
 fn without_effect(settings: &Settings) -> Vec<String> {
     let paths = Paths::new(&settings.k3s.data_dir, &settings.state_dir);
     let ignored = with_users_keys(&settings.k3s, &paths).1;
     ignored.iter().map(|why| format!("{}; {}", why.detail, why.next)).collect()
 }
 
-/// Prints a token that founds clusters for so many days from today on.
+/// Prints a token that can create a cluster for the given number of days.
 pub(super) fn new_token(founds_for: u16, json: bool) -> anyhow::Result<u8> {
     let bytes = clock::random().context("cannot draw a token")?;
     let day = match today() {

@@ -1,5 +1,5 @@
-//! `muster recover --destroyed` while the cluster has its quorum: a person says that machines are gone for good, and their programs start
-//! elsewhere. The word stands on the Node, where the server that heals the cluster reads it.
+//! `muster recover --destroyed` in a cluster with a quorum: an operator declares machines destroyed, so that
+//! their pods start elsewhere. The declaration is written on the Node, where the healer reads it.
 
 use std::net::SocketAddr;
 
@@ -15,7 +15,7 @@ use crate::k3s::kube::{KubeApi, NodeInfo};
 use crate::k3s::{K3sRole, Paths};
 use crate::report::span;
 
-/// Does it; none where this machine has no API of a cluster with a quorum.
+/// Returns `None` if this machine reaches no API with a quorum.
 pub(super) fn say(flags: &Flags, args: &RecoverArgs) -> anyhow::Result<Option<u8>> {
     runtime()?.block_on(says(flags, args))
 }
@@ -68,7 +68,7 @@ async fn says(flags: &Flags, args: &RecoverArgs) -> anyhow::Result<Option<u8>> {
     Ok(Some(DONE))
 }
 
-/// Why a machine is no destroyed one. Kubernetes takes up to a minute to notice a silent one.
+/// The evidence that a machine is not destroyed. Kubernetes takes up to a minute to notice a silent one.
 fn lives(node: &NodeInfo, live: bool) -> Option<&'static str> {
     use crate::core::NodeReady::Unheard;
     match &node.ready {

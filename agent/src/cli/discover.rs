@@ -1,4 +1,4 @@
-//! `muster discover`: asks every source once, beside a running agent or without one. Changes nothing.
+//! `muster discover`: asks every source once, with or without a running agent. Changes nothing.
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -1,4 +1,4 @@
-//! `muster drill`: a failure on purpose, guarded, measured, and put back by the agent whatever becomes of the command.
+//! `muster drill`: causes a guarded failure and measures it. The agent undoes it even if the command dies.
 
 mod before;
 
@@ -36,13 +36,13 @@ const MOVES: Duration = Duration::from_secs(30);
 const HEALS: Duration = Duration::from_secs(300);
 /// How long the machines of a drill of several wait for each other.
 const GATHERS: Duration = Duration::from_secs(600);
-/// From the last machine's word to the beginning: every machine has read it by then.
+/// The delay between the last machine's confirmation and the start, so that every machine has read it.
 const READ_BY_ALL: Duration = Duration::from_secs(4);
 /// How many seconds after the end of a drill systemd starts k3s if the agent has not.
 const LATER: u64 = 10;
 /// How long systemd may take to answer.
 const ASK: Duration = Duration::from_secs(5);
-/// How often is looked.
+/// How often the command checks progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// What the client sees before and after an outage is measured for so long.
 const STEADY: Duration = Duration::from_secs(2);
@@ -243,7 +243,7 @@ impl Drill<'_> {
         if let Err(cause) = taken {
             return self.refuse(&format!("Nothing was done: {cause:#}."));
         }
-        // Nobody else begins one from here on; another one may just have ended.
+        // From here on no other drill can start, but one may just have ended.
         let looked = check_cluster(self.flags).await?;
         if let Some(cause) = hindered(&looked, command) {
             client.end().await;
@@ -283,7 +283,7 @@ impl Drill<'_> {
         Ok(hold)
     }
 
-    /// The failure, and the way back.
+    /// Causes the failure and undoes it.
     async fn fail(
         &mut self,
         command: &DrillCommand,
@@ -436,13 +436,13 @@ impl Drill<'_> {
                 let _ = client.write(seen.as_ref(), &left).await;
                 anyhow::bail!("too few servers took part");
             }
-            // Whoever comes next sees by this that somebody waits.
+            // This shows the next machine that one is waiting.
             let _ = client.write(seen.as_ref(), &joined.text()).await;
         }
     }
 }
 
-/// Whether k3s runs here. What cannot be told is no outage.
+/// Whether k3s is known to be stopped here.
 async fn is_off() -> bool {
     let Known::Yes(init) = systemd::detect() else { return false };
     let states = init.states(&[K3sRole::Server.service()]).await;
@@ -465,7 +465,7 @@ impl Alarm {
         Self(format!("{unit}.timer"))
     }
 
-    /// k3s runs again: the alarm is in nobody's way, and goes.
+    /// Cancels the timer once k3s runs again.
     async fn end(self) {
         if !is_off().await {
             let _ = exec::run("systemctl", &["stop", &self.0], ASK).await;
@@ -473,11 +473,11 @@ impl Alarm {
     }
 }
 
-/// A person's wish that it ends now.
+/// Signals that end the drill early.
 struct Stop {
     interrupt: Signal,
     terminate: Signal,
-    /// A terminal that is closed ends nothing: the report is kept.
+    /// Closing the terminal does not end the drill, so its report is saved.
     _hangup: Signal,
 }
 

@@ -8,14 +8,14 @@ use super::{DONE, print_json};
 use crate::core::{Rule, SECTIONS, plain, plain_with_places};
 use crate::edge::fs;
 
-/// The page that the texts stand on.
+/// The page that has these texts.
 const PAGE: &str = "troubleshooting.md";
 /// What is known of a row of the host that has no line of its own on that page.
 const ROW: &str = "why Muster looks at it";
 /// Where packages and the archive put the manual.
 const MANUALS: [&str; 2] = ["/usr/share/doc/muster", "/usr/local/share/doc/muster"];
 
-/// A text with the pages that it names as they are called on this machine, where it has them.
+/// Replaces page names with their local paths, if the manual is installed.
 pub(super) fn on_this_machine(text: &str) -> String {
     match MANUALS.iter().find(|at| fs::known_there(&Path::new(at).join("docs")).yes().is_some()) {
         Some(at) => text.replace("docs/", &format!("{at}/docs/")),
@@ -49,7 +49,7 @@ pub(super) fn all(json: bool) -> anyhow::Result<u8> {
 }
 
 pub(super) fn explain(rule: &str, json: bool) -> anyhow::Result<u8> {
-    // As it is copied from the output.
+    // Accept the name as it is copied from the output.
     let name = rule.trim().trim_end_matches(':').to_ascii_lowercase();
     let name = name.as_str();
     let Some(said) = said(name) else {

@@ -94,7 +94,7 @@ pub(super) fn annul(flags: &Flags, reason: &str, destroyed: Vec<String>, yes: bo
         println!("Do it only if the founder is destroyed. Nothing was changed. To do it, add --yes.");
         return Ok(FAILED);
     }
-    // The next era is founded on this request, whatever the token's age.
+    // This request also allows creating the next era's cluster, whatever the token's age.
     let run_dir = status::path(flags).parent().map(std::path::Path::to_owned).unwrap_or_default();
     crate::engine::real::permission::request_opening(
         &run_dir,
@@ -114,7 +114,7 @@ pub(super) fn annul(flags: &Flags, reason: &str, destroyed: Vec<String>, yes: bo
     Ok(DONE)
 }
 
-/// What leads on after a refusal.
+/// What the operator can do after a refusal.
 fn next_steps(against: &Objectors, destroyed: &BTreeSet<String>) -> Vec<String> {
     let Some(command) = against.command(destroyed) else {
         let place = match against.live.iter().map(String::as_str).collect::<Vec<_>>().join(" and on ") {
@@ -140,8 +140,8 @@ fn next_steps(against: &Objectors, destroyed: &BTreeSet<String>) -> Vec<String> 
     steps
 }
 
-/// Who stands against it by the agent's judgement, without those that are called destroyed. None where the agent is of an older version, which
-/// judges when it is asked.
+/// The objectors that the agent reports, without those declared destroyed. `None` for an older agent, which
+/// judges only when it gets the request.
 fn against(
     flags: &Flags,
     record: &Record,

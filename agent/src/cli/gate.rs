@@ -13,7 +13,8 @@ use crate::k3s::{K3sRole, Paths, probe};
 use crate::ledger;
 
 pub(super) fn gate(flags: &Flags, role: GateRole, data_dir: Option<PathBuf>) -> anyhow::Result<u8> {
-    // The unit names both directories: an existing member must start though the configuration be half-written.
+    // The unit names both directories: an existing member must start even if the configuration is
+    // half-written.
     let (state_dir, data_dir) = match (&flags.state_dir, data_dir) {
         (Some(state_dir), Some(data_dir)) => (PathBuf::from(state_dir), data_dir),
         _ => {

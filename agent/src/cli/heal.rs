@@ -13,9 +13,9 @@ use crate::engine::requests;
 use crate::gossip::Role;
 use crate::ledger::Data;
 
-/// Bound on systemd's answer.
+/// The timeout of systemd's answer.
 const ASK: Duration = Duration::from_secs(10);
-/// How often the agent's word is read.
+/// How often the status is read.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a machine that goes down may take to leave: less than its unit's own bound.
 const LEAVES: Duration = Duration::from_secs(220);
@@ -44,8 +44,8 @@ async fn leaves_on_poweroff(flags: &Flags) -> anyhow::Result<u8> {
             println!("this machine goes down as a member: {}", why.detail);
             return Ok(FAILED);
         }
-        // Its member is out, and another server has confirmed it. The rest, moving its data aside, waits for k3s's own end, which
-        // waits for this command: it is done at the next start.
+        // Another server has confirmed the removal. Moving the data aside needs k3s to stop, which waits for
+        // this command, so it happens at the next start.
         let out = says(Rule::Leaving).is_some() && status.phase == Phase::Joining;
         if out || says(Rule::LeftCluster).is_some() {
             println!("this machine has left the cluster");
@@ -86,7 +86,7 @@ pub(super) fn leave(flags: &Flags, reason: &str, yes: bool, cancel: bool) -> any
     let record = record(&state_dir)?;
     match &record.data {
         Data::Member { role: Role::Server, .. } => {
-            // Broken settings keep nobody from leaving.
+            // A machine can leave even with broken settings.
             let outside = settings(flags).is_ok_and(|loaded| loaded.settings.k3s.datastore.is_some());
             match record.voters.len().saturating_sub(1) {
                 _ if outside => {

@@ -1,7 +1,7 @@
 //! `muster health`: one exit code for whatever asks whether this machine is well: a load balancer, an autoscaling group, a script.
 //!
-//! It reads what the agent last wrote and judges it; it asks nobody, so that it is as quick on a bad day as on a good one. Of the status
-//! it takes the few fields that every version has: while a machine is upgraded, the agent may be of another version than this command.
+//! It only judges the agent's last status, so it is just as fast during an outage. It reads only fields that
+//! every version has, because agent and command may differ during an upgrade.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -16,15 +16,14 @@ use crate::report::status::StatusSummary;
 
 /// How often a wait looks again.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A cause of parking that mends itself within this time is not worth the end of a wait.
+/// Parking for less than this time does not end a wait.
 const BRIEF: Duration = Duration::from_secs(15);
 
-/// What is asked.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct HealthQuery {
     /// Whether the node must serve, and not only be on its way.
     pub(super) ready: bool,
-    /// How long a yes is waited for; none looks once.
+    /// How long to wait for success; `None` checks once.
     pub(super) wait: Option<Duration>,
 }
 
@@ -73,19 +72,19 @@ async fn awaited(path: &Path, asked: HealthQuery) -> (StatusRead, Health) {
         let now = clock::since_boot();
         parked_since = (health.code == PARKED).then(|| parked_since.unwrap_or(now));
         let parked = parked_since.map(|since| now.saturating_sub(since));
-        if health.code == DONE || !goes_on(asked.wait, now.saturating_sub(began), parked) {
+        if health.code == DONE || !keeps_waiting(asked.wait, now.saturating_sub(began), parked) {
             return (seen, health);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Whether a wait that has lasted so long looks again.
-fn goes_on(wait: Option<Duration>, waited: Duration, parked: Option<Duration>) -> bool {
+/// Whether to keep waiting after this time.
+fn keeps_waiting(wait: Option<Duration>, waited: Duration, parked: Option<Duration>) -> bool {
     wait.is_some_and(|wait| waited < wait) && parked.is_none_or(|parked| parked < BRIEF)
 }
 
-/// Looks; once more when the text is none, for an agent without room for a new status writes over the old one.
+/// Reads the status, and retries once if it is invalid: on a full disk the agent overwrites it in place.
 async fn seen(path: &Path) -> StatusRead {
     let seen = read_status(path);
     if !matches!(seen, StatusRead::Nothing(_)) {
@@ -127,7 +126,7 @@ fn is_full(directory: &Path) -> bool {
     nix::sys::statvfs::statvfs(directory).is_ok_and(|seen| seen.blocks() > 0 && seen.blocks_available() == 0)
 }
 
-/// The rule. A machine that waits is kept: replacing it would only make it wait anew.
+/// A waiting machine counts as healthy, because its replacement would only wait again.
 fn judge(seen: &StatusRead, ready: bool) -> Health {
     let (phase, word, name, why, age) = match seen {
         StatusRead::Nothing(line) => return Health { code: FAILED, line: line.clone() },
@@ -211,7 +210,7 @@ mod tests {
             (Some(60), 20, Some(15), false),
         ];
         for (wait, waited, parked, expected) in cases {
-            let said = goes_on(wait.map(seconds), seconds(waited), parked.map(seconds));
+            let said = keeps_waiting(wait.map(seconds), seconds(waited), parked.map(seconds));
             assert_eq!(said, expected, "{wait:?} {waited} {parked:?}");
         }
     }

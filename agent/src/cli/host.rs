@@ -56,8 +56,8 @@ pub(super) fn apply(flags: &Flags, root: &Path, json: bool) -> anyhow::Result<u8
     Ok(if failed == 0 && prepared.plan.may_run() { DONE } else { FAILED })
 }
 
-/// How many steps failed, where that is a failure of the whole. An image has no kernel that could refuse anything: each of its steps
-/// must succeed. On a machine a wish may fail, but not all there was to do.
+/// The number of failed steps, if the command fails as a whole. In an image every step must succeed. On a
+/// machine, optional steps may fail, but not all steps.
 fn failed(prepared: &Prepared, live: bool) -> usize {
     let failed = prepared.reports.iter().filter(|report| !report.succeeded()).count();
     if live && failed < prepared.reports.len() { 0 } else { failed }
@@ -176,7 +176,7 @@ pub(super) fn doctor(flags: &Flags, peers: &[ProbeTarget], json: bool) -> anyhow
         let harmless = errors.problems.iter().all(|problem| lacks_token(problem, wanted.unprivileged));
         (errors.to_string(), harmless)
     });
-    (wanted.shared, wanted.voters) = super::status::said_of_host(flags);
+    (wanted.shared, wanted.voters) = super::status::host_warnings(flags);
     let aside = discarded::sum(&data_dir).ok().filter(discarded::Discarded::is_large);
     wanted.aside = aside.map(|aside| discarded::words(aside.count, aside.bytes));
     let mut facts = read_facts(root, &wanted);
@@ -200,7 +200,8 @@ pub(super) fn doctor(flags: &Flags, peers: &[ProbeTarget], json: bool) -> anyhow
     Ok(if diagnosis.is_open() { FAILED } else { code(diagnosis.fit, diagnosis.suffices()) })
 }
 
-/// Who has the floating address and is no server of a cluster. Without the right to ask the network nobody is known.
+/// The holder of the floating address, if it is not a cluster's server. `None` without the privilege to
+/// probe.
 fn foreign(address: IpAddr, node: IpAddr) -> Option<(String, &'static str)> {
     let hardware = NetworkCard::of(address, node).and_then(|card| card.holder(address)).ok()??;
     let http = Http::new();
@@ -230,10 +231,10 @@ fn code(fit: Fit, suffices: bool) -> u8 {
     }
 }
 
-/// Most peers of the ledger whose way is measured.
+/// The most peers from the ledger whose path is measured.
 const REMEMBERED: usize = 8;
 
-/// The peers whose way is measured: those that were given, else those that the agent remembers.
+/// The peers whose path is measured: the given ones, or else those in the ledger.
 fn ways(peers: &[ProbeTarget], state_dir: &Path) -> Vec<String> {
     let mut ways: Vec<String> = peers.iter().map(|peer| peer.host.clone()).collect();
     if ways.is_empty()
@@ -246,18 +247,19 @@ fn ways(peers: &[ProbeTarget], state_dir: &Path) -> Vec<String> {
     ways
 }
 
-/// The kernel's word on the clock, for the agent.
+/// Prints the kernel's clock state for the agent.
 pub(super) fn clock() -> anyhow::Result<u8> {
     print_json(&crate::edge::clock::discipline()?)?;
     Ok(DONE)
 }
 
-/// Whether the ledger knows of data of k3s here: then a k3s that runs is Muster's. A ledger that cannot be read is not taken for none.
+/// Whether the ledger records k3s data here, which makes a running k3s Muster's. An unreadable ledger counts
+/// as yes.
 fn has_data(state_dir: &Path) -> bool {
     ledger::peek(state_dir).map_or(true, |record| record.is_some_and(|record| record.data != Data::None))
 }
 
-/// The root without links on its way. A mount point without its image is no image: nothing of it would be prepared.
+/// Resolves the root. An empty mount point is refused, because the image would not be prepared.
 fn image(root: &Path) -> anyhow::Result<PathBuf> {
     let real = root
         .canonicalize()

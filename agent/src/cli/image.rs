@@ -1,4 +1,4 @@
-//! `muster image seal`, `verify`: for whoever builds images.
+//! `muster image seal`, `verify`: for image builders.
 
 use super::args::ImageArgs;
 use super::{DONE, FAILED, print_json};

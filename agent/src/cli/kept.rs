@@ -1,4 +1,5 @@
-//! The settings that `muster up` was given, kept as a drop-in: what was said once holds after a reboot, and at the next `muster up`. [pure]
+//! Saves the flags of `muster up` as a drop-in, so that they apply after a reboot and to the next
+//! `muster up`. [pure]
 
 use anyhow::Context;
 use serde_json::Value as Json;
@@ -17,7 +18,7 @@ pub(super) fn over(old: &str, settings: &[(&str, Json)]) -> anyhow::Result<Strin
             }
         };
         let mut new = toml(value);
-        // In its place, so that the comments above it and beside it stay.
+        // Replace the value in place to keep its comments.
         match table.get_mut(key) {
             Some(old) => {
                 if let Some(decor) = old.as_value().map(|value| value.decor().clone()) {
@@ -33,7 +34,7 @@ pub(super) fn over(old: &str, settings: &[(&str, Json)]) -> anyhow::Result<Strin
     Ok(format!("{head}{document}"))
 }
 
-/// Names of the settings that a drop-in has beside these.
+/// The names of the drop-in's other settings.
 pub(super) fn others(old: &str, settings: &[(&str, Json)]) -> Vec<String> {
     let Ok(document) = old.parse::<DocumentMut>() else { return Vec::new() };
     let named = document.iter().flat_map(|(name, item)| match item.as_table_like() {

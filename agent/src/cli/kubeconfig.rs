@@ -1,4 +1,4 @@
-//! `muster kubeconfig`: a way into the cluster for one user, which ends by itself.
+//! `muster kubeconfig`: expiring credentials for one user.
 //!
 //! The client certificate is signed here, with the CA that k3s keeps on each server. Nothing is stored and no API is asked, so it works
 //! while the API is down.
@@ -190,7 +190,7 @@ fn wrapped(tag: u8, content: &[u8]) -> Vec<u8> {
     der
 }
 
-/// The file, with every text as JSON writes it: YAML takes that as it is meant.
+/// Renders the file with JSON strings, which YAML reads literally.
 fn render(cluster: &str, user: &str, server: &str, ca: &str, client: &UserCertificate) -> String {
     let text = |value: &str| serde_json::Value::from(value).to_string();
     let data = |pem: &str| STANDARD.encode(pem);

@@ -66,7 +66,7 @@ impl KindArg {
 
 pub(super) fn log(flags: &Flags, args: &LogArgs, json: bool) -> anyhow::Result<u8> {
     let directory = state_dir(flags);
-    // Before the log: what the status tells of is then in it.
+    // Read the status first, so that the log contains everything it mentions.
     let told = fs::read_text(&status::path(flags)).ok().flatten();
     let told: Option<Status> = told.and_then(|text| serde_json::from_str(&text).ok());
     let [older, newer] = read_files(&directory)?;
@@ -105,13 +105,12 @@ pub(super) fn log(flags: &Flags, args: &LogArgs, json: bool) -> anyhow::Result<u
     Ok(DONE)
 }
 
-/// One decision as it is shown.
 struct ShownDecision {
     line: String,
     row: [String; 6],
 }
 
-/// The wanted decisions behind a number.
+/// The matching decisions after a sequence number.
 fn select(
     older: Option<ChainFile<'_>>,
     newer: ChainFile<'_>,
@@ -133,7 +132,7 @@ fn select(
 /// How often a log that is followed is looked at.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Shows what comes. Files that begin anew are followed by the numbers of their lines.
+/// Prints new decisions. Sequence numbers keep the position when files rotate.
 async fn follow(
     directory: &Path,
     mut last: u64,
@@ -218,7 +217,7 @@ fn verify(
     Ok(if verdict.whole { DONE } else { FAILED })
 }
 
-/// The chain itself, and whether its end is the one that a running agent tells of.
+/// Verifies the chain, and compares its end with the one that a running agent reports.
 fn judged(older: Option<ChainFile<'_>>, newer: ChainFile<'_>, told: Option<&Status>) -> VerifyResult {
     let told = told.map(|status| &status.decisions).filter(|told| told.last > 0);
     let mut said = None;
@@ -250,7 +249,7 @@ fn judged(older: Option<ChainFile<'_>>, newer: ChainFile<'_>, told: Option<&Stat
     }
 }
 
-/// The word of a kind; as it stands in the line when this version does not know it.
+/// The name of a kind, or the line's own text if this version does not know it.
 fn kind(entry: &Entry, line: &[u8]) -> String {
     let written = || serde_json::from_slice::<serde_json::Value>(line).ok()?["kind"].as_str().map(brief);
     match entry.decision.kind {
@@ -263,7 +262,7 @@ fn row(entry: &Entry, line: &[u8]) -> [String; 6] {
     let decision = &entry.decision;
     let mut detail = decision.detail.clone();
     if decision.kind == Kind::Phase || decision.kind == Kind::Remedy {
-        // What the eye looks for: which phase it was, and what the deed was about.
+        // Show what readers scan for: the phase, and the subject of the action.
         if let Some(first) = decision.evidence.first() {
             detail = format!("{detail} ({first})");
         }

@@ -142,7 +142,7 @@ pub fn main() -> ExitCode {
     // ring is the one provider; reqwest takes the process's default. A second install is refused, and harmless.
     let _ = rustls::crypto::ring::default_provider().install_default();
     if only_shows {
-        // Piped into `head`, it ends quietly. What changes something goes on to its end instead.
+        // Exit quietly when piped into `head`. Commands that change something run to completion instead.
         sigpipe::reset();
     }
     let code = match cli.command {
@@ -200,7 +200,7 @@ pub fn main() -> ExitCode {
         Command::Version => version(json),
     };
     match code {
-        // Who only asked has no answer; what was to be changed is changed.
+        // Lost output fails a query. A change has been made regardless.
         Ok(DONE) if only_shows && output::lost().is_some() => {
             eprintln!("muster: cannot write the output: {}", output::lost().unwrap_or_default());
             ExitCode::from(FAILED)
@@ -223,7 +223,7 @@ fn version(json: bool) -> anyhow::Result<u8> {
     Ok(DONE)
 }
 
-/// The state directory, also when the rest of the configuration does not hold: what is on disk must stay readable.
+/// The state directory, even if the rest of the configuration is invalid: what is on disk must stay readable.
 fn state_dir(flags: &Flags) -> PathBuf {
     let shown = match load(std::path::Path::new("/"), &Env::of_process(), flags) {
         Ok(loaded) => return loaded.settings.state_dir,

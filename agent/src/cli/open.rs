@@ -1,4 +1,4 @@
-//! `muster founding open`: an operator's word that this group may found a cluster although its token is too old for it.
+//! `muster founding open`: allows this group to create a cluster although its token has expired.
 
 use anyhow::{anyhow, bail};
 
@@ -12,7 +12,7 @@ use crate::engine::real::start::node_name;
 use crate::founding::{NewestBackup, Permission};
 use crate::k3s::spec::Passwords;
 
-/// What the store says: an empty cluster beside its backups is founded by a person's word alone.
+/// The store's newest backup. If one exists, only an operator may allow an empty cluster.
 fn backups(settings: &Settings) -> anyhow::Result<Known<NewestBackup>> {
     let Some(store) = Store::new(settings).map_err(|cause| anyhow!(cause))? else { return Ok(Known::Absent) };
     Ok(match runtime()?.block_on(store.list()) {
@@ -23,7 +23,7 @@ fn backups(settings: &Settings) -> anyhow::Result<Known<NewestBackup>> {
     })
 }
 
-/// The other machine that founds in the database outside and has not saved its cluster there yet.
+/// Another machine that is creating the cluster in the external database and has not saved it yet.
 fn founder_in_database(settings: &Settings) -> anyhow::Result<Option<String>> {
     let Some(datastore) = &settings.k3s.datastore else { return Ok(None) };
     let place = datastore.place().map_err(|cause| anyhow!(cause))?;

@@ -1,4 +1,4 @@
-//! What is printed, when nobody reads it: a closed or full output stops no change half-way, and is no panic.
+//! Printing that survives a closed or full output, so that no change panics halfway.
 //!
 //! The macros take the place of the standard library's in all modules of the command line.
 

@@ -27,7 +27,7 @@ use crate::report::{Status, StatusPeer};
 /// How long `muster fold` waits for the machine that stays, and how often it looks.
 const HEARD_WITHIN: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Reasons that tell of another cluster beside the one that serves here.
+/// Reasons that indicate a second cluster.
 const DISPUTES: [Rule; 3] = [Rule::RecoveryAgainstQuorum, Rule::RecoveryUnproven, Rule::RecoveryDisputed];
 
 /// What the operator says to `muster recover`.
@@ -41,7 +41,7 @@ pub(super) struct RecoverArgs {
 }
 
 pub(super) fn recover(flags: &Flags, args: RecoverArgs) -> anyhow::Result<u8> {
-    // With a quorum there is nothing to recover but the programs of those machines.
+    // With a quorum, only the pods of those machines need recovering.
     if !args.destroyed.is_empty()
         && args.survivor.is_none()
         && !args.may_return
@@ -49,7 +49,7 @@ pub(super) fn recover(flags: &Flags, args: RecoverArgs) -> anyhow::Result<u8> {
     {
         return Ok(code);
     }
-    // Broken settings keep nobody from a recovery.
+    // A recovery works even with broken settings.
     if let Some(cause) = settings(flags).ok().and_then(|loaded| backup::outside(&loaded.settings)) {
         bail!(cause);
     }
@@ -142,7 +142,7 @@ pub(super) fn recover(flags: &Flags, args: RecoverArgs) -> anyhow::Result<u8> {
     Ok(DONE)
 }
 
-/// What leads on where this machine has nothing to recover.
+/// The advice for a machine that has nothing to recover.
 fn elsewhere(status: &Status) -> String {
     let servers = status.peers.iter().filter(|peer| peer.role == Role::Server);
     let names: BTreeSet<&str> = servers.map(|peer| peer.name.as_str()).collect();
@@ -342,8 +342,8 @@ pub(super) fn fold(flags: &Flags, into: &str, yes: bool) -> anyhow::Result<u8> {
     Ok(DONE)
 }
 
-/// The machine to go over to, once it is live in gossip: where a network has just healed, others speak of a machine before it is
-/// heard itself, and the advice to fold comes that early.
+/// Waits until the target machine is live in gossip. After a partition heals, the advice to fold can appear
+/// before that machine is heard directly.
 fn heard(flags: &Flags, mut status: Status, into: &str) -> anyhow::Result<Option<StatusPeer>> {
     let (runtime, began) = (runtime()?, clock::since_boot());
     loop {

@@ -60,7 +60,7 @@ struct ResetFacts {
 
 /// Whether this machine may forget what it was.
 fn judge(seen: &ResetFacts, gives_up: bool) -> Result<(), String> {
-    // What holds nothing of a cluster has nothing to lose.
+    // A machine without cluster data has nothing to lose.
     if gives_up || seen.ca.is_none() && !seen.data {
         return Ok(());
     }
@@ -183,7 +183,7 @@ async fn resets(flags: &Flags, args: ResetArgs) -> anyhow::Result<u8> {
     };
     let state_dir = settings.state_dir.clone();
     let paths = Paths::new(&settings.k3s.data_dir, &state_dir);
-    // A ledger that cannot be read is a reason to be here.
+    // An unreadable ledger is a good reason for a reset.
     let record = ledger::peek(&state_dir).ok().flatten();
     let heard: BTreeSet<IpAddr> = status::read(flags).map_or_else(
         |_| BTreeSet::new(),
@@ -208,7 +208,7 @@ async fn resets(flags: &Flags, args: ResetArgs) -> anyhow::Result<u8> {
         return Ok(FAILED);
     }
     if let Some(other) = seen.others.first().filter(|_| founds_alone(settings)) {
-        // One that it made for itself counts only as long as it is alone.
+        // A self-made token is valid only while the machine is alone.
         let own = state_dir.join("token");
         let token = match fs::known_there(&own) {
             Known::Yes(()) => format!(" --token-file {}", own.display()),
@@ -241,7 +241,7 @@ async fn resets(flags: &Flags, args: ResetArgs) -> anyhow::Result<u8> {
     init.stop("muster", STOP).await?;
     let done =
         gives_up(&*init, &paths, &mounts, async || judge(&look_again().await, args.give_up_cluster)).await;
-    // Whatever happened, Muster goes on with what is there now.
+    // Whatever happened, Muster continues with what is there now.
     init.enable("muster").await?;
     init.start("muster").await?;
     match done {
@@ -256,7 +256,7 @@ async fn resets(flags: &Flags, args: ResetArgs) -> anyhow::Result<u8> {
     Ok(DONE)
 }
 
-/// Stops k3s, asks once more, and moves everything. The reason where it may not be done after all.
+/// Stops k3s, checks once more, and moves everything aside. Returns the reason if that check refuses.
 async fn gives_up(
     init: &dyn Init,
     paths: &Paths,

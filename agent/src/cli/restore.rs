@@ -92,7 +92,7 @@ pub(super) fn living(
     Ok(DONE)
 }
 
-/// On a machine that knows no cluster: the group founds one from a backup in the store.
+/// On a machine that knows no cluster: the group creates one from a backup in the store.
 pub(super) fn all_lost(flags: &Flags, id: &str, args: &RecoverArgs, record: &Record) -> anyhow::Result<u8> {
     let settings = super::settings(flags)?.settings;
     settings.backup_key().context(WORKS_ONLY)?;
@@ -151,7 +151,7 @@ pub(super) fn all_lost(flags: &Flags, id: &str, args: &RecoverArgs, record: &Rec
     }
     let replaces = before.map(|before| before.node);
     let reason = format!("back to backup {}", about.id);
-    // The cluster that comes back is of a later era: a server of the time before knows then that its own is over.
+    // The restored cluster has a later era, which tells an old server that its own is over.
     let era = record.era.max(about.era.saturating_add(1));
     request_opening(&settings.run_dir, era, &reason, Some((about.id, replaces)))?;
     println!(

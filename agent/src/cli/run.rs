@@ -13,7 +13,7 @@ use crate::engine::real::metrics::Metrics;
 use crate::engine::{self, real};
 use crate::report::status::stuck;
 
-/// How soon a start that was in the way is tried again.
+/// How soon a failed start is retried.
 const AGAIN: Duration = Duration::from_secs(2);
 
 pub(super) fn run(flags: &Flags) -> anyhow::Result<u8> {
@@ -65,7 +65,8 @@ async fn serve(flags: &Flags, made: &mut Option<real::Real>) -> anyhow::Result<(
                 );
                 tokio::time::sleep(AGAIN).await;
                 if unwritable {
-                    // A service manager's sandbox may show a disk as read-only after it was mended: only a new start sees it.
+                    // A service manager's sandbox may show a disk as read-only after it was fixed: only a new
+                    // start sees it.
                     anyhow::bail!("the ledger cannot be written; a new start looks again");
                 }
             }
@@ -82,7 +83,8 @@ async fn serve(flags: &Flags, made: &mut Option<real::Real>) -> anyhow::Result<(
     Ok(())
 }
 
-/// Reads the configuration until it holds: a half-written file is one clear line and another look, never an end.
+/// Reads the configuration until it is valid. A half-written file causes one clear message and a retry, never
+/// an exit.
 async fn configured(flags: &Flags) -> Loaded {
     let env = Env::of_process();
     let mut shown = None;
@@ -94,7 +96,7 @@ async fn configured(flags: &Flags) -> Loaded {
                     flags.run_dir.as_ref().map_or_else(|| PathBuf::from("/run/muster"), PathBuf::from);
                 let (cluster, why) = (flags.cluster.as_deref().unwrap_or(""), [errors.why()]);
                 loop {
-                    // Said again each time: an old word would be taken for that of an agent that hangs.
+                    // Write it every time: an old status would look like a hung agent.
                     park(
                         &run_dir,
                         cluster,
@@ -156,7 +158,7 @@ pub(super) fn ready_and_alive() {
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready, sd_notify::NotifyState::Watchdog]);
 }
 
-/// Used by `up`: where the status of these settings stands.
+/// The path of the status file for these settings.
 pub(super) fn status_file(settings: &Settings) -> PathBuf {
     crate::report::file::status_path(&settings.run_dir)
 }

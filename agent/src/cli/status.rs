@@ -47,7 +47,7 @@ pub(super) fn why(flags: &Flags, json: bool) -> anyhow::Result<u8> {
     Ok(if old { FAILED } else { code(status.phase) })
 }
 
-/// The exit code that says where a node stands.
+/// The exit code for a node's phase.
 pub(super) fn code(phase: Phase) -> u8 {
     match phase {
         Phase::Serving => DONE,
@@ -78,7 +78,7 @@ pub(super) fn read(flags: &Flags) -> anyhow::Result<Status> {
     })
 }
 
-/// What an agent says against a request that was just left, within some seconds: one of an older version does not say it before.
+/// Waits a few seconds for the agent to refuse a new request. An older agent reports no objection in advance.
 pub(super) fn refusal(flags: &Flags, rules: &[Rule]) -> anyhow::Result<Option<Why>> {
     runtime()?.block_on(async {
         for _ in 0..ANSWERS {
@@ -98,8 +98,8 @@ pub(super) fn path(flags: &Flags) -> PathBuf {
     crate::report::file::status_path(&run_dir.unwrap_or_else(|| PathBuf::from("/run/muster")))
 }
 
-/// What a running agent says of this machine beside what blocks it, and how many voters of etcd it knows; nothing when none runs.
-pub(super) fn said_of_host(flags: &Flags) -> (Vec<Why>, Option<usize>) {
+/// A running agent's warnings about this machine, and the number of voters that it knows.
+pub(super) fn host_warnings(flags: &Flags) -> (Vec<Why>, Option<usize>) {
     let Ok(status) = read(flags) else { return (Vec::new(), None) };
     if clock::wall_seconds().saturating_sub(status.written_unix) > OLD {
         return (Vec::new(), None);
@@ -107,7 +107,7 @@ pub(super) fn said_of_host(flags: &Flags) -> (Vec<Why>, Option<usize>) {
     (status.host, Some(status.k3s.voters.len()).filter(|voters| *voters > 0))
 }
 
-/// The release of k3s that runs here or is to run, by the agent's last word.
+/// The current or wanted k3s release, from the agent's last status.
 pub(super) fn k3s_release(flags: &Flags) -> Option<String> {
     read(flags).ok().map(|status| status.k3s.version).filter(|version| !version.is_empty())
 }

@@ -1,4 +1,4 @@
-//! Commands that people know from other tools, and what does the same here.
+//! Maps commands of other tools to their equivalents here.
 
 use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
 
@@ -74,7 +74,7 @@ pub(super) fn instead(error: &Error) -> Option<String> {
     }
 }
 
-/// The command that differs from this word by one slip.
+/// The command that differs from this word by one typo.
 fn nearly(name: &str) -> Option<String> {
     let slip = |command: &&clap::Command| strsim::damerau_levenshtein(command.get_name(), name) == 1;
     super::command().get_subcommands().find(slip).map(|command| command.get_name().to_owned())

@@ -20,7 +20,7 @@ const METADATA_UNIT: &str = include_str!("../../../images/systemd/muster-metadat
 const OPENRC_SCRIPT: &str = include_str!("../../../images/openrc/muster");
 /// Where the units look for the binary, as they are shipped.
 const BINARY: &str = "/usr/local/bin/muster";
-/// How long a reason stands before its advice is printed.
+/// How long a reason must persist before its advice is printed.
 const ADVICE: Duration = Duration::from_secs(10);
 /// Where the settings of the command line are kept for the service.
 const KEPT: &str = "/etc/muster/conf.d/50-up.toml";
@@ -49,7 +49,7 @@ pub(super) fn up(flags: &Flags) -> anyhow::Result<u8> {
     })
 }
 
-/// What was said on the command line must hold after a reboot, and what was said there before holds on.
+/// Saves the flags for later boots, and keeps those saved earlier.
 fn keep(flags: &Flags) -> anyhow::Result<()> {
     fs::create_directory(Path::new("/etc/muster/conf.d"), 0o755)?;
     let set = flags.settings();
@@ -131,7 +131,7 @@ async fn start_service() -> anyhow::Result<()> {
         ],
         InitKind::OpenRc => &[("/etc/init.d/muster", OPENRC_SCRIPT, 0o755)],
     };
-    // A unit that an image or a package brought along stands in /usr/lib and is kept.
+    // Keep a unit that an image or a package put in /usr/lib.
     let packaged = fs::known_there(Path::new("/usr/lib/systemd/system/muster.service")).yes().is_some();
     let binary = program("muster").display().to_string();
     for (path, text, mode) in files {
@@ -174,7 +174,7 @@ async fn follow(path: &Path) -> anyhow::Result<u8> {
             if status.phase == Phase::Serving {
                 return Ok(status::code(status.phase));
             }
-            // A cause that mends itself within seconds is not worth a failed command.
+            // Do not fail the command for a cause that clears within seconds.
             let since = *parked_since.get_or_insert(now);
             if status.phase != Phase::Parked {
                 parked_since = None;

@@ -22,7 +22,7 @@ use crate::identity::successor::follows;
 use crate::identity::{Birth, GroupToken};
 use crate::profile::{nearest_row, row};
 
-/// The secrets that were read beside the values.
+/// The secrets that were read along with the values.
 #[derive(Debug, Clone)]
 pub(super) struct Secrets {
     pub(super) token: GroupToken,
@@ -31,15 +31,15 @@ pub(super) struct Secrets {
     pub(super) k3s_agent: Option<Secret>,
 }
 
-/// What is said of a variable that a template was to replace.
+/// The message for a template variable that was not replaced.
 const NOT_REPLACED: &str =
     "this is a variable that was not replaced: cloud-init and Muster replace none. Write its value there";
 
 /// UDP ports that k3s's own network takes: VXLAN, and WireGuard for both families.
 const TAKEN_PORTS: [u64; 3] = [8472, 51820, 51821];
 
-/// Checks every value. What is refused comes in the order of the keys; beside it stands what can be taken, and is probably not as it was
-/// meant.
+/// Checks every value. Returns the errors in the order of the keys, and the accepted values that are probably
+/// mistakes.
 pub(super) fn settings(
     merged: &Merged,
     secrets: Option<Secrets>,
@@ -53,7 +53,7 @@ pub(super) fn settings(
     (settings, check.doubts)
 }
 
-/// Values that are allowed, and have a variable in them that a template was to replace. Arguments of a program may have variables of their own.
+/// Valid values that still contain a template variable. A program's arguments may have their own variables.
 fn unreplaced(merged: &Merged) -> impl Iterator<Item = ConfigError> {
     let find = |key: Key| {
         let found = |text: &str| super::words::is_unreplaced(text).then(|| text.to_owned());
@@ -86,7 +86,8 @@ fn unreplaced(merged: &Merged) -> impl Iterator<Item = ConfigError> {
     Key::ALL.iter().copied().filter(|key| *key != Key::DiscoveryExecCommand).filter_map(find)
 }
 
-/// Whether this is one machine for itself: one server, one vote, nobody to look for, and not asked to be an agent.
+/// Whether this is a standalone machine: one server, one vote, nobody to look for, and not asked to be an
+/// agent.
 pub(super) fn is_lone(merged: &Merged) -> bool {
     merged.whole(Key::Servers) == Some(1)
         && merged.whole(Key::Founders).is_none_or(|founders| founders == 1)
@@ -116,24 +117,24 @@ impl Checker<'_> {
             "auto" => Ok((WantedRole::Auto, false)),
             "server" => Ok((WantedRole::Server, false)),
             "agent" => Ok((WantedRole::Agent, false)),
-            // It never founds, votes or serves, as an agent.
+            // Like an agent, it never creates a cluster, votes or becomes a server.
             "balancer" => Ok((WantedRole::Agent, true)),
-            _ => Err("allowed are auto, server, agent and balancer".into()),
+            _ => Err("valid values are auto, server, agent and balancer".into()),
         });
         let engine = self.text(Key::BalancerEngine, |text| match text {
             "muster" => Ok(Engine::Muster),
             "haproxy" => Ok(Engine::Haproxy),
             "haproxy-keepalived" => Ok(Engine::HaproxyKeepalived),
-            _ => Err("allowed are muster, haproxy and haproxy-keepalived".into()),
+            _ => Err("valid values are muster, haproxy and haproxy-keepalived".into()),
         });
         let zone = self.text(Key::Zone, labels::zone);
         let founding = self.text(Key::Founding, |text| match text {
             "auto" => Ok(FoundingMode::Auto),
             "never" => Ok(FoundingMode::Never),
-            _ => Err("allowed are auto and never".into()),
+            _ => Err("valid values are auto and never".into()),
         });
         let founding_until = self.text(Key::FoundingUntil, |text| {
-            parse_day(text).ok_or_else(|| "allowed is a day, such as \"2026-12-31\"".into())
+            parse_day(text).ok_or_else(|| "use a day, such as \"2026-12-31\"".into())
         });
         let gossip_port = self.gossip_port();
         let mut seeds = self.list(Key::Seeds, |text| names::peer(text, gossip_port.unwrap_or(1)));
@@ -225,21 +226,21 @@ impl Checker<'_> {
     fn servers(&mut self) -> Option<usize> {
         let votes = self.merged.get(Key::DatastoreKind).is_none();
         self.whole(Key::Servers, |servers| match servers {
-            0 => Err("at least 1 server is needed; allowed are odd numbers".into()),
+            0 => Err("at least 1 server is needed; valid values are odd numbers".into()),
             n if n % 2 == 0 && votes => Err(format!(
-                "allowed are odd numbers: {n} voters survive no more failures than {}, and need one more vote for every write",
+                "valid values are odd numbers: {n} voters survive no more failures than {}, and need one more vote for every write",
                 n - 1
             )),
             n => usize::try_from(n).map_err(|_| "too large".into()),
         })
     }
 
-    /// Everybody who reaches them can read the metrics: away from loopback only when that is said in so many words.
+    /// The metrics have no authentication, so any address but loopback needs explicit consent.
     fn metrics_listen(&mut self) -> Option<Option<SocketAddr>> {
         let network = self.text(Key::MetricsAccess, |text| match text {
             "loopback" => Ok(false),
             "network" => Ok(true),
-            _ => Err("allowed are loopback and network".into()),
+            _ => Err("valid values are loopback and network".into()),
         });
         self.text(Key::MetricsListen, |text| {
             if text == "off" {
@@ -247,9 +248,9 @@ impl Checker<'_> {
             }
             let listen: SocketAddr = text
                 .parse()
-                .map_err(|_| "allowed are off and an address with its port, such as 127.0.0.1:7847".to_owned())?;
+                .map_err(|_| "valid values are off and an address with its port, such as 127.0.0.1:7847".to_owned())?;
             if listen.port() == 0 {
-                return Err("allowed are ports 1 to 65535".into());
+                return Err("valid values are ports 1 to 65535".into());
             }
             if !listen.ip().is_loopback() && network == Some(false) {
                 return Err(
@@ -264,7 +265,7 @@ impl Checker<'_> {
 
     fn gossip_port(&mut self) -> Option<u16> {
         self.whole(Key::GossipPort, |port| match u16::try_from(port) {
-            Ok(0) | Err(_) => Err("allowed are ports from 1 to 65535".into()),
+            Ok(0) | Err(_) => Err("valid values are ports from 1 to 65535".into()),
             Ok(_) if TAKEN_PORTS.contains(&port) => Err("this UDP port is taken by k3s's own network".into()),
             Ok(port) => Ok(port),
         })
@@ -275,23 +276,22 @@ impl Checker<'_> {
         self.doubts(Key::HostSkip, misspelt_row);
         let modules = self.list(Key::HostModules, |text| match text {
             "wireguard" | "ip_vs" => Ok(text.to_owned()),
-            _ => {
-                Err("allowed are wireguard and ip_vs; modules that k3s always needs are loaded anyway".into())
-            }
+            _ => Err("valid values are wireguard and ip_vs; modules that k3s always needs are loaded anyway"
+                .into()),
         });
         let packages = self.list(Key::HostPackages, |text| match text {
             "iscsi" | "nfs" => Ok(text.to_owned()),
-            _ => Err("allowed are iscsi and nfs".into()),
+            _ => Err("valid values are iscsi and nfs".into()),
         });
         let open_firewall = self.text(Key::HostFirewall, |text| match text {
             "report" => Ok(false),
             "open" => Ok(true),
-            _ => Err("allowed are report and open".into()),
+            _ => Err("valid values are report and open".into()),
         });
         let mut bounded = |key, from, to, unit| {
             self.whole(key, |number| match number {
                 n if (from..=to).contains(&n) => Ok(n),
-                _ => Err(format!("allowed are {from} to {to} {unit}")),
+                _ => Err(format!("valid values are {from} to {to} {unit}")),
             })
         };
         let max_fsync_ms = bounded(Key::HostMaxFsyncMs, 1, 10_000, "milliseconds");
@@ -317,7 +317,7 @@ impl Checker<'_> {
         let mut bounded = |key, from, to| {
             self.whole(key, |number| match number {
                 n if (from..=to).contains(&n) => Ok(n),
-                _ => Err(format!("allowed are {from} to {to} milliseconds")),
+                _ => Err(format!("valid values are {from} to {to} milliseconds")),
             })
         };
         let gossip_interval_ms = bounded(Key::GossipIntervalMs, 10, 60_000);
@@ -334,12 +334,12 @@ impl Checker<'_> {
         let mode = self.text(Key::HealingMode, |text| match text {
             "auto" => Ok(HealingMode::Auto),
             "off" => Ok(HealingMode::Off),
-            _ => Err("allowed are auto and off".into()),
+            _ => Err("valid values are auto and off".into()),
         });
         let mut bounded = |key, from, to| {
             self.whole(key, |number| match number {
                 n if (from..=to).contains(&n) => Ok(Duration::from_secs(n)),
-                _ => Err(format!("allowed are {from} to {to} seconds")),
+                _ => Err(format!("valid values are {from} to {to} seconds")),
             })
         };
         let grace = bounded(Key::HealingGraceS, 5, 86_400);
@@ -348,7 +348,7 @@ impl Checker<'_> {
         let notices = self.text(Key::HealingNotices, |text| match text {
             "leave" => Ok(true),
             "ignore" => Ok(false),
-            _ => Err("allowed are leave and ignore".into()),
+            _ => Err("valid values are leave and ignore".into()),
         });
         let reboots = self.text(Key::HostReboots, |text| match text {
             "by-hand" => Ok(false),
@@ -356,7 +356,7 @@ impl Checker<'_> {
                 Err("in-turn needs healing.mode = \"auto\"".into())
             }
             "in-turn" => Ok(true),
-            _ => Err("allowed are by-hand and in-turn".into()),
+            _ => Err("valid values are by-hand and in-turn".into()),
         });
         let (notices, reboots) = (notices?, reboots?);
         Some(Healing { mode: mode?, grace: grace?, patience: patience?, drain: drain?, notices, reboots })
@@ -366,12 +366,12 @@ impl Checker<'_> {
         let on = self.text(Key::BackupMode, |text| match text {
             "auto" => Ok(true),
             "off" => Ok(false),
-            _ => Err("allowed are auto and off".into()),
+            _ => Err("valid values are auto and off".into()),
         });
         let mut bounded = |key, from, to, what| {
             self.whole(key, |number| match number {
                 n if (from..=to).contains(&n) => Ok(n),
-                _ => Err(format!("allowed are {from} to {to} {what}")),
+                _ => Err(format!("valid values are {from} to {to} {what}")),
             })
         };
         let minutes = bounded(Key::BackupEveryMin, 5, 10_080, "minutes");
@@ -390,8 +390,7 @@ impl Checker<'_> {
                 text.trim_matches('/').split_once('/').unwrap_or((text.trim_matches('/'), ""));
             let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "-._".contains(c);
             if !(3..=63).contains(&bucket.len()) || !bucket.chars().all(plain) {
-                let allowed =
-                    "allowed is the name of a bucket, such as \"my-backups\", or \"my-backups/folder\"";
+                let allowed = "use the name of a bucket, such as \"my-backups\", or \"my-backups/folder\"";
                 return Err(allowed.into());
             }
             let word = |c: char| c.is_ascii_alphanumeric() || "-._/".contains(c);
@@ -407,7 +406,7 @@ impl Checker<'_> {
         let restores = self.text(Key::BackupRestore, |text| match text {
             "ask" => Ok(false),
             "latest" => Ok(true),
-            _ => Err("allowed are ask and latest".into()),
+            _ => Err("valid values are ask and latest".into()),
         });
         let Some((bucket, folder)) = place else {
             if self.merged.text(Key::BackupBucket).is_none()
@@ -440,7 +439,7 @@ impl Checker<'_> {
             self.text(Key::K3sClusterDomain, |text| names::dns_name(text).map(|()| text.to_owned()));
         let flannel_backend = self.text(Key::K3sFlannelBackend, |text| match text {
             "none" | "vxlan" | "host-gw" | "wireguard-native" | "tailscale" => Ok(text.to_owned()),
-            _ => Err("allowed are vxlan, host-gw, wireguard-native, tailscale and none".into()),
+            _ => Err("valid values are vxlan, host-gw, wireguard-native, tailscale and none".into()),
         });
         let disable = self.list(Key::K3sDisable, names::component);
         let tls_san = self.list(Key::K3sTlsSan, names::san);
@@ -469,7 +468,7 @@ impl Checker<'_> {
         })
     }
 
-    /// Raw keys for k3s, none of which Muster itself answers for.
+    /// Raw keys for k3s. None may be one that Muster manages.
     fn raw(&mut self, key: Key) -> BTreeMap<String, serde_json::Value> {
         let table = self.merged.table(key);
         for (name, reason) in k3s_keys::refused(&table) {
@@ -492,7 +491,7 @@ impl Checker<'_> {
         table
     }
 
-    /// What a value of a list was probably meant to be, where it says something else.
+    /// Warns of list items that are probably mistakes.
     fn doubts(&mut self, key: Key, meant: impl Fn(&str) -> Option<String>) {
         for (text, reason) in self.merged.list(key).iter().filter_map(|text| Some((text, meant(text)?))) {
             self.doubts.push(self.refusal(key, text, reason));
@@ -510,7 +509,7 @@ impl Checker<'_> {
         });
     }
 
-    /// A pod network that can be taken, and leaves some of the wanted servers without pods.
+    /// Reports a valid pod network that is too small for the wanted servers.
     pub(super) fn no_room(&mut self, fact: String, larger: &'static str) {
         let value = self.merged.text(Key::K3sClusterCidr).unwrap_or_default().to_owned();
         let place = self.merged.origin(Key::K3sClusterCidr);
@@ -557,7 +556,7 @@ impl Checker<'_> {
         }
     }
 
-    /// Every item that is right; one that is not is refused by itself.
+    /// Returns the valid items, and reports each invalid one.
     fn list<T>(&mut self, key: Key, read: impl Fn(&str) -> Result<T, String>) -> Vec<T> {
         let mut items = Vec::new();
         for text in self.merged.list(key) {
@@ -570,8 +569,7 @@ impl Checker<'_> {
     }
 }
 
-/// The row of the host that a name was meant for, when it is nearly one. Other versions have other rows: a name that is like none of this
-/// version's is somebody else's.
+/// Suggests the row for a misspelt name. A name that resembles none may belong to another version.
 fn misspelt_row(name: &str) -> Option<String> {
     let near = nearest_row(name);
     let close = strsim::damerau_levenshtein(name, near) <= (name.len() / 4).max(1);

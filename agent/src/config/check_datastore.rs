@@ -24,7 +24,7 @@ impl Checker<'_> {
             "postgres" | "postgresql" => Ok(DatabaseKind::Postgres),
             "mysql" | "mariadb" => Ok(DatabaseKind::Mysql),
             "etcd" => Err("k3s's own etcd is used without this section; another one is not supported".into()),
-            _ => Err("allowed are postgres and mysql".into()),
+            _ => Err("valid values are postgres and mysql".into()),
         });
         if self.merged.get(Key::DatastoreKind).is_none() {
             let Some(key) = OTHERS.into_iter().find(|key| self.merged.get(*key).is_some()) else {
@@ -35,7 +35,7 @@ impl Checker<'_> {
         }
         let host = self.text(Key::DatastoreHost, host);
         let port = self.whole(Key::DatastorePort, |port| match u16::try_from(port) {
-            Ok(0) | Err(_) => Err("allowed are ports from 1 to 65535".into()),
+            Ok(0) | Err(_) => Err("valid values are ports from 1 to 65535".into()),
             Ok(port) => Ok(port),
         });
         let database = self.text(Key::DatastoreDatabase, |text| word(text, 64));
@@ -52,7 +52,7 @@ impl Checker<'_> {
         let tls = self.text(Key::DatastoreTls, |text| match text {
             "on" => Ok(true),
             "off" => Ok(false),
-            _ => Err("allowed are on and off".into()),
+            _ => Err("valid values are on and off".into()),
         });
         let authority = self.text(Key::DatastoreCaFile, names::absolute);
         let client = self.pair();

@@ -39,7 +39,7 @@ impl Checker<'_> {
         let mdns = self.text(Key::DiscoveryMdns, |text| match text {
             "on" => Ok(true),
             "off" => Ok(false),
-            _ => Err("allowed are on and off".into()),
+            _ => Err("valid values are on and off".into()),
         });
         let timeout = self.whole(Key::DiscoveryExecTimeoutMs, |number| match number {
             100..=60_000 => Ok(Duration::from_millis(number)),
@@ -156,7 +156,7 @@ fn find(kind: CloudKind, text: &str) -> Result<Find, String> {
     let allowed = || {
         let group = if grouped { "group, " } else { "" };
         let value = if valued { "=VALUE" } else { "" };
-        format!("allowed are {group}{word}:NAME{value}, and none for the metadata service alone")
+        format!("valid values are {group}{word}:NAME{value}, and none for the metadata service alone")
     };
     let holds = |text: &str| {
         (1..=255).contains(&text.len())
@@ -269,13 +269,13 @@ mod tests {
             ("sweep.networks = [\"everything\"]", "use local or a network"),
             ("sweep.networks = [\"fd00::/64\"]", "multicast"),
             ("sweep.rate = 1000000", "16 to 10000"),
-            ("mdns = \"maybe\"", "allowed are on and off"),
+            ("mdns = \"maybe\"", "valid values are on and off"),
             ("dns.names = [\"-\"]", "neither an address nor a DNS name"),
             ("dns.servers = [\"dns.example.org\"]", "use address"),
             ("exec.command = [\"peers\"]", "full path"),
             ("file = \"peers\"", "full path"),
-            ("aws.find = \"groups\"", "allowed are group, tag:NAME=VALUE"),
-            ("digitalocean.find = \"group\"", "allowed are tag:NAME, and none"),
+            ("aws.find = \"groups\"", "valid values are group, tag:NAME=VALUE"),
+            ("digitalocean.find = \"group\"", "valid values are tag:NAME, and none"),
             ("hetzner.find = \"label:a=b\"", "discovery.hetzner.token-file"),
             ("openstack.find = \"metadata:a=b\"", "discovery.openstack.secret-file"),
             ("aws.endpoint = \"https://user:pass@example.org\"", "must not hold a user name"),

@@ -30,7 +30,7 @@ pub(crate) fn is_for_group(key: &str) -> bool {
 }
 
 /// Whether the key is permanent. Only the packaged components can be changed later.
-pub(crate) fn is_for_life(key: &str) -> bool {
+pub(crate) fn is_permanent(key: &str) -> bool {
     group_setting(key).is_some_and(|setting| setting != "k3s.disable")
 }
 

@@ -1,4 +1,4 @@
-//! The whole way from sources to settings.
+//! Loads the settings from their sources.
 
 use std::fmt;
 use std::io;
@@ -48,7 +48,7 @@ impl fmt::Display for TokenSource {
     }
 }
 
-/// A configuration that holds.
+/// A valid configuration.
 #[derive(Debug, Clone)]
 pub struct Loaded {
     pub settings: Settings,
@@ -60,7 +60,8 @@ pub struct Loaded {
     pub fingerprint: SourceStamps,
     /// Probable mistakes, one line each. The agent accepts them.
     pub notes: Vec<String>,
-    /// What the settings have otherwise than the cluster of this machine, which keeps it for life. The settings here are the cluster's.
+    /// Where the files differ from the cluster's permanent values. The loaded settings have the cluster's
+    /// values.
     pub kept: Option<Why>,
     /// Files that other users can change, with the command that corrects them. Only a machine that has run before accepts them.
     pub unprotected: Vec<(String, String)>,
@@ -204,9 +205,9 @@ fn permanent(places: &Places, settings: &Settings) -> Option<Permanent> {
 /// What a machine has done so far. It decides whether settings that the previous version accepted are errors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Past {
-    /// It keeps a ledger. No stricter check of a new version stops it: what is wrong is said, and taken as before.
+    /// It has a ledger. A new version's stricter checks only warn, and the value is accepted as before.
     Ran,
-    /// It is new, and told to join alone. Its cluster may be made of what is doubtful.
+    /// It is new and may only join. Its cluster may already use the doubtful values.
     Joins,
     /// It could create a cluster.
     None,
@@ -216,7 +217,7 @@ impl Past {
     fn of(places: &Places, merged: &Merged) -> Self {
         let state = Path::new(merged.text(Key::StateDir).unwrap_or_default());
         let ledger = places.beneath(&state.join("ledger.json"));
-        // A state directory that somebody else's file names may hold anything: only root's own ledger tells of a past.
+        // Another user's file could name any state directory, so only a ledger that root owns counts.
         let foreign = std::fs::metadata(&ledger).is_ok_and(|at| places.trusted().fault(&at, true).is_some());
         if !fs::known_there(&ledger).is_absent() && !foreign {
             Self::Ran
@@ -230,7 +231,7 @@ impl Past {
     fn takes(self, doubt: &ConfigError) -> bool {
         match self {
             Self::Ran => true,
-            Self::Joins => !doubt.needs_a_past(),
+            Self::Joins => !doubt.only_if_ran_before(),
             Self::None => false,
         }
     }
@@ -382,7 +383,7 @@ impl Tokens<'_> {
         }
     }
 
-    /// The secret of a cloud's API is read at each look, and may come later. Here it is only judged whose it is.
+    /// A cloud's API secret is read at each lookup and may appear later. Only its ownership is checked here.
     fn of_a_cloud(&mut self, key: Key) {
         let Some(path) = self.merged.text(key).map(Path::new).filter(|path| path.is_absolute()) else {
             return;
@@ -420,7 +421,8 @@ impl Tokens<'_> {
         }
     }
 
-    /// The token in a text. One with something around it was taken with that by the version before: it is that token still, and doubted.
+    /// Parses a token. The previous version took surrounding characters as part of it, so they still count,
+    /// with a warning.
     fn judge<T>(
         &mut self,
         text: &str,

@@ -55,7 +55,7 @@ pub use discovery::{
 };
 pub use fingerprint::SourceStamps;
 pub use flags::Flags;
-pub(crate) use group_keys::{Unsettled, is_for_group, is_for_life, unsettled};
+pub(crate) use group_keys::{Unsettled, is_for_group, is_permanent, unsettled};
 pub(crate) use k3s_flags::{decides_cluster, is_for_agents, plain_key};
 #[cfg(any(test, fuzzing))]
 pub(crate) use k3s_keys::can_be_flag;

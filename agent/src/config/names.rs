@@ -347,7 +347,7 @@ pub(super) fn source(text: &str) -> Result<BinarySource, String> {
 /// A URL of one of the schemes, without anything that could be a secret: what is configured is shown and logged. A slash at the
 /// end is dropped.
 pub(super) fn url(text: &str, schemes: &[&str]) -> Result<String, String> {
-    let allowed = || format!("allowed is {}://host[:port][/path]", schemes.join(" or "));
+    let allowed = || format!("use {}://host[:port][/path]", schemes.join(" or "));
     let (scheme, rest) = text.split_once("://").ok_or_else(allowed)?;
     if !schemes.contains(&scheme) {
         return Err(allowed());

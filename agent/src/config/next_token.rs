@@ -1,5 +1,5 @@
-//! The token that followed the configured one, as the cluster gave it to this machine. The configuration may have the old one for ever: an
-//! older token never counts before a newer one of the same cluster.
+//! The token that replaced the configured one, as received from the cluster. The configuration may keep the
+//! old one forever: a cluster's newer token always wins.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -13,15 +13,15 @@ use crate::identity::{successor, token};
 
 const FILE: &str = "next-token.json";
 
-/// How far this machine is with it. This list never grows.
+/// This machine's progress in the change. This list never grows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Stage {
-    /// It understands the new token, and speaks under the old one.
+    /// It accepts the new token and sends with the old one.
     Known,
-    /// It speaks under the new one, and understands the old one.
+    /// It sends with the new token and accepts the old one.
     Used,
-    /// The old one says nothing here any more.
+    /// It no longer accepts the old token.
     Done,
 }
 
@@ -51,7 +51,6 @@ struct NextTokenText<T> {
 }
 
 impl NextToken {
-    /// Reads its text.
     #[must_use]
     pub fn parse(text: &[u8]) -> Option<Self> {
         let NextTokenText::<String> { token, stage, members, made_unix, leaked } =
@@ -83,7 +82,7 @@ impl NextToken {
         state_dir.join(FILE)
     }
 
-    /// The one that is kept; absent where none is, or none that can be read: then the others give it again.
+    /// The stored token, if it is readable. Otherwise the other machines send it again.
     #[must_use]
     pub fn read(state_dir: &Path) -> Option<Self> {
         match fs::known_text(&Self::path(state_dir)) {
@@ -100,14 +99,14 @@ impl NextToken {
         fs::write_atomic(&Self::path(state_dir), &self.text(), 0o600)
     }
 
-    /// Whether it counts where this token is configured: that one is an older one, or the same.
+    /// Whether it applies, because the configured token is older or the same.
     #[must_use]
     pub fn follows(&self, configured: &Secret) -> bool {
         successor::is_older(configured, &self.token)
             || successor::own(configured) == successor::own(&self.token)
     }
 
-    /// The token under which this machine speaks, and another one that it understands.
+    /// The token to send with, and another one to accept.
     #[must_use]
     pub fn tokens(&self) -> (Secret, Option<Secret>) {
         let before = || successor::ages(&self.token).into_iter().nth(1);

@@ -151,7 +151,7 @@ pub enum ConfigError {
 impl ConfigError {
     /// Whether only a machine that has run before accepts it. Elsewhere it would stop k3s, or let other users
     /// control root.
-    pub(super) fn needs_a_past(&self) -> bool {
+    pub(super) fn only_if_ran_before(&self) -> bool {
         matches!(self, Self::Loose { .. } | Self::NoDirectory { .. } | Self::Unfit { .. })
     }
 

@@ -59,15 +59,12 @@ pub enum BinarySource {
 /// A database outside the group that keeps the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DatastoreSettings {
-    /// What speaks there.
     pub kind: DatabaseKind,
     /// A name or an address.
     pub host: String,
-    /// The port.
     pub port: u16,
     /// The database's name.
     pub database: String,
-    /// Who signs in.
     pub user: String,
     /// File with the password, read whenever it is needed.
     pub password: PathBuf,
@@ -107,7 +104,7 @@ impl DatastoreSettings {
             trust: self.trust.clone(),
             client: self.client.clone(),
         };
-        // Words that k3s could not be told.
+        // Refuse values that k3s's endpoint cannot express.
         place.problem().map_or(Ok(place), Err)
     }
 
@@ -140,9 +137,7 @@ pub struct K3sSettings {
     pub service_cidr: String,
     /// Cluster DNS address, when not k3s's default.
     pub cluster_dns: Option<String>,
-    /// Cluster domain.
     pub cluster_domain: String,
-    /// Flannel backend.
     pub flannel_backend: String,
     /// Packaged components switched off.
     pub disable: Vec<String>,
@@ -201,8 +196,8 @@ impl Default for Timing {
     }
 }
 
-/// What a machine must measure to be as good a server as any. Except for memory, a machine on the wrong side of one still may
-/// be a server: it yields to every machine that is on the right side.
+/// The limits for a good server. Except for memory, a machine that misses one can still be a server, but
+/// ranks below all that meet them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
     /// Slowest 99th percentile of one `fdatasync`, in milliseconds.
@@ -216,14 +211,15 @@ pub struct Limits {
 }
 
 impl Default for Limits {
-    /// etcd's advice is a disk of 10 ms and its heartbeat comes every 100; a machine of 1 GiB as the kernel counts it; images of
-    /// a bare k3s with room for a log and a snapshot; etcd warns of clocks that are a second apart.
+    /// etcd recommends 10 ms for the disk, and its heartbeat is 100 ms. The memory is that of a 1 GiB machine
+    /// as the kernel counts it. The disk holds k3s's images, a log and a snapshot. etcd warns of clocks that
+    /// are a second apart.
     fn default() -> Self {
         Self { max_fsync_ms: 30, min_memory_mib: 900, min_disk_free_mib: 4_096, max_clock_offset_ms: 1_000 }
     }
 }
 
-/// What the host is told beside the table of rows.
+/// The host's settings, in addition to the table of rows.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostSettings {
     /// Rows switched off by name.
@@ -251,7 +247,6 @@ pub enum HealingMode {
 /// How the membership is healed. What a machine does about itself alone is not bounded by this.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Healing {
-    /// Whether it is.
     pub mode: HealingMode,
     /// How long a server must have been dead, by every witness, before it is replaced.
     pub grace: Duration,
@@ -290,14 +285,13 @@ pub struct BackupSettings {
     pub every: Duration,
     /// How many other machines keep the newest.
     pub copies: usize,
-    /// Where they are kept beside the machines.
+    /// The external store, if any.
     pub store: Option<StoreSettings>,
 }
 
 /// A bucket that speaks S3's protocol.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoreSettings {
-    /// Its name.
     pub bucket: String,
     /// A folder in it, without slashes at its ends; empty for none.
     pub folder: String,
@@ -309,7 +303,7 @@ pub struct StoreSettings {
     pub credentials: Option<PathBuf>,
     /// File with an authority of the operator's own.
     pub authority: Option<PathBuf>,
-    /// Whether new machines bring a lost cluster back without being asked.
+    /// Whether new machines restore a lost cluster automatically.
     pub restores: bool,
 }
 
@@ -339,9 +333,9 @@ pub struct Settings {
     pub engine: Engine,
     /// The failure domain of this machine, when it is told; else a cloud's metadata may know it.
     pub zone: Option<String>,
-    /// Whether this node may found.
+    /// Whether this node may create the cluster.
     pub founding: FoundingMode,
-    /// The days on which its token founds; none when neither the token nor the configuration says so.
+    /// The days on which the token can create a cluster; `None` if it never expires.
     pub founds: Option<FoundingDays>,
     /// Where to look for peers.
     pub seeds: Vec<Seed>,
@@ -365,19 +359,15 @@ pub struct Settings {
     pub state_dir: PathBuf,
     /// State of this boot: the status file.
     pub run_dir: PathBuf,
-    /// k3s.
     pub k3s: K3sSettings,
-    /// The host.
     pub host: HostSettings,
-    /// API addresses (VIP, DNS name, load balancer) that must not answer when a cluster is founded.
+    /// API addresses (VIP, DNS name, load balancer) that must not answer when a cluster is created.
     pub api_addresses: Vec<String>,
     /// The address that one server after the other holds; `api_addresses` begins with it.
     pub floating_address: Option<IpAddr>,
-    /// Pace.
     pub timing: Timing,
     /// Healing of the membership.
     pub healing: Healing,
-    /// Backups.
     pub backups: BackupSettings,
     /// Labels that the healer sets on Nodes.
     pub labels: WantedLabels,
@@ -428,8 +418,8 @@ impl Settings {
         !self.seeds.is_empty() || self.discovery.looks()
     }
 
-    /// Whether a machine with this address may vote and found, as far as the configuration goes. Its address is the one that it tells the
-    /// others.
+    /// Whether a machine with this address may vote and create the cluster, as far as the configuration goes.
+    /// Its address is the one that it tells the others.
     #[must_use]
     pub fn may_found(&self, own: IpAddr) -> bool {
         self.role != WantedRole::Agent && self.founding != FoundingMode::Never && self.gives_vote(own)
@@ -441,9 +431,9 @@ impl Settings {
         self.listed_founders.is_empty() || self.listed_founders.contains(&address.to_canonical())
     }
 
-    /// The values that every node must share: compared before any vote, hashed on the certificate. Agents of two versions found together
-    /// only while both hash the same: a parameter that comes later goes in only where it is not its default, and no default of these
-    /// ever changes.
+    /// The values that every node must share: compared before any vote, hashed on the certificate. Agents of
+    /// two versions create a cluster together only while both hash the same: a parameter that comes later
+    /// goes in only where it is not its default, and no default of these ever changes.
     #[must_use]
     pub fn parameters(&self) -> Parameters {
         let mut map = BTreeMap::new();

@@ -97,9 +97,9 @@ mod tests {
         load(root.path(), &env, &Flags::default()).map_or_else(|errors| errors.to_string(), |_| String::new())
     }
 
-    /// The words of a refusal that lists nothing else: `allowed are on and off`.
+    /// The words of a refusal that lists nothing else: `valid values are on and off`.
     fn listed(refusal: &str) -> Vec<String> {
-        let Some((_, list)) = refusal.split_once("allowed are ") else { return Vec::new() };
+        let Some((_, list)) = refusal.split_once("valid values are ") else { return Vec::new() };
         let list = list.lines().next().unwrap_or_default().replace(" and ", ", ");
         let plain = |word: &str| word.bytes().all(|byte| byte.is_ascii_lowercase() || b"-_".contains(&byte));
         let words: Vec<String> = list.split(", ").map(str::to_owned).collect();
@@ -113,7 +113,7 @@ mod tests {
             let words = listed(&said(key, "?"));
             keys += usize::from(!words.is_empty());
             for word in words {
-                let refused = |text: &str| said(key, text).contains("allowed are");
+                let refused = |text: &str| said(key, text).contains("valid values are");
                 assert_eq!(refused(&word.to_ascii_uppercase()), refused(&word), "{} = {word}", key.name());
             }
         }

@@ -8,7 +8,8 @@ pub enum Datastore {
     /// In the etcd that its servers form: they vote, and a majority is needed.
     #[default]
     Etcd,
-    /// In a database outside, PostgreSQL or MySQL. Nobody votes, every server that reaches it serves, and one is enough.
+    /// In an external database, PostgreSQL or MySQL. Nobody votes, every server that reaches it serves, and
+    /// one is enough.
     Database,
 }
 

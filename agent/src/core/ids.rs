@@ -45,7 +45,6 @@ macro_rules! hex_id {
                 Self(text)
             }
 
-            /// The text.
             #[must_use]
             pub fn as_str(&self) -> &str {
                 // Made of hexadecimal digits alone, above and below.

@@ -5,18 +5,18 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// What a look at the world said. `Unknown` is never treated as `Absent`.
+/// The result of reading a fact. `Unknown` is never treated as `Absent`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Known<T> {
     /// It is there, and this is it.
     Yes(T),
     /// It was looked for and is not there.
     Absent,
-    /// It could not be told: nothing irreversible may follow from this.
+    /// It could not be determined: nothing irreversible may follow from this.
     Unknown(Unread),
 }
 
-/// A look that failed: what was looked at, and why it could not be told.
+/// A failed read: what was read, and why it failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unread {
     /// What was being looked at, such as `the ledger /var/lib/muster/ledger.json`.
@@ -31,7 +31,7 @@ pub struct Unread {
 pub fn brief(text: &str) -> String {
     const MOST: usize = 400;
     let text = text.trim();
-    // Most are short and plain: no character needs a look of its own.
+    // Most texts are short and plain, and need no check per character.
     if text.len() <= MOST && !text.chars().any(char::is_control) {
         return text.to_owned();
     }
@@ -71,7 +71,7 @@ impl<T> Known<T> {
         matches!(self, Known::Absent)
     }
 
-    /// True when it could not be told.
+    /// True when it could not be determined.
     pub fn is_unknown(&self) -> bool {
         matches!(self, Known::Unknown(_))
     }

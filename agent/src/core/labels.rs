@@ -11,7 +11,7 @@ pub const IDENTITY: &str = "muster.internal/identity";
 pub const ORDER: &str = "muster.internal/order";
 /// Node label of a machine that Muster cordoned, and that Muster makes schedulable again.
 pub const CORDONED: &str = "muster.internal/cordoned";
-/// Node label of a machine that is gone for good: a person or its cloud said so.
+/// Node label of a machine that is permanently gone: a person or its cloud said so.
 pub const DESTROYED: &str = "muster.internal/destroyed";
 /// Kubernetes' own taint for such a machine: its pods and volumes are freed at once.
 pub const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
@@ -19,11 +19,9 @@ pub const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 /// A Node with its labels, as the API lists it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Labelled {
-    /// Its name.
     pub name: String,
     /// Whether it is a server.
     pub server: bool,
-    /// Its labels.
     pub labels: BTreeMap<String, String>,
 }
 
@@ -44,9 +42,9 @@ impl WantedLabels {
     }
 }
 
-/// The first Node that lacks some, and what is to be set on it: what the configuration asks for, and the zone that its machine says it
-/// stands in, by the Node's name. A label that stands in the configuration no more is left as it is:
-/// whose it is now cannot be told.
+/// The first Node that lacks some, and what is to be set on it: what the configuration asks for, and the zone
+/// that its machine says it stands in, by the Node's name. A label that is no longer configured stays,
+/// because its owner is unknown.
 #[must_use]
 pub fn missing(
     nodes: &[Labelled],

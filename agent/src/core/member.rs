@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use super::{Datastore, Known};
 
-/// A member of etcd; where a database outside keeps the cluster, a server on it.
+/// A member of etcd; where an external database keeps the cluster, a server on it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberSeen {
     /// Its node's name: the member name without the suffix that k3s adds.

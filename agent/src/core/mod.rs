@@ -1,4 +1,4 @@
-//! The words every domain speaks: identities, what is known, phases, plans and reasons.
+//! The types that all modules share: identities, facts, phases and reasons.
 //!
 //! Nothing here touches a socket, file, clock or dice.
 

@@ -24,7 +24,7 @@ pub enum Phase {
     Degraded,
     /// Nothing more happens without a person, or until the named cause is gone.
     Parked,
-    /// A word of a newer version. Never this node's own phase, and never taken for any of the others.
+    /// A value from a newer version. Never this node's own phase, and never taken for any of the others.
     #[serde(other)]
     Unknown,
 }

@@ -1,4 +1,4 @@
-//! An operator's word that a lost quorum is given up: which server survives, and which decision it is.
+//! An operator's decision to give up a lost quorum, with its number and the surviving server.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,8 +7,8 @@ use super::{ClusterId, NodeId};
 /// Longest reason that is kept, in characters: it travels in every claim.
 pub const REASON: usize = 120;
 
-/// A recovery decision. Written to the survivor's ledger before anything is done, spoken in its claims, and kept by every node
-/// that takes it: servers of the time before it give their data up.
+/// A recovery decision. The survivor saves it before it acts, and publishes it in its claims. Every node that
+/// accepts it keeps it, and servers from before it discard their data.
 ///
 /// Two of them are one decision when [`Recovery::is`] says so: whatever an older agent leaves out when it passes one on, and
 /// whatever a newer one adds, makes no second decision of it.
@@ -28,8 +28,8 @@ pub struct Recovery {
     /// before it are void.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keeps: bool,
-    /// The backup that the survivor goes on with, in the place of its data: an operator wants the cluster as it was then, and every other
-    /// server gives its data up, also where it has a quorum.
+    /// The backup that replaces the survivor's data. Every other server then discards its data, even with a
+    /// quorum.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restores: Option<String>,
     /// The survivor's signature over all of it, with its public key. Empty in decisions of agents that did not sign any.

@@ -6,7 +6,6 @@ use std::fmt;
 /// Rules about one subject.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Section {
-    /// Its heading.
     pub title: &'static str,
     /// What each text of its rules is about.
     pub columns: &'static [&'static str],

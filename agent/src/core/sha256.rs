@@ -14,7 +14,6 @@ impl Sha256 {
         good.then(|| Self(text.to_ascii_lowercase()))
     }
 
-    /// The text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0

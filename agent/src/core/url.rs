@@ -11,8 +11,9 @@ pub fn url_encoded(text: &str) -> String {
     utf8_percent_encode(text, RESERVED).to_string()
 }
 
-/// The host in `https://10.0.0.1:6443/path`, as it is written there; an address of IPv6 without its brackets. A URL library would
-/// spell it anew (`EXAMPLE.org`, `0x7f000001`), and what becomes k3s's configuration keeps its spelling.
+/// The host in `https://10.0.0.1:6443/path`, as it is written there; an address of IPv6 without its brackets.
+/// A URL library would spell it again (`EXAMPLE.org`, `0x7f000001`), and what becomes k3s's configuration
+/// keeps its spelling.
 #[must_use]
 pub fn url_host(url: &str) -> &str {
     let rest = url.split_once("://").map_or(url, |(_, rest)| rest);

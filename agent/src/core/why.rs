@@ -19,7 +19,6 @@ pub struct Why {
 }
 
 impl Why {
-    /// A reason in three parts.
     pub fn new(rule: Rule, detail: impl Into<Cow<'static, str>>, next: impl Into<Cow<'static, str>>) -> Self {
         Self::named(rule, detail, next)
     }

@@ -10,7 +10,7 @@ use crate::core::Known;
 use crate::gossip::Role;
 use crate::ledger::Data;
 
-/// Begins or ends the work for the address, where that is due.
+/// Starts or stops competing for the address when needed.
 pub(super) fn hold(seen: &Observed, settings: &Settings) -> Option<Act> {
     let address = seen.address?;
     let may = may_hold(seen, address, settings)?;
@@ -38,8 +38,8 @@ fn may_hold(seen: &Observed, address: AddressSeen, settings: &Settings) -> Optio
     (!server || !runs).then_some(false)
 }
 
-/// Until when a machine has the address, by its last look at the Lease; absent where it is another one's. While that is unknown, the time
-/// that was given last runs out.
+/// Until when a machine has the address, by its last read of the Lease; absent if another machine holds it.
+/// While that is unknown, the last lifetime runs out.
 #[must_use]
 pub fn until(lease: &Known<Holder>, me: &str) -> Known<Duration> {
     match lease {

@@ -1,9 +1,8 @@
-//! A database outside that keeps the cluster: whether it is the right one, and who may found in it.
+//! An external database: whether it is the right one, and which machine may create the cluster in it.
 //!
-//! There is one database, and nobody can move a cluster in it aside. So the machine that founds is the only one whose k3s starts before the
-//! keys of the cluster are saved there; afterwards every k3s with the token continues this very cluster. The UID of the namespace
-//! `kube-system` tells one cluster from another, for an emptied database gets a new one under the same CA: the cluster's id on the
-//! certificate is made of it.
+//! A cluster in a database cannot be moved aside. So only the founder starts k3s before the cluster's keys
+//! are saved there; afterwards every k3s with the token continues that cluster. The cluster's id comes from
+//! the UID of the namespace `kube-system`, because an emptied database gets a new UID under the same CA.
 
 use ring::digest::{SHA256, digest};
 
@@ -26,8 +25,8 @@ pub fn cluster_of(uid: &str) -> ClusterId {
     )
 }
 
-/// Completes a look by what follows from the database: the id that a cluster in it has, and the servers of the one that this machine knows.
-/// Nothing of a cluster is on their disks, so those that live are its servers.
+/// Adds what follows from the database to the observation: the cluster's id and its servers. Servers hold no
+/// cluster data, so only the live ones count.
 pub fn complete(seen: &mut Observed) {
     if let Some(uid) = seen.database.yes().and_then(|database| database.cluster.as_deref()) {
         seen.fresh_cluster = cluster_of(uid);
@@ -51,15 +50,15 @@ pub(crate) enum Blocker {
     Silent(Why),
     /// It is not this cluster's, or k3s could not use it.
     Wrong(Why),
-    /// Nobody may found in it yet.
+    /// No machine has the right to create the cluster yet.
     Free,
-    /// Another machine founds in it.
+    /// Another machine is creating the cluster.
     Taken(Why),
-    /// It was put back to an earlier state: k3s must begin anew with it.
+    /// The database was restored to an earlier state, so k3s must restart.
     Restored(Why),
 }
 
-/// Whether k3s may start as a server here. Always where k3s's own etcd keeps the cluster.
+/// Why k3s may not start as a server here. Always `None` with embedded etcd.
 pub(crate) fn bar(seen: &Observed) -> Option<Blocker> {
     let database = match &seen.database {
         Known::Absent => return None,
@@ -72,9 +71,9 @@ pub(crate) fn bar(seen: &Observed) -> Option<Blocker> {
     if let Some(certificate) = &seen.record.certificate {
         let rights = database.faults.iter().find(|fault| matches!(fault, Fault::Rights(_)));
         return match (&database.cluster, rights) {
-            // Whatever token its keys have now: they may have been changed under a cluster that serves.
+            // Ignore which token encrypts the keys: it may have been changed while the cluster served.
             (Some(uid), _) if cluster_of(uid) == certificate.cluster_id => database.restored.then(restored),
-            // Who may not look finds nothing.
+            // A user without read permission finds nothing.
             (None, Some(fault)) => Some(Blocker::Silent(unfit(fault))),
             (found, _) => Some(Blocker::Wrong(replaced(found.as_deref()))),
         };
@@ -130,7 +129,7 @@ fn taken(seen: &Observed, node: &str, name: &str) -> Why {
     Why::new(Rule::DatastoreFounder, detail, next)
 }
 
-/// What k3s could not use.
+/// Why k3s could not use the database.
 fn unfit(fault: &Fault) -> Why {
     let (detail, next) = match fault {
         Fault::Collation(name) => (
@@ -169,7 +168,7 @@ fn unfit(fault: &Fault) -> Why {
     Why::new(Rule::DatastoreUnfit, detail, next)
 }
 
-/// What is worth saying while the cluster serves or is founded.
+/// Warnings while the cluster serves or is being created.
 pub(super) fn notes(seen: &Observed) -> Option<Why> {
     let faults = &seen.database.yes()?.faults;
     faults.iter().find(|fault| is_tolerable(fault) || matches!(fault, Fault::Steps(_))).map(unfit)
@@ -195,15 +194,16 @@ pub(super) fn before_founding(seen: &Observed) -> Option<Plan> {
     })
 }
 
-/// The founder in the database, where it is silent and an operator allowed another founding: it is gone for good.
+/// The founder in the database, where it is silent and an operator allowed another founding: it is
+/// permanently gone.
 fn gone(seen: &Observed) -> Option<&str> {
     let founder = &*seen.database.yes()?.founder.as_ref()?.node;
     let live = seen.live().any(|claim| claim.owner.as_str() == founder);
     (!live && seen.opened().is_some()).then_some(founder)
 }
 
-/// A nominee that was overtaken before it saved its keys makes room for the next one, and whoever holds the place without founding gives it
-/// back.
+/// Releases the right to create the cluster if this machine is not using it, or was overtaken before it saved
+/// its keys.
 pub(super) fn gives_way(seen: &Observed) -> Option<Plan> {
     let database = seen.database.yes()?;
     let mine = database.founder.as_ref().is_some_and(|founder| founder.node == seen.node.id.as_str());
@@ -250,8 +250,8 @@ pub(super) fn parked(seen: &Observed) -> Option<Plan> {
     }
 }
 
-/// A server that comes anew under a name that the cluster knows: its old Node keeps it out. Every server may be new, so it removes that Node itself,
-/// once the kubelet there is silent.
+/// An old Node keeps out a new server of the same name. All servers may be new, so the server deletes that
+/// Node itself once its kubelet is silent.
 pub(super) fn takes_its_name(seen: &Observed) -> Option<Act> {
     let held = seen.k3s.trouble.iter().any(|why| why.rule == Rule::NameHeld);
     let serves = seen.datastore() == Datastore::Database && seen.k3s.api == Known::Yes(true);
@@ -281,7 +281,7 @@ pub(super) fn place_kept(
         .filter(|(claim, live)| !live && claim.role == Role::Server)
         .map(|(claim, _)| claim)
         .filter(|claim| claim.asks() != Some(Ask::Leaving) && !back(&claim.name))
-        // What this machine was before it was imaged anew.
+        // This is the same machine before it was reimaged.
         .filter(|claim| claim.name != seen.node.name && claim.address != seen.node.address)
         .map(|claim| claim.name.as_str())
         .collect();
@@ -303,7 +303,8 @@ pub(super) fn was_replaced(case: &Case<'_>) -> Option<Says> {
     let Case { seen, settings, certificate, .. } = *case;
     let since =
         seen.heal.since.nodeless.filter(|_| case.is_server() && seen.datastore() == Datastore::Database)?;
-    // The own API's list: while it does not answer, a Node may be there. Who is not in it has no place either, or is on its way.
+    // Use the local API's list; while it does not answer, the Node may exist. A server that is not listed has
+    // no place either, or is still joining.
     let members = seen.k3s.members.yes()?;
     let mut others = seen.alive(certificate);
     others.retain(|name| *name != seen.node.name && members.iter().any(|member| member.node == *name));
@@ -314,7 +315,7 @@ pub(super) fn was_replaced(case: &Case<'_>) -> Option<Says> {
     Says::plan(discards(&seen.record, Rule::ServersFull, reason, "joins as an agent"))
 }
 
-/// A server on its way in while no other one serves: the database has all that its k3s needs.
+/// A joining server starts even if no other one serves, because the database has all that k3s needs.
 pub(super) fn starts_alone(seen: &Observed, certificate: &Certificate, running: bool) -> Option<Plan> {
     let saved = seen.database.yes().is_some_and(is_saved) && bar(seen).is_none();
     if !saved || running {
@@ -338,7 +339,8 @@ pub(super) fn is_same(seen: &Observed, settings: &Settings, one: &Certificate, o
     one == other || outside() && same()
 }
 
-/// Why a machine cannot join yet while no server serves: the database has the whole cluster, whoever is lost.
+/// Why a machine cannot join yet while no server serves: the database has the whole cluster, whichever
+/// servers are lost.
 pub(super) fn nobody_serves(seen: &Observed) -> Option<Why> {
     if seen.datastore() == Datastore::Etcd {
         return None;
@@ -348,7 +350,7 @@ pub(super) fn nobody_serves(seen: &Observed) -> Option<Why> {
     Some(hinders(seen).unwrap_or_else(|| Why::new(Rule::NoServerLive, detail, next)))
 }
 
-/// What stands first while the database keeps k3s from serving.
+/// The first reason to show while the database keeps k3s from serving.
 pub(super) fn hinders(seen: &Observed) -> Option<Why> {
     match bar(seen)? {
         Blocker::Silent(why) | Blocker::Wrong(why) | Blocker::Taken(why) | Blocker::Restored(why)

@@ -1,11 +1,11 @@
-//! A drill on this server: its k3s is off until the end that the drill has named, and starts like that of any member then.
+//! A drill on this server: k3s stays off until the drill's end, and then starts as usual.
 
 use super::heal::Off;
 use super::plan::{Act, SOON, acts};
 use super::rules::{Case, Says};
 use crate::core::{Phase, Rule, Why};
 
-/// What a member does whose k3s is to be off; none where there is no such drill.
+/// The plan of a member during a drill that stops k3s.
 pub(super) fn is_off(case: &Case<'_>) -> Option<Says> {
     let seen = case.seen;
     let hold = seen.heal.requests.drill.filter(|_| case.is_server())?;

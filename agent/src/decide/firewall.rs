@@ -4,7 +4,7 @@ use super::observed::Observed;
 use super::plan::Plan;
 use crate::core::{Rule, Why};
 
-/// What is said while a machine of the group cannot be reached, or cannot reach this one.
+/// Rules that indicate a connection problem between machines.
 const APART: [Rule; 6] = [
     Rule::FounderUnproven,
     Rule::NoPeerAnswers,
@@ -14,8 +14,8 @@ const APART: [Rule; 6] = [
     Rule::MembersUnknown,
 ];
 
-/// The firewall of this machine, if one is on that may be the cause. Machines of a group are alike: where the founder's ports are closed, the
-/// others have that firewall, too.
+/// This machine's firewall, if it may be the cause. Machines of a group are alike: if a firewall closes the
+/// founder's ports, the others have it, too.
 pub(super) fn named(seen: &Observed, plan: &Plan) -> Option<Why> {
     let found = seen.host.firewall.as_ref()?;
     let says = |rule: &str| APART.iter().any(|apart| rule == apart.name());

@@ -1,4 +1,4 @@
-//! Whether a machine gossips, or asks members now and then. Servers gossip, whoever may found a cluster, and a few spares.
+//! Whether a machine gossips or only polls members. Servers, possible founders and a few spares gossip.
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
@@ -11,11 +11,11 @@ use crate::core::zones::Zones;
 use crate::gossip::{Claim, Role, SPARES, WantedRole};
 use crate::ledger::{Data, Record};
 
-/// How long a machine that waits for listed founders asks for them: they may boot later than it does. Then it gossips, for members of the
-/// first release hear nobody who asks.
+/// How long a machine polls for listed founders, which may boot later. Then it gossips, because members of
+/// the first release do not answer polls.
 const BOOTS: Duration = Duration::from_secs(30);
 
-/// Whether it gossips from its start on: before anybody was heard.
+/// Whether this machine gossips before it has heard any peer.
 #[must_use]
 pub fn gossips_at_start(settings: &Settings, own: IpAddr, record: &Record) -> bool {
     let worker = matches!(
@@ -25,10 +25,10 @@ pub fn gossips_at_start(settings: &Settings, own: IpAddr, record: &Record) -> bo
     settings.may_found(own) && !worker
 }
 
-/// Whether it gossips from here on.
+/// Whether this machine should gossip now.
 #[must_use]
 pub fn should_gossip(seen: &Observed, settings: &Settings) -> bool {
-    // Who has no more than a worker token cannot.
+    // A worker token does not allow gossip.
     if settings.token.cluster().is_none() {
         return false;
     }
@@ -43,7 +43,7 @@ pub fn should_gossip(seen: &Observed, settings: &Settings) -> bool {
         return true;
     }
     let live = || seen.live();
-    // Large groups wait for a few machines: those that wait ask these, and do not all gossip with all.
+    // In a large group, the waiting machines poll the few founders instead of all gossiping with each other.
     let waits = undecided && seen.record.certificate.is_none() && !settings.may_found(seen.node.address);
     if waits && !settings.listed_founders.is_empty() {
         let answer = || {
@@ -63,16 +63,17 @@ pub fn should_gossip(seen: &Observed, settings: &Settings) -> bool {
         return true;
     }
     if settings.role == WantedRole::Agent {
-        // A balancer has its role before the cluster has its servers: those that come would miss it for a while.
+        // A balancer has its role before the cluster has all its servers. New servers would not see it for a
+        // while.
         let servers = || live().filter(|claim| claim.role == Role::Server).count();
         return speaks_now && (!answered() || settings.balances && servers() < settings.servers);
     }
     if !speaks_now {
-        // Whoever may still found must be heard by all.
+        // Every machine must hear a possible founder.
         let founds = seen.record.certificate.is_none() && settings.may_found(seen.node.address);
         return seen.peers.invited || (undecided && founds);
     }
-    // A machine without a role is heard by the others that look for one.
+    // Machines without a role must hear each other.
     undecided || !answered() || is_spare(seen, settings, live())
 }
 

@@ -1,7 +1,7 @@
-//! The last word before every step: whether what was decided a moment ago may still be done. Pure; the agent and the simulator
-//! answer the same questions and are judged by the same rule.
+//! The final check before every step: may what was just decided still be done? It is pure, so the agent and
+//! the simulator share it.
 //!
-//! Both functions name every step: one that is added does not compile before somebody has decided what guards it.
+//! Both functions match every step, so a new step does not compile until it has a guard.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -17,20 +17,20 @@ pub use crate::decide::heal::guard::{Question, Quorum, Refusal};
 use crate::gossip::Role;
 use crate::ledger::{Data, Record, RecoveryStep};
 
-/// What is known just before a step. What was not asked is unknown, and refuses.
+/// The facts just before a step. A fact that was not fetched is unknown, and makes the guard refuse.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GuardFacts {
     /// This machine's name.
     pub name: String,
-    /// Its address.
     pub address: IpAddr,
     /// Whether it holds the healer's Lease.
     pub heals: bool,
-    /// Seconds until the first of its certificates of k3s ends.
+    /// Seconds until the first of k3s's certificates expires.
     pub leaf_ends: Known<i64>,
-    /// For how long there has been no Node of this machine.
+    /// How long there has been no Node of this machine.
     pub nodeless: Duration,
-    /// Whether this server has no vote to lose: its k3s did not get ready with another release, and the one from before lies ready.
+    /// Whether this server has no vote to lose: k3s failed with a new release, and the previous one is
+    /// staged.
     pub goes_back: bool,
     /// The answer to [`Question::Quorum`].
     pub quorum: Known<Quorum>,
@@ -40,7 +40,8 @@ pub struct GuardFacts {
     pub node: Known<NodeSeen>,
     /// The answer to [`Question::ServerDown`].
     pub server_down: Known<bool>,
-    /// Whether the database outside answered, and does not hold this machine's cluster, or an earlier state of it.
+    /// Whether the external database answered, and either lacks this machine's cluster or holds an earlier
+    /// state of it.
     pub wrong_database: bool,
 }
 
@@ -65,7 +66,7 @@ impl GuardFacts {
     }
 }
 
-/// What must be asked anew before a step.
+/// The facts to fetch again before a step.
 #[must_use]
 pub fn asks(act: &Act) -> Vec<Question> {
     match act {
@@ -112,7 +113,7 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
         if allows { Ok(()) } else { Err(Refusal::no("this machine's ledger does not say so")) }
     };
     match act {
-        // Nothing is lost by these. Of those that may hold the address, the Lease chooses one.
+        // These steps lose nothing. The Lease picks one holder of the address.
         Act::PrepareHost
         | Act::HoldAddress { .. }
         | Act::FetchK3s
@@ -123,7 +124,7 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
         | Act::Seal { .. } => Ok(()),
         // k3s's own gate asks the ledger at every start.
         Act::Enable { .. } => Ok(()),
-        // `cluster-init` is written only under the ledger's word.
+        // Write `cluster-init` only if the ledger allows it.
         Act::Configure { wanted: K3sWanted::Provisional } => {
             ledger(matches!(data, Data::Provisional { .. }) && record.certificate.is_none())
         }
@@ -135,7 +136,7 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
             Data::Recovering { step, .. } => *step == RecoveryStep::Starting,
             Data::Provisional { .. } | Data::Joining { .. } | Data::Member { .. } => true,
         }),
-        // A server that serves is never stopped so; an agent is, whose pods run on meanwhile.
+        // This never stops a working server. It may stop an agent, whose pods keep running.
         Act::Stop { role } => ledger(match data {
             Data::Joining { .. } | Data::Recovering { .. } => true,
             Data::Member { role: own, .. } => own == role && *own == Role::Agent,
@@ -165,7 +166,7 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
         Act::Heal { remedy, .. } => {
             remedy::holds(remedy, &facts.name, facts.heals, &facts.quorum, &facts.reach, &facts.node)
         }
-        // Only under the ledger's word, and never beside a k3s that runs.
+        // Only if the ledger allows it, and never while k3s runs.
         Act::ResetEtcd { number, attempt } => {
             ledger(matches!(
                 data,
@@ -174,7 +175,7 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
             ))?;
             is_down(facts)
         }
-        // What an earlier try left is deleted: it must be a cluster that nobody has voted for.
+        // This deletes what an earlier attempt left, so nobody may have voted for that cluster.
         Act::Restore { backup, ballot } => {
             ledger(
                 record.certificate.is_none()
@@ -185,7 +186,8 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
             )?;
             is_down(facts)
         }
-        // Only one machine founds in a database: it asks before it arms k3s, and leaves the place with nothing of its own.
+        // Only one machine creates the cluster in a database. It takes that right before it configures k3s,
+        // and releases it only without data.
         Act::HoldDatabase { .. } => ledger(record.certificate.is_none() && *data == Data::None),
         Act::FreeDatabase => ledger(record.proposal.is_none() && *data == Data::None),
         Act::Halt => {
@@ -205,8 +207,8 @@ fn is_down(facts: &GuardFacts) -> Result<(), Refusal> {
     }
 }
 
-/// A voter that restarts is no voter for a while: the others must be enough. Alone, or at the very end of its certificates, or
-/// long without a Node, it restarts all the same.
+/// A restarting voter is away for a while, so the others must keep the quorum. It restarts anyway if it is
+/// alone, if its certificates are about to expire, or after a long time without a Node.
 fn restarts(facts: &GuardFacts) -> Result<(), Refusal> {
     let ends = facts.leaf_ends.yes().is_some_and(|left| *left <= RENEW_NOW);
     if ends || facts.goes_back || facts.nodeless >= NODELESS_ALONE {
@@ -231,8 +233,8 @@ fn pauses(facts: &GuardFacts) -> Result<(), Refusal> {
     Err(Refusal::no(format!("{left} of {voters} servers would be left, which is no majority")))
 }
 
-/// Where a database outside keeps the cluster, a new server may be the only one, and takes its own name from the machine that had it: no voter
-/// goes with that Node, and its kubelet must be silent.
+/// With an external database, a new server may be the only one, so it deletes the old Node of its name
+/// itself. That removes no voter, and the old kubelet must be silent.
 fn takes(facts: &GuardFacts) -> Result<(), Refusal> {
     match &facts.node {
         Known::Yes(node) if node.deleting => Err(Refusal::no("its old Node is being deleted already")),
@@ -265,10 +267,11 @@ fn removes(name: &str, address: IpAddr, seen_dead: bool, facts: &GuardFacts) -> 
     if node.deleting {
         return Err(Refusal::no(format!("the Node {name} is being deleted already")));
     }
-    // Not `not Ready`: so is the newcomer's own Node in its first seconds, when its claim may still be the old one.
+    // "Not Ready" is not enough: the newcomer's own Node is not Ready at first, while its claim may still be
+    // the old one.
     let silent = node.is_left_behind();
-    // An agent's machine may come back at another address: its Node holds no member, and one that lives writes it anew. The same is
-    // true of a server that etcd does not list any more, as after a recovery.
+    // An agent's machine may come back at another address: its Node holds no member, and a live agent
+    // registers it again. The same is true of a server that etcd does not list any more, as after a recovery.
     let holds_member = node.server && quorum.members.iter().any(|member| member.node == name);
     let same_place = node.addresses.contains(&address);
     match (same_place, silent) {

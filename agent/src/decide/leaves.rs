@@ -16,15 +16,16 @@ const UNHEARD: Duration = Duration::from_secs(30);
 /// An agent that leaves. The first rule that answers decides.
 const AGENT: &[Step] = &[waits_for_a_server, moves_its_pods, is_free];
 
-/// A server that leaves. The first rule that answers decides: whoever may be out already is not asked about the quorum.
+/// A server that leaves. The first rule that answers decides: a server that may already be out skips the
+/// quorum check.
 const SERVER: &[Step] = &[
     has_left,
-    // Its own API does not tell.
+    // Its own API gives no answer.
     has_another_address,
     starts_first,
     waits_for_an_answer,
     asks_whether_it_was_removed,
-    // It does.
+    // Its own API answers.
     is_not_listed,
     waits_for_another_one,
     would_break_the_quorum,
@@ -52,8 +53,8 @@ fn is_drained(case: &Case<'_>) -> bool {
     case.seen.heal.drained.as_ref() == Some(&case.seen.node.name)
 }
 
-/// Who hears nothing of Kubernetes asks on for a while, and then does not wait for it: its pods start elsewhere when others take this
-/// machine for dead.
+/// If Kubernetes does not answer, the agent retries for a while and then leaves anyway. Its pods move once it
+/// counts as dead.
 fn waits_for_a_server(case: &Case<'_>) -> Option<Says> {
     let seen = case.seen;
     if is_drained(case) || !seen.k3s.ready.is_unknown() {
@@ -106,7 +107,7 @@ fn has_left(case: &Case<'_>) -> Option<Says> {
     discard(case, format!("this server has left: {}", reason(case)))
 }
 
-/// This server in another one's list, while its own API does not tell.
+/// This server's entry in another server's list, while its own API gives no answer.
 fn listed_elsewhere<'a>(case: &Case<'a>) -> Option<&'a MemberSeen> {
     let seen = case.seen;
     let members = seen.members.yes().filter(|_| seen.k3s.members.yes().is_none())?;
@@ -119,7 +120,8 @@ fn has_another_address(case: &Case<'_>) -> Option<Says> {
     discard(case, format!("this server leaves, and its address changed: {}", reason(case)))
 }
 
-/// It leaves as it would serve: by its own API, when k3s runs again. It does not leave yet, and keeps no other from leaving.
+/// A server leaves through its own API, so k3s must start first. Until then it keeps no other server from
+/// leaving.
 fn starts_first(case: &Case<'_>) -> Option<Says> {
     listed_elsewhere(case)?;
     waits_to_leave(case, "k3s is started here first; its member is removed when it serves".to_owned())
@@ -129,7 +131,7 @@ fn waits_to_leave(case: &Case<'_>, next: String) -> Option<Says> {
     Says::note(Why::new(Rule::LeavingWaits, format!("this server leaves: {}", reason(case)), next))
 }
 
-/// The quorum may be lost without this member: it goes on, and what blocks the cluster stands first.
+/// The quorum may need this member, so it keeps running and reports the cluster's fault first.
 fn waits_for_an_answer(case: &Case<'_>) -> Option<Says> {
     let next = if case.seen.k3s.members.yes().is_some() {
         return None;
@@ -161,7 +163,8 @@ fn is_not_listed(case: &Case<'_>) -> Option<Says> {
     Says::plan(acts(Phase::Degraded, why, ask.into_iter().collect(), SOON))
 }
 
-/// Two that count on each other would both go: one that is being removed comes first, or the one with the lower identity.
+/// Two servers that rely on each other must not both leave. One that is already being removed goes first, or
+/// else the lower identity.
 fn waits_for_another_one(case: &Case<'_>) -> Option<Says> {
     let seen = case.seen;
     let deleting = seen.heal.nodes.yes().into_iter().flatten().filter(|node| node.server && node.deleting);

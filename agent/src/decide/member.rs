@@ -16,7 +16,7 @@ use crate::ledger::{Data, Record};
 /// What ends or interrupts a membership. The first plan decides; where there is none, the member serves, or is on its way back.
 const MEMBER: &[Step] = &[
     waits_for_host_and_k3s,
-    // Who has no data cannot be asked about anything that follows.
+    // The later rules need a machine with data.
     has_lost_a_servers_data,
     has_lost_an_agents_data,
     server::is_cut_off,
@@ -36,20 +36,20 @@ pub(super) fn decide(case: &Case<'_>) -> Plan {
     plan.unwrap_or_else(goes_on)
 }
 
-/// What runs already needs neither the binary's source nor a prepared host.
+/// A running k3s needs neither the binary's source nor a prepared host.
 fn waits_for_host_and_k3s(case: &Case<'_>) -> Option<Says> {
     waits_to_run(case.seen).filter(|_| !case.runs()).map(Says::Plan)
 }
 
-/// Without etcd's log a server has lost its data, whatever k3s has made anew beside it meanwhile.
+/// Without etcd's log a server has lost its data, whatever other files k3s has recreated.
 fn has_lost_a_servers_data(case: &Case<'_>) -> Option<Says> {
     let Case { seen, certificate, .. } = *case;
     let lost = seen.k3s.server_data.is_absent() || seen.heal.own.wal.is_absent();
     if !case.is_server() || !lost || seen.k3s.voter == Known::Yes(true) {
         return None;
     }
-    // While nobody serves, nobody can take it in again, and a disk that is mounted late would be given up for nothing.
-    // A database outside has all of the cluster.
+    // Without a working server it could not rejoin, and a disk that mounts late would be given up for
+    // nothing. An external database holds the whole cluster.
     let elsewhere = seen.database.yes().is_some_and(database::is_saved);
     if !elsewhere && seen.target(certificate).is_none() {
         let detail = "this server's k3s data is not on its disk, and no other server serves";
@@ -65,7 +65,7 @@ fn has_lost_a_servers_data(case: &Case<'_>) -> Option<Says> {
     ))
 }
 
-/// Without data its k3s knows one server alone, and waits for that one for ever: it joins as at first, through one that lives.
+/// Without data, k3s knows only one server and waits for it forever. So the agent rejoins through a live one.
 fn has_lost_an_agents_data(case: &Case<'_>) -> Option<Says> {
     let Case { seen, certificate, role, .. } = *case;
     if role != Role::Agent || !seen.k3s.agent_data.is_absent() || seen.is_ready(role) {
@@ -91,7 +91,7 @@ fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
         return commits(Phase::Joining, why, next);
     }
     if let Some(why) = split(case) {
-        // Not `serving`: whoever looks, and whatever counts on this machine, must see it.
+        // Not `serving`, so that operators and other machines notice.
         let mut plan = waits(Phase::Degraded, why, STEADY);
         plan.why.push(serving(settings, role));
         plan.why.extend(notes);
@@ -103,7 +103,7 @@ fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
         heal::cluster(seen, settings, certificate, &mut plan);
     }
     heal::in_turn(seen, role, certificate, &mut plan);
-    // Last: their guards may refuse for as long as that machine asks, or answers, and no other step waits for that.
+    // These come last, because their guards may refuse for a long time and must not hold up other steps.
     plan.acts.extend(frees_a_name(case));
     if let Some((why, act)) = heal::frees(seen, settings).filter(|_| case.is_server()) {
         plan.why.push(why);
@@ -159,7 +159,7 @@ fn comes_back(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     let mut plan = acts(phase, starting(seen, role), steps, SOON);
     heal::registers(seen, role, certificate, &mut plan);
     heal::goes_back(seen, role, &mut plan);
-    // The fact that blocks stands first: a lost quorum explains everything else.
+    // Report a lost quorum first, because it explains everything else.
     let lost = match role {
         Role::Server => database::hinders(seen).or_else(|| heal::quorum_lost(seen)),
         Role::Agent => heal::servers_lost(seen, certificate, settings.servers),
@@ -169,7 +169,7 @@ fn comes_back(case: &Case<'_>, notes: Vec<Why>) -> Plan {
         plan.phase = Phase::Degraded;
     }
     let said = std::mem::take(&mut plan.why);
-    // What a lost quorum brings with it is no cause of its own.
+    // Do not list the symptoms of a lost quorum as causes.
     let follows = |why: &&Why| lost.is_some() && why.is_any(&FOLLOW_A_LOST_QUORUM);
     let trouble: Vec<Why> = seen.k3s.trouble.iter().filter(|why| !follows(why)).cloned().collect();
     plan.why = lost.into_iter().chain(split(case)).chain(trouble).chain(said).chain(notes).collect();
@@ -191,7 +191,7 @@ fn split(case: &Case<'_>) -> Option<Why> {
     case.is_server().then(|| heal::split(case.seen, case.certificate)).flatten()
 }
 
-/// Removes the Node of a machine that was imaged anew and asks for its name.
+/// Removes the Node of a machine that was reimaged and asks for its name.
 fn frees_a_name(case: &Case<'_>) -> Option<Act> {
     let Case { seen, certificate, .. } = *case;
     let (members, nodes) = (seen.k3s.members.yes()?, seen.heal.nodes.yes()?);
@@ -199,7 +199,7 @@ fn frees_a_name(case: &Case<'_>) -> Option<Act> {
         return None;
     }
     let (newcomer, seen_dead) = roles::reimaged(seen)?;
-    // One change at a time: whoever is on its way out counts as living until it is gone.
+    // One change at a time: a leaving member counts as live until it is gone.
     let going = |node: &NodeSeen| node.deleting && node.name != newcomer.name;
     if nodes.iter().any(|node| going(node) && quorum::may_go(members, &node.name)) {
         return None;

@@ -58,7 +58,7 @@ type First = fn(&Observed, &Settings, Option<&Annulment>) -> Option<Says>;
 
 /// What decides before anything else, in this order.
 const FIRST: [First; 4] = [
-    // Before everything that parks: a machine that stands still must not keep serving a cluster that was given up.
+    // This comes before parking: a parked machine must not keep serving an abandoned cluster.
     recovers,
     stands_still,
     follows_what_is_settled,
@@ -87,13 +87,13 @@ pub fn decide(seen: &Observed, settings: &Settings) -> Plan {
     let annulment = founding::annul::judge(seen, settings);
     let followed = annulment.as_ref().and_then(|said| said.as_ref().ok());
     let (plan, refused) = first(FIRST.iter().map(|rule| rule(seen, settings, followed)));
-    // Without a certificate it looks for others, votes and founds.
+    // Without a certificate, find peers, vote, and create the cluster.
     let mut plan = plan.unwrap_or_else(|| founding::decide(seen, settings));
-    // What was asked for and is not done stands first; everything else goes on.
+    // A refused request is reported first. Everything else continues.
     plan.why.splice(0..0, refused);
     founding::annul::temper(seen, &mut plan);
     if let Some(Err(refused)) = annulment {
-        // What others speak of is no reason of this machine's own.
+        // What others announce is not this machine's own reason.
         let at = if refused.asked { 0 } else { plan.why.len() };
         plan.why.insert(at, refused.why);
     }
@@ -127,8 +127,8 @@ pub fn decide(seen: &Observed, settings: &Settings) -> Plan {
 /// Most peers kept for a cold start.
 const REMEMBERED: usize = 64;
 
-/// Keeps the addresses of live peers in the ledger, and which of them vote, with whatever is written anyway and once this node serves: a
-/// cold start then works when every seed is dead, and a recovery counts only when a voter decided it.
+/// Saves live peers and voters in the ledger, along with any other write and once this node serves. A cold
+/// start then works without seeds, and a recovery can be checked against the voters.
 fn remember(seen: &Observed, plan: &mut Plan) {
     if plan.commit.is_none() && plan.phase != Phase::Serving {
         return;
@@ -173,7 +173,7 @@ fn remember(seen: &Observed, plan: &mut Plan) {
     }
 }
 
-/// Whether this node may vote and found as far as its configuration and its host go.
+/// Whether configuration and host allow this node to vote and to create the cluster.
 ///
 /// Once there is a certificate, this says whether it may become a server: then nobody needs to be listed.
 fn may_vote(seen: &Observed, settings: &Settings) -> bool {

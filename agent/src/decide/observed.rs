@@ -1,4 +1,4 @@
-//! Everything that was seen at one moment: the only input of a decision beside the settings.
+//! Everything observed at one moment. A decision has no other input except the settings.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,20 +12,19 @@ use crate::founding::{HashedParameters, PermissionSeen};
 use crate::gossip::PeerView;
 use crate::ledger::Record;
 
-/// A look at the world.
+/// One observation of the world.
 #[derive(Debug, Clone)]
 pub struct Observed {
-    /// The database outside that keeps the cluster; absent where k3s's own etcd does.
+    /// The external database that keeps the cluster; absent where k3s's own etcd does.
     pub database: Known<DatabaseSeen>,
     /// Time since boot.
     pub now: Duration,
     /// Random bits for the id of a cluster that this node may propose.
     pub fresh_cluster: ClusterId,
-    /// This node.
     pub node: NodeFacts,
     /// The ledger, as it is on disk.
     pub record: Arc<Record>,
-    /// An operator's word that the certificate of an era will never serve.
+    /// An operator's request to annul an era's certificate.
     pub annul: Option<AnnulRequest>,
     /// What decides whether a founding may begin.
     pub permission: PermissionSeen,
@@ -33,11 +32,10 @@ pub struct Observed {
     pub host: HostSeen,
     /// The floating address, and a balancer's own; none where there is neither.
     pub address: Option<AddressSeen>,
-    /// The others.
     pub peers: Arc<PeerView>,
     /// What every node must share, as this node has it.
     pub shared: Arc<HashedParameters>,
-    /// What the agent remembers of its own watching.
+    /// The timers that the agent keeps in memory.
     pub watch: Watch,
     /// Addresses asked for `/cacerts` in the last seconds.
     pub checks: BTreeMap<IpAddr, Known<CaHash>>,
@@ -47,7 +45,6 @@ pub struct Observed {
     pub api: BTreeMap<String, Known<CaHash>>,
     /// k3s on this machine.
     pub k3s: K3sSeen,
-    /// What healing looks at.
     pub heal: Arc<HealSeen>,
     /// What the sources of peers said, and what they know for certain.
     pub discovery: DiscoverySeen,
@@ -59,24 +56,25 @@ impl Observed {
     pub fn datastore(&self) -> Datastore {
         match self.database {
             Known::Absent => Datastore::Etcd,
-            // One that does not answer keeps the cluster all the same.
+            // A database that does not answer is still the datastore.
             Known::Yes(_) | Known::Unknown(_) => Datastore::Database,
         }
     }
 }
 
-/// What discovery knows beside addresses: facts of an authority (a cloud's API, its metadata service), and the state of every
-/// source. Nothing here is ever concluded from a failed look-up: a field that nobody could answer stays empty.
+/// What discovery knows besides addresses: facts of an authority (a cloud's API, its metadata service), and
+/// the state of every source. Nothing here is ever concluded from a failed look-up: a field that nobody could
+/// answer stays empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DiscoverySeen {
     /// The zone this machine runs in.
     pub zone: Option<String>,
     /// The most machines that this machine's group may have.
     pub group_max: Option<u32>,
-    /// Addresses of machines that an authority says are gone for good, with the words of who said so; never one that a running
-    /// machine has now.
+    /// Addresses of machines that a cloud reports as terminated, with the source. Never the address of a
+    /// running machine.
     pub terminated: BTreeMap<IpAddr, String>,
-    /// The notice that this machine itself will be taken away: what was said.
+    /// The text of this machine's termination notice.
     pub ending: Option<String>,
     /// Every configured source, in the order of the configuration.
     pub sources: Vec<SourceSeen>,
@@ -136,7 +134,7 @@ pub struct AnnulRequest {
     pub era: u64,
     /// The operator's reason.
     pub reason: String,
-    /// Silent machines that will never start again with their disks, by the operator's word.
+    /// Silent machines that the operator declared destroyed.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub destroyed: BTreeSet<String>,
 }
@@ -144,11 +142,9 @@ pub struct AnnulRequest {
 /// This node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeFacts {
-    /// Its identity.
     pub id: NodeId,
     /// Its Kubernetes name.
     pub name: String,
-    /// Its address.
     pub address: IpAddr,
     /// Its generation of gossip.
     pub generation: u64,
@@ -163,7 +159,7 @@ pub struct NodeFacts {
 pub struct HostSeen {
     /// Whether preparation has run to its end since the agent started.
     pub prepared: bool,
-    /// Whether the host must be looked at again: something was amiss a while ago, or k3s starts with another release next.
+    /// Whether the host must be checked again, after a fault or before another k3s release.
     pub due: bool,
     /// Reasons why nothing may run here.
     pub blocks_all: Vec<Why>,
@@ -171,28 +167,29 @@ pub struct HostSeen {
     pub blocks_server: Vec<Why>,
     /// The firewall that is on, if it is not known to let k3s through.
     pub firewall: Option<Why>,
-    /// On which sides of the limits the machine is wrong, and what it shares with others: nothing of it blocks.
+    /// Warnings that block nothing: missed limits and duplicate identities.
     pub short: Vec<Why>,
 }
 
-/// Memory of the agent, advice only: nothing that safety rests on.
+/// Timers in the agent's memory. Safety never depends on them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Watch {
     /// When the set of live eligible peers last changed.
     pub settled_since: Duration,
     /// When the highest proposal of another live node was first seen.
     pub nominee_since: Duration,
-    /// No own nomination before this moment.
+    /// This node does not nominate itself before this time.
     pub retry_at: Duration,
     /// When the agent started.
     pub started: Duration,
-    /// Since when k3s says without a break that its cluster has removed it.
+    /// Since when k3s has continuously reported that it was removed.
     pub out_since: Option<Duration>,
-    /// Since when this machine's server runs, with etcd's log on its disk, and is not known to vote.
+    /// Since when the local server has run with an etcd log but without a known vote.
     pub voteless_since: Option<Duration>,
     /// Whether this machine's etcd voted when that was last known.
     pub voted: bool,
-    /// For how long this machine has tried to become a server of a cluster that serves; nothing is counted while it waits for others.
+    /// How long this machine has tried to become a server of a cluster that serves; nothing is counted while
+    /// it waits for others.
     pub trying_for: Duration,
     /// When it gave that up.
     pub gave_up: Option<Duration>,
@@ -233,7 +230,6 @@ pub enum UnitSeen {
 /// k3s on this machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct K3sSeen {
-    /// The binary.
     pub binary: Binary,
     /// `k3s.service`.
     pub server_unit: Known<UnitSeen>,
@@ -245,11 +241,11 @@ pub struct K3sSeen {
     pub agent_data: Known<()>,
     /// The hash of the CA on disk, for server data.
     pub disk_ca: Known<CaHash>,
-    /// The hash that the own `/cacerts` serves.
+    /// The hash that the local `/cacerts` serves.
     pub served_ca: Known<CaHash>,
-    /// Whether the own etcd member votes and is healthy.
+    /// Whether the local etcd member votes and is healthy.
     pub voter: Known<bool>,
-    /// Etcd members, as the own supervisor lists them.
+    /// Etcd members, as the local supervisor lists them.
     pub members: Known<Vec<MemberSeen>>,
     /// Whether the API answers `/readyz`.
     pub api: Known<bool>,

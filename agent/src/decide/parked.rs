@@ -1,4 +1,4 @@
-//! Every reason under which nothing may happen on this machine, each with a name.
+//! The reasons for which a machine parks and does nothing.
 
 use super::observed::Observed;
 use super::plan::{Plan, STEADY, WAITING, waits};
@@ -6,7 +6,7 @@ use crate::config::Settings;
 use crate::core::{Phase, Rule, Why};
 use crate::ledger::Data;
 
-/// The plan of a machine on which nothing may happen, if so.
+/// The plan of a parked machine, if this one must park.
 pub(super) fn decide(seen: &Observed, settings: &Settings) -> Option<Plan> {
     let record = &seen.record;
     if record.cluster != settings.cluster {
@@ -43,7 +43,7 @@ pub(super) fn decide(seen: &Observed, settings: &Settings) -> Option<Plan> {
         return Some(waits(Phase::Parked, Why::new(Rule::LeftCluster, leave.reason.clone(), next), STEADY));
     }
     let namesake = seen.live().find(|c| c.name == seen.node.name && c.address != seen.node.address);
-    // A machine that is joining and has nothing on its disk counts as new: k3s would refuse it for ever.
+    // A machine that is joining and has nothing on its disk counts as new: k3s would refuse it forever.
     let bare = seen.k3s.server_data.is_absent() && seen.k3s.agent_data.is_absent();
     let as_new = newcomer || matches!(record.data, Data::Joining { .. }) && bare;
     if let (true, Some(other)) = (as_new, namesake) {

@@ -1,4 +1,4 @@
-//! What to do about it: values, so that a plan can be printed, compared and tested.
+//! The result of a decision, as plain values, so that a plan can be printed, compared and tested.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -22,7 +22,6 @@ pub enum K3sWanted {
     /// In the cluster of this CA. Without an address of another server the data on disk decides, and an empty data directory
     /// is stopped by the gate.
     InCluster {
-        /// In this role.
         role: Role,
         /// Through this server.
         server: Option<IpAddr>,
@@ -48,7 +47,7 @@ impl K3sWanted {
 pub enum Act {
     /// Make the host fit: swap, modules, sysctls.
     PrepareHost,
-    /// Work for the floating address, or give it back.
+    /// Compete for the floating address, or release it.
     HoldAddress {
         /// Whether this machine may hold it.
         may: bool,
@@ -56,10 +55,7 @@ pub enum Act {
     /// Put the pinned k3s binary in place.
     FetchK3s,
     /// Ask what an address serves at `/cacerts`.
-    Check {
-        /// The address.
-        address: IpAddr,
-    },
+    Check { address: IpAddr },
     /// Ask a server for its etcd members.
     AskMembers {
         /// The server.
@@ -68,20 +64,11 @@ pub enum Act {
         ca: CaHash,
     },
     /// Write k3s's token files, configuration and unit, where they differ.
-    Configure {
-        /// What they are to say.
-        wanted: K3sWanted,
-    },
+    Configure { wanted: K3sWanted },
     /// Start k3s, without waiting for it.
-    Start {
-        /// In this role.
-        role: Role,
-    },
-    /// Stop k3s on its way in, so that it starts with the configuration that was just written.
-    Stop {
-        /// In this role.
-        role: Role,
-    },
+    Start { role: Role },
+    /// Stop a joining k3s, so that it starts with the configuration that was just written.
+    Stop { role: Role },
     /// Stop k3s in a role that this machine gives up, and keep it from starting at boot.
     Retire {
         /// The old role.
@@ -89,9 +76,8 @@ pub enum Act {
     },
     /// Restart k3s: with new certificates, other settings, or another release.
     Restart {
-        /// In this role.
         role: Role,
-        /// Whether the release that lies ready takes its place first.
+        /// Whether to switch to the staged release first.
         next: bool,
     },
     /// Reboot this machine.
@@ -104,23 +90,19 @@ pub enum Act {
     TryMuster,
     /// Stop k3s on this server for a drill; it starts again when the drill is over.
     Pause {
-        /// Whether the quorum may go with it.
+        /// Whether the drill may break the quorum.
         costs_quorum: bool,
     },
     /// Write this machine's identity on its Node.
     Mark,
     /// A remedy of the cluster's membership, as the holder of the Lease; or this machine's own leaving.
     Heal {
-        /// Which.
         remedy: Remedy,
         /// Why, for the log.
         why: Why,
     },
     /// Let k3s start at boot; its gate still asks the ledger.
-    Enable {
-        /// In this role.
-        role: Role,
-    },
+    Enable { role: Role },
     /// Copy the snapshots aside and let k3s reset the members of etcd to this one.
     ResetEtcd {
         /// The recovery decision that asks for it.
@@ -130,35 +112,30 @@ pub enum Act {
     },
     /// Fetch a backup and let k3s make a provisional cluster of it.
     Restore {
-        /// The backup.
         backup: String,
         /// Counter of the ballot under which it is done.
         ballot: u64,
     },
-    /// Make sure that nobody else brings the same cluster back, before others vote for this one.
-    Seal {
-        /// The backup.
-        backup: String,
-    },
+    /// Make sure that no other machine restores the same cluster, before others vote for this one.
+    Seal { backup: String },
     /// Stop k3s and move its data aside.
     Discard {
         /// Number of the directory it goes to.
         number: u64,
     },
-    /// Ask the database outside whether this machine may found in it.
+    /// Request the right to create the cluster in the external database.
     HoldDatabase {
         /// The identity of a silent founder whose place an operator allows this machine to take.
         instead: Option<String>,
     },
     /// Leave the founding in the database to another machine.
     FreeDatabase,
-    /// Stop k3s on this server: the database outside does not hold its cluster, or an earlier state of it.
+    /// Stop k3s on this server, because the external database lacks its cluster or holds an earlier state.
     Halt,
-    /// Raise the revision of a database that was put back to an earlier state above all that clients have seen.
+    /// Raise the revision of a restored database above every revision that clients have seen.
     RaiseDatabase,
     /// Delete the Node of a machine that was reimaged under the same name and address, so that it can join again.
     RemoveNode {
-        /// The node's name.
         name: String,
         /// The address that both the old and the new machine have.
         address: IpAddr,
@@ -173,7 +150,7 @@ pub enum Act {
 /// The decision of one tick.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Plan {
-    /// Where the node stands.
+    /// The node's phase.
     pub phase: Phase,
     /// Why, the blocking fact first.
     pub why: Vec<Why>,
@@ -181,17 +158,17 @@ pub struct Plan {
     pub commit: Option<Box<Record>>,
     /// Steps in order.
     pub acts: Vec<Act>,
-    /// Whether this node may vote and found, as its claim will say.
+    /// Whether this node may vote and create the cluster, as its claim will say.
     pub eligible: bool,
     /// The role it has, or is taking.
     pub role: Role,
-    /// When to look again at the latest; changes wake the agent earlier.
+    /// The latest time for the next tick. Changes wake the agent earlier.
     pub wake: Duration,
 }
 
-/// Looks again soon: something local is on its way and nothing will wake the agent when it arrives.
+/// The tick interval during local work that does not wake the agent when it ends.
 pub(super) const SOON: Duration = Duration::from_millis(250);
-/// Looks again now and then while waiting for others; their claims wake the agent.
+/// The tick interval while waiting for peers, whose claims also wake the agent.
 pub(super) const WAITING: Duration = Duration::from_secs(1);
 /// The pace of a node that serves.
 pub(super) const STEADY: Duration = Duration::from_secs(5);
@@ -214,7 +191,6 @@ pub(super) fn commits(phase: Phase, why: Why, record: Record) -> Plan {
     Plan { commit: Some(Box::new(record)), ..waits(phase, why, Duration::ZERO) }
 }
 
-/// A plan that acts.
 pub(super) fn acts(phase: Phase, why: Why, acts: Vec<Act>, wake: Duration) -> Plan {
     Plan { acts, ..waits(phase, why, wake) }
 }
@@ -245,7 +221,8 @@ pub(super) fn store(seen: &Observed, certificate: Arc<Certificate>) -> Plan {
                     certificate.founder_name
                 ),
             },
-            // A database holds one cluster, whoever founded it: this machine is a server of it.
+            // A database holds only one cluster, so this machine is its server no matter which machine
+            // created it.
             Datastore::Database => {
                 Data::Joining { role: Role::Server, cluster: certificate.cluster_id.clone() }
             }

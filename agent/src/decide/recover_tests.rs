@@ -276,7 +276,7 @@ fn an_etcd_that_the_survivor_removed_has_no_quorum_unless_it_voted() {
         let plan = decide(&seen, &ours);
         assert_eq!(rule(&plan), wanted, "{rule_of_k3s} {voted}: {:?}", plan.why);
         let next = plan.commit.map(|next| (matches!(next.data, Data::Discarding { .. }), next.kept_against));
-        // An agent that starts anew does not know that it voted: the ledger does.
+        // An agent that starts again does not know that it voted: the ledger does.
         let known = if voted { Some((false, Some(1))) } else { None };
         assert_eq!(next, if wanted == "recovery-heard" { Some((true, None)) } else { known });
     }

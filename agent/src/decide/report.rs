@@ -7,11 +7,11 @@ use super::plan::{Act, Plan};
 pub enum Outcome {
     /// Something changed.
     Done,
-    /// Nothing had to.
+    /// Nothing needed to change.
     AlreadySo,
-    /// It goes on in the background; the world wakes the engine when it ends.
+    /// It continues in the background; the world wakes the engine when it ends.
     Begun,
-    /// The guard did not hold, or it could not be told whether it does: nothing was done.
+    /// The guard did not hold, or it could not be determined whether it does: nothing was done.
     Refused(String),
     /// It failed; nothing half-done remains, and it is tried again after its back-off.
     Failed(String),

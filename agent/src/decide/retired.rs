@@ -35,7 +35,7 @@ pub(super) fn parks(seen: &Observed, settings: &Settings) -> Option<Plan> {
     }
 }
 
-/// The same of a machine that knows its cluster: nothing stops there.
+/// The same reason on a machine that knows its cluster, where it blocks nothing.
 pub(super) fn named(seen: &Observed) -> Option<Why> {
     let detail = "the cluster's token was changed, and this machine has the old one. The others do not hear it; k3s keeps running";
     let knows = seen.peers.retired && seen.record.certificate.is_some();
@@ -64,7 +64,7 @@ mod tests {
         let plan = decide(&later, &ours);
         assert_eq!((plan.phase, rule(&plan)), (Phase::Parked, "token-retired"));
         assert!(plan.commit.is_none());
-        // With another token it begins anew.
+        // With another token it begins again.
         let other = settings(&[("MUSTER_TOKEN", "another-token-for-tests-0123456789")]);
         assert_ne!(decide(&later, &other).phase, Phase::Parked);
     }

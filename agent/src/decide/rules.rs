@@ -7,7 +7,7 @@ use crate::core::Why;
 use crate::founding::Certificate;
 use crate::gossip::Role;
 
-/// What a rule says, where it has anything to say.
+/// The answer of a rule that applies.
 pub(super) enum Says {
     /// What is done: no later rule is asked.
     Plan(Plan),
@@ -16,12 +16,10 @@ pub(super) enum Says {
 }
 
 impl Says {
-    /// A plan as a rule's answer.
     pub(super) fn plan(plan: Plan) -> Option<Self> {
         Some(Self::Plan(plan))
     }
 
-    /// A note as a rule's answer.
     pub(super) fn note(why: Why) -> Option<Self> {
         Some(Self::Note(why))
     }
@@ -29,13 +27,9 @@ impl Says {
 
 /// A machine that has a role in a cluster, or is on its way into it.
 pub(super) struct Case<'a> {
-    /// What it sees.
     pub(super) seen: &'a Observed,
-    /// How it is configured.
     pub(super) settings: &'a Settings,
-    /// The cluster.
     pub(super) certificate: &'a Certificate,
-    /// Its role there.
     pub(super) role: Role,
 }
 
@@ -53,7 +47,7 @@ impl Case<'_> {
 /// A rule for such a machine.
 pub(super) type Step = fn(&Case<'_>) -> Option<Says>;
 
-/// Takes the answers of rules in their order until one has a plan: that decides. With it, what those before it noted.
+/// Runs the rules in order until one returns a plan. Also returns the notes of the earlier ones.
 pub(super) fn first(answers: impl Iterator<Item = Option<Says>>) -> (Option<Plan>, Vec<Why>) {
     let mut notes = Vec::new();
     for says in answers.flatten() {

@@ -23,7 +23,7 @@ pub(super) fn decide(seen: &Observed, settings: &Settings, annulment: Option<&An
     if let Some(annulment) = annulment {
         return Some(annul::follow(seen, settings, annulment));
     }
-    if let Some(plan) = annul::in_vain(seen) {
+    if let Some(plan) = annul::annulled_but_live(seen) {
         return Some(plan);
     }
     let Some(known) = &record.certificate else { return trust::certificate(seen, settings) };

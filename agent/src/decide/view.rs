@@ -1,4 +1,4 @@
-//! The questions about what was seen, each answered here and once. Rules ask them; none of them asks a rule.
+//! Questions about the observation, each answered in one place. Rules call them; they never call a rule.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -29,17 +29,17 @@ const VOTELESS: Duration = Duration::from_secs(30);
 
 /// The others.
 impl Observed {
-    /// What every other machine said last, and whether it is live.
+    /// Every peer's latest claim, and whether the peer is live.
     pub(super) fn claims(&self) -> impl Iterator<Item = (&Claim, bool)> {
         self.peers.peers.values().map(|peer| (&*peer.claim, peer.live))
     }
 
-    /// The same without whether they are live.
+    /// Every peer's latest claim.
     pub(super) fn heard(&self) -> impl Iterator<Item = &Claim> {
         self.claims().map(|(claim, _)| claim)
     }
 
-    /// What the live ones say.
+    /// The claims of live peers.
     pub(super) fn live(&self) -> impl Iterator<Item = &Claim> {
         self.claims().filter(|(_, live)| *live).map(|(claim, _)| claim)
     }
@@ -52,9 +52,9 @@ impl Observed {
         self.claims().filter(|(claim, _)| claim.is_of(&certificate.cluster_id))
     }
 
-    /// Whether a machine is of the cluster as this one knows it: after the same recovery. One that does not know of it is of the time
-    /// before. One that knows of a later one counts only for a machine that has no server's data to lose: which of two clusters is the
-    /// right one is judged before it is asked for anything.
+    /// Whether a peer knows the same recovery as this machine. A peer that knows a later one counts only if
+    /// this machine has no server data to lose; otherwise the recovery rules must first decide which cluster
+    /// is right.
     pub(super) fn is_current(&self, claim: &Claim) -> bool {
         let (own, theirs) = (self.record.recovery.as_ref(), claim.recovery.as_ref());
         if number(own) == number(theirs) {
@@ -63,8 +63,8 @@ impl Observed {
         number(theirs) > number(own) && !self.holds_data()
     }
 
-    /// Whether this machine may join through another one. Who was told where to go listens to that server alone, until that one is itself
-    /// on its way into the cluster: then it stands for no other.
+    /// A machine that was told to fold into a server joins only through that server, unless that server is
+    /// itself joining.
     pub(super) fn may_join_through(&self, claim: &Claim) -> bool {
         let Some(fold) = &self.record.fold else { return true };
         let left = |one: &Claim| one.role == Role::Agent || one.phase == Phase::Joining;
@@ -101,7 +101,7 @@ impl Observed {
         live.map(|(claim, _)| claim.address).collect()
     }
 
-    /// Whether the cluster itself names this machine as that of a voter: none while that cannot be told.
+    /// Whether the cluster lists this machine as a voter; `None` if that is unknown.
     pub(super) fn is_voter(&self, id: &NodeId) -> Option<bool> {
         let members = self.k3s.members.yes().filter(|_| self.k3s.voter == Known::Yes(true))?;
         let nodes = self.heal.nodes.yes()?;
@@ -118,7 +118,7 @@ impl Observed {
         self.live().find(|claim| claim.opens(era)).map(|claim| &*claim.name)
     }
 
-    /// Whether a person brings the cluster of this era back, here or on a live machine.
+    /// Whether an operator is restoring this era's cluster, here or on a live peer.
     pub(super) fn is_restored(&self, era: u64) -> bool {
         self.record.restores.is_some() || self.live().any(|claim| claim.era > era && claim.restores.is_some())
     }
@@ -126,8 +126,8 @@ impl Observed {
 
 /// This machine.
 impl Observed {
-    /// Its failure domain: as it was told, or as a cloud's metadata says; empty when neither is known. A name that cannot be a label's
-    /// value is nobody's zone.
+    /// The failure domain, from the configuration or a cloud's metadata. Empty if it is unknown or not a
+    /// valid label value.
     pub(crate) fn zone<'a>(&'a self, settings: &'a Settings) -> &'a str {
         let found = || self.discovery.zone.as_deref().filter(|zone| crate::core::labels::zone(zone).is_ok());
         settings.zone.as_deref().or_else(found).unwrap_or_default()
@@ -167,7 +167,8 @@ impl Observed {
         is_server(&self.record) && !(joins && self.k3s.server_data.is_absent())
     }
 
-    /// Whether it has nothing of any cluster: one that has begun to join a cluster whose servers are gone has none of its data.
+    /// Whether it has no cluster's data. A machine that only began to join before the servers were lost has
+    /// none.
     pub(super) fn is_bare(&self) -> bool {
         match self.record.data {
             Data::None => true,
@@ -176,15 +177,15 @@ impl Observed {
         }
     }
 
-    /// Whether a member is this machine: one that has not written its name yet is known by its place.
+    /// Whether a member is this machine. A member without a name yet is matched by address.
     pub(super) fn is_this(&self, member: &MemberSeen) -> bool {
         member.node == self.node.name || (member.node.is_empty() && member.address == Some(self.node.address))
     }
 
-    /// Whether it runs as a member and has not voted for long. k3s does not always say that it was removed: an etcd that learns of it while
-    /// it starts may end without a word that lasts, and its k3s waits for ever.
+    /// Whether it has run as a member without a vote for a long time. k3s does not always log a removal: an
+    /// etcd that learns of it during its start may exit silently, and k3s then waits forever.
     pub(super) fn is_voteless(&self) -> bool {
-        // On its way in, too: its etcd has run, so it was added, and may have been removed since.
+        // This applies while joining, too: its etcd has run, so it was added and may have been removed since.
         let member = matches!(
             self.record.data,
             Data::Member { role: Role::Server, .. } | Data::Joining { role: Role::Server, .. }
@@ -215,21 +216,21 @@ pub fn says_removed(trouble: &[Why]) -> bool {
     removal_notice(trouble).is_some()
 }
 
-/// What k3s says of that.
+/// k3s's message about its removal.
 pub(super) fn removal_notice(trouble: &[Why]) -> Option<&Why> {
     trouble.iter().find(|why| why.is_any(&REMOVED))
 }
 
-/// Whether a machine's own words mean that its k3s has run on its way into the cluster.
-pub(super) fn says_it_began(role: Role, voter: Option<bool>, ready: Option<bool>) -> bool {
+/// Whether a claim shows that the machine has started k3s to join.
+pub(super) fn claims_it_began(role: Role, voter: Option<bool>, ready: Option<bool>) -> bool {
     role != Role::Undecided && (voter.is_some() || ready.is_some())
 }
 
-/// Whether a machine's own words mean that it holds data in use: what is not surely none, is some.
-pub(super) fn says_it_holds(role: Role, phase: Phase, voter: Option<bool>, ready: Option<bool>) -> bool {
+/// Whether a claim shows data in use. In doubt, it does.
+pub(super) fn claims_data(role: Role, phase: Phase, voter: Option<bool>, ready: Option<bool>) -> bool {
     let by_phase = match phase {
         Phase::Serving | Phase::Degraded => true,
-        // A member that boots, or stands still, says no more than its role.
+        // A booting or parked member reports only its role.
         Phase::Preparing | Phase::Parked | Phase::Unknown => role != Role::Undecided,
         Phase::Seeking | Phase::Electing | Phase::Founding | Phase::Joining => false,
     };

@@ -1,4 +1,4 @@
-//! What this node says of itself: built from the record on disk and the plan in force.
+//! Builds this node's claim from the record on disk and the current plan.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -21,21 +21,22 @@ pub struct ClaimInput {
 }
 
 impl ClaimInput {
-    /// Builds it. `record` is what is on disk now.
+    /// `record` must be the one on disk.
     #[must_use]
     pub fn new(seen: &Observed, settings: &Settings, plan: &Plan, record: &Record) -> Self {
         let fact = |known: &Known<bool>| known.yes().copied();
         let role = match &record.data {
             Data::Joining { role, .. } | Data::Member { role, .. } => *role,
-            // A provisional cluster is not announced: nobody may mistake it for a server of anything.
-            // Nor is a server that becomes a cluster of one: nobody joins it before it is.
+            // Do not announce a provisional cluster: others could mistake it for a real one. The same goes
+            // for a server that is being reset to a cluster of one, which nobody may join yet.
             Data::Provisional { .. } | Data::Recovering { .. } | Data::None | Data::Discarding { .. } => {
                 Role::Undecided
             }
         };
         let in_cluster = matches!(record.data, Data::Joining { .. } | Data::Member { .. });
         let server = in_cluster && role == Role::Server;
-        // Who was configured to join has begun, whatever is left on its disk: the founder's own list may show it.
+        // A machine that was configured to join counts as having begun, whatever is on its disk: the
+        // founder's member list may show it.
         let begun = matches!(record.data, Data::Joining { .. }) && seen.k3s.configured_server.yes().is_some();
         let certified = record.certificate.is_some();
         let asks = asks(plan);
@@ -58,7 +59,8 @@ impl ClaimInput {
             log: seen.heal.own.log.filter(|_| server),
             annulment: record.annulment.clone(),
             recovery: record.recovery.clone(),
-            // Data that are still being moved aside may still be served: only what has been moved is fenced.
+            // k3s may still serve data that is being moved aside. The node is fenced only once the move is
+            // complete.
             fenced: record.recovery.is_some()
                 && !matches!(record.data, Data::Discarding { .. } | Data::Recovering { .. }),
             door: permission_claim(seen, settings, record),
@@ -67,11 +69,11 @@ impl ClaimInput {
             voter: fact(&seen.k3s.voter).filter(|_| server),
             api: fact(&seen.k3s.api).filter(|_| server),
             ready: fact(&seen.k3s.ready).or(begun.then_some(false)).filter(|_| in_cluster),
-            // Who publishes it knows the machine.
+            // The publisher fills this in.
             identity_hashes: IdentityHashes::default(),
             k3s_version: None,
             restart: restart_claim(seen, record, in_cluster.then_some(role)),
-            // Who publishes it knows the tokens.
+            // The publisher fills this in.
             token: TokenClaim { retired: !certified && says_retired(plan), ..TokenClaim::default() },
             pods_by_route: false,
             balances: settings.balances && record.data == Data::None,
@@ -86,7 +88,7 @@ impl ClaimInput {
     }
 }
 
-/// What it says of restarts by plan.
+/// The part of the claim about planned restarts.
 fn restart_claim(seen: &Observed, record: &Record, role: Option<Role>) -> RestartClaim {
     let Some(role) = role else { return RestartClaim::default() };
     let server = role == Role::Server;
@@ -109,7 +111,8 @@ fn says_retired(plan: &Plan) -> bool {
     plan.why.iter().any(|why| why.rule == Rule::TokenRetired)
 }
 
-/// What the plan asks of others, wherever it stands among its reasons: what a person is to see first may be another one.
+/// What the plan asks of other machines. It may come from any reason, because the first one is chosen for
+/// people.
 fn asks(plan: &Plan) -> Option<Ask> {
     let asks = plan.why.iter().find_map(|why| Ask::of(&why.rule));
     asks.filter(|_| plan.phase != Phase::Serving)

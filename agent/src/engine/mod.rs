@@ -1,7 +1,8 @@
-//! The only loop: observe, decide, write the ledger, speak, act, report. Wakes on change or at the plan's deadline.
+//! The only loop: observe, decide, write the ledger, publish, act, report. It wakes on a change or at the
+//! plan's deadline.
 //!
-//! What is written before it is spoken is the rule that everything rests on: a claim is built from the record that
-//! [`World::commit`] returned, never from the one that was planned.
+//! Safety depends on writing before publishing: a claim is built from the record that [`World::commit`]
+//! returned, never from the one that was planned.
 
 mod claim;
 pub mod real;
@@ -20,29 +21,30 @@ use crate::decide::guard::{self, GuardFacts, Question};
 use crate::decide::{Act, Observed, decide};
 use crate::ledger::Record;
 
-/// The only door to the outside. The real world, and the in-memory one of the tests, implement it.
+/// The engine's only access to the outside. The agent and the simulator each implement it.
 #[expect(async_fn_in_trait, reason = "both implementations are ours and run on one task")]
 pub trait World {
-    /// Looks at everything a decision needs.
+    /// Reads everything that a decision needs.
     async fn observe(&mut self) -> Observed;
-    /// Answers what a step's guard asks just before the step. What cannot be told stays unknown, and refuses.
+    /// Answers a guard's questions just before its step. An unknown answer makes the guard refuse.
     async fn answer(&mut self, questions: &[Question], seen: &Observed) -> GuardFacts;
-    /// Writes and syncs the ledger, and gives what was written: counters may be further, and an own decision is signed.
+    /// Writes and syncs the ledger, and returns what was written: counters may be higher, and this node's own
+    /// decision is signed.
     ///
     /// # Errors
     /// One line for `muster why`, when the old content stands.
     async fn commit(&mut self, record: Record) -> Result<Record, Why>;
-    /// Whether the last write failed. The disk may then hold the new content all the same, and the gate reads the disk.
+    /// Whether the last write failed. The new content may still have reached the disk, where the gate reads
+    /// it.
     fn is_ledger_in_doubt(&self) -> bool;
-    /// Publishes what this node says of itself, from the record on disk.
+    /// Publishes this node's claim, built from the record on disk.
     async fn publish(&mut self, input: ClaimInput);
     /// Does one step.
     async fn perform(&mut self, act: Act) -> Outcome;
-    /// Shows the report to people and programs.
     async fn report(&mut self, seen: &Observed, report: &Report);
     /// Waits until something changed or the time is over.
     async fn wait(&mut self, at_most: Duration);
-    /// Whether the agent must start anew, because its settings do not count as they are.
+    /// Whether the agent must restart because its settings are out of date.
     fn is_outdated(&self) -> bool {
         false
     }
@@ -61,7 +63,7 @@ pub async fn tick<W: World>(world: &mut W, settings: &Settings) -> Report {
             Ok(written) => plan.commit = Some(Box::new(written)),
             Err(why) => {
                 plan.why.insert(0, why);
-                // What is given up needs no ledger.
+                // Giving something up needs no ledger.
                 plan.acts.retain(|act| *act == Act::HoldAddress { may: false });
                 plan.wake = Duration::from_secs(1);
             }
@@ -80,7 +82,7 @@ pub async fn tick<W: World>(world: &mut W, settings: &Settings) -> Report {
         if let Outcome::Refused(cause) | Outcome::Failed(cause) = &outcome {
             plan.why.insert(0, Why::new(rule_of(&act), cause.clone(), "tried again"));
             done.push((act, outcome));
-            // Later steps rest on earlier ones: a start without its configuration must not happen.
+            // Later steps depend on earlier ones: k3s must not start without its configuration.
             break;
         }
         done.push((act, outcome));
@@ -90,7 +92,7 @@ pub async fn tick<W: World>(world: &mut W, settings: &Settings) -> Report {
     report
 }
 
-/// Runs until the world's stop is asked for by dropping the future, or other settings must be read.
+/// Runs until the future is dropped or the settings must be read again.
 pub async fn run<W: World>(world: &mut W, settings: &Settings) {
     loop {
         let report = tick(world, settings).await;

@@ -1,7 +1,7 @@
 //! Carries out a remedy, over a small trait: the same steps for a real cluster and for the simulated one.
 //!
-//! Whether it may be done was asked a moment before ([`crate::decide::Act::Heal`] has a guard). Here the Node and the members are read
-//! once more, so that nothing is done to another one of the same name.
+//! The guard of [`crate::decide::Act::Heal`] has just allowed it. Here the Node and the members are read once
+//! more, so that nothing is done to another one of the same name.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -15,7 +15,6 @@ use crate::decide::heal::{NodeSeen, Order, Remedy};
 pub struct EtcdMember {
     /// etcd's own number for it.
     pub id: u64,
-    /// The rest.
     pub seen: MemberSeen,
 }
 
@@ -23,20 +22,18 @@ pub struct EtcdMember {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NodeChange<'a> {
     Order(Order),
-    /// It carries no order and no cordon of Muster's any more.
+    /// Removes Muster's order and cordon.
     Settle,
     /// These labels are set.
     Labels(&'a BTreeMap<String, String>),
-    /// Whether Kubernetes is told that its machine is gone for good.
+    /// Whether Kubernetes is told that its machine is permanently gone.
     Gone(bool),
 }
 
 /// What a remedy does to a cluster, one call each.
 #[expect(async_fn_in_trait, reason = "both implementations are ours and run on one task")]
 pub trait ClusterOps {
-    /// A Node as it is now.
     async fn node(&mut self, name: &str) -> Known<NodeSeen>;
-    /// The members of etcd as they are now.
     async fn members(&mut self) -> Known<Vec<EtcdMember>>;
     /// Tells etcd to remove a member.
     async fn remove(&mut self, member: &EtcdMember) -> Outcome;
@@ -44,8 +41,8 @@ pub trait ClusterOps {
     async fn delete_node(&mut self, node: &NodeSeen) -> Outcome;
     /// Changes a Node, if it still is this one.
     async fn change_node(&mut self, node: &NodeSeen, change: NodeChange<'_>) -> Outcome;
-    /// Begins to move a machine's pods away, beside the loop.
-    /// A machine that `returns` keeps its pods without a controller.
+    /// Begins to move a machine's pods away, in the background. A machine that `returns` keeps its pods
+    /// without a controller.
     async fn drain(&mut self, node: &NodeSeen, returns: bool) -> Outcome;
     /// Whether this agent has moved a machine's pods away.
     fn is_drained(&self, name: &str) -> bool;
@@ -60,7 +57,7 @@ pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
         Known::Unknown(unread) => return Outcome::Failed(unread.to_string()),
     };
     if let Remedy::RemoveMember { address, .. } = remedy {
-        // A Node whose deletion does not end stands for nobody any more.
+        // A Node that is stuck in deletion no longer represents a machine.
         return match node {
             Some(node) if !node.deleting && (node.is_ready() || !node.held.volumes) => {
                 Outcome::Refused(format!("there is a Node named {name}"))
@@ -70,7 +67,7 @@ pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
     }
     let Some(node) = node else {
         return match remedy {
-            // Its Node went, and without k3s's label its member did not go with it.
+            // Its Node was deleted, but lacked k3s's label, so the member remained.
             Remedy::Demote { .. } => remove_member(ops, name, None).await,
             _ => Outcome::AlreadySo,
         };
@@ -106,7 +103,7 @@ pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
     }
 }
 
-/// Removes a member that no Node stands for, told by its name, and its place where that is known.
+/// Removes a member that has no Node. It is identified by name, and by address if known.
 async fn remove_member<H: ClusterOps>(ops: &mut H, name: &str, address: Option<IpAddr>) -> Outcome {
     let members = match ops.members().await {
         Known::Yes(members) => members,

@@ -1,5 +1,6 @@
-//! What operators' commands leave for the agent of their machine: a file for each kind of request, which only root may write. The agent
-//! reads it at its next look. What must outlast a reboot lies in the state directory, what must not in the run directory.
+//! Requests from operators' commands to the local agent: one file per kind, writable only by root. The agent
+//! reads them on its next tick. Those that must survive a reboot are in the state directory, the others in
+//! the run directory.
 
 use std::path::{Path, PathBuf};
 
@@ -13,11 +14,9 @@ use crate::decide::recover::{FoldRequest, RecoverRequest};
 use crate::edge::fs::{self, FsError};
 use crate::founding::OpenRequest;
 
-/// A kind of request.
 pub(crate) trait Request: Serialize + DeserializeOwned {
-    /// Its file.
     const FILE: &'static str;
-    /// What to do about one that cannot be read; empty for a drill, which is over then.
+    /// The advice for an unreadable request. Empty for a drill, which then simply ends.
     const AGAIN: &'static str;
 }
 
@@ -28,7 +27,6 @@ macro_rules! requests {
             const AGAIN: &'static str = $again;
         })*
 
-        /// Their files.
         pub(crate) const FILES: &[&str] = &[$($file),*];
     };
 }
@@ -45,7 +43,6 @@ requests! {
     Hold: "drill.json", "";
 }
 
-/// Where it lies.
 pub(crate) fn path<R: Request>(directory: &Path) -> PathBuf {
     directory.join(R::FILE)
 }
@@ -66,7 +63,7 @@ pub(crate) fn leave_for_this_boot<R: Request>(run_dir: &Path, request: &R) -> an
     Ok(fs::write_volatile(&path::<R>(run_dir), &serde_json::to_vec(request)?, 0o600)?)
 }
 
-/// Takes one back; false where there is none.
+/// Returns false if there was no request.
 ///
 /// # Errors
 /// When it cannot be deleted.
@@ -78,8 +75,8 @@ pub(crate) fn withdraw<R: Request>(directory: &Path) -> Result<bool, FsError> {
     fs::remove(&path).map(|()| true)
 }
 
-/// One that counts. One that lapsed or was carried out is cleared, so that it cannot come true later; one that cannot be read is kept
-/// and named.
+/// Reads a valid request. An expired or completed one is deleted, so that it cannot take effect later. An
+/// unreadable one is kept and reported.
 pub(crate) fn read<R: Request>(directory: &Path, counts: impl Fn(&R) -> bool) -> Result<Option<R>, Why> {
     let path = path::<R>(directory);
     let unread = |cause: String| {

@@ -22,9 +22,9 @@ pub enum WantedRole {
     Auto,
     /// Server; agent, with a reason, when servers are full.
     Server,
-    /// Agent always: never votes, never founds.
+    /// Agent always: never votes, never creates a cluster.
     Agent,
-    /// A word of a newer version.
+    /// A value from a newer version.
     #[serde(other)]
     Unknown,
 }
@@ -40,8 +40,8 @@ pub enum Role {
     Server,
     /// Runs `k3s agent`.
     Agent,
-    /// A word of a newer version, in a claim alone: it never counts as serving, nor as a machine that holds no data. A ledger with
-    /// such a word is refused.
+    /// A value from a newer version, allowed only in claims. Such a machine counts neither as serving nor as
+    /// empty. A ledger with this value is refused.
     #[serde(skip_deserializing)]
     Unknown,
 }
@@ -65,7 +65,7 @@ pub enum Ask {
     Leaving,
     /// That nobody changes the members: it sees two clusters under one certificate.
     Split,
-    /// A word of a newer version: nothing is done about it.
+    /// A value from a newer version, which is ignored.
     #[serde(other)]
     Unknown,
 }
@@ -91,7 +91,7 @@ impl Ask {
     }
 }
 
-/// How fit a machine is to found: compared field by field, more is better. Small on purpose.
+/// How well suited a machine is as the founder. Higher is better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Default)]
 pub struct Fitness {
     /// Rank of the class that its measurements put it in, 0 (unfit) to 3: coarse, so that noise does not decide.
@@ -107,27 +107,27 @@ pub struct BackupClaim {
     /// Whether it put that one into the store.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stored: bool,
-    /// When it last brought a backup back in its sandbox, seconds since 1970.
+    /// When its last restore drill succeeded, in seconds since 1970.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drilled: Option<i64>,
-    /// The backup that it brought back then: it is kept.
+    /// The backup of that drill, which is kept.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proven: Option<String>,
 }
 
-/// What a machine says of restarts by plan, and of the release of k3s that is to follow.
+/// A machine's planned restarts and its next k3s release.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RestartClaim {
     /// Whether one is due there, and waits for nothing but its turn.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub due: bool,
-    /// The release that lies ready there, while another one runs.
+    /// The release that is staged there, while another one runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<String>,
     /// The release that an operator wants for the cluster; servers say it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wanted: Option<Upgrade>,
-    /// The release that did not get ready there: nobody else begins with it before an operator's next word.
+    /// The release that failed there. No other server starts it before an operator's next request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub halted: Option<Upgrade>,
     /// Whether it asks for its turn to reboot.
@@ -156,13 +156,14 @@ impl RestartClaim {
 /// What a machine says of the cluster's tokens.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TokenClaim {
-    /// Whether it was told that its own token is retired: whoever has the same one creates no cluster either.
+    /// Whether it was told that its own token is retired: a machine with the same one creates no cluster
+    /// either.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub retired: bool,
-    /// The public id of the token under which it speaks.
+    /// The public id of the token that it sends with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uses: Option<String>,
-    /// That of the next one, which it understands already.
+    /// The id of the next token, which it already accepts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub knows: Option<String>,
     /// Whether it has no more than a worker token.
@@ -196,11 +197,10 @@ pub struct Claim {
     pub address: IpAddr,
     /// The role its configuration asks for.
     pub wants: WantedRole,
-    /// Whether it may vote and found: role server or auto, host checks passed, not parked.
+    /// Whether it may vote and create the cluster: role server or auto, host checks passed, not parked.
     pub eligible: bool,
-    /// How fit it is.
     pub fitness: Fitness,
-    /// The failure domain its machine stands in; empty when nobody told.
+    /// Its failure domain; empty if unknown.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub zone: String,
     /// Hash of its parameters; the values travel under their own key.
@@ -225,13 +225,12 @@ pub struct Claim {
     /// The latest recovery decision it knows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery: Option<Recovery>,
-    /// Whether nothing of the time before that decision runs or can start here any more.
+    /// Whether no server from before that decision runs or can start here.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fenced: bool,
-    /// Whether it takes part in a founding.
+    /// Whether it may take part in a founding. The field's name is part of the wire format.
     #[serde(default, skip_serializing_if = "PermissionClaim::is_nothing")]
     pub door: PermissionClaim,
-    /// Its phase.
     pub phase: Phase,
     /// The role it has taken.
     #[serde(deserialize_with = "role_or_unknown")]
@@ -251,7 +250,7 @@ pub struct Claim {
     /// The release of k3s that it runs, or is to run, such as `v1.36.3+k3s1`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub k3s_version: Option<String>,
-    /// Its restarts by plan.
+    /// Its planned restarts.
     #[serde(default, skip_serializing_if = "RestartClaim::is_nothing")]
     pub restart: RestartClaim,
     /// Its token, by public ids alone.
@@ -272,7 +271,7 @@ pub struct Claim {
     /// Its backups; none of agents that keep none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupClaim>,
-    /// The backup with which a cluster is to be founded, where an operator said so on it.
+    /// The backup that an operator chose on this machine for a new cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restores: Option<String>,
     /// What it asks of others; agents of version 0.1.0 do not say it here. Read it by [`Claim::asks`].
@@ -358,13 +357,13 @@ impl Claim {
         self.votes() && self.api == Some(true)
     }
 
-    /// Whether an operator allowed on it that this era's cluster is founded now.
+    /// Whether an operator allowed, on that machine, creating this era's cluster.
     #[must_use]
     pub fn opens(&self, era: u64) -> bool {
         self.era == era && self.door.opened && self.certificate.is_none()
     }
 
-    /// Whether its API takes requests. That it could not be asked for its vote for a moment changes nothing about that.
+    /// Whether its API accepts requests, even if its vote is briefly unknown.
     #[must_use]
     pub fn takes_requests(&self) -> bool {
         self.role == Role::Server && self.voter != Some(false) && self.api == Some(true)

@@ -278,7 +278,7 @@ mod tests {
             ..HostWanted::default()
         };
         let broken = |token_only| HostWanted {
-            misconfigured: Some(("servers = 4: allowed are odd numbers".into(), token_only)),
+            misconfigured: Some(("servers = 4: valid values are odd numbers".into(), token_only)),
             ..HostWanted::default()
         };
         let answer = |port| PeerAnswer { peer: "10.0.0.6".into(), port, answer: PortAnswer::Silent };

@@ -103,7 +103,7 @@ impl fmt::Debug for SealingKey {
     }
 }
 
-/// What a server-eligible node makes of the cluster token.
+/// The keys that a server-eligible node derives from the cluster token.
 #[derive(Debug, Clone)]
 pub struct ClusterKeys {
     /// Seals gossip between server-eligible nodes.
@@ -150,7 +150,7 @@ impl DirectorySeed {
         &self.0
     }
 
-    /// By what a worker knows the key: the id of its public half.
+    /// The id of the public key, by which a worker recognises it.
     fn id(&self) -> NodeId {
         let pair = Ed25519KeyPair::from_seed_unchecked(&self.0[..]).expect("every 32 bytes are a seed");
         id_of(pair.public_key().as_ref())
@@ -163,7 +163,7 @@ impl fmt::Debug for DirectorySeed {
     }
 }
 
-/// What a worker makes of its worker token.
+/// The keys that a worker derives from its token.
 #[derive(Debug, Clone)]
 pub struct WorkerKeys {
     /// Seals what workers and servers say to each other.
@@ -171,7 +171,7 @@ pub struct WorkerKeys {
     pub agent_password: Secret,
     /// The key that signs what members report to workers, who accept nothing else.
     pub directory: NodeId,
-    /// By which balancers ask servers for the API's address.
+    /// Authenticates balancers that ask servers for the floating address.
     pub address: ProofKey,
 }
 

@@ -1,4 +1,4 @@
-//! Who this node is, and what the one secret that it was given makes of it.
+//! This node's identity, and the keys derived from its token.
 //!
 //! ```text
 //! cluster token --HKDF--> gossip sealing key, k3s server password, worker token

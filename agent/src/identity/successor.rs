@@ -50,14 +50,14 @@ pub fn ages(token: &Secret) -> Vec<Secret> {
     followed.chain([Secret::new(first.to_owned())]).collect()
 }
 
-/// What the keys are made of that change with the token.
+/// The source of the keys that change with the token.
 #[must_use]
 pub fn own(token: &Secret) -> Secret {
     let (digits, first) = parts(token);
     if digits.is_empty() { token.clone() } else { join(&digits[..1], first) }
 }
 
-/// The cluster's first token, of which everything is made that stays.
+/// The cluster's first token, the source of the keys that never change.
 #[must_use]
 pub fn first(token: &Secret) -> Secret {
     Secret::new(parts(token).1.to_owned())

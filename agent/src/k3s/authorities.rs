@@ -19,8 +19,8 @@ use super::{Paths, probe};
 use crate::core::{Secret, chain};
 use crate::edge::fs;
 
-/// Files below `server/tls` without their ends, with the names in their certificates. Those in a directory come first: what is written
-/// after them syncs that directory, too.
+/// Files below `server/tls` without their extensions, with the names in their certificates. Those in a
+/// directory come first: what is written after them syncs that directory, too.
 const AUTHORITIES: [(&str, &str); 5] = [
     ("etcd/peer", "k3s-etcd-peer"),
     ("etcd/server", "k3s-etcd-server"),
@@ -34,8 +34,9 @@ const ROOT: (&str, i64) = ("root", 7_300);
 /// Clocks of other machines may be behind.
 const BACKDATE: Duration = Duration::HOUR;
 
-/// Makes them on a machine that is to create a cluster, where there is no data of k3s and no `server/tls`: an operator's own CAs stay. They
-/// come into place in one rename, so that k3s never starts with a part of them. Says whether they were made. `now` is in seconds since 1970.
+/// Makes them on a machine that is to create a cluster, where there is no data of k3s and no `server/tls`: an
+/// operator's own CAs stay. They come into place in one rename, so that k3s never starts with a part of them.
+/// Returns whether they were made. `now` is in seconds since 1970.
 ///
 /// # Errors
 /// When they cannot be made or written. k3s then makes its own.
@@ -101,7 +102,8 @@ fn params(name: &str, (what, days): (&str, i64), now: i64) -> CertificateParams 
     params
 }
 
-/// A P-256 key as k3s writes it: its script finds no other kind. ring gives PKCS #8, with the number at a fixed place.
+/// A P-256 key as k3s writes it: its script finds no other kind. ring gives PKCS #8, with the number at a
+/// fixed offset.
 fn sec1(key: &KeyPair) -> String {
     const BEGIN: [u8; 7] = [0x30, 0x77, 0x02, 0x01, 0x01, 0x04, 0x20];
     const CURVE: [u8; 12] = [0xa0, 0x0a, 0x06, 0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07];

@@ -14,9 +14,9 @@ use crate::core::CaHash;
 
 /// Longest chain that is followed.
 const LONGEST_CHAIN: usize = 8;
-/// Signatures that are checked for one bundle. It comes from whoever answers at an address, and certificates that all name each
-/// other as issuer have more chains than there is time. The bound is Go's own (`maxChainSignatureChecks` of crypto/x509), with the
-/// same end: no chain closes.
+/// The most signatures to check for one bundle. Bundles are untrusted, and certificates that all name each
+/// other as issuer have too many chains to try. Go has the same limit (`maxChainSignatureChecks` in
+/// crypto/x509), with the same result: no chain.
 const MOST_CHECKS: u32 = 100;
 
 /// Bytes that are not a CA bundle.
@@ -28,12 +28,12 @@ pub enum CaError {
         /// How long it was.
         length: usize,
     },
-    /// A block that says it is a certificate and is none.
+    /// A PEM block that is not a valid certificate.
     #[error("certificate {index} of a CA bundle cannot be read: {cause}")]
     Broken {
         /// Which one, from 1.
         index: usize,
-        /// The parser's words.
+        /// The parser's message.
         cause: String,
     },
 }
@@ -61,7 +61,6 @@ impl CaBundle {
         Ok(Self { pem, hash })
     }
 
-    /// The bytes.
     #[must_use]
     pub fn pem(&self) -> &[u8] {
         &self.pem
@@ -105,7 +104,7 @@ impl CaBundle {
     }
 }
 
-/// The certificates of a bundle, each with its text: that of a file with this one alone.
+/// The certificates of a bundle, each with the text that it would have as a file of its own.
 fn blocks(pem: &[u8]) -> Vec<(&[u8], Vec<u8>)> {
     const BEGIN: &[u8] = b"-----BEGIN CERTIFICATE-----";
     let begins: Vec<usize> = (0..pem.len()).filter(|at| pem[*at..].starts_with(BEGIN)).collect();

@@ -1,4 +1,4 @@
-//! What a k3s configuration file on disk says, as far as founding and joining go.
+//! The keys of a k3s configuration file that affect creating or joining a cluster.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -15,7 +15,7 @@ use crate::core::Datastore;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("not a YAML mapping: {cause}")]
 pub struct ConfigFileError {
-    /// The parser's words, with line and column.
+    /// The parser's message, with line and column.
     pub cause: String,
 }
 
@@ -35,13 +35,13 @@ pub struct ConfigFile {
     pub token_file: Option<PathBuf>,
     /// `agent-token-file`, when it is not empty.
     pub agent_token_file: Option<PathBuf>,
-    /// A token stands in the file itself. Muster never writes that.
+    /// A token is in the file itself. Muster never writes that.
     pub inline_token: bool,
     /// A `cluster-reset` key is set.
     pub cluster_reset: bool,
     /// An argument for etcd or the API that decides which cluster the node is in, with its key.
     pub argument: Option<String>,
-    /// Where the cluster is: with a `datastore-endpoint` in a database outside.
+    /// Where the cluster is: with a `datastore-endpoint` in an external database.
     pub datastore: Datastore,
     /// `data-dir`.
     pub data_dir: Option<PathBuf>,
@@ -89,17 +89,19 @@ impl ConfigFile {
     }
 }
 
-/// An argument among those of a key that decides which cluster the node is in, as it is told: `etcd-arg: force-new-cluster`.
+/// An argument among those of a key that decides which cluster the node is in, such as
+/// `etcd-arg: force-new-cluster`.
 pub(super) fn deciding(key: &str, value: &Value) -> Option<String> {
     deciding_argument(key, value).map(|argument| format!("{key}: {argument}"))
 }
 
-/// Events that the aliases of one file may repeat, over all: far more than a configuration of k3s has, and few enough that a file of
-/// aliases takes neither memory nor time. The library's own bound, a million, let 278 bytes take 65 MiB; ten thousand let 1,401 bytes,
-/// most of them one long text, take 33.
+/// The most events that a file's YAML aliases may expand to. It is far more than k3s needs, and stops alias
+/// bombs. With the library's limit of a million, 278 bytes took 65 MiB; with ten thousand, 1,401 bytes took
+/// 33 MiB.
 const MOST_REPEATED: usize = 1_000;
 
-/// The keys of a YAML mapping, plain. Of one in two spellings, such as `etcd-arg` and `etcd-arg+`, all values count.
+/// The normalised keys of a YAML mapping. If a key has two spellings, such as `etcd-arg` and `etcd-arg+`, all
+/// values count.
 pub(crate) fn read_mapping(text: &str) -> Result<BTreeMap<String, Value>, ConfigFileError> {
     let blank = text.lines().all(|line| {
         let line = line.trim();

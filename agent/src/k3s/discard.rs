@@ -22,10 +22,8 @@ use crate::core::{Known, Unread};
 use crate::edge::fs::{self, FsError};
 use crate::edge::mounts::Mounts;
 
-/// One rename.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rename {
-    /// From here.
     pub from: PathBuf,
     /// To there, on the same file system.
     pub to: PathBuf,
@@ -34,13 +32,13 @@ pub struct Rename {
 /// Why data could not be moved aside. What was moved before stays moved.
 #[derive(Debug, thiserror::Error)]
 pub enum DiscardError {
-    /// It cannot be told what is there: nothing is moved on half a view.
+    /// A directory could not be read. Nothing is moved on incomplete knowledge.
     #[error("{0}")]
     Unread(Unread),
     /// A link whose disk is not there, or was never mounted.
     #[error("{} is a link that leads nowhere; nothing was moved. Mount its disk, or remove the link", .0.display())]
     Nowhere(PathBuf),
-    /// etcd replaces this directory as a whole when it starts anew, with whatever is in it.
+    /// etcd replaces this directory as a whole when it starts again, with whatever is in it.
     #[error("{} is a mount of its own, where etcd cannot begin a new log; nothing was moved. Unmount it", .0.display())]
     Log(PathBuf),
     /// A rename was refused.
@@ -48,7 +46,7 @@ pub enum DiscardError {
     Move(#[from] FsError),
 }
 
-/// What an image or a person may have brought along, and the container runtime's own: k3s writes its files in them anew.
+/// Paths that an image, an operator or the container runtime may own. k3s rewrites its own files in them.
 const STAYS: [&str; 7] = [
     "server/manifests",
     "server/static",
@@ -58,15 +56,15 @@ const STAYS: [&str; 7] = [
     "agent/etc/containerd",
     "agent/etc/kubelet.conf.d",
 ];
-/// How the names begin that k3s itself gives to things in `server`. People put more there, such as the audit policy that k3s's hardening guide
-/// names: without it the API does not start.
+/// The prefixes of k3s's own entries in `server`. People put more there, such as the audit policy that k3s's
+/// hardening guide names: without it the API does not start.
 const K3S_MAKES: [&str; 8] = ["db", "tls", "cred", "etc", "token", "agent-token", "node-token", "kine"];
 /// What people put on another disk. A link of one of these names that leads nowhere is a disk that is missing.
 const DISKS: [&str; 5] = ["server", "agent", "server/db", "server/db/etcd", "server/db/etcd/member"];
 /// How deep links to other disks are looked for: `server/db` has them down to `etcd/member`.
 const DEPTH: u32 = 2;
 
-/// The moves, in the order in which they are to be made; none when there is nothing to move.
+/// The renames in order; empty if there is nothing to move.
 ///
 /// # Errors
 /// When it cannot be told what is there, or a disk is missing.
@@ -96,7 +94,7 @@ struct View<'a> {
     moves: &'a mut Vec<Rename>,
 }
 
-/// What stands at a path, as far as a rename goes.
+/// How a path can be moved.
 enum PathKind {
     Absent,
     /// One rename takes it away.
@@ -203,7 +201,7 @@ pub fn spare(data: &Path, what: &str, mounts: &Mounts) -> Result<PathBuf, Discar
     Ok(directory.join(format!("{prefix}{number}")))
 }
 
-/// Whether a directory is the root of a file system. One that is not there is none.
+/// Whether a directory is the root of a file system. A missing directory is not.
 pub(super) fn is_mount(path: &Path) -> bool {
     Mounts::now().yes().is_some_and(|mounts| mounts.begins(path))
 }
@@ -223,8 +221,7 @@ pub fn resolved(path: &Path) -> Result<Option<PathBuf>, DiscardError> {
     }
 }
 
-/// The link on the way to a path that leads nowhere, if that is why nothing is there: its disk is missing, and what lies on it is
-/// not known to be gone.
+/// The dangling link that makes a path seem absent, if any. Its disk is missing, so the data may still exist.
 #[must_use]
 pub fn leads_nowhere(path: &Path) -> Option<PathBuf> {
     let there = path.ancestors().find(|at| std::fs::symlink_metadata(at).is_ok())?;
@@ -271,7 +268,7 @@ fn next_number(names: &[String], prefix: &str) -> u64 {
     numbers.max().map_or(1, |highest| highest.saturating_add(1))
 }
 
-/// Makes the moves in order, says each in the log, and gives their number. A source that is gone was moved already.
+/// Performs and logs the renames in order, and returns their number. A missing source was already moved.
 ///
 /// # Errors
 /// At the first move that fails; what is before it was moved, what is after it was not, and a new plan goes on from there. No
@@ -300,7 +297,7 @@ pub fn perform(moves: &[Rename]) -> Result<usize, FsError> {
 /// First pause after a failure, and the longest.
 const AGAIN: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(120));
 
-/// Moving aside with a back-off: what a person must mend is said once, and tried again more and more seldom.
+/// Moves data aside with a back-off. A failure is logged once.
 #[derive(Debug, Default)]
 pub struct Discarder {
     failed: Option<Failed>,

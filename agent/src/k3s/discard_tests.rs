@@ -224,7 +224,7 @@ fn nothing_is_renamed_across_a_mount() {
         });
         let Known::Yes(mounts) = Mounts::now() else { panic!("no mounts") };
         let moves = plan(&paths, &mounts).unwrap();
-        // Interrupted after each move, and begun anew.
+        // Interrupted after each move, and begun again.
         for step in &moves {
             perform(std::slice::from_ref(step))
                 .unwrap_or_else(|error| panic!("{points:?}: {error}: {}", error.io()));

@@ -1,5 +1,4 @@
-//! What a server asks of the etcd on its own machine: the removal of a member that has no Node, since k3s removes a member with its Node
-//! alone, and a snapshot.
+//! Calls to the local etcd: taking a snapshot, and removing a member that has no Node, which k3s cannot do.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -13,8 +12,8 @@ use crate::core::{Known, Secret};
 use crate::edge::fs;
 use crate::edge::http::{ClientCertificate, Credentials, Http, HttpError, HttpRequest, Trust, WriteMode};
 
-/// k3s keeps HTTP, which etcd's gateway to gRPC speaks, on a port of its own (`listen-client-http-urls`); where etcd has one port for
-/// both it is the other one.
+/// k3s serves etcd's HTTP gateway on a separate port (`listen-client-http-urls`). The second port is for an
+/// etcd that serves both on one.
 const PORTS: [u16; 2] = [2382, 2379];
 /// A removal goes through the quorum.
 const DEADLINE: Duration = Duration::from_secs(8);
@@ -59,7 +58,7 @@ impl<'a> EtcdApi<'a> {
         }
     }
 
-    /// The revision at which the cluster stands, as this member knows it.
+    /// The cluster's revision, as this member knows it.
     ///
     /// # Errors
     /// etcd does not answer, or says something else.
@@ -100,7 +99,7 @@ impl<'a> EtcdApi<'a> {
         Err(failed)
     }
 
-    /// Writes a snapshot of the database, with its checksum at the end, to a file. Whether it is whole is for the caller to see.
+    /// Writes a snapshot of the database, with its checksum at the end, to a file. The caller must verify it.
     ///
     /// # Errors
     /// etcd does not answer, or ends too early; or the disk fails.
@@ -140,7 +139,7 @@ impl<'a> EtcdApi<'a> {
     /// etcd refuses, as it does where the others would be no quorum, or does not answer: whether the member is removed is then
     /// unknown.
     pub async fn remove_member(&self, id: u64) -> Result<bool, String> {
-        // As text: JSON's numbers end before 64 bits do.
+        // Send it as a string, because JSON numbers cannot hold 64 bits.
         let body = json!({ "ID": id.to_string() }).to_string().into_bytes();
         let mut failed = "etcd is asked nowhere".to_owned();
         for at in &self.at {
@@ -162,7 +161,7 @@ impl<'a> EtcdApi<'a> {
                     }
                     return Err(format!("etcd at {at} answers {}: {said}", answer.status));
                 }
-                // Nothing was said to anybody there; a machine without IPv6 has no such loopback.
+                // No request was sent. A machine without IPv6 has no such loopback address.
                 Err(error @ (HttpError::Refused { .. } | HttpError::Other { connected: false, .. })) => {
                     failed = error.to_string();
                 }

@@ -16,7 +16,6 @@ use crate::config::decides_cluster;
 use crate::core::{CaHash, Datastore, Known, NodeReady, brief};
 use crate::edge::systemd::UnitState;
 
-/// The installed binary.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InstalledBinary {
     /// Version, such as `v1.33.1+k3s1`.
@@ -49,9 +48,7 @@ pub enum ForeignKind {
 /// A file that is not Muster's and says something about which cluster k3s is in.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Foreign {
-    /// Which kind.
     pub kind: ForeignKind,
-    /// Where it is.
     pub path: PathBuf,
     /// The keys or variables, without their values.
     pub keys: Vec<String>,
@@ -98,7 +95,7 @@ pub fn variables_of(text: &str) -> Vec<String> {
     found
 }
 
-/// What stands in k3s's data directory.
+/// The contents of k3s's data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiskFacts {
     /// `server/db/etcd/member/wal`: with it k3s starts as an existing member, whatever the configuration says.
@@ -122,7 +119,6 @@ pub struct DiskFacts {
 /// One etcd member, as `/db/info` lists it.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct ListedMember {
-    /// Member id.
     #[serde(rename = "ID", default, deserialize_with = "number_or_text")]
     pub id: u64,
     /// `<node name>-<8 hex>`; empty for a member that was added and has not started.
@@ -134,7 +130,7 @@ pub struct ListedMember {
     /// Not a voter yet.
     #[serde(rename = "isLearner", default)]
     pub is_learner: bool,
-    /// Where its cluster is: a server on a database outside is no member of an etcd.
+    /// Where its cluster is: a server on an external database is no member of an etcd.
     #[serde(skip)]
     pub datastore: Datastore,
 }
@@ -205,7 +201,7 @@ pub struct EndpointFacts {
     pub ca: Known<CaHash>,
     /// `/db/info`; servers only.
     pub members: Known<Vec<ListedMember>>,
-    /// etcd's own word that it has a leader and serves; servers only.
+    /// Whether etcd reports that it has a leader and serves; servers only.
     pub etcd_healthy: Known<bool>,
     /// `/readyz` of the API, with this node's certificate.
     pub api_ready: Known<bool>,
@@ -218,7 +214,6 @@ pub struct EndpointFacts {
 pub struct K3sFacts {
     /// This node's name, as asked from the API.
     pub node_name: String,
-    /// The binary.
     pub binary: Known<InstalledBinary>,
     /// The server's unit; absent when it is not installed.
     pub server_unit: Known<UnitState>,
@@ -243,7 +238,7 @@ pub struct K3sFacts {
 }
 
 impl K3sFacts {
-    /// The role whose unit is up. Both at once is nobody's role.
+    /// The role whose unit is up. If both are up, neither counts.
     #[must_use]
     pub fn running(&self) -> Known<K3sRole> {
         let up = |unit: &Known<UnitState>| match unit {
@@ -277,7 +272,8 @@ impl K3sFacts {
         self.config.yes().map_or(Datastore::Etcd, |config| config.datastore)
     }
 
-    /// What makes this machine the server that it is: etcd's log, or where a database outside keeps the cluster, the keys on its disk.
+    /// What makes this machine the server that it is: etcd's log, or where an external database keeps the
+    /// cluster, the keys on its disk.
     #[must_use]
     pub fn kept(&self) -> Known<()> {
         let (wal, keys) = (&self.disk.wal, self.disk.ca.as_ref().map(|_| ()));
@@ -301,8 +297,8 @@ impl K3sFacts {
         told.map_or(Known::Absent, |part| (*part).clone())
     }
 
-    /// What is known of a k3s that Muster did not install and that was made to last: its service runs or starts at boot, and it has
-    /// data. Leftovers are none.
+    /// Describes a k3s in use that Muster did not install: it has data, and its service runs or is enabled.
+    /// Leftovers do not count.
     #[must_use]
     pub fn stranger(&self) -> Option<String> {
         let lasts =

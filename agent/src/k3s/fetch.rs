@@ -1,8 +1,8 @@
-//! Brings the k3s binary in: the wanted sum first, then the bytes into a part file in the target directory, then sum,
-//! machine and version are checked, and only then it takes its name.
+//! Installs the k3s binary. It reads the expected checksum, downloads into a part file in the target
+//! directory, verifies checksum, architecture and version, and only then renames the file.
 //!
-//! A part file is named after the wanted sum, so that a download goes on where it stopped, also after a restart, and never
-//! mixes two releases. When a source fails, the next one is tried; when all fail, all their reasons are told together.
+//! A part file is named after the expected checksum, so a download resumes even after a restart, and never
+//! mixes two releases. Sources are tried in order. If all fail, the error lists each reason.
 
 use std::fs::{File, OpenOptions, Permissions};
 use std::io::Read;
@@ -33,17 +33,10 @@ const SUMS_BYTES: usize = 1024 * 1024;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Installed {
     /// The binary with the wanted sum was there; nothing was written.
-    AlreadySo {
-        /// Its sum.
-        sha256: Sha256,
-        /// Its release.
-        version: String,
-    },
+    AlreadySo { sha256: Sha256, version: String },
     /// It was brought in.
     Done {
-        /// Its sum.
         sha256: Sha256,
-        /// Its release.
         version: String,
         /// Where it came from.
         source: String,
@@ -59,7 +52,7 @@ impl Installed {
     }
 }
 
-/// No source served; what was installed before is untouched.
+/// The installation failed. The previous binary is untouched.
 #[derive(Debug, thiserror::Error)]
 pub enum InstallError {
     /// The settings name no source.
@@ -73,12 +66,7 @@ pub enum InstallError {
     },
     /// A directory that is needed cannot be made, or the lock in it cannot be taken.
     #[error("cannot use {}: {cause}", directory.display())]
-    Directory {
-        /// The directory.
-        directory: PathBuf,
-        /// The cause.
-        cause: String,
-    },
+    Directory { directory: PathBuf, cause: String },
     /// Every source failed.
     #[error("k3s {version} could not be installed: {}", list(attempts))]
     Sources {
@@ -107,7 +95,6 @@ pub trait AskVersion: Send + Sync {
     async fn relabel(&self, path: &Path);
 }
 
-/// Runs the binary.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RunBinary;
 
@@ -142,7 +129,7 @@ pub struct WantedBinary<'a> {
     pub any_here: bool,
     /// The binary's path.
     pub target: &'a Path,
-    /// Locked during an installation. Nobody but root may open it: whoever can read a file can lock it.
+    /// Locked during an installation. Nobody but root may open it: anyone who can read a file can lock it.
     pub lock: &'a Path,
     /// This machine.
     pub arch: Arch,
@@ -161,7 +148,7 @@ pub async fn install(
         return Err(InstallError::NoSource);
     }
     let directory = wanted.target.parent().unwrap_or_else(|| Path::new("/"));
-    // Held to the end: what one process has verified, another must not write to before it is renamed.
+    // Hold the lock until the rename, so that no other process writes to a verified file.
     let _lock = lock(wanted.lock)?;
     fs::create_directory(directory, 0o755).map_err(|error| unusable(directory, error.io()))?;
     let mut attempts = Vec::new();
@@ -213,7 +200,7 @@ async fn attempt(
     let place = candidate.artefact.to_string();
     let any = wanted.any_here && matches!(candidate.artefact, Location::File(_));
     if sum_of_file(wanted.target).await.is_ok_and(|found| found.as_deref() == Some(sha256.as_str())) {
-        // A source that still holds an older release is none for this one.
+        // Skip a source that still holds an older release.
         let version = version_of(wanted.target, &place, wanted, any, ask).await?;
         return Ok(Installed::AlreadySo { sha256, version });
     }
@@ -231,7 +218,7 @@ async fn attempt(
         Location::Url(url) => download(url, &part, &path, progress).await,
     };
     if let Err(error) = brought {
-        // Only a transfer that brought something is a beginning; a copy starts anew in any case.
+        // Only a download that received data can resume. A copy always starts again.
         let empty = part.metadata().is_ok_and(|metadata| metadata.len() == 0);
         if empty || matches!(candidate.artefact, Location::File(_)) {
             let _ = fs::remove(&path);
@@ -243,7 +230,7 @@ async fn attempt(
     let version = match verify(&path, &place, &sha256, wanted, any, ask).await {
         Ok(version) => version,
         Err(error) => {
-            // Bytes that are wrong as a whole are worth nothing as a beginning.
+            // Do not resume from bytes that failed verification.
             let _ = fs::remove(&path);
             return Err(error);
         }
@@ -375,7 +362,7 @@ pub async fn sum_of_file(path: &Path) -> Result<Option<String>, FsError> {
     .await
 }
 
-/// Links the names that k3s answers to, where they are free. A name that is taken belongs to somebody.
+/// Links the names that k3s answers to, without replacing existing files.
 fn link(target: &Path) {
     if kept::is_kept_release(target) {
         return;
@@ -387,7 +374,7 @@ fn link(target: &Path) {
     }
 }
 
-/// Removes part files of other releases: once one is installed they are nobody's.
+/// Removes the part files of other releases after an installation.
 fn sweep(target: &Path) {
     let Some(directory) = target.parent() else { return };
     for name in fs::known_names(directory).yes().into_iter().flatten() {

@@ -1,8 +1,8 @@
 //! May k3s start here, now? Asked before every start, by `ExecCondition=`, from local facts alone.
 //!
-//! Left to itself k3s founds, joins or quietly runs alone, depending on what is left on disk. The
-//! rule here: on an empty data directory nothing starts without the ledger's word; on existing data nothing starts that is
-//! another cluster's. A member with its data may always start, with no network and no peer in sight.
+//! Left to itself, k3s creates a cluster, joins one or silently runs alone, depending on what is on disk. So
+//! an empty data directory needs the ledger's permission, and existing data must belong to this cluster. A
+//! member with its data may always start, even without network or peers.
 //!
 //! A file that cannot be read counts as either of its possible states, and the start is allowed only if it would be under
 //! both. That keeps a member of a running cluster alive when only Muster's own ledger is damaged.
@@ -57,8 +57,8 @@ impl GateLedger {
             certificate: record.certificate.as_ref().map(|certificate| certificate.ca_hash.clone()),
             provisional_armed: matches!(record.data, Data::Provisional { .. }),
             member: matches!(record.data, Data::Member { .. } | Data::Recovering { .. }),
-            // A provisional cluster beside an annulment is the next era's own: what the annulled era left is being discarded, in the
-            // same write that opened the era.
+            // A provisional cluster after an annulment belongs to the next era. The write that opened that
+            // era also marked the old data for discarding.
             annulled: record.certificate.is_none()
                 && record.annulment.is_some()
                 && !matches!(record.data, Data::Provisional { .. }),
@@ -80,7 +80,7 @@ pub struct GateFacts {
     pub disk: DiskFacts,
     /// What else k3s or its unit would read.
     pub foreign: Known<Vec<Foreign>>,
-    /// The agent permits it: the database outside is the right one.
+    /// The agent permits it: the external database is the right one.
     pub database_is_right: bool,
 }
 
@@ -106,7 +106,7 @@ pub fn may_start(role: K3sRole, facts: &GateFacts, paths: &Paths) -> Result<(), 
         (K3sRole::Agent, _) => agent(config, facts),
         (K3sRole::Server, Datastore::Database) => on_a_database(config, facts),
         (K3sRole::Server, Datastore::Etcd) => {
-            // What cannot be told may be either: both answers must allow the start.
+            // An unknown fact may be either, so both values must allow the start.
             for wal in possible(&facts.disk.wal) {
                 for tombstone in possible(&facts.disk.tombstone) {
                     server(config, facts, wal, tombstone)?;
@@ -130,7 +130,7 @@ fn refuse(rule: Rule, detail: impl Into<Cow<'static, str>>, next: &'static str) 
     Err(Why::new(rule, detail, next))
 }
 
-/// What no configuration of ours says, whatever the role and the data.
+/// Refuses keys that Muster never writes, whatever the role and the data.
 fn check_config(config: &ConfigFile, paths: &Paths) -> Result<(), Why> {
     if config.cluster_reset {
         let detail = "config.yaml asks for a cluster-reset";
@@ -227,7 +227,8 @@ fn server(config: &ConfigFile, facts: &GateFacts, wal: bool, tombstone: bool) ->
         );
     }
     if ledger.certificate.is_some() && ledger.role.is_none() {
-        // A copied disk under an identity of its own, or data that is being moved aside: the certificate alone is no word.
+        // A copied disk under an identity of its own, or data that is being moved aside: the certificate
+        // alone permits nothing.
         let detail = "the ledger has taken no role in the cluster";
         return refuse(Rule::GateNoWord, detail, MUSTER_WRITES);
     }
@@ -249,8 +250,8 @@ fn server(config: &ConfigFile, facts: &GateFacts, wal: bool, tombstone: bool) ->
     }
 }
 
-/// A server whose cluster is in a database outside. What is there decides, so nothing starts without the agent's permit; and an etcd that was
-/// left on the disk would win over the database without a word.
+/// A server with an external database starts only with the agent's permit. Leftover etcd data would silently
+/// take precedence over the database.
 fn on_a_database(config: &ConfigFile, facts: &GateFacts) -> Result<(), Why> {
     check_foreign(facts, false)?;
     check_token(facts, false)?;
@@ -298,8 +299,9 @@ fn on_a_database(config: &ConfigFile, facts: &GateFacts) -> Result<(), Why> {
     Ok(())
 }
 
-/// Data of a member and a configuration that cannot found: k3s starts the same member again and can do nothing else, so a ledger that
-/// cannot be read does not keep it down. Muster writes `server:`, and a token that pins a CA, only with a certificate in hand.
+/// Data of a member and a configuration that cannot create a cluster: k3s starts the same member again and
+/// can do nothing else, so a ledger that cannot be read does not keep it down. Muster writes `server:`, and a
+/// token that pins a CA, only with a certificate in hand.
 fn unreadable_ledger(facts: &GateFacts, config: &ConfigFile, wal: bool, unread: &Unread) -> Result<(), Why> {
     let pinned = match (&facts.token, &facts.disk.ca) {
         (Known::Yes(TokenFile { form: TokenForm::Full { ca, user }, .. }), Known::Yes(found)) => {

@@ -1,5 +1,5 @@
-//! Other releases of k3s beside the one in place: the next one, which waits for this server's turn, so that a crash or a reboot before does not
-//! start it; and the one that ran before, which is the way back from a release that does not get ready.
+//! Keeps two releases next to the installed one. The next release waits for this server's turn, so that an
+//! earlier crash or reboot does not start it. The previous release allows a rollback.
 //!
 //! k3s unpacks itself at its first start, and points `data/current` and the network plugins at what it unpacked. One that was unpacked
 //! before leaves these links alone (`extract` in its `cmd/k3s/main.go`), so they are put back with the binary. Nothing of either release
@@ -10,10 +10,10 @@ use std::path::{Path, PathBuf};
 use crate::core::Known;
 use crate::edge::fs::{self, FsError};
 
-/// How the names of kept binaries begin.
+/// The prefix of kept binaries.
 const KEPT: &str = ".muster-k3s-v";
 
-/// Where a release lies beside the one in place.
+/// The path of a kept release.
 #[must_use]
 pub fn path(target: &Path, release: &str) -> PathBuf {
     target.with_file_name(format!(".muster-k3s-{release}"))
@@ -31,7 +31,7 @@ fn unpacked(kept: &Path) -> PathBuf {
     kept.with_file_name(format!("{name}.data"))
 }
 
-/// Puts the next release in place, and keeps the one that stands there, which runs as this release. False where the next one does not lie there.
+/// Installs the next release and keeps the running one. Returns false if the next one is not staged.
 ///
 /// # Errors
 /// When something of it cannot be changed; it may be repeated.
@@ -43,7 +43,7 @@ pub fn exchange(target: &Path, data_dir: &Path, runs: Option<&str>, next: &str) 
     put_back(target, data_dir, next)
 }
 
-/// Keeps the binary in place, which runs as this release, and no other one.
+/// Keeps the installed binary under this release's name, and deletes other kept ones.
 ///
 /// # Errors
 /// When there is no room for it.

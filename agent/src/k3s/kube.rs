@@ -14,7 +14,7 @@ use crate::core::{Known, NodeReady, Secret, brief, url_encoded};
 use crate::edge::fs;
 use crate::edge::http::{ClientCertificate, Credentials, Http, HttpError, HttpRequest, HttpResponse, Trust};
 
-/// Bound on one call.
+/// The timeout of one call.
 const DEADLINE: Duration = Duration::from_secs(3);
 /// Most bytes of one page of nodes: 50 of them, each some ten kilobytes.
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
@@ -44,7 +44,7 @@ pub enum KubeError {
         what: String,
         /// HTTP status.
         status: u16,
-        /// The API's own words.
+        /// The API's message.
         message: String,
     },
     /// An answer that is not what the API gives there.
@@ -52,7 +52,7 @@ pub enum KubeError {
     Body {
         /// The request in words.
         what: String,
-        /// Where it stops making sense.
+        /// The parse error.
         #[source]
         source: serde_json::Error,
     },
@@ -61,7 +61,6 @@ pub enum KubeError {
 /// A node, as far as Muster looks at it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeInfo {
-    /// Name.
     pub name: String,
     /// Uid: tells a node from another one that later took its name.
     pub uid: String,
@@ -81,7 +80,6 @@ pub struct NodeInfo {
     pub lacks_plugin: bool,
     /// The networks that it has for pods.
     pub pods: Vec<String>,
-    /// Labels.
     pub labels: BTreeMap<String, String>,
     /// Muster's own annotations, k3s's of its etcd member, and flannel's addresses.
     pub annotations: BTreeMap<String, String>,
@@ -302,7 +300,7 @@ impl<'a> KubeApi<'a> {
         self.http.get(&self.ask(&url, most_bytes)).await
     }
 
-    /// `/readyz`. False is the API's own word (it answered, and not with 200); absent when nothing listens.
+    /// `/readyz`: false if the API answered with a status other than 200, absent if nothing listens.
     pub async fn ready(&self) -> Known<bool> {
         match self.get("/readyz", 64 * 1024).await {
             Ok(answer) if answer.status == 401 || answer.status == 403 => {
@@ -402,7 +400,7 @@ impl<'a> KubeApi<'a> {
         self.delete(&format!("/api/v1/nodes/{name}"), uid, &format!("the deletion of node {name}")).await
     }
 
-    /// Deletes what stands at a path and has this uid. True when it was there.
+    /// Deletes the object at a path if it has this uid. Returns whether it existed.
     pub(super) async fn delete(&self, path: &str, uid: &str, what: &str) -> Result<bool, KubeError> {
         let url = self.url(path);
         let body = serde_json::json!({
@@ -426,7 +424,7 @@ pub(super) fn read_node(body: &[u8]) -> Result<NodeInfo, serde_json::Error> {
     serde_json::from_slice::<NodeObject>(body).map(NodeInfo::from)
 }
 
-/// Reads a page of nodes, and the mark of the next page as a query takes it; none after the last.
+/// Parses a page of nodes and the query token for the next page, if any.
 pub(super) fn read_page(body: &[u8]) -> Result<(Vec<NodeInfo>, Option<String>), serde_json::Error> {
     let NodeList { items, metadata } = serde_json::from_slice(body)?;
     let more = (!metadata.next.is_empty()).then(|| url_encoded(&metadata.next));

@@ -24,11 +24,9 @@ fn password_path(node: &str) -> String {
 /// A pod that is to be moved away.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pod {
-    /// Its namespace.
     pub namespace: String,
-    /// Its name.
     pub name: String,
-    /// Whether a controller starts it elsewhere. An eviction deletes one without for good.
+    /// Whether a controller recreates it elsewhere. Otherwise an eviction deletes it permanently.
     pub controlled: bool,
 }
 
@@ -183,8 +181,8 @@ impl KubeApi<'_> {
         .await
     }
 
-    /// Puts Kubernetes' taint for a machine that is gone for good on its Node, with Muster's mark beside it, or takes both away. Taints are
-    /// one list, which others write too: it is written over the version that was read.
+    /// Adds or removes the out-of-service taint, together with Muster's mark. Others write the list of taints
+    /// too, so the write names the version that was read.
     ///
     /// # Errors
     /// When the API refused, or it is not known whether it was written.
@@ -306,7 +304,7 @@ fn uncordoned(node: &Value) -> Value {
     patch
 }
 
-/// What is written on a Node whose machine is gone for good, or there again.
+/// What is written on a Node whose machine is permanently gone, or there again.
 fn told_gone(node: &Value, gone: bool) -> Value {
     let others = node["spec"]["taints"].as_array().into_iter().flatten();
     let mut taints: Vec<Value> = others.filter(|taint| taint["key"] != OUT_OF_SERVICE).cloned().collect();

@@ -1,8 +1,8 @@
 //! Leases in `kube-system`: whose turn it is to heal, to restart k3s, and to hold the floating address.
 //!
-//! As in Kubernetes' own leader election: no clock is compared between machines. A holder that has not changed its Lease for a whole
-//! duration, by the onlooker's own monotonic clock, has lost it; a holder stops acting well before that. Every write carries the
-//! version it read, so that of two writers one is refused.
+//! As in Kubernetes' own leader election: no clock is compared between machines. A holder that has not
+//! changed its Lease for a whole duration, by the observer's own monotonic clock, has lost it; a holder stops
+//! acting well before that. Every write carries the version it read, so that of two writers one is refused.
 //!
 //! Servers of different versions share the Lease, each with its own times: `DURATION` never gets shorter and `ACTS` never longer than in
 //! version 0.1.0, or two of them would act at one time.
@@ -52,7 +52,7 @@ pub struct LeaseSeen {
     pub version: String,
 }
 
-/// What the onlooker remembers.
+/// What a machine remembers of a Lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeaseTracker {
     times: Times,
@@ -88,13 +88,12 @@ impl LeaseTracker {
         Self { times, last: None, renewed: None }
     }
 
-    /// The times of the Lease.
     #[must_use]
     pub fn times(&self) -> Times {
         self.times
     }
 
-    /// Takes a look in.
+    /// Records the Lease's state and decides what to do.
     pub fn next_action(&mut self, now: Duration, me: &str, seen: Option<LeaseSeen>) -> LeaseAction {
         let Some(seen) = seen else {
             self.last = None;
@@ -117,12 +116,12 @@ impl LeaseTracker {
         }
     }
 
-    /// A write that was sent at this moment was taken.
+    /// Records a successful write that was sent at this time.
     pub fn written(&mut self, sent: Duration) {
         self.renewed = Some(sent);
     }
 
-    /// A write was refused, or its outcome is not known: this node holds nothing until a later one is taken.
+    /// Records a failed or uncertain write. This node holds nothing until another write succeeds.
     pub fn lost(&mut self) {
         self.renewed = None;
     }
@@ -133,7 +132,7 @@ impl LeaseTracker {
         self.renewed.map(|at| at + self.times.acts)
     }
 
-    /// For how long its holder has not renewed it, as far as this onlooker saw.
+    /// How long this machine has seen no renewal.
     #[must_use]
     pub fn silent(&self, now: Duration) -> Duration {
         self.last.as_ref().map_or(Duration::ZERO, |(_, since)| now.saturating_sub(*since))

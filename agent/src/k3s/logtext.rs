@@ -1,8 +1,9 @@
-//! What k3s's journal says, told by inner fragments: prefixes and exit codes change between releases, and these texts less so. Where
-//! releases differ, the fragment is what they share.
+//! Recognises messages in k3s's journal by fragments that all releases share. Prefixes and exit codes change
+//! too often.
 //!
-//! Each row is a hazard with a number of its own. The table of rules says what it means and what to do. More telling rows stand before
-//! more general ones: k3s wraps one message in another, and the first row that matches a line names it.
+//! Each row is a hazard with a number of its own. The table of rules says what it means and what to do.
+//! Specific rows come before general ones: k3s wraps one message in another, and the first row that matches a
+//! line names it.
 
 use crate::core::{Rule, Why, plain};
 
@@ -22,7 +23,7 @@ pub enum Actor {
 pub struct Hazard {
     /// Number in the hazard table.
     pub number: u8,
-    /// The rule that speaks of it.
+    /// The rule that reports it.
     pub rule: Rule,
     /// The fragments: any one of these, each with all of its parts, in one line.
     pub fragments: &'static [&'static [&'static str]],
@@ -33,11 +34,10 @@ pub struct Hazard {
 /// A line of the journal with the hazard it shows.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JournalFinding {
-    /// The row.
     pub hazard: &'static Hazard,
     /// The line, cut and without tokens.
     pub line: String,
-    /// How often it stands in the tail.
+    /// How often it is in the tail.
     pub times: usize,
 }
 
@@ -62,7 +62,6 @@ macro_rules! hazards {
     };
 }
 
-/// The table.
 #[rustfmt::skip]
 pub const HAZARDS: &[Hazard] = hazards![
     63 K3sProxy Person ["failed to do connect handshake"];
@@ -124,11 +123,12 @@ pub const HAZARDS: &[Hazard] = hazards![
     90 K3sFatal Person ["level=fatal msg="], ["Shutdown request received: "];
 ];
 
-/// Said once in a start and true until the next: these are looked for in all that the running k3s has said.
+/// Hazards that k3s logs once per start and that hold until the next. The whole run's log is searched for
+/// them.
 const PERSISTENT: [u8; 4] = [18, 26, 42, 52];
-/// What else counts must be recent: most of what k3s says in a start passes.
+/// Other hazards must be recent, because most messages during a start are transient.
 const RECENT: usize = 50;
-/// How k3s's first words begin, in both roles.
+/// The start of k3s's first log line, in both roles.
 const BEGIN: &str = "Starting k3s ";
 
 /// The hazards in the end of a journal that holds a whole start of k3s or more; the newest is the last. `restarted` says that the init
@@ -180,7 +180,7 @@ pub fn classify(line: &str) -> Option<&'static Hazard> {
     HAZARDS.iter().find(|row| row.fragments.iter().any(|parts| parts.iter().all(|part| line.contains(part))))
 }
 
-/// The line as it may be shown: no token, no logger's prefix, not endless.
+/// The line for display: truncated, without tokens and without the logger's prefix.
 fn clean(line: &str) -> String {
     const MOST: usize = 300;
     let message = line.split_once(" msg=").map_or(line, |(_, message)| message);

@@ -113,7 +113,7 @@ pub fn loopback(service_cidr: &str) -> IpAddr {
     if first.contains(':') { Ipv6Addr::LOCALHOST.into() } else { Ipv4Addr::LOCALHOST.into() }
 }
 
-/// Where things stand on this host. Everything hangs on one root, so that a test has a host of its own.
+/// The paths on this host. All are under one root, so that a test can have its own host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Paths {
     /// Root of the host: `/`.
@@ -202,7 +202,7 @@ impl Paths {
         self.config_dir().join("config.yaml")
     }
 
-    /// The file that holds the token with which this node joins, or founds.
+    /// The file with the token that this node uses to join or create a cluster.
     #[must_use]
     pub fn token_file(&self, role: K3sRole) -> PathBuf {
         match role {

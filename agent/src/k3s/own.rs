@@ -1,5 +1,5 @@
-//! A `config.yaml` that somebody wrote for k3s, as its documentation says. Muster writes that file, so the other one is kept beside it
-//! as `config.user.yaml`, and what it says goes into Muster's, except for keys that Muster decides. Those are named.
+//! Handles an operator's own `config.yaml`. Muster writes that file, so it keeps the original as
+//! `config.user.yaml` and merges it in. Keys that Muster manages are ignored and reported.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -10,14 +10,14 @@ use super::Paths;
 use super::config_file::{ConfigFile, items, read_mapping};
 use super::probe::text_for_k3s;
 use crate::config::{
-    K3sSettings, is_for_agents, is_for_group, is_for_life, plain_key, refused_k3s_keys, unsettled,
+    K3sSettings, is_for_agents, is_for_group, is_permanent, plain_key, refused_k3s_keys, unsettled,
 };
 use crate::core::{Known, Rule, Why, brief};
 use crate::edge::fs::{self, FsError};
 
-/// How every configuration begins that Muster writes, from its first release on.
+/// The start of every configuration that any release of Muster writes.
 pub(crate) const MARK: &str = "# Written by muster";
-/// Name of what is kept, in the directory of `config.yaml`: none that k3s reads.
+/// The name of the kept file, next to `config.yaml`. k3s does not read it.
 const KEPT: &str = "config.user.yaml";
 
 /// Whether a text is a configuration that Muster wrote.
@@ -25,8 +25,8 @@ pub(super) fn is_musters(text: &str) -> bool {
     text.starts_with(MARK)
 }
 
-/// The settings with what somebody else's `config.yaml` adds to them, and a reason for each key in it that has no effect. What
-/// muster.toml says about the same key, or the same argument in a list, holds; with a `+` behind the key it is added.
+/// Merges the operator's `config.yaml` into the settings, with a reason for each ignored key. muster.toml
+/// wins for the same key or list argument. A key that ends in `+` appends.
 #[must_use]
 pub fn with_users_keys(settings: &K3sSettings, paths: &Paths) -> (K3sSettings, Vec<Why>) {
     let mut all = settings.clone();
@@ -43,7 +43,7 @@ pub fn with_users_keys(settings: &K3sSettings, paths: &Paths) -> (K3sSettings, V
         all.tls_san.extend(items(&names).filter_map(Value::as_str).map(str::to_owned));
     }
     let mut notes = Vec::new();
-    // Both are obeyed where a node gets its name and its address. One that has others keeps them.
+    // Both keys apply when a node first gets its name and address. An existing node keeps its own.
     let has = fs::known_text(&paths.config()).yes().and_then(|text| ConfigFile::parse(text).ok());
     let (told, has) = (ConfigFile::parse(&text).unwrap_or_default(), has.filter(|has| has.by_muster));
     for (key, differs) in [
@@ -61,7 +61,7 @@ pub fn with_users_keys(settings: &K3sSettings, paths: &Paths) -> (K3sSettings, V
         keys.into_iter().partition(|(key, _)| is_for_group(key));
     for key in unsettled(&for_group, settings).into_iter().map(|one| one.key) {
         let sets = format!("{} sets {key}", path.display());
-        notes.push(if is_for_life(&key) {
+        notes.push(if is_permanent(&key) {
             let next = "take the key out of that file. Leave Muster's settings as they are: a cluster keeps its networks, its domain, its \
                         database and its place on the disk for life";
             Why::new(Rule::K3sConfigIgnored, format!("{sets}, which this cluster does not have"), next)
@@ -91,7 +91,7 @@ fn ignored(detail: String) -> Why {
 fn merged(mut users: BTreeMap<String, Value>, ours: &BTreeMap<String, Value>) -> BTreeMap<String, Value> {
     for (key, value) in ours {
         let before = users.remove(plain_key(key));
-        // Of an argument that both lists name, that of muster.toml holds.
+        // If both lists have an argument, muster.toml wins.
         let name =
             |item: &Value| item.as_str().map(|text| text.split('=').next().unwrap_or_default().to_owned());
         let ours: BTreeSet<_> = items(value).filter_map(name).collect();
@@ -108,14 +108,14 @@ fn merged(mut users: BTreeMap<String, Value>, ours: &BTreeMap<String, Value>) ->
     users
 }
 
-/// The same, as far as it says who the node is.
+/// The operator's configuration, for the node's name and address.
 #[must_use]
 pub fn users_config(paths: &Paths) -> Option<ConfigFile> {
     let file = users_file(paths);
     ConfigFile::parse(&file.yes()?.1).ok()
 }
 
-/// The newest that somebody else wrote: `config.yaml` itself until Muster writes its own there, then what was kept of it.
+/// The operator's newest file: `config.yaml` until Muster writes its own, then the kept copy.
 pub(super) fn users_file(paths: &Paths) -> Known<(PathBuf, String)> {
     let path = paths.config();
     match text_for_k3s(&path) {
@@ -150,7 +150,8 @@ pub(super) fn keep(config: &Path) -> Result<(), FsError> {
     }
 }
 
-/// Takes the configuration away, so that a start by mistake founds and joins nothing. One that Muster did not write is kept.
+/// Removes the configuration, so that an accidental start neither creates nor joins a cluster. An operator's
+/// file is kept.
 ///
 /// # Errors
 /// When it stays.

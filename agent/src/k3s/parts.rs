@@ -1,8 +1,8 @@
-//! What etcd's gateway makes of a snapshot.
+//! Decodes the snapshot stream of etcd's gateway.
 
 use std::io::Write;
 
-/// Parts of etcd's snapshot as its gateway sends them: lines of JSON, of any cut.
+/// The stream is JSON lines, in chunks that may end anywhere.
 pub(super) struct Parts<W> {
     to: W,
     line: Vec<u8>,
@@ -40,7 +40,7 @@ impl<W: Write> Parts<W> {
         self.to.write_all(&bytes.map_err(std::io::Error::other)?)
     }
 
-    /// The last line may have no end.
+    /// The last line may lack a newline.
     pub(super) fn finish(mut self) -> std::io::Result<()> {
         self.part()?;
         self.to.flush()

@@ -1,8 +1,8 @@
-//! What k3s's cluster keeps for life on this machine, whatever the settings say later: its networks, its domain, where its data are, and which
-//! CAs followed the one on the certificate.
+//! A cluster's permanent values, which later settings cannot change: its networks, domain and datastore, and
+//! the CAs that succeeded the certificate's.
 //!
-//! It has a file of its own beside the ledger: older programs refuse a ledger with a field more. It speaks of one cluster, by its CA, and says
-//! nothing of any other one. Without it everything is learnt again.
+//! They have their own file, because older programs refuse a ledger with an extra field. The file describes
+//! one cluster, identified by its CA. If it is lost, the values are learned again.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -24,7 +24,7 @@ pub(crate) const FILE: &str = "k3s-cluster.json";
 
 /// k3s's keys with values that a cluster keeps.
 const KEYS: [&str; 4] = ["cluster-cidr", "service-cidr", "cluster-dns", "cluster-domain"];
-/// Set where a database outside keeps the cluster. Its address may change.
+/// Set where an external database keeps the cluster. Its address may change.
 const OUTSIDE: &str = "datastore-endpoint";
 
 /// What is kept of one cluster.
@@ -59,7 +59,7 @@ impl Permanent {
         fs::write_atomic(&state_dir.join(FILE), &text, 0o600)
     }
 
-    /// Whether it speaks of the cluster with this CA on its certificate.
+    /// Whether it describes the cluster whose certificate has this CA.
     #[must_use]
     pub fn is_of(&self, certificate: &CaHash) -> bool {
         self.certificate == *certificate
@@ -71,7 +71,7 @@ impl Permanent {
         self.certificate == *ca || self.cas.contains(ca)
     }
 
-    /// A CA as everything that goes by the certificate knows it.
+    /// Maps a successor CA to the one on the certificate.
     #[must_use]
     pub fn certified(&self, ca: CaHash) -> CaHash {
         if self.has(&ca) { self.certificate.clone() } else { ca }
@@ -83,7 +83,8 @@ impl Permanent {
         self.cas.last().unwrap_or(&self.certificate)
     }
 
-    /// Takes a CA for the cluster's when one that is known has signed it: so `k3s certificate rotate-ca` wants it, too. Whether it is new.
+    /// Accepts a CA that a known one has signed, as `k3s certificate rotate-ca` requires. Returns whether it
+    /// is new.
     pub fn learn(&mut self, shown: &CaBundle) -> bool {
         let new = !self.has(shown.hash()) && shown.signers().iter().any(|signer| self.has(signer));
         if new {
@@ -92,8 +93,9 @@ impl Permanent {
         new
     }
 
-    /// Keeps what k3s's files say, once: of a server that serves. `pods` are the networks that its Node has for pods. If the files have none of
-    /// them, somebody changed the files under a running cluster, and they prove nothing. Whether anything is new.
+    /// Records the values from a working server's files, once. `pods` are its Node's pod networks: if the
+    /// files match none, they were edited under the running cluster and are ignored. Returns whether anything
+    /// is new.
     pub fn keep(&mut self, paths: &Paths, pods: &[String]) -> bool {
         if self.keys.is_some() {
             return false;
@@ -156,13 +158,13 @@ impl Permanent {
         })
     }
 
-    /// Whether a database outside keeps the cluster, and the settings do not name it any more.
+    /// Whether an external database keeps the cluster, and the settings do not name it any more.
     #[must_use]
     pub fn misses_database(&self, settings: &K3sSettings) -> bool {
         settings.datastore.is_none() && self.keys.as_ref().is_some_and(|keys| keys.contains_key(OUTSIDE))
     }
 
-    /// What a file beside Muster's says against the cluster: k3s itself reads it at its next start.
+    /// Reports an extra configuration file that contradicts the cluster. k3s would read it at its next start.
     #[must_use]
     pub fn contradicted(&self, paths: &Paths) -> Option<Why> {
         let keys = self.keys.as_ref()?;
@@ -179,12 +181,13 @@ impl Permanent {
     }
 }
 
-/// What k3s's files say of a cluster's life: those that k3s reads later hold. None where `config.yaml` is not Muster's or cannot be read.
+/// The permanent values in k3s's files; later files win. `None` if `config.yaml` is unreadable or not
+/// Muster's.
 fn written(paths: &Paths) -> Option<BTreeMap<String, String>> {
     let text = fs::known_text(&paths.config()).yes().filter(|text| is_musters(text))?.clone();
     let all = read_mapping(&text).ok()?;
     let outside = all.contains_key(OUTSIDE).then(|| (OUTSIDE.to_owned(), String::new()));
-    let mut keys = of_life(all);
+    let mut keys = permanent_keys(all);
     keys.extend(outside);
     for (_, says) in extra_settings(paths) {
         keys.extend(says);
@@ -192,18 +195,18 @@ fn written(paths: &Paths) -> Option<BTreeMap<String, String>> {
     Some(keys)
 }
 
-/// The same of each file that k3s reads beside `config.yaml`.
+/// The same for each extra file that k3s reads.
 fn extra_settings(paths: &Paths) -> Vec<(PathBuf, BTreeMap<String, String>)> {
     let files = extra_config_files(paths);
     let drop_ins = files.yes().into_iter().flatten().filter(|(kind, _)| *kind == ForeignKind::ConfigDropIn);
     let read = |path: &PathBuf| match text_for_k3s(path) {
-        Known::Yes(text) => read_mapping(&text).ok().map(|keys| (path.clone(), of_life(keys))),
+        Known::Yes(text) => read_mapping(&text).ok().map(|keys| (path.clone(), permanent_keys(keys))),
         Known::Absent | Known::Unknown(_) => None,
     };
     drop_ins.filter_map(|(_, path)| read(path)).collect()
 }
 
-fn of_life(keys: BTreeMap<String, Value>) -> BTreeMap<String, String> {
+fn permanent_keys(keys: BTreeMap<String, Value>) -> BTreeMap<String, String> {
     let text = |value: &Value| {
         let texts: Vec<String> = items(value)
             .map(|item| item.as_str().map_or_else(|| item.to_string(), |text| text.trim().to_owned()))

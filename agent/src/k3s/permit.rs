@@ -1,6 +1,6 @@
-//! The agent's permit for k3s to start on a database outside: the agent gives it once it has seen this cluster there. At any start k3s would
-//! make a new cluster of an empty database, so the gate refuses without a permit. It holds until the next boot, or until the agent sees
-//! something else.
+//! The agent's permit for k3s to start on an external database: the agent gives it once it has seen this
+//! cluster there. At any start k3s would make a new cluster of an empty database, so the gate refuses without
+//! a permit. It holds until the next boot, or until the agent sees something else.
 
 use std::path::PathBuf;
 

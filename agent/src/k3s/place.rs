@@ -8,15 +8,15 @@ use super::render::WantedFile;
 use crate::core::{Known, Secret};
 use crate::edge::fs::{self, FsError};
 
-/// Whether a file stands as wanted; not when content or mode differ, or when that cannot be told.
+/// Whether a file is known to have the wanted content and mode.
 fn stands(file: &WantedFile) -> bool {
     let content = fs::known_text(&file.path).map(Secret::new);
     let mode = std::fs::symlink_metadata(&file.path).map(|metadata| metadata.mode() & 0o7777);
     content == Known::Yes(file.content.clone()) && mode.is_ok_and(|mode| mode == file.mode)
 }
 
-/// Writes the files that differ, in order, and gives their paths; none when all stood as wanted. A `config.yaml` that somebody else
-/// wrote is kept beside.
+/// Writes the files that differ, in order, and returns their paths. An operator's `config.yaml` is kept under
+/// another name.
 ///
 /// # Errors
 /// At the first file that cannot be written; those before it are in place, it and those after it are as they were.
@@ -40,7 +40,8 @@ pub fn put(files: &[WantedFile]) -> Result<Vec<PathBuf>, FsError> {
     Ok(written)
 }
 
-/// Takes away what a removed package left beside a unit, so that k3s starts without asking Muster: whoever writes the unit is Muster.
+/// Deletes the drop-in with which a removed package let k3s start without the gate. Muster manages the unit
+/// again.
 fn ask_again(unit: &Path) -> Result<bool, FsError> {
     if unit.extension().is_none_or(|end| end != "service") {
         return Ok(false);

@@ -1,7 +1,7 @@
 //! Reads everything there is to know of k3s on this node: files, units, endpoints, journal.
 //!
-//! Cheap when nothing runs: endpoints are asked only while a unit is up, the journal only when a unit is not well, and the
-//! binary is hashed and asked for its version once for each file that stands there.
+//! Cheap when nothing runs: endpoints are asked only while a unit is up, the journal only when a unit is not
+//! well, and the binary is hashed and asked for its version only when the file changes.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::MetadataExt;
@@ -28,9 +28,9 @@ use crate::edge::http::{Credentials, Http, HttpError, HttpRequest, Trust};
 use crate::edge::systemd::{Init, UnitState};
 use crate::edge::{clock, fs};
 
-/// Lines of the journal that are read: two starts of k3s, which says some 600 in each.
+/// Lines of the journal that are read: two starts of k3s, at about 600 lines each.
 const TAIL: usize = 1_500;
-/// How long a look at the journal counts: it costs more than all the others.
+/// How long the journal is cached. Reading it costs more than all other probes.
 const JOURNAL_AGAIN: Duration = Duration::from_secs(2);
 
 /// Ports on loopback.
@@ -50,7 +50,7 @@ impl Default for Ports {
     }
 }
 
-/// The look at this node's k3s.
+/// Reads the state of the local k3s.
 pub struct Probe {
     paths: Paths,
     ports: Ports,
@@ -82,7 +82,6 @@ struct FileIdentity {
 }
 
 impl Probe {
-    /// A probe of this host.
     #[must_use]
     pub fn new(
         paths: Paths,
@@ -97,7 +96,7 @@ impl Probe {
         Self { paths, ports, node_name, server_password, init, version, http, binary, journal }
     }
 
-    /// Looks under another name of the node from now on.
+    /// Uses another node name from now on.
     pub fn rename(&mut self, node: &str) {
         node.clone_into(&mut self.node_name);
     }
@@ -109,7 +108,7 @@ impl Probe {
         self
     }
 
-    /// The look. Takes at most a few seconds, whatever does not answer.
+    /// Takes at most a few seconds, even if nothing answers.
     pub async fn read(&self) -> K3sFacts {
         let services = [K3sRole::Server.service(), K3sRole::Agent.service()];
         let mut units = self.init.states(&services).await.into_iter();
@@ -165,7 +164,7 @@ impl Probe {
             parse_version(line).map_or(Known::Absent, |version| Known::Yes(version.to_owned()))
         });
         let binary = InstalledBinary { version, version_line, sha256 };
-        // A failure is looked at again at the next tick.
+        // The next tick retries after a failure.
         if !binary.version.is_unknown() && !binary.sha256.is_unknown() {
             *lock(&self.binary) = Some((identity, binary.clone()));
         }
@@ -301,7 +300,8 @@ impl Probe {
     }
 }
 
-/// The servers of a cluster that a database outside keeps: there is no etcd that lists them, so their Nodes count.
+/// The servers of a cluster that an external database keeps: there is no etcd that lists them, so their Nodes
+/// count.
 async fn servers(api: &KubeApi<'_>) -> Known<Vec<ListedMember>> {
     match api.nodes("node-role.kubernetes.io/control-plane=true").await {
         Ok(nodes) => Known::Yes(nodes.iter().filter(|node| !node.deleting).map(server).collect()),
@@ -309,7 +309,7 @@ async fn servers(api: &KubeApi<'_>) -> Known<Vec<ListedMember>> {
     }
 }
 
-/// A server on a database outside, in the place of a member of etcd.
+/// A server on an external database, in the place of a member of etcd.
 pub(crate) fn server(node: &NodeInfo) -> ListedMember {
     let addresses = node.addresses.iter().filter_map(|address| address.parse().ok());
     ListedMember {
@@ -321,9 +321,9 @@ pub(crate) fn server(node: &NodeInfo) -> ListedMember {
     }
 }
 
-/// Whose journal is worth reading: of the unit that is up, when it was restarted or its node is not Ready; where none is up, of one
-/// that failed. What a machine was before it changed its role stays `failed` for as long as it runs, and says nothing of today: one
-/// that failed counts only where the other one is known not to be up.
+/// Selects the journal to read: that of the running unit, if it restarted or its node is not Ready. A failed
+/// unit counts only if the other is known to be down, because a former role's unit stays `failed` until the
+/// next boot.
 fn journal_of(server: &Known<UnitState>, agent: &Known<UnitState>, ready: bool) -> Known<K3sRole> {
     let units = [(K3sRole::Server, server), (K3sRole::Agent, agent)];
     let known = || units.iter().filter_map(|(role, state)| Some((*role, state.yes()?)));
@@ -358,7 +358,7 @@ fn identity(path: &Path) -> Known<FileIdentity> {
     }
 }
 
-/// config.yaml as it stands on disk. One that cannot be parsed is unknown, not absent.
+/// config.yaml as it is on disk. One that cannot be parsed is unknown, not absent.
 #[must_use]
 pub fn config(paths: &Paths) -> Known<ConfigFile> {
     let path = paths.config();
@@ -377,7 +377,7 @@ pub fn token(config: &Known<ConfigFile>) -> Known<TokenFile> {
     })
 }
 
-/// The services of k3s that Muster did not write. One that cannot be read is not said to be anybody's.
+/// The k3s services that Muster did not write. Unreadable ones are left out.
 fn strangers(paths: &Paths) -> Vec<K3sRole> {
     let etc = paths.root.join("etc");
     let theirs = |role: &K3sRole| {
@@ -405,7 +405,8 @@ pub fn disk(paths: &Paths) -> DiskFacts {
     }
 }
 
-/// Whether something stands at a path; unknown when a link on the way leads nowhere: a disk that is not mounted is not an empty one.
+/// Whether a path exists; unknown when a link on the way leads nowhere: a disk that is not mounted is not an
+/// empty one.
 fn there(path: &Path) -> Known<()> {
     match fs::known_there(path) {
         Known::Absent => match discard::leads_nowhere(path) {
@@ -436,7 +437,7 @@ fn ca_bundle(path: &Path) -> Known<CaBundle> {
     }
 }
 
-/// The files beside `config.yaml` that k3s or its service reads, in k3s's order.
+/// The files other than `config.yaml` that k3s or its service reads, in k3s's order.
 pub(super) fn extra_config_files(paths: &Paths) -> Known<Vec<(ForeignKind, PathBuf)>> {
     let etc = paths.root.join("etc");
     let mut files: Vec<(ForeignKind, PathBuf)> = Vec::new();
@@ -453,7 +454,7 @@ pub(super) fn extra_config_files(paths: &Paths) -> Known<Vec<(ForeignKind, PathB
     for (kind, directory) in directories {
         match fs::known_names(&directory) {
             Known::Yes(names) => {
-                // k3s reads its own whatever the case of their endings, systemd does not.
+                // k3s ignores the case of file extensions; systemd does not.
                 let ends = |name: &String| match kind {
                     ForeignKind::ConfigDropIn => {
                         let name = name.to_ascii_lowercase();
@@ -506,7 +507,8 @@ pub(super) fn text_for_k3s(path: &Path) -> Known<String> {
     }
 }
 
-/// A text as k3s's YAML library reads it: UTF-16 too, with a mark or without, and any line ends. Bytes that are no text hide no key.
+/// Decodes a text as k3s's YAML library does: also UTF-16, with or without a BOM, and with any line endings.
+/// Invalid bytes hide no key.
 fn as_k3s_reads(bytes: &[u8]) -> String {
     let units = |from: fn([u8; 2]) -> u16| {
         let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| from([pair[0], pair[1]])).collect();
@@ -520,7 +522,7 @@ fn as_k3s_reads(bytes: &[u8]) -> String {
     text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n")
 }
 
-/// Everything the gate looks at, beside the ledger. Reads local files only.
+/// Everything that the gate needs except the ledger. Reads only local files.
 #[must_use]
 pub fn gate_facts(paths: &Paths, ledger: Known<GateLedger>) -> GateFacts {
     let config = config(paths);

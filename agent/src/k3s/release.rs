@@ -1,8 +1,8 @@
 //! Which file is k3s for this machine, where it may come from, and what it must be.
 //!
-//! Sources are tried in the order of the settings: a file or directory baked into the image, a mirror, the release site. Each
-//! must come with a checksum file, its own or the one from the settings; nothing is installed without a SHA-256 that was said
-//! beforehand.
+//! Sources are tried in the order of the settings: a file or directory baked into the image, a mirror, the
+//! release site. Each must come with a checksum file, its own or the one from the settings; nothing is
+//! installed without a SHA-256 that was known beforehand.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -102,7 +102,7 @@ pub fn check_elf(head: &[u8], wanted: Arch) -> Result<(), ElfError> {
         let begins = String::from_utf8_lossy(&head[..head.len().min(16)]).into_owned();
         return Err(ElfError::NotElf { begins });
     }
-    // e_ident[EI_DATA]: 1 is little endian; e_machine stands at offset 18.
+    // e_ident[EI_DATA]: 1 is little endian; e_machine is at offset 18.
     let pair = [head[18], head[19]];
     let machine = if head[5] == 2 { u16::from_be_bytes(pair) } else { u16::from_le_bytes(pair) };
     if machine == wanted.elf_machine() && head[5] == 1 {
@@ -141,14 +141,14 @@ pub fn sum_of(text: &str, names: &[&str]) -> Option<Sha256> {
     names.iter().find_map(|name| line_for(name)).or_else(alone)
 }
 
-/// The release that is installed where the configuration names none, and the sums of its binaries: no mirror has to vouch for it.
+/// The checksums of the default release, so that no mirror has to be trusted.
 const KNOWN: [(&str, Arch, &str); 2] = [
     ("v1.36.3+k3s1", Arch::Amd64, "2f98a9f8fe5782479ee2d54e70a1b10a7f6fd4cae8d38ed3098452dc6eed76b5"),
     ("v1.36.3+k3s1", Arch::Arm64, "c9a209103f480f163b7c6a56f00862b4481927b284dc29a3716bb70d886691a8"),
 ];
 
-/// The sum that was said beforehand, apart from whatever the source says of itself: by the configuration, or, for what comes from the
-/// network without a checksum file of the operator's, by this program.
+/// The checksum that is known independently of the source. It comes from the configuration or, for a download
+/// without an operator's checksum file, from this program.
 fn said(settings: &K3sSettings, source: &BinarySource, arch: Arch) -> Option<Sha256> {
     let built_in = || {
         let known = KNOWN.iter().find(|(version, of, _)| *version == settings.version && *of == arch);
@@ -159,9 +159,9 @@ fn said(settings: &K3sSettings, source: &BinarySource, arch: Arch) -> Option<Sha
     own.or_else(|| built_in().filter(|_| apart))
 }
 
-/// Sources of the network whose own word is all that there is for their binary: who controls one has root on every machine.
+/// Network sources that supply their own checksum. Anyone who controls one has root on every machine.
 #[must_use]
-pub fn unvouched(settings: &K3sSettings) -> Vec<String> {
+pub fn self_verified(settings: &K3sSettings) -> Vec<String> {
     let vouched = |source: &BinarySource| {
         settings.checksums.is_some()
             || Arch::here().is_some_and(|arch| said(settings, source, arch).is_some())
@@ -220,18 +220,12 @@ pub struct Download {
 pub enum SourceError {
     /// Neither http nor https.
     #[error("{url} is neither a path nor an https URL")]
-    Scheme {
-        /// The URL.
-        url: String,
-    },
-    /// A sum that travels in the open beside the file proves nothing.
+    Scheme { url: String },
+    /// A checksum that comes unencrypted with the file proves nothing.
     #[error(
         "{url} is not https: say the binary's checksum in k3s.sha256, or where it is in k3s.checksums (a path or https)"
     )]
-    Open {
-        /// The URL.
-        url: String,
-    },
+    Open { url: String },
 }
 
 /// The candidate that a source means. `is_directory` tells a baked directory from a file.
@@ -401,8 +395,8 @@ mod tests {
         let told = K3sSettings { sha256: Some(sum.clone()), ..known };
         assert_eq!(of(&told, &BinarySource::Url("http://mirror".into())), Ok(Some(sum.clone())));
         let other = K3sSettings { sources: vec![mirror.clone()], ..settings(None) };
-        assert_eq!(unvouched(&other), ["https://mirror"]);
-        assert_eq!(unvouched(&K3sSettings { sha256: Some(sum), ..other }), Vec::<String>::new());
+        assert_eq!(self_verified(&other), ["https://mirror"]);
+        assert_eq!(self_verified(&K3sSettings { sha256: Some(sum), ..other }), Vec::<String>::new());
         assert!(KNOWN.iter().all(|(_, _, sum)| Sha256::parse(sum).is_some()));
     }
 }

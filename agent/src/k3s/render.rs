@@ -11,10 +11,10 @@ use super::{K3sRole, Paths};
 use crate::core::Secret;
 use crate::edge::systemd::InitKind;
 
-/// A file as it should stand on disk. Its content is never printed: configuration may hold an operator's secrets.
+/// A file as it should be on disk. Its content is never printed: configuration may hold an operator's
+/// secrets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WantedFile {
-    /// Where.
     pub path: PathBuf,
     /// The whole content.
     pub content: Secret,
@@ -60,7 +60,8 @@ pub const GRACE: Duration = Duration::from_secs(90);
 /// What of it is left for Kubernetes' own pods, which end last.
 const GRACE_OF_SYSTEM: Duration = Duration::from_secs(20);
 
-/// The kubelet's word on a shutdown, read by k3s 1.32 and newer after k3s's own defaults, and before anything that a person gives it.
+/// The kubelet's shutdown settings. k3s 1.32 and newer reads them after its own defaults and before an
+/// operator's settings.
 #[must_use]
 pub fn shutdown_file(paths: &Paths) -> WantedFile {
     let text = format!(

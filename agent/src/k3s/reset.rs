@@ -1,4 +1,5 @@
-//! `k3s server --cluster-reset`: etcd's members become this one alone. What is written for it, what is kept, and how it is judged.
+//! `k3s server --cluster-reset` makes this server etcd's only member. This module writes its files, keeps the
+//! snapshots, and judges the result.
 
 pub mod wal;
 
@@ -137,7 +138,7 @@ pub enum ResetOutcome {
     NotRun,
     /// It said that it is done, and etcd's log is there.
     Succeeded,
-    /// Anything else; its last word.
+    /// Any other outcome, with k3s's last message.
     Failed(String),
 }
 
@@ -174,8 +175,8 @@ pub fn kept_snapshots(data: &Path, number: u64, data_is_mount: bool) -> PathBuf 
     data.parent().unwrap_or(Path::new("/")).join(format!("{name}-recovery-{number}")).join("snapshots")
 }
 
-/// Keeps the snapshots on the disk where they lie, each whole or not at all; those that are there already stay. Gives how many were
-/// kept anew. Nobody writes to a snapshot again, so a second name for it is enough; where there can be none, it is copied.
+/// Preserves the snapshots on their own disk, each atomically, and returns how many are new. Snapshots never
+/// change, so a hard link is enough; if that fails, they are copied.
 ///
 /// # Errors
 /// At the first that cannot be copied; nothing of k3s's was changed.

@@ -60,7 +60,7 @@ impl Passwords {
 /// How a server comes to its datastore.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Start {
-    /// Makes a new cluster: only with the ledger's word, once.
+    /// Creates a new cluster. The ledger allows this once.
     Found,
     /// Joins through this server, or, once it is a member, reconciles with it.
     Join(IpAddr),
@@ -87,18 +87,12 @@ pub enum SpecError {
     Password {
         /// `server` or `agent`.
         whose: &'static str,
-        /// Why.
         #[source]
         source: PasswordError,
     },
     /// A node name that k3s or Kubernetes would refuse or mistake.
     #[error("{name:?} cannot be a node name: {reason}")]
-    NodeName {
-        /// The name.
-        name: String,
-        /// Why.
-        reason: String,
-    },
+    NodeName { name: String, reason: String },
 }
 
 /// The whole configuration of k3s on a node. `Debug` shows the keys without their values: an operator's may be secret.
@@ -175,8 +169,8 @@ impl K3sSpec {
 }
 
 impl K3sSpec {
-    /// The same server with its cluster in a database outside: neither founding nor joining stands in its configuration, for the data in the
-    /// database decide.
+    /// The same server with an external database. Its configuration neither creates nor joins a cluster: the
+    /// database's content decides.
     #[must_use]
     pub fn with_database(mut self, place: &DatabaseAddress) -> Self {
         for key in ["cluster-init", "server"] {
@@ -232,7 +226,7 @@ fn server(
     let mut put = |key: &str, value: Value| keys.insert(key.to_owned(), value);
     put("advertise-address", json!(node.address.to_string()));
     put("tls-san", json!(tls_names(node, settings)));
-    // A group that may not read it would be none.
+    // A group is pointless unless it may read the file.
     let grouped = settings.server_config.keys().any(|key| plain_key(key) == "write-kubeconfig-group");
     put("write-kubeconfig-mode", json!(if grouped { "0640" } else { "0600" }));
     put("cluster-cidr", json!(settings.cluster_cidr));
@@ -286,7 +280,7 @@ fn tls_names(node: &NodeNames, settings: &K3sSettings) -> Vec<String> {
     names
 }
 
-/// k3s lowers a name quietly, and then the name that Muster looks for is another one.
+/// k3s silently lower-cases a name, and Muster would then look for the wrong one.
 fn check_node_name(name: &str) -> Result<(), SpecError> {
     let refused = |reason| SpecError::NodeName { name: name.to_owned(), reason };
     node_name(name).map(drop).map_err(refused)

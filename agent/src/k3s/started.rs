@@ -1,5 +1,6 @@
-//! With what k3s was started here: the gate writes it down before every start, and the agent compares it with what is there now. So a setting
-//! that was changed since is known by its name, whoever changed it, and forgotten as soon as k3s starts again, whoever starts it.
+//! Records what k3s was started with. The gate writes it before every start, and the agent compares it with
+//! the current files. This names every changed setting until k3s restarts, no matter who changed it or who
+//! restarts k3s.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
@@ -16,11 +17,10 @@ use super::probe::extra_config_files;
 use crate::core::{KeyState, Known, chain};
 use crate::edge::fs;
 
-/// Keys of `config.yaml` that k3s needs only on its way into a cluster, or that say which machine it is. What follows from a new
-/// address is no matter of settings.
+/// Keys of `config.yaml` that only serve joining or identify the machine. Other rules handle a new address.
 const NOT_SETTINGS: [&str; 7] =
     ["advertise-address", "agent-token-file", "cluster-init", "node-ip", "node-name", "server", "token-file"];
-/// The name under which the binary stands.
+/// The key of the binary's entry.
 const BINARY: &str = "k3s";
 /// The name of the state of the keys for Secrets.
 const KEYS: &str = "encryption-state.json";
@@ -84,7 +84,7 @@ impl Started {
         serde_json::from_str(fs::known_text(&Self::path(paths)).yes()?).ok()
     }
 
-    /// Writes down that k3s starts now. Without room for it the old word goes: it is not true any more.
+    /// Records that k3s starts now. If the write fails, the outdated record is deleted.
     pub fn note(paths: &Paths) {
         let path = Self::path(paths);
         let text = Self::now(paths).and_then(|now| serde_json::to_vec(&now).ok());
@@ -94,7 +94,8 @@ impl Started {
         }
     }
 
-    /// Remembers of which release the binary in place is: when another one has taken its place, k3s itself tells only while it answers.
+    /// Remembers the installed binary's release. Once the binary is replaced, only a responding k3s could
+    /// report it.
     pub fn remember(&self, paths: &Paths, release: &str) {
         let Some(binary) = self.0.get(BINARY) else { return };
         let mut releases = releases(paths);

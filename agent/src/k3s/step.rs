@@ -31,7 +31,7 @@ impl Release {
         Some(Self { minor: minor.parse().ok()?, patch: patch.parse().ok()?, build: build.parse().ok()? })
     }
 
-    /// The name of a release without what others write behind it.
+    /// A release's name without third-party suffixes.
     #[must_use]
     pub fn spelled(text: &str) -> &str {
         let digits = |from: usize| text[from..].bytes().take_while(u8::is_ascii_digit).count();
@@ -51,7 +51,7 @@ impl Release {
         (self.minor, self.patch) >= (33, 11)
     }
 
-    /// The minor release of its etcd 3; none of those that came after this program.
+    /// The minor version of its etcd 3; `None` for releases newer than this program.
     fn etcd(self) -> Option<u32> {
         match self.minor {
             ..=36 => Some(if self.has_etcd_36() { 6 } else { 5 }),
@@ -74,8 +74,8 @@ impl Release {
     }
 }
 
-/// Whether data of one release may be opened by another; with the way to go when not. What is no release of k3s's own is an operator's
-/// affair.
+/// Whether one release may open another's data; the error names the upgrade path. Unofficial releases are the
+/// operator's responsibility.
 ///
 /// # Errors
 /// With the reason and the way to go.

@@ -10,19 +10,17 @@ use super::facts::{ListedMember, parse_members};
 use crate::core::{CaHash, Known, Secret};
 use crate::edge::http::{Credentials, Http, HttpError, HttpRequest, HttpResponse, Trust};
 
-/// Bound on one call.
+/// The timeout of one call.
 pub const DEADLINE: Duration = Duration::from_secs(3);
 /// What etcd refuses with while its leader changes, and how soon it is asked again.
 const LEADER_CHANGED: &str = "etcdserver: leader changed";
 const LEADS_SOON: Duration = Duration::from_millis(200);
 
-/// The calls.
 pub struct SupervisorApi<'a> {
     http: &'a Http,
 }
 
 impl<'a> SupervisorApi<'a> {
-    /// Calls through these clients.
     #[must_use]
     pub fn new(http: &'a Http) -> Self {
         Self { http }

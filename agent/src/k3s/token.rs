@@ -22,7 +22,7 @@ pub enum PasswordError {
     Unprintable,
 }
 
-/// Checks that a password means itself to k3s.
+/// Checks that k3s reads a password literally.
 ///
 /// # Errors
 /// When k3s would read it in another way, or as nothing.
@@ -71,14 +71,13 @@ pub enum TokenForm {
     },
     /// kubeadm's form: joins agents only.
     Bootstrap,
-    /// Begins like a full token and is none.
+    /// Begins like a full token, but is malformed.
     Broken,
 }
 
-/// A token file as far as it may be told: its form, and the name k3s gives its password.
+/// The non-secret facts of a token file: its form, and k3s's name for its password.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TokenFile {
-    /// The form.
     pub form: TokenForm,
     /// First 12 hexadecimal characters of the SHA-256 of the password: the name under which k3s keeps its bootstrap data.
     pub password_hash12: String,

@@ -1,4 +1,4 @@
-//! Bytes from a file or a mirror into a part file, with progress, and taken up again where they stopped.
+//! Copies or downloads into a part file, reports progress, and resumes after an interruption.
 
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom, Write};
@@ -11,11 +11,11 @@ use tokio::sync::watch;
 use super::release::{ElfError, Sha256, SourceError};
 use crate::edge::http::{plain_builder, why_failed};
 
-/// A transfer that stands still for this long is broken off; there is no bound on the whole.
+/// A transfer is aborted after stalling this long. Its total time is unlimited.
 const STILL: Duration = Duration::from_secs(30);
 /// Most bytes of a binary: several times the largest release.
 const BINARY_BYTES: u64 = 1024 * 1024 * 1024;
-/// Times that a broken transfer is taken up again within one attempt, if it brought something.
+/// How often one attempt resumes a transfer that makes progress.
 const RESUMES: usize = 5;
 
 /// How far an installation is.
@@ -29,7 +29,7 @@ pub struct Progress {
     pub total: Option<u64>,
 }
 
-/// Why one source did not serve. Nothing took the target's name.
+/// Why one source failed. The target is untouched.
 #[derive(Debug, thiserror::Error)]
 pub enum AttemptError {
     /// The source cannot be used as it is written in the settings.
@@ -60,7 +60,6 @@ pub enum AttemptError {
     Read {
         /// What was being read.
         place: String,
-        /// The cause.
         cause: String,
     },
     /// The checksum file does not list the binary.
@@ -101,12 +100,7 @@ pub enum AttemptError {
     },
     /// The part file or the target could not be written.
     #[error("cannot write {}: {cause}", path.display())]
-    Write {
-        /// Which file.
-        path: PathBuf,
-        /// The cause.
-        cause: String,
-    },
+    Write { path: PathBuf, cause: String },
 }
 
 pub(super) fn write_error(path: &Path, error: &std::io::Error) -> AttemptError {
@@ -155,8 +149,8 @@ pub(super) async fn copy(
     }
 }
 
-/// Appends to the part file until the source has no more. A transfer that breaks off is taken up again while it brings
-/// something; then what came is left for the next attempt.
+/// Appends to the part file until the download is complete. It resumes as long as it makes progress, and
+/// keeps the partial file for the next attempt.
 pub(super) async fn download(
     url: &str,
     part: &File,

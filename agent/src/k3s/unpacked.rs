@@ -10,7 +10,7 @@ use std::path::Path;
 use crate::core::Known;
 use crate::edge::fs::{self, FsError};
 
-/// What a directory is called on its way out: another name in one step, so that no half one is ever there.
+/// A directory is renamed with this prefix before deletion, so that k3s never finds half of one.
 const GOING: &str = "muster-removed-";
 
 /// Deletes those that nothing needs: neither the current one nor the one before it, nor any from which a process runs, and only when
@@ -40,7 +40,7 @@ pub fn remove_unused(data_dir: &Path, processes: &Path, booted_unix: i64) -> Res
     Ok(unused)
 }
 
-/// The names of those that are needed; none where that cannot be told, or where k3s has changed since the boot.
+/// The names of those that are needed; none where that is unknown, or where k3s has changed since the boot.
 fn needed(data: &Path, processes: &Path, booted_unix: i64) -> Option<BTreeSet<OsString>> {
     let current = data.join("current");
     if std::fs::symlink_metadata(&current).ok()?.mtime() >= booted_unix {

@@ -1,4 +1,4 @@
-//! What keeps a machine from founding: k3s's own files say what Muster's settings do not.
+//! Blocks creating a cluster while k3s's own files contradict Muster's settings.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -12,14 +12,14 @@ use super::probe::{extra_config_files, text_for_k3s};
 use super::render::is_musters_service;
 use super::{K3sRole, Paths};
 use crate::config::{
-    K3sSettings, Unsettled, decides_cluster, is_for_life, plain_key, refused_k3s_keys, unsettled,
+    K3sSettings, Unsettled, decides_cluster, is_permanent, plain_key, refused_k3s_keys, unsettled,
 };
 use crate::core::{Known, Rule, Why, url_host};
 use crate::ledger::{Data, Record};
 
-/// Why nothing is founded here. A cluster with other networks, or in another database, than a person wrote down would be founded for life;
-/// and a file that names a server to join may mean somebody else's cluster. `is_ours` tells whether a host is of this group. Whoever is in
-/// a cluster, or joins one, takes that one as it is.
+/// Why no cluster may be created here. Networks and datastore are permanent, so they must match what the
+/// operator wrote; and a file that names a server may mean another cluster. `is_ours` says whether a host is
+/// in this group. A member or joining machine accepts its cluster as it is.
 #[must_use]
 pub fn blocks_founding(
     record: Option<&Record>,
@@ -54,13 +54,13 @@ pub fn blocks_founding(
         Known::Unknown(cause) => return unread(cause.to_string()),
     }
     let mut elsewhere: Vec<(PathBuf, Vec<String>, &str)> = Vec::new();
-    // What cannot be read there is told by the gate.
+    // The gate reports unreadable files.
     for (kind, path) in extra_config_files(paths).yes().into_iter().flatten() {
         let Known::Yes(text) = text_for_k3s(path) else { continue };
         match kind {
             ForeignKind::ConfigDropIn => {
                 // k3s itself reads these, so what they disable is disabled.
-                let counts = |key: &str| is_for_life(key) && !decides_cluster(key);
+                let counts = |key: &str| is_permanent(key) && !decides_cluster(key);
                 look(path, &read_mapping(&text).unwrap_or_default(), counts);
                 let mut refused = critical_keys_of(&text);
                 refused.retain(|key| !key.starts_with('('));
@@ -110,13 +110,13 @@ pub fn blocks_founding(
     if lines.iter().any(|line| line.starts_with("datastore")) {
         steps.push("put the database's password into the file that it names, with mode 0600".to_owned());
     }
-    let for_life = found.iter().any(|(_, one)| is_for_life(&one.key));
+    let for_life = found.iter().any(|(_, one)| is_permanent(&one.key));
     let reason = if for_life { ", because a cluster keeps this for life" } else { "" };
     let next = format!("{}. Until then no cluster is created{reason}", steps.join("; "));
     Some(Why::new(Rule::K3sConfigUnsettled, detail, next))
 }
 
-/// The server that k3s is told to join, where it is none of this group.
+/// The server that k3s is told to join, if it is outside this group.
 fn joins_others(keys: &BTreeMap<String, Value>, is_ours: &dyn Fn(&str) -> bool) -> Option<Unsettled> {
     let names_server = |key: &&String| ["server", "s", "K3S_URL"].contains(&plain_key(key));
     let key = keys.keys().find(names_server)?;
@@ -135,7 +135,7 @@ fn variables(text: &str) -> BTreeMap<String, Value> {
             name => name.strip_prefix("K3S_")?.to_ascii_lowercase().replace('_', "-"),
         };
         let value = value.trim();
-        // What stands behind the second quote is a remark of its writer.
+        // Anything after the closing quote is a comment.
         let quoted = value.strip_prefix(['"', '\'']).and_then(|rest| rest.split(&value[..1]).next());
         Some((key, Value::from(quoted.unwrap_or(value))))
     };

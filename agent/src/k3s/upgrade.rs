@@ -28,7 +28,7 @@ pub enum DataRole {
     Server,
 }
 
-/// What the choice hangs on.
+/// The facts that decide the release.
 #[derive(Debug, Clone)]
 pub struct ReleaseFacts<'a> {
     /// `k3s.version`.
@@ -42,7 +42,7 @@ pub struct ReleaseFacts<'a> {
     /// The versions that the cluster's live servers say they have; none for those of Muster 0.1.0. Before there is a cluster, those of machines
     /// that do not tell it.
     pub servers: &'a [Option<String>],
-    /// A server of this cluster that has not told which k3s runs there; none when all have. Agents wait for it.
+    /// A server that has not reported its running release, if any. Agents wait for it.
     pub untold: Option<String>,
     /// The release that an operator wants for the whole cluster.
     pub wanted: Option<&'a str>,
@@ -55,7 +55,6 @@ pub struct ReleaseFacts<'a> {
 pub struct Halted<'a> {
     /// Where.
     pub on: &'a str,
-    /// The release.
     pub release: &'a str,
     /// What this machine runs, or ran before; none where etcd does not let it go back.
     pub back: Option<&'a str>,
@@ -64,13 +63,13 @@ pub struct Halted<'a> {
 /// What is to be done about the binary.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Aim {
-    /// This release is to be there.
+    /// Install this release.
     Have(String),
-    /// This release is to lie beside the one that runs, until this server's turn.
+    /// Stage this release until this server's turn.
     Prepare(String),
-    /// Nobody has named one, and no cluster has one yet: any that a file on this machine brings, else this one.
+    /// No release is configured and no cluster exists: use any local file's release, or else this one.
     First(String),
-    /// What is installed stays, and that is why, when another one is wanted.
+    /// Keep the installed release. The reason is set if another one was requested.
     Keep(Option<Why>),
 }
 
@@ -141,10 +140,9 @@ pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Aim {
     })
 }
 
-/// The choice.
 #[must_use]
 pub fn aim(scene: &ReleaseFacts<'_>) -> Aim {
-    // Those who do not say it were not told either: what they run is the default of their program.
+    // Machines that report no release had none configured, so they run their program's default.
     let has = |server: &Option<String>| server.clone().unwrap_or_else(|| FIRST_DEFAULT.to_owned());
     let lowest = || scene.servers.iter().map(has).min_by_key(|version| Release::parse(version));
     match (scene.place, scene.installed) {
@@ -153,7 +151,7 @@ pub fn aim(scene: &ReleaseFacts<'_>) -> Aim {
         // Whatever its own file says: a newer k3s must not join older servers, nor an older one newer data.
         (DataRole::Joins, _) | (_, None) => {
             let told = scene.servers.iter().flatten().min_by_key(|version| Release::parse(version)).cloned();
-            // A file knows better than this program's default where no server tells.
+            // If no server reports a release, prefer a local file to this program's default.
             let had = told.filter(|_| scene.named).or_else(|| lowest().filter(|_| !scene.named));
             Aim::Have(had.unwrap_or_else(|| newest(scene).unwrap_or(scene.version).to_owned()))
         }
@@ -192,7 +190,7 @@ fn follows(scene: &ReleaseFacts<'_>, kept: &str) -> Aim {
     Aim::Keep(Some(Why::new(Rule::K3sUpgradeWaits, format!("{newest} is wanted, and {reason}"), next)))
 }
 
-/// A server goes to the newest release that its configuration or an operator's word names: an old file takes nothing back.
+/// A server takes the newest release that is configured or requested, so an old file causes no downgrade.
 fn server(scene: &ReleaseFacts<'_>, kept: &str) -> Aim {
     let Some(wanted) = newest(scene) else { return Aim::Keep(None) };
     if let Some(halted) = scene.halted.filter(|halted| halted.release == wanted) {
@@ -220,13 +218,14 @@ fn server(scene: &ReleaseFacts<'_>, kept: &str) -> Aim {
             Aim::Keep(Some(Why::new(Rule::K3sUpgradeRefused, reason, next)))
         }
         None if scene.wanted == Some(wanted) => Aim::Prepare(wanted.to_owned()),
-        // Whoever names it in a file may restart k3s himself, and finds it in place.
+        // An operator who configures a release may restart k3s by hand, and expects it to be installed.
         None => Aim::Have(wanted.to_owned()),
     }
 }
 
-/// A server of this agent's cluster that has not told which k3s it *runs*. The binary on a server's disk may be newer, and a server says
-/// that one until it has asked its Node. `listed` are the servers that k3s's own balancer here knows; without it those count that are heard.
+/// A server that has not reported which k3s it *runs*. Until it has read its Node, a server reports the
+/// binary on disk, which may be newer. `listed` are the servers that the local k3s balancer knows; without
+/// them, gossip counts.
 #[must_use]
 pub fn untold(listed: &[IpAddr], peers: &PeerView) -> Option<String> {
     let claims = || peers.peers.values().filter(|peer| peer.live).map(|peer| &*peer.claim);

@@ -1,5 +1,5 @@
-//! How k3s does on this machine, beside whether it runs: the room and the disk of its etcd, who leads it, the pods that the cluster itself
-//! needs, and whether its scheduler and its controllers still work.
+//! The health of the local k3s: etcd's space, disk and leader, the essential pods, the scheduler and the
+//! controllers.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -53,13 +53,13 @@ impl EtcdMetrics {
         seen
     }
 
-    /// Whether etcd counts from the beginning again since an earlier look.
+    /// Whether etcd's counters were reset since an earlier sample.
     #[must_use]
     pub fn was_reset(&self, before: &Self) -> bool {
         self.writes.iter().zip(&before.writes).any(|((_, now), (_, then))| now < then)
     }
 
-    /// In what time 99 of 100 writes to the log were on the disk, of those since an earlier look; none while there were too few.
+    /// The 99th percentile of log write latency since an earlier sample; `None` with too few writes.
     #[must_use]
     pub fn slowest_since(&self, before: &Self) -> Option<Duration> {
         if self.writes.len() != before.writes.len() {
@@ -72,7 +72,7 @@ impl EtcdMetrics {
         let (_, all) = *since.last()?;
         let enough = all - all / 100;
         let (at_most, _) = since.iter().find(|(_, count)| all >= WRITES && *count >= enough)?;
-        // The last one has no end: it is slower than the one before.
+        // The last bucket has no upper bound, only that of the previous one below it.
         let known = if at_most.is_finite() { *at_most } else { since.iter().rev().nth(1)?.0 };
         Some(Duration::from_secs_f64(known))
     }
@@ -236,7 +236,7 @@ go_goroutines 99
             ([900, 980, 1_000, 1_200], Some(8.192)),
             // Too few.
             ([950, 1_030, 1_050, 1_050], None),
-            // etcd was started anew.
+            // etcd was started again.
             ([10, 10, 10, 10], None),
         ] {
             assert_eq!(at(now).slowest_since(&before).map(|took| took.as_secs_f64()), seconds, "{now:?}");

@@ -10,7 +10,7 @@ use crate::core::{ClusterId, NodeId, ParametersHash, Recovery, Upgrade};
 use crate::founding::{Annulment, Ballot, Certificate, Proposal, Register};
 use crate::gossip::Role;
 
-/// What k3s's data on this machine is, by this node's own word.
+/// The state of k3s's data on this machine, as this node recorded it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "is")]
 pub enum Data {
@@ -27,14 +27,12 @@ pub enum Data {
     },
     /// On its way into the cluster.
     Joining {
-        /// In this role.
         role: Role,
         /// Into this cluster.
         cluster: ClusterId,
     },
     /// A member of the cluster: it has been ready in it at least once, or it founded it.
     Member {
-        /// In this role.
         role: Role,
         /// Of this cluster.
         cluster: ClusterId,
@@ -69,17 +67,15 @@ pub enum RecoveryStep {
     Starting,
 }
 
-/// The server through which alone this machine joins, by an operator's word.
+/// The only server through which this machine may join, at an operator's request.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Fold {
-    /// Its name.
     pub name: String,
-    /// Its address.
     pub address: IpAddr,
 }
 
 impl Fold {
-    /// Whether an operator's word names this server, by its name or its address.
+    /// Whether an operator's request names this server, by its name or its address.
     pub fn is(&self, named: &str) -> bool {
         self.name == named || self.address.to_string() == named
     }
@@ -88,7 +84,6 @@ impl Fold {
 /// A peer that was met, for the next cold start.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Remembered {
-    /// Its name.
     pub name: String,
     /// Where its gossip was.
     pub address: SocketAddr,
@@ -129,8 +124,8 @@ pub struct Record {
     /// The highest recovery decision known about the cluster of the certificate.
     #[serde(default)]
     pub recovery: Option<Recovery>,
-    /// The number of a recovery against which this server's etcd had a quorum: until a later one counts here, a person alone gives these
-    /// data up.
+    /// The number of a recovery that conflicted with this server's quorum. Until a later one is accepted,
+    /// only an operator may discard this data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kept_against: Option<u64>,
     /// Where this machine was told to join, until it has.
@@ -156,7 +151,7 @@ pub struct Record {
     /// The newest release of k3s that an operator wants for the cluster that it names.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub upgrade: Option<Upgrade>,
-    /// The release with which k3s was ready here last: the way back from the next one.
+    /// The last release with which k3s was ready here, for a rollback.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ran: Option<String>,
     /// The release that did not get ready here.
@@ -176,21 +171,21 @@ impl Record {
         Self { cluster: cluster.to_owned(), era: 1, ..Self::default() }
     }
 
-    /// The operator's word on k3s's release that counts for this machine's cluster.
+    /// The operator's request on k3s's release that counts for this machine's cluster.
     #[must_use]
     pub fn wanted(&self) -> Option<&Upgrade> {
         let cluster = &self.certificate.as_ref()?.cluster_id;
         self.upgrade.as_ref().filter(|wanted| wanted.cluster == *cluster)
     }
 
-    /// The release that did not get ready here, until an operator's later word.
+    /// The release that did not get ready here, until an operator's later request.
     #[must_use]
     pub fn halted(&self) -> Option<&Upgrade> {
         let number = self.wanted().map_or(0, |wanted| wanted.number);
         self.halted.as_ref().filter(|halted| halted.number >= number)
     }
 
-    /// The number of the directory to which the next data go that are moved aside.
+    /// The number of the next directory for discarded data.
     #[must_use]
     pub fn next_discarded(&self) -> u64 {
         self.discarded.saturating_add(1)

@@ -28,7 +28,6 @@ pub enum LedgerError {
     /// The file is there and cannot be used. Nothing changed; a person must look.
     #[error("the ledger {} {}: {cause}", path.display(), if *newer { "was written by a newer version of muster" } else { "is damaged" })]
     Damaged {
-        /// Which file.
         path: PathBuf,
         /// What is wrong with it.
         cause: String,
@@ -146,7 +145,6 @@ impl Ledger {
         Ok(ledger)
     }
 
-    /// The node's key.
     #[must_use]
     pub fn key(&self) -> &NodeKey {
         &self.key
@@ -176,7 +174,8 @@ impl Ledger {
         Ok(())
     }
 
-    /// Whether the last write failed. Its last step may have been the one that did, and then the disk holds what this node does not go by.
+    /// Whether the last write failed. If only its final step failed, the disk has a record that this node
+    /// does not use.
     #[must_use]
     pub fn is_in_doubt(&self) -> bool {
         self.in_doubt
@@ -219,8 +218,9 @@ impl Ledger {
     }
 }
 
-/// Reads the record without the key, the lock or any right to write: for `muster gate` and `muster founding show`. One of a newer
-/// version, too, if everything that this program looks for stands in it: no field ever changes its meaning.
+/// Reads the record without the key, the lock or any right to write: for `muster gate` and
+/// `muster founding show`. It also reads a newer version that has all the fields this program needs: no field
+/// ever changes its meaning.
 ///
 /// # Errors
 /// When it is there and cannot be read whole.
@@ -240,7 +240,7 @@ fn take_lock(state: &Path) -> Result<File, LedgerError> {
     }
 }
 
-/// The position is enough to find a fault; the parser's own words could quote the key.
+/// The position is enough to find a fault; the parser's message could quote the key.
 fn at(error: &serde_json::Error) -> String {
     format!("line {} column {}", error.line(), error.column())
 }
@@ -264,7 +264,7 @@ fn version(path: &Path, content: &str) -> Result<u64, LedgerError> {
     })
 }
 
-/// Everything that this program knows of it. The checksum holds: what cannot be read was written so, by a program that knows more.
+/// Parses the known fields. The checksum is valid, so anything unreadable comes from a newer program.
 fn parse(path: &Path, content: &str) -> Result<Inner, LedgerError> {
     let version = version(path, content)?;
     serde_json::from_str(content).map_err(|error| {

@@ -1,7 +1,7 @@
 //! What a newer program wrote into the ledger and this one does not know: it is written back as it was.
 //!
-//! A field stays with its object. In the ledger itself, in the record and in the fingerprint it always stays; in an object below
-//! them it stays for as long as everything else in that object is the same, for it spoke of that.
+//! An unknown field of the ledger, the record or the fingerprint is always kept. In a nested object it is
+//! kept only while the rest of that object is unchanged, because it described that content.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,7 +15,7 @@ const ALWAYS: u8 = 1;
 #[derive(Clone, Default, PartialEq)]
 pub(super) struct Unknown {
     fields: Map<String, Value>,
-    /// What the fields spoke of; none where they always stay.
+    /// The content that the fields described; `None` if they are always kept.
     beside: Option<Value>,
     below: BTreeMap<String, Unknown>,
 }

@@ -127,7 +127,7 @@ pub struct StatusFloating {
     /// The server that has it, if that is known.
     #[serde(default)]
     pub holder: Option<String>,
-    /// For how long, as this machine saw it.
+    /// How long, as this machine saw it.
     #[serde(default)]
     pub since_seconds: Option<u64>,
 }
@@ -235,7 +235,7 @@ pub struct StatusPeer {
     /// Its release of k3s; none when unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub k3s_version: Option<String>,
-    /// Another release that lies ready there.
+    /// Another release that is staged there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub k3s_next: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -269,12 +269,12 @@ pub struct StatusK3s {
     /// State of its unit: inactive, starting, active, failed, unknown.
     pub unit: String,
     pub version: String,
-    /// Another release that lies ready.
+    /// Another release that is staged.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next: Option<String>,
-    /// Whether the own etcd member votes; none when unknown or not a server.
+    /// Whether the local etcd member votes; none when unknown or not a server.
     pub voter: Option<bool>,
-    /// Whether the own node is Ready; none when unknown.
+    /// Whether the local node is Ready; none when unknown.
     pub ready: Option<bool>,
     /// Whether the API is ready; none when unknown or not a server.
     pub api: Option<bool>,

@@ -10,7 +10,7 @@ use crate::gossip::Role;
 use crate::report::Status;
 use crate::report::findings::FixedBy;
 
-/// Why the cluster is not well enough for a drill. What nobody has to fix is in nobody's way.
+/// Why the cluster is not healthy enough for a drill. Findings that need no action do not count.
 pub(super) fn hindered(looked: &ClusterHealth, command: &DrillCommand) -> Option<String> {
     if looked.old {
         return Some("The agent of this machine does not run, or hangs: systemctl status muster".to_owned());
@@ -18,14 +18,14 @@ pub(super) fn hindered(looked: &ClusterHealth, command: &DrillCommand) -> Option
     let mut rules = Vec::new();
     for finding in looked.found.iter().filter(|finding| finding.fixed_by != FixedBy::Nobody) {
         let why = &finding.why;
-        // This very drill is the answer to some of them.
+        // Some findings ask for exactly this drill.
         let answered = matches!(command, DrillCommand::Restore { .. })
             && why.is_any(&[Rule::BackupUntried, Rule::DrillFailed]);
         if !answered {
             rules.push(format!("{}: {}", why.rule, why.detail));
         }
     }
-    // A server that has just died is no finding yet. A backup can be tried all the same.
+    // A server that has just died is not reported yet. A restore drill can run anyway.
     if let Some(name) = looked.unsure.first()
         && rules.is_empty()
         && !matches!(command, DrillCommand::Restore { .. })

@@ -17,7 +17,7 @@ use crate::config::Settings;
 use crate::core::{Known, NodeId, Phase, Rule, Why};
 use crate::decide::observed::{NodeFacts, Observed};
 use crate::decide::plan::{Act, Plan, SOON, WAITING, acts, commits, waits};
-use crate::decide::view::{says_it_began, says_it_holds};
+use crate::decide::view::{claims_data, claims_it_began};
 use crate::founding::{Annulment, Certificate, Register};
 use crate::gossip::{Claim, Role};
 use crate::ledger::{Data, Record};
@@ -200,7 +200,7 @@ fn remembered(record: &Record, known: &BTreeSet<&NodeId>) -> Vec<AnnulPeer> {
 
 /// Whether a claim is that of a machine that holds data of a cluster of this era, or of an earlier one.
 fn holds(claim: &Claim, era: u64) -> bool {
-    let says = says_it_holds(claim.role, claim.phase, claim.voter, claim.ready);
+    let says = claims_data(claim.role, claim.phase, claim.voter, claim.ready);
     // The founder counts as holding data even before its k3s starts.
     let founder = || claim.certificate.as_ref().is_some_and(|certificate| certificate.founder == claim.owner);
     of_era(claim, era) && (says || claim.role == Role::Server && founder())
@@ -218,7 +218,8 @@ fn others(seen: &Observed, era: u64) -> Vec<AnnulPeer> {
         address: Some(peer.claim.address),
         live: peer.live,
         holds: holds(&peer.claim, era),
-        begun: of_era(&peer.claim, era) && says_it_began(peer.claim.role, peer.claim.voter, peer.claim.ready),
+        begun: of_era(&peer.claim, era)
+            && claims_it_began(peer.claim.role, peer.claim.voter, peer.claim.ready),
         may_join: peer.claim.era <= era && peer.claim.role != Role::Agent,
         agent: peer.claim.role == Role::Agent,
     });
@@ -443,7 +444,7 @@ pub(in crate::decide) fn follow(seen: &Observed, settings: &Settings, annulment:
 }
 
 /// An annulled cluster that still runs blocks a new one. A machine that has not voted since returns to it.
-pub(in crate::decide) fn in_vain(seen: &Observed) -> Option<Plan> {
+pub(in crate::decide) fn annulled_but_live(seen: &Observed) -> Option<Plan> {
     let record = &seen.record;
     let annulment = record.annulment.as_ref().filter(|_| record.certificate.is_none())?;
     let restored = seen.is_restored(annulment.era);

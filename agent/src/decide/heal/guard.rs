@@ -1,4 +1,4 @@
-//! The last word on a remedy: what its verdict rested on is asked again just before it is carried out. Pure.
+//! The final check on a remedy: its evidence is fetched again just before it is carried out. Pure.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -9,7 +9,7 @@ use super::quorum::{self, MemberChange};
 use super::{NodeSeen, Reach, Remedy};
 use crate::core::{Known, MemberSeen, Unread};
 
-/// What must be asked anew before a step that cannot be taken back.
+/// A fact to fetch again before an irreversible step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Question {
     /// The members of etcd, and which of them answer.
@@ -22,17 +22,16 @@ pub enum Question {
     ServerDown,
 }
 
-/// The members of etcd at this moment. Where this server's own etcd has no quorum, there is none to be told.
+/// etcd's current members. They are unknown if the local etcd has no quorum.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Quorum {
-    /// All members.
     pub members: Vec<MemberSeen>,
     /// Names of those that answer, this server's own among them if it votes.
     pub alive: BTreeSet<String>,
 }
 
 impl Quorum {
-    /// Whether the members may change so.
+    /// Whether this change of members is safe.
     ///
     /// # Errors
     /// With the reason.
@@ -46,12 +45,11 @@ impl Quorum {
 pub enum Refusal {
     /// It must not be done now.
     No(Cow<'static, str>),
-    /// It cannot be told whether it may be done.
+    /// A fact that the guard needs is unknown.
     Unknown(Unread),
 }
 
 impl Refusal {
-    /// It must not be done, and why.
     pub fn no(why: impl Into<Cow<'static, str>>) -> Self {
         Refusal::No(why.into())
     }
@@ -112,7 +110,7 @@ pub fn holds(
     reach: &Known<Reach>,
     node: &Known<NodeSeen>,
 ) -> Result<(), Refusal> {
-    // A machine that leaves sees to itself; everything else is the healer's.
+    // A leaving machine handles itself. Everything else needs the healer's Lease.
     let leaves = matches!(remedy, Remedy::Demote { name, .. } | Remedy::DrainSelf { name } if name == own);
     if !leaves && !heals {
         return Err(Refusal::no("another server holds the Lease, or nobody does"));
@@ -139,7 +137,7 @@ pub fn holds(
             if node.uid != *uid || !node.is_left_behind() {
                 return Err(Refusal::no(format!("the kubelet of node {name} speaks")));
             }
-            // A machine on which nothing listens is there, and its pods may run.
+            // A machine that refuses connections is up, and its pods may run.
             match address.map(|_| needed(reach, "whether it answers")).transpose()? {
                 None | Some(Reach::Silent) => Ok(()),
                 Some(Reach::Answers | Reach::Refuses) => Err(Refusal::no(format!(

@@ -24,7 +24,7 @@ pub enum Off {
 }
 
 impl Off {
-    /// How long it may be off, where a silent server is replaced after such a grace: half of it at most.
+    /// The longest duration: at most half of the grace period after which a silent server is replaced.
     #[must_use]
     pub fn longest(self, grace: Duration) -> Duration {
         match self {
@@ -37,7 +37,6 @@ impl Off {
 /// What `muster drill` leaves for the agent, for this boot alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hold {
-    /// What is off.
     pub off: Off,
     /// When it ends, in milliseconds since the machine's boot.
     pub until_ms: u64,
@@ -50,7 +49,7 @@ impl Hold {
         Self { off, until_ms: (now + lasts).as_millis() as u64 }
     }
 
-    /// Reads it. What is over, cannot be read, or would last longer than any drill, is none: k3s runs.
+    /// Returns `None` for a drill that is over, unreadable or implausibly long, so that k3s runs.
     #[must_use]
     pub fn read(text: &Known<String>, now: Duration, grace: Duration) -> Option<Self> {
         let hold: Self = serde_json::from_str(text.yes()?).ok()?;

@@ -1,4 +1,4 @@
-//! What the remedies are chosen from, and how the choice is said.
+//! The input and the output of choosing a remedy.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,19 +12,16 @@ use crate::core::zones::Zones;
 use crate::core::{ClusterId, MemberSeen, NodeId, Phase, Why};
 use crate::gossip::{Ask, Claim, Peer, Role, WantedRole};
 
-/// What the rule looks at.
+/// The facts from which a remedy is chosen.
 #[derive(Debug, Clone, Copy)]
 pub struct Input<'a> {
-    /// Now.
     pub now: Duration,
-    /// This node.
     pub own: OwnServer<'a>,
     /// Its failure domain; empty when it knows none.
     pub zone: &'a str,
     /// Whether its own member votes.
     pub votes: bool,
     pub asks_for_reboot: bool,
-    /// The cluster.
     pub cluster: &'a ClusterId,
     /// Wanted servers.
     pub target: usize,
@@ -36,20 +33,19 @@ pub struct Input<'a> {
     pub first: &'a [NodeId],
     /// Labels that machines of a role are to have.
     pub labels: &'a WantedLabels,
-    /// The members, as the own etcd lists them.
+    /// The members, as the local etcd lists them.
     pub members: &'a [MemberSeen],
     /// Their verdicts.
     pub judged: &'a [Judged],
     /// The others in gossip.
     pub peers: &'a BTreeMap<NodeId, Peer>,
-    /// What healing looks at.
     pub seen: &'a HealSeen,
 }
 
-/// The rule's word.
+/// The chosen remedy, or why there is none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Advice {
-    /// What is not as it should be, and why nothing is done about it; the first is the most important.
+    /// What is wrong and why nothing is done about it, most important first.
     pub why: Vec<Why>,
     /// What to do, with its reason.
     pub remedy: Option<(Why, Remedy)>,
@@ -106,13 +102,13 @@ impl Input<'_> {
         spares
     }
 
-    /// How many living voters stand in each zone.
+    /// The number of live voters in each zone.
     pub(super) fn zones(&self) -> Zones<'_> {
         let servers = self.of_cluster().filter(|claim| claim.votes());
         Zones::of(servers.map(|claim| claim.zone.as_str()).chain(self.votes.then_some(self.zone)))
     }
 
-    /// Machines on their way to be servers that etcd does not list yet, as long as their time is not over. `there` says who counts.
+    /// Future servers that etcd does not list yet and that have not timed out. `there` filters them.
     pub(super) fn coming(&self, there: impl Fn(&Peer) -> bool) -> Vec<&Claim> {
         let late = |name: &str| self.waited(name) >= self.patience;
         on_their_way(self.peers, self.cluster, self.first, self.members, there)
@@ -126,13 +122,14 @@ impl Input<'_> {
     }
 }
 
-/// Whether a machine that was on its way in keeps its place: a silent one does for as long as a member would, because it may reboot.
+/// Whether a joining machine keeps its place. A silent one may be rebooting, so it gets the same grace period
+/// as a member.
 pub fn keeps_place(peer: &Peer, silent: &BTreeMap<NodeId, Duration>, now: Duration, grace: Duration) -> bool {
     let since = silent.get(&peer.claim.owner).copied().unwrap_or(now);
     peer.live || now.saturating_sub(since) < grace
 }
 
-/// Machines of the cluster that are to be servers and that etcd does not list: they join, or are about to. `there` says who counts.
+/// Machines that are joining as servers, or about to, and that etcd does not list. `there` filters them.
 pub fn on_their_way<'a>(
     peers: &'a BTreeMap<NodeId, Peer>,
     cluster: &'a ClusterId,

@@ -1,4 +1,4 @@
-//! Membership that heals itself: what is known of every server, what may be changed about the members, and what is to be done.
+//! Self-healing membership: the evidence on each server, which changes are safe, and which remedy to apply.
 //!
 //! ```text
 //!  survey [edge]: Lease, Nodes, direct questions ─┐

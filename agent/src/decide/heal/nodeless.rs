@@ -9,15 +9,15 @@ use crate::decide::plan::{Act, Plan};
 use crate::founding::Certificate;
 use crate::gossip::Role;
 
-/// How long a server that the others need for their quorum goes on without a Node before its k3s is restarted: an outage of seconds is
-/// less than a server without one.
+/// How long a server that the quorum needs runs without a Node before k3s is restarted. A few seconds of
+/// outage are then the lesser harm.
 pub(in crate::decide) const NODELESS_ALONE: Duration = Duration::from_secs(300);
 /// How long a machine's own Node must be gone before its k3s is restarted: longer than a start takes.
 const NODELESS: Duration = Duration::from_secs(60);
 /// A restart that did not bring the Node back is not tried again sooner.
 const NODELESS_AGAIN: Duration = Duration::from_secs(600);
 
-/// A kubelet registers its Node when it starts, and not again when somebody deletes it: its k3s is restarted.
+/// Restarts k3s after its Node was deleted, because a kubelet registers only at its start.
 pub(in crate::decide) fn registers(seen: &Observed, role: Role, certificate: &Certificate, plan: &mut Plan) {
     let Some(since) = seen.heal.since.nodeless else { return };
     let serves = seen.k3s.voter == Known::Yes(true) && seen.k3s.api == Known::Yes(true);
@@ -35,7 +35,7 @@ pub(in crate::decide) fn registers(seen: &Observed, role: Role, certificate: &Ce
         (true, false) => NODELESS_ALONE,
     };
     let lasts = seen.now.saturating_sub(since);
-    // A start shows the same, and a first one may take minutes.
+    // A starting k3s looks the same, and a first start may take minutes.
     if lasts < Duration::from_secs(15) || !seen.record.served && lasts < needed {
         return;
     }

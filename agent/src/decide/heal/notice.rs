@@ -7,12 +7,12 @@ use std::time::Duration;
 use crate::core::{ClusterId, NodeId, Rule, Why};
 use crate::gossip::Peer;
 
-/// How long a notice is looked at before it is followed: every machine asks its metadata service once in ten seconds, and says in gossip
-/// what it was told.
+/// The delay before a notice is followed. Every machine polls its metadata service every ten seconds and
+/// gossips the result.
 const HEARD: Duration = Duration::from_secs(12);
 
-/// Whether this machine leaves by its notice, which it has had since a moment. At most half of the machines do (of three, two): when
-/// more have a notice, it is more likely to be false than all of them to end at once.
+/// Whether this machine follows its notice. At most half of the machines do (two of three): if more have a
+/// notice, a false alarm is the likelier cause.
 ///
 /// # Errors
 /// With what it waits for.

@@ -53,13 +53,13 @@ pub(in crate::decide) fn is_one_server_too_many(case: &Case<'_>) -> Option<Says>
     Says::plan(discards(&seen.record, Rule::ServersFull, reason, "joins as an agent"))
 }
 
-/// The voters to be kept in the ledger, when the list has changed: without a quorum nobody can be asked who they were.
+/// The voters to save in the ledger, if they changed. Without a quorum etcd cannot list them.
 pub(in crate::decide) fn voters_changed(seen: &Observed) -> Option<BTreeMap<String, IpAddr>> {
     let members = seen.k3s.members.yes()?;
     if seen.k3s.voter != Known::Yes(true) || Datastore::of(members) == Datastore::Database {
         return None;
     }
-    // Beside a learner too: the power may go while one is on its way.
+    // Save them even while a learner joins: the power may fail then.
     let voters: BTreeMap<String, IpAddr> = members
         .iter()
         .filter(|member| !member.learner)
@@ -68,8 +68,8 @@ pub(in crate::decide) fn voters_changed(seen: &Observed) -> Option<BTreeMap<Stri
     (!voters.is_empty() && voters != seen.record.voters).then_some(voters)
 }
 
-/// Two clusters under one certificate: by this server's own list, or by the word of another one that has seen it. While it lasts
-/// nothing is removed, promoted, demoted or restarted on either side.
+/// Two clusters under one certificate: by this server's own list, or by another server's report. While it
+/// lasts nothing is removed, promoted, demoted or restarted on either side.
 pub(in crate::decide) fn split(seen: &Observed, certificate: &Certificate) -> Option<Why> {
     let next = "there may be two clusters, and nothing is changed. Run muster status on both sides, choose \
                 one, and on every machine of the other run muster fold --into NODE";
@@ -89,8 +89,8 @@ pub(in crate::decide) fn split(seen: &Observed, certificate: &Certificate) -> Op
     Some(Why::new(Rule::MembersSplitTold, detail, next))
 }
 
-/// A Node that nobody's kubelet speaks for, and whose machine lives under another name: a host that was renamed under Muster 0.1.0 took
-/// a Node of its new name.
+/// A Node without a kubelet whose machine is live under another name. Under Muster 0.1.0 a renamed host
+/// registered a second Node.
 fn of_old_name(seen: &Observed, node: &NodeSeen) -> Option<Why> {
     let identity = node.identity.as_deref().filter(|_| node.is_left_behind())?;
     let own = (seen.node.id.as_str() == identity).then_some(&seen.node.name);
@@ -103,7 +103,8 @@ fn of_old_name(seen: &Observed, node: &NodeSeen) -> Option<Why> {
     (name != old).then(|| Why::new(Rule::NodeOfOldName, detail, next))
 }
 
-/// Frees the volumes of machines that are gone for good. It changes no member, so that it waits for no other remedy, and none waits for it.
+/// Frees the volumes of machines that are permanently gone. It changes no member, so that it waits for no
+/// other remedy, and none waits for it.
 pub(in crate::decide) fn frees(seen: &Observed, settings: &Settings) -> Option<(Why, Act)> {
     if !seen.heal.is_mine(seen.now) || !seen.heal.since.strangers.is_empty() {
         return None;
@@ -151,7 +152,7 @@ pub(in crate::decide) fn cluster(
         peers: &seen.peers.peers,
         seen: &seen.heal,
     });
-    // What blocks the cluster does not block this node, whose own reason stands first.
+    // A fault of the cluster does not block this node, so its own reason comes first.
     plan.why.extend(advice.why);
     if let Some((why, remedy)) = advice.remedy {
         plan.why.push(why.clone());

@@ -332,7 +332,7 @@ fn a_removed_member_joins_anew_only_on_the_word_of_a_server_that_serves() {
     }
     let plan = decide(&seen, &ours);
     assert_eq!((rule(&plan), discards(&plan)), ("removal-unverified", false));
-    // A member that votes is not removed, whatever stands in a file.
+    // A member that votes is not removed, whatever is in a file.
     for peer in view(&mut seen).peers.values_mut() {
         peer.claim_mut().api = Some(true);
     }
@@ -404,7 +404,7 @@ fn a_server_without_its_log_or_its_address_needs_no_word_of_k3s() {
     let ours = settings(&[]);
     let (mut seen, _) = member(&ours);
     assert!(!discards(&decide(&seen, &ours)));
-    // k3s has made certificates anew on an empty disk, so that there is data of a kind.
+    // k3s has made certificates again on an empty disk, so that there is data of a kind.
     heal_of(&mut seen).own.wal = Known::Absent;
     assert!(discards(&decide(&seen, &ours)));
     // While nobody serves, nobody can take it in: the disk may be mounted late.
@@ -621,7 +621,7 @@ fn a_lost_quorum_names_who_is_missing() {
         plan.commit.is_none()
             && !plan.acts.iter().any(|act| matches!(act, Act::Heal { .. } | Act::Discard { .. }))
     );
-    // A machine that was imaged anew under the name of a voter does not stand in for it.
+    // A machine that was reimaged under the name of a voter does not stand in for it.
     let anew = Claim { name: "node3".into(), address: address(3), ..claim(7, &ours) };
     hears(&mut seen, anew, &ours);
     assert_eq!(rule(&decide(&seen, &ours)), "quorum-lost");

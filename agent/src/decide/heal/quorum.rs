@@ -46,7 +46,7 @@ pub enum QuorumRefusal {
     },
     /// A learner is on its way: one change at a time.
     Learner(String),
-    /// It is said to be dead, and counts as living.
+    /// The member should be removed as dead, but counts as live.
     Alive(String),
 }
 
@@ -68,13 +68,13 @@ impl fmt::Display for QuorumRefusal {
     }
 }
 
-/// Voters needed for a write among so many.
+/// The number of voters that a write needs.
 #[must_use]
 pub fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// How many of so many voters are needed: a majority, or one server where a database outside keeps the cluster.
+/// The servers needed: a majority, or one with an external database.
 #[must_use]
 pub fn needed(members: &[MemberSeen], voters: usize) -> usize {
     match Datastore::of(members) {
@@ -83,7 +83,7 @@ pub fn needed(members: &[MemberSeen], voters: usize) -> usize {
     }
 }
 
-/// The servers of a cluster that live: those that are heard and say that they vote, and this one (`own`) if its member votes.
+/// The live servers that claim to vote, including this one (`own`) if it votes.
 #[must_use]
 pub fn living(cluster: &ClusterId, peers: &BTreeMap<NodeId, Peer>, own: Option<&str>) -> BTreeSet<String> {
     let live = peers.values().filter(|peer| peer.live).map(|peer| &*peer.claim);
@@ -91,14 +91,14 @@ pub fn living(cluster: &ClusterId, peers: &BTreeMap<NodeId, Peer>, own: Option<&
     serving.map(|claim| claim.name.as_str()).chain(own).map(str::to_owned).collect()
 }
 
-/// Whether a machine could vote if the others came back: it is heard, and it is a server. One of that name that holds no server's data
-/// does not stand in for the one that voted.
+/// Whether a machine is a live server that could vote if the others returned. A machine of the same name
+/// without server data does not count.
 #[must_use]
 pub fn could_vote(peers: &BTreeMap<NodeId, Peer>, name: &str) -> bool {
     peers.values().any(|peer| peer.live && peer.claim.name == name && peer.claim.role == Role::Server)
 }
 
-/// The voters that were last known, and who of them is there.
+/// The last known voters, split into present and missing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VoterCount {
     /// Those that are there.
@@ -150,7 +150,7 @@ pub fn allows(
         return Err(QuorumRefusal::Alive(name.to_owned()));
     }
     if !voters.contains(name) {
-        // A learner, or nobody: no voter goes.
+        // Removing a learner or a non-member costs no vote.
         return Ok(());
     }
     if voters.len() == 1 {
@@ -163,8 +163,8 @@ pub fn allows(
     Ok(())
 }
 
-/// Whether a member is on its way out while its Node goes. The only voter is not: etcd keeps its last one, so k3s removes it once
-/// another one votes.
+/// Whether deleting a Node removes its member now. etcd keeps its last voter, so k3s removes that one only
+/// after another votes.
 #[must_use]
 pub fn may_go(members: &[MemberSeen], name: &str) -> bool {
     let others = members.iter().any(|member| !member.learner && member.node != name);

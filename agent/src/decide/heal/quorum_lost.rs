@@ -1,4 +1,4 @@
-//! Too few servers live: who is missing since when, and what would bring the cluster back.
+//! Reports a lost quorum.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,7 +10,7 @@ use crate::decide::observed::Observed;
 use crate::founding::Certificate;
 use crate::gossip::{Claim, Role};
 
-/// Says that the quorum is lost, who is missing since when, and what would bring it back.
+/// Names the missing servers, how long they have been silent, and what would restore the quorum.
 pub(in crate::decide) fn quorum_lost(seen: &Observed) -> Option<Why> {
     let voters = &seen.record.voters;
     if voters.len() < 2 || seen.k3s.api == Known::Yes(true) || seen.k3s.voter == Known::Yes(true) {
@@ -38,7 +38,7 @@ pub(in crate::decide) fn quorum_lost(seen: &Observed) -> Option<Why> {
     Some(Why::new(Rule::QuorumLost, detail, next))
 }
 
-/// For how long a server has been silent.
+/// How long a server has been silent.
 fn silence(seen: &Observed, name: &str, address: IpAddr) -> String {
     let known = seen.peers.peers.values().find(|peer| peer.claim.name == name);
     match known.and_then(|peer| seen.heal.since.silent.get(&peer.claim.owner)) {
@@ -55,7 +55,8 @@ fn unheard(name: &str, address: IpAddr) -> String {
     format!("{name} at {address}, not heard since this agent started")
 }
 
-/// No server is left that this agent hears. Those that fell silent last are the cluster's: whoever was replaced did before.
+/// This agent hears no server. Those that fell silent last are the current ones, because replaced servers
+/// fell silent earlier.
 fn nobody_left<'a>(
     seen: &'a Observed,
     claims: impl Iterator<Item = &'a Claim>,
@@ -92,8 +93,8 @@ fn nobody_left<'a>(
     Some(Why::new(Rule::NoServerLive, detail, next))
 }
 
-/// An agent is told by the servers it hears that the quorum is lost; who is missing it sees for itself. Where none is left to tell it, it
-/// names those that it knew.
+/// An agent learns of a lost quorum from the servers, and sees for itself which are missing. If none is left,
+/// it names those that it knew.
 pub(in crate::decide) fn servers_lost(
     seen: &Observed,
     certificate: &Certificate,
@@ -107,7 +108,7 @@ pub(in crate::decide) fn servers_lost(
     if live().next().is_none() {
         return nobody_left(seen, of_it().map(|peer| &*peer.claim), servers);
     }
-    // Shown to people as it was said to people: nothing is done about it.
+    // The text is only passed on to people. No decision depends on it.
     let told = live().find(|peer| peer.claim.why == Rule::QuorumLost)?;
     let missing: Vec<String> = of_it()
         .filter(|peer| !peer.live && peer.claim.role == Role::Server)

@@ -1,4 +1,4 @@
-//! What is to be done about the verdicts: one remedy at a time, each with its reason, or the reason why nothing is done.
+//! Turns verdicts into action: one remedy at a time, each with its reason, or the reason why nothing is done.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -20,23 +20,20 @@ pub const SETTLED: Duration = Duration::from_secs(8);
 pub const SPLIT: Duration = Duration::from_secs(30);
 /// How long there must have been too few servers before an agent is promoted: a list and a claim may be a moment apart.
 pub const VACANT: Duration = Duration::from_secs(2);
-/// How long the deletion of a dead server's Node may take: k3s removes the member first, within seconds, and tries for ever where it
-/// lacks a word on the Node that it needs for that.
+/// How long the deletion of a dead server's Node may take: k3s removes the member first, within seconds, and
+/// retries forever if the Node lacks the metadata for that.
 pub const REMOVING: Duration = Duration::from_secs(60);
 /// How long the number of servers must have been too high before a living one is demoted.
 pub const SURPLUS: Duration = Duration::from_secs(30);
 
-/// A remedy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case", tag = "remedy")]
 pub enum Remedy {
     /// Delete the Node of a server that does not serve; k3s then removes its member and its password.
     Remove {
-        /// Its name.
         name: String,
         /// The Node that was judged, and no other of its name.
         uid: String,
-        /// Its address.
         address: Option<IpAddr>,
         /// What the verdict rests on.
         evidence: Vec<String>,
@@ -52,45 +49,26 @@ pub enum Remedy {
     },
     /// Drain a surplus server and delete its Node, or remove its member where it has none; the machine then joins again as an agent.
     Demote {
-        /// Its name.
         name: String,
         /// The Node that was judged; empty where there is none.
         uid: String,
-        /// Its Node was deleted long ago, and does not go: its member is removed by etcd itself.
+        /// Its Node is stuck in deletion, so the member is removed directly in etcd.
         stuck: bool,
     },
     /// Drain an agent and order it to become a server.
-    Promote {
-        /// Its name.
-        name: String,
-    },
+    Promote { name: String },
     /// Drain a machine and order it to reboot.
     Reboot { name: String },
     /// Move this agent's own pods away before it leaves, by its kubelet's certificate.
-    DrainSelf {
-        /// Its name.
-        name: String,
-    },
+    DrainSelf { name: String },
     /// Take back an order that was not carried out in time.
-    Withdraw {
-        /// The name of the machine.
-        name: String,
-    },
+    Withdraw { name: String },
     /// Set labels that a kubelet may not set itself.
-    Label {
-        /// The name of the machine.
-        name: String,
-        /// What is set.
-        labels: BTreeMap<String, String>,
-    },
-    /// Make a machine schedulable again whose order is carried out.
-    Settle {
-        /// Its name.
-        name: String,
-    },
-    /// Have Kubernetes free the pods and volumes of a machine that is gone for good.
+    Label { name: String, labels: BTreeMap<String, String> },
+    /// Uncordon a machine that has carried out its order.
+    Settle { name: String },
+    /// Have Kubernetes free the pods and volumes of a machine that is permanently gone.
     Free {
-        /// Its name.
         name: String,
         /// The Node that was judged, and no other of its name.
         uid: String,
@@ -99,11 +77,8 @@ pub enum Remedy {
         /// Who says that it is gone.
         by: String,
     },
-    /// Take that back: the machine is there again.
-    Readmit {
-        /// Its name.
-        name: String,
-    },
+    /// Undo `Free`, because the machine is back.
+    Readmit { name: String },
 }
 
 impl Remedy {
@@ -126,11 +101,11 @@ impl Remedy {
     }
 }
 
-/// Chooses. Called by the holder of the Lease alone.
+/// Only the Lease holder calls this.
 #[must_use]
 pub fn choose(input: &Input<'_>) -> Advice {
     let advice = wanted(input);
-    // What a machine was drained for may be wanted no more by the time it is: it is not left cordoned.
+    // The reason for a drain may be gone when it finishes. Do not leave the machine cordoned.
     let drained = input.seen.drained.as_deref().and_then(|name| input.node(name));
     let idle = drained.filter(|node| node.cordoned && node.order.is_none() && !node.deleting);
     match (idle, &advice.remedy) {
@@ -176,7 +151,7 @@ fn wanted(input: &Input<'_>) -> Advice {
     }
     if let Some(learner) = input.members.iter().find(|member| member.learner) {
         let dead = input.judged.iter().find(|one| one.name == learner.node);
-        // One that has not started has no name yet, and no Node: etcd's leader alone removes it.
+        // A member that has not started has no name and no Node. Only etcd's leader removes it.
         let lost = dead.filter(|one| !one.name.is_empty() && is_lost(input, one));
         if lost.is_none() {
             let detail = match &learner.address {
@@ -196,7 +171,7 @@ fn wanted(input: &Input<'_>) -> Advice {
     if voters > input.target { surplus(input, voters) } else { vacancy(input, voters) }
 }
 
-/// Whether a verdict is one on which a server is removed.
+/// Whether this verdict leads to a removal.
 fn is_lost(input: &Input<'_>, one: &Judged) -> bool {
     match one.verdict {
         Verdict::Dead => input.age(one) >= input.grace.max(SETTLED),
@@ -205,13 +180,13 @@ fn is_lost(input: &Input<'_>, one: &Judged) -> bool {
     }
 }
 
-/// Whether a dead server's Node has been going for so long that k3s will not remove its member.
+/// Whether a dead server's Node has been in deletion for so long that k3s will not remove its member.
 fn is_stuck(input: &Input<'_>, node: &NodeSeen) -> bool {
     let lost = input.judged.iter().any(|one| one.name == node.name && is_lost(input, one));
     lost && input.seen.going_for(node, input.now) >= REMOVING
 }
 
-/// Orders that stand: carried out, too late, or on their way.
+/// Follows up open orders: completed, overdue or in progress.
 fn orders(input: &Input<'_>) -> Option<Advice> {
     let votes = |name: &str| input.members.iter().any(|member| member.node == name && !member.learner);
     let nodes = || input.seen.nodes.yes().into_iter().flatten().filter(|node| !node.deleting);
@@ -227,8 +202,8 @@ fn orders(input: &Input<'_>) -> Option<Advice> {
         }
         let waited = input.waited(&node.name);
         let listed = input.members.iter().any(|member| member.node == node.name);
-        // One that died on its way stands in everybody's way, and so does one that votes and never is Ready; a learner that is slow
-        // is etcd's to remove.
+        // A machine that died while joining blocks all others, and so does a voter that never gets Ready.
+        // etcd removes a slow learner itself.
         let dead = input.judged.iter().any(|one| one.name == node.name && is_lost(input, one));
         if dead || (waited >= input.patience && (!listed || votes(&node.name))) {
             let what = match (dead, listed) {
@@ -268,11 +243,11 @@ fn lost(input: &Input<'_>, voters: usize) -> Option<Advice> {
             waiting.get_or_insert(Why::new(Rule::ServerSilent, said, next));
             continue;
         }
-        // A member that is kept costs nothing that its removal would bring back, and its machine may return: it is removed when
-        // another machine can take its place, or when there are too many anyway.
+        // Removing a dead member gains nothing by itself, and its machine may return. Remove it only if there
+        // is a replacement or a surplus.
         let asks = input.of_cluster().any(|claim| claim.asks() == Some(Ask::Name) && claim.name == *name);
-        // etcd takes nobody in while a member does not answer (its strict check of a change), so whoever is to come needs every dead
-        // one out, and not this place alone.
+        // etcd's strict check admits no new member while one is silent. So a newcomer needs all dead members
+        // removed.
         let replaceable = voters > input.target
             || asks
             || !input.spares().is_empty()

@@ -209,7 +209,7 @@ fn a_terminated_or_replaced_machine_needs_no_grace() {
     one.dies(3);
     one.seen.terminated.insert(address(3), "aws".into());
     assert_eq!(one.says(8), acts("server-removed", 3));
-    // Kubernetes keeps the volumes of a Node that is deleted: they are freed first, and not for ever.
+    // Kubernetes keeps the volumes of a Node that is deleted: they are freed first, and not forever.
     one.node(3).held.volumes = true;
     assert_eq!(one.says(59), waits("volumes-freed"));
     assert_eq!(one.says(60), acts("server-removed", 3));
@@ -315,7 +315,7 @@ fn a_dead_member_whose_node_does_not_go_is_removed_by_etcd_itself() {
     assert!(matches!(hangs.at(310).remedy, Some((_, Remedy::RemoveMember { .. }))));
     hangs.seen.since.going.insert("uid3".into(), Duration::ZERO);
     assert_eq!(hangs.says(299), waits("removing"), "it is not dead for long enough");
-    // The only voter stays until there is another one: whoever waited for its Node to go would wait for ever.
+    // The only voter stays until there is another one: whoever waited for its Node to go would wait forever.
     let mut last = world(1, 1);
     last.node(1).deleting = true;
     assert!(last.at(10).why.iter().all(|why| why.rule != "removing"), "{:?}", last.at(10).why);
@@ -473,7 +473,7 @@ fn one_change_at_a_time() {
     (joining.voter, joining.phase) = (Some(false), Phase::Joining);
     one.hears(joining.clone(), true);
     assert_eq!(one.says(100), waits("server-joining"));
-    // But not for ever, and not while it is parked.
+    // But not forever, and not while it is parked.
     one.seen.since.on_way.insert(name(9), Duration::ZERO);
     assert_eq!(one.says(200), acts("spare-promoted", 3));
     one.seen.since.on_way.clear();
@@ -520,7 +520,7 @@ fn one_change_at_a_time() {
     four.dies(3);
     four.node(3).deleting = true;
     assert_eq!(four.says(359), waits("removing"), "a minute beyond the grace");
-    // One that lives is on its way out by its own word, however long that takes.
+    // One that lives is on its way out by its own claim, however long that takes.
     let mut five = world(3, 1);
     five.node(3).deleting = true;
     assert_eq!(five.says(10_000), waits("removing"));

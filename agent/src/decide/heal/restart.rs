@@ -1,4 +1,4 @@
-//! Restarts by plan: whether one is due on this machine, and whether it may begin now.
+//! Planned restarts: whether one is due on this machine, and whether it may begin now.
 //!
 //! **Is one due?** Each reason is a function in [`REASONS`]: it looks at this machine, and gives a [`Due`] or nothing. A new reason is one
 //! more function there. Nothing else restarts a machine that serves, and nothing else asks for the turn.
@@ -30,28 +30,28 @@ const REASONS: &[fn(&Observed, Role) -> Option<Due>] =
 
 /// A restart that is due.
 pub(super) struct Due {
-    /// Under which rule people read of it.
+    /// The rule under which it is reported.
     pub(super) rule: Rule,
-    /// What is the matter.
+    /// What is wrong.
     pub(super) detail: String,
     /// What the restart does about it.
     pub(super) cure: &'static str,
     /// What it waits for before it asks for its turn, if anything.
     pub(super) hold: Option<Cow<'static, str>>,
-    /// For whom it waits.
+    /// Which other servers must be up.
     pub(super) patience: Patience,
     /// What is done in the turn instead of a restart of k3s.
     pub(super) act: Option<Act>,
 }
 
-/// For whom a server waits before it restarts, beside its turn.
+/// Which other servers must be up before this one restarts in its turn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Patience {
-    /// For nobody: an outage of seconds is less than what comes without the restart.
+    /// None: a few seconds of outage do less harm than not restarting.
     Nobody,
-    /// For a majority without this server.
+    /// A majority without this server.
     Majority,
-    /// For every other server.
+    /// Every other server.
     All,
 }
 
@@ -67,8 +67,8 @@ pub fn is_due(seen: &Observed) -> bool {
     is_barred(seen).is_none() && due(seen, role).any(|due| due.hold.is_none())
 }
 
-/// Whether this machine asks for the turn: a server for which a restart is due. One that waits for something else does not keep the turn
-/// from the others.
+/// Whether this server asks for its turn. It does not while it waits for something else, so that it blocks no
+/// other server.
 #[must_use]
 pub fn wants_turn(seen: &Observed) -> bool {
     let server = matches!(seen.record.data, Data::Member { role: Role::Server, .. });
@@ -80,7 +80,7 @@ fn goes_last(seen: &Observed) -> bool {
     seen.heal.restart.leads && seen.live().any(|claim| claim.role == Role::Server && claim.restart.due)
 }
 
-/// Restarts k3s where that is due and may begin, and says what it waits for where it may not.
+/// Restarts k3s if that is due and allowed, or reports what it waits for.
 pub(in crate::decide) fn in_turn(seen: &Observed, role: Role, certificate: &Certificate, plan: &mut Plan) {
     let due: Vec<Due> = due(seen, role).collect();
     let patience = due.iter().filter(|due| due.hold.is_none()).map(|due| due.patience).min();
@@ -101,7 +101,7 @@ pub(in crate::decide) fn in_turn(seen: &Observed, role: Role, certificate: &Cert
     }
 }
 
-/// Why k3s would not start again here, or not with what lies ready.
+/// Why k3s would not start again with the current files.
 pub(super) fn is_barred(seen: &Observed) -> Option<Cow<'static, str>> {
     let fatal = |why: &&Why| why.is_any(&[Rule::K3sTokenRotated, Rule::K3sCaReplaced]);
     let changed = seen.host.short.iter().find(fatal);
@@ -142,14 +142,15 @@ fn waits_for(seen: &Observed, certificate: &Certificate, patience: Patience) -> 
     (!turn).then(|| "waits for its turn".into())
 }
 
-/// How many seconds before the end of its certificates k3s is restarted, which renews them in the last 120 days of their year:
-/// late enough to leave it to ordinary restarts, and early enough for a cluster of any size.
+/// How many seconds before its certificates expire k3s is restarted. Any restart in their last 120 days
+/// renews them, so this gives ordinary restarts a chance and still leaves time for a large cluster.
 pub const RENEW_BEFORE: i64 = 30 * 86_400;
 /// From here on a server no longer waits for every other voter, only for a majority without itself.
 const RENEW_SOON: i64 = 7 * 86_400;
-/// From here on it waits for nobody but its turn: an outage of seconds is less than a server whose certificates have run out.
+/// From here on a server waits only for its turn. A few seconds of outage do less harm than expired
+/// certificates.
 pub(in crate::decide) const RENEW_NOW: i64 = 2 * 86_400;
-/// Agents, which were all made on one day as a rule, spread their restarts over so long.
+/// Agents are usually created on the same day, so they spread their restarts over this time.
 const SPREAD: i64 = 5 * 86_400;
 
 fn certificates_end(seen: &Observed, role: Role) -> Option<Due> {
@@ -184,13 +185,13 @@ fn settings_changed(seen: &Observed, role: Role) -> Option<Due> {
             Some("to apply them: systemctl restart k3s. The API is away for some seconds then, so Muster leaves it to you".into())
         } else {
             let leaves = leaves_it_to_a_person(seen).filter(|_| role == Role::Server);
-            leaves.or_else(|| just_restarted(seen)).or_else(|| not_its_moment(seen, role))
+            leaves.or_else(|| just_restarted(seen)).or_else(|| outside_its_slot(seen, role))
         },
         patience: Patience::All, act: None,
     })
 }
 
-/// How long a person has who edits a file, or restarts one server after the other by hand.
+/// The time that an operator gets to finish editing a file, or to restart the servers by hand.
 const BY_HAND: Duration = Duration::from_secs(300);
 
 /// Two servers would be away if a person began at the same moment.
@@ -216,14 +217,14 @@ pub(super) fn restarted_within(seen: &Observed, time: Duration) -> bool {
     seen.heal.restart.restarted.is_some_and(|at| seen.now.saturating_sub(at) < time)
 }
 
-/// How long each agent has to begin a restart that all agents are to do, in seconds.
+/// The length of an agent's restart slot, in seconds.
 const MOMENT: i64 = 30;
-/// How many such moments there are at most: about so many parts of all agents restart one after the other.
+/// The most slots. Agents restart in about this many batches.
 const MOMENTS: usize = 10;
 
-/// Agents need no turn, since nobody depends on them, and do not all restart at once: each has its moment, which comes again and again. In a
-/// small group an agent knows all others, and nobody waits for long.
-pub(super) fn not_its_moment(seen: &Observed, role: Role) -> Option<Cow<'static, str>> {
+/// Agents need no turn, because nothing depends on them. Each has a recurring time slot, so they do not all
+/// restart at once. In a small group an agent knows all others, so the wait is short.
+pub(super) fn outside_its_slot(seen: &Observed, role: Role) -> Option<Cow<'static, str>> {
     let others = seen.live().filter(|claim| claim.role == Role::Agent).count();
     let moments = i64::try_from((others + 1).min(MOMENTS)).unwrap_or(1);
     let now = i64::try_from(seen.now.as_secs()).unwrap_or(0) / MOMENT;
@@ -232,7 +233,7 @@ pub(super) fn not_its_moment(seen: &Observed, role: Role) -> Option<Cow<'static,
         .then(|| format!("agents restart one after the other: this one within {} s", moments * MOMENT).into())
 }
 
-/// A number of this machine's own, the same every time.
+/// A stable number for this machine.
 fn place(id: &NodeId) -> i64 {
     id.as_str().bytes().fold(0, |sum, byte| (sum * 31 + i64::from(byte)) % 1_000_003)
 }

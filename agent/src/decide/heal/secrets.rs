@@ -121,9 +121,13 @@ pub(super) fn keys_change(seen: &Observed, role: Role) -> Option<Due> {
         act: step.map(|step| Act::ChangeKeys { step }),
     };
     if let Some(since) = seen.heal.since.keys_behind {
-        let in_vain = restart.restarted.is_some_and(|at| at > since);
+        let annulled_but_live = restart.restarted.is_some_and(|at| at > since);
         let hold = "k3s has restarted, and still has the old ones. See journalctl -u k3s, then: systemctl restart k3s";
-        return Some(due("another server has newer keys for Secrets", in_vain.then_some(hold.into()), None));
+        return Some(due(
+            "another server has newer keys for Secrets",
+            annulled_but_live.then_some(hold.into()),
+            None,
+        ));
     }
     let request = seen.heal.requests.keys.as_ref()?;
     let detail = match state.next_step() {

@@ -1,4 +1,4 @@
-//! What healing looks at, beside what every decision looks at.
+//! The extra facts that healing needs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -20,13 +20,13 @@ pub struct Holder {
     pub until: Option<Duration>,
 }
 
-/// What a direct question to a server's address brought.
+/// The result of probing a server's address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Reach {
     /// Its supervisor, or its etcd, answers.
     Answers,
-    /// The machine says that nothing listens there.
+    /// The machine refuses the connection.
     Refuses,
     /// No answer at all.
     Silent,
@@ -52,7 +52,7 @@ impl Order {
         }
     }
 
-    /// Reads the label's value; another one is nobody's order.
+    /// Parses the label's value. An unknown value is no order.
     #[must_use]
     pub fn read(word: &str) -> Option<Self> {
         [Order::Server, Order::Reboot].into_iter().find(|order| order.word() == word)
@@ -62,15 +62,13 @@ impl Order {
 /// A Node that is a server or carries an order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeSeen {
-    /// Its name.
     pub name: String,
-    /// Its uid: tells it from another one that took its name.
+    /// Distinguishes it from a later Node of the same name.
     pub uid: String,
     /// Its Ready condition.
     pub ready: Known<NodeReady>,
     /// The identity that served under this name.
     pub identity: Option<String>,
-    /// Its order.
     pub order: Option<Order>,
     /// Whether Muster cordoned it.
     pub cordoned: bool,
@@ -78,9 +76,7 @@ pub struct NodeSeen {
     pub server: bool,
     /// Whether it is being deleted.
     pub deleting: bool,
-    /// Its addresses.
     pub addresses: Vec<IpAddr>,
-    /// What Kubernetes keeps for its machine.
     pub held: Held,
     /// The keys for Secrets that its server has.
     pub keys: Option<KeyState>,
@@ -104,8 +100,8 @@ impl NodeSeen {
         self.ready == Known::Yes(NodeReady::Ready)
     }
 
-    /// Whether Kubernetes does not hear its kubelet any more. One that is merely not Ready may be new: registered a moment ago by the
-    /// machine that took the name over.
+    /// Whether Kubernetes has lost contact with its kubelet. A Node that is merely not Ready may have just
+    /// been registered by the name's new owner.
     #[must_use]
     pub fn is_left_behind(&self) -> bool {
         matches!(self.ready, Known::Yes(NodeReady::Unheard(_)))
@@ -122,9 +118,9 @@ pub struct LeaveRequest {
 /// The release of k3s on this machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReleaseSeen {
-    /// The one that runs; none while nobody can tell.
+    /// The running release, if known.
     pub runs: Option<String>,
-    /// Another one, which lies ready for the next start.
+    /// The release that is staged for the next start.
     pub next: Option<String>,
     /// Whether k3s was started from another file than the one that is there now.
     pub replaced: bool,
@@ -222,7 +218,7 @@ pub struct RestoreSeen {
 }
 
 impl HealSeen {
-    /// For how long a Node has been going.
+    /// How long a Node has been in deletion.
     #[must_use]
     pub fn going_for(&self, node: &NodeSeen, now: Duration) -> Duration {
         let since = self.since.going.get(&node.uid).filter(|_| node.deleting);

@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use super::restart::{Due, Patience, not_its_moment};
+use super::restart::{Due, Patience, outside_its_slot};
 use crate::core::{MusterProgress, MusterRelease, MusterStage, Rule, Why};
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan};
@@ -78,7 +78,7 @@ pub(super) fn other_muster(seen: &Observed, role: Role) -> Option<Due> {
         rule: Rule::MusterUpgrade,
         detail: format!("Muster {own}"),
         cure: "Muster restarts with it; k3s keeps running",
-        hold: waits_for_others(seen, role, &own.release).or_else(|| not_its_moment(seen, role)),
+        hold: waits_for_others(seen, role, &own.release).or_else(|| outside_its_slot(seen, role)),
         patience: Patience::All,
         act: Some(Act::TryMuster),
     })

@@ -1,4 +1,4 @@
-//! How many servers there are beside how many are wanted, once nobody is lost.
+//! Brings the number of servers to the wanted one, once no server is lost.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -17,7 +17,8 @@ pub(super) fn surplus(input: &Input<'_>, voters: usize) -> Advice {
     let detail = format!("{voters} servers vote and {} are wanted", input.target);
     let lasts = input.seen.since.uneven.map_or(Duration::ZERO, |since| input.now.saturating_sub(since));
     let mut living: Vec<&Claim> = input.of_cluster().filter(|claim| claim.votes()).collect();
-    // A Node that was deleted without k3s's label leaves a member that goes on: it is not healthy, and it is the one to go.
+    // Deleting a Node that lacks k3s's label leaves its member running. That member is unhealthy, so it goes
+    // first.
     let nodeless = |name: &str| input.seen.nodes.yes().is_some() && input.node(name).is_none();
     let left = |name: &str| nodeless(name) && living.iter().any(|claim| claim.name == name);
     let healthy = input.judged.iter().all(|one| one.verdict == Verdict::Healthy || left(&one.name));
@@ -85,7 +86,7 @@ pub(super) fn vacancy(input: &Input<'_>, voters: usize) -> Advice {
     Advice::act(why, Remedy::Promote { name: spare.name.clone() })
 }
 
-/// With nothing else to do.
+/// Sets labels when there is nothing else to do.
 fn labels(input: &Input<'_>) -> Advice {
     let told = input.of_cluster().map(|claim| (claim.name.as_str(), claim.zone.as_str()));
     let zones: BTreeMap<&str, &str> =

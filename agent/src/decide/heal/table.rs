@@ -2,10 +2,10 @@
 
 use crate::core::Rule;
 
-/// One row: a symptom, and everything that hangs on it.
+/// A symptom with its evidence, remedy and guard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SymptomRow {
-    /// The rule that speaks of it.
+    /// The rule that reports it.
     pub rule: Rule,
     /// What is seen.
     pub symptom: &'static str,
@@ -27,7 +27,6 @@ macro_rules! rows {
     };
 }
 
-/// The table.
 #[rustfmt::skip]
 pub const ROWS: &[SymptomRow] = rows![
     ServerSilent: "a server does not answer"

@@ -1,9 +1,8 @@
-//! Another release of k3s, server by server: what an operator wants, when its turns may begin, and what becomes of a release that does not
-//! get ready.
+//! Upgrades k3s one server at a time: the requested release, when the turns may begin, and the rollback.
 //!
-//! Nothing of the progress is stored. Each claim says what runs and what lies ready, and every server derives from that whether it may
-//! restart: see `restart.rs`. A ledger keeps with which release its server was ready last, whoever started the next one, and when: that is
-//! the way back.
+//! No progress is stored. Each claim names the running and the staged release, from which every server
+//! derives whether it may restart (see `restart.rs`). For a rollback, the ledger keeps the last release that
+//! was ready.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -11,7 +10,7 @@ use std::time::Duration;
 use super::ReleaseSeen;
 use super::quorum::majority;
 use super::restart::{
-    Due, Patience, SHOWS, just_restarted, leaves_it_to_a_person, not_its_moment, restarted_within, voters,
+    Due, Patience, SHOWS, just_restarted, leaves_it_to_a_person, outside_its_slot, restarted_within, voters,
 };
 use crate::core::{Phase, Rule, Upgrade, Why};
 use crate::decide::observed::Observed;
@@ -24,8 +23,8 @@ use crate::ledger::{Data, Record};
 /// How long a server may take to get ready with another release.
 const READY_WITHIN: Duration = Duration::from_secs(300);
 
-/// An operator's later word, given here or on another server. Whoever has the token can claim to be a server: the cluster itself must name the
-/// machine as that of a voter.
+/// A newer upgrade request, made here or on another server. Anyone with the token can claim to be a server,
+/// so the cluster must list that machine as a voter.
 pub(in crate::decide) fn learns(seen: &Observed, certificate: &Certificate) -> Option<Upgrade> {
     let cluster = &certificate.cluster_id;
     let told = seen.other_servers().filter(|claim| seen.is_voter(&claim.owner) == Some(true));
@@ -34,7 +33,7 @@ pub(in crate::decide) fn learns(seen: &Observed, certificate: &Certificate) -> O
     (Some(newest) > seen.record.wanted()).then(|| newest.clone())
 }
 
-/// The release that did not get ready on some server, if it is the one that lies ready here.
+/// The staged release, if it failed on some server.
 pub(super) fn halted(seen: &Observed) -> Option<Cow<'static, str>> {
     let next = seen.heal.restart.release.next.as_ref()?;
     let number = seen.record.wanted().map_or(0, |wanted| wanted.number);
@@ -50,7 +49,7 @@ pub(super) fn halted(seen: &Observed) -> Option<Cow<'static, str>> {
     )
 }
 
-/// Another release lies ready than the one that runs.
+/// The staged release differs from the running one.
 pub(super) fn other_release(seen: &Observed, role: Role) -> Option<Due> {
     let release = &seen.heal.restart.release;
     let (runs, next) = release.runs.as_ref().zip(release.next.as_ref())?;
@@ -62,7 +61,7 @@ pub(super) fn other_release(seen: &Observed, role: Role) -> Option<Due> {
         cure: "k3s is restarted with it; pods keep running",
         hold: match role {
             Role::Server => is_not_agreed(seen, next).or_else(by_hand).or_else(|| just_restarted(seen)),
-            _ => just_restarted(seen).or_else(|| not_its_moment(seen, role)),
+            _ => just_restarted(seen).or_else(|| outside_its_slot(seen, role)),
         },
         patience: Patience::All,
         act: None,
@@ -103,7 +102,7 @@ pub(in crate::decide) fn is_tried(seen: &Observed, release: &ReleaseSeen) -> boo
         && seen.other_servers().count() + 1 >= majority(record.voters.len())
 }
 
-/// A server that does not get ready with another release gives it up, and goes back to the one before.
+/// Rolls a server back if it does not get ready with a new release.
 pub(in crate::decide) fn gives_up_release(case: &Case<'_>) -> Option<Says> {
     let Case { seen, certificate, .. } = *case;
     let (release, from) = seen.heal.restart.release.runs.as_ref().zip(seen.record.ran.as_ref())?;
@@ -134,7 +133,7 @@ pub(in crate::decide) fn goes_back(seen: &Observed, role: Role, plan: &mut Plan)
     }
 }
 
-/// Whether k3s does not get ready with its release, and another one lies ready.
+/// Whether k3s does not get ready with its release, and another one is staged.
 pub(in crate::decide) fn is_back(seen: &Observed) -> bool {
     let release = &seen.heal.restart.release;
     seen.heal.since.tried.is_some() && (release.replaced || release.next.is_some())

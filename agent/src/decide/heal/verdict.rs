@@ -1,5 +1,5 @@
-//! Evidence of every server, combined into a verdict. Several witnesses must agree before a server is called dead; what is
-//! not known is a verdict of its own.
+//! Combines the evidence on each server into a verdict. Several sources must agree before a server counts as
+//! dead, and "unknown" is a verdict of its own.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,7 +12,7 @@ use crate::core::recovery::number;
 use crate::core::{ClusterId, Datastore, Known, MemberSeen, NodeId, NodeReady, Phase};
 use crate::gossip::{Ask, Claim, Peer, Role};
 
-/// What is thought of a server.
+/// The conclusion about a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Verdict {
@@ -20,16 +20,16 @@ pub enum Verdict {
     Healthy,
     /// The witnesses disagree.
     Suspect,
-    /// Gossip, the direct question and Kubernetes agree: it does not serve.
+    /// Gossip, the probe and Kubernetes agree: it does not serve.
     Dead,
-    /// Its machine is gone for good: terminated, or another machine stands in its place.
+    /// Its machine is permanently gone: terminated, or another machine has taken its place.
     Gone,
     /// A live server that is not, or no longer, a member.
     Returned,
     /// A live machine of this cluster that says it votes, and is not in this node's list of members: one list is old, or there
     /// are two.
     Stranger,
-    /// Another live machine has its name, and it lives itself.
+    /// The server is live, and another live machine has its name.
     Impostor,
     /// Too little is known.
     Unknown,
@@ -74,15 +74,15 @@ pub enum Seat {
 pub struct Evidence {
     /// Whether its machine is live in gossip; none when it was never heard.
     pub gossip: Option<bool>,
-    /// What a direct question brought; none when it was not asked.
+    /// The probe's result, if it was probed.
     pub reach: Option<Reach>,
     /// Its Node's Ready condition; absent when there is no such Node.
     pub node: Known<NodeReady>,
-    /// Its place in etcd; none where a database outside keeps the cluster.
+    /// Its place in etcd; none where an external database keeps the cluster.
     pub etcd: Option<Seat>,
     /// Who said that its machine is terminated.
     pub terminated: Option<String>,
-    /// The live machine that stands in its place, or its own word that it is no server any more.
+    /// The live machine that replaced it, or its own claim that it is no longer a server.
     pub replaced: Option<String>,
 }
 
@@ -125,26 +125,21 @@ impl Evidence {
 /// A server with its verdict.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Judged {
-    /// Its name.
     pub name: String,
     /// Its address, as far as known.
     pub address: Option<IpAddr>,
-    /// The verdict.
     pub verdict: Verdict,
-    /// What it rests on.
     pub evidence: Evidence,
 }
 
-/// This node, which needs no witness of itself.
+/// This node, which needs no evidence about itself.
 #[derive(Debug, Clone, Copy)]
 pub struct OwnServer<'a> {
-    /// Its identity.
     pub id: &'a NodeId,
-    /// Its name.
     pub name: &'a str,
 }
 
-/// Judges every member, and every live server that is none.
+/// Judges every member, and every live server that is not a member.
 #[must_use]
 pub fn judge(
     own: OwnServer<'_>,
@@ -189,8 +184,9 @@ fn seat(datastore: Datastore, seat: Seat) -> Option<Seat> {
     }
 }
 
-/// Live servers of this certificate that say they vote and are not in this server's own list: one list is old, or there are two
-/// clusters. Servers of the time before a recovery (`recovery` is the number that this node knows) are none: they are given up.
+/// Live servers of this certificate that say they vote and are not in this server's own list: one list is
+/// old, or there are two clusters. Servers of the time before a recovery (`recovery` is the number that this
+/// node knows) do not count, because they were given up.
 pub fn strangers<'a>(
     members: &'a [MemberSeen],
     peers: &'a BTreeMap<NodeId, Peer>,
@@ -215,7 +211,7 @@ fn of_member(
 ) -> Judged {
     let node = seen.nodes.yes().and_then(|nodes| nodes.iter().find(|node| node.name == member.node));
     let identity = node.and_then(|node| node.identity.as_deref());
-    // Whose machine the member was: by the identity on its Node, or else by the name and the place that gossip knows.
+    // Find the member's machine by the identity on its Node, or else by name and address in gossip.
     let was = |claim: &Claim| match identity {
         Some(identity) => claim.owner.as_str() == identity,
         None => claim.name == member.node && member.address.is_none_or(|address| address == claim.address),
@@ -229,9 +225,10 @@ fn of_member(
     } else {
         Some(of_it.iter().any(|peer| peer.live))
     };
-    // The youngest identity of a name and place without a mark may be the machine that took it over: it says so by its phase.
+    // Without a mark, the newest identity at this name and address may be a replacement. Its phase shows
+    // that.
     let another = |peer: &&Peer| peer.live && !was(&peer.claim);
-    // An address is the claim's own word: it counts where its gossip comes from there.
+    // A claimed address counts only if the machine's gossip comes from it.
     let speaks_there = |peer: &&Peer| {
         let address = peer.claim.address;
         peer.gossip_address.ip().to_canonical() == address && !seen.mute.contains(&address)
@@ -243,9 +240,10 @@ fn of_member(
         .find(|peer| member.address == Some(peer.claim.address));
     let same_name = peers.values().filter(another).find(|peer| peer.claim.name == member.node);
     let reach = member.address.and_then(|address| seen.reach.get(&address).copied());
-    // A role of a newer version is no word that it has no server's data.
+    // An unknown role from a newer version does not prove that the machine has no server data.
     let is_none = |claim: &Claim| matches!(claim.role, Role::Undecided | Role::Agent);
-    // The owner's signed word is the best witness: a machine that lost its data, or has another address, says so itself.
+    // The owner's signed claim is the best evidence: a machine that lost its data, or has another address,
+    // says so itself.
     let confessed = of_it
         .iter()
         .filter(|_| identity.is_some())
@@ -304,8 +302,8 @@ fn node_ready(seen: &HealSeen, node: Option<&NodeSeen>) -> Known<NodeReady> {
     }
 }
 
-/// The rule over the witnesses. Kubernetes calls a silent kubelet's condition `Unknown`: that is its word that it does not know the
-/// Node to be well, and agrees with the others; a list of Nodes that could not be read agrees with nothing.
+/// Combines the evidence. The Ready condition `Unknown` means a silent kubelet, and agrees with the other
+/// sources. A list of Nodes that could not be read agrees with nothing.
 fn verdict(evidence: &Evidence, impostor: bool) -> Verdict {
     if impostor {
         return Verdict::Impostor;

@@ -1,5 +1,5 @@
-//! Programs of a machine that is gone for good. Kubernetes keeps their volumes for it, because a machine that only seems dead goes on
-//! writing. So they are freed when its cloud or a person says that it is gone, and never for silence.
+//! Frees the volumes of a machine that is permanently gone. A machine that only seems dead may still write,
+//! so silence is never enough: its cloud or an operator must confirm it.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,7 +13,7 @@ use crate::gossip::Peer;
 /// How long a server's Node is kept for its volumes: Kubernetes frees them within half a minute, and keeps those of a deleted Node for six.
 pub(super) const FREES: Duration = Duration::from_secs(60);
 
-/// Silent machines that their cloud has ended: their Nodes are looked at beside those of the servers.
+/// Silent machines that their cloud has terminated. The survey reads their Nodes, too.
 pub fn ended<'a>(
     peers: &'a BTreeMap<NodeId, Peer>,
     terminated: &'a BTreeMap<IpAddr, String>,
@@ -22,7 +22,7 @@ pub fn ended<'a>(
     peers.values().filter(ended).map(|peer| peer.claim.name.as_str())
 }
 
-/// Who says that the machine of a Node is gone for good.
+/// Who says that the machine of a Node is permanently gone.
 pub(super) fn gone(seen: &HealSeen, node: &NodeSeen) -> Option<String> {
     let told = || node.addresses.iter().find_map(|address| seen.terminated.get(address).cloned());
     if node.held.destroyed { Some("its Node says that it is destroyed".to_owned()) } else { told() }
@@ -33,7 +33,8 @@ pub(super) fn keeps(seen: &HealSeen, node: &NodeSeen, age: Duration) -> bool {
     node.held.volumes && age < FREES && gone(seen, node).is_some()
 }
 
-/// Frees what Kubernetes keeps for a machine that is gone for good, and takes that back when it is there again.
+/// Frees what Kubernetes keeps for a machine that is permanently gone, and takes that back when it is there
+/// again.
 pub(in crate::decide) fn frees(seen: &Observed, heals: bool) -> Option<(Why, Remedy)> {
     let heal = &seen.heal;
     let nodes = || heal.nodes.yes().into_iter().flatten().filter(|node| !node.deleting);
@@ -51,7 +52,7 @@ pub(in crate::decide) fn frees(seen: &Observed, heals: bool) -> Option<(Why, Rem
             })
         })
         .find_map(|node| Some((node, gone(heal, node)?)))?;
-    // Where another machine has its address, an answer from there tells nothing of it.
+    // If another machine has the address now, an answer from it proves nothing.
     let free = |address: &&IpAddr| live().all(|claim| claim.address != **address);
     let address = node.addresses.iter().find(free).copied();
     let detail = format!("{} is gone for good ({by}), and Kubernetes keeps its pods and volumes", node.name);

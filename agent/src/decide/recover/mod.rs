@@ -18,7 +18,7 @@ use super::heal::quorum::majority;
 use super::observed::{Observed, UnitSeen};
 use super::parked;
 use super::plan::{Act, K3sWanted, Plan, SOON, STEADY, WAITING, acts, commits, waits};
-use super::view::{says_it_began, says_it_holds};
+use super::view::{claims_data, claims_it_began};
 pub use lost::{FoldRequest, Outlook, RecoverRequest, ResetSeen};
 use lost::{Lost, NotLost, Witness, lost, moved, newest};
 
@@ -146,7 +146,7 @@ fn is_shared(seen: &Observed, certificate: &Certificate) -> bool {
     let shares = |claim: &Claim| {
         let Claim { role, phase, voter, ready, .. } = *claim;
         role == Role::Server
-            && (says_it_holds(role, phase, voter, ready) || says_it_began(role, voter, ready))
+            && (claims_data(role, phase, voter, ready) || claims_it_began(role, voter, ready))
     };
     seen.of_cluster(certificate).any(|(claim, _)| shares(claim))
 }

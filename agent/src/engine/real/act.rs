@@ -27,7 +27,7 @@ impl Real {
                 self.k3s.fetch();
                 Outcome::Begun
             }
-            // Silence is an answer, too: the next look shows it to the decision.
+            // A missing answer is a result, too: the next decision sees it.
             Act::Check { address } => {
                 self.supervisors.check(address, self.node.address).await;
                 Outcome::Done
@@ -66,7 +66,7 @@ impl Real {
                 Some(role) => self.restart(role, next).await,
                 None => Outcome::AlreadySo,
             },
-            // A drill plays a death, so clients are not told before.
+            // A drill simulates a crash, so clients get no warning.
             Act::Pause { .. } => self.k3s.stop(K3sRole::Server).await,
             Act::HoldDatabase { instead } => self.hold_database(instead.as_deref()).await,
             Act::FreeDatabase => match self.database.free(&self.node.founder()).await {

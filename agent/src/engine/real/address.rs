@@ -1,4 +1,4 @@
-//! The floating address: what this machine does for it, and for whom.
+//! Connects the floating address to the loop.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -14,8 +14,8 @@ use crate::engine::Outcome;
 use crate::ledger::Data;
 
 impl Real {
-    /// Looks at what this machine does for the address. Whoever works for it beside the loop, or answers balancers, learns which servers
-    /// there are.
+    /// Observes the floating address, and passes the current servers to its background task and to the Lease
+    /// relay.
     pub(super) fn observe_address(
         &mut self,
         seen: &Observed,
@@ -37,7 +37,7 @@ impl Real {
         floats.then(|| AddressSeen { works: self.floating.works(), balancers: asked.is_some() })
     }
 
-    /// Works for the address as the server or the balancer that this machine is, or gives it back.
+    /// Competes for the address as a server or a balancer, or releases it.
     pub(super) fn hold_address(&mut self, may: bool) -> Outcome {
         let balances = self.settings.balances && lock(&self.ledger).record().data == Data::None;
         let keeper = if balances {

@@ -1,5 +1,5 @@
-//! Connections of clients go to every API server that takes requests: at the floating address while this machine has it, and at a balancer's
-//! own address all the time.
+//! Proxies clients to all API servers that accept requests. It listens at the floating address while this
+//! machine holds it, and always at a balancer's own address.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -16,22 +16,20 @@ use crate::edge::http::{Credentials, HttpRequest, Trust};
 use crate::k3s::K3sRole;
 use crate::k3s::kube::KubeApi;
 
-/// How often each server is looked at, and how long it may take to answer.
+/// The interval and the timeout of a server's health check.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The API's port.
 const API: u16 = 6443;
 
-/// Who is looked at, and how.
 #[derive(Clone)]
 pub(super) struct HealthChecker {
     pub(super) who: AddressCandidate,
-    /// Where machines say whether they are ready.
+    /// The port of the readiness page.
     pub(super) page: u16,
-    /// The servers of which this machine heard.
+    /// The servers known from gossip.
     pub(super) heard: watch::Receiver<BTreeSet<IpAddr>>,
 }
 
-/// Connections are spread until this is ended or dropped.
+/// Proxies connections until it is ended or dropped.
 pub(super) struct ApiProxy {
     end: Option<oneshot::Sender<Duration>>,
     failure: Arc<Mutex<Option<String>>>,
@@ -39,7 +37,8 @@ pub(super) struct ApiProxy {
 }
 
 impl ApiProxy {
-    /// Begins at an address before this machine has it: whoever k3s answered there itself would not be told when it goes.
+    /// Listens before this machine has the address. Otherwise k3s would accept clients directly, and nothing
+    /// would disconnect them when the address moves.
     pub(super) fn begin(checker: HealthChecker, address: IpAddr) -> Self {
         let pool = Arc::new(Pool::default());
         checker.set(&pool);
@@ -63,7 +62,8 @@ impl ApiProxy {
         lock(&self.failure).clone()
     }
 
-    /// Closes all connections, so that their clients begin anew at once; in this time none that waits for an answer, if it can be.
+    /// Closes all connections, so that clients reconnect at once. Connections that wait for an answer get the
+    /// given time to finish.
     pub(super) async fn end(mut self, patience: Duration) {
         if let Some(end) = self.end.take() {
             // One that has ended has no connections.
@@ -114,7 +114,6 @@ impl HealthChecker {
         }
     }
 
-    /// The servers of the cluster.
     pub(super) fn servers(&self) -> BTreeSet<IpAddr> {
         let mut servers = self.heard.borrow().clone();
         match &self.who.keeper {
@@ -129,7 +128,7 @@ impl HealthChecker {
         pool.set(&servers);
     }
 
-    /// Looks at every server.
+    /// Checks every server.
     async fn round(&self, pool: &Pool) {
         if let LeaseAccess::Balancer(relay_client) = &self.who.keeper {
             relay_client.refresh(&self.servers()).await;
@@ -172,7 +171,7 @@ impl HealthChecker {
                 let Known::Yes(api) = api else { return false };
                 tokio::time::timeout(CHECK_INTERVAL, api.ready()).await == Ok(Known::Yes(true))
             }
-            // Without a certificate it hears no more than that an API refuses it.
+            // Without a certificate, the only answer to expect from an API is a refusal.
             LeaseAccess::Balancer(_) => {
                 let url = format!("https://{at}/readyz");
                 let (trust, credentials) = (&Trust::Anyone, Credentials::Nothing);

@@ -1,4 +1,4 @@
-//! Prepares the host and measures the machine, beside the loop. The loop is woken when a result changes.
+//! Prepares the host and measures the machine, in the background. The loop is woken when a result changes.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Weak};
@@ -17,10 +17,10 @@ use crate::k3s::unpacked;
 use crate::ledger::{self, Data, Record};
 use crate::profile::{Blocks, row};
 
-/// How soon a host that blocks is looked at again: what a person fixes must show within seconds.
-const HOST_AGAIN: Duration = Duration::from_secs(2);
+/// How soon a host with a blocking fault is checked again. A fix must show within seconds.
+const HOST_INTERVAL: Duration = Duration::from_secs(2);
 /// The same for a host with faults that block nothing.
-const HOST_SELDOM: Duration = Duration::from_secs(60);
+const HOST_SLOW_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Host preparation.
 pub(super) struct Host {
@@ -32,7 +32,7 @@ pub(super) struct Host {
 #[derive(Default)]
 struct HostState {
     seen: HostSeen,
-    /// The release of k3s for which that was seen; none while it was not known.
+    /// The k3s release for which the host was checked, if it was known.
     release: Option<String>,
     examined: Option<Examined>,
     limits: Limits,
@@ -53,7 +53,7 @@ impl HostState {
         self.examined.as_ref().and_then(|seen| host::fitness(seen, &self.limits))
     }
 
-    /// A narrow path is shown and does not lower the class: it lies between two machines, and neither is to blame.
+    /// A small path MTU is reported but does not lower the class, because it is the fault of neither machine.
     fn short(&self) -> Vec<Why> {
         let own = self.examined.as_ref().map(|seen| host::shortcomings(seen, &self.limits));
         own.unwrap_or_default().into_iter().chain(self.narrow.short()).chain(self.upkeep.why()).collect()
@@ -65,7 +65,7 @@ impl Host {
         Self { state: Arc::default(), view, wake }
     }
 
-    /// What the last pass found. For another release than that of the pass the host is not prepared yet.
+    /// The result of the last pass. The host counts as prepared only for the release of that pass.
     pub(super) fn seen(&self, release: Option<&str>) -> HostSeen {
         let state = lock(&self.state);
         let short = state.seen.short.iter().cloned().chain(state.short()).collect();
@@ -78,11 +78,11 @@ impl Host {
         lock(&self.state).class().unwrap_or(1)
     }
 
-    /// Whether a pass is due: something is amiss, or k3s starts with another release next.
+    /// Whether a pass is due: something is wrong, or k3s starts with another release next.
     pub(super) fn is_due(&self, now: Duration, release: Option<&str>) -> bool {
         let state = lock(&self.state);
         let blocked = !state.seen.blocks_all.is_empty() || !state.seen.blocks_server.is_empty();
-        let pause = if blocked { HOST_AGAIN } else { HOST_SELDOM };
+        let pause = if blocked { HOST_INTERVAL } else { HOST_SLOW_INTERVAL };
         let amiss = blocked || !state.seen.short.is_empty();
         let due = amiss && now.saturating_sub(state.ended) >= pause || !state.is_of(release);
         state.seen.prepared && due && !state.running
@@ -160,8 +160,8 @@ fn judged(plan: &HostPlan, short: Vec<Why>) -> HostSeen {
     }
 }
 
-/// Faults that keep a new machine out, and of which a machine with data is only warned.
-fn told_to_members(plan: &HostPlan, wanted: &HostWanted) -> Vec<Why> {
+/// Faults that keep a new machine out. A machine with data only gets a warning.
+fn member_warnings(plan: &HostPlan, wanted: &HostWanted) -> Vec<Why> {
     let keeps_out = |name: &str| row(name).is_some_and(|row| row.blocks == Blocks::Everything);
     let told = |finding: &&host::HostFinding| {
         wanted.k3s_runs && keeps_out(&finding.row) && finding.verdict == host::HostVerdict::Missing
@@ -176,7 +176,7 @@ async fn pass(state_dir: &std::path::Path, wanted: &HostWanted) -> HostSeen {
             for report in prepared.reports.iter().filter(|report| !report.succeeded()) {
                 tracing::warn!(row = %report.row, what = %report.what, outcome = ?report.outcome, "host step did not succeed");
             }
-            judged(&prepared.plan, told_to_members(&prepared.plan, wanted))
+            judged(&prepared.plan, member_warnings(&prepared.plan, wanted))
         }
         // A journal that cannot be read stops changes of the host, and nothing else on a member.
         Err(error) if wanted.k3s_runs => {
@@ -224,8 +224,8 @@ fn warn(short: &[Why]) {
     }
 }
 
-/// Looks after what a running k3s needs of its host, for as long as its world is up. Before k3s has data here there is nobody who could
-/// lose anything, and its start prepares the host.
+/// Maintains what a running k3s needs from its host. This starts once k3s has data here: before that there is
+/// nothing to lose, and starting k3s prepares the host.
 async fn watch_needs(
     state: Weak<Mutex<HostState>>,
     state_dir: PathBuf,
@@ -252,14 +252,15 @@ async fn watch_needs(
     }
 }
 
-/// Pause between looks at the disk.
-const DISK_AGAIN: Duration = Duration::from_secs(600);
-/// First pause between looks at the clock, and the longest: it settles in the minutes after a boot, and drifts in days.
-const CLOCK_AGAIN: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(600));
+/// The interval between disk checks.
+const DISK_INTERVAL: Duration = Duration::from_secs(600);
+/// The first and the longest interval between clock checks. A clock settles within minutes of a boot, and
+/// drifts over days.
+const CLOCK_INTERVAL: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(600));
 
-/// Looks at the clock again and again, for as long as its world is up. A machine whose clock is off yields until it is set.
+/// Checks the clock periodically. A machine with a wrong clock ranks lower until the clock is set.
 async fn watch_clock(state: Weak<Mutex<HostState>>, wake: Arc<Notify>) {
-    let mut pause = CLOCK_AGAIN.0;
+    let mut pause = CLOCK_INTERVAL.0;
     let mut told = false;
     loop {
         let seen = host::clock().await;
@@ -273,14 +274,14 @@ async fn watch_clock(state: Weak<Mutex<HostState>>, wake: Arc<Notify>) {
         }
         drop(state);
         tokio::time::sleep(pause).await;
-        pause = pause.saturating_mul(2).min(CLOCK_AGAIN.1);
+        pause = pause.saturating_mul(2).min(CLOCK_INTERVAL.1);
     }
 }
 
-/// Looks at the disk again and again: it fills up in weeks. Programs of old releases of k3s go.
+/// Checks the disk periodically, and deletes the programs of old k3s releases.
 async fn watch_disk(state: Weak<Mutex<HostState>>, data_dir: PathBuf, wake: Arc<Notify>) {
     loop {
-        tokio::time::sleep(DISK_AGAIN).await;
+        tokio::time::sleep(DISK_INTERVAL).await;
         let Some((mut seen, limits)) = state.upgrade().and_then(|state| {
             let state = lock(&state);
             Some((state.examined.clone()?, state.limits))
@@ -309,7 +310,7 @@ async fn watch_disk(state: Weak<Mutex<HostState>>, data_dir: PathBuf, wake: Arc<
     }
 }
 
-/// Takes what was seen anew. True when the machine's class or its faults changed by it.
+/// Records new measurements. Returns whether the machine's class or faults changed.
 fn take(state: &mut HostState, change: impl FnOnce(&mut Examined)) -> bool {
     let rules = |state: &HostState| state.short().into_iter().map(|why| why.rule).collect::<Vec<_>>();
     let before = (state.class(), rules(state));
@@ -385,7 +386,7 @@ mod tests {
         for (k3s_runs, blocked, told) in [(false, true, false), (true, false, true)] {
             let wanted = HostWanted { k3s_runs, ..HostWanted::default() };
             let plan = host::plan(&facts, &wanted);
-            let seen = judged(&plan, told_to_members(&plan, &wanted));
+            let seen = judged(&plan, member_warnings(&plan, &wanted));
             let is = |why: &Why| why.rule == "host.cgroup.controllers";
             assert_eq!((seen.blocks_all.iter().any(is), seen.short.iter().any(is)), (blocked, told));
         }

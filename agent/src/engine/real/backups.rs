@@ -1,5 +1,5 @@
-//! Backups beside the loop: makes one when it is this server's turn, puts it into the store, fetches what another one made, and gives its
-//! own away. A machine without a cluster asks the store whether there was one.
+//! The background work for backups: creates one in this server's turn, uploads it, and exchanges copies with
+//! other servers. A machine without a cluster asks the store whether a cluster existed.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
@@ -25,20 +25,20 @@ use crate::gossip::{BackupClaim, Claim, PeerView};
 use crate::host::HELD_BY_K3S;
 use crate::report::StatusBackup;
 
-/// How often it is looked whether something is due.
+/// How often the worker checks whether something is due.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How long this server must have served before it makes one: a cluster that was founded a moment ago has nothing to lose.
+/// How long this server must have served before its first backup. A new cluster has nothing to lose.
 const SETTLED: Duration = Duration::from_secs(600);
 /// The pause after a failure. Another server steps in sooner.
 const AGAIN: Duration = Duration::from_secs(300);
 /// How often a machine without a cluster asks the store.
-const ASKS: Duration = Duration::from_secs(20);
-/// The pause after a drill that brought nothing, in seconds.
+const STORE_INTERVAL: Duration = Duration::from_secs(20);
+/// The pause after an unsuccessful drill, in seconds.
 const DRILLS: i64 = 86_400;
-/// How often a server that serves says so in the store, where new machines may act on its silence.
-const SAYS: Duration = Duration::from_secs(60);
+/// How often a server writes its heartbeat to the store. New machines may act when the heartbeat stops.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The backups of this machine, and whoever works for them: nobody on a machine with a worker token, which opens none.
+/// This machine's backups and their worker. A worker token cannot decrypt backups, so nothing runs with one.
 pub(super) struct Backups {
     keeper: Option<Arc<BackupWorker>>,
     periodic: Periodic,
@@ -64,28 +64,28 @@ struct BackupWorker {
 
 #[derive(Default)]
 struct BackupState {
-    /// What this machine says of itself, and since when it has served.
+    /// This machine's latest claim.
     own: Option<Claim>,
     serves_since: Option<Duration>,
-    /// The newest one here, and the names on the shelf when that was looked up.
+    /// The newest local backup, and the directory's file names when it was found.
     newest: Option<String>,
     names: Vec<String>,
-    /// The newest one that was made here, and is not in the store yet.
+    /// The newest backup that was made here and is not uploaded yet.
     upload: Option<String>,
     failed: Option<(Duration, Why)>,
     /// The same for the store.
     unstored: Option<(Duration, Why)>,
-    /// What the store said when it was asked last.
+    /// The store's last answer.
     asked: Option<(Duration, Known<NewestBackup>)>,
-    /// Why the store was not told that this cluster serves.
-    unsaid: Option<Why>,
-    /// When this machine last brought a backup back in its sandbox, and why it did not the last time.
+    /// Why the heartbeat could not be written.
+    heartbeat_error: Option<Why>,
+    /// When this machine last restored a backup in its sandbox, and why the last drill failed.
     drilled: Option<(i64, String)>,
     undrilled: Option<(i64, Option<Why>)>,
 }
 
 impl Backups {
-    /// Begins, unless they are off. Must be called within a runtime.
+    /// Starts the worker unless backups are off. Must be called within a runtime.
     pub(super) fn begin(
         settings: &Settings,
         name: &str,
@@ -127,12 +127,12 @@ impl Backups {
         Self { keeper: Some(keeper), periodic, served: Some(served) }
     }
 
-    /// What this machine's claim says of them: none when they are off.
+    /// The part of the claim about backups; `None` when they are off.
     pub(super) fn said(&self) -> Option<BackupClaim> {
         self.keeper.as_ref().filter(|keeper| keeper.wanted.on).map(|keeper| keeper.said())
     }
 
-    /// Whoever looks for backups of this cluster.
+    /// Finds backups of this cluster.
     pub(super) fn finder(&self) -> Option<Finder> {
         Some(self.keeper.as_ref()?.finder.clone())
     }
@@ -156,7 +156,7 @@ impl Backups {
         }
     }
 
-    /// Takes what this machine says of itself now.
+    /// Records this machine's current claim.
     pub(super) fn note(&self, claim: &Claim) {
         let Some(keeper) = &self.keeper else { return };
         let mut state = lock(&keeper.state);
@@ -189,13 +189,13 @@ impl Backups {
         Some(StatusBackup { id: id.to_owned(), taken_unix, on, stored, drilled_unix })
     }
 
-    /// What is in their way.
+    /// Why backups fail, if they do.
     pub(super) fn why(&self) -> Option<Why> {
         let keeper = self.keeper.as_ref()?;
         let failed = {
             let state = lock(&keeper.state);
             let first = state.failed.as_ref().or(state.unstored.as_ref()).map(|(_, why)| why.clone());
-            state.unsaid.clone().or(first).or_else(|| state.undrilled.as_ref()?.1.clone())
+            state.heartbeat_error.clone().or(first).or_else(|| state.undrilled.as_ref()?.1.clone())
         };
         let unfit = || keeper.unfit.as_ref().map(|cause| unstored(cause));
         failed.or_else(unfit).or_else(|| {
@@ -211,14 +211,13 @@ impl Backups {
         })
     }
 
-    /// Ends the work.
     pub(super) fn stop(&mut self) {
         self.periodic.stop();
         self.served = None;
     }
 }
 
-/// When a backup was last tried with success on this machine.
+/// When a restore drill last succeeded on this machine.
 fn last_good(state_dir: &std::path::Path) -> Option<(i64, String)> {
     let good = drill::last(state_dir).filter(|drilled| drilled.failed.is_none());
     good.map(|drilled| (drilled.at_unix, drilled.id))
@@ -229,7 +228,7 @@ fn unstored(cause: &str) -> Why {
     Why::new(Rule::BackupNotStored, detail, "tried again every 5 minutes; see docs/backups.md")
 }
 
-fn unsaid(cause: &str) -> Why {
+fn heartbeat_error(cause: &str) -> Why {
     let detail = format!("this server could not write to the store that the cluster runs: {cause}");
     let next = "fix the cause soon: new machines that reach no server restore the cluster next to this one \
                 after 5 minutes without such a mark; tried again every 5 seconds";
@@ -264,7 +263,7 @@ impl BackupWorker {
     /// Tries the newest backup, when it is this machine's turn.
     async fn drill(&self, cluster: &ClusterId) {
         if self.settings.k3s.datastore.is_some() {
-            // Files alone.
+            // The backup holds only files.
             return;
         }
         let unix = clock::wall_seconds();
@@ -312,7 +311,7 @@ impl BackupWorker {
         self.wake.notify_one();
     }
 
-    /// The backup that was last brought back, on any machine: it is kept until another one was.
+    /// The last backup that passed a drill on any machine. It is kept until another one passes.
     fn proven(&self, cluster: &ClusterId) -> Option<String> {
         let view = self.view.borrow().clone();
         let live = view.peers.values().filter(|peer| peer.live && peer.claim.is_of(cluster));
@@ -344,16 +343,16 @@ impl BackupWorker {
         BackupClaim { newest, stored, drilled, proven }
     }
 
-    /// Whether there was a cluster of this name and token.
+    /// Asks the store whether a cluster with this name and token existed.
     async fn ask(&self, store: &Store) {
         let now = clock::since_boot();
-        let fresh = |(at, _): &(Duration, Known<NewestBackup>)| now.saturating_sub(*at) < ASKS;
+        let fresh = |(at, _): &(Duration, Known<NewestBackup>)| now.saturating_sub(*at) < STORE_INTERVAL;
         if lock(&self.state).asked.as_ref().is_some_and(fresh) {
             return;
         }
         let found = match self.newest(store).await {
             Ok(found) => found.map_or(Known::Absent, Known::Yes),
-            // Credentials that may only write: the last day of the token alone keeps an empty cluster from being founded.
+            // With write-only credentials, only the token's expiry prevents a new, empty cluster.
             Err(StoreError::Denied(cause)) => {
                 tracing::info!(cause, "this machine may not look for backups in the store");
                 Known::Absent
@@ -367,33 +366,34 @@ impl BackupWorker {
     async fn newest(&self, store: &Store) -> Result<Option<NewestBackup>, StoreError> {
         let Some(newest) = store.list().await?.pop() else { return Ok(None) };
         let about = store.about(&newest).await?;
-        // Only new machines that act on the silence need it.
+        // Only an automatic restore needs the heartbeat.
         let silent_for =
             if self.restores() { store.heartbeat_age(about.taken_unix).await? } else { Known::Absent };
         Ok(Some(NewestBackup { id: newest.id, era: about.era, silent_for }))
     }
 
-    /// Whether new machines bring a silent cluster back by themselves.
+    /// Whether new machines restore a silent cluster automatically.
     fn restores(&self) -> bool {
         self.wanted.store.as_ref().is_some_and(|store| store.restores)
     }
 
-    /// Says in the store that the cluster serves. This has a loop of its own: an upload or a drill may take longer than the silence after
-    /// which new machines bring the cluster back.
+    /// Records in the store that the cluster serves. It has its own loop, because an upload or a drill can
+    /// outlast the silence that triggers an automatic restore.
     async fn write_heartbeat(&self) {
         let Some(store) = self.finder.store.clone().filter(|_| self.restores()) else { return };
         let mut said: Option<Duration> = None;
         loop {
             let now = clock::since_boot();
             let serves = lock(&self.state).serves_since.is_some();
-            if serves && said.is_none_or(|at| now.saturating_sub(at) >= SAYS) {
-                let failed = store.write_heartbeat().await.err().map(|error| unsaid(&error.to_string()));
+            if serves && said.is_none_or(|at| now.saturating_sub(at) >= HEARTBEAT_INTERVAL) {
+                let failed =
+                    store.write_heartbeat().await.err().map(|error| heartbeat_error(&error.to_string()));
                 said = failed.is_none().then_some(now).or(said);
-                let changed = lock(&self.state).unsaid != failed;
+                let changed = lock(&self.state).heartbeat_error != failed;
                 if let Some(why) = failed.as_ref().filter(|_| changed) {
                     tracing::warn!(rule = %why.rule, "{}", why.detail);
                 }
-                lock(&self.state).unsaid = failed;
+                lock(&self.state).heartbeat_error = failed;
                 if changed {
                     self.wake.notify_one();
                 }
@@ -402,7 +402,7 @@ impl BackupWorker {
         }
     }
 
-    /// Puts what was made here into the store.
+    /// Uploads the backup that was made here.
     async fn store(&self, store: &Store, cluster: &ClusterId) {
         let now = clock::since_boot();
         let upload = {
@@ -473,7 +473,7 @@ impl BackupWorker {
         self.refresh(&certificate.cluster_id);
     }
 
-    /// Looks up the newest one here when the shelf has changed: `muster backup now` puts some there, too.
+    /// Finds the newest local backup when the directory has changed. `muster backup now` writes there, too.
     fn refresh(&self, cluster: &ClusterId) {
         let backup_dir = &self.finder.backup_dir;
         let names = backup_dir.names();

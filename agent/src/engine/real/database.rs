@@ -1,4 +1,4 @@
-//! Looks at the database that keeps the cluster, beside the loop.
+//! Inspects the cluster's external database in the background.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -19,11 +19,11 @@ use crate::k3s::permit;
 use crate::ledger::Data;
 use crate::report::StatusDatastore;
 
-/// The pace.
+/// The interval between inspections.
 const EVERY: Duration = Duration::from_secs(3);
 /// How often its revision is written to the disk.
 const KEEPS: Duration = Duration::from_secs(60);
-/// An older look does not count.
+/// An older result is ignored.
 const FRESH: Duration = Duration::from_secs(15);
 
 type Latest = Arc<Mutex<Option<(Duration, Known<DatabaseSeen>)>>>;
@@ -31,13 +31,13 @@ type Latest = Arc<Mutex<Option<(Duration, Known<DatabaseSeen>)>>>;
 /// The highest revision that this machine has seen of its cluster's database: a lower one shows that it was restored.
 #[derive(Default)]
 struct Revision {
-    /// Where it outlives a reboot.
+    /// Keeps the revision across reboots.
     file: PathBuf,
     cluster: Option<ClusterId>,
     known: i64,
     /// What the file has, and since when.
     kept: Option<(i64, Duration)>,
-    /// Whether the last look found another database: one look may have met a replica that is behind.
+    /// Whether the last inspection found another database. A single one may have reached a lagging replica.
     doubted: bool,
 }
 
@@ -51,7 +51,7 @@ impl Revision {
         Self { file, cluster, known: known.unwrap_or_default(), kept: None, doubted: false }
     }
 
-    /// Compares a look with the ones before.
+    /// Compares a result with the earlier ones.
     fn compare(&mut self, seen: &mut DatabaseSeen) {
         let now = std::mem::take(&mut seen.revision);
         let cluster = seen.cluster.as_deref().map(cluster_of);
@@ -66,7 +66,7 @@ impl Revision {
         }
     }
 
-    /// Notes the highest one, on the disk once a minute.
+    /// Records the highest revision, and saves it once a minute.
     fn keep(&mut self, now: i64) {
         self.known = now;
         let at = clock::since_boot();
@@ -91,7 +91,7 @@ pub(super) struct Database {
     revision: Arc<Mutex<Revision>>,
     file: PathBuf,
     periodic: Periodic,
-    /// The cluster that this machine knew at the last look.
+    /// The cluster that this machine knew on the last tick.
     known: Option<ClusterId>,
 }
 
@@ -102,12 +102,11 @@ impl Database {
         Self { settings, token, latest, revision, file, periodic: Periodic::default(), known: None }
     }
 
-    /// Whether there is one.
     pub(super) fn is_used(&self) -> bool {
         self.settings.is_some()
     }
 
-    /// Looks at it while this machine is or may become a server.
+    /// Inspects the database while this machine is a server or may become one.
     pub(super) fn keep(&mut self, wanted: bool, wake: &Arc<Notify>) {
         let Some(settings) = &self.settings else { return };
         let ended = self.periodic.keep(wanted, || {
@@ -138,7 +137,7 @@ impl Database {
         }
     }
 
-    /// Drops what was seen before this machine knew of the cluster: it says nothing about that cluster.
+    /// Drops results from before this machine knew the cluster, because they say nothing about it.
     fn note(&mut self, cluster: Option<&ClusterId>) {
         if self.known.as_ref() != cluster {
             self.known = cluster.cloned();
@@ -148,7 +147,6 @@ impl Database {
         }
     }
 
-    /// What is known of it now.
     pub(super) fn seen(&self, now: Duration) -> Known<DatabaseSeen> {
         if self.settings.is_none() {
             return Known::Absent;
@@ -165,14 +163,14 @@ impl Database {
         let seen = self.seen(now);
         Some(StatusDatastore {
             address: settings.address(),
-            answers: self.periodic.go_on().then(|| seen.yes().is_some()),
+            answers: self.periodic.is_running().then(|| seen.yes().is_some()),
             release: seen.yes().map(|seen| seen.release.clone()).filter(|release| !release.is_empty()),
             backed_up_unix: seen.yes().and_then(|seen| seen.backed_up_unix),
             backup_within_seconds: settings.backup_within.as_secs(),
         })
     }
 
-    /// Asks to found in it. `instead` names a founder that is gone for good.
+    /// Requests the right to create the cluster. `instead` names a founder that is permanently gone.
     pub(super) async fn hold(&self, me: &Founder, instead: Option<&Founder>) -> Known<Founder> {
         let place = match self.place() {
             Ok(place) => place,
@@ -189,7 +187,7 @@ impl Database {
         held
     }
 
-    /// Raises the revision of a restored database above all that was seen of it.
+    /// Raises the revision of a restored database above every revision seen before.
     pub(super) async fn raise(&self) -> Outcome {
         let place = match self.place() {
             Ok(place) => place,
@@ -209,7 +207,7 @@ impl Database {
         }
     }
 
-    /// Leaves the founding to others.
+    /// Releases the right to create the cluster.
     pub(super) async fn free(&self, me: &Founder) -> Known<bool> {
         match self.place() {
             Ok(place) => {
@@ -222,7 +220,7 @@ impl Database {
         }
     }
 
-    /// How it is reached, with the password as it is now.
+    /// The database's address, with the current password.
     pub(super) fn place(&self) -> Result<DatabaseAddress, String> {
         self.settings.as_ref().map_or_else(|| Err("none is configured".to_owned()), DatastoreSettings::place)
     }
@@ -233,7 +231,7 @@ impl Database {
 }
 
 impl Real {
-    /// Asks for the right to found in the database, in the place of this silent machine if one is named.
+    /// Requests the right to create the cluster, taking it from the named silent machine, if any.
     pub(super) async fn hold_database(&mut self, instead: Option<&str>) -> Outcome {
         let me = self.node.founder();
         let now = self.database.seen(clock::since_boot());
@@ -251,7 +249,7 @@ impl Real {
         }
     }
 
-    /// Completes a look by what is known of the database, and tells the gate of k3s whether it is the right one.
+    /// Adds the database's state to the observation, and tells the gate whether it is the right database.
     pub(super) fn observe_database(&mut self, seen: &mut Observed) {
         if !self.database.is_used() {
             return;

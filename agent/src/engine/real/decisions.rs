@@ -14,7 +14,7 @@ use crate::report::decisions::chain::Entry;
 use crate::report::decisions::derive::DecisionFilter;
 use crate::report::decisions::{Decision, DecisionError, DecisionLog, Kind, files};
 
-/// The rule under which a log that cannot be written stands in the status.
+/// The rule that the status shows when the log cannot be written.
 const UNWRITABLE_RULE: Rule = Rule::DecisionLogUnwritable;
 
 /// The decision log, with what is remembered to write each decision once.
@@ -84,7 +84,7 @@ impl Decisions {
         log.append(decision, decision.kind.is_synced())
     }
 
-    /// Before a step: one that cannot be taken back is in the log before it is done.
+    /// Logs an irreversible step before it is performed.
     pub(super) fn before(&mut self, act: &Act) {
         if let Some(decision) = self.filter.before(act) {
             self.note(&decision);
@@ -98,7 +98,7 @@ impl Decisions {
         }
     }
 
-    /// Writes every change of a verdict. That a server is healthy at first sight is not written.
+    /// Logs every change of a verdict, except a first verdict of "healthy".
     pub(super) fn note_verdicts(&mut self, judged: &[Judged]) {
         let last = std::mem::take(&mut self.verdicts);
         for one in judged {
@@ -114,7 +114,6 @@ impl Decisions {
         }
     }
 
-    /// What the status says of the log.
     pub(super) fn status(&self) -> StatusDecisions {
         let head = self.log.as_ref().map(DecisionLog::head);
         StatusDecisions {
@@ -130,7 +129,7 @@ impl Decisions {
         self.log.as_ref().and_then(|log| log.recent().ok()).unwrap_or_default()
     }
 
-    /// What is wrong with it.
+    /// Why the log cannot be written, if it cannot.
     pub(super) fn why(&self) -> Option<Why> {
         let cause = self.failing.as_ref()?;
         let detail = format!("{} decisions were not written, or not surely: {cause}", self.lost);

@@ -10,10 +10,10 @@ use crate::edge::{clock, fs};
 use crate::engine::requests;
 use crate::k3s::K3sRole;
 
-/// How often the agent looks whether a drill was asked for.
+/// How often the agent checks for a drill request.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Waits until a drill is asked for; for ever while one runs, because the plan's deadlines time that.
+/// Waits for a drill request. It never returns during a drill, which the plan's deadlines time.
 pub(super) async fn begins(run_dir: &Path) {
     let path = requests::path::<Hold>(run_dir);
     if fs::known_there(&path).yes().is_some() {
@@ -25,7 +25,7 @@ pub(super) async fn begins(run_dir: &Path) {
 }
 
 impl Real {
-    /// What is off now. The file of a drill that is over, or that cannot be read, is removed.
+    /// What the current drill keeps switched off. Removes the file of a finished or unreadable drill.
     pub(super) fn drill(&self, now: Duration) -> Option<Hold> {
         let path = requests::path::<Hold>(&self.settings.run_dir);
         let text = fs::known_text(&path);
@@ -41,7 +41,7 @@ impl Real {
         hold
     }
 
-    /// Ends a drill before this agent does: nobody else would start k3s again.
+    /// Ends a drill before the agent exits, because nothing else would start k3s again.
     pub(super) async fn end_drill(&self) {
         let Some(hold) = self.drill(clock::since_boot()) else { return };
         if let Err(error) = fs::remove(&requests::path::<Hold>(&self.settings.run_dir)) {

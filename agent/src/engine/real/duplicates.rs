@@ -1,4 +1,4 @@
-//! What this machine shares with another live one: the identity hashes in its claim, and what is said of equal ones.
+//! Detects live machines that have the same identity hashes as this one.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -12,7 +12,7 @@ use crate::host::{Tree, container};
 use crate::identity::hashes::UniqueFact;
 use crate::identity::{Fingerprint, IdentityHashKey, IdentityHashes};
 
-/// This machine's identity hashes, and what was said of other machines that have the same ones.
+/// This machine's identity hashes, and the duplicates that were already reported.
 pub(super) struct Duplicates {
     pub(super) hashes: IdentityHashes,
     said: Vec<Why>,
@@ -23,7 +23,7 @@ impl Duplicates {
         Self { hashes: hashes(settings, interface), said: Vec::new() }
     }
 
-    /// What is shared now. New reasons are logged once.
+    /// The current duplicates. Each is logged once.
     pub(super) fn detect(&mut self, address: IpAddr, view: &PeerView) -> Vec<Why> {
         let shared = duplicates(&self.hashes, address, view);
         for why in shared.iter().filter(|why| !self.said.contains(why)) {
@@ -34,8 +34,8 @@ impl Duplicates {
     }
 }
 
-/// This machine's identity hashes: none with a worker token, for their key comes from the cluster token. In a container the maker's uuid is that of
-/// the machine outside, which others there rightly share.
+/// This machine's identity hashes. Their key comes from the cluster token, so a worker token gives none. A
+/// container sees its host's UUID, which it rightly shares with other containers.
 fn hashes(settings: &Settings, interface: &str) -> IdentityHashes {
     let Some(token) = settings.token.cluster() else { return IdentityHashes::default() };
     let seen = fingerprint();
@@ -45,8 +45,8 @@ fn hashes(settings: &Settings, interface: &str) -> IdentityHashes {
     IdentityHashes::of(&key, &Fingerprint { product_uuid, ..seen }, mac.yes().map(String::as_str))
 }
 
-/// One reason for each thing that is shared. A node at this node's own address may be this machine before it was imaged again:
-/// [`same_address`] judges it.
+/// One reason for each thing that is shared. A node at this node's own address may be this machine before it
+/// was reimaged: [`same_address`] judges it.
 fn duplicates(own: &IdentityHashes, address: IpAddr, view: &PeerView) -> Vec<Why> {
     let others = view.peers.values().filter(|peer| peer.live && peer.claim.address != address);
     let shared = own.shared(others.map(|peer| (peer.claim.name.as_str(), &peer.claim.identity_hashes)));
@@ -76,8 +76,8 @@ fn duplicates(own: &IdentityHashes, address: IpAddr, view: &PeerView) -> Vec<Why
     shared.into_iter().map(reason).chain(same_address(own, address, view)).collect()
 }
 
-/// Another live machine that claims this node's address: behind a NAT every virtual machine may have the same one. Whoever has this
-/// machine's uuid or hardware address is what this machine was before it was imaged again.
+/// Another live machine that claims this node's address: behind a NAT every virtual machine may have the same
+/// one. A peer with this machine's UUID or hardware address is this machine before it was reimaged.
 fn same_address(own: &IdentityHashes, address: IpAddr, view: &PeerView) -> Option<Why> {
     let before = |hashes: &IdentityHashes| {
         let equal = |one: Option<u64>, other: Option<u64>| one.is_some() && one == other;

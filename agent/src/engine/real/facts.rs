@@ -1,4 +1,4 @@
-//! What the guards ask just before a step, answered by the world as it is now.
+//! Answers the guards' questions with fresh facts, just before a step.
 
 use std::collections::BTreeSet;
 
@@ -28,8 +28,8 @@ impl Real {
         facts
     }
 
-    /// The members, asked anew. This server's own etcd must be healthy: only then there is a quorum at this moment. Who counts as living
-    /// must answer now, too: an agent that has just started takes others' word for whom it hears.
+    /// Reads the members again. Only a healthy local etcd proves a quorum at this moment. Members that count
+    /// as live must answer now, too, because a newly started agent knows them only at second hand.
     async fn quorum_now(&self) -> Known<Quorum> {
         let facts = self.k3s.probe_now().await;
         let live = match &facts.live {

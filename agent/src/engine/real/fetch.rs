@@ -1,4 +1,4 @@
-//! Bringing the k3s binary in, beside the loop.
+//! Fetches the k3s binary in the background.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,10 +17,10 @@ use crate::k3s::kept;
 use crate::k3s::release::Arch;
 use crate::k3s::upgrade::Aim;
 
-/// First pause after a fetch that failed, and the longest: local sources are cheap to try, mirrors are not to be hammered.
+/// The first and the longest back-off after a failed fetch. Local sources are cheap to retry; mirrors are
+/// not.
 const AGAIN: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
 
-/// The k3s binary, on its way or in place.
 pub(super) struct Fetch {
     /// Its result is the release that is in place.
     job: Job<Result<String, String>>,
@@ -29,7 +29,7 @@ pub(super) struct Fetch {
     binary: Binary,
     /// Which release that is, or was tried.
     version: String,
-    /// What this machine is to have; none before the first look.
+    /// The release that this machine should have; `None` before the first observation.
     aim: Option<Aim>,
     failures: u32,
     again: Duration,
@@ -49,7 +49,7 @@ impl Fetch {
         }
     }
 
-    /// Takes what this machine is to have. Another release than before is wanted at once.
+    /// Sets the wanted release. A change takes effect without a back-off.
     pub(super) fn aim(&mut self, aim: Aim) {
         self.take();
         if self.aim.as_ref() == Some(&aim) {
@@ -69,8 +69,8 @@ impl Fetch {
         self.aim = Some(aim);
     }
 
-    /// The release with which k3s starts here next, given the one that is installed; none while nobody can know it. A file that brings k3s may
-    /// have any.
+    /// The release that k3s starts with next, given the installed one. `None` while it is unknown: a local
+    /// file may hold any release.
     pub(super) fn release<'a>(
         &'a self,
         installed: Option<&'a str>,
@@ -96,7 +96,7 @@ impl Fetch {
         }
     }
 
-    /// Where it stands. A failed fetch becomes wanted again when its pause is over.
+    /// The state of the binary. A failed fetch is retried after its back-off.
     pub(super) fn binary(&mut self, now: Duration) -> Binary {
         self.take();
         match &self.aim {
@@ -117,7 +117,7 @@ impl Fetch {
         self.binary.clone()
     }
 
-    /// Takes in what came of an attempt that has ended.
+    /// Collects the result of a finished attempt.
     fn take(&mut self) {
         let result = self.job.poll();
         let lost = || !self.job.runs() && matches!(self.binary, Binary::Fetching { .. });
@@ -133,7 +133,7 @@ impl Fetch {
         }
     }
 
-    /// The release that lies ready for this server's turn.
+    /// The release that is staged for this server's turn.
     pub(super) fn prepared(&self) -> Option<&str> {
         match &self.aim {
             Some(Aim::Prepare(version)) if self.binary == Binary::Ready && *version == self.version => {

@@ -1,5 +1,6 @@
-//! The floating address: the machine that holds its Lease gives it to a card of its own, each time for as long as the renewal counts.
-//! An agent that dies, hangs or is cut off keeps it for seconds: the kernel takes it away before anybody else may have it.
+//! The floating address. The Lease holder assigns it to an interface with a lifetime that ends with the
+//! renewal. If the agent dies, hangs or is cut off, the kernel removes the address before another machine may
+//! take it.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -27,31 +28,33 @@ use crate::edge::{clock, netif};
 use crate::k3s::lease::{FLOATING, FLOATS, LeaseTracker};
 use crate::report::StatusFloating;
 
-/// How often the Lease is looked at.
+/// How often the Lease is read.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// How often neighbours are told at first, and after how many looks again: switches forget.
-const TOLD: (u32, u32) = (6, 10);
-/// How long giving it back may take; afterwards the Lease runs out.
-const BACK: Duration = Duration::from_millis(1_500);
-/// The kernel may take the address away so much before its time: clients are told until then.
+/// How many announcements go out at first, and after how many checks they are repeated, because switches
+/// forget.
+const ANNOUNCEMENTS: (u32, u32) = (6, 10);
+/// The timeout for releasing the Lease. After it, the Lease is left to expire.
+const RELEASE_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// The kernel may remove the address this much early, so clients must be disconnected by then.
 const EARLY: Duration = Duration::from_millis(700);
-/// A holder that renewed within this time lives, with a renewal each second.
+/// A holder counts as live if it renewed within this time. It renews every second.
 const ALIVE: Duration = Duration::from_millis(2_500);
 /// How often in a row a balancer must fail to reach an API before it leaves the address to others.
 const FAILS: u32 = 3;
-/// How long clients may take to come to rest before the address is given up without need.
+/// How long a voluntary release of the address waits for clients to become idle.
 const PATIENCE: Duration = Duration::from_millis(700);
 
-/// The address, and whoever works for it beside the loop.
+/// The floating address and its background task.
 pub(super) struct Floating {
     address: Option<IpAddr>,
-    /// Where machines say whether they are ready.
+    /// The port of the readiness page.
     page: u16,
-    /// The servers of the cluster: they take the Lease back when k3s is gone here, and clients' connections.
+    /// The cluster's servers. Clients are proxied to them, and the Lease is released through them when the
+    /// local k3s is down.
     servers: watch::Sender<BTreeSet<IpAddr>>,
     state: Arc<Mutex<FloatingState>>,
     task: Option<FloatingTask>,
-    /// What a balancer carries at its own address, whoever has the floating one.
+    /// A balancer's proxy at its own address. It runs whichever machine holds the floating one.
     own: Option<LocalProxy>,
     engine: Engine,
     init: Arc<dyn Init>,
@@ -62,7 +65,7 @@ pub(super) struct Floating {
     pub(super) relay_client: RelayClient,
 }
 
-/// Who carries connections at a balancer's own address.
+/// The proxy at a balancer's own address.
 enum LocalProxy {
     Muster(ApiProxy),
     Others(Programs),
@@ -78,12 +81,12 @@ pub(super) struct AddressCandidate {
     pub(super) keeper: LeaseAccess,
 }
 
-/// Who keeps the Lease for it.
+/// How this machine reaches the Lease.
 #[derive(Clone)]
 pub(super) enum LeaseAccess {
-    /// Its own API.
+    /// Through its own API.
     Server(Surveyor),
-    /// The servers.
+    /// Through the servers' relay.
     Balancer(RelayClient),
 }
 
@@ -138,20 +141,20 @@ impl Floating {
         self.servers.borrow().clone()
     }
 
-    /// Takes in the servers of the cluster; those of before stay while none is known.
+    /// Updates the cluster's servers. An empty set keeps the previous ones.
     pub(super) fn learn(&self, servers: BTreeSet<IpAddr>) {
         if !servers.is_empty() {
             self.servers.send_replace(servers);
         }
     }
 
-    /// Whether this machine works for the address, or carries connections at its own.
+    /// Whether this machine competes for the address, or proxies at its own.
     pub(super) fn works(&self) -> bool {
         let holds = |task: &FloatingTask| task.stop.is_some() && !task.ended.is_finished();
         self.task.as_ref().is_some_and(holds) || self.address.is_none() && self.own.is_some()
     }
 
-    /// Works for the address, or gives it back.
+    /// Competes for the address, or releases it.
     pub(super) fn keep(&mut self, may: bool, who: &AddressCandidate) {
         let checker = || HealthChecker { who: who.clone(), page: self.page, heard: self.servers.subscribe() };
         let mut engine = Engine::Muster;
@@ -174,7 +177,7 @@ impl Floating {
             }
         }
         let Some(address) = self.address else { return };
-        // One that gives the address back must be done before the next one begins.
+        // A task that is releasing the address must finish before the next one starts.
         self.task.take_if(|task| task.ended.is_finished());
         match (&mut self.task, may) {
             (Some(task), false) => drop(task.stop.take()),
@@ -201,16 +204,16 @@ impl Floating {
         }
     }
 
-    /// Gives the address back, before k3s or this agent stops.
+    /// Releases the address before k3s or this agent stops.
     pub(super) async fn stop(&mut self) {
         if let Some(mut task) = self.task.take() {
             drop(task.stop.take());
-            // It is bounded itself.
+            // The task has its own timeout.
             let _ = task.ended.await;
         }
     }
 
-    /// Takes in who holds the Lease while this server does not look at it itself.
+    /// Records the Lease holder while this server does not read the Lease itself.
     pub(super) fn hears(&mut self, holder: &str) {
         self.task.take_if(|task| task.ended.is_finished());
         if self.task.is_none() {
@@ -218,7 +221,7 @@ impl Floating {
         }
     }
 
-    /// Who holds it, as far as this machine knows. `name` tells whose identity that is.
+    /// The holder, as far as this machine knows. `name` maps an identity to a machine's name.
     pub(super) fn status(
         &self,
         now: Duration,
@@ -230,10 +233,10 @@ impl Floating {
         Some(StatusFloating { address: self.address?, holder, since_seconds: since })
     }
 
-    /// What is in its way.
+    /// Why the address does not work, if it does not.
     pub(super) fn why(&self) -> Option<Why> {
         let own = match &self.own {
-            Some(LocalProxy::Muster(spread)) => spread.failure().map(|detail| {
+            Some(LocalProxy::Muster(proxy)) => proxy.failure().map(|detail| {
                 let next = "stop the program that has the port: ss -ltnp 'sport = :6443'";
                 Why::new(Rule::BalancerPortTaken, detail, next)
             }),
@@ -244,13 +247,13 @@ impl Floating {
     }
 }
 
-/// The hardware address of whoever has this address on the LAN; an error when that could not be asked.
+/// The hardware address of the machine that has this address on the LAN; an error if the probe failed.
 pub(super) async fn holder(address: IpAddr, node: IpAddr) -> Result<Option<Hardware>, String> {
     let asked = tokio::task::spawn_blocking(move || NetworkCard::of(address, node)?.holder(address)).await;
     asked.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
 }
 
-/// Waits for a moment since the boot; for ever where there is none.
+/// Sleeps until the given time since boot, or forever without one.
 async fn until(moment: Option<Duration>) {
     match moment {
         Some(moment) => tokio::time::sleep(moment.saturating_sub(clock::since_boot())).await,
@@ -262,29 +265,29 @@ struct AddressHolder {
     who: AddressCandidate,
     checker: HealthChecker,
     address: IpAddr,
-    /// Who carries connections to it.
+    /// The kind of proxy.
     engine: Engine,
-    /// What is in the way of other programs that do.
+    /// Why HAProxy or Keepalived fails, if it does.
     programs: Option<Arc<Mutex<Option<Why>>>>,
-    /// How often in a row this balancer reached no API through its own port; many at first.
+    /// Consecutive failures to reach an API through this balancer's own port. It starts high.
     failed: AtomicU32,
     run_dir: PathBuf,
     state: Arc<Mutex<FloatingState>>,
 }
 
-/// The address on a card of this machine.
+/// The address while it is assigned to a local interface.
 struct AssignedAddress {
     card: NetworkCard,
-    /// How often it was given.
+    /// How often it was assigned.
     times: u32,
     /// When the kernel takes it away.
     ends: Duration,
     /// None where HAProxy listens at every address.
-    spread: Option<ApiProxy>,
+    proxy: Option<ApiProxy>,
 }
 
 impl AddressHolder {
-    /// Until it is told to stop, or whoever would tell it is gone.
+    /// Runs until it is told to stop or its owner is dropped.
     async fn run(self, mut stopped: oneshot::Receiver<()>) {
         let (mut memory, mut held): (LeaseTracker, Option<AssignedAddress>) =
             (LeaseTracker::of(FLOATS), None);
@@ -294,7 +297,7 @@ impl AddressHolder {
                 biased;
                 _ = &mut stopped => break,
                 () = until(ends) => {
-                    // What becomes of a renewal that is on its way is not known.
+                    // The result of a renewal in flight is unknown.
                     memory.lost();
                     self.leave(&mut held, Duration::ZERO).await;
                 }
@@ -331,13 +334,13 @@ impl AddressHolder {
         match address::until(&seen, &self.who.id) {
             Known::Yes(until) => self.give(until, held),
             Known::Absent => self.leave(held, Duration::ZERO).await,
-            // The kernel's time runs.
+            // The address's lifetime keeps running in the kernel.
             Known::Unknown(_) => {}
         }
     }
 
-    /// Asks servers for the Lease, as a balancer. None when the address is not this machine's to give: its own port leads to no API, or
-    /// Keepalived decides.
+    /// Asks the servers for the Lease, as a balancer. `None` if this machine must not assign the address: its
+    /// own port reaches no API, or Keepalived decides.
     async fn asks(&self, relay_client: &RelayClient) -> Option<Known<LeaseHolder>> {
         let servers = self.checker.servers();
         let able = self.is_able().await;
@@ -359,7 +362,8 @@ impl AddressHolder {
         (able && !follows).then_some(Known::Yes(seen.holder))
     }
 
-    /// Whether connections to this balancer reach an API. One look that fails may be an API that was just stopped.
+    /// Whether connections to this balancer reach an API. A single failure may come from an API that was just
+    /// stopped.
     async fn is_able(&self) -> bool {
         let own = SocketAddr::new(self.who.own, 6443);
         let fits = self.programs.as_ref().is_none_or(|why| lock(why).is_none());
@@ -370,7 +374,7 @@ impl AddressHolder {
         self.failed.fetch_add(1, Ordering::Relaxed) < FAILS
     }
 
-    /// Whether nobody on the LAN has the address. Where that cannot be asked, the Lease alone decides.
+    /// Whether nobody on the LAN has the address. If the probe fails, the Lease alone decides.
     async fn is_free(&self) -> bool {
         let address = self.address;
         let Ok(Some(hardware)) = holder(address, self.who.own).await else {
@@ -388,7 +392,7 @@ impl AddressHolder {
         false
     }
 
-    /// Gives the address to this machine for the rest of the time in which the renewal counts.
+    /// Assigns the address for the time that is left of the renewal.
     fn give(&self, until: Duration, held: &mut Option<AssignedAddress>) {
         // Whole seconds, rounded down: never longer than the Lease. An agent that hung has none left, and must not say that it has the address.
         let now = clock::since_boot();
@@ -400,12 +404,12 @@ impl AddressHolder {
             Some(held) => Ok(held),
             None => NetworkCard::of(self.address, self.who.own).map(|card| {
                 let muster = self.engine == Engine::Muster;
-                let spread = muster.then(|| ApiProxy::begin(self.checker.clone(), self.address));
-                AssignedAddress { card, times: 0, ends: now, spread }
+                let proxy = muster.then(|| ApiProxy::begin(self.checker.clone(), self.address));
+                AssignedAddress { card, times: 0, ends: now, proxy }
             }),
         };
         let given = had.and_then(|had| had.card.add_address(self.address, seconds).map(|()| had));
-        let AssignedAddress { card, times, spread, .. } = match given {
+        let AssignedAddress { card, times, proxy, .. } = match given {
             Ok(given) => given,
             Err(error) => {
                 let detail = format!("this machine cannot take {}: {error}", self.address);
@@ -416,7 +420,7 @@ impl AddressHolder {
         if times == 0 {
             tracing::info!(address = %self.address, card = %card.name, "this machine holds the floating address now");
         }
-        if times < TOLD.0 || times % TOLD.1 == 0 {
+        if times < ANNOUNCEMENTS.0 || times % ANNOUNCEMENTS.1 == 0 {
             match card.announce(self.address) {
                 Ok(()) => drop(lock(&self.state).why.take()),
                 Err(error) => {
@@ -428,14 +432,14 @@ impl AddressHolder {
             }
         }
         let ends = now + Duration::from_secs(seconds.into()).saturating_sub(EARLY);
-        *held = Some(AssignedAddress { card, times: times + 1, ends, spread });
+        *held = Some(AssignedAddress { card, times: times + 1, ends, proxy });
     }
 
-    /// Takes the address from this machine, once clients were told: afterwards nothing reaches them from here.
+    /// Disconnects clients, then removes the address. Afterwards no packet could reach them from it.
     async fn leave(&self, held: &mut Option<AssignedAddress>, patience: Duration) {
-        let Some(AssignedAddress { card, spread, .. }) = held.take() else { return };
-        if let Some(spread) = spread {
-            spread.end(patience).await;
+        let Some(AssignedAddress { card, proxy, .. }) = held.take() else { return };
+        if let Some(proxy) = proxy {
+            proxy.end(patience).await;
         }
         match card.remove_address(self.address) {
             Ok(()) => tracing::info!(address = %self.address, "this machine gave the floating address up"),
@@ -445,15 +449,16 @@ impl AddressHolder {
         }
     }
 
-    /// Gives the Lease back where it is this machine's. Whoever takes it takes the address: not while that is still here.
+    /// Releases the Lease if this machine holds it, but only after the address is gone: the next holder
+    /// assigns it at once.
     async fn end_hold(&self) {
         let held = lock(&self.state).holder.as_ref().is_some_and(|(id, _)| *id == self.who.id);
         if held && netif::lacks(self.address) {
-            let _ = tokio::time::timeout(BACK, self.give_back()).await;
+            let _ = tokio::time::timeout(RELEASE_TIMEOUT, self.give_back()).await;
         }
     }
 
-    /// Makes the Lease anybody's, through this server's API or another one's.
+    /// Releases the Lease through the API of this server or another one.
     async fn give_back(&self) {
         let servers = self.checker.servers();
         let surveyor = match &self.who.keeper {

@@ -1,5 +1,5 @@
-//! Gives a new token to the machines that had the old one. Whoever else has the old one learns nothing: the token is sealed for a key that the
-//! asking machine made for this question and signed with its own identity.
+//! Hands a new token to the members. The old token is not enough to read it: it is encrypted for a one-time
+//! key that the requesting machine signed with its identity.
 //!
 //! ```text
 //! GET /token?of=ID&key=X25519                       --> 401, a challenge that counts once
@@ -28,8 +28,8 @@ use crate::gossip::{Signer, signed};
 const PATH: &str = "/token";
 const SALT: &[u8] = b"muster next token v1";
 /// How long a server may take to answer.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// Longest answer: a list of the machines that get the token is in it.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The largest reply. It includes the list of machines that get the token.
 const MOST: usize = 128 << 10;
 
 #[derive(Serialize, Deserialize)]
@@ -47,12 +47,12 @@ fn read(query: &str) -> Option<(NodeId, Vec<u8>)> {
     Some((of.parse().ok()?, hex::decode(key).ok().filter(|key| key.len() == 32)?))
 }
 
-/// What both sides sign: for this question alone.
+/// The text that both sides sign. It is valid only for this request.
 fn statement(challenge: &str, question: &str) -> String {
     format!("token {challenge} {question}")
 }
 
-/// The key that both sides make of their own private and the other's public one. It seals one text.
+/// The key that both sides derive from their key exchange. It encrypts a single message.
 fn shared(own: EphemeralPrivateKey, theirs: &[u8], said: &str) -> Option<LessSafeKey> {
     agree_ephemeral(own, &UnparsedPublicKey::new(&X25519, theirs), |shared| {
         let prk = Salt::new(HKDF_SHA256, SALT).extract(shared);
@@ -85,12 +85,12 @@ impl Handover {
         }
     }
 
-    /// What is given from here on, and only to the members that it names.
+    /// Offers this token from now on, only to the members that it names.
     pub(super) fn offer(&self, next: Option<NextToken>) {
         *lock(&self.offer) = next;
     }
 
-    /// The answer to a machine that asks for a token; none where something else is asked for.
+    /// Answers a request for the token; `None` for any other request.
     pub(super) fn answer<T>(&self, request: &Request<T>) -> Option<Response<Body>> {
         if request.uri().path() != PATH {
             return None;
@@ -127,13 +127,12 @@ impl Handover {
     }
 }
 
-/// Whoever asks.
 #[derive(Clone)]
 pub(super) struct TokenClient {
     pub(super) http: Arc<Http>,
     pub(super) cluster: String,
     pub(super) signer: Arc<Signer>,
-    /// The machines whose word counts.
+    /// The machines whose replies are accepted.
     pub(super) trusted: BTreeSet<NodeId>,
 }
 
@@ -148,7 +147,7 @@ impl TokenClient {
         let public = own.compute_public_key().map_err(|_| "no key could be made".to_owned())?;
         let question = question(self.signer.node_id(), public.as_ref());
         let url = format!("http://{at}{question}");
-        let challenge = challenge(&self.http, &url, PATIENCE).await?;
+        let challenge = challenge(&self.http, &url, REPLY_TIMEOUT).await?;
         let said = statement(&challenge, &question);
         let proof = format!("Muster {challenge}:{}", self.signer.sign(&self.cluster, &said, ""));
         let credentials = Credentials::Proof(&proof);
@@ -156,7 +155,7 @@ impl TokenClient {
             url: &url,
             trust: &Trust::Anyone,
             credentials,
-            deadline: PATIENCE,
+            deadline: REPLY_TIMEOUT,
             most_bytes: MOST,
         };
         let answer = self.http.get(&ask).await.map_err(|error| error.to_string())?;
@@ -188,7 +187,7 @@ mod tests {
     use crate::gossip::testing::signer;
     use crate::identity::successor;
 
-    fn asker(seed: u8, trusted: u8) -> TokenClient {
+    fn client(seed: u8, trusted: u8) -> TokenClient {
         let trusted = [signer(trusted).node_id().clone()].into();
         TokenClient {
             http: Arc::new(Http::new()),
@@ -203,26 +202,26 @@ mod tests {
         let token = successor::next(&Secret::new("correct-horse-battery-staple".into()), [7; 32]).unwrap();
         let members = [signer(2).node_id().clone()].into();
         let next = NextToken { leaked: false, token, stage: Stage::Known, members, made_unix: 1 };
-        let relay = Arc::new(Handover::new("lab", &signer(1).into()));
-        let answering = Arc::clone(&relay);
+        let handover = Arc::new(Handover::new("lab", &signer(1).into()));
+        let answering = Arc::clone(&handover);
         let answers = Arc::new(move |request: &Request<_>| {
             now(answering.answer(request).unwrap_or_else(|| Response::new(Body::from("another path"))))
         });
         let served = HttpServer::start(([127, 0, 0, 1], 0).into(), answers, AT_MOST);
         let at = served.address().await;
-        assert!(asker(2, 1).ask(at).await.is_err(), "there is none yet");
-        relay.offer(Some(next.clone()));
-        assert_eq!(asker(2, 1).ask(at).await, Ok(next));
+        assert!(client(2, 1).ask(at).await.is_err(), "there is none yet");
+        handover.offer(Some(next.clone()));
+        assert_eq!(client(2, 1).ask(at).await, Ok(next));
         // A machine that was no member has the old token, too.
-        assert!(asker(3, 1).ask(at).await.unwrap_err().contains("404"));
+        assert!(client(3, 1).ask(at).await.unwrap_err().contains("404"));
         // Another machine that answers in the server's place is not believed.
-        assert!(asker(2, 4).ask(at).await.unwrap_err().contains("no server"));
+        assert!(client(2, 4).ask(at).await.unwrap_err().contains("no server"));
         // Who asks in a member's name has not its key.
-        let thief = asker(3, 1);
+        let thief = client(3, 1);
         let own = EphemeralPrivateKey::generate(&X25519, &SystemRandom::new()).unwrap();
         let question = question(signer(2).node_id(), own.compute_public_key().unwrap().as_ref());
         let url = format!("http://{at}{question}");
-        let challenge = challenge(&thief.http, &url, PATIENCE).await.unwrap();
+        let challenge = challenge(&thief.http, &url, REPLY_TIMEOUT).await.unwrap();
         let signed = thief.signer.sign("lab", &statement(&challenge, &question), "");
         let proof = format!("Muster {challenge}:{signed}");
         let credentials = Credentials::Proof(&proof);
@@ -230,7 +229,7 @@ mod tests {
             url: &url,
             trust: &Trust::Anyone,
             credentials,
-            deadline: PATIENCE,
+            deadline: REPLY_TIMEOUT,
             most_bytes: MOST,
         };
         assert_eq!(thief.http.get(&ask).await.unwrap().status, 401);

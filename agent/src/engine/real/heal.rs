@@ -39,15 +39,15 @@ impl Real {
         }
     }
 
-    /// How this machine speaks to Kubernetes: a server with its admin certificate, an agent with its kubelet's, which may cordon its own
-    /// Node and move its own pods.
+    /// This machine's Kubernetes client. A server uses its admin certificate. An agent uses its kubelet's,
+    /// which may cordon its own Node and evict its own pods.
     fn speaker(&self) -> Surveyor {
         let agent = matches!(lock(&self.ledger).record().data, Data::Member { role: Role::Agent, .. });
         let role = if agent { K3sRole::Agent } else { K3sRole::Server };
         Surveyor { role, ..self.surveyor() }
     }
 
-    /// Adds to a look what healing needs.
+    /// Adds what healing needs to the observation.
     pub(super) fn observe_healing(&mut self, seen: &mut Observed, record: &Record) {
         let server = matches!(record.data, Data::Member { role: Role::Server, .. });
         let serves = seen.serves();
@@ -63,7 +63,7 @@ impl Real {
         let notice = seen.discovery.ending.clone().filter(|_| self.settings.healing.notices);
         let (leave, stays) = match self.leave_request() {
             Ok(leave) => (leave, None),
-            // A request that cannot be read may tell a machine that has left to stay out. A member goes on.
+            // An unreadable request may be the one that keeps a departed machine out. A member keeps running.
             Err(why) if record.data == Data::None => {
                 (Some(LeaveRequest { reason: why.detail.to_string() }), None)
             }
@@ -80,7 +80,7 @@ impl Real {
         self.survey.fill(seen.now, &mut heal);
         heal.restart = self.observe_restarts(seen.now, record);
         heal.requests.keys = requests::read(&self.settings.state_dir, |_| server).unwrap_or_default();
-        // One that was taken up, or that a later word has overtaken, is cleared.
+        // Clear a request that was accepted or superseded.
         let counts = |wanted: &Upgrade| Some(wanted) > record.wanted();
         heal.requests.upgrade = requests::read(&self.settings.state_dir, counts).unwrap_or_default();
         if let Some(facts) = self.k3s.facts() {
@@ -101,7 +101,7 @@ impl Real {
             && !heal.restart.reboot
             && heal.drained.as_ref() == Some(&self.node.name)
         {
-            // The leave was taken back, and pods may run here again.
+            // The request to leave was withdrawn, so pods may run here again.
             self.survey.forget_drain(&self.node.name);
             heal.drained = None;
         }
@@ -114,7 +114,7 @@ impl Real {
         }
     }
 
-    /// How k3s does here, for the status.
+    /// The health of the local k3s, for the status.
     pub(super) fn vitals(&self, now: Duration) -> StatusVitals {
         let live = self.k3s.facts().and_then(|facts| facts.live.yes());
         let members = live.and_then(|live| live.members.yes()).map_or(&[][..], Vec::as_slice);

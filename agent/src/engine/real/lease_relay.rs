@@ -1,5 +1,5 @@
-//! A machine that only balances has no right to write in Kubernetes. It asks servers for the Lease of the floating address, one after the
-//! other, and they write it for it.
+//! A balancer may not write to Kubernetes. It asks the servers in turn, and they write the floating address's
+//! Lease on its behalf.
 //!
 //! ```text
 //! balancer: Applicant --GET /address?of=ID&word=take&n=RANDOM, a proof of the token, signed by ID--> server: Desk --> the Lease
@@ -29,27 +29,26 @@ use crate::identity::keys::ProofKey;
 use crate::k3s::lease::{FLOATING, FLOATS, LeaseTracker};
 
 const PATH: &str = "/address";
-/// A balancer that has not asked for so long is gone: it asks every server each two seconds.
+/// A balancer counts as gone after this silence. It asks each server every two seconds.
 const GONE: Duration = Duration::from_secs(6);
 /// How long a server may take to answer.
-const PATIENCE: Duration = Duration::from_secs(1);
-/// How long a balancer counts on what it was told of the servers.
-const COUNTS: Duration = Duration::from_secs(10);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a balancer trusts a list of servers.
+const LIST_VALID: Duration = Duration::from_secs(10);
 /// How long it may take to read and to write the Lease.
-const WRITES: Duration = Duration::from_secs(3);
-/// Most balancers that a server remembers.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(3);
 const MOST: usize = 16;
 
 /// What a balancer wants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Intent {
-    /// To know who there is. Servers do not leave the address to whoever asks no more.
+    /// Only list the machines. Servers do not yield the address for this request.
     Look,
-    /// To keep the Lease where it has it, and to know whether it is free.
+    /// Renew the Lease if the balancer holds it, and report whether it is free.
     Keep,
-    /// To take it where it is free, too.
+    /// Also take the Lease if it is free.
     Take,
-    /// To give it back.
+    /// Release the Lease.
     Give,
 }
 
@@ -58,7 +57,6 @@ impl Intent {
         [(Intent::Look, "look"), (Intent::Keep, "keep"), (Intent::Take, "take"), (Intent::Give, "give")];
 }
 
-/// The question as it stands in the request.
 fn question(of: &str, intent: Intent, chance: &str) -> String {
     let intent = Intent::ALL.iter().find(|(one, _)| *one == intent).map_or("", |(_, text)| text);
     format!("{PATH}?of={of}&word={intent}&n={chance}")
@@ -78,27 +76,25 @@ pub(super) struct ApiMachines {
     pub(super) balancers: BTreeSet<IpAddr>,
 }
 
-/// What a server tells.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct RelayReply {
     /// Who holds the Lease; empty when nobody does.
     holder: String,
     /// For how much longer the balancer may act as its holder, in milliseconds.
     acts_ms: u64,
-    /// For how long its holder has not renewed it, in milliseconds.
+    /// How long its holder has not renewed it, in milliseconds.
     #[serde(default)]
     silent_ms: u64,
     /// Whether it may be taken.
     free: bool,
-    /// The servers of the cluster.
     #[serde(default)]
     servers: BTreeSet<IpAddr>,
-    /// The balancers.
     #[serde(default)]
     balancers: BTreeSet<IpAddr>,
 }
 
-/// Under which name a question and its answer are signed: for this question alone. Each side put random bytes in it.
+/// The context under which a request and its reply are signed. Both sides add random bytes, so it cannot be
+/// replayed.
 fn statement(challenge: &str, question: &str) -> String {
     format!("address {challenge} {question}")
 }
@@ -137,7 +133,7 @@ impl LeaseRelay {
         }
     }
 
-    /// Takes who speaks to the API here, and who else there is; none while this machine is no server that serves.
+    /// Sets the API client and the known machines; `None` unless this machine is a working server.
     pub(super) fn open(&self, surveyor: Option<&Surveyor>, group: ApiMachines) {
         let mut state = lock(&self.state);
         state.group = group;
@@ -147,14 +143,14 @@ impl LeaseRelay {
         state.surveyor = surveyor.cloned();
     }
 
-    /// Who holds the Lease, while balancers ask for it: the address is for those then.
+    /// The Lease holder, while balancers compete for it. Servers then leave the address to them.
     pub(super) fn asked(&self) -> Option<String> {
         let state = lock(&self.state);
         let lately = |at: Duration| clock::since_boot().saturating_sub(at) < GONE;
         state.asked.is_some_and(lately).then(|| state.holder.clone())
     }
 
-    /// The answer to a balancer; none where something else is asked for.
+    /// Answers a balancer; `None` for any other request.
     pub(super) fn answer<T>(&self, request: &Request<T>) -> Option<PendingResponse> {
         if request.uri().path() != PATH {
             return None;
@@ -170,7 +166,8 @@ impl LeaseRelay {
         let question = request.uri().path_and_query().map_or("", |text| text.as_str()).to_owned();
         let met = self.challenges.verify(request, |challenge, proof| {
             let said = statement(challenge, &question);
-            // Only the machine itself asks in its name: another one could give back what this one still holds.
+            // A machine may ask only for itself. Otherwise it could release a Lease that another one still
+            // uses.
             proof.split_once(':').is_some_and(|(proof, signed)| {
                 self.key.proves(&said, proof)
                     && signed::open(&self.cluster, &said, signed).is_ok_and(|(by, _)| by == of)
@@ -201,7 +198,7 @@ impl LeaseRelay {
     }
 }
 
-/// Looks at the Lease, and writes it in the name of a balancer.
+/// Reads the Lease, and writes it on behalf of a balancer.
 async fn written(
     surveyor: Surveyor,
     state: &Mutex<RelayState>,
@@ -246,7 +243,7 @@ async fn written(
     Some(RelayReply { free, acts_ms, silent_ms, holder: holder.id, ..RelayReply::default() })
 }
 
-/// Whoever asks servers for the Lease, on a balancer.
+/// A balancer's side of the relay.
 #[derive(Clone)]
 pub(super) struct RelayClient {
     http: Arc<Http>,
@@ -256,17 +253,17 @@ pub(super) struct RelayClient {
     /// Where servers answer.
     port: u16,
     of: String,
-    /// Whose turn it is: each server hears that there is a balancer.
+    /// The next server to ask. Taking turns lets every server learn of this balancer.
     turn: Arc<AtomicUsize>,
     signer: Arc<Signer>,
-    /// The servers as one of them told, and when.
+    /// The last list of machines from a server, and when it came.
     told: Arc<Mutex<Option<(Duration, ApiMachines)>>>,
 }
 
-/// The Lease, as a balancer was told of it.
+/// The Lease as a server reported it.
 pub(super) struct RelayedLease {
     pub(super) holder: Holder,
-    /// For how long its holder has not renewed it.
+    /// How long its holder has not renewed it.
     pub(super) silent: Duration,
 }
 
@@ -286,23 +283,23 @@ impl RelayClient {
         }
     }
 
-    /// The servers: as one of them told just now, or else as this machine heard.
+    /// The servers from a recent reply, or else from gossip.
     pub(super) fn servers(&self, heard: BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
         match &*lock(&self.told) {
-            Some((at, told)) if clock::since_boot().saturating_sub(*at) < COUNTS => told.servers.clone(),
+            Some((at, told)) if clock::since_boot().saturating_sub(*at) < LIST_VALID => told.servers.clone(),
             Some((_, told)) => heard.union(&told.servers).copied().collect(),
             None => heard,
         }
     }
 
-    /// The balancers, as a server told them.
+    /// The balancers that a server listed.
     pub(super) fn balancers(&self) -> BTreeSet<IpAddr> {
         lock(&self.told).as_ref().map(|(_, told)| told.balancers.clone()).unwrap_or_default()
     }
 
-    /// Asks for the servers, unless that was told just now.
+    /// Asks for the servers unless the list is fresh.
     pub(super) async fn refresh(&self, servers: &BTreeSet<IpAddr>) {
-        let told = |at: Duration| clock::since_boot().saturating_sub(at) < COUNTS / 2;
+        let told = |at: Duration| clock::since_boot().saturating_sub(at) < LIST_VALID / 2;
         if lock(&self.told).as_ref().is_some_and(|(at, _)| told(*at)) {
             return;
         }
@@ -313,8 +310,8 @@ impl RelayClient {
         }
     }
 
-    /// Keeps the Lease where this balancer has it, and takes it where it is nobody's and `may` says so. One that is not `able` to carry
-    /// connections leaves the address to the servers.
+    /// Renews the Lease, or takes it if it is free and `may` allows that. A balancer that is not `able` to
+    /// proxy leaves the address to the servers.
     pub(super) async fn lease(
         &self,
         servers: &BTreeSet<IpAddr>,
@@ -334,7 +331,7 @@ impl RelayClient {
             }
             match told {
                 Ok((sent, told)) => {
-                    // The moment before the question counts: the Lease is never believed longer than it was written.
+                    // Count from before the request, so that this machine never overestimates its Lease.
                     let until = sent + Duration::from_millis(told.acts_ms);
                     let mine = told.holder == self.of && told.acts_ms > 0;
                     let holder = Holder { until: mine.then_some(until), id: told.holder };
@@ -349,7 +346,7 @@ impl RelayClient {
         Known::unknown("the Lease of the floating address", failed)
     }
 
-    /// Makes the Lease anybody's.
+    /// Releases the Lease.
     pub(super) async fn give_back(&self, servers: &BTreeSet<IpAddr>) {
         for server in servers {
             if self.ask(*server, Intent::Give).await.is_ok() {
@@ -362,7 +359,7 @@ impl RelayClient {
         let chance = clock::random::<16>().map_err(|error| error.to_string())?;
         let question = question(&self.of, intent, &hex::encode(chance));
         let url = format!("http://{}{question}", SocketAddr::new(server, self.port));
-        let challenge = challenge(&self.http, &url, PATIENCE).await?;
+        let challenge = challenge(&self.http, &url, REPLY_TIMEOUT).await?;
         let said = statement(&challenge, &question);
         let signed = self.signer.sign(&self.cluster, &said, "");
         let proof = format!("Muster {challenge}:{}:{signed}", self.key.proof(&said));
@@ -371,7 +368,7 @@ impl RelayClient {
             url: &url,
             trust: &Trust::Anyone,
             credentials,
-            deadline: WRITES,
+            deadline: WRITE_TIMEOUT,
             most_bytes: 4_096,
         };
         let sent = clock::since_boot();

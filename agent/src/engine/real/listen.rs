@@ -1,4 +1,4 @@
-//! TCP on the gossip port, for the other machines.
+//! The TCP listener on the gossip port, which serves the other machines.
 //!
 //! ```text
 //! GET /ready       whether the API here takes requests  balance::Ready
@@ -29,7 +29,7 @@ pub(super) fn begin(
     tokens: &Arc<Handover>,
 ) -> HttpServer {
     let port = settings.gossip_port;
-    // The gossip port was one of UDP alone in version 0.1.0: any number was good.
+    // Version 0.1.0 used the gossip port only for UDP, so it accepted any number.
     if HELD_BY_K3S.contains(&port) {
         return HttpServer::failed(format!("gossip-port is {port}, and k3s needs TCP port {port} itself"));
     }

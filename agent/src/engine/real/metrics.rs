@@ -15,7 +15,6 @@ use crate::report::decisions::chain::Entry;
 use crate::report::findings::{FindingContext, findings};
 use crate::report::{Status, metrics};
 
-/// What was shown last.
 #[derive(Debug)]
 struct ShownStatus {
     status: Status,
@@ -30,11 +29,11 @@ impl ShownStatus {
     }
 }
 
-/// Serves what it was shown last; nothing when it has no address.
+/// Serves the latest status, if an address is configured.
 #[derive(Debug, Default)]
 pub(crate) struct Metrics {
     served: Option<(watch::Sender<Option<ShownStatus>>, HttpServer)>,
-    /// The page, where the metrics have an address that is not this machine's alone.
+    /// A separate server for the page, if the metrics listen on more than loopback.
     _page: Option<HttpServer>,
 }
 

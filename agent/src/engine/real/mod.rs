@@ -1,7 +1,7 @@
 //! The real world: the ledger on disk, gossip on the wire, k3s through systemd, all behind the one trait of the engine.
 //!
-//! [`Real`] owns everything; looks are in `look`, steps in `act`, long work runs beside the loop by `beside` and wakes
-//! it, and `start` brings it up from the configuration.
+//! [`Real`] owns everything. `observe` reads, `act` performs steps, `tasks` runs slow work in the background,
+//! and `start` builds it all from the configuration.
 
 mod act;
 mod address;
@@ -65,7 +65,6 @@ use crate::report::decisions::derive::of_record;
 /// The ledger is shared with gossip, which takes a new generation from it when its task must be restarted.
 pub(crate) type SharedLedger = Arc<Mutex<Ledger>>;
 
-/// The real world of one agent.
 pub struct Real {
     settings: Settings,
     shared: Arc<HashedParameters>,
@@ -78,7 +77,7 @@ pub struct Real {
     self_upgrade: self_upgrade::SelfUpgrade,
     reboot_began: Option<Duration>,
     view: watch::Receiver<Arc<PeerView>>,
-    /// What this machine said of itself last.
+    /// The last published claim.
     claim: Option<Claim>,
     wake: Arc<Notify>,
     http: Arc<Http>,
@@ -100,7 +99,7 @@ pub struct Real {
 }
 
 impl Real {
-    /// Ends what runs beside the loop. k3s is not touched: the cluster outlives the agent.
+    /// Stops the background tasks. k3s keeps running: the cluster outlives the agent.
     pub async fn shut_down(mut self) {
         self.end_drill().await;
         drop(self.discovery);
@@ -139,7 +138,8 @@ impl World for Real {
             })?;
             (old, ledger.record().clone())
         };
-        // After the ledger, because the log tells only what is on the disk. If a crash comes in between, the line of the next start tells it.
+        // Log after the ledger is written, so that the log reports only what is on disk. After a crash in
+        // between, the next start logs it.
         for decision in of_record(&self.node.id, &old, &new) {
             self.decisions.note(&decision);
         }

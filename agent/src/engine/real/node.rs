@@ -1,4 +1,4 @@
-//! Who this machine is.
+//! This machine's name and addresses.
 
 use std::net::IpAddr;
 
@@ -9,7 +9,6 @@ use crate::database::Founder;
 use crate::edge::netif;
 use crate::ledger::{Data, Record};
 
-/// This machine.
 pub(super) struct Node {
     pub(super) id: NodeId,
     pub(super) name: String,
@@ -19,14 +18,14 @@ pub(super) struct Node {
 }
 
 impl Node {
-    /// This machine, as a database keeps who founds.
+    /// This machine as an entry of the database's founder table.
     pub(super) fn founder(&self) -> Founder {
         Founder { node: self.id.as_str().to_owned(), name: self.name.clone() }
     }
 }
 
-/// Whether the configuration names another address of this machine than the one it took at its start: the interface, a VPN's most often, came
-/// up later.
+/// Whether the configuration lists a local address other than the one chosen at start. This happens when an
+/// interface, usually a VPN's, comes up late.
 fn is_named_elsewhere(settings: &Settings, address: IpAddr, is_here: impl Fn(IpAddr) -> bool) -> bool {
     let listed = &settings.listed_founders;
     let told = !settings.node_ips.is_empty() || settings.interface.is_some();
@@ -34,7 +33,8 @@ fn is_named_elsewhere(settings: &Settings, address: IpAddr, is_here: impl Fn(IpA
 }
 
 impl Real {
-    /// Whether this machine must begin anew with the address that the configuration names. One that is in a cluster, or founds one, keeps its own.
+    /// Whether the agent must restart with the listed address. A machine that is in a cluster, or is creating
+    /// one, keeps its address.
     pub(super) fn has_listed_address(&self, record: &Record) -> bool {
         let free = record.certificate.is_none() && record.data == Data::None;
         free && is_named_elsewhere(&self.settings, self.node.address, |ip| netif::interface_of(ip).is_some())

@@ -1,4 +1,4 @@
-//! Looks: one [`Observed`] from the ledger, the gossip view and the probes.
+//! Builds one [`Observed`] from the ledger, the gossip view and the probes.
 
 use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt;
@@ -93,9 +93,9 @@ impl Real {
         seen
     }
 
-    /// The host, and what else is wrong here and stops nothing.
+    /// The host's state, and other local faults that block nothing.
     fn host_seen(&mut self, now: Duration, peers: &PeerView, record: &Record) -> HostSeen {
-        // A member's k3s runs already, or is to start whatever its host is like.
+        // A member's k3s runs already, or must start whatever the state of its host.
         let release = if record.data == Data::None { self.k3s.release() } else { None };
         let mut seen = self.host.seen(release);
         seen.due = self.host.is_due(now, self.k3s.release());
@@ -124,7 +124,7 @@ impl Real {
     /// out later, when nobody expects it.
     fn annulment_request(&self) -> Result<Option<AnnulRequest>, Why> {
         let (state_dir, era) = (&self.settings.state_dir, lock(&self.ledger).record().era);
-        // Asked only when there is a request: one that is written at this moment has not lapsed.
+        // Check the age only if there is a request: one that is being written now has not expired.
         let lapsed = || {
             let asked = std::fs::metadata(requests::path::<AnnulRequest>(state_dir)).map(|file| file.mtime());
             asked.map_or(true, |asked| (clock::wall_seconds() - asked).abs() > REQUEST_LASTS)
@@ -133,7 +133,7 @@ impl Real {
     }
 }
 
-/// Why k3s would not start at this address with the pod networks of the settings, while no cluster is known that has others.
+/// Before a cluster is known: why k3s would refuse this address with the configured pod networks.
 fn other_family(pods: &str, address: IpAddr, record: &Record) -> Option<Why> {
     let is_ipv4 = !pods.split(',').next().unwrap_or_default().contains(':');
     let new = record.certificate.is_none() && record.data == Data::None;

@@ -1,4 +1,5 @@
-//! The tokens that this machine's cluster used before. A machine that still has one is told so, for ever, and creates no second cluster.
+//! The cluster's former tokens. A machine that still has one is always told that it is retired, so it creates
+//! no second cluster.
 //!
 //! ```text
 //! every key that opened here --a majority of the servers speaks under another one--> retired --claims--> every member
@@ -20,18 +21,18 @@ use crate::identity::keys::KeyRing;
 use crate::ledger::Record;
 
 const FILE: &str = "retired-tokens.json";
-/// Most that are remembered. Whoever has the present token can name any number.
+/// The most keys to remember. Anyone with the current token can announce any number.
 const MOST: usize = 64;
 
-/// What is on the disk: keys of the gossip in hexadecimal digits, from which no token can be computed.
+/// The file's content: gossip keys in hexadecimal. No token can be computed from them.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct StoredKeys {
-    /// The cluster that they are of.
+    /// The cluster that the keys belong to.
     cluster: ClusterId,
-    /// Those under which this machine has heard others.
+    /// Keys under which this machine has heard peers.
     #[serde(default)]
     used: BTreeSet<String>,
-    /// Those that the cluster uses no more.
+    /// Keys that the cluster no longer uses.
     #[serde(default)]
     retired: BTreeSet<String>,
 }
@@ -45,7 +46,7 @@ pub(super) struct OldTokens {
     servers: usize,
     memory: Option<StoredKeys>,
     written: bool,
-    /// Whether the gossip has another ring than this one.
+    /// Whether gossip still has an older key ring.
     turned: bool,
 }
 
@@ -62,7 +63,7 @@ impl OldTokens {
         }
     }
 
-    /// Speaks under this token from here on, and understands the other one, too.
+    /// Sends with this token from now on, and accepts the other one, too.
     pub(super) fn turn(&mut self, token: Secret, other: Option<&Secret>) {
         let Some(keys) = &mut self.keys else { return };
         let ring = KeyRing::gossip(&self.name, &GroupToken::Cluster(token), other);
@@ -72,7 +73,7 @@ impl OldTokens {
         }
     }
 
-    /// Learns from what was seen. Gives the ring of keys when it has changed. `own` is what this machine said of itself last.
+    /// Learns from the peers, and returns the key ring if it changed. `own` is this machine's last claim.
     pub(super) fn update(
         &mut self,
         record: &Record,
@@ -98,7 +99,7 @@ impl OldTokens {
             memory.retired.pop_last();
         }
         if memory != before || !self.written {
-            // Tried again at the next look: the ledger says what is wrong with the disk.
+            // The next tick retries. The ledger reports what is wrong with the disk.
             let text = serde_json::to_vec(&memory).unwrap_or_default();
             let written = fs::write_atomic(&self.path, &text, 0o600);
             if let (Err(error), true) = (&written, self.written) {
@@ -118,7 +119,7 @@ impl OldTokens {
         Some(next)
     }
 
-    /// What is on the disk of this cluster. What cannot be read is learned again from the other members.
+    /// Reads this cluster's keys. Unreadable ones are learned again from the other members.
     fn read(&self, cluster: &ClusterId) -> StoredKeys {
         let text = fs::known_text(&self.path).yes().map(ToOwned::to_owned);
         let memory = text.and_then(|text| serde_json::from_str::<StoredKeys>(&text).ok());
@@ -127,7 +128,7 @@ impl OldTokens {
         memory.filter(|memory| memory.cluster == *cluster).unwrap_or_else(none)
     }
 
-    /// What a server tells the others.
+    /// The retired keys for a server's claim.
     pub(super) fn said(&self, role: Role) -> Vec<String> {
         let keys = self.keys.iter().filter(|_| role == Role::Server);
         keys.flat_map(|keys| keys.retired.iter().filter_map(|old| past::seal(keys, &self.name, old)))
@@ -139,8 +140,8 @@ fn raw(digits: &str) -> Option<Raw> {
     hex::decode(digits).ok()?.try_into().ok()
 }
 
-/// Whether most servers of the cluster speak under this machine's present token. One that alone got another one, by a slip, has not changed
-/// the token of the others.
+/// Whether most servers use this machine's token. A single machine that got another token by mistake retires
+/// nothing.
 pub(super) fn leads(record: &Record, peers: &PeerView, own: &Claim, servers: usize) -> bool {
     if !own.serves() {
         return false;
@@ -148,7 +149,7 @@ pub(super) fn leads(record: &Record, peers: &PeerView, own: &Claim, servers: usi
     let live =
         peers.peers.values().filter(|peer| peer.live && !peer.quiet && peer.claim.role == Role::Server);
     let speaking: BTreeSet<&str> = live.map(|peer| &*peer.claim.name).chain([&*own.name]).collect();
-    // A database outside has no list of voters.
+    // An external database has no list of voters.
     if record.voters.is_empty() {
         return speaking.len() * 2 > servers;
     }
@@ -253,7 +254,7 @@ mod tests {
         let mut right = begin(state.path(), OLD, &[]);
         let keys = right.update(&record(3), &view(&[server("node2", 2)]), Some(&own));
         assert_eq!(retired(keys), Some(vec![[3; 32]]));
-        // A machine that went to another cluster begins anew there.
+        // A machine that went to another cluster begins again there.
         let other = Record { certificate: Some(certificate(2)), ..record(1) };
         let mut moved = begin(state.path(), NEW, &[]);
         assert_eq!(retired(moved.update(&other, &PeerView::default(), Some(&own))), None);

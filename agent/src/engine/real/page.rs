@@ -1,4 +1,4 @@
-//! Who may read the status page: programs on this machine, under a name of this machine alone.
+//! Restricts the status page to local programs that use a local host name.
 
 use std::net::IpAddr;
 
@@ -9,10 +9,9 @@ use hyper::{Method, Request, Response, StatusCode};
 use crate::edge::serve::{Body, CallerAddress};
 use crate::report::page::policy;
 
-/// Where it is.
 pub(super) const PATH: &str = "/";
 
-/// The answer to whoever asks for the page at this port. There is no page before the agent has looked once.
+/// Answers a request for the page. There is no page before the agent's first tick.
 pub(super) fn answer<T>(
     request: &Request<T>,
     port: u16,
@@ -25,7 +24,7 @@ pub(super) fn answer<T>(
         let line = format!("This page is for this machine alone. To read it from yours: {next}\n");
         return told(StatusCode::FORBIDDEN, line);
     }
-    // A site can give its own name this address, and would then read the page with the browser of whoever visits it.
+    // Prevent DNS rebinding: a site could point its name here and read the page through a visitor's browser.
     if !request.headers().get_all(HOST).iter().all(names_this_machine) {
         let line = format!("Read this page at http://127.0.0.1:{port}/ or http://localhost:{port}/ alone.\n");
         return told(StatusCode::FORBIDDEN, line);
@@ -60,7 +59,7 @@ fn asker<T>(request: &Request<T>) -> Option<IpAddr> {
     request.extensions().get::<CallerAddress>().map(|asker| asker.0.ip())
 }
 
-/// Whether it is a loopback address, also as a socket for both families writes it.
+/// Whether this is a loopback address, including an IPv4-mapped one.
 fn is_own(address: IpAddr) -> bool {
     address.to_canonical().is_loopback()
 }

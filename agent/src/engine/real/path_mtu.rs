@@ -12,8 +12,8 @@ use crate::core::{Why, lock};
 use crate::gossip::PeerView;
 use crate::host::{self, PathSeen};
 
-/// How soon the paths are measured after the machine itself was, and how often again when nobody was there to be measured; and
-/// how often when somebody was. A path changes with cables and tunnels, not by itself.
+/// The delay before the first measurement and between tries without peers; then the interval with peers. A
+/// path changes only with cables and tunnels.
 const AGAIN: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(3_600));
 
 /// Peers measured at once: a few datagrams to each. In a larger group the next ones get their turn an hour later.
@@ -26,7 +26,6 @@ pub(super) struct NarrowPaths {
 }
 
 impl NarrowPaths {
-    /// What is to be shown.
     pub(super) fn short(&self) -> impl Iterator<Item = Why> {
         self.narrow.values().cloned()
     }
@@ -58,7 +57,7 @@ fn turn(live: &BTreeSet<IpAddr>, round: usize) -> Vec<String> {
     live.iter().cycle().skip(begin).take(live.len().min(AT_ONCE)).map(IpAddr::to_string).collect()
 }
 
-/// Measures the paths again and again, for as long as its world is up.
+/// Measures the paths periodically.
 pub(super) async fn watch_paths<S, F>(
     state: Weak<Mutex<S>>,
     paths: impl Fn(&mut S) -> &mut NarrowPaths,

@@ -19,7 +19,7 @@ pub(crate) const HOLDS: Duration = Duration::from_secs(3_600);
 /// A clock that shows an earlier day is wrong: this program did not exist then.
 const FIRST_DAY: &str = "2026-11-28";
 
-/// Leaves an operator's request to allow a founding for the agent of this machine.
+/// Leaves a request for the local agent to allow a founding.
 ///
 /// # Errors
 /// When it cannot be written; nothing is requested then.
@@ -36,12 +36,12 @@ pub(crate) fn request_opening(
     requests::leave_for_this_boot(run_dir, &request)
 }
 
-/// The request that was left here, whether it still holds or not.
+/// The local request, even if it has expired.
 pub(super) fn request(settings: &Settings) -> Option<OpenRequest> {
     requests::read(&settings.run_dir, |_| true).unwrap_or_default()
 }
 
-/// The date and the request. A request that has lapsed, or was followed by a founding, is removed.
+/// The date and the request. A request that has expired, or was followed by a founding, is removed.
 pub(super) fn observe(
     settings: &Settings,
     record: &Record,

@@ -1,8 +1,9 @@
-//! Where pods' packets leave this machine, as flannel says it on the Node.
+//! Which interface pod traffic uses, as flannel reports it on the Node.
 //!
-//! k3s by itself takes the interface of the default route, and Muster 0.1.0 left it at that. New clusters use the interface of the node's
-//! address. Machines of both kinds in one cluster would not reach each other's pods: a cluster that began the old way goes on so, its new
-//! machines included, until a person changes all of them.
+//! k3s by itself takes the interface of the default route, and Muster 0.1.0 left it at that. New clusters use
+//! the interface of the node's address. Machines of both kinds in one cluster would not reach each other's
+//! pods: a cluster that began the old way stays that way, its new machines included, until a person changes
+//! all of them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,14 +13,14 @@ use crate::core::{Rule, Why};
 use crate::gossip::{Claim, Role};
 use crate::k3s::kube::FLANNEL_ADDRESSES;
 
-/// Which interface k3s is told to use, `own` being that of the node's address. `before` tells whether the configuration that stands here
-/// names one; the cluster's claims count where there is none yet.
+/// The interface to configure in k3s. `own` is that of the node's address. `before` says whether the existing
+/// configuration names one; without a configuration, the cluster's claims decide.
 pub(super) fn told<'a>(
     own: Option<String>,
     before: Option<bool>,
     mut cluster: impl Iterator<Item = &'a Claim>,
 ) -> Option<String> {
-    // Agents of version 0.1.0 say neither which k3s they have nor this.
+    // Agents of version 0.1.0 report neither their k3s release nor this.
     let left_to_k3s = |claim: &Claim| claim.pods_by_route || claim.k3s_version.is_none();
     let in_cluster = |claim: &Claim| matches!(claim.role, Role::Server | Role::Agent);
     let named = before.unwrap_or_else(|| !cluster.any(|claim| in_cluster(claim) && left_to_k3s(claim)));

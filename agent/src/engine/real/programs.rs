@@ -1,4 +1,5 @@
-//! HAProxy, and Keepalived where it is wanted, on a machine that only balances: their files follow the servers of the cluster.
+//! Runs HAProxy, and optionally Keepalived, on a balancer, and keeps their files in step with the cluster's
+//! servers.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,10 +17,10 @@ use crate::core::{Rule, Why, chain, lock};
 use crate::edge::systemd::Init;
 use crate::edge::{clock, exec, fs, netif};
 
-/// How often it is looked whether the servers are others, and after how many looks whether the programs run. What failed is tried again
-/// then, too.
+/// How often the server list is checked, and after how many checks the programs are checked and failures
+/// retried.
 const CHECK_INTERVAL: (Duration, u32) = (Duration::from_secs(2), 5);
-/// For how many seconds the word counts that another machine has the address.
+/// For how many seconds the note is valid that another machine has the address.
 const COUNTS: u64 = 10;
 /// How long a program may take to check its file, and to stop.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -29,7 +30,7 @@ const PATIENCE: Duration = Duration::from_secs(20);
 struct Program {
     name: &'static str,
     file: &'static str,
-    /// How it checks a file whose path follows.
+    /// The arguments that validate a file; its path follows.
     checks: &'static [&'static str],
 }
 
@@ -37,7 +38,8 @@ const HAPROXY: Program = Program { name: "haproxy", file: "/etc/haproxy/haproxy.
 const KEEPALIVED: Program =
     Program { name: "keepalived", file: "/etc/keepalived/keepalived.conf", checks: &["-t", "-f"] };
 
-/// Stops what an earlier run of this agent had started, and these settings do not want: it would keep the API's port, or the address.
+/// Stops programs from an earlier run that the settings no longer want. They would keep the API's port or the
+/// address.
 pub(super) async fn tidy(settings: &Settings, init: &Arc<dyn Init>) {
     let engine = if settings.balances { settings.engine } else { Engine::Muster };
     let unwanted = [(KEEPALIVED, engine != Engine::HaproxyKeepalived), (HAPROXY, engine == Engine::Muster)];
@@ -63,7 +65,7 @@ async fn stop(programs: impl Iterator<Item = Program>, init: &Arc<dyn Init>) {
     }
 }
 
-/// Where it stands that another machine has the floating address.
+/// The file which records that another machine has the floating address.
 fn mark(run_dir: &Path) -> PathBuf {
     run_dir.join("address-elsewhere")
 }
@@ -78,14 +80,14 @@ pub(super) fn yields(run_dir: &Path, other: bool) {
     }
 }
 
-/// Whether another machine has the floating address, by the word of an agent that runs.
+/// Whether a running agent reports that another machine has the floating address.
 #[must_use]
 pub(crate) fn is_elsewhere(run_dir: &Path) -> bool {
     let at = fs::known_text(&mark(run_dir)).yes().and_then(|text| text.trim().parse::<u64>().ok());
     at.is_some_and(|at| clock::since_boot().as_secs().saturating_sub(at) < COUNTS)
 }
 
-/// Their files are kept until this is dropped; the programs run on.
+/// Maintains the programs' files until it is dropped. The programs keep running.
 pub(super) struct Programs {
     why: Arc<Mutex<Option<Why>>>,
     init: Arc<dyn Init>,
@@ -101,7 +103,7 @@ impl Programs {
         init: &Arc<dyn Init>,
     ) -> Self {
         let why = Arc::default();
-        // Read once: the path of a program that was replaced since is another one.
+        // Read it once, because the path changes when the program is replaced.
         let muster = std::env::current_exe().unwrap_or_default();
         // Nothing is known of the others yet.
         yields(run_dir, true);
@@ -111,7 +113,7 @@ impl Programs {
         Self { why, init: Arc::clone(init), task }
     }
 
-    /// What is in their way.
+    /// Why the programs fail, if they do.
     pub(super) fn whys(&self) -> Arc<Mutex<Option<Why>>> {
         Arc::clone(&self.why)
     }
@@ -133,7 +135,7 @@ impl Drop for Programs {
 struct ProgramWorker {
     init: Arc<dyn Init>,
     why: Arc<Mutex<Option<Why>>>,
-    /// With which file each program runs.
+    /// The configuration that each program runs with.
     runs: BTreeMap<&'static str, String>,
     muster: PathBuf,
 }
@@ -195,7 +197,7 @@ impl ProgramWorker {
             self.init.start(name).await.map_err(|error| failed(chain(&error)))?;
             tracing::info!(program = name, "started");
         } else if !same {
-            // What runs may have read the file before it was changed.
+            // The running program may have read the file before the change.
             self.init.reread(name).await.map_err(|error| failed(chain(&error)))?;
             tracing::info!(program = name, file, "reads its file again");
         }
@@ -203,7 +205,7 @@ impl ProgramWorker {
         Ok(())
     }
 
-    /// Replaces the file, once the program itself has found the new one good.
+    /// Replaces the file after the program has validated the new one.
     async fn write(&self, program: Program, text: &str) -> Result<(), Why> {
         let Program { name, file, checks } = program;
         let failed = |detail: String| {

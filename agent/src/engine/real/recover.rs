@@ -1,7 +1,8 @@
 //! What `muster recover` and `muster fold` asked for, and k3s's reset of etcd, which runs as a service of its own.
 //!
-//! The reset is no child of the agent, in whose sandbox it would run and with which it would die. The agent writes a service for it. The init
-//! system bounds its time. Its log and its files tell whether it succeeded, never its exit code.
+//! As a child of the agent, the reset would share its sandbox and die with it. So the agent writes a service
+//! for it. The init system bounds its time. Its log and its files tell whether it succeeded, never its exit
+//! code.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -32,15 +33,15 @@ const LOG_AGAIN: Duration = Duration::from_secs(10);
 /// How long a service may take to run after its start was ordered.
 const SHOWS: Duration = Duration::from_secs(15);
 
-/// A reset on its way: copies may take minutes.
+/// A reset in progress. Its copies may take minutes.
 #[derive(Default)]
 pub(super) struct Reset {
     job: Job<Result<(), Stopped>>,
     begun: Option<Duration>,
     failure: Option<String>,
-    /// Who has the right to bring the cluster back.
+    /// The machine that has the right to restore the cluster.
     pub(super) restorer: Option<String>,
-    /// The backup that nobody else may bring back any more.
+    /// The backup that no other machine may restore any more.
     pub(super) sealed: Option<String>,
     /// How far etcd's log reached and whether its member votes, and when it was read.
     log: Option<(Duration, Option<LogEnd>, bool)>,
@@ -67,7 +68,7 @@ impl Reset {
         }
     }
 
-    /// How far it is.
+    /// The reset's progress.
     async fn seen(&mut self, files: &ResetFiles, k3s: &K3s) -> ResetSeen {
         if self.runs() {
             return ResetSeen::Running;
@@ -83,7 +84,7 @@ impl Reset {
             None => return ResetSeen::Unknown("the init system said nothing".to_owned()),
         }
         let log = match fs::known_names(files.log.parent().unwrap_or(Path::new("/"))) {
-            // A log of k3s may hold bytes that are no text.
+            // k3s's log may hold invalid UTF-8.
             Known::Yes(_) => match fs::read(&files.log) {
                 Ok(bytes) => bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()),
                 Err(error) => return ResetSeen::Unknown(chain(&error)),
@@ -99,7 +100,7 @@ impl Reset {
         }
     }
 
-    /// What etcd's log says, read now and then: a file of it has 64 MB.
+    /// The state of etcd's log. It is cached, because each file has 64 MB.
     async fn log(&mut self, now: Duration, logs: PathBuf) -> (Option<LogEnd>, bool) {
         match self.log {
             Some((at, end, votes)) if now.saturating_sub(at) < LOG_AGAIN => (end, votes),
@@ -114,7 +115,7 @@ impl Reset {
 }
 
 impl Real {
-    /// Adds to a look what was asked for, and how far the reset is while one is due.
+    /// Adds operators' requests and the progress of a due reset to the observation.
     pub(super) async fn observe_recovery(&mut self, seen: &mut Observed, record: &Record) {
         let state_dir = &self.settings.state_dir;
         let heal = Arc::make_mut(&mut seen.heal);

@@ -19,7 +19,7 @@ use crate::report::discarded::{self, Discarded};
 use crate::report::file::{status_path, write_status};
 use crate::report::{Status, StatusInputs, StatusWanted, Timeline, status};
 
-/// The status is written anew at least this often, so that its age tells whether the agent lives.
+/// The status is written again at least this often, so that its age tells whether the agent lives.
 const AT_LEAST: Duration = Duration::from_secs(5);
 
 /// Shows what the agent knows, and remembers what it showed last.
@@ -53,7 +53,7 @@ impl Reporter {
         }
     }
 
-    /// Whether the settings of the start do not count any more on a machine with this record, which is in no cluster.
+    /// Whether the agent must reload its settings. This applies only to a machine that is in no cluster.
     pub(super) fn is_outdated(&self, record: &Record) -> bool {
         let parked = self.last.as_ref().is_some_and(|(_, phase, ..)| *phase == Phase::Parked);
         let free = record.certificate.is_none() && record.data == Data::None;
@@ -113,7 +113,7 @@ const UNIT: (&str, &str) =
 /// The unit of a package or an image, which one in /etc hides.
 const PACKAGED: &str = "/usr/lib/systemd/system/muster.service";
 
-/// A unit of another version keeps the sandbox of its time: system calls that are new since then fail in it.
+/// Warns of a unit from another version. Its sandbox blocks system calls that were added since.
 fn unit_why(found: Option<&str>, packaged: bool) -> Option<Why> {
     let (path, own) = UNIT;
     found.filter(|found| *found != own)?;
@@ -127,10 +127,10 @@ fn unit_why(found: Option<&str>, packaged: bool) -> Option<Why> {
     Some(Why::new(Rule::UnitOfAnotherVersion, detail, next))
 }
 
-/// How often what was moved aside is counted.
+/// How often the size of discarded data is measured.
 const COUNTED: Duration = Duration::from_secs(1_800);
 
-/// What was moved aside, counted beside the loop: a disk may be slow.
+/// The size of discarded data, measured in the background because a disk may be slow.
 #[derive(Default)]
 struct DiscardedSize {
     counted: Arc<Mutex<Discarded>>,
@@ -138,7 +138,7 @@ struct DiscardedSize {
 }
 
 impl DiscardedSize {
-    /// What the last count brought; begins another one when that is old, or more was moved aside since.
+    /// The last measurement. Starts another one if it is old or more data was discarded.
     fn seen(&mut self, now: Duration, data: &Path, number: u64) -> Discarded {
         if self.last.is_none_or(|(at, before)| now.saturating_sub(at) >= COUNTED || before != number) {
             self.last = Some((now, number));
@@ -162,7 +162,7 @@ fn aside_why(seen: &Discarded) -> Option<Why> {
 }
 
 impl Real {
-    /// Says from now on what is changed in the settings that this agent was started with.
+    /// Starts reporting changes to the settings that the agent started with.
     pub(crate) fn watch(&mut self, settings: ConfigWatcher) {
         self.reporter.settings = Some(settings);
     }
@@ -172,7 +172,7 @@ impl Real {
         self.reporter.metrics = metrics;
     }
 
-    /// Shows what a turn of the loop brought.
+    /// Reports the result of a tick.
     pub(super) fn show(&mut self, seen: &Observed, report: &Report) {
         let now = clock::since_boot();
         let entered = self.reporter.timeline.note(now, report.plan.phase);
@@ -183,7 +183,7 @@ impl Real {
         self.reporter.show(now, status, report, entered, &self.decisions);
     }
 
-    /// What the status says beside the look and the plan.
+    /// The parts of the status that come from neither the observation nor the plan.
     fn fixed(&mut self, now: Duration, seen: &Observed, record: &Record) -> StatusInputs {
         let reporter = &mut self.reporter;
         let discarded = reporter.aside.seen(now, &self.settings.k3s.data_dir, record.discarded);
@@ -264,7 +264,7 @@ fn shape(status: &Status) -> u64 {
     digest.0.finish()
 }
 
-/// Without numbers of seconds: what only lasts longer is no other reason.
+/// Strips durations, so that a reason does not count as new just because it has lasted longer.
 fn timeless(detail: &str) -> String {
     let words: Vec<&str> = detail.split(' ').collect();
     let is_time = |at: usize| {

@@ -1,5 +1,5 @@
-//! A provisional cluster that begins with a backup: fetched, checked, and given to k3s's own reset. Until a certificate is chosen it is
-//! worth nothing, like every provisional cluster.
+//! Restores a backup as a provisional cluster: fetches it, checks it, and hands it to k3s's reset. Like every
+//! provisional cluster, it counts only once a certificate is chosen.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -23,7 +23,7 @@ pub(super) fn restore_files(paths: &Paths, ballot: u64) -> ResetFiles {
     ResetFiles::new(paths, 0, u32::try_from(ballot).unwrap_or(u32::MAX))
 }
 
-/// Everything that is needed for it.
+/// The inputs of a restore.
 struct RestoreJob {
     backup: String,
     finder: Finder,
@@ -31,7 +31,8 @@ struct RestoreJob {
     me: Restorer,
     heard: BTreeSet<String>,
     replaces: Option<String>,
-    /// Whether a person asked for it: a store that cannot tell whether others do the same does not stop it then.
+    /// Whether an operator requested it. It then proceeds even if the store cannot rule out a concurrent
+    /// restore.
     asked: bool,
     password: Secret,
     /// The release of k3s that is here.
@@ -42,7 +43,7 @@ struct RestoreJob {
 }
 
 impl Real {
-    /// Begins: the right to do it is taken in the store, the backup is fetched, and k3s makes a cluster of it.
+    /// Takes the right to restore in the store, fetches the backup, and has k3s create a cluster from it.
     pub(super) fn restore(&mut self, backup: String, ballot: u64) -> Outcome {
         let Some(finder) = self.backups.finder() else {
             return Outcome::Refused("a machine with a worker token opens no backup".to_owned());
@@ -107,7 +108,7 @@ impl Real {
         }
     }
 
-    /// Keeps the right to bring the cluster back, once it serves here and before anybody votes for it.
+    /// Makes the right to restore final, once the cluster serves here and before anybody votes for it.
     pub(super) async fn seal(&mut self, backup: &str) -> Outcome {
         let store = self.backups.finder().and_then(|finder| finder.store);
         let done = match store {
@@ -126,7 +127,7 @@ impl Real {
     }
 }
 
-/// Why a backup is not brought back here, and who does it instead, if somebody does.
+/// Why this machine does not restore, and which machine does, if any.
 pub(super) type Stopped = (String, Option<String>);
 
 pub(super) fn stopped(cause: impl std::fmt::Display) -> Stopped {
@@ -157,10 +158,10 @@ impl RestoreJob {
         laid.map_err(stopped)?.map_err(stopped)
     }
 
-    /// Two halves of a network with one store must not both bring the cluster back.
+    /// Keeps two halves of a partitioned network from both restoring the cluster.
     async fn take_right(&self, store: &Store) -> Result<(), Stopped> {
         let all = store.list().await.map_err(stopped)?;
-        // One that is on this machine alone is nobody else's.
+        // No other machine can restore a backup that exists only here.
         let Some(stored) = all.iter().find(|one| one.id == self.backup) else { return Ok(()) };
         let claimed = store.claim(&stored.cluster, &self.me, &self.heard, self.replaces.as_deref()).await;
         match claimed.map_err(stopped)? {
@@ -176,7 +177,7 @@ impl RestoreJob {
         }
     }
 
-    /// Puts the snapshot and k3s's files in their places. What an earlier try left goes first.
+    /// Puts the snapshot and k3s's files in place, after removing what an earlier attempt left.
     fn lay_out(self, scratch: &tempfile::TempDir, file: &std::path::Path) -> Result<(), String> {
         let said = |error: &dyn std::fmt::Display| error.to_string();
         let room = scratch.path().join("open");
@@ -199,7 +200,7 @@ impl RestoreJob {
             ));
         }
         crate::k3s::step::step(&about.k3s, &self.k3s)?;
-        // The machines of that time are gone.
+        // The machines in the backup are gone.
         let target = restored(&self.paths, &self.backup);
         snapshot::prepare(&room.join(SNAPSHOT), &target, &snapshot::is_of_a_machine)
             .map_err(|error| said(&error))?;

@@ -1,4 +1,4 @@
-//! The token is changed without a gap, by `muster token rotate` on one server.
+//! Changes the token without downtime, after `muster token rotate` on one server.
 //!
 //! ```text
 //! known: every member understands both tokens and speaks under the old one
@@ -6,8 +6,8 @@
 //! done:  the old one is retired
 //! ```
 //!
-//! A machine takes a step when every live member says that it took the one before, so nobody ever speaks under a token that another one does
-//! not understand. What a machine knows of the others may be old: then it waits. Each step is on the disk before it is taken.
+//! A machine takes a step once every live member reports the previous one, so no machine sends with a token
+//! that another cannot read. A stale view only makes it wait. Each step is saved before it is taken.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -32,7 +32,7 @@ use crate::ledger::{Data, Record};
 pub(crate) const RETURNS: Duration = Duration::from_secs(30 * 24 * 3_600);
 /// Time between two questions.
 const AGAIN: Duration = Duration::from_secs(2);
-/// The agents of a group start again one after the other, so that the API's address stays with one of them.
+/// Agents restart one at a time, so that one of them always holds the API's address.
 const APART: Duration = Duration::from_secs(15);
 
 /// This machine's part in a change of the token.
@@ -43,22 +43,22 @@ pub(super) struct Rotation {
     /// The token under which this agent has started; none with a worker token.
     began: Option<Secret>,
     next: Option<NextToken>,
-    /// When the file was written that was read last.
+    /// The file's modification time when it was last read.
     read: Option<SystemTime>,
     job: Job<Result<NextToken, String>>,
     asked: Duration,
     turn: usize,
     http: Arc<Http>,
     signer: Arc<Signer>,
-    pub(super) relay: Arc<Handover>,
+    pub(super) handover: Arc<Handover>,
     missing: Vec<String>,
-    /// When this agent starts anew, so that everything follows from the new token.
+    /// When this agent restarts to derive everything from the new token.
     restarts: Option<Duration>,
 }
 
-/// What a step is judged by.
+/// The facts that decide the next step.
 struct RotationView<'a> {
-    /// Whether enough of the cluster is heard to speak of all.
+    /// Whether this machine sees enough of the cluster to judge all of it.
     whole: bool,
     members: Vec<&'a Claim>,
 }
@@ -89,15 +89,15 @@ impl Rotation {
             asked: Duration::ZERO,
             turn: 0,
             http: Arc::clone(http),
-            relay: Arc::new(Handover::new(&settings.cluster, &signer)),
+            handover: Arc::new(Handover::new(&settings.cluster, &signer)),
             signer,
             missing: Vec::new(),
             restarts: None,
         }
     }
 
-    /// Looks at the others, and takes the next step where they have taken the one before. Gives the tokens under which this machine speaks and
-    /// listens where those follow from a change.
+    /// Takes the next step if the others have taken the previous one. During a change, returns the tokens to
+    /// send and to listen with.
     pub(super) fn advance(
         &mut self,
         record: &Record,
@@ -122,7 +122,7 @@ impl Rotation {
         self.ask(record, peers, &members, wake);
         let mut next = self.next.clone()?;
         if next.members.is_empty() {
-            // Those that are off, too: they ask when they are back.
+            // Include machines that are off: they ask when they return.
             let heard = peers.peers.values().filter(|peer| peer.claim.is_of(&certificate.cluster_id));
             let heard = heard.map(|peer| &peer.claim.owner).chain(record.peers.keys());
             let is_live = |id: &&NodeId| peers.peers.get(*id).is_some_and(|peer| peer.live);
@@ -145,7 +145,7 @@ impl Rotation {
         let next = self.next.as_ref()?;
         self.missing = behind(next.stage, &id, &group);
         let returns = clock::wall_seconds().saturating_sub(next.made_unix) < RETURNS.as_secs() as i64;
-        self.relay.offer(returns.then(|| next.clone()));
+        self.handover.offer(returns.then(|| next.clone()));
         if next.stage == Stage::Done && successor::own(&began) != successor::own(&next.token) {
             let place = group.members.iter().filter(|claim| claim.owner < *self.signer.node_id()).count();
             let wait = APART * (1 + u32::try_from(place.min(9)).unwrap_or_default());
@@ -154,7 +154,7 @@ impl Rotation {
         Some(next.tokens())
     }
 
-    /// Takes what the command has left.
+    /// Reads the file that the command wrote.
     fn read_file(&mut self, began: &Secret) {
         let written = std::fs::metadata(NextToken::path(&self.state_dir)).and_then(|at| at.modified()).ok();
         if written != self.read {
@@ -163,13 +163,13 @@ impl Rotation {
         }
     }
 
-    /// Takes what another machine gave, unless what is here is further, or later.
+    /// Accepts a token from another machine, unless the local one is newer or at a later stage.
     fn take(&mut self, given: NextToken) {
         let better = match &self.next {
             None => true,
             Some(own) if own.token == given.token => (given.stage, given.leaked) > (own.stage, own.leaked),
             Some(own) if successor::is_older(&own.token, &given.token) => true,
-            // Two that were made at one time.
+            // Two tokens were created concurrently.
             Some(own) => own.stage == Stage::Known && self.id(&given.token) > self.id(&own.token),
         };
         if better {
@@ -200,7 +200,7 @@ impl Rotation {
         let present = self.said().uses;
         let wanted = |claim: &&&Claim| {
             let newer = |id: &String| match &own {
-                // Two that were made at one time: the higher one counts, for everybody.
+                // Of two concurrent tokens, the higher one wins everywhere.
                 Some((Stage::Known, own)) => id > own,
                 Some((_, own)) => id != own,
                 None => Some(id) != present.as_ref(),
@@ -218,20 +218,20 @@ impl Rotation {
         self.asked = now;
         self.turn = self.turn.wrapping_add(1);
         let at = at[self.turn % at.len()];
-        let asker = TokenClient {
+        let client = TokenClient {
             http: Arc::clone(&self.http),
             cluster: self.cluster.clone(),
             signer: Arc::clone(&self.signer),
             trusted: trusted(record),
         };
-        self.job.begin(wake, async move { asker.ask(at).await });
+        self.job.begin(wake, async move { client.ask(at).await });
     }
 
     fn id(&self, token: &Secret) -> String {
         GroupToken::Cluster(token.clone()).id(&self.cluster)
     }
 
-    /// What this machine tells the others.
+    /// The part of the claim about the token.
     pub(super) fn said(&self) -> TokenClaim {
         let Some(began) = &self.began else { return TokenClaim { worker: true, ..TokenClaim::default() } };
         let next = self.next.as_ref();
@@ -240,12 +240,12 @@ impl Rotation {
         TokenClaim { uses: Some(self.id(&uses)), knows, ..TokenClaim::default() }
     }
 
-    /// Whether this agent is to start anew.
+    /// Whether this agent must restart.
     pub(super) fn is_over(&self) -> bool {
         self.restarts.is_some_and(|at| clock::since_boot() >= at)
     }
 
-    /// For whom a change waits.
+    /// Names the machines that a change waits for.
     pub(super) fn why(&self) -> Option<Why> {
         let next = self.next.as_ref().filter(|next| next.stage != Stage::Done)?;
         let waits = if self.missing.is_empty() {

@@ -1,5 +1,5 @@
-//! Brings the real world up from settings: address, ledger, gossip, probes. Whatever is in the way is named, and tried again
-//! by the caller; nothing is half-done by a failure.
+//! Builds [`Real`] from the settings: address, ledger, gossip, probes. A failure names its cause and leaves
+//! nothing half-done, so the caller can retry.
 
 use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
@@ -46,7 +46,7 @@ use crate::k3s::{ConfigFile, Paths, own};
 use crate::ledger::{Data, Ledger, LedgerError};
 use crate::report::decisions::derive::of_start;
 
-/// What was in the way. The caller shows it and tries again.
+/// Why the start failed. The caller reports it and retries.
 #[derive(Debug)]
 pub struct StartFailure {
     /// The reason, as `muster why` prints it.
@@ -91,7 +91,7 @@ pub async fn begin(settings: &Settings) -> Result<Real, StartFailure> {
     let speaks = gossips_at_start(settings, address, lock(&ledger).record());
     let own_signer = self::signer(&lock(&ledger))?;
     let gossip = start_gossip(settings, speaks, address, signer, &ledger).await?;
-    // What is heard counts from here, however long the rest takes.
+    // The listening time starts here, however long the rest takes.
     let started = clock::since_boot();
     let view = gossip.view();
     let wake = Arc::new(Notify::new());
@@ -112,7 +112,7 @@ pub async fn begin(settings: &Settings) -> Result<Real, StartFailure> {
         &ledger,
         view.clone(),
         &wake,
-        listen::begin(settings, address, &ready, &relay, &rotation.relay),
+        listen::begin(settings, address, &ready, &relay, &rotation.handover),
     );
     let database =
         Database::new(settings.k3s.datastore.clone(), k3s.passwords.server.clone(), &settings.state_dir);
@@ -151,7 +151,7 @@ pub async fn begin(settings: &Settings) -> Result<Real, StartFailure> {
     })
 }
 
-/// After so long from the boot an interface that was to come up is up.
+/// By this time after boot, every expected interface is up.
 const SETTLED: Duration = Duration::from_secs(60);
 /// Longest time for names to resolve.
 const RESOLVES: Duration = Duration::from_secs(3);
@@ -196,8 +196,8 @@ fn address_at(settings: &Settings, booting: bool) -> Result<netif::Choice, Addre
     netif::node_address(wish, &peers_at(settings), booting)
 }
 
-/// The addresses with which k3s is set up on this machine; none where its data are not Muster's. A member that changed its address
-/// would have to join anew.
+/// The addresses with which k3s is set up on this machine; none where its data are not Muster's. A member
+/// that changed its address would have to join again.
 fn kept_address(settings: &Settings) -> Vec<IpAddr> {
     let file = kept_file(settings, |data| !matches!(data, Data::None | Data::Discarding { .. }));
     file.as_ref().map(addresses).unwrap_or_default()
@@ -207,13 +207,14 @@ fn addresses(file: &ConfigFile) -> Vec<IpAddr> {
     file.node_ip.iter().filter_map(|ip| ip.parse().ok()).collect()
 }
 
-/// What somebody wrote for k3s on this machine.
+/// The operator's own k3s configuration on this machine.
 fn for_k3s(settings: &Settings) -> Option<ConfigFile> {
     own::users_config(&Paths::new(&settings.k3s.data_dir, &settings.state_dir))
 }
 
-/// The name with which k3s is set up on this machine. A member keeps it when its host gets another one: its Node, and the volumes that are
-/// bound to it, have that name. Who is still on its way in may have been renamed because the name was taken.
+/// The name with which k3s is set up on this machine. A member keeps it when its host gets another one: its
+/// Node, and the volumes that are bound to it, have that name. A machine that is still joining may have been
+/// renamed because the name was taken.
 pub(crate) fn kept_name(settings: &Settings) -> Option<String> {
     let member = |data: &Data| {
         matches!(data, Data::Provisional { .. } | Data::Member { .. } | Data::Recovering { .. })
@@ -232,7 +233,7 @@ fn kept_file(settings: &Settings, holds: impl Fn(&Data) -> bool) -> Option<Confi
     text.yes().and_then(|text| ConfigFile::parse(text).ok()).filter(|file| file.by_muster)
 }
 
-/// Where the configuration says that peers are. Names are resolved, for the way to a name and to its address is one.
+/// Where the configuration expects peers. Names are resolved to find the route to them.
 fn peers_at(settings: &Settings) -> netif::PeerHints {
     let mut peers = netif::PeerHints::default();
     let mut names: Vec<(String, u16)> = Vec::new();
@@ -246,7 +247,7 @@ fn peers_at(settings: &Settings) -> netif::PeerHints {
     let hosts = told.filter(|name| !name.starts_with('_'));
     names.extend(hosts.map(|name| (name.clone(), settings.gossip_port)));
     peers.resolved = resolved(&names, RESOLVES);
-    // Where nothing else leads to peers, nothing is lost by waiting until a name does.
+    // If only names lead to peers, waiting for one to resolve costs nothing.
     if settings.founders > 1 && !settings.discovery.looks() {
         peers.names = names.into_iter().map(|(name, _)| name).collect();
     }
@@ -266,7 +267,7 @@ fn resolved(names: &[(String, u16)], within: Duration) -> Vec<SocketAddr> {
     let (found, answers) = std::sync::mpsc::channel();
     for name in names {
         let (name, found) = (name.clone(), found.clone());
-        // It ends by itself: the system's resolver has a bound of its own.
+        // The system's resolver has its own timeout.
         std::thread::spawn(move || {
             let _ = found.send(name.to_socket_addrs().map(Iterator::collect::<Vec<_>>).unwrap_or_default());
         });
@@ -330,7 +331,7 @@ fn open_ledger(settings: &Settings) -> Result<Ledger, StartFailure> {
     Ok(ledger)
 }
 
-/// What tells this machine from others; a part that is empty or a known filler tells nothing.
+/// What distinguishes this machine from others. Empty and placeholder values are ignored.
 pub(super) fn fingerprint() -> Fingerprint {
     let read = |path: &str| {
         let text = fs::known_text(Path::new(path)).yes().map(|text| text.trim().to_ascii_lowercase())?;
@@ -385,7 +386,7 @@ async fn start_gossip(
     })
 }
 
-/// Discovery beside the loop: it greets peers over gossip, and rings when it knows something new.
+/// Starts discovery in the background. It greets peers over gossip, and wakes the loop on news.
 fn discover(settings: &Settings, gossip: &Gossip, ledger: &SharedLedger, changed: &Arc<Notify>) -> Discovery {
     let ledger = Arc::clone(ledger);
     let memory =
@@ -397,7 +398,7 @@ fn discover(settings: &Settings, gossip: &Gossip, ledger: &SharedLedger, changed
         memory: Box::new(memory),
         announce: true,
     };
-    // Jitter alone hangs on it: a kernel without randomness stops the start elsewhere.
+    // Only jitter depends on this. A kernel without randomness fails the start elsewhere.
     let dice = || clock::random().map_or(0, u64::from_be_bytes);
     let around = DiscoveryInputs {
         own: gossip.address(),
@@ -414,7 +415,7 @@ fn discover(settings: &Settings, gossip: &Gossip, ledger: &SharedLedger, changed
     Discovery::start(discovery::sources(settings, means), around)
 }
 
-/// The keys of the talk between members and machines that do not gossip.
+/// The keys for messages between members and machines that do not gossip.
 fn directory_keys(settings: &Settings) -> Option<DirectoryKeys> {
     let workers = settings.worker_keys();
     let Some(keys) = settings.cluster_keys() else {
@@ -427,7 +428,7 @@ fn directory_keys(settings: &Settings) -> Option<DirectoryKeys> {
     DirectoryKeys::of_member(ring, keys.directory.expose())
 }
 
-/// The keys under which this machine speaks: with a worker token the workers'.
+/// This machine's gossip keys. A worker token gives the workers' keys.
 pub(crate) fn gossip_keys(settings: &Settings) -> GossipKeys {
     let ring = KeyRing::gossip(&settings.cluster, &settings.token, settings.previous_token.as_ref());
     GossipKeys {
@@ -437,7 +438,7 @@ pub(crate) fn gossip_keys(settings: &Settings) -> GossipKeys {
     }
 }
 
-/// The host's UDP; with IPv6 in the group by which sweeps reach all of the link.
+/// The host's UDP. With IPv6 it joins the multicast group that sweeps use.
 fn network(address: IpAddr) -> Arc<dyn Network> {
     if address.is_ipv6()
         && let Ok((_, interface)) = netif::network_of(address)

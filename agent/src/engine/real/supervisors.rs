@@ -34,7 +34,7 @@ impl Supervisors {
         Self { http: Arc::clone(http), checks: BTreeMap::new(), members: None, api: BTreeMap::new() }
     }
 
-    /// Asks a machine for its CA now, this one too. At another address that this machine has there is no other machine.
+    /// Asks a machine, possibly this one, for its CA. Another local address never counts as another machine.
     pub(super) async fn check(&mut self, address: IpAddr, own: IpAddr) {
         let served = if address != own && netif::interface_of(address).is_some() {
             Known::Absent
@@ -44,7 +44,7 @@ impl Supervisors {
         self.checks.insert(address, (clock::since_boot(), served));
     }
 
-    /// Asks an address for its CA, unless it was asked lately.
+    /// Asks an address for its CA, unless it was asked recently.
     pub(super) async fn check_again(&mut self, address: IpAddr, own: IpAddr, now: Duration) {
         if self.checks.get(&address).is_none_or(|(at, _)| now.saturating_sub(*at) >= RECENT) {
             self.check(address, own).await;
@@ -80,7 +80,7 @@ impl Supervisors {
         members
     }
 
-    /// Asks the configured API addresses: a founding must not happen beside a cluster that answers at one of them.
+    /// Probes the configured API addresses. No cluster may be created while one answers there.
     pub(super) async fn ask_api(&mut self, settings: &Settings, own: IpAddr, now: Duration, record: &Record) {
         if record.certificate.is_some() {
             self.api.clear();

@@ -1,5 +1,5 @@
-//! The survey of a server that serves: the Lease, the servers' Nodes, and a direct question to every member. It runs beside the
-//! loop, because a dead machine answers nothing for seconds; the loop reads its latest findings.
+//! A working server's survey of the cluster: it reads the Lease and the servers' Nodes, and probes every
+//! member. It runs in the background, because probing a dead machine takes seconds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -19,16 +19,16 @@ use crate::k3s::lease::{self, LeaseAction, LeaseTracker};
 use crate::k3s::spec::server_url;
 use crate::k3s::{K3sRole, Paths, encryption};
 
-/// The pace while all is well.
+/// The interval while the cluster is healthy.
 const STEADY: Duration = Duration::from_secs(3);
-/// The pace while something is not.
+/// The interval while something is wrong.
 const ALERT: Duration = Duration::from_secs(1);
 /// Findings older than this count as unknown.
 const FRESH: Duration = Duration::from_secs(12);
 /// How often all Nodes are listed for their labels.
 const LABELS: Duration = Duration::from_secs(60);
-/// Bound on a direct question.
-const QUESTION: Duration = Duration::from_millis(2_500);
+/// The timeout of a probe.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 /// The survey, running or not.
 #[derive(Default)]
@@ -59,9 +59,8 @@ struct SurveyState {
 pub(super) struct Questions {
     /// Addresses of the members.
     pub(super) ask: BTreeSet<IpAddr>,
-    /// Their names.
     pub(super) names: BTreeSet<String>,
-    /// Names of machines that their cloud has ended.
+    /// Names of machines that their cloud has terminated.
     pub(super) ended: BTreeSet<String>,
 }
 
@@ -110,13 +109,13 @@ impl Survey {
         seen.labelled = state.labelled.as_ref().map(|(_, nodes)| nodes.clone());
     }
 
-    /// The labels were changed: what was listed is old.
+    /// Drops the cached labels after a change.
     pub(super) fn forget_labels(&self) {
         lock(&self.state).labelled = None;
     }
 
-    /// Moves the pods of a machine away beside the loop; its name stands under `draining` meanwhile, and under `drained` when
-    /// that is done. False when another one is being drained.
+    /// Drains a machine in the background. Its name is in `draining`, and afterwards in `drained`. Returns
+    /// false while another machine is being drained.
     pub(super) fn drain(
         &mut self,
         surveyor: Surveyor,
@@ -137,18 +136,18 @@ impl Survey {
         self.drained.as_deref() == Some(name)
     }
 
-    /// A machine that is schedulable again is drained anew before the next change.
+    /// A machine that is schedulable again is drained again before the next change.
     pub(super) fn forget_drain(&mut self, name: &str) {
         self.drained.take_if(|drained| drained == name);
     }
 
-    /// Ends it. The Lease is left to run out: whoever takes it looks for itself first.
+    /// Stops the survey and lets the Lease expire. The next holder makes its own survey first.
     pub(super) fn stop(&mut self) {
         self.periodic.stop();
     }
 }
 
-/// Everything the survey needs, of its own.
+/// The survey's own copy of everything it needs.
 #[derive(Clone)]
 pub(super) struct Surveyor {
     pub(super) http: Arc<Http>,
@@ -157,7 +156,7 @@ pub(super) struct Surveyor {
     pub(super) own: IpAddr,
     /// Where k3s's ports on this machine answer.
     pub(super) loopback: IpAddr,
-    /// Whose certificate speaks to Kubernetes: only an agent that leaves asks with its kubelet's.
+    /// Selects the certificate for Kubernetes. Only a leaving agent uses its kubelet's.
     pub(super) role: K3sRole,
     pub(super) target: usize,
     /// Whether the configuration asks for labels.
@@ -176,7 +175,7 @@ impl Surveyor {
         KubeApi::local(&self.http, self.role, &self.paths, at)
     }
 
-    /// Moves the pods of a machine away; whether it may go now.
+    /// Evicts a machine's pods, and returns whether the machine may go.
     async fn drain(&self, node: &NodeSeen, leaves: bool, at_most: Duration) -> bool {
         let drained = match self.kube() {
             Known::Yes(api) => {
@@ -204,7 +203,7 @@ impl Surveyor {
                 true
             }
             Err(error) if self.role == K3sRole::Agent => {
-                // It leaves by a person's word, and does not wait for what it may be refused.
+                // An operator asked it to leave, so it does not wait for evictions that may be refused.
                 tracing::warn!(node = %node.name, %error, "the pods of this agent were not moved: they go down with k3s");
                 true
             }
@@ -290,7 +289,7 @@ impl Surveyor {
             && reach.values().all(|reach| *reach == Reach::Answers)
     }
 
-    /// Looks at a Lease, keeps it where it is this server's, and takes it where it is nobody's and `may` says so.
+    /// Reads a Lease. Renews it if this server holds it, or takes it if it is free and `may` allows that.
     pub(super) async fn lease(
         &self,
         name: &str,
@@ -317,7 +316,7 @@ impl Surveyor {
             LeaseAction::Take(seen) => may().await.then_some(Some(seen)),
         };
         if let Some(over) = over {
-            // The moment before the write counts: the Lease is never believed longer than it was written.
+            // Count from before the write, so that this machine never overestimates its Lease.
             let (sent, lasts) = (clock::since_boot(), memory.times().duration);
             match api.write_lease(name, over.as_ref(), &self.id, &clock::wall_text(), lasts).await {
                 Ok(()) => {
@@ -339,7 +338,7 @@ impl Surveyor {
         }
     }
 
-    /// Makes a Lease that is this machine's anybody's, through the API at this address. True when it is not this machine's any more.
+    /// Releases a Lease through the API at this address. Returns true once this machine no longer holds it.
     pub(super) async fn give_back(&self, name: &str, lasts: Duration, at: SocketAddr) -> bool {
         let Known::Yes(api) = KubeApi::local(&self.http, K3sRole::Server, &self.paths, at) else {
             return false;
@@ -353,8 +352,8 @@ impl Surveyor {
         }
     }
 
-    /// Nodes with an etcd member, and Nodes that Muster cordoned or whose machine is gone: every order follows a cordon. A member's Node
-    /// that is in no list, because it lacks k3s's label, is asked for by its name: to be in no list is not to be.
+    /// Nodes with an etcd member, and Nodes that Muster cordoned or whose machine is gone: every order
+    /// follows a cordon. A member's Node that lacks k3s's label is in no list, so it is fetched by name.
     async fn nodes(&self, names: &BTreeSet<String>) -> Known<Vec<NodeSeen>> {
         let what = "the servers' Nodes";
         let api = match self.kube() {
@@ -415,8 +414,8 @@ impl Surveyor {
         questions.join_all().await.into_iter().collect()
     }
 
-    /// Asks a server's supervisor, and its etcd if that says nothing. k3s's etcd speaks nothing but gRPC there, and whatever it says
-    /// to HTTP is a sign of life: under the cluster's own authority, so that no other program passes for it.
+    /// Probes a server's supervisor, then its etcd. etcd speaks only gRPC there, so any reply to HTTP is a
+    /// sign of life. The cluster's CA is verified, so that no other program passes for it.
     pub(super) async fn reach(&self, address: IpAddr) -> Reach {
         let supervisor = format!("{}/ping", server_url(address));
         let first = self.question(&supervisor, &Trust::Anyone, Credentials::Nothing).await;
@@ -444,7 +443,7 @@ impl Surveyor {
     async fn question(&self, url: &str, trust: &Trust, credentials: Credentials<'_>) -> Reach {
         match self
             .http
-            .get(&HttpRequest { url, trust, credentials, deadline: QUESTION, most_bytes: 64 * 1024 })
+            .get(&HttpRequest { url, trust, credentials, deadline: PROBE_TIMEOUT, most_bytes: 64 * 1024 })
             .await
         {
             Ok(_) => Reach::Answers,

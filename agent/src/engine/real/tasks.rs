@@ -1,5 +1,5 @@
-//! Work beside the loop, which never waits for it: looks that are repeated while they are wanted, and jobs that end with a result. Both are
-//! stopped when their owner is dropped.
+//! Background work that the loop never waits for: periodic tasks, and jobs with a result. Both stop when
+//! their owner is dropped.
 
 use std::sync::Arc;
 
@@ -14,12 +14,12 @@ impl Drop for Task {
     }
 }
 
-/// Looks that are repeated while they are wanted.
+/// A task that repeats while it is wanted.
 #[derive(Default)]
 pub(super) struct Periodic(Option<Task>);
 
 impl Periodic {
-    /// Begins or ends them. True when this call ended them: what they found is out of date then.
+    /// Starts or stops the task. Returns true if this call stopped it, which makes its results stale.
     pub(super) fn keep<F>(&mut self, wanted: bool, looks: impl FnOnce() -> F) -> bool
     where
         F: Future<Output = ()> + Send + 'static,
@@ -30,11 +30,11 @@ impl Periodic {
         !wanted && self.stop()
     }
 
-    pub(super) fn go_on(&self) -> bool {
+    pub(super) fn is_running(&self) -> bool {
         self.0.is_some()
     }
 
-    /// Ends them; false when there were none.
+    /// Returns false if the task was not running.
     pub(super) fn stop(&mut self) -> bool {
         self.0.take().is_some()
     }
@@ -50,7 +50,8 @@ impl<T> Default for Job<T> {
 }
 
 impl<T: Send + 'static> Job<T> {
-    /// Begins, and wakes the loop at the end. False while another piece runs, or its result was not taken.
+    /// Starts a job that wakes the loop when it ends. Returns false while another one runs or its result is
+    /// uncollected.
     pub(super) fn begin(
         &mut self,
         wake: &Arc<Notify>,
@@ -118,7 +119,7 @@ mod tests {
         }
         let mut job = Job::default();
         job.begin(&Arc::default(), forever(Arc::clone(&alive)));
-        assert_eq!((Arc::strong_count(&alive), looks.go_on()), (3, true));
+        assert_eq!((Arc::strong_count(&alive), looks.is_running()), (3, true));
         assert!(looks.keep(false, || forever(Arc::clone(&alive))), "what they found is old");
         drop(job);
         while Arc::strong_count(&alive) > 1 {

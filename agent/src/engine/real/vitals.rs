@@ -1,5 +1,5 @@
-//! Looks now and then at how k3s does on this machine, beside the loop: etcd's room and disk, the pods that the cluster needs, and
-//! whether the scheduler and the controllers work.
+//! Checks the health of the local k3s in the background: etcd's space and disk, essential pods, the scheduler
+//! and the controllers.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -14,11 +14,11 @@ use crate::k3s::facts::ListedMember;
 use crate::k3s::vitals::{EtcdMetrics, EtcdState, Lacking, etcd_metrics, system};
 use crate::report::{StatusEtcd, StatusLacking, StatusVitals};
 
-/// The pace.
+/// The interval between checks.
 const EVERY: Duration = Duration::from_secs(30);
-/// Over how many looks the disk is judged.
+/// The number of checks over which the disk is judged.
 const DISK_SAMPLES: usize = 10;
-/// Who holds these Leases renews them every two seconds.
+/// The holders of these Leases renew them every two seconds.
 const PARTS: [&str; 2] = ["kube-scheduler", "kube-controller-manager"];
 
 /// What was seen, and since when.
@@ -27,14 +27,14 @@ struct VitalsSeen {
     state: Option<EtcdState>,
     metrics: VecDeque<EtcdMetrics>,
     lacking: BTreeMap<Lacking, Duration>,
-    /// The last renewal of each part's Lease, and since when it is the last.
+    /// The latest renewal of each component's Lease, and when it was first seen.
     beats: BTreeMap<&'static str, (String, Duration)>,
 }
 
 impl VitalsSeen {
     fn take_metrics(&mut self, metrics: Known<EtcdMetrics>) {
         let Known::Yes(metrics) = metrics else { return self.metrics.clear() };
-        // What an etcd did before its restart says nothing of the disk that it has now.
+        // Figures from before etcd's restart say nothing about its current disk.
         if self.metrics.back().is_some_and(|last| metrics.was_reset(last)) {
             self.metrics.clear();
         }
@@ -44,7 +44,7 @@ impl VitalsSeen {
         }
     }
 
-    /// What still lacks pods keeps its time, whatever their number.
+    /// A workload that still lacks pods keeps its start time, even if the number changes.
     fn take_system(&mut self, now: Duration, found: Known<Vec<Lacking>>) {
         let before = std::mem::take(&mut self.lacking);
         let Known::Yes(found) = found else { return };
@@ -91,7 +91,7 @@ impl VitalsSeen {
             pods: one.pods,
             seconds: for_seconds(since),
         });
-        // Between two looks it cannot be told.
+        // Nothing is known about the time since the last check.
         let idle = self.beats.iter().map(|(part, (_, since))| ((*part).to_owned(), for_seconds(since)));
         let idle = idle.filter(|(_, seconds)| *seconds >= 2 * EVERY.as_secs());
         StatusVitals {
@@ -104,7 +104,7 @@ impl VitalsSeen {
     }
 }
 
-/// The looks, running or not.
+/// The background health checks.
 #[derive(Default)]
 pub(super) struct Vitals {
     seen: Arc<Mutex<VitalsSeen>>,
@@ -112,7 +112,7 @@ pub(super) struct Vitals {
 }
 
 impl Vitals {
-    /// Looks while k3s runs here as a server, and not otherwise.
+    /// Runs the checks only while k3s runs here as a server.
     pub(super) fn keep(&mut self, wanted: bool, surveyor: &Surveyor) {
         let ended = self.periodic.keep(wanted, || {
             let (seen, surveyor) = (Arc::clone(&self.seen), surveyor.clone());
@@ -123,7 +123,6 @@ impl Vitals {
         }
     }
 
-    /// What is known now.
     pub(super) fn status(&self, now: Duration, members: &[ListedMember]) -> StatusVitals {
         lock(&self.seen).status(now, members)
     }

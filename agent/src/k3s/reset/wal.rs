@@ -19,7 +19,7 @@ const ENTRY: u64 = 2;
 const STATE: u64 = 3;
 const SUM: u64 = 4;
 const SNAPSHOT: u64 = 5;
-/// The kind of an entry that changes the members, and what it does to one: it votes from then on, or nothing but its address is another.
+/// The entry type of a membership change, and its kinds that add a voter or only update an address.
 const CHANGE: u64 = 1;
 const ADDED: u64 = 0;
 const UPDATED: u64 = 2;
@@ -226,7 +226,7 @@ fn number(message: &mut &[u8]) -> Option<u64> {
     None
 }
 
-/// CRC-32C (Castagnoli), going on from an earlier sum.
+/// CRC-32C (Castagnoli), continuing from an earlier sum.
 fn sum_of(before: u32, bytes: &[u8]) -> u32 {
     !bytes.iter().fold(!before, |sum, byte| (sum >> 8) ^ TABLE[usize::from(sum.to_le_bytes()[0] ^ byte)])
 }

@@ -1,4 +1,4 @@
-//! k3s on this machine: what was last seen of it, the release that it is to have, and its services.
+//! The local k3s: its last observed state, its wanted release, and its services.
 
 mod orders;
 mod permanent;
@@ -37,12 +37,12 @@ pub(super) use seen::member;
 
 /// How often k3s's certificates are read.
 const CERTIFICATES: Duration = Duration::from_secs(3_600);
-/// How often while one of them is about to end: after a restart k3s takes a while to write the last new one.
+/// The interval while a certificate is about to expire. After a restart, k3s takes a while to write all the
+/// new ones.
 const ENDING: Duration = Duration::from_secs(15);
 /// A wall clock before this moment, in 2024, was never set.
 const SET: i64 = 1_704_067_200;
 
-/// k3s on this machine.
 pub(super) struct K3s {
     pub(super) paths: Paths,
     pub(super) passwords: Passwords,
@@ -50,7 +50,7 @@ pub(super) struct K3s {
     settings: K3sSettings,
     probe: Probe,
     fetch: Fetch,
-    /// What the last look found, and when it ended.
+    /// The result of the last probe, and when it finished.
     facts: Option<(Duration, K3sFacts)>,
     certificates: Option<(Duration, Known<Vec<CertificateSeen>>)>,
     /// Whether pods' packets leave by the interface of the default route.
@@ -59,14 +59,14 @@ pub(super) struct K3s {
     ordered: Option<Duration>,
     /// When Muster restarted it last.
     pub(super) restarted: Option<Duration>,
-    /// The release that runs, and the one that lies ready.
+    /// The running release and the staged one.
     pub(super) running: ReleaseSeen,
     /// The settings that were changed since it was started.
     pub(super) changed: Vec<String>,
     pub(super) keys: KeysSeen,
     /// The last step towards a new key: when it was asked for, and what came of it.
     key_step: Option<(Duration, Outcome)>,
-    /// What it would start with now, and since when that is so.
+    /// What k3s would start with now, and since when.
     pub(super) on_disk: (Option<Started>, Duration),
     aside: Discarder,
     permanent: Option<Permanent>,
@@ -109,23 +109,22 @@ impl K3s {
         }
     }
 
-    /// What the last look found; none before the first one, and after anything was changed.
+    /// The result of the last probe; `None` before the first one and after any change.
     pub(super) fn facts(&self) -> Option<&K3sFacts> {
         self.facts.as_ref().map(|(_, facts)| facts)
     }
 
-    /// Something was changed: the next turn looks again.
+    /// Makes the next tick probe again, after a change.
     pub(super) fn forget(&mut self) {
         self.facts = None;
     }
 
-    /// Takes the machine's new name.
     pub(super) fn rename(&mut self, node: &str) {
         self.probe.rename(node);
         self.forget();
     }
 
-    /// Looks if it is time: several times a second while k3s comes up, every few seconds otherwise.
+    /// Probes when due: several times a second while k3s comes up, every few seconds otherwise.
     pub(super) async fn refresh(&mut self, now: Duration, record: &Record) {
         let is_well = || self.facts().is_some_and(|facts| facts.node_ready() == Known::Yes(true));
         let pace = match &record.data {
@@ -141,10 +140,10 @@ impl K3s {
         if facts.binary.is_absent() {
             self.fetch.gone();
         }
-        // The pause begins at the end of the look: after a slow one the next must not follow at once.
+        // Count the pause from the end of the probe, so that slow probes do not run back to back.
         self.facts = Some((clock::since_boot(), facts));
         let on_disk = Started::now(&self.paths);
-        // Not where the binary was replaced during the look.
+        // Unless the binary was replaced during the probe.
         if let Some((now, release)) = on_disk.as_ref().filter(|_| before == on_disk).zip(self.installed()) {
             now.remember(&self.paths, release);
         }
@@ -158,7 +157,7 @@ impl K3s {
         };
     }
 
-    /// Looks at this moment, for a step that cannot be taken back.
+    /// Probes at once, before an irreversible step.
     pub(super) async fn probe_now(&self) -> K3sFacts {
         self.probe.read().await
     }
@@ -188,31 +187,31 @@ impl K3s {
         self.facts()?.binary.yes()?.version.yes().map(String::as_str)
     }
 
-    /// The release with which k3s starts here next: by it the host is judged. None while nobody can know it.
+    /// The release that k3s starts with next, for which the host is checked. `None` while it is unknown.
     pub(super) fn release(&self) -> Option<&str> {
         self.fetch.release(self.installed(), &self.settings.sources)
     }
 
     /// Begins to fetch that release.
     pub(super) fn fetch(&mut self) {
-        // What runs is kept when another one takes its place.
+        // Keep the running release when another one replaces it.
         let runs = self.running.runs.clone().filter(|_| self.running.next.is_none());
         self.fetch.begin(&self.settings, &self.paths, runs);
     }
 
-    /// The release that runs here, or is to run: told to the others. The binary on the disk may be newer.
+    /// The release for the claim: the one that runs or will run. The binary on disk may be newer.
     pub(super) fn version(&self) -> String {
         let runs = self.running.runs.as_deref().or_else(|| self.installed());
         runs.unwrap_or(&self.settings.version).to_owned()
     }
 
-    /// What runs and what lies ready, and which settings were changed since k3s was started: as far as that is known.
+    /// The running and the staged release, and the settings that changed since k3s started, where known.
     fn compared(&self) -> (ReleaseSeen, Vec<String>) {
         let node = self.facts().and_then(|facts| facts.live.yes()?.node.yes());
         let both = Started::read(&self.paths).zip(self.on_disk.0.as_ref());
         let same = both.as_ref().map(|(started, now)| started.is_of(now));
         let installed = self.installed().map(str::to_owned);
-        // For a while its Node may still tell what ran before.
+        // The Node may report the previous release for a while.
         let started = || both.as_ref().and_then(|(started, _)| started.release(&self.paths));
         let runs = match same {
             Some(true) => installed.clone(),
@@ -227,12 +226,12 @@ impl K3s {
         (ReleaseSeen { runs, next, replaced }, changed)
     }
 
-    /// What somebody wrote for k3s here and the settings do not say, while no cluster is known.
+    /// Before a cluster is known: a value in k3s's own files that Muster's settings lack.
     pub(super) fn blocks_founding(&self, record: &Record, is_ours: &dyn Fn(&str) -> bool) -> Option<Why> {
         unsettled::blocks_founding(Some(record), &self.settings, &self.paths, is_ours)
     }
 
-    /// What a person should know of it, though it stops nothing. Notes for the others whether its pods leave by the default route.
+    /// Warnings that block nothing. Also records, for the claim, whether pod traffic uses the default route.
     pub(super) fn short(&mut self, address: IpAddr) -> Vec<Why> {
         let (settings, ignored) = own::with_users_keys(&self.settings, &self.paths);
         let mut short: Vec<Why> = self.fetch.kept().into_iter().chain(ignored).collect();
@@ -244,11 +243,11 @@ impl K3s {
         }
         short.extend(seen::without_effect(facts));
         short.extend(self.overruled());
-        short.extend(self.changed_under_it());
+        short.extend(self.changed_by_k3s());
         short
     }
 
-    /// What the configuration says of the release here, where it does not count.
+    /// Warns that the configured release is ignored, if it is.
     fn overruled(&self) -> Option<Why> {
         let named = Some(&*self.settings.version).filter(|_| self.settings.version_named)?;
         let has = self.release().filter(|has| *has != named && self.fetch.kept().is_none())?;
@@ -275,7 +274,7 @@ impl K3s {
         self.certificates.as_ref().and_then(|(_, seen)| seen.yes()).map_or(&[], Vec::as_slice)
     }
 
-    /// Seconds until the first certificate ends. A clock that was never set tells nothing.
+    /// Seconds until the first certificate expires. Unknown if the clock was never set.
     pub(super) fn leaf_ends(&self) -> Known<i64> {
         let wall = clock::wall_seconds();
         match &self.certificates {

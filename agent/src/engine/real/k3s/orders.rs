@@ -1,4 +1,4 @@
-//! Orders to k3s's services, and the files with which they start.
+//! Starts, stops and configures k3s's services.
 
 use std::time::Duration;
 
@@ -47,8 +47,8 @@ impl K3s {
         Outcome::Done
     }
 
-    /// Has the kubelet end pods in order when the machine goes off, where the host's part of that stands: else the kubelet would set
-    /// logind's bound itself, over a person's. k3s starts without it, too.
+    /// Makes the kubelet stop pods gracefully at shutdown, but only if the host's part is in place. Otherwise
+    /// the kubelet would override an operator's logind limit. k3s starts without this, too.
     fn order_shutdown(&self) {
         let file = render::shutdown_file(&self.paths);
         let waits = fs::known_there(&self.paths.root.join(LOGIND_FILE.trim_start_matches('/')));
@@ -88,7 +88,7 @@ impl K3s {
         done([self.init.stop(role.service(), STOP).await])
     }
 
-    /// Stops it in a role that was given up, and keeps it from starting at boot in it. Its data stay: the other role takes them on.
+    /// Stops and disables the service of a former role. The data stays for the new role.
     pub(crate) async fn retire(&mut self, role: K3sRole) -> Outcome {
         self.ordered = None;
         self.forget();
@@ -100,7 +100,7 @@ impl K3s {
         self.restarted = Some(clock::since_boot());
         self.certificates = None;
         if let Some(next) = self.fetch.prepared().filter(|_| next) {
-            // Where another one took its place before, the one that runs is kept already.
+            // If the binary was replaced earlier, the running release is already kept.
             let runs = self.running.runs.as_deref().filter(|_| !self.running.replaced);
             match kept::exchange(&self.paths.binary, &self.paths.data_dir, runs, next) {
                 Ok(true) => {}
@@ -131,7 +131,8 @@ impl K3s {
         outcome
     }
 
-    /// Takes its configuration away, before anything else is discarded: from here on a start by mistake founds nothing.
+    /// Removes k3s's configuration before anything else is discarded, so that an accidental start creates no
+    /// cluster.
     pub(crate) fn disarm(&self) -> Result<(), String> {
         match self.aside.waits(clock::since_boot()) {
             Some(cause) => Err(cause),

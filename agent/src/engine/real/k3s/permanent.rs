@@ -1,4 +1,5 @@
-//! What the running k3s shows of its cluster for life, and what somebody changed of it by k3s's own commands and files.
+//! Learns the cluster's permanent settings from the running k3s, and notices changes made with k3s's own
+//! commands and files.
 
 use std::path::Path;
 
@@ -12,7 +13,7 @@ use crate::k3s::{CaBundle, K3sRole, TokenFile};
 use crate::ledger::{Data, Record};
 
 impl K3s {
-    /// Learns from the last look, and from the CAs that other servers showed.
+    /// Learns from the last probe and from the CAs of other servers.
     pub(crate) fn learn<'a>(&mut self, record: &Record, shown: impl Iterator<Item = &'a CaBundle>) {
         let Some(certificate) = &record.certificate else {
             self.permanent = None;
@@ -45,7 +46,7 @@ impl K3s {
         self.permanent = Some(now);
     }
 
-    /// What is known of the cluster for life.
+    /// The cluster's permanent settings, once known.
     pub(crate) fn permanent(&self) -> Option<&Permanent> {
         self.permanent.as_ref()
     }
@@ -56,7 +57,7 @@ impl K3s {
         kept.map_or(certificate, Permanent::newest).clone()
     }
 
-    /// Whether k3s here met a CA that is not known: a server shows whether the old one has signed it.
+    /// Whether the local k3s met an unknown CA. A server can then show whether the old CA signed it.
     pub(crate) fn met_other_ca(&self) -> bool {
         let Some((facts, kept)) = self.facts().zip(self.permanent.as_ref()) else { return false };
         let served = facts.live.yes().and_then(|live| live.ca.yes());
@@ -65,8 +66,8 @@ impl K3s {
         served.is_some_and(|ca| !kept.has(ca)) || said()
     }
 
-    /// What k3s's own commands changed under this server, while it still serves: its next start would fail.
-    pub(super) fn changed_under_it(&self) -> Vec<Why> {
+    /// Changes made with k3s's own commands that would make this server's next start fail.
+    pub(super) fn changed_by_k3s(&self) -> Vec<Why> {
         let Some((facts, kept)) = self.facts().zip(self.permanent.as_ref()) else { return Vec::new() };
         let mut found: Vec<Why> = kept.contradicted(&self.paths).into_iter().collect();
         if facts.running() != Known::Yes(K3sRole::Server) {
@@ -99,7 +100,7 @@ impl K3s {
             && written(&theirs) > written(&ours)
         {
             let detail = "the token of k3s's servers was changed on this machine, by k3s token rotate, and Muster's is the old one";
-            // No command with both tokens in it: every user of the machine reads arguments.
+            // Advise no command that contains the tokens: every local user can read arguments.
             let next = format!(
                 "do not restart k3s or a server before this is settled: it would not start. Write the new token, which {data}/server/token has here, \
                  into a file on every server, name that file as k3s.token-file, and run systemctl restart muster there"

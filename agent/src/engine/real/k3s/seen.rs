@@ -1,4 +1,4 @@
-//! What is seen of k3s, as the decisions take it.
+//! Converts the facts about k3s into the input of a decision.
 
 use std::time::Duration;
 
@@ -15,7 +15,6 @@ use crate::k3s::probe::gate_facts;
 use crate::ledger::{Data, Record};
 
 impl K3s {
-    /// What the last look found.
     pub(crate) fn seen(&mut self, now: Duration, record: &Record) -> K3sSeen {
         let binary = self.fetch.binary(now);
         let Some(facts) = self.facts() else { return unseen(binary) };
@@ -24,7 +23,7 @@ impl K3s {
             seen.disk_ca = seen.disk_ca.map(|ca| kept.certified(ca));
             seen.served_ca = seen.served_ca.map(|ca| kept.certified(ca));
         }
-        // No server has run here yet: a CA may lie there all the same, an operator's own.
+        // No server has run here yet, but an operator may have placed a CA.
         if matches!(record.data, Data::None | Data::Joining { .. }) {
             seen.server_data = facts.left_by_a_server();
         }
@@ -35,7 +34,7 @@ impl K3s {
         seen
     }
 
-    /// Adds a k3s that Muster does not know to what keeps this host from becoming a node.
+    /// Adds a k3s that Muster does not manage to the host's blocking faults.
     pub(crate) fn note_stranger(&self, record: &Record, host: &mut HostSeen) {
         let unknown = record.data == Data::None && host.blocks_all.is_empty();
         let found = self.facts().filter(|_| unknown).and_then(K3sFacts::stranger);
@@ -43,7 +42,7 @@ impl K3s {
     }
 }
 
-/// What a person must do where k3s brings no network for pods: no Node is Ready before.
+/// The advice for a k3s without a pod network. No Node is Ready until one is installed.
 fn plugin_missing(backend: &str, node: &NodeInfo) -> Option<Why> {
     let detail = "k3s runs, and its network plug-in is missing: k3s.flannel-backend is \"none\"";
     let next = "install your network plug-in now, such as Cilium or Calico: kubectl works on every server. The rest happens by itself";
