@@ -8,7 +8,7 @@ use crate::config::Loaded;
 use crate::core::{CaHash, ClusterId, Datastore, Known, MemberSeen, Rule, Why};
 use crate::founding::testing::{ballot, certificate, id};
 use crate::founding::{Annulment, Certificate};
-use crate::gossip::{Claim, Echo, Fitness, Peer, PeerView};
+use crate::gossip::{Claim, Echo, Peer, PeerView};
 
 pub(crate) fn settings(extra: &[(&str, &str)]) -> Settings {
     let token = [("MUSTER_TOKEN", "a-token-for-tests-only-0123456789"), ("MUSTER_SEEDS", "10.0.0.9")];

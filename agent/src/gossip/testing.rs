@@ -2,9 +2,9 @@
 
 use ring::signature::Ed25519KeyPair;
 
-use super::claim::{Claim, Fitness, Role, WantedRole};
+use super::claim::Claim;
 use super::signed::Signer;
-use crate::core::{NodeId, Phase};
+use crate::core::NodeId;
 use crate::founding::Parameters;
 
 pub(crate) fn signer(seed: u8) -> Signer {

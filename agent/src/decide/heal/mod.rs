@@ -9,6 +9,7 @@
 //! promotes and demotes, one change at a time. Everything here is a function from values to values; the effects are in
 //! `engine/real`.
 
+mod due;
 pub mod guard;
 mod hold;
 mod input;

@@ -10,8 +10,8 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
+use super::due::{Due, Patience, is_barred, voters};
 use super::input::{Advice, Input};
-use super::restart::{Due, Patience, is_barred, voters};
 use super::{HealSeen, NodeSeen, Order, Remedy, Verdict};
 use crate::core::{Phase, Rule, Why};
 use crate::decide::observed::Observed;

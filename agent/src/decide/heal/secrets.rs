@@ -10,7 +10,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::HealSeen;
-use super::restart::{Due, Patience, just_restarted};
+use super::due::{Due, Patience, just_restarted};
 use crate::core::{KeyState, KeyStep, Phase, Rule};
 use crate::decide::observed::Observed;
 use crate::decide::plan::Act;

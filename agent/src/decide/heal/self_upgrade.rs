@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use super::restart::{Due, Patience, outside_its_slot};
+use super::due::{Due, Patience, outside_its_slot};
 use crate::core::{MusterProgress, MusterRelease, MusterStage, Rule, Why};
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan};

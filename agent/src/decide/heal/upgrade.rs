@@ -8,10 +8,10 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use super::ReleaseSeen;
-use super::quorum::majority;
-use super::restart::{
+use super::due::{
     Due, Patience, SHOWS, just_restarted, leaves_it_to_a_person, outside_its_slot, restarted_within, voters,
 };
+use super::quorum::majority;
 use crate::core::{Phase, Rule, Upgrade, Why};
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan, commits};
@@ -31,22 +31,6 @@ pub(in crate::decide) fn learns(seen: &Observed, certificate: &Certificate) -> O
     let all = told.filter_map(|claim| claim.restart.wanted.as_ref()).chain(&seen.heal.requests.upgrade);
     let newest = all.filter(|wanted| wanted.cluster == *cluster).max()?;
     (Some(newest) > seen.record.wanted()).then(|| newest.clone())
-}
-
-/// The staged release, if it failed on some server.
-pub(super) fn halted(seen: &Observed) -> Option<Cow<'static, str>> {
-    let next = seen.heal.restart.release.next.as_ref()?;
-    let number = seen.record.wanted().map_or(0, |wanted| wanted.number);
-    let stops = |halted: &Upgrade| halted.release == *next && halted.number >= number;
-    let mut all = seen.other_servers();
-    let by = all.find(|claim| claim.restart.halted.as_ref().is_some_and(stops))?;
-    Some(
-        format!(
-            "waits: {} did not get ready with {next}. When that is settled: muster upgrade k3s {next}",
-            by.name
-        )
-        .into(),
-    )
 }
 
 /// The staged release differs from the running one.

@@ -1,0 +1,111 @@
+//! A planned restart that is due, and the waits that several of its reasons share.
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use crate::core::{NodeId, Rule, Upgrade, Why};
+use crate::decide::observed::Observed;
+use crate::decide::plan::Act;
+use crate::gossip::Role;
+
+/// A restart that is due.
+pub(super) struct Due {
+    /// The rule under which it is reported.
+    pub(super) rule: Rule,
+    /// What is wrong.
+    pub(super) detail: String,
+    /// What the restart does about it.
+    pub(super) cure: &'static str,
+    /// What it waits for before it asks for its turn, if anything.
+    pub(super) hold: Option<Cow<'static, str>>,
+    /// Which other servers must be up.
+    pub(super) patience: Patience,
+    /// What is done in the turn instead of a restart of k3s.
+    pub(super) act: Option<Act>,
+}
+
+/// Which other servers must be up before this one restarts in its turn.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Patience {
+    /// None: a few seconds of outage do less harm than not restarting.
+    Nobody,
+    /// A majority without this server.
+    Majority,
+    /// Every other server.
+    All,
+}
+
+/// Why k3s would not start again with the current files.
+pub(super) fn is_barred(seen: &Observed) -> Option<Cow<'static, str>> {
+    let fatal = |why: &&Why| why.is_any(&[Rule::K3sTokenRotated, Rule::K3sCaReplaced]);
+    let changed = seen.host.short.iter().find(fatal);
+    let said = |why: &Why| format!("waits until {} is settled: k3s would not start again", why.rule).into();
+    changed.map(said).or_else(|| halted(seen))
+}
+
+/// The staged release, if it failed on some server.
+fn halted(seen: &Observed) -> Option<Cow<'static, str>> {
+    let next = seen.heal.restart.release.next.as_ref()?;
+    let number = seen.record.wanted().map_or(0, |wanted| wanted.number);
+    let stops = |halted: &Upgrade| halted.release == *next && halted.number >= number;
+    let mut all = seen.other_servers();
+    let by = all.find(|claim| claim.restart.halted.as_ref().is_some_and(stops))?;
+    Some(
+        format!(
+            "waits: {} did not get ready with {next}. When that is settled: muster upgrade k3s {next}",
+            by.name
+        )
+        .into(),
+    )
+}
+
+/// How long a restart may take to show.
+pub(super) const SHOWS: Duration = Duration::from_secs(60);
+
+/// The time that an operator gets to finish editing a file, or to restart the servers by hand.
+const BY_HAND: Duration = Duration::from_secs(300);
+
+/// Two servers would be away if a person began at the same moment.
+pub(super) fn leaves_it_to_a_person(seen: &Observed) -> Option<Cow<'static, str>> {
+    let left = BY_HAND.checked_sub(seen.now.saturating_sub(seen.heal.restart.ready_since?))?;
+    let text =
+        format!("k3s is restarted for it in {} s, in turns, if you do not do that before", left.as_secs());
+    (!left.is_zero()).then(|| text.into())
+}
+
+/// A restart that has not shown yet is not repeated.
+pub(super) fn just_restarted(seen: &Observed) -> Option<Cow<'static, str>> {
+    restarted_within(seen, SHOWS).then(|| "k3s has just been restarted".into())
+}
+
+/// How many servers vote, as far as that is known.
+pub(super) fn voters(seen: &Observed) -> usize {
+    let members = seen.k3s.members.yes().map_or(&[][..], Vec::as_slice);
+    members.iter().filter(|member| !member.learner).count()
+}
+
+pub(super) fn restarted_within(seen: &Observed, time: Duration) -> bool {
+    seen.heal.restart.restarted.is_some_and(|at| seen.now.saturating_sub(at) < time)
+}
+
+/// The length of an agent's restart slot, in seconds.
+const MOMENT: i64 = 30;
+
+/// The most slots. Agents restart in about this many batches.
+const MOMENTS: usize = 10;
+
+/// A stable number for this machine.
+pub(super) fn place(id: &NodeId) -> i64 {
+    id.as_str().bytes().fold(0, |sum, byte| (sum * 31 + i64::from(byte)) % 1_000_003)
+}
+
+/// Agents need no turn, because nothing depends on them. Each has a recurring time slot, so they do not all
+/// restart at once. In a small group an agent knows all others, so the wait is short.
+pub(super) fn outside_its_slot(seen: &Observed, role: Role) -> Option<Cow<'static, str>> {
+    let others = seen.live().filter(|claim| claim.role == Role::Agent).count();
+    let moments = i64::try_from((others + 1).min(MOMENTS)).unwrap_or(1);
+    let now = i64::try_from(seen.now.as_secs()).unwrap_or(0) / MOMENT;
+    let waits = role == Role::Agent && (now + place(&seen.node.id)) % moments != 0;
+    waits
+        .then(|| format!("agents restart one after the other: this one within {} s", moments * MOMENT).into())
+}
