@@ -237,7 +237,7 @@ pub(super) enum Command {
     /// Say whether k3s may start on this machine. k3s's own service calls this before every start.
     #[command(hide = true)]
     Gate {
-        /// How k3s is to start.
+        /// How k3s should start.
         #[arg(id = "start_as", value_name = "ROLE")]
         role: GateRole,
         /// Directory of k3s's data. With this and --state-dir no configuration is read.

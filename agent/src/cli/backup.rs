@@ -41,7 +41,7 @@ pub(super) enum BackupCommand {
     },
     /// Check that a backup is complete and readable.
     #[command(
-        after_help = "Example:\n  muster backup verify latest\n\nExit codes: 0 it is whole, 1 it is not."
+        after_help = "Example:\n  muster backup verify latest\n\nExit codes: 0 it is intact, 1 it is not."
     )]
     Verify {
         /// Its name, or latest.
@@ -134,8 +134,7 @@ pub(super) fn outside(settings: &Settings) -> Option<&'static str> {
 }
 
 /// What a machine with a worker token says of backups.
-pub(super) const WORKS_ONLY: &str =
-    "this machine has a worker token, which opens no backup. Run this on a machine with the cluster token";
+pub(super) const WORKS_ONLY: &str = "this machine has a worker token, which cannot open backups. Run this on a machine with the cluster token";
 
 fn note(settings: &Settings) -> anyhow::Result<u8> {
     let Some(datastore) = &settings.k3s.datastore else {
@@ -317,7 +316,7 @@ pub(super) fn bring_back(
     let backup_dir = BackupDir::new(&settings.state_dir);
     let finder = Finder { backup_dir, key, store: store(settings)?, http: Arc::new(Http::new()) };
     let drilled = runtime()?.block_on(drill::run(settings, &finder, &id, &peers, init.as_ref()));
-    drilled.map_err(|cause| anyhow!("backup {id} cannot be tried on this machine: {cause}"))
+    drilled.map_err(|cause| anyhow!("backup {id} cannot be tested on this machine: {cause}"))
 }
 
 fn verify(flags: &Flags, settings: &Settings, id: &str) -> anyhow::Result<u8> {
@@ -337,7 +336,7 @@ fn verify(flags: &Flags, settings: &Settings, id: &str) -> anyhow::Result<u8> {
     match checked {
         Ok((about, manifest)) => {
             describe(&about, &manifest);
-            println!("It is whole, and it opens with this machine's token.");
+            println!("It is intact, and it opens with this machine's token.");
             Ok(DONE)
         }
         Err(error) => {

@@ -97,13 +97,13 @@ async fn get(wanted: &ToFetch) -> Result<zeroize::Zeroizing<String>, String> {
     let read = http::read_body(response, url, DEADLINE, wanted.most_bytes(), &mut bytes).await;
     read.map_err(|error| match error {
         http::HttpError::TooLong { most_bytes, .. } => {
-            format!("what is there is longer than {most_bytes} bytes")
+            format!("the content is longer than {most_bytes} bytes")
         }
         other => other.to_string(),
     })?;
     match std::str::from_utf8(&bytes) {
         Ok(text) => Ok(zeroize::Zeroizing::new(text.to_owned())),
-        Err(_) => Err("what is there is not text".to_owned()),
+        Err(_) => Err("the content is not text".to_owned()),
     }
 }
 

@@ -65,7 +65,7 @@ pub(super) fn check(flags: &Flags, json: bool) -> anyhow::Result<u8> {
         }
         Err(errors) => (errors.problems.iter().map(ConfigError::line).collect(), String::new(), None),
     };
-    // A configuration that lies elsewhere is another machine's.
+    // A configuration in another directory belongs to another machine.
     let here = settings.filter(|_| flags.config_dir.is_none());
     let unsettled = here.as_ref().and_then(unsettled);
     if unsettled.is_none() {
@@ -153,7 +153,7 @@ fn without_effect(settings: &Settings) -> Vec<String> {
 
 /// Prints a token that can create a cluster for the given number of days.
 pub(super) fn new_token(founds_for: u16, json: bool) -> anyhow::Result<u8> {
-    let bytes = clock::random().context("cannot draw a token")?;
+    let bytes = clock::random().context("cannot generate a token")?;
     let day = match today() {
         Known::Yes(day) => day,
         Known::Absent => bail!("this machine has no clock, and a token carries the day on which it was made"),

@@ -74,6 +74,6 @@ fn lives(node: &NodeInfo, live: bool) -> Option<&'static str> {
     match &node.ready {
         _ if live => Some("its Muster answers"),
         Known::Yes(Unheard(_)) => None,
-        _ => Some("Kubernetes still hears its kubelet, or heard it less than a minute ago"),
+        _ => Some("its kubelet still reports to Kubernetes, or did so less than a minute ago"),
     }
 }

@@ -339,7 +339,7 @@ impl Drill<'_> {
         if stop.within(left).await {
             fs::remove(&path)?;
             self.cut_short = true;
-            self.say("The drill was ended before its time.");
+            self.say("The drill was ended early.");
         }
         Ok(true)
     }
@@ -385,7 +385,7 @@ impl Drill<'_> {
     /// Waits until nothing is wrong any more.
     async fn well(&mut self, stop: &mut Stop) -> anyhow::Result<Status> {
         let began = clock::since_boot();
-        self.say("Waiting until the cluster is well again.");
+        self.say("Waiting until the cluster is healthy again.");
         loop {
             let looked = check_cluster(self.flags).await?;
             let waited = clock::since_boot().saturating_sub(began);
@@ -395,8 +395,11 @@ impl Drill<'_> {
                 return Ok(looked.status);
             }
             let cause = hindered.unwrap_or_default();
-            ensure!(waited < HEALS, "the cluster is not well {} s later. {cause}", waited.as_secs());
-            ensure!(!stop.within(POLL_INTERVAL).await, "nobody waited until the cluster was well. {cause}");
+            ensure!(waited < HEALS, "the cluster is not healthy {} s later. {cause}", waited.as_secs());
+            ensure!(
+                !stop.within(POLL_INTERVAL).await,
+                "nobody waited until the cluster was healthy. {cause}"
+            );
         }
     }
 

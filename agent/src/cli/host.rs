@@ -122,11 +122,11 @@ impl Depends {
                  stop it: a cluster may depend on it. Nothing was changed; the settings do it no harm"
             )),
             Known::Unknown(unread) => {
-                Some(format!("{unread}, so nobody can say whether k3s runs here. Nothing was changed"))
+                Some(format!("{unread}, so Muster cannot tell whether k3s runs here. Nothing was changed"))
             }
             Known::Absent if self.has_data && self.starts && !yes => Some(
                 "this machine is a member of a cluster, and k3s will start here again. It then needs what this command undoes.\n\
-                 Nothing was changed. To do it all the same: muster revert --yes"
+                 Nothing was changed. To do it anyway: muster revert --yes"
                     .to_owned(),
             ),
             Known::Absent => None,
@@ -351,7 +351,7 @@ mod tests {
                 false,
                 false,
                 true,
-                Some("nobody can say"),
+                Some("Muster cannot tell"),
             ),
         ] {
             let said = Depends { runs, has_data, starts }.refuses(yes);

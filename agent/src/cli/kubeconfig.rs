@@ -119,7 +119,7 @@ impl CaFiles {
             .context("the client CA's certificate cannot be used")?;
         // Nothing is valid for longer than its issuer.
         let end = (now + days * DAY).min(parsed.validity().not_after.timestamp());
-        ensure!(end > now, "the client CA ended; renew it with k3s certificate rotate-ca");
+        ensure!(end > now, "the client CA has expired; renew it with k3s certificate rotate-ca");
         let mut wanted = CertificateParams::default();
         let epoch = rcgen::date_time_ymd(1970, 1, 1);
         wanted.not_before = epoch + time::Duration::seconds(now - BACKDATE);
@@ -154,7 +154,7 @@ fn pkcs8(key: &Pem, public: &[u8]) -> anyhow::Result<Vec<u8>> {
     if key.label == "PRIVATE KEY" {
         return Ok(key.contents.clone());
     }
-    ensure!(key.label.ends_with("PRIVATE KEY"), "the client CA's key is no private key");
+    ensure!(key.label.ends_with("PRIVATE KEY"), "the client CA's key is not a private key");
     // SEQUENCE { algorithm SEQUENCE { ... }, BIT STRING }: the algorithm is taken as it stands.
     let (start, _) = content(public)?;
     let (head, length) = content(&public[start..])?;

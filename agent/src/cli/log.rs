@@ -210,7 +210,7 @@ fn verify(
         if verdict.unfinished_bytes > 0 {
             let bytes = verdict.unfinished_bytes;
             println!(
-                "{bytes} bytes at the end are no whole line: a crash tore it, or the agent is writing it"
+                "{bytes} bytes at the end are an incomplete line: a crash cut it off, or the agent is writing it"
             );
         }
     }

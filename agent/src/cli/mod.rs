@@ -60,7 +60,7 @@ pub const USAGE: u8 = 2;
 pub const WAITING: u8 = 3;
 /// `why`, `up`, `health`: the node is parked until a person acts or the named cause is gone.
 pub const PARKED: u8 = 4;
-/// `doctor`: the machine may be an agent, and is not told to be one.
+/// `doctor`: the machine may be an agent, and is not configured as one.
 pub const AGENT_ONLY: u8 = 5;
 /// `doctor`: the machine may be neither server nor agent.
 pub const NEITHER: u8 = 6;
@@ -106,7 +106,7 @@ fn parsed() -> Result<Cli, ExitCode> {
     Cli::from_arg_matches(&matches).map_err(|error| error.exit())
 }
 
-/// Whether programs are to read what is printed.
+/// Whether the output is meant for programs.
 fn wants_json(cli: &Cli) -> anyhow::Result<bool> {
     if let Some(kind) = cli.output {
         return Ok(kind == OutputKind::Json);

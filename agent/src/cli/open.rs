@@ -48,7 +48,7 @@ pub(super) fn open(flags: &Flags, reason: &str, yes: bool) -> anyhow::Result<u8>
             "This machine knows a cluster, which {} at {} created, and joins that one. Nothing was changed.",
             certificate.founder_name, certificate.founder_address
         );
-        println!("If that cluster never came into being, see muster founding annul.");
+        println!("If that cluster was never fully created, see muster founding annul.");
         return Ok(FAILED);
     }
     let loaded = settings(flags)?.settings;

@@ -180,7 +180,7 @@ fn explain(outlook: &Outlook, voters: usize, destroyed: &BTreeSet<String>) {
     let compared = voters.saturating_sub(silent.len());
     if outlook.newest && compared >= majority(voters) {
         println!(
-            "\nWhat is lost: nothing that the cluster acknowledged. Of the {compared} voters that live, none has newer data than this one."
+            "\nWhat is lost: nothing that the cluster acknowledged. Of the {compared} voters that are alive, none has newer data than this one."
         );
     } else {
         let names: Vec<&str> = silent.iter().chain(living).map(String::as_str).collect();
@@ -225,7 +225,7 @@ fn evidence(record: &Record, status: &Status, paths: &Paths) {
             Some(peer) if peer.live && peer.role == Role::Server => {
                 format!("live; its member votes: {}; it says {:?}", word(peer.voter), peer.why)
             }
-            Some(peer) if peer.live => "live, and no server any more".to_owned(),
+            Some(peer) if peer.live => "live, but no longer a server".to_owned(),
             Some(peer) => match peer.silent_seconds {
                 Some(seconds) => format!("silent for {seconds} s"),
                 None => "silent".to_owned(),
@@ -251,7 +251,7 @@ fn evidence(record: &Record, status: &Status, paths: &Paths) {
                 size.div_ceil(1 << 20)
             );
         }
-        _ => println!("Data here: etcd's files cannot be read whole under {}.", db.display()),
+        _ => println!("Data here: etcd's files cannot be read completely under {}.", db.display()),
     }
     match newest_file(&db.join("snapshots")) {
         Some((name, age)) => {
@@ -301,7 +301,10 @@ pub(super) fn fold(flags: &Flags, into: &str, yes: bool) -> anyhow::Result<u8> {
         bail!("no certificate is known here: this machine is in no cluster; see muster why")
     };
     let Some(peer) = heard(flags, status, into)? else {
-        bail!("{into} was not heard from for {} s. To see who is: muster status", HEARD_WITHIN.as_secs())
+        bail!(
+            "{into} has not answered for {} s. To see which machines answer: muster status",
+            HEARD_WITHIN.as_secs()
+        )
     };
     println!(
         "This machine belongs to cluster {}, CA {}.",

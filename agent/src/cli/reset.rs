@@ -71,7 +71,7 @@ fn judge(seen: &ResetFacts, gives_up: bool) -> Result<(), String> {
                 .to_owned()
         }
         _ if !seen.data => return Ok(()),
-        None => "the other servers do not tell whether they have all of the cluster's data".to_owned(),
+        None => "the other servers do not report whether they have all of the cluster's data".to_owned(),
         Some(voters) if seen.alive < majority(voters.len()) => format!(
             "the cluster has {} that vote. Without this machine {} would be left, which is too few",
             servers(voters.len()),
@@ -250,7 +250,7 @@ async fn resets(flags: &Flags, args: ResetArgs) -> anyhow::Result<u8> {
             println!("Muster and k3s run again, and nothing was moved: {reason}");
             return Ok(FAILED);
         }
-        Err(error) => bail!("{error:#}. What was moved stays moved. To go on: muster reset --yes"),
+        Err(error) => bail!("{error:#}. What was moved stays moved. To continue: muster reset --yes"),
     }
     println!("This machine is a new node, and joins by itself. To follow it: muster why");
     Ok(DONE)

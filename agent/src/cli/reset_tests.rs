@@ -22,7 +22,7 @@ fn a_machine_that_may_have_the_only_data_forgets_nothing() {
         // Nobody else is there; another server does not tell; the others could write nothing without this one.
         (seen(true, 0, None, 0), "only copy"),
         (seen(false, 0, None, 0), "second one"),
-        (seen(true, 1, None, 0), "do not tell"),
+        (seen(true, 1, None, 0), "do not report"),
         (seen(true, 1, Some(2), 1), "2 servers"),
         (seen(true, 1, Some(3), 1), "too few"),
     ];

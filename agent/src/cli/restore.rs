@@ -47,7 +47,7 @@ pub(super) fn living(
     }
     describe(&about, &manifest);
     if !manifest.opens_with(&Passwords::of(&settings).server) {
-        bail!("backup {} needs the k3s token of its time, and this machine has another", about.id);
+        bail!("backup {} needs the k3s token that it was made with, and this machine has another", about.id);
     }
     step::step(&about.k3s, &status.k3s.version).map_err(|cause| anyhow!(cause))?;
     let paths = Paths::new(&settings.k3s.data_dir, &settings.state_dir);
@@ -66,7 +66,7 @@ pub(super) fn living(
         ),
         None => println!("\nWhat is lost: everything that was written in the last {age}."),
     }
-    println!("The data of today is moved aside on every server, not deleted.");
+    println!("The current data is moved aside on every server, not deleted.");
     println!("What happens, in this order:");
     println!("  1  all machines are informed; the other servers move their data aside; k3s stops here");
     println!("  2  k3s restores the backup on this server alone");

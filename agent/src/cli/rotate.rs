@@ -46,7 +46,7 @@ pub(super) fn rotate(flags: &Flags, leaked: bool, json: bool) -> anyhow::Result<
             "previous-token-file is set here, so somebody changes the token by hand. Finish that first, and remove the key. Nothing was changed"
         );
     } else {
-        let random = clock::random().context("no token can be drawn")?;
+        let random = clock::random().context("cannot generate a token")?;
         let token = successor::next(token, random)
             .context("the first token of this cluster is too long to be followed by another one")?;
         let (members, made_unix) = (Default::default(), clock::wall_seconds());

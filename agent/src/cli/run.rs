@@ -67,7 +67,7 @@ async fn serve(flags: &Flags, made: &mut Option<real::Real>) -> anyhow::Result<(
                 if unwritable {
                     // A service manager's sandbox may show a disk as read-only after it was fixed: only a new
                     // start sees it.
-                    anyhow::bail!("the ledger cannot be written; a new start looks again");
+                    anyhow::bail!("the ledger cannot be written; the next start checks again");
                 }
             }
         }

@@ -24,7 +24,7 @@ pub(super) fn begin(flags: &Flags, files: &[PathBuf]) -> anyhow::Result<u8> {
     println!(
         "Every server gets Muster {version} now. They try it one at a time, and the agents follow. k3s keeps running."
     );
-    println!("To see how far it is: muster upgrade");
+    println!("To see the progress: muster upgrade");
     Ok(DONE)
 }
 

@@ -80,7 +80,7 @@ fn install_binary() -> anyhow::Result<()> {
     if let Some(theirs) = packaged_program()? {
         if fs::read(&theirs)?.as_deref() != Some(bytes.as_slice()) {
             println!(
-                "the service runs {}, which its package brought, and not this program. To upgrade Muster here, install the new package",
+                "the service runs {}, which its package installed, and not this program. To upgrade Muster here, install the new package",
                 theirs.display()
             );
         }

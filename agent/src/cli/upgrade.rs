@@ -16,7 +16,7 @@ use crate::report::Status;
 pub(super) enum UpgradeCommand {
     /// Upgrade k3s on every machine: the servers one at a time, then the agents. Run it on a server, as root.
     ///
-    /// Every server downloads the release first. A server that does not get ready with it goes back to the release from before, and no
+    /// Every server downloads the release first. A server that does not become ready with it goes back to the previous release, and no
     /// other one begins.
     #[command(
         after_help = "Example:\n  muster upgrade k3s v1.37.1\n\nExit codes: 0 it begins, 1 it was refused."
@@ -25,7 +25,7 @@ pub(super) enum UpgradeCommand {
         /// The release, such as v1.37.1 or v1.37.1+k3s1.
         #[arg(value_name = "RELEASE", value_parser = release)]
         release: String,
-        /// With one or two servers: do it, although the API is away for some seconds.
+        /// With one or two servers: do it, although the API is down for a few seconds.
         #[arg(long)]
         yes: bool,
     },
@@ -160,7 +160,7 @@ fn k3s(flags: &Flags, release: String, yes: bool) -> anyhow::Result<u8> {
     let (cluster, outage) = (here.cluster.clone(), here.restart_stops_api());
     requests::leave(&settings.state_dir, &Upgrade { number, release: release.clone(), cluster, outage })?;
     println!("Every server gets {release} now. Then they restart one at a time, and the agents follow.");
-    println!("To see how far it is: muster upgrade");
+    println!("To see the progress: muster upgrade");
     Ok(DONE)
 }
 

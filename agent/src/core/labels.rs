@@ -25,7 +25,7 @@ pub struct Labelled {
     pub labels: BTreeMap<String, String>,
 }
 
-/// The labels that machines of a role are to have.
+/// The labels that machines of a role should have.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct WantedLabels {
     /// Of servers.
@@ -42,7 +42,7 @@ impl WantedLabels {
     }
 }
 
-/// The first Node that lacks some, and what is to be set on it: what the configuration asks for, and the zone
+/// The first Node that lacks some, and the labels to set on it: what the configuration asks for, and the zone
 /// that its machine says it stands in, by the Node's name. A label that is no longer configured stays,
 /// because its owner is unknown.
 #[must_use]
@@ -90,7 +90,7 @@ pub fn parse(text: &str) -> Result<(String, String), String> {
             })
     };
     if !word(name) || !prefix.is_none_or(domain) {
-        return Err("a label's key is a name of at most 63 letters, digits, -, _ and ., after a domain and a / or not".into());
+        return Err("a label's key is a name of at most 63 letters, digits, -, _ and ., optionally after a domain and a /".into());
     }
     if !value.is_empty() && !word(value) {
         return Err("a label's value has at most 63 letters, digits, -, _ and .".into());

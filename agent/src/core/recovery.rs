@@ -18,13 +18,13 @@ pub struct Recovery {
     pub number: u64,
     /// The cluster that it is about.
     pub cluster: ClusterId,
-    /// The server whose data the cluster goes on with.
+    /// The server whose data the cluster keeps.
     pub survivor: NodeId,
     /// Its name, for people.
     pub name: String,
     /// The operator's reason, of at most [`REASON`] characters.
     pub reason: String,
-    /// Whether the survivor's cluster goes on as it is, with all its members: nobody gives data up for it, and the decisions
+    /// Whether the survivor's cluster continues as it is, with all its members: nobody gives data up for it, and the decisions
     /// before it are void.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keeps: bool,

@@ -156,12 +156,12 @@ fn unfit(fault: &Fault) -> Why {
              several",
         ),
         Fault::Isolation => (
-            "innodb_snapshot_isolation is on, and k3s cannot delete old rows: its table grows without end"
+            "innodb_snapshot_isolation is on, and k3s cannot delete old rows: its table keeps growing"
                 .to_owned(),
             "set innodb_snapshot_isolation = OFF on the database server, then restart k3s on one server after the other",
         ),
         Fault::Connections { takes } => (
-            format!("the database server takes {takes} connections, and each server may need 50"),
+            format!("the database server accepts {takes} connections, and each server may need 50"),
             "raise max_connections",
         ),
     };
@@ -212,7 +212,7 @@ pub(super) fn gives_way(seen: &Observed) -> Option<Plan> {
     }
     match seen.record.data {
         Data::Provisional { .. } => {
-            let reason = "another machine creates the cluster: this one had not begun one in the database";
+            let reason = "another machine creates the cluster: this one had not started one in the database";
             let mut next = Record::clone(&seen.record);
             next.data = Data::Discarding { reason: reason.to_owned() };
             Some(commits(Phase::Electing, Why::new(Rule::Discarding, reason, "k3s is stopped here"), next))
@@ -330,7 +330,7 @@ pub(super) fn starts_alone(seen: &Observed, certificate: &Certificate, running: 
     Some(plan)
 }
 
-/// Whether two certificates are of one cluster. When all servers were lost, new machines go on from the database with a certificate of their
+/// Whether two certificates are of one cluster. When all servers were lost, new machines continue from the database with a certificate of their
 /// own; an old server that returns has the first one. A machine that is never a server need not know of the database, and has no data that
 /// could be of the wrong one.
 pub(super) fn is_same(seen: &Observed, settings: &Settings, one: &Certificate, other: &Certificate) -> bool {

@@ -34,7 +34,7 @@ fn rule(plan: &Plan) -> &str {
     &plan.why[0].rule
 }
 
-/// Goes through the votes of a machine alone, until it is to start k3s or waits for the database.
+/// Goes through the votes of a single machine, until it must start k3s or waits for the database.
 fn nominated(seen: &mut Observed, ours: &Settings) -> Plan {
     record(seen).heard.insert(id(1));
     for _ in 0..10 {
@@ -468,7 +468,7 @@ fn what_a_database_server_does_to_k3s_is_said() {
         let mut seen = alone(&ours);
         seen.database = with(Keys::None);
         assert_eq!(bar(&seen) == Some(Blocker::Free), founds, "{fault:?}");
-        // A cluster that is there goes on.
+        // An existing cluster keeps running.
         let mut seen = member(&ours, true);
         seen.database = with(Keys::Saved);
         assert_eq!(bar(&seen), None, "{fault:?}");

@@ -14,7 +14,7 @@ const APART: [Rule; 6] = [
     Rule::MembersUnknown,
 ];
 
-/// This machine's firewall, if it may be the cause. Machines of a group are alike: if a firewall closes the
+/// This machine's firewall, if it may be the cause. Machines of a group have the same setup: if a firewall closes the
 /// founder's ports, the others have it, too.
 pub(super) fn named(seen: &Observed, plan: &Plan) -> Option<Why> {
     let found = seen.host.firewall.as_ref()?;

@@ -207,7 +207,7 @@ fn is_down(facts: &GuardFacts) -> Result<(), Refusal> {
     }
 }
 
-/// A restarting voter is away for a while, so the others must keep the quorum. It restarts anyway if it is
+/// A restarting voter is down for a while, so the others must keep the quorum. It restarts anyway if it is
 /// alone, if its certificates are about to expire, or after a long time without a Node.
 fn restarts(facts: &GuardFacts) -> Result<(), Refusal> {
     let ends = facts.leaf_ends.yes().is_some_and(|left| *left <= RENEW_NOW);
@@ -230,7 +230,7 @@ fn pauses(facts: &GuardFacts) -> Result<(), Refusal> {
     if left >= needed_of(&quorum.members, voters) {
         return Ok(());
     }
-    Err(Refusal::no(format!("{left} of {voters} servers would be left, which is no majority")))
+    Err(Refusal::no(format!("{left} of {voters} servers would be left, which is not a majority")))
 }
 
 /// With an external database, a new server may be the only one, so it deletes the old Node of its name
@@ -279,7 +279,7 @@ fn removes(name: &str, address: IpAddr, seen_dead: bool, facts: &GuardFacts) -> 
         (true, false) if seen_dead => Ok(()),
         (false, true) if !holds_member => Ok(()),
         (_, false) => Err(Refusal::no(format!("the kubelet of node {name} answers"))),
-        (false, true) => Err(Refusal::no(format!("the Node {name} is a server's at another address"))),
+        (false, true) => Err(Refusal::no(format!("the Node {name} belongs to a server at another address"))),
     }
 }
 

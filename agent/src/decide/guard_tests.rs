@@ -116,7 +116,7 @@ fn a_drill_stops_a_server_only_where_all_others_vote_and_are_a_majority() {
         (&[1, 2], &[1, 2], false),
         (&[1], &[1], false),
         (&[1, 2, 3, 4, 5], &[1, 2, 3, 4, 5], true),
-        // A majority would be left, and the cluster is not well.
+        // A majority would be left, and the cluster is not healthy.
         (&[1, 2, 3, 4, 5], &[1, 2, 3, 4], false),
     ] {
         let facts = GuardFacts { quorum: quorum(voters, alive), ..facts() };

@@ -63,7 +63,8 @@ fn waits_for_a_server(case: &Case<'_>) -> Option<Says> {
     let asked = seen.heal.since.unheard.map_or(Duration::ZERO, |since| seen.now.saturating_sub(since));
     let left = UNHEARD.checked_sub(asked).filter(|left| !left.is_zero())?;
     let detail = format!("this agent leaves ({}), and no server answers for its Node", reason(case));
-    let next = format!("asked for {} s more; then it leaves without moving its pods", left.as_secs() + 1);
+    let next =
+        format!("it retries for {} s more; then it leaves without moving its pods", left.as_secs() + 1);
     Says::plan(waits(Phase::Degraded, Why::new(Rule::Leaving, detail, next), SOON))
 }
 
@@ -138,7 +139,7 @@ fn waits_for_an_answer(case: &Case<'_>) -> Option<Says> {
     } else if own_list_counts(case) {
         "continues when k3s serves here. Or switch the machine off: it is then replaced"
     } else if case.seen.target(case.certificate).is_none() {
-        "continues when a server serves that can tell whether this member was removed"
+        "continues when a running server can confirm whether this member was removed"
     } else {
         return None;
     };
@@ -158,7 +159,7 @@ fn is_not_listed(case: &Case<'_>) -> Option<Says> {
         return None;
     }
     let ask = case.seen.target(case.certificate).map(|server| ask_members(server, case.certificate));
-    let detail = "its own list of members does not have it any more";
+    let detail = "it is no longer in its own member list";
     let why = Why::new(Rule::Leaving, detail, "another server confirms it");
     Says::plan(acts(Phase::Degraded, why, ask.into_iter().collect(), SOON))
 }
@@ -182,7 +183,7 @@ fn would_break_the_quorum(case: &Case<'_>) -> Option<Says> {
     let change = MemberChange::RemoveLiving(&seen.node.name);
     let cause = match quorum::allows(seen.k3s.members.yes()?, &seen.alive(certificate), &change) {
         Err(refusal) => refusal.to_string(),
-        Ok(()) if seen.target(certificate).is_none() => "no other server that serves answers".to_owned(),
+        Ok(()) if seen.target(certificate).is_none() => "no other running server answers".to_owned(),
         Ok(()) => return None,
     };
     let detail = format!("asked to leave ({}), but that would break the quorum: {cause}", reason(case));

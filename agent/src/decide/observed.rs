@@ -255,6 +255,6 @@ pub struct K3sSeen {
     pub configuration: Known<()>,
     /// The server address in the configuration on disk.
     pub configured_server: Known<IpAddr>,
-    /// What is in k3s's way, read from its log, its configuration directory and its ports.
+    /// The problems that block k3s, read from its log, its configuration directory and its ports.
     pub trouble: Vec<Why>,
 }

@@ -13,7 +13,7 @@ use crate::founding::Certificate;
 use crate::gossip::{Claim, Role};
 use crate::ledger::{Data, Record};
 
-/// How k3s is to be configured.
+/// How k3s should be configured.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize)]
 #[serde(rename_all = "kebab-case", tag = "mode")]
 pub enum K3sWanted {

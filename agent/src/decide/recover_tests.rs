@@ -243,7 +243,7 @@ fn a_server_whose_etcd_has_a_quorum_keeps_its_data_whoever_signed() {
         (Known::unknown("etcd", "no answer"), false, [1, 2, 3], "recovery-against-quorum"),
         (Known::Yes(false), false, [1, 2, 3], "recovery-heard"),
         (Known::Absent, false, [1, 2, 3], "recovery-heard"),
-        // The cluster of node2 goes on: this is it, or it is not.
+        // The cluster of node2 survives. This machine may or may not belong to it.
         (Known::Yes(true), true, [1, 2, 3], "recovery-heard"),
         (Known::Yes(true), true, [1, 4, 5], "recovery-against-quorum"),
         (Known::Yes(false), true, [1, 4, 5], "recovery-heard"),
@@ -388,7 +388,7 @@ fn who_holds_no_data_follows_the_servers_that_vote() {
         let took = next.is_some_and(|next| next.recovery.is_some_and(|taken| taken.is(&recovery(1, 9))));
         assert_eq!(took, wanted);
     }
-    // What it took from somebody while no server voted, it drops when they do and know nothing of it.
+    // It drops what it accepted while no server voted, once the servers vote and do not confirm it.
     let mut seen = stranded(&ours);
     record(&mut seen).data = member(Role::Agent);
     record(&mut seen).recovery = Some(recovery(1, 4));
@@ -478,7 +478,7 @@ fn a_machine_that_folds_joins_through_another_server_when_its_own_is_none() {
     assert_ne!(rule(&decide(&seen, &ours)), "folding");
 }
 
-/// Two people, two survivors, one number: one of them gives way while that costs nobody anything, never both, and whoever serves stays.
+/// Two people, two survivors, one number: one of them gives way while that costs nobody anything, never both, and a survivor that serves stays.
 #[test]
 fn of_two_decisions_of_one_number_one_gives_way_until_both_serve() {
     use RecoveryStep::{Fencing, Resetting, Starting};
@@ -795,7 +795,7 @@ fn a_claim_and_a_ledger_of_before_are_read_and_say_nothing_of_a_recovery() {
 /// What a crash takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Crash {
-    /// The agent alone: k3s and its reset go on.
+    /// The agent alone: k3s and its reset keep running.
     Agent,
     /// The machine.
     Power,

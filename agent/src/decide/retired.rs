@@ -37,7 +37,7 @@ pub(super) fn parks(seen: &Observed, settings: &Settings) -> Option<Plan> {
 
 /// The same reason on a machine that knows its cluster, where it blocks nothing.
 pub(super) fn named(seen: &Observed) -> Option<Why> {
-    let detail = "the cluster's token was changed, and this machine has the old one. The others do not hear it; k3s keeps running";
+    let detail = "the cluster's token was changed, and this machine has the old one. The others ignore its messages; k3s keeps running";
     let knows = seen.peers.retired && seen.record.certificate.is_some();
     knows.then(|| Why::new(Rule::TokenRetired, detail, NEXT))
 }

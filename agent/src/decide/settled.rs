@@ -1,4 +1,4 @@
-//! What other nodes have settled already: an annulment, a certificate, and data that is to be discarded.
+//! What other nodes have settled already: an annulment, a certificate, and data that must be discarded.
 
 use super::database;
 use super::founding::{annul, trust};

@@ -326,7 +326,7 @@ fn what_ends_k3s_stands_first_while_a_founding_waits_for_it() {
     let mut seen = alone(&told);
     record(&mut seen).heard.insert(id(1));
     let mut plan = decide(&seen, &told);
-    // The founding goes its way, step by step, until k3s is to come up.
+    // The founding proceeds step by step until k3s should start.
     while let Some(next) = plan.commit.take() {
         seen.record = std::sync::Arc::new(*next);
         plan = decide(&seen, &told);

@@ -32,14 +32,14 @@ macro_rules! requests {
 }
 
 requests! {
-    AnnulRequest: "annul.json", "nothing is annulled; say it again: muster founding annul";
-    OpenRequest: "open-founding.json", "nothing is founded for it; say it again: muster founding open";
-    LeaveRequest: "leave.json", "give the command again: muster leave --yes, or muster leave --cancel";
-    RecoverRequest: "recover.json", "nothing is done for it, and the file is kept; give the command again, or delete the file";
-    FoldRequest: "fold.json", "nothing is done for it, and the file is kept; give the command again, or delete the file";
-    Upgrade: "upgrade.json", "nothing is upgraded for it; give the command again: muster upgrade k3s";
+    AnnulRequest: "annul.json", "nothing is annulled; run the command again: muster founding annul";
+    OpenRequest: "open-founding.json", "no cluster is created; run the command again: muster founding open";
+    LeaveRequest: "leave.json", "run the command again: muster leave --yes, or muster leave --cancel";
+    RecoverRequest: "recover.json", "nothing is done for it, and the file is kept; run the command again, or delete the file";
+    FoldRequest: "fold.json", "nothing is done for it, and the file is kept; run the command again, or delete the file";
+    Upgrade: "upgrade.json", "nothing is upgraded for it; run the command again: muster upgrade k3s";
     MusterProgress: "muster-upgrade.json", "delete the file: this machine asks the servers again";
-    KeysRequest: "secrets.json", "give the command again: muster secrets rotate";
+    KeysRequest: "secrets.json", "run the command again: muster secrets rotate";
     Hold: "drill.json", "";
 }
 
@@ -93,7 +93,7 @@ pub(crate) fn read<R: Request>(directory: &Path, counts: impl Fn(&R) -> bool) ->
         return Ok(Some(request));
     }
     if let Err(error) = fs::remove(&path) {
-        tracing::warn!(error = %chain(&error), "a request is over and could not be deleted");
+        tracing::warn!(error = %chain(&error), "a finished request could not be deleted");
     }
     Ok(None)
 }

@@ -294,7 +294,7 @@ impl KeyRing {
     /// The ring of the gossip between server-eligible nodes: the current token's key seals; the previous token's, if one is
     /// given and it is another, opens too.
     ///
-    /// A machine with a worker token is no part of that gossip. It asks members under the workers' key, and believes only answers that the
+    /// A machine with a worker token takes no part in that gossip. It asks members under the workers' key, and accepts only answers that the
     /// directory key signed.
     #[must_use]
     pub fn gossip(cluster: &str, current: &GroupToken, previous: Option<&Secret>) -> Self {

@@ -4,7 +4,7 @@
 //! their hash. Below a root, whose hash they pin instead (see `ca.rs`), a CA can be replaced and the hash stays.
 //!
 //! The files have the form in which k3s's `rotate-default-ca-certs.sh` reads and leaves them: a CA and its root in `X-ca.crt`, both keys in
-//! `X-ca.key`. So k3s gives the roots to every server, as it does with its CAs. Each CA has another root: whoever trusts a root trusts
+//! `X-ca.key`. So k3s gives the roots to every server, as it does with its CAs. Each CA has another root: anyone who trusts a root trusts
 //! everything below it.
 
 use base64::Engine as _;
@@ -34,7 +34,7 @@ const ROOT: (&str, i64) = ("root", 7_300);
 /// Clocks of other machines may be behind.
 const BACKDATE: Duration = Duration::HOUR;
 
-/// Makes them on a machine that is to create a cluster, where there is no data of k3s and no `server/tls`: an
+/// Makes them on a machine that will create a cluster, where there is no data of k3s and no `server/tls`: an
 /// operator's own CAs stay. They come into place in one rename, so that k3s never starts with a part of them.
 /// Returns whether they were made. `now` is in seconds since 1970.
 ///

@@ -5,7 +5,7 @@
 //! directories, links and mounts --> plan --> moves, one rename each --> perform
 //! ```
 //!
-//! Nothing is copied: everything moves within the file system on which it lies. Where k3s's data directory, or a part of it, is a
+//! Nothing is copied: everything moves within its own file system. Where k3s's data directory, or a part of it, is a
 //! mount or a link to another disk, that place stays and its content moves into a `discarded-N` in it.
 //!
 //! What stays where it is: images and charts that were baked in, what the operator put there, and the container runtime's own
@@ -99,7 +99,7 @@ enum PathKind {
     Absent,
     /// One rename takes it away.
     Whole,
-    /// A directory that stays: in it are things that stay, or that lie on another disk.
+    /// A directory that stays: it contains entries that stay, or that are on another disk.
     Split,
     /// The directory, named without links, where another disk begins.
     Elsewhere(PathBuf),
@@ -163,7 +163,7 @@ impl View<'_> {
         Ok(if split { PathKind::Split } else { PathKind::Whole })
     }
 
-    /// Whether a link beneath a directory leads to another disk, be it there or missing, or a subvolume lies there.
+    /// Whether a link beneath a directory leads to another disk, present or missing, or the directory contains a subvolume.
     fn leads_out(&self, part: &Path, directory: &Path, depth: u32) -> Result<bool, DiscardError> {
         for name in names(directory)? {
             let (part, path) = (part.join(&name), directory.join(&name));
@@ -209,7 +209,7 @@ pub(super) fn is_mount(path: &Path) -> bool {
 /// A directory named without links; none when it is not there.
 ///
 /// # Errors
-/// When a link on the way leads nowhere, or that cannot be told.
+/// When a link on the way leads nowhere, or Muster cannot check that.
 pub fn resolved(path: &Path) -> Result<Option<PathBuf>, DiscardError> {
     match std::fs::canonicalize(path) {
         Ok(path) => Ok(Some(path)),
@@ -271,7 +271,7 @@ fn next_number(names: &[String], prefix: &str) -> u64 {
 /// Performs and logs the renames in order, and returns their number. A missing source was already moved.
 ///
 /// # Errors
-/// At the first move that fails; what is before it was moved, what is after it was not, and a new plan goes on from there. No
+/// At the first move that fails; what is before it was moved, what is after it was not, and a new plan continues from there. No
 /// empty directory is left for it.
 pub fn perform(moves: &[Rename]) -> Result<usize, FsError> {
     let mut moved = 0;
@@ -351,7 +351,7 @@ fn cause(error: &DiscardError) -> String {
     let hint = match moved.io().kind() {
         // The agent's own sandbox: see its unit.
         ErrorKind::ReadOnlyFilesystem => {
-            "; the disk is read-only, or the data lie in /home, /root or /usr, where the agent's unit may not write: allow it with \
+            "; the disk is read-only, or the data is in /home, /root or /usr, where the agent's unit may not write: allow it with \
              ReadWritePaths= (systemctl edit muster)"
         }
         _ => "",

@@ -38,7 +38,7 @@ fn planned(paths: &Paths) -> Vec<Rename> {
     plan(paths, &Mounts::default()).unwrap()
 }
 
-/// A host whose data lie where `layout` puts them.
+/// A host whose data is where `layout` puts them.
 fn laid_out(layout: impl Fn(&Path, &Paths)) -> (tempfile::TempDir, Paths) {
     let root = tempfile::tempdir().unwrap();
     let paths = Paths::under(root.path());

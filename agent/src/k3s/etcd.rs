@@ -79,7 +79,7 @@ impl<'a> EtcdApi<'a> {
     }
 
     async fn status<T>(&self, read: impl Fn(&[u8]) -> Option<T>) -> Result<T, String> {
-        let mut failed = "etcd is asked nowhere".to_owned();
+        let mut failed = "no address of etcd is known".to_owned();
         for at in &self.at {
             let url = format!("https://{at}/v3/maintenance/status");
             let credentials = Credentials::Certificate(&self.certificate);
@@ -93,7 +93,7 @@ impl<'a> EtcdApi<'a> {
             let answer = self.http.write(WriteMode::Create, &ask, b"{}".to_vec()).await;
             match answer.ok().and_then(|answer| read(&answer.body)) {
                 Some(found) => return Ok(found),
-                None => failed = format!("etcd at {at} does not tell its status"),
+                None => failed = format!("etcd at {at} does not report its status"),
             }
         }
         Err(failed)
@@ -105,7 +105,7 @@ impl<'a> EtcdApi<'a> {
     /// etcd does not answer, or ends too early; or the disk fails.
     pub async fn snapshot(&self, to: std::fs::File) -> Result<(), String> {
         let mut parts = Parts::new(std::io::BufWriter::with_capacity(1 << 20, to));
-        let mut failed = "etcd is asked nowhere".to_owned();
+        let mut failed = "no address of etcd is known".to_owned();
         for at in &self.at {
             let url = format!("https://{at}/v3/maintenance/snapshot");
             let credentials = Credentials::Certificate(&self.certificate);
@@ -141,7 +141,7 @@ impl<'a> EtcdApi<'a> {
     pub async fn remove_member(&self, id: u64) -> Result<bool, String> {
         // Send it as a string, because JSON numbers cannot hold 64 bits.
         let body = json!({ "ID": id.to_string() }).to_string().into_bytes();
-        let mut failed = "etcd is asked nowhere".to_owned();
+        let mut failed = "no address of etcd is known".to_owned();
         for at in &self.at {
             let url = format!("https://{at}/v3/cluster/member/remove");
             let credentials = Credentials::Certificate(&self.certificate);

@@ -189,7 +189,7 @@ fn server(config: &ConfigFile, facts: &GateFacts, wal: bool, tombstone: bool) ->
     check_token(facts, wal)?;
     if tombstone {
         // Even with `server:` set: if that peer does not answer at this very restart, k3s has moved its database away and
-        // may go on alone.
+        // may continue alone.
         let detail = "the cluster has removed this member, and its etcd left a tombstone";
         return refuse(
             Rule::GateTombstone,
@@ -229,7 +229,7 @@ fn server(config: &ConfigFile, facts: &GateFacts, wal: bool, tombstone: bool) ->
     if ledger.certificate.is_some() && ledger.role.is_none() {
         // A copied disk under an identity of its own, or data that is being moved aside: the certificate
         // alone permits nothing.
-        let detail = "the ledger has taken no role in the cluster";
+        let detail = "the ledger records no role in the cluster";
         return refuse(Rule::GateNoWord, detail, MUSTER_WRITES);
     }
     match (&ledger.certificate, wal) {
@@ -256,7 +256,7 @@ fn on_a_database(config: &ConfigFile, facts: &GateFacts) -> Result<(), Why> {
     check_foreign(facts, false)?;
     check_token(facts, false)?;
     if !facts.disk.wal.is_absent() || !facts.disk.sqlite.is_absent() {
-        let detail = "config.yaml names a database, and there are data of another datastore on the disk, which k3s would use instead";
+        let detail = "config.yaml names a database, and there is data of another datastore on the disk, which k3s would use instead";
         return refuse(Rule::GateDatastore, detail, PARKED);
     }
     if config.cluster_init || config.server.is_some() {
@@ -351,7 +351,8 @@ fn joining(ca: &CaHash, config: &ConfigFile, facts: &GateFacts) -> Result<(), Wh
     }
     check_pinned(ca, facts, "server")?;
     if !facts.disk.sqlite.is_absent() {
-        let detail = "the data directory holds a single-server (sqlite) database, or that cannot be told";
+        let detail =
+            "the data directory holds a single-server (sqlite) database, or Muster cannot check that";
         return refuse(Rule::GateSqlite, detail, PARKED);
     }
     match &facts.disk.ca {
@@ -376,7 +377,7 @@ fn founding(config: &ConfigFile, facts: &GateFacts) -> Result<(), Why> {
 }
 
 fn check_token(facts: &GateFacts, has_data: bool) -> Result<(), Why> {
-    let empty = "k3s takes an empty token for none, and may then run alone";
+    let empty = "k3s treats an empty token as no token, and may then run alone";
     match &facts.token {
         Known::Yes(token) if token.form == TokenForm::Empty => {
             refuse(Rule::GateTokenMissing, empty, MUSTER_WRITES)
@@ -442,7 +443,7 @@ fn agent(config: &ConfigFile, facts: &GateFacts) -> Result<(), Why> {
         return refuse(Rule::GateOtherRole, "the ledger says that this node is a server", MUSTER_WRITES);
     }
     if ledger.role.is_none() {
-        let detail = "the ledger has taken no role in the cluster";
+        let detail = "the ledger records no role in the cluster";
         return refuse(Rule::GateNoWord, detail, MUSTER_WRITES);
     }
     match &ledger.certificate {

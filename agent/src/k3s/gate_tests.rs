@@ -78,7 +78,7 @@ fn member() -> GateFacts {
     }
 }
 
-/// A node that founds.
+/// A node that creates the cluster.
 fn founder() -> GateFacts {
     GateFacts { ledger: Known::Yes(armed()), config: config(INIT), token: token(&password()), ..joiner() }
 }

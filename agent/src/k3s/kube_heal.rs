@@ -21,7 +21,7 @@ fn password_path(node: &str) -> String {
     format!("/api/v1/namespaces/kube-system/secrets/{}.node-password.k3s", node.to_lowercase())
 }
 
-/// A pod that is to be moved away.
+/// A pod that must be moved away.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pod {
     pub namespace: String,

@@ -194,7 +194,7 @@ mod tests {
         assert_eq!(memory.until(), None);
     }
 
-    /// Nobody takes it while its holder may still act: the holder's last moment lies before any onlooker's first, whichever of the two
+    /// Nobody takes it while its holder may still act: the holder's last moment comes before any observer's first, whichever of the two
     /// has the times of version 0.1.0.
     #[test]
     fn the_holders_last_act_lies_before_the_next_holders_first_in_every_version() {

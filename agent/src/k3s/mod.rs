@@ -131,7 +131,7 @@ pub struct Paths {
 /// Where programs are put; and the second place, for systems on which the first is read-only. k3s's own installer has the same two.
 const PROGRAMS: [&str; 2] = ["/usr/local/bin", "/opt/bin"];
 
-/// Where a program of this name is, or is to be put.
+/// Where a program of this name is, or will be installed.
 #[must_use]
 pub fn program(name: &str) -> PathBuf {
     let [usual, other] = PROGRAMS.map(|directory| Path::new(directory).join(name));

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use super::Paths;
 use crate::edge::fs::{self, FsError};
 
-/// What lies here is gone after a boot. The kernel's id of the boot would tell it as well, but a container may show the agent and the gate
+/// Files here are gone after a boot. The kernel's boot id would also work, but a container may show the agent and the gate
 /// two different ones.
 const DIRECTORY: &str = "run/muster";
 

@@ -1,4 +1,4 @@
-//! Reads everything there is to know of k3s on this node: files, units, endpoints, journal.
+//! Reads the full state of k3s on this node: files, units, endpoints, journal.
 //!
 //! Cheap when nothing runs: endpoints are asked only while a unit is up, the journal only when a unit is not
 //! well, and the binary is hashed and asked for its version only when the file changes.
@@ -112,8 +112,11 @@ impl Probe {
     pub async fn read(&self) -> K3sFacts {
         let services = [K3sRole::Server.service(), K3sRole::Agent.service()];
         let mut units = self.init.states(&services).await.into_iter();
-        let mut unit =
-            || units.next().unwrap_or_else(|| Known::unknown("a unit", "the init system said nothing of it"));
+        let mut unit = || {
+            units
+                .next()
+                .unwrap_or_else(|| Known::unknown("a unit", "the init system did not report its state"))
+        };
         let (server_unit, agent_unit) = (unit(), unit());
         let config = config(&self.paths);
         let mut facts = K3sFacts {
@@ -420,7 +423,7 @@ fn there(path: &Path) -> Known<()> {
     }
 }
 
-/// The CA of the servers, as it lies on a server's disk.
+/// The CA of the servers, as stored on a server's disk.
 #[must_use]
 pub fn ca_of_servers(paths: &Paths) -> Known<CaBundle> {
     ca_bundle(&paths.data_dir.join("server/tls/server-ca.crt"))

@@ -223,7 +223,7 @@ pub enum SourceError {
     Scheme { url: String },
     /// A checksum that comes unencrypted with the file proves nothing.
     #[error(
-        "{url} is not https: say the binary's checksum in k3s.sha256, or where it is in k3s.checksums (a path or https)"
+        "{url} is not https: set the binary's checksum in k3s.sha256, or its location in k3s.checksums (a path or https)"
     )]
     Open { url: String },
 }

@@ -152,8 +152,8 @@ pub fn judge(log: Option<&str>, wal: &Known<()>) -> ResetOutcome {
         let last =
             log.lines().rev().find(error).or_else(|| log.lines().rev().find(|line| !line.trim().is_empty()));
         return ResetOutcome::Failed(match last {
-            Some(line) => format!("the reset ended without its success: {}", line.trim()),
-            None => "the reset ended and said nothing".to_owned(),
+            Some(line) => format!("the reset ended without success: {}", line.trim()),
+            None => "the reset ended without any output".to_owned(),
         });
     }
     match wal {

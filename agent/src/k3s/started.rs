@@ -90,7 +90,7 @@ impl Started {
         let text = Self::now(paths).and_then(|now| serde_json::to_vec(&now).ok());
         let written = text.is_some_and(|text| fs::write_volatile(&path, &text, 0o600).is_ok());
         if !written && let Err(error) = fs::remove(&path) {
-            tracing::debug!(error = %chain(&error), "what k3s was started with could not be forgotten");
+            tracing::debug!(error = %chain(&error), "the record of k3s's start settings could not be deleted");
         }
     }
 
@@ -108,7 +108,7 @@ impl Started {
         let written = serde_json::to_vec(&releases).ok();
         if let Some(Err(error)) = written.map(|text| fs::write_volatile(&releases_path(paths), &text, 0o600))
         {
-            tracing::debug!(error = %chain(&error), "the release of k3s could not be written down");
+            tracing::debug!(error = %chain(&error), "the release of k3s could not be saved");
         }
     }
 

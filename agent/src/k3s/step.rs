@@ -7,7 +7,7 @@
 //! A patch release can be taken back. etcd refuses an older minor release of its own (`server/etcdserver/version/downgrade.go`), and
 //! Kubernetes may have stored objects that an older minor release cannot read.
 
-/// The last release of k3s with etcd 3.5, from which every cluster can go on.
+/// The last release of k3s with etcd 3.5, from which every cluster can upgrade.
 const LAST_WITH_ETCD_35: &str = "v1.33.10+k3s1";
 /// The first one of the same minor release with etcd 3.6.
 const FIRST_WITH_ETCD_36: &str = "v1.33.11+k3s1";

@@ -8,7 +8,7 @@ use crate::identity::token::is_bootstrap;
 /// A password that k3s would take for something else.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PasswordError {
-    /// k3s takes an empty token for none, and a server without one may run alone.
+    /// k3s treats an empty token as no token, and a server without one may run alone.
     #[error("a k3s token must not be empty")]
     Empty,
     /// A text that begins with `K10` is always read as the full form.

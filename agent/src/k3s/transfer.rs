@@ -43,7 +43,7 @@ pub enum AttemptError {
     },
     /// A directory of the machine has the binary and no checksum file.
     #[error(
-        "{place} is not there: {name} needs its checksum beside it. Run: cd {directory} && sha256sum {name} > {file}"
+        "{place} is not there: {name} needs its checksum next to it. Run: cd {directory} && sha256sum {name} > {file}"
     )]
     NoSums {
         /// What was looked for.
@@ -168,7 +168,7 @@ pub(super) async fn download(
                 if now <= have || resumes > RESUMES {
                     return Err(error);
                 }
-                tracing::info!(url, bytes = now, "download broke off; going on");
+                tracing::info!(url, bytes = now, "download interrupted; resuming");
             }
             Err(error) => return Err(error),
         }

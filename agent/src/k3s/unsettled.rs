@@ -82,7 +82,7 @@ pub fn blocks_founding(
             users.contains_key(*key) || in_settings
         };
         let lost = obeyed(&flags).filter(|key| !told(key)).cloned().collect();
-        elsewhere.push((unit, lost, "Muster writes that file anew"));
+        elsewhere.push((unit, lost, "Muster rewrites that file"));
     }
     elsewhere.retain(|(_, keys, _)| !keys.is_empty());
     let mut sets: Vec<(&Path, &str)> =

@@ -1,4 +1,4 @@
-//! Which release of k3s this machine is to have. Pure.
+//! Which release of k3s this machine should have. Pure.
 //!
 //! Servers go to the newest release that an operator names: in the configuration, or by `muster upgrade k3s`. Where nobody names one, they keep
 //! the k3s they have: this program's own default is for new clusters. All other machines take the release that the servers run.
@@ -46,11 +46,11 @@ pub struct ReleaseFacts<'a> {
     pub untold: Option<String>,
     /// The release that an operator wants for the whole cluster.
     pub wanted: Option<&'a str>,
-    /// A release that did not get ready on a server.
+    /// A release that did not become ready on a server.
     pub halted: Option<Halted<'a>>,
 }
 
-/// A release that did not get ready on a server.
+/// A release that did not become ready on a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Halted<'a> {
     /// Where.
@@ -60,7 +60,7 @@ pub struct Halted<'a> {
     pub back: Option<&'a str>,
 }
 
-/// What is to be done about the binary.
+/// What to do about the binary.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Aim {
     /// Install this release.
@@ -184,7 +184,7 @@ fn follows(scene: &ReleaseFacts<'_>, kept: &str) -> Aim {
     if Release::parse(newest) <= own {
         return Aim::Keep(None);
     }
-    let untold = scene.untold.as_ref().map(|server| format!("{server} has not told which k3s it runs"));
+    let untold = scene.untold.as_ref().map(|server| format!("{server} has not reported which k3s it runs"));
     let reason = untold.unwrap_or_else(|| format!("a server still has {lowest}"));
     let next = "an agent must not be newer than the servers: it follows by itself when all of them run it";
     Aim::Keep(Some(Why::new(Rule::K3sUpgradeWaits, format!("{newest} is wanted, and {reason}"), next)))
@@ -198,10 +198,10 @@ fn server(scene: &ReleaseFacts<'_>, kept: &str) -> Aim {
         if let Some(back) = back {
             return Aim::Have(back.to_owned());
         }
-        let detail = format!("{} did not get ready with k3s {wanted}", halted.on);
+        let detail = format!("{} did not become ready with k3s {wanted}", halted.on);
         let next = match halted.back {
-            Some(_) => format!("nobody begins with it. Find the cause there; then muster upgrade k3s {wanted}, or another release"),
-            None => "etcd cannot go back to the release from before: every server runs the new one. Find the cause there, or install a later \
+            Some(_) => format!("no other server starts the upgrade. Find the cause there; then muster upgrade k3s {wanted}, or another release"),
+            None => "etcd cannot go back to the previous release: every server runs the new one. Find the cause there, or install a later \
                      release: muster upgrade k3s RELEASE"
                 .to_owned(),
         };

@@ -154,7 +154,7 @@ pub struct Record {
     /// The last release with which k3s was ready here, for a rollback.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ran: Option<String>,
-    /// The release that did not get ready here.
+    /// The release that did not become ready here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub halted: Option<Upgrade>,
     /// The public id of this machine's token, where a member of its cluster has said that it is retired: no cluster is ever created with it.
@@ -178,7 +178,7 @@ impl Record {
         self.upgrade.as_ref().filter(|wanted| wanted.cluster == *cluster)
     }
 
-    /// The release that did not get ready here, until an operator's later request.
+    /// The release that did not become ready here, until an operator's later request.
     #[must_use]
     pub fn halted(&self) -> Option<&Upgrade> {
         let number = self.wanted().map_or(0, |wanted| wanted.number);

@@ -6,7 +6,7 @@
 //!
 //! The inner text is hashed as it stands; a torn, truncated or edited file is an error, never a blank.
 //!
-//! `version` is read before everything else, and grows only when an older program must not go on with the file. New facts are new
+//! `version` is read before everything else, and grows only when an older program must not use the file. New facts are new
 //! fields: an older program writes them back as they were (`unknown`).
 
 use std::fs::{File, TryLockError};
@@ -31,7 +31,7 @@ pub enum LedgerError {
         path: PathBuf,
         /// What is wrong with it.
         cause: String,
-        /// It is whole, and only a newer program may go on with it.
+        /// It is intact, but only a newer program may use it.
         newer: bool,
     },
     /// The file system refused. The content on disk is what it was.
@@ -55,7 +55,7 @@ struct Outer {
     ledger: String,
 }
 
-/// The version that this program writes, and the newest that it goes on with.
+/// The version that this program writes, and the newest that it accepts.
 const VERSION: u64 = 1;
 
 /// What is read of a ledger before it is known whether the rest can be.
@@ -92,7 +92,7 @@ impl Ledger {
     /// disk) is put aside under another name, and a new identity is made.
     ///
     /// # Errors
-    /// When the directory cannot be used, the file is there and cannot be read whole, or another agent holds it.
+    /// When the directory cannot be used, the file is there and cannot be read completely, or another agent holds it.
     pub fn open(state: &Path, cluster: &str, here: &Fingerprint) -> Result<Self, LedgerError> {
         fs::create_directory(state, 0o700)?;
         let lock = take_lock(state)?;
@@ -223,7 +223,7 @@ impl Ledger {
 /// ever changes its meaning.
 ///
 /// # Errors
-/// When it is there and cannot be read whole.
+/// When it is there and cannot be read completely.
 pub fn peek(state: &Path) -> Result<Option<Record>, LedgerError> {
     let path = state.join("ledger.json");
     let Some(text) = fs::read_text(&path)? else { return Ok(None) };
@@ -251,7 +251,7 @@ fn content(path: &Path, text: &str) -> Result<String, LedgerError> {
     let outer: Outer =
         serde_json::from_str(text).map_err(|error| damaged(format!("not whole at {}", at(&error))))?;
     if digest(&outer.ledger) != outer.sha256 {
-        return Err(damaged("its content does not have its checksum".into()));
+        return Err(damaged("its content does not match its checksum".into()));
     }
     Ok(outer.ledger)
 }

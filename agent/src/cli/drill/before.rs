@@ -37,7 +37,7 @@ pub(super) fn hindered(looked: &ClusterHealth, command: &DrillCommand) -> Option
     let more = rules.len().saturating_sub(1);
     let first = rules.first()?;
     let more = if more == 0 { String::new() } else { format!(", and {more} more") };
-    Some(format!("The cluster is not well: {first}{more}. See muster health --all"))
+    Some(format!("The cluster is not healthy: {first}{more}. See muster health --all"))
 }
 
 impl Drill<'_> {
@@ -64,7 +64,7 @@ impl Drill<'_> {
             }
             DrillCommand::Balancer { .. } => match self.settings.floating_address {
                 Some(address) => vec![
-                    format!("{name} lets go of {address}, and another server takes it."),
+                    format!("{name} releases {address}, and another server takes it."),
                     "Clients of that address may see requests fail for some seconds.".to_owned(),
                 ],
                 None => Vec::new(),
@@ -93,7 +93,7 @@ impl Drill<'_> {
             return None;
         }
         if node.role != Role::Server || status.phase != Phase::Serving {
-            return Some(format!("{} is no server that serves: run this on one of the servers.", node.name));
+            return Some(format!("{} is not a running server: run this on one of the servers.", node.name));
         }
         if let DrillCommand::Balancer { .. } = command {
             let Some(floating) = &status.floating_address else {

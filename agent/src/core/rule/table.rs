@@ -15,7 +15,7 @@ rules! {
             | "correct the lines that are named";
         ConfigurationChanged "configuration-changed":
             "the settings were changed after the agent started, or now have an error. The agent still uses the old ones"
-            | "looks again every few seconds"
+            | "checks again every few seconds"
             | "`systemctl restart muster`; k3s keeps running. Settings that a cluster keeps for life, such as its name and networks, must be put back";
         ClusterKeeps "cluster-keeps":
             "the settings, or a file that k3s reads, have other networks, another domain or another datastore than the running cluster. A cluster keeps these for life"
@@ -154,19 +154,19 @@ rules! {
             | "tries all sources again"
             | "set `k3s.version` to the release that `muster why` names. Or put the right file and its checksum file there, or correct `k3s.sources`";
         K3sUpgrade "k3s-upgrade":
-            "another release of k3s lies ready than the one that runs"
+            "a different release of k3s is downloaded, and is not running yet"
             | "restarts k3s with it: one server at a time, then the agents"
             | "with one or two servers: the command that `muster why` names";
         K3sUpgradeHalted "k3s-upgrade-halted":
-            "a server did not get ready with another release of k3s"
-            | "puts the release from before back on that server, where etcd allows it. No other server begins"
+            "a server did not become ready with another release of k3s"
+            | "puts the previous release back on that server, where etcd allows it. No other server begins"
             | "find the cause there: `journalctl -u k3s`. Then `muster upgrade k3s` with the same release, or another one";
         K3sVersionOverruled "k3s-version-overruled":
-            "`k3s.version` on this machine names another release than its cluster has"
+            "`k3s.version` on this machine differs from the release of its cluster"
             | "uses the release of the cluster"
             | "nothing. To change the cluster: `muster upgrade k3s`";
         K3sRestartWaits "k3s-restart-waits":
-            "another server stopped voting just before k3s was to be restarted here"
+            "another server stopped voting just before k3s was due to restart here"
             | "tries again"
             | "";
         K3sUpgradeRefused "k3s-upgrade-refused":
@@ -213,7 +213,7 @@ rules! {
             | "set `interface` on every machine to the network card by which the machines reach each other";
         TokenChanging "token-changing":
             "somebody ran `muster token rotate`, and not all machines use the new token yet"
-            | "gives it to every member. No machine speaks under a token that another one does not understand"
+            | "gives it to every member. No machine sends with the new token until the others accept it"
             | "if it lasts, upgrade Muster on the machines that `muster why` names, or switch them off";
         ClusterRenamed "cluster-renamed":
             "`cluster` in the configuration is not the name with which this machine joined its cluster"
@@ -400,7 +400,7 @@ rules! {
             | "parks, and changes none of it"
             | "leave this machine out of the group. Or move its workloads away first, and then remove that k3s with `k3s-uninstall.sh`";
         UnclaimedData "unclaimed-data":
-            "this machine has k3s server data, and Muster has no record of their cluster"
+            "this machine has k3s server data, and Muster has no record of its cluster"
             | "parks, and changes none of it"
             | "a cluster may depend on the data: put the state directory back as it was last. Only if nobody needs the data any more: `muster reset`";
         DataNotEmpty "data-not-empty":
@@ -485,7 +485,7 @@ rules! {
             | "nothing. `muster discarded` lists the data";
         DiscardFailed "discard-failed":
             "data could not be moved aside"
-            | "tries again, at last every 2 minutes"
+            | "retries, with a back-off of up to 2 minutes"
             | "fix the cause that `muster why` names: the disk is not mounted, is read-only, or the agent has no access";
     }
     "Joining" STEPS {
@@ -598,7 +598,7 @@ rules! {
         MemberWithoutNode "member-without-node":
             "etcd lists a dead member that has no Node"
             | "removes it, if the other members allow it"
-            | "nothing; if etcd knows no address of it, [remove it by hand](recovery.md#a-dead-member-that-etcd-cannot-name)";
+            | "nothing; if etcd has no address for it, [remove it by hand](recovery.md#a-dead-member-that-etcd-cannot-name)";
         NodeOfOldName "node-of-old-name":
             "a machine was renamed, and Kubernetes still has the Node of its old name"
             | "keeps that Node: volumes may be bound to it"
@@ -652,13 +652,13 @@ rules! {
             | "sets it"
             | "";
         CertificateRenewal "certificate-renewal":
-            "k3s's certificates on this machine end within 30 days"
+            "k3s's certificates on this machine expire within 30 days"
             | "restarts k3s, which renews them; one server at a time"
             | "";
         K3sSettingsChanged "k3s-settings-changed":
             "k3s runs with older values of some settings: yours in Muster's configuration, `registries.yaml`, or your own files for k3s"
             | "restarts k3s, which applies them: one server at a time, then the agents. With one or two servers it leaves that to you"
-            | "with one or two servers: `systemctl restart k3s`. The API is away for some seconds";
+            | "with one or two servers: `systemctl restart k3s`. The API is down for a few seconds";
         RebootDue "reboot-due":
             "the system needs a reboot, and `host.reboots` is `in-turn`"
             | "waits until all servers are healthy and no other machine reboots"
@@ -720,11 +720,11 @@ rules! {
             | "waits for the data, or for a server"
             | "mount the disk, or start another server";
         Rejoining "rejoining":
-            "the cluster removed this machine while it was away, or its address changed"
+            "the cluster removed this machine while it was offline, or its address changed"
             | "moves its data aside, and joins as a new node"
             | "";
         RemovalUnverified "removal-unverified":
-            "the cluster may have removed this machine while it was away, and no server can be asked"
+            "the cluster may have removed this machine while it was offline, and no server can be asked"
             | "waits for a server that serves"
             | "start another server";
         QuorumLost "quorum-lost":
@@ -736,7 +736,7 @@ rules! {
             | "moves its pods away, leaves, then stops k3s. An agent that reaches no server skips the first step after 30 s"
             | "";
         LeavingWaits "leaving-waits":
-            "this machine will leave, and must wait: another server is leaving, its own k3s is starting, or a cloud's notice is younger than 12 s"
+            "this machine will leave, and must wait: another server is leaving, its own k3s is starting, or a cloud's notice is less than 12 s old"
             | "waits"
             | "";
         NoticesDoubted "notices-doubted":
@@ -750,7 +750,7 @@ rules! {
         RequestUnreadable "request-unreadable":
             "a request of `muster leave`, `founding annul`, `recover` or `fold` is damaged, or a newer version wrote it"
             | "a member keeps running; a machine that has left stays out"
-            | "give the command again";
+            | "run the command again";
         LeaveRefused "leave-refused":
             "the cluster would lose its quorum if this machine left"
             | "stays"
@@ -904,7 +904,7 @@ rules! {
         GateConfigUnreadable "gate-config-unreadable":
             "k3s's `config.yaml` cannot be read";
         GateDataDir "gate-data-dir":
-            "k3s's `config.yaml` names another data directory than Muster's configuration";
+            "k3s's `config.yaml` and Muster's configuration name different data directories";
         GateClusterReset "gate-cluster-reset":
             "k3s's `config.yaml` asks for a cluster-reset. Remove that. After a lost quorum use `muster recover`";
         GateArgument "gate-argument":
@@ -934,7 +934,7 @@ rules! {
         GateDataWithoutCertificate "gate-data-without-certificate":
             "Muster has no record of the cluster of this data. If k3s ran here without Muster, let it start: `systemctl edit k3s`, and write `[Service]` and `ExecCondition=`. Never do that on a copy of another machine's disk";
         GateDataOfUnknownCluster "gate-data-of-unknown-cluster":
-            "Muster cannot tell to which cluster this data belongs";
+            "Muster cannot tell which cluster this data belongs to";
         GateOtherCluster "gate-other-cluster":
             "the data belongs to another cluster";
         GateArmedAfterFounding "gate-armed-after-founding":
@@ -1004,7 +1004,7 @@ rules! {
             "the server does not accept this machine's token"
             | "compare the token and `cluster` on the machines";
         K3sNoBootstrapData "k3s-no-bootstrap-data":
-            "this server's database lacks the keys that all servers share. In most cases k3s was stopped during its first start here, as by a power cut. The token is not the cause"
+            "this server's database lacks the keys that all servers share. In most cases k3s was stopped during its first start here, for example by a power cut. The token is not the cause"
             | "start another server: k3s takes the keys from it. If there is none and this cluster had been in use: `muster recover --from latest`, which first shows what would be lost. Only if it was created just now: `muster reset`";
         K3sBootstrapDataTaken "k3s-bootstrap-data-taken":
             "another server was faster to create the cluster in the external database"
@@ -1073,7 +1073,7 @@ rules! {
             "this release of k3s ignores a key that it does not know"
             | "correct the key in `k3s.server-config`";
         K3sSnapshotter "k3s-snapshotter":
-            "containerd cannot use the file system on which k3s's data is"
+            "containerd cannot use the file system that holds k3s's data"
             | r#"set `snapshotter = "native"` in `k3s.server-config` and `k3s.agent-config`. Or, only on a machine that was never in a cluster, set `k3s.data-dir` to a directory on ext4 or xfs"#;
         K3sKmsg "k3s-kmsg":
             "this container has no `/dev/kmsg`, and the kubelet ends without it"
@@ -1104,7 +1104,7 @@ rules! {
             | "correct `server` there";
         K3sOtherK3sUnits "k3s-other-k3s-units":
             "another service of k3s is installed here, which Muster did not install"
-            | "find out whose it is, and do not remove it before: a cluster may depend on it. `systemctl cat k3s k3s-agent` shows both";
+            | "do not remove it until you know who uses it: a cluster may depend on it. `systemctl cat k3s k3s-agent` shows both";
         K3sPortTaken "k3s-port-taken":
             "another program uses a port that k3s needs"
             | "`ss -ltnp` names the program. If it is a k3s, do not stop it: a cluster may depend on it. Move any other program to another port; k3s then starts by itself";
@@ -1178,8 +1178,8 @@ rules! {
             | "reports it"
             | "move `/var/lib/rancher` to a faster disk";
         CertificateEnds "certificate-ends":
-            "a certificate of k3s ends within 15 days, or has ended"
-            | "renews certificates 30 days before their end, one server at a time"
+            "a certificate of k3s expires within 15 days, or has expired"
+            | "renews certificates 30 days before they expire, one server at a time"
             | "`systemctl restart k3s`, on an agent `k3s-agent`";
         SystemPodsMissing "system-pods-missing":
             "a Deployment or DaemonSet in `kube-system` has lacked pods for 5 minutes"
@@ -1217,7 +1217,7 @@ rules! {
             | "use an address in the network of the nodes. If the unit is from another version: `muster up`";
         BalancerPortTaken "balancer-port-taken":
             "another program uses TCP 6443 on a [balancer](api-address.md)"
-            | "tries again every second. Until then this machine does not lead to the API"
+            | "tries again every second. Until then this machine does not forward to the API"
             | "`ss -ltnp` names the program. If it is a k3s, do not stop it: a cluster may depend on it. Move any other program to another port";
         BalancerFileKept "balancer-file-kept":
             "the configuration of HAProxy or Keepalived on a [balancer](api-address.md) was written by somebody else and serves something"
@@ -1246,7 +1246,7 @@ rules! {
         BackupNotShared "backup-not-shared":
             "another program, or k3s itself, uses the port on which backups are copied"
             | "tries again every 10 seconds"
-            | "set `gossip-port` to another number on all machines within some minutes. Where another program has TCP 7846, stop that one instead; never stop k3s for it";
+            | "set `gossip-port` to another number on all machines within a few minutes. Where another program has TCP 7846, stop that one instead; never stop k3s for it";
         MetricsNotServed "metrics-not-served":
             "the address of the [metrics](monitoring.md#metrics) cannot be used"
             | "tries again every 10 seconds"

@@ -52,7 +52,7 @@ fn halted(seen: &Observed) -> Option<Cow<'static, str>> {
     let by = all.find(|claim| claim.restart.halted.as_ref().is_some_and(stops))?;
     Some(
         format!(
-            "waits: {} did not get ready with {next}. When that is settled: muster upgrade k3s {next}",
+            "waits: {} did not become ready with {next}. When that is settled: muster upgrade k3s {next}",
             by.name
         )
         .into(),
@@ -68,8 +68,10 @@ const BY_HAND: Duration = Duration::from_secs(300);
 /// Two servers would be away if a person began at the same moment.
 pub(super) fn leaves_it_to_a_person(seen: &Observed) -> Option<Cow<'static, str>> {
     let left = BY_HAND.checked_sub(seen.now.saturating_sub(seen.heal.restart.ready_since?))?;
-    let text =
-        format!("k3s is restarted for it in {} s, in turns, if you do not do that before", left.as_secs());
+    let text = format!(
+        "k3s is restarted for it in {} s, one machine at a time, unless you restart it first",
+        left.as_secs()
+    );
     (!left.is_zero()).then(|| text.into())
 }
 

@@ -135,13 +135,13 @@ pub fn holds(
         Remedy::Free { name, uid, address, .. } => {
             let node = needed(node, "its Node")?;
             if node.uid != *uid || !node.is_left_behind() {
-                return Err(Refusal::no(format!("the kubelet of node {name} speaks")));
+                return Err(Refusal::no(format!("the kubelet of node {name} still reports")));
             }
             // A machine that refuses connections is up, and its pods may run.
             match address.map(|_| needed(reach, "whether it answers")).transpose()? {
                 None | Some(Reach::Silent) => Ok(()),
                 Some(Reach::Answers | Reach::Refuses) => Err(Refusal::no(format!(
-                    "{name} is said to be destroyed, and a machine answers at its address. If that is another one: kubectl delete node {name}"
+                    "{name} was reported as destroyed, but a machine answers at its address. If that is another one: kubectl delete node {name}"
                 ))),
             }
         }

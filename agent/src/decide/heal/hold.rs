@@ -19,7 +19,7 @@ pub enum Off {
     K3s,
     /// k3s, although that costs the quorum.
     Quorum,
-    /// The floating address: another server is to hold it.
+    /// The floating address: another server should hold it.
     Address,
 }
 

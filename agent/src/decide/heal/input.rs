@@ -31,7 +31,7 @@ pub struct Input<'a> {
     pub patience: Duration,
     /// The first servers on the certificate: a live one that has no role yet is on its way.
     pub first: &'a [NodeId],
-    /// Labels that machines of a role are to have.
+    /// Labels that machines of a role should have.
     pub labels: &'a WantedLabels,
     /// The members, as the local etcd lists them.
     pub members: &'a [MemberSeen],

@@ -98,7 +98,7 @@ fn of_old_name(seen: &Observed, node: &NodeSeen) -> Option<Why> {
     let old = &node.name;
     let detail = format!("{name} was called {old} before, and Kubernetes still has the Node {old}");
     let next = format!(
-        "look whether a volume is bound to it: kubectl get pv -o yaml. If the name {old} is not there: kubectl delete node {old}"
+        "check whether a volume is bound to it: kubectl get pv -o yaml. If the name {old} is not there: kubectl delete node {old}"
     );
     (name != old).then(|| Why::new(Rule::NodeOfOldName, detail, next))
 }

@@ -326,7 +326,7 @@ fn a_removed_member_joins_anew_only_on_the_word_of_a_server_that_serves() {
     let plan = decide(&seen, &ours);
     assert_eq!(rule(&plan), "rejoining");
     assert!(discards(&plan));
-    // Nobody serves: nobody's word.
+    // No server serves, so there is no report.
     for peer in view(&mut seen).peers.values_mut() {
         peer.claim_mut().api = Some(false);
     }
@@ -445,7 +445,7 @@ fn an_ordered_agent_changes_its_role_and_stops_the_old_one_first() {
     seen.record = next.into();
     let plan = decide(&seen, &ours);
     assert_eq!(plan.acts, [Act::Retire { role: Role::Agent }]);
-    // A machine that is to be an agent, or is unfit, stays one.
+    // A machine that must be an agent, or is unfit, stays one.
     let (mut stays, _) = (seen.clone(), ());
     record(&mut stays).data = Data::Member { role: Role::Agent, cluster: born.cluster_id.clone() };
     assert!(decide(&stays, &settings(&[("MUSTER_ROLE", "agent")])).commit.is_none());

@@ -30,14 +30,14 @@ impl MemberChange<'_> {
 pub enum QuorumRefusal {
     /// It is the last voter.
     Last,
-    /// The living voters are no majority of the voters now.
+    /// The live voters are no majority of the voters now.
     NoMajorityNow {
         /// Living voters.
         alive: usize,
         /// All voters.
         voters: usize,
     },
-    /// The living voters would be no majority afterwards.
+    /// The live voters would be no majority afterwards.
     NoMajorityAfter {
         /// Living voters after the change.
         alive: usize,
@@ -55,10 +55,10 @@ impl fmt::Display for QuorumRefusal {
         match self {
             QuorumRefusal::Last => write!(f, "it is the last voter"),
             QuorumRefusal::NoMajorityNow { alive, voters } => {
-                write!(f, "{alive} of {voters} voters live, which is no majority")
+                write!(f, "{alive} of {voters} voters are alive, which is not a majority")
             }
             QuorumRefusal::NoMajorityAfter { alive, voters } => {
-                write!(f, "{alive} of {voters} voters would live afterwards, which is no majority")
+                write!(f, "{alive} of {voters} voters would be alive afterwards, which is not a majority")
             }
             QuorumRefusal::Learner(name) => {
                 write!(f, "{name} is still a learner, and one change is made at a time")
@@ -122,7 +122,7 @@ impl VoterCount {
     }
 }
 
-/// Whether a change leaves a majority of living voters before and after it. `alive` are the names of the members that are known to
+/// Whether a change leaves a majority of live voters before and after it. `alive` are the names of the members that are known to
 /// serve: what is not known to live counts as dead.
 ///
 /// # Errors

@@ -202,7 +202,7 @@ fn orders(input: &Input<'_>) -> Option<Advice> {
         }
         let waited = input.waited(&node.name);
         let listed = input.members.iter().any(|member| member.node == node.name);
-        // A machine that died while joining blocks all others, and so does a voter that never gets Ready.
+        // A machine that died while joining blocks all others, and so does a voter that never becomes Ready.
         // etcd removes a slow learner itself.
         let dead = input.judged.iter().any(|one| one.name == node.name && is_lost(input, one));
         if dead || (waited >= input.patience && (!listed || votes(&node.name))) {
@@ -216,8 +216,7 @@ fn orders(input: &Input<'_>) -> Option<Advice> {
             let why = Why::new(Rule::SpareFailed, detail, "another machine is tried");
             return Some(Advice::act(why, Remedy::Withdraw { name: node.name.clone() }));
         }
-        let detail =
-            format!("{} has been on its way to become a server for {} s", node.name, waited.as_secs());
+        let detail = format!("{} has been joining as a server for {} s", node.name, waited.as_secs());
         return Some(Advice::wait(Why::new(Rule::Promoting, detail, "one change at a time")));
     }
     let drained = |node: &&NodeSeen| input.seen.drained.as_ref() == Some(&node.name);
@@ -266,13 +265,13 @@ fn lost(input: &Input<'_>, voters: usize) -> Option<Advice> {
         let node = input.node(name);
         let Some(node) = node.filter(|node| !node.deleting) else {
             let Some(address) = one.address else {
-                let next = "etcd knows no address of it. Remove it by hand: \
+                let next = "etcd has no address for it. Remove it by hand: \
                             docs/recovery.md#a-dead-member-that-etcd-cannot-name";
                 waiting.get_or_insert(Why::new(Rule::MemberWithoutNode, said, next));
                 continue;
             };
             let next = match node {
-                Some(_) => "the deletion of its Node does not end: etcd is told to remove the member",
+                Some(_) => "the deletion of its Node is stuck: etcd is told to remove the member",
                 None => "it has no Node: etcd is told to remove it",
             };
             let why = Why::new(Rule::MemberWithoutNode, said, next);

@@ -213,7 +213,7 @@ fn a_terminated_or_replaced_machine_needs_no_grace() {
     one.node(3).held.volumes = true;
     assert_eq!(one.says(59), waits("volumes-freed"));
     assert_eq!(one.says(60), acts("server-removed", 3));
-    // A person's word is as good as a cloud's.
+    // An operator's report counts the same as a cloud's.
     one.seen.terminated.clear();
     assert_eq!(one.says(60), waits("server-silent"));
     one.node(3).held = Held { destroyed: true, ..Held::default() };
@@ -315,7 +315,7 @@ fn a_dead_member_whose_node_does_not_go_is_removed_by_etcd_itself() {
     assert!(matches!(hangs.at(310).remedy, Some((_, Remedy::RemoveMember { .. }))));
     hangs.seen.since.going.insert("uid3".into(), Duration::ZERO);
     assert_eq!(hangs.says(299), waits("removing"), "it is not dead for long enough");
-    // The only voter stays until there is another one: whoever waited for its Node to go would wait forever.
+    // The only voter stays until there is another one: a wait for its Node's deletion would never end.
     let mut last = world(1, 1);
     last.node(1).deleting = true;
     assert!(last.at(10).why.iter().all(|why| why.rule != "removing"), "{:?}", last.at(10).why);
@@ -336,7 +336,7 @@ fn a_node_without_k3s_label_is_its_members_all_the_same() {
     dead.node(3).server = false;
     assert_eq!(dead.says(300), acts("server-removed", 3));
     assert!(matches!(dead.at(300).remedy, Some((_, Remedy::Remove { uid, .. })) if uid == "uid3"));
-    // Its kubelet's word for life counts.
+    // A report from its kubelet counts as a sign of life.
     dead.node(3).ready = Known::Yes(NodeReady::Ready);
     assert_eq!(dead.at(10_000).remedy, None);
 }

@@ -127,7 +127,7 @@ fn certificates_end(seen: &Observed, role: Role) -> Option<Due> {
     let spread = if role == Role::Agent { place(&seen.node.id) % SPREAD } else { 0 };
     (left <= RENEW_BEFORE - spread).then(|| Due {
         rule: Rule::CertificateRenewal,
-        detail: format!("the first of k3s's certificates on this machine ends in {} days", left / 86_400),
+        detail: format!("the first of k3s's certificates on this machine expires in {} days", left / 86_400),
         cure: "k3s is restarted, which renews them; pods keep running",
         hold: restarted_within(seen, Duration::from_secs(86_400)).then_some(
             "k3s was restarted for it less than a day ago: another restart follows if that does not renew it; muster doctor".into(),
@@ -148,7 +148,7 @@ fn settings_changed(seen: &Observed, role: Role) -> Option<Due> {
         detail: format!("k3s was started before these settings were changed: {}", changed.join(", ")),
         cure: "k3s is restarted, which applies them; pods keep running",
         hold: if role == Role::Server && voters(seen) < 3 {
-            Some("to apply them: systemctl restart k3s. The API is away for some seconds then, so Muster leaves it to you".into())
+            Some("to apply them: systemctl restart k3s. The API is down for a few seconds then, so Muster leaves it to you".into())
         } else {
             let leaves = leaves_it_to_a_person(seen).filter(|_| role == Role::Server);
             leaves.or_else(|| just_restarted(seen)).or_else(|| outside_its_slot(seen, role))

@@ -32,46 +32,46 @@ pub const ROWS: &[SymptomRow] = rows![
     ServerSilent: "a server does not answer"
         | "gossip, a direct question to its supervisor and its etcd, and its Node's condition: all of them"
         | "none until `healing.grace-s` is over"
-        | "any one sign of life begins the count anew; a list that could not be read is no sign of death"
+        | "any sign of life restarts the timer; an unreadable list does not count as a failure"
         | "nothing; or start it";
     VolumesFreed: "a machine, server or agent, is gone for good, and Kubernetes keeps its pods and volumes"
         | "a discovery source that says `terminated`, or a person; its Node's condition"
-        | "its Node gets the taint `node.kubernetes.io/out-of-service`; it is taken away when the machine is Ready again"
+        | "its Node gets the taint `node.kubernetes.io/out-of-service`; it is removed when the machine is Ready again"
         | "never for silence alone; asked again just before: its kubelet is silent, and nothing answers at its address"
         | "nothing; where nobody else can know it: `muster recover --destroyed NAME --yes`";
-    ServerRemoved: "a server is dead for longer than the grace, or its machine is gone for good"
-        | "as above; or another machine has its address and speaks from there, or its own signed word that it lost its data, or a discovery source that says `terminated`"
+    ServerRemoved: "a server has been dead for longer than the grace, or its machine is gone for good"
+        | "as above; or another machine has its address and gossips from there, or its own signed report that it lost its data, or a discovery source that says `terminated`"
         | "its Node is deleted; k3s removes its member and its password secret"
-        | "a machine must be there to take its place; living voters are a majority before and after; no learner; asked again just before"
+        | "a machine must be there to take its place; live voters are a majority before and after; no learner; asked again just before"
         | "nothing";
     NoSpare: "a server is dead and no machine can take its place"
         | "as above"
         | "none: its member is kept, its machine may return"
         | ""
         | "start a machine: it joins by itself";
-    RemovalRefused: "a removal would leave too few living voters"
-        | "the member list and the claims of the living"
+    RemovalRefused: "a removal would leave too few live voters"
+        | "the member list and the claims of live machines"
         | "none"
         | "quorum arithmetic"
         | "start one of the missing servers";
-    MemberWithoutNode: "etcd lists a dead member whose Node is gone, or has been going for a minute beyond the grace"
-        | "as above, and no such Node, or one that is being deleted; or its own signed word that it waits for its name"
-        | "its member is removed by this server's etcd: k3s removes one with its Node alone"
-        | "as for a server that is removed; the member is told by name and address; while a Node of that name exists that nobody has deleted, nothing is done"
+    MemberWithoutNode: "etcd lists a dead member whose Node is gone, or is still being deleted a minute after the grace period"
+        | "as above, and no such Node, or one that is being deleted; or its own signed report that it waits for its name"
+        | "its member is removed by this server's etcd: k3s removes a member only together with its Node"
+        | "as for a server that is removed; the member is identified by name and address; while a Node of that name exists that nobody has deleted, nothing is done"
         | "nothing; without an address: `etcdctl member remove` with the certificates under `server/tls/etcd`";
     SparePromoted: "fewer voters than `servers`"
-        | "the member list; nobody is on its way"
+        | "the member list; no server is joining"
         | "the fittest live agent is drained and ordered to become a server; it keeps its identity and name, and its pods without a controller"
         | "one change at a time; role `agent` and unfit hosts are left out"
         | "nothing";
-    SpareFailed: "a promoted machine is no member after `healing.patience-s`"
+    SpareFailed: "a promoted machine is not a member after `healing.patience-s`"
         | "its order's age, the member list"
         | "the order is taken back and another spare is tried; the machine gives up by itself (`server-start-failed`)"
         | ""
         | "look at that machine: `muster why`";
-    ServerStartFailed: "a machine that was to be a server has tried for `healing.patience-s` and 30 s beside one that serves, and its etcd never ran"
+    ServerStartFailed: "a machine has tried to become a server for `healing.patience-s` plus 30 s while another server was serving, and its etcd never ran"
         | "its own clock; a list of members in which it does not vote"
-        | "it gives up, joins as an agent, and is no spare for ten minutes; its learner, which keeps others out, is removed by etcd's leader within five minutes"
+        | "it gives up, joins as an agent, and is not promoted for ten minutes; its learner, which keeps others out, is removed by etcd's leader within five minutes"
         | "never a voter, never one whose etcd has run"
         | "look at that machine: `muster log` has the cause";
     ServersMissing: "fewer voters than `servers`, and no spare"
@@ -84,13 +84,13 @@ pub const ROWS: &[SymptomRow] = rows![
         | "the least fit is drained and its Node deleted, which ends its pods without a controller; its machine joins again as an agent"
         | "quorum arithmetic; never the healer itself"
         | "nothing";
-    Rejoining: "this machine was removed from the cluster while it was away, or its address changed"
-        | "etcd's tombstone or k3s's own words, and the member list of a server that serves, verified by the certificate's CA"
+    Rejoining: "this machine was removed from the cluster while it was offline, or its address changed"
+        | "etcd's tombstone or k3s's log, and the member list of a server that serves, verified by the certificate's CA"
         | "its data is moved aside and it joins as a new node"
         | "a list without any voter, or an unverified one, proves nothing"
         | "nothing";
     DataMissing: "a server's k3s data is not on its disk, and no server serves"
-        | "the disk, the claims of the living"
+        | "the disk, the claims of live machines"
         | "none until a server serves: then its data counts as lost"
         | ""
         | "mount the disk, or start another server";
@@ -102,19 +102,19 @@ pub const ROWS: &[SymptomRow] = rows![
     NameHeld: "a new machine has the name of a member"
         | "the dead identity, the address, the Node's condition"
         | "the old Node is deleted; without a Node, the password that k3s kept for the name"
-        | "quorum arithmetic; never while a machine of that name lives"
-        | "give it another name, if both machines live";
-    NodeDeleted: "the Node of a machine that serves was deleted under it"
-        | "the API's word that there is none, for a minute"
+        | "quorum arithmetic; never while a machine of that name is alive"
+        | "give it another name, if both machines are alive";
+    NodeDeleted: "the Node of a machine that serves was deleted"
+        | "the API has reported no such Node for a minute"
         | "its k3s is restarted, which registers the Node again; pods keep running"
-        | "five minutes where the other servers are no majority; not again within ten minutes"
+        | "five minutes where the other servers are not a majority; not again within ten minutes"
         | "nothing; to take a machine out: `muster leave`";
     ServerGone: "an agent's Node is not Ready, and the server in its configuration is gone"
         | "gossip, for 60 s; its own Node's condition"
         | "k3s is configured with a server that serves and restarted; pods keep running"
-        | "none while that server lives, or no other serves"
+        | "none while that server is alive, or no other serves"
         | "nothing";
-    CertificateRenewal: "k3s's certificates on a machine end within 30 days"
+    CertificateRenewal: "k3s's certificates on a machine expire within 30 days"
         | "the certificates on its disk"
         | "its k3s is restarted, which renews them; pods keep running"
         | "servers one at a time, under the Lease `kube-system/muster-restart`, each only while all others vote; not again within a day"
@@ -130,7 +130,7 @@ pub const ROWS: &[SymptomRow] = rows![
         | ""
         | "`muster leave --cancel`";
     NoticesDoubted: "more than half of the machines have a notice that they will be taken away"
-        | "the metadata service of each machine, told in gossip"
+        | "the metadata service of each machine, published in gossip"
         | "none: no machine leaves because of a notice"
         | ""
         | "if the notices are true: `muster leave --yes` on the machines that go";
@@ -139,13 +139,13 @@ pub const ROWS: &[SymptomRow] = rows![
         | "none: it stays"
         | ""
         | "start another server first";
-    QuorumLost: "too few voters live for any write"
+    QuorumLost: "too few voters are alive for any write"
         | "the voters kept in the ledger, gossip; an agent is told by a server"
         | "none, ever, by itself"
         | ""
         | "start the missing servers; only if they are gone for good: `muster recover`";
     MembersSplit: "a live server votes in another etcd cluster under the same certificate"
-        | "its claim and this server's own list, for 30 s; the other side is told by the claim of the one that sees it"
+        | "its claim and this server's own list, for 30 s; the other side learns it from the claim of the server that sees it"
         | "none: every server that sees it or is told is `degraded`, and nothing is removed, promoted or restarted"
         | ""
         | "compare `/db/info` of the servers; keep one side, `muster fold --into` it on every machine of the other";

@@ -20,7 +20,7 @@ use crate::founding::Certificate;
 use crate::gossip::Role;
 use crate::ledger::{Data, Record};
 
-/// How long a server may take to get ready with another release.
+/// How long a server may take to become ready with another release.
 const READY_WITHIN: Duration = Duration::from_secs(300);
 
 /// A newer upgrade request, made here or on another server. Anyone with the token can claim to be a server,
@@ -41,7 +41,7 @@ pub(super) fn other_release(seen: &Observed, role: Role) -> Option<Due> {
     let by_hand = || leaves_it_to_a_person(seen).filter(|_| !ordered());
     Some(Due {
         rule: Rule::K3sUpgrade,
-        detail: format!("k3s {next} lies ready, and {runs} runs"),
+        detail: format!("k3s {next} is downloaded, and {runs} is still running"),
         cure: "k3s is restarted with it; pods keep running",
         hold: match role {
             Role::Server => is_not_agreed(seen, next).or_else(by_hand).or_else(|| just_restarted(seen)),
@@ -57,7 +57,7 @@ fn is_not_agreed(seen: &Observed, next: &str) -> Option<Cow<'static, str>> {
     let accepted = seen.record.wanted().is_some_and(|wanted| wanted.outage && wanted.release == next);
     if voters(seen) < 3 && !accepted {
         let text = format!(
-            "waits for a third server, since the API is away for some seconds otherwise. To begin all the same: muster upgrade k3s {next} \
+            "waits for a third server, since the API is down for a few seconds otherwise. To begin anyway: muster upgrade k3s {next} \
              --yes"
         );
         return Some(text.into());
@@ -66,7 +66,7 @@ fn is_not_agreed(seen: &Observed, next: &str) -> Option<Cow<'static, str>> {
     let has = match other.next_release() {
         Some(has) => format!("waits until every server has it: {} has {has}", other.name),
         None => format!(
-            "waits until every server has it: {} does not say which it has; upgrade Muster there",
+            "waits until every server has it: {} does not report its release; upgrade Muster there",
             other.name
         ),
     };
@@ -74,7 +74,7 @@ fn is_not_agreed(seen: &Observed, next: &str) -> Option<Cow<'static, str>> {
 }
 
 /// Whether k3s is on trial here: not ready, with a release that it has never been ready with. While most of the servers are off no release
-/// gets ready.
+/// becomes ready.
 pub(in crate::decide) fn is_tried(seen: &Observed, release: &ReleaseSeen) -> bool {
     let record = &seen.record;
     let other = release.runs.as_ref().zip(record.ran.as_ref()).is_some_and(|(runs, ran)| runs != ran);
@@ -86,7 +86,7 @@ pub(in crate::decide) fn is_tried(seen: &Observed, release: &ReleaseSeen) -> boo
         && seen.other_servers().count() + 1 >= majority(record.voters.len())
 }
 
-/// Rolls a server back if it does not get ready with a new release.
+/// Rolls a server back if it does not become ready with a new release.
 pub(in crate::decide) fn gives_up_release(case: &Case<'_>) -> Option<Says> {
     let Case { seen, certificate, .. } = *case;
     let (release, from) = seen.heal.restart.release.runs.as_ref().zip(seen.record.ran.as_ref())?;
@@ -96,8 +96,10 @@ pub(in crate::decide) fn gives_up_release(case: &Case<'_>) -> Option<Says> {
     }
     let limit = READY_WITHIN.as_secs();
     if lasts < READY_WITHIN {
-        let detail =
-            format!("k3s has {limit} s to get ready with {release}, of which {} are over", lasts.as_secs());
+        let detail = format!(
+            "k3s has {limit} s to become ready with {release}, of which {} have passed",
+            lasts.as_secs()
+        );
         let next = format!("then this server goes back to {from}");
         return Says::note(Why::new(Rule::K3sUpgrade, detail, next));
     }
@@ -105,7 +107,7 @@ pub(in crate::decide) fn gives_up_release(case: &Case<'_>) -> Option<Says> {
     let cluster = certificate.cluster_id.clone();
     let halted = Some(Upgrade { number, release: release.clone(), cluster, outage: false });
     let next = Record { halted, ..Record::clone(&seen.record) };
-    let detail = format!("k3s did not get ready with {release} within {limit} s");
+    let detail = format!("k3s did not become ready with {release} within {limit} s");
     let why = Why::new(Rule::K3sUpgradeHalted, detail, format!("{from} is put back where etcd allows it"));
     Says::plan(commits(Phase::Degraded, why, next))
 }
@@ -117,7 +119,7 @@ pub(in crate::decide) fn goes_back(seen: &Observed, role: Role, plan: &mut Plan)
     }
 }
 
-/// Whether k3s does not get ready with its release, and another one is staged.
+/// Whether k3s does not become ready with its release, and another one is staged.
 pub(in crate::decide) fn is_back(seen: &Observed) -> bool {
     let release = &seen.heal.restart.release;
     seen.heal.since.tried.is_some() && (release.replaced || release.next.is_some())

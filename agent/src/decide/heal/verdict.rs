@@ -248,7 +248,7 @@ fn of_member(
         .iter()
         .filter(|_| identity.is_some())
         .find(|peer| peer.live && is_none(&peer.claim))
-        .map(|_| "the machine itself reports that it has no server's data any more".to_owned());
+        .map(|_| "the machine itself reports that it has no server data any more".to_owned());
     // Where no Node bears a mark, every living machine of that name and place must say so.
     let living = || of_it.iter().filter(|peer| peer.live).map(|peer| &*peer.claim);
     let nobodys = matches!(seen.nodes, Known::Yes(_))
@@ -264,8 +264,7 @@ fn of_member(
         && there().next().is_some()
         && there().all(|peer| is_none(&peer.claim) && speaks_there(&peer));
     let confessed = confessed.or_else(|| {
-        gave_up
-            .then(|| "the machine of that name and address reports that it has no server's data".to_owned())
+        gave_up.then(|| "the machine of that name and address reports that it has no server data".to_owned())
     });
     let confessed = confessed.or_else(|| {
         waits.then(|| "the machine of that name and address reports that it waits for its name".to_owned())

@@ -39,7 +39,7 @@ pub(in crate::decide) fn frees(seen: &Observed, heals: bool) -> Option<(Why, Rem
     let heal = &seen.heal;
     let nodes = || heal.nodes.yes().into_iter().flatten().filter(|node| !node.deleting);
     if let Some(node) = nodes().find(|node| node.held.destroyed && node.is_ready()) {
-        let detail = format!("{} was said to be destroyed, and is there", node.name);
+        let detail = format!("{} was reported as destroyed, but it is running", node.name);
         let why = Why::new(Rule::CordonLeft, detail, "it takes pods again");
         return Some((why, Remedy::Readmit { name: node.name.clone() }));
     }
@@ -80,7 +80,7 @@ mod tests {
         frees(&seen, true).map(|(_, remedy)| remedy.subject().1.to_owned())
     }
 
-    /// Silence alone takes nothing from a machine: it may only be cut off, and go on writing.
+    /// Silence alone takes nothing from a machine: it may only be cut off, and keep writing.
     #[test]
     fn volumes_are_freed_on_a_word_and_never_for_silence() {
         let volumes = Held { volumes: true, ..Held::default() };

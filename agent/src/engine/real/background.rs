@@ -185,7 +185,7 @@ async fn pass(state_dir: &std::path::Path, wanted: &HostWanted) -> HostSeen {
             judged(&plan, vec![Why::new(Rule::HostPreparationFailed, chain(&error), next)])
         }
         Err(error) => {
-            let next = "nothing runs here before the host could be looked at; tried again";
+            let next = "nothing runs here until the host has been checked; tried again";
             HostSeen {
                 prepared: true,
                 blocks_all: vec![Why::new(Rule::HostPreparationFailed, chain(&error), next)],
@@ -294,7 +294,9 @@ async fn watch_disk(state: Weak<Mutex<HostState>>, data_dir: PathBuf, wake: Arc<
             match unpacked::remove_unused(&data_dir, Path::new("/proc"), booted) {
                 Ok(removed) if removed.is_empty() => {}
                 Ok(removed) => tracing::info!(?removed, "programs of old releases of k3s were deleted"),
-                Err(error) => tracing::warn!(error = %chain(&error), "old programs of k3s stay"),
+                Err(error) => {
+                    tracing::warn!(error = %chain(&error), "old programs of k3s could not be deleted")
+                }
             }
             host::measure_space(&mut seen, &data_dir, &limits);
             seen

@@ -203,9 +203,9 @@ impl Backups {
                 format!("other machines cannot fetch backups here: {}", self.served.as_ref()?.failure()?);
             // Nobody may stop k3s for this.
             let next = if HELD_BY_K3S.contains(&keeper.port) {
-                "all else works. To copy backups, set another gossip-port on all machines within some minutes"
+                "everything else works. To copy backups, set another gossip-port on all machines within a few minutes"
             } else {
-                "free the port, or set another gossip-port on all machines within some minutes; tried again by itself"
+                "free the port, or set another gossip-port on all machines within a few minutes; tried again by itself"
             };
             Some(Why::new(Rule::BackupNotShared, detail, next))
         })
@@ -295,7 +295,7 @@ impl BackupWorker {
                         id,
                         objects = drilled.objects,
                         seconds = drilled.seconds,
-                        "a backup was tried"
+                        "a backup was tested"
                     );
                     state.drilled = Some((drilled.at_unix, drilled.id));
                 }
@@ -303,7 +303,7 @@ impl BackupWorker {
             }
             // Another machine may have the room for it.
             Err(cause) => {
-                tracing::info!(cause, "this machine cannot try a backup now");
+                tracing::info!(cause, "this machine cannot test a backup now");
                 state.undrilled = Some((unix, None));
             }
         }

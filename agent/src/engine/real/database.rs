@@ -77,7 +77,7 @@ impl Revision {
         match fs::write_atomic(&self.file, format!("{} {now}\n", cluster.as_str()).as_bytes(), 0o600) {
             Ok(()) => self.kept = Some((now, at)),
             Err(error) => {
-                tracing::warn!(error = %chain(&error), "the database's revision could not be noted")
+                tracing::warn!(error = %chain(&error), "the database's revision could not be saved")
             }
         }
     }
@@ -202,7 +202,7 @@ impl Database {
                 }
                 Outcome::Done
             }
-            Known::Absent => Outcome::Failed("the database did not say its revision".to_owned()),
+            Known::Absent => Outcome::Failed("the database did not report its revision".to_owned()),
             Known::Unknown(unread) => Outcome::Failed(unread.to_string()),
         }
     }
@@ -243,7 +243,7 @@ impl Real {
                 Outcome::Refused(format!("{} creates the cluster in the database", founder.name))
             }
             Known::Absent => {
-                Outcome::Failed("the database did not say who creates the cluster in it".to_owned())
+                Outcome::Failed("the database did not report who creates the cluster in it".to_owned())
             }
             Known::Unknown(unread) => Outcome::Failed(unread.to_string()),
         }

@@ -75,7 +75,7 @@ impl Decisions {
             none => none.insert(DecisionLog::open(&self.directory)?),
         };
         if self.missed > 0 {
-            let detail = format!("{} decisions were not written, or not surely", self.missed);
+            let detail = format!("{} decisions may not have been written", self.missed);
             let mut gap = Decision::new(Kind::Verdict, "decision log", "log-gap", detail);
             gap.evidence.extend(self.failing.clone());
             log.append(&gap, false)?;
@@ -132,7 +132,7 @@ impl Decisions {
     /// Why the log cannot be written, if it cannot.
     pub(super) fn why(&self) -> Option<Why> {
         let cause = self.failing.as_ref()?;
-        let detail = format!("{} decisions were not written, or not surely: {cause}", self.lost);
+        let detail = format!("{} decisions may not have been written: {cause}", self.lost);
         let next = format!(
             "make {} writable; tried again with the next one",
             self.directory.join(files::NEWER).display()
@@ -158,7 +158,7 @@ mod tests {
         assert!(!decisions.note(&line("two")));
         let why = decisions.why().expect("a reason");
         assert_eq!(why.rule, "decision-log-unwritable");
-        assert!(why.detail.starts_with("2 decisions were not written, "), "{}", why.detail);
+        assert!(why.detail.starts_with("2 decisions may not have been written: "), "{}", why.detail);
 
         crate::edge::fs::remove(&path).unwrap();
         decisions.log = None;

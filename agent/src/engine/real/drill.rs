@@ -34,7 +34,7 @@ impl Real {
             match fs::remove(&path) {
                 Ok(()) => tracing::info!("the drill is over"),
                 Err(error) => {
-                    tracing::warn!(error = %chain(&error), "the file of a drill that is over stays")
+                    tracing::warn!(error = %chain(&error), "the file of a finished drill could not be deleted")
                 }
             }
         }
@@ -45,7 +45,7 @@ impl Real {
     pub(super) async fn end_drill(&self) {
         let Some(hold) = self.drill(clock::since_boot()) else { return };
         if let Err(error) = fs::remove(&requests::path::<Hold>(&self.settings.run_dir)) {
-            tracing::warn!(error = %chain(&error), "the file of the drill stays");
+            tracing::warn!(error = %chain(&error), "the file of the drill could not be deleted");
         }
         if hold.off != Off::Address
             && let Err(error) = self.k3s.init.start(K3sRole::Server.service()).await

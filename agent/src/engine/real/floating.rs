@@ -425,7 +425,7 @@ impl AddressHolder {
                 Ok(()) => drop(lock(&self.state).why.take()),
                 Err(error) => {
                     let detail =
-                        format!("the neighbours are not told that {} is here: {error}", self.address);
+                        format!("cannot announce to the network that {} is here: {error}", self.address);
                     let next = "run muster up: it installs this version's unit, which allows that";
                     self.say(Why::new(Rule::FloatingAddressFailed, detail, next));
                 }

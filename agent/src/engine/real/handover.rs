@@ -166,7 +166,7 @@ impl TokenClient {
         let (by, text) =
             signed::open(&self.cluster, &said, &text).map_err(|_| format!("{at} gives no signed answer"))?;
         if !self.trusted.contains(&by) {
-            return Err(format!("{at} is no server that this machine knows"));
+            return Err(format!("{at} is not a server that this machine knows"));
         }
         let opened = || {
             let given: SealedToken = serde_json::from_str(text).ok()?;
@@ -214,8 +214,8 @@ mod tests {
         assert_eq!(client(2, 1).ask(at).await, Ok(next));
         // A machine that was no member has the old token, too.
         assert!(client(3, 1).ask(at).await.unwrap_err().contains("404"));
-        // Another machine that answers in the server's place is not believed.
-        assert!(client(2, 4).ask(at).await.unwrap_err().contains("no server"));
+        // Another machine that answers in the server's place is not trusted.
+        assert!(client(2, 4).ask(at).await.unwrap_err().contains("not a server"));
         // Who asks in a member's name has not its key.
         let thief = client(3, 1);
         let own = EphemeralPrivateKey::generate(&X25519, &SystemRandom::new()).unwrap();

@@ -110,7 +110,7 @@ impl Real {
         if keys_are_rotated(seen)
             && let Err(error) = requests::withdraw::<KeysRequest>(&self.settings.state_dir)
         {
-            tracing::warn!(error = %chain(&error), "a request is over and could not be deleted");
+            tracing::warn!(error = %chain(&error), "a finished request could not be deleted");
         }
     }
 
@@ -147,7 +147,7 @@ impl Real {
     pub(super) async fn mark(&mut self) -> Outcome {
         // Only a member has a Node that its own k3s registered.
         if !matches!(lock(&self.ledger).record().data, Data::Member { role: Role::Server, .. }) {
-            return Outcome::Refused("this node is no server".to_owned());
+            return Outcome::Refused("this node is not a server".to_owned());
         }
         let fields = json!({ "metadata": { "annotations": { IDENTITY: self.node.id.as_str() } } });
         let outcome = match self.surveyor().kube() {

@@ -182,7 +182,7 @@ impl LeaseRelay {
             (state.surveyor.clone(), state.group.clone())
         };
         let Some(surveyor) = surveyor else {
-            return refused(StatusCode::SERVICE_UNAVAILABLE, "this machine is no server that serves\n");
+            return refused(StatusCode::SERVICE_UNAVAILABLE, "this machine is not a running server\n");
         };
         servers.insert(surveyor.own);
         let (signer, cluster, state) = (Arc::clone(signer), self.cluster.clone(), Arc::clone(&self.state));

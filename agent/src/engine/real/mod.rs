@@ -174,7 +174,7 @@ impl World for Real {
         claim.counter = counter + 1;
         match self.gossip.publish(&claim, &input.shared.values) {
             Ok(()) => self.claim = Some(claim),
-            Err(error) => tracing::warn!(%error, "the other machines were not told what this one does"),
+            Err(error) => tracing::warn!(%error, "this machine's state could not be published to the others"),
         }
     }
 

@@ -29,7 +29,7 @@ impl Real {
             match clock::random() {
                 Ok(bytes) => break bytes,
                 Err(error) => {
-                    tracing::error!(%error, "cannot draw random bytes");
+                    tracing::error!(%error, "cannot generate random bytes");
                     tokio::time::sleep(Duration::from_secs(1)).await;
                 }
             }

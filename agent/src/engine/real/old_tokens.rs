@@ -2,7 +2,7 @@
 //! no second cluster.
 //!
 //! ```text
-//! every key that opened here --a majority of the servers speaks under another one--> retired --claims--> every member
+//! every key that opened here --a majority of the servers sends with another one--> retired --claims--> every member
 //! ```
 
 use std::collections::BTreeSet;
@@ -187,7 +187,7 @@ mod tests {
         Record { certificate: Some(certificate(1)), voters, ..Record::new("lab") }
     }
 
-    /// Others that speak under this machine's token.
+    /// Others that send with this machine's token.
     fn view(claims: &[Claim]) -> PeerView {
         let mut view = PeerView::default();
         for (n, claim) in (2_u8..).zip(claims) {

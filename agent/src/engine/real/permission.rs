@@ -63,7 +63,7 @@ pub(crate) fn today() -> Known<Date> {
 
 fn believed(wall_seconds: i64) -> Known<Date> {
     let Ok(now) = OffsetDateTime::from_unix_timestamp(wall_seconds) else {
-        return Known::unknown("the date", "this machine's clock shows no date that there is");
+        return Known::unknown("the date", "this machine's clock shows an invalid date");
     };
     match parse_day(FIRST_DAY) {
         Some(first) if now.date() < first => Known::unknown(

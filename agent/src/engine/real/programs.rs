@@ -191,7 +191,7 @@ impl ProgramWorker {
         }
         if same && state.is_some_and(|state| state.active == "failed" || state.sub == "auto-restart") {
             let _ = self.init.start(name).await;
-            return Err(failed(format!("{name} ends as soon as it has started")));
+            return Err(failed(format!("{name} exits as soon as it starts")));
         }
         if state.is_none_or(|state| !state.is_up()) {
             self.init.start(name).await.map_err(|error| failed(chain(&error)))?;

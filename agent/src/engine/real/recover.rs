@@ -81,7 +81,7 @@ impl Reset {
             Some(Known::Yes(state)) if !state.is_down() => return ResetSeen::Running,
             Some(Known::Yes(_) | Known::Absent) => {}
             Some(Known::Unknown(unread)) => return ResetSeen::Unknown(unread.to_string()),
-            None => return ResetSeen::Unknown("the init system said nothing".to_owned()),
+            None => return ResetSeen::Unknown("the init system did not answer".to_owned()),
         }
         let log = match fs::known_names(files.log.parent().unwrap_or(Path::new("/"))) {
             // k3s's log may hold invalid UTF-8.
@@ -168,7 +168,7 @@ impl Real {
         let restores = restores.map(|backup| reset::restored(&self.k3s.paths, &backup));
         if let Some(missing) = restores.as_ref().filter(|path| fs::known_there(path).is_absent()) {
             return Outcome::Failed(format!(
-                "{} is gone: say muster recover --from again",
+                "{} is gone: run muster recover --from again",
                 missing.display()
             ));
         }

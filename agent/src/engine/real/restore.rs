@@ -46,7 +46,7 @@ impl Real {
     /// Takes the right to restore in the store, fetches the backup, and has k3s create a cluster from it.
     pub(super) fn restore(&mut self, backup: String, ballot: u64) -> Outcome {
         let Some(finder) = self.backups.finder() else {
-            return Outcome::Refused("a machine with a worker token opens no backup".to_owned());
+            return Outcome::Refused("a machine with a worker token cannot open backups".to_owned());
         };
         let spec = match self.spec(&K3sWanted::Provisional) {
             Ok(Some(spec)) => spec,
@@ -195,7 +195,7 @@ impl RestoreJob {
         }
         if !manifest.opens_with(&self.password) {
             return Err(format!(
-                "backup {} needs the k3s token of its time, and this machine has another",
+                "backup {} needs the k3s token that it was made with, and this machine has another",
                 about.id
             ));
         }

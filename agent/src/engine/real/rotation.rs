@@ -1,8 +1,8 @@
 //! Changes the token without downtime, after `muster token rotate` on one server.
 //!
 //! ```text
-//! known: every member understands both tokens and speaks under the old one
-//! used:  every member speaks under the new one
+//! known: every member understands both tokens and sends with the old one
+//! used:  every member sends with the new one
 //! done:  the old one is retired
 //! ```
 //!
@@ -113,7 +113,7 @@ impl Rotation {
             match given {
                 Ok(given) if given.follows(&began) => self.take(given),
                 Ok(_) => tracing::warn!("a server offers a token that does not follow this machine's"),
-                Err(cause) => tracing::debug!(%cause, "the new token was not given yet"),
+                Err(cause) => tracing::debug!(%cause, "the new token has not been received yet"),
             }
         }
         let live = peers.peers.values().filter(|peer| peer.live).map(|peer| &*peer.claim);
@@ -322,7 +322,7 @@ mod tests {
     }
 
     /// Plays a change among four machines. A step names a machine, and whom it hears as that one is now; 4 is its own next stage. Fails when
-    /// somebody speaks under a token that another one does not understand, or when not all get to the end.
+    /// somebody sends with a token that another one does not understand, or when not all get to the end.
     fn play(
         steps: impl IntoIterator<Item = (usize, usize)>,
         next: fn(Stage, &str, &RotationView<'_>) -> Stage,

@@ -151,7 +151,7 @@ impl Download {
     }
 
     async fn fetch(&self, sum: &str) -> Result<(), String> {
-        let file = path(&self.state_dir, sum).ok_or("its checksum is no SHA-256")?;
+        let file = path(&self.state_dir, sum).ok_or("its checksum is not a SHA-256")?;
         if read_checked(&file, sum).is_some() {
             return Ok(());
         }

@@ -43,7 +43,7 @@ pub fn end(directory: &Path) -> Known<LogEnd> {
             Err(error) => return Known::unknown(what(), error.to_string()),
         }
     }
-    Known::unknown(what(), "no entry in it is whole")
+    Known::unknown(what(), "it has no complete entry")
 }
 
 /// The log's files, in the order in which they were written.

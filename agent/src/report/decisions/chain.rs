@@ -225,12 +225,12 @@ impl Walk {
                 }
                 Err(LineError::Changed(head)) => {
                     let n = head.n;
-                    self.fault(part, number, format!("(number {n}) was changed: it does not have its hash"));
+                    self.fault(part, number, format!("(number {n}) was changed: it does not match its hash"));
                     self.last = Some(head);
                     self.broken = false;
                 }
                 Err(LineError::NoLine) => {
-                    self.fault(part, number, "is damaged: it is no line of the log".to_owned());
+                    self.fault(part, number, "is damaged: it is not a valid log line".to_owned());
                     self.broken = true;
                 }
             }

@@ -33,7 +33,7 @@ pub fn of_record(own: &NodeId, old: &Record, new: &Record) -> Vec<Decision> {
     if let Some(promised) =
         new.register.promised.as_ref().filter(|_| old.register.promised != new.register.promised)
     {
-        let detail = format!("no ballot below it is voted for here in era {}", new.era);
+        let detail = format!("this node votes for no lower ballot in era {}", new.era);
         made.push(Decision::new(Kind::Vote, ballot(promised), "promised", detail));
     }
     if let Some(vote) =
@@ -321,7 +321,7 @@ fn description(act: &Act) -> Option<(String, &'static str, String)> {
             Some((name.clone(), "remove-node", detail))
         }
         Act::Stop { role: as_what } => {
-            let detail = "stop a k3s that is on its way in, so that it starts with another configuration";
+            let detail = "stop a k3s that is still joining, so that it starts with another configuration";
             Some((format!("k3s {}", role(*as_what)), "stop-k3s", detail.to_owned()))
         }
         Act::Retire { role: old } => {
@@ -364,11 +364,11 @@ fn description(act: &Act) -> Option<(String, &'static str, String)> {
             Some(("database".to_owned(), "raise-database", detail))
         }
         Act::HoldDatabase { .. } => {
-            let detail = "ask the database whether this machine may found in it".to_owned();
+            let detail = "ask the database whether this machine may create the cluster in it".to_owned();
             Some(("database".to_owned(), "hold-database", detail))
         }
         Act::FreeDatabase => {
-            let detail = "leave the founding in the database to another machine".to_owned();
+            let detail = "let another machine create the cluster in the database".to_owned();
             Some(("database".to_owned(), "free-database", detail))
         }
         Act::PrepareHost

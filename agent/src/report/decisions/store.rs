@@ -84,7 +84,7 @@ impl DecisionLog {
         if file.length() > WINDOW {
             fs::rename(&path, &state_dir.join(files::DAMAGED))?;
             file = LineFile::open(&path, MODE)?;
-            let detail = format!("no whole line was in its end: kept in {}", files::DAMAGED);
+            let detail = format!("its end had no complete line: kept in {}", files::DAMAGED);
             note = Some(Decision::new(Kind::Verdict, SUBJECT, DAMAGED, detail));
         } else if !bytes.is_empty() {
             keep_torn(state_dir, &bytes)?;
@@ -199,12 +199,12 @@ impl DecisionLog {
 const SUBJECT: &str = "decision log";
 
 fn rotated(last: u64) -> Decision {
-    let detail = format!("goes on after number {last}, the last one in {}", files::OLDER);
+    let detail = format!("continues after number {last}, the last one in {}", files::OLDER);
     Decision::new(Kind::Verdict, SUBJECT, chain::ROTATED, detail)
 }
 
 fn torn(bytes: usize) -> Decision {
-    let detail = format!("{bytes} bytes at the end were no whole line: kept in {}", files::TORN_ENDS);
+    let detail = format!("{bytes} bytes at the end were an incomplete line: kept in {}", files::TORN_ENDS);
     Decision::new(Kind::Verdict, SUBJECT, TORN, detail)
 }
 

@@ -92,7 +92,7 @@ fn what_was_changed_or_is_missing_is_named() {
         (whole.clone(), vec![]),
         (
             whole.replace("r3", "r9"),
-            vec!["line 3 of decisions.jsonl (number 3) was changed: it does not have its hash"],
+            vec!["line 3 of decisions.jsonl (number 3) was changed: it does not match its hash"],
         ),
         (forged, vec!["line 4 of decisions.jsonl (number 4) does not follow number 3 before it"]),
         (without(&[2]), vec!["line 3 of decisions.jsonl (number 4): number 3 is missing before it"]),
@@ -103,7 +103,7 @@ fn what_was_changed_or_is_missing_is_named() {
         (without(&[0]), vec!["line 1 of decisions.jsonl has number 2: what came before it is missing"]),
         (
             whole.replace(lines[1], "words\n"),
-            vec!["line 2 of decisions.jsonl is damaged: it is no line of the log"],
+            vec!["line 2 of decisions.jsonl is damaged: it is not a valid log line"],
         ),
         (
             whole.replace(lines[1], &format!("{}{}", lines[1], lines[1])),
@@ -136,7 +136,7 @@ fn a_line_of_a_newer_version_is_whole_and_the_chain_goes_on_behind_it() {
     assert_eq!((walked.faults.len(), walked.head.n), (0, 4));
     assert_eq!(rules, ["one", "r", "", "two"]);
     assert!(String::from_utf8(content(state.path(), files::NEWER)).unwrap().starts_with(&text));
-    // Whoever changes such a line is found anyway.
+    // A change to such a line is still detected.
     assert_eq!(faults(text.replace("drill", "grill").as_bytes()).len(), 2);
 }
 

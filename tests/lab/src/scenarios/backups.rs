@@ -76,7 +76,7 @@ pub(super) fn copies(ctx: &mut Context) -> Result<()> {
     })?;
     // Fetched for the command, and not kept.
     let said = other.shell("muster backup verify latest")?;
-    ensure!(said.contains("It is whole"), "{said}");
+    ensure!(said.contains("It is intact"), "{said}");
     ensure!(!has(&other), "{} kept it", other.name);
     other.shell("muster backup get latest --to /root/backup")?;
     ensure!(other.path("/root/backup/etcd-snapshot.db").exists(), "there is no snapshot in it");

@@ -325,7 +325,7 @@ fn backed_up(ctx: &mut Context, lab: &Lab) -> Result<()> {
     let knows = status("last backup of the configuration: ");
     ctx.until("every status knows of it", 60, || Ok(lab.hosts.iter().all(&knows).then_some(())))?;
     let said = other.shell("muster backup verify latest && muster backup get latest --to /root/backup")?;
-    ensure!(said.contains("It is whole"), "{said}");
+    ensure!(said.contains("It is intact"), "{said}");
     ensure!(other.path("/root/backup/files/etc/muster/muster.toml").exists(), "the configuration is missing");
     let text = other.shell("find /root/backup -type f -exec cat {} +")?;
     let password = Needle::password("the database's password", PASSWORD);

@@ -99,11 +99,11 @@ pub(super) fn server(ctx: &mut Context) -> Result<()> {
     refused(one, "server --seconds 31 --yes", "must be from 5 to 30")?;
     refused(one, "balancer --yes", "There is no floating address")?;
     let said = agent.shell("muster drill server --seconds 20 --yes; test $? = 1")?;
-    ensure!(said.contains("is no server that serves"), "{said}");
+    ensure!(said.contains("is not a running server"), "{said}");
 
     begin(one, "server --seconds 20")?;
     k3s(ctx, one, "inactive", 20)?;
-    refused(two, "server --seconds 20 --yes", "The cluster is not well")?;
+    refused(two, "server --seconds 20 --yes", "The cluster is not healthy")?;
     let report = ended(ctx, one, 120)?;
     ensure!(report["outcome"] == "passed", "{report}");
     let writes = &report["client"]["writes"];
@@ -177,7 +177,7 @@ pub(super) fn server(ctx: &mut Context) -> Result<()> {
     refused(one, "server --seconds 20 --yes", "")?;
     ctx.until("it is said who is missing", 60, || {
         let said = one.shell("muster drill server --yes; true")?;
-        Ok(said.contains("The cluster is not well: server-silent").then_some(()))
+        Ok(said.contains("The cluster is not healthy: server-silent").then_some(()))
     })?;
     refused(two, "quorum --seconds 20 --yes", "")
 }

@@ -162,7 +162,7 @@ impl K3s {
         self.probe.read().await
     }
 
-    /// Decides which release this machine is to have.
+    /// Decides which release this machine should have.
     pub(super) fn aim(&mut self, record: &Record, node: &str, peers: &PeerView, servers: usize) {
         let here = OwnRelease {
             node,

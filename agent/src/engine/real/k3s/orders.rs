@@ -58,7 +58,7 @@ impl K3s {
             Known::Unknown(_) => Ok(()),
         };
         if let Err(error) = done {
-            tracing::debug!(error = %chain(&error), "the kubelet was not told how pods end at a shutdown");
+            tracing::debug!(error = %chain(&error), "the kubelet's graceful shutdown could not be configured");
         }
     }
 
@@ -170,7 +170,7 @@ impl K3s {
             Some(Known::Yes(state)) => Known::Yes(state.is_down()),
             Some(Known::Absent) => Known::Yes(true),
             Some(Known::Unknown(unread)) => Known::Unknown(unread),
-            None => Known::unknown("k3s's service", "the init system said nothing"),
+            None => Known::unknown("k3s's service", "the init system did not answer"),
         }
     }
 }

@@ -40,7 +40,7 @@ impl K3s {
             }
         }
         if new && let Err(error) = now.write(&self.paths.state_dir) {
-            tracing::warn!(error = %chain(&error), "what the cluster keeps for life could not be written down; tried again");
+            tracing::warn!(error = %chain(&error), "the cluster's permanent settings could not be saved; tried again");
             now = before;
         }
         self.permanent = Some(now);
