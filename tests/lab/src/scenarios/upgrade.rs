@@ -28,7 +28,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "a release that never gets ready: one server tries it and goes back, and the next command goes on",
         halts,
     )
-    .long(),
+    .long(), Scenario::new("upgrade-interrupted", "an upgrade waits for a server that is off, survives a power cut of all, and a machine from an old image joins with the new release", interrupted).long(),
 ];
 
 const GOOD: &str = "v1.37.1+k3s1";
@@ -119,5 +119,35 @@ fn halts(ctx: &mut Context) -> Result<()> {
     server.shell("muster upgrade k3s v1.37.1")?;
     let least = reaches(ctx, &lab, GOOD, 400)?;
     ensure!(least >= 2, "only {least} voted at a time");
+    ctx.formed(&lab, &lab.hosts, 3, 60).map(drop)
+}
+
+fn interrupted(ctx: &mut Context) -> Result<()> {
+    const SOURCES: &str = "/etc/muster/conf.d/70-sources.toml";
+    let sources = format!("[k3s]\nsources = [\"{K3S_SOURCE}\", \"{K3S_SOURCE}-v1.37.1\"]\n");
+    let mut lab = ctx.cluster().servers(3).default_waits().file(SOURCES, sources.clone()).up()?;
+    lab.hosts.iter().try_for_each(|host| put(host, GOOD))?;
+    let upgraded =
+        |lab: &Lab| releases(lab).map(|all| all.iter().filter(|runs| runs.starts_with(GOOD)).count());
+    let (server, off) = (lab.hosts[0].clone(), lab.hosts[2].clone());
+    off.power_off()?;
+    ctx.until("the command is accepted", 60, || Ok(server.shell("muster upgrade k3s v1.37.1 --yes").ok()))?;
+    ctx.until("it names the server that is off", 60, || {
+        Ok(server.shell("muster upgrade")?.contains(&format!("waits until {}", off.name)).then_some(()))
+    })?;
+    std::thread::sleep(Duration::from_secs(20));
+    ensure!(upgraded(&lab)? == 0, "a server restarted while another one was off");
+    off.start()?;
+    ctx.until("the first server runs it", 180, || Ok(upgraded(&lab).ok().filter(|count| *count > 0)))?;
+    lab.hosts.iter().try_for_each(Host::power_cut)?;
+    lab.start(&lab.hosts)?;
+    reaches(ctx, &lab, GOOD, 400)?;
+
+    let old_image = ctx.add_host(&mut lab, 4, "node4")?;
+    old_image.write(SOURCES, sources)?;
+    old_image.start()?;
+    ctx.says(&old_image, "k3s-unavailable", 60)?;
+    put(&old_image, GOOD)?;
+    reaches(ctx, &lab, GOOD, 180)?;
     ctx.formed(&lab, &lab.hosts, 3, 60).map(drop)
 }
