@@ -81,7 +81,7 @@ pub struct NodeInfo {
     /// The networks that it has for pods.
     pub pods: Vec<String>,
     pub labels: BTreeMap<String, String>,
-    /// Muster's own annotations, k3s's of its etcd member, and flannel's addresses.
+    /// Muster's own annotations, k3s's about its etcd member and its keys, and flannel's addresses.
     pub annotations: BTreeMap<String, String>,
     /// Keys of its taints.
     pub taints: Vec<String>,
@@ -199,6 +199,7 @@ impl From<NodeObject> for NodeInfo {
         let kept = |key: &str| {
             key.starts_with("muster.internal/")
                 || key.starts_with("etcd.k3s.cattle.io/")
+                || key == super::encryption::ANNOTATION
                 || FLANNEL_ADDRESSES.contains(&key)
         };
         Self {

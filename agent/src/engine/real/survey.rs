@@ -246,7 +246,7 @@ impl Surveyor {
                 let mut state = lock(state);
                 let before = (state.lease.clone(), state.nodes.clone(), state.reach.clone());
                 state.at = clock::since_boot();
-                state.turn = turn;
+                let last_turn = std::mem::replace(&mut state.turn, turn);
                 (state.lease, state.nodes, state.reach) = (Some(lease), Some(nodes), reach);
                 // The Lease's own deadline moves with every renewal and is no news.
                 let holder = |lease: &Option<Known<Holder>>| match lease {
@@ -254,6 +254,7 @@ impl Surveyor {
                     _ => None,
                 };
                 let news = holder(&before.0) != holder(&state.lease)
+                    || holder(&last_turn) != holder(&state.turn)
                     || before.1 != state.nodes
                     || before.2 != state.reach;
                 if news {
