@@ -257,7 +257,10 @@ fn evidence(record: &Record, status: &Status, paths: &Paths) {
         Some((name, age)) => {
             println!("Newest snapshot here: {name}, {age} s old; copied aside before the reset.")
         }
-        None => println!("Snapshots here: none under {}.", db.join("snapshots").display()),
+        None => println!(
+            "k3s has no snapshots under {}. For Muster's backups: muster backup list",
+            db.join("snapshots").display()
+        ),
     }
 }
 

@@ -129,7 +129,7 @@ pub(super) fn all_lost(flags: &Flags, id: &str, args: &RecoverArgs, record: &Rec
         about.revision,
         found.bytes.div_ceil(1 << 20)
     );
-    step::step(&about.k3s, &settings.k3s.version).map_err(|cause| anyhow!(cause))?;
+    step::restores(&about.k3s, &settings.k3s.version).map_err(|cause| anyhow!(cause))?;
     if let Some(newer) = all.last().filter(|last| last.id != found.id && rule::made_at(&last.id).is_some()) {
         println!("A newer one is there: {}.", newer.id);
     }

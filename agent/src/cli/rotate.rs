@@ -65,6 +65,9 @@ pub(super) fn rotate(flags: &Flags, leaked: bool, json: bool) -> anyhow::Result<
             Err(error) => eprintln!("No backup was made: {error:#}. Run: muster backup now"),
         }
     }
+    eprintln!(
+        "The token is changed. Your token files still have the old one: muster token show prints the new one."
+    );
     eprintln!("Keep the new token outside the cluster, too. It also opens the older backups.");
     if leaked {
         let given = NextToken::read(state_dir).map(|next| next.members).unwrap_or_default();

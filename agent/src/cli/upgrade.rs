@@ -128,6 +128,7 @@ fn show(status: &Status, json: bool) -> anyhow::Result<u8> {
     println!();
     match wanted {
         Some(wanted) => println!("muster upgrade k3s asked for {}.", wanted.release),
+        None if status.wanted.muster.is_some() => {}
         None => println!("Nobody has run muster upgrade k3s here: k3s.version counts, where it is set."),
     }
     for why in about {

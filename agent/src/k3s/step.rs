@@ -131,6 +131,14 @@ pub fn may_go_back(from: &str, to: &str, mut others: impl Iterator<Item = String
     same || others.any(|other| Release::parse(&other) <= Release::parse(from))
 }
 
+/// Whether new machines with this release can restore a backup.
+///
+/// # Errors
+/// Why not, and what to set.
+pub fn restores(backup: &str, here: &str) -> Result<(), String> {
+    step(backup, here).map_err(|cause| format!("{cause}. Set k3s.version = \"{backup}\" on all new machines, and run systemctl restart muster on each"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -132,8 +132,29 @@ fn machines(status: &Status, context: &FindingContext, found: &mut Vec<Finding>)
     // If all servers are silent, the status already says so, and nobody is left to replace them.
     let none = status.phase == Phase::Degraded
         && status.why.first().is_some_and(|why| why.is_any(&[Rule::NoServerLive]));
-    for (name, seconds) in cluster.servers_away.iter().filter(|_| !none) {
+    let all = cluster.servers_away.iter().chain(&cluster.agents_away);
+    for (name, seconds) in all.filter(|one| cluster.reboots(**one)) {
+        let why = Why::new(
+            Rule::Rebooting,
+            format!("{name} had asked for a reboot, and does not answer"),
+            "it should be back soon",
+        );
+        found.push(finding(FixedBy::Muster, *seconds, why));
+    }
+    for name in &status.k3s.hold_volumes {
+        let why = Why::new(
+            Rule::VolumesHeld,
+            format!("{name} was replaced, and still has volumes"),
+            format!("start it. {}", destroyed(name)),
+        );
+        found.push(finding(FixedBy::You, None, why));
+    }
+    let no_quorum = status.why.iter().any(|why| why.rule == Rule::QuorumLost);
+    for (name, seconds) in cluster.servers_away.iter().filter(|one| !none && !cluster.reboots(**one)) {
         let (fixed_by, next) = match wanted.grace_seconds.checked_sub(seconds.unwrap_or(0)) {
+            _ if no_quorum => {
+                (FixedBy::You, "start it: no server can be replaced without a quorum".to_owned())
+            }
             _ if !wanted.heals => (FixedBy::You, format!("healing is off: start it. {}", destroyed(name))),
             _ if wanted.spares == 0 => {
                 let next = "no machine can take its place: start it, or another one";
@@ -148,7 +169,7 @@ fn machines(status: &Status, context: &FindingContext, found: &mut Vec<Finding>)
             Why::new(Rule::ServerSilent, format!("{name} does not answer"), next),
         ));
     }
-    for silent in &cluster.agents_away {
+    for silent in cluster.agents_away.iter().filter(|one| !cluster.reboots(**one)) {
         found.push(away(*silent));
     }
     for name in &cluster.not_ready {
@@ -189,7 +210,7 @@ pub(super) fn silent(status: &Status) -> Vec<Why> {
     if matches!(status.phase, Phase::Serving | Phase::Degraded) {
         machines(status, &FindingContext::default(), &mut found);
     }
-    let silent = [Rule::ServerSilent, Rule::AgentSilent];
+    let silent = [Rule::ServerSilent, Rule::AgentSilent, Rule::VolumesHeld];
     let waits = |one: &Finding| one.fixed_by == FixedBy::You && one.why.is_any(&silent);
     found.into_iter().filter(waits).map(|one| one.why).collect()
 }
@@ -235,7 +256,8 @@ fn shape(status: &Status, found: &mut Vec<Finding>) {
         found.push(finding(FixedBy::You, None, Why::new(Rule::ServersEven, detail, next)));
     }
     // A silent server has its own finding.
-    let silent = found.iter().filter(|finding| finding.why.rule == Rule::ServerSilent).count();
+    let silent =
+        found.iter().filter(|finding| finding.why.is_any(&[Rule::ServerSilent, Rule::Rebooting])).count();
     // Without a quorum, or with a full database, no machine can join.
     let closed = |why: &Why| why.rule == Rule::QuorumLost || why.rule == Rule::K3sEtcdAlarm;
     let alarm = status.vitals.etcd.as_ref().is_some_and(|etcd| !etcd.alarms.is_empty());

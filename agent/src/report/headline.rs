@@ -121,6 +121,12 @@ impl<'a> Cluster<'a> {
         cluster
     }
 
+    /// Whether a silent machine had asked for a reboot, and is not overdue.
+    pub(super) fn reboots(&self, (name, seconds): Silent<'_>) -> bool {
+        seconds.is_some_and(|seconds| seconds < self.status.wanted.grace_seconds)
+            && self.status.peers.iter().any(|peer| peer.name == name && peer.reboots)
+    }
+
     /// The servers that do not answer, and what will happen to them.
     fn silent_servers(&self) -> Option<String> {
         let who = have_not_answered(&self.servers_away)?;
@@ -128,6 +134,9 @@ impl<'a> Cluster<'a> {
         let longest = self.servers_away.iter().filter_map(|(_, seconds)| *seconds).max().unwrap_or(0);
         let (it, is) = if self.servers_away.len() == 1 { ("it", "is") } else { ("they", "are") };
         Some(match wanted.grace_seconds.checked_sub(longest) {
+            _ if matches!(*self.servers_away, [one] if self.reboots(one)) => {
+                format!("{who}; it had asked for a reboot")
+            }
             _ if !wanted.heals => {
                 format!("{who}. Healing is off: start {}", if it == "it" { "it" } else { "them" })
             }

@@ -238,6 +238,9 @@ pub struct StatusPeer {
     /// Another release that is staged there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub k3s_next: Option<String>,
+    /// Whether it has asked for its turn to reboot.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub reboots: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub muster: Option<Box<MusterProgress>>,
 }
@@ -282,6 +285,9 @@ pub struct StatusK3s {
     /// agent.
     #[serde(default)]
     pub voters: BTreeMap<String, IpAddr>,
+    /// Former servers whose Nodes keep volumes.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub hold_volumes: Vec<String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -416,6 +422,7 @@ pub fn status(
                 zone: peer.claim.zone.clone(),
                 k3s_version: peer.claim.k3s_version.clone(),
                 k3s_next: peer.claim.restart.next.clone(),
+                reboots: peer.claim.restart.reboot,
                 muster: peer.claim.restart.muster.clone(),
             })
             .collect(),
@@ -432,6 +439,7 @@ pub fn status(
             voter: fact(&seen.k3s.voter).filter(|_| server),
             ready: fact(&seen.k3s.ready),
             api: fact(&seen.k3s.api).filter(|_| server),
+            hold_volumes: crate::decide::heal::hold_volumes(seen),
             voters: if server { record.voters.clone() } else { BTreeMap::new() },
         },
         floating_address: fixed.floating.clone().filter(|_| server || fixed.balances),

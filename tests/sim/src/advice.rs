@@ -192,6 +192,7 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::UnitOfAnotherVersion, FILES),
     (Rule::DiscardedData, Looks),
     (Rule::AgentSilent, REPORT),
+    (Rule::VolumesHeld, REPORT),
     (Rule::NodeNotReady, REPORT),
     (Rule::ApiNotReady, REPORT),
     (Rule::MachineWaits, REPORT),

@@ -1117,6 +1117,10 @@ rules! {
             "an agent does not answer"
             | "keeps its Node, and reports this for a day"
             | "start it. Only if it is destroyed: `muster recover --destroyed NAME --yes` on a server, which [lets its programs start elsewhere](recovery.md#programs-of-a-dead-machine)";
+        VolumesHeld "volumes-held":
+            "a silent server was replaced, and volumes are still attached to it"
+            | "keeps its Node, because the machine may still write to them"
+            | "start it. Only if it is destroyed: `muster recover --destroyed NAME --yes` on a server";
         NodeNotReady "node-not-ready":
             "a machine answers, and Kubernetes reports that it is not Ready"
             | "restarts k3s where that helps"

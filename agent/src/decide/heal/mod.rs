@@ -51,4 +51,4 @@ pub use seen::{
 pub(super) use self_upgrade::fetches_muster;
 pub(super) use upgrade::{gives_up_release, goes_back, is_back, is_tried, learns};
 pub use verdict::{Evidence, Judged, OwnServer, Seat, Verdict, judge, strangers};
-pub use volumes::ended;
+pub use volumes::{ended, hold_volumes};

@@ -108,7 +108,7 @@ fn waits_for(seen: &Observed, certificate: &Certificate, patience: Patience) -> 
         return Some("waits for the other servers: it leads etcd, and restarts last".into());
     }
     let turn = seen.heal.turn.yes().and_then(|holder| holder.until).is_some_and(|until| seen.now < until);
-    (!turn).then(|| "waits for its turn".into())
+    (!turn).then(|| "waits for its turn: one server goes at a time".into())
 }
 
 /// How many seconds before its certificates expire k3s is restarted. Any restart in their last 120 days

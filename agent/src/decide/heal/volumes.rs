@@ -60,6 +60,21 @@ pub(in crate::decide) fn frees(seen: &Observed, heals: bool) -> Option<(Why, Rem
     Some((why, Remedy::Free { name: node.name.clone(), uid: node.uid.clone(), address, by }))
 }
 
+/// Servers that were replaced for their silence, and whose Nodes keep volumes.
+#[must_use]
+pub fn hold_volumes(seen: &Observed) -> Vec<String> {
+    let Some((members, nodes)) = seen.k3s.members.yes().zip(seen.heal.nodes.yes()) else { return Vec::new() };
+    let holding = nodes
+        .iter()
+        .filter(|node| node.server && node.is_left_behind() && node.held.volumes && !node.held.freed);
+    holding
+        .map(|node| node.name.clone())
+        .filter(|name| {
+            members.iter().all(|member| member.node != *name) && seen.live().all(|claim| claim.name != *name)
+        })
+        .collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

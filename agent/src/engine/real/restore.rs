@@ -199,7 +199,7 @@ impl RestoreJob {
                 about.id
             ));
         }
-        crate::k3s::step::step(&about.k3s, &self.k3s)?;
+        crate::k3s::step::restores(&about.k3s, &self.k3s)?;
         // The machines in the backup are gone.
         let target = restored(&self.paths, &self.backup);
         snapshot::prepare(&room.join(SNAPSHOT), &target, &snapshot::is_of_a_machine)

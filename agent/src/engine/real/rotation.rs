@@ -256,7 +256,7 @@ impl Rotation {
         let does = if next.stage == Stage::Known { "distributed" } else { "put to use" };
         let detail = format!("the new token is being {does}; {waits}");
         let after =
-            "continues by itself. Upgrade Muster on a machine that stays in this list, or switch it off";
+            "continues by itself. If a machine is listed for minutes, upgrade Muster there or switch it off";
         Some(Why::new(Rule::TokenChanging, detail, after))
     }
 }

@@ -177,6 +177,11 @@ pub fn k3s_process(tree: &Tree) -> Known<String> {
         let Some(name @ ("k3s" | "k3s-server" | "k3s-agent")) = name.yes().map(|name| name.trim()) else {
             continue;
         };
+        // Muster itself asks a new binary for its release. A process that has just ended has no arguments.
+        let arguments = tree.text(&format!("/proc/{pid}/cmdline"));
+        if arguments.yes().is_some_and(|line| line.is_empty() || line.ends_with("\0--version\0")) {
+            continue;
+        }
         let status = tree.text(&format!("/proc/{pid}/status"));
         let numbers = status.yes().and_then(|text| text.lines().find_map(|line| line.strip_prefix("NSpid:")));
         if numbers.is_none_or(|numbers| numbers.split_whitespace().count() == 1) {

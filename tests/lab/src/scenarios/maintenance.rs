@@ -70,6 +70,9 @@ fn reboots(ctx: &mut Context) -> Result<()> {
             lab.hosts.iter().filter(|host| host.running().is_none()).count() == 1,
             "two machines are down"
         );
+        let other = lab.hosts.iter().find(|other| other.name != host.name).context("another machine")?;
+        let status = other.inside(&["muster", "status"], Duration::from_secs(20))?.stdout;
+        ensure!(!status.contains("--destroyed"), "a reboot is taken for a failure: {status}");
         rebooted.push(host.name.clone());
         host.start()?;
     }

@@ -114,11 +114,12 @@ fn silent_server(ctx: &mut Context) -> Result<()> {
     })?;
     let (_, volume, tainted) = holds(server, silent)?;
     ensure!(volume && !tainted, "its volume was taken for silence alone");
-    let why = server.shell("muster why")?;
-    ensure!(
-        why.contains(&format!("recover --destroyed {}", silent.name)),
-        "nobody is told how to free it: {why}"
-    );
+    ctx.until("muster why names the command that frees it", 30, || {
+        Ok(server
+            .shell("muster why")
+            .ok()
+            .filter(|why| why.contains(&format!("recover --destroyed {}", silent.name))))
+    })?;
     silent.start()?;
     ctx.formed(&lab, &lab.hosts, 3, 240).map(drop)
 }
