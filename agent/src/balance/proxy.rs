@@ -16,6 +16,7 @@ use tokio::task::{JoinHandle, JoinSet};
 
 use super::pool::{CheckResult, ConnectionSlot, Pool};
 use crate::edge::clock;
+use crate::edge::task::spawn;
 
 /// How long a server may take to accept a connection.
 const DIAL: Duration = Duration::from_secs(1);
@@ -117,7 +118,7 @@ impl Proxy {
         let at = listener.local_addr()?;
         let (end, ended) = oneshot::channel();
         let talk = Arc::new(Talk::default());
-        let task = tokio::spawn(accept(listener, pool, Arc::clone(&talk), ended));
+        let task = spawn(accept(listener, pool, Arc::clone(&talk), ended));
         Ok(Self { at, talk, end: Some(end), task })
     }
 

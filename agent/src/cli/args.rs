@@ -443,6 +443,16 @@ impl Command {
     }
 }
 
+/// What the operator says to `muster recover`.
+pub(super) struct RecoverArgs {
+    pub(super) survivor: Option<String>,
+    pub(super) destroyed: Vec<String>,
+    pub(super) may_return: bool,
+    pub(super) reason: String,
+    pub(super) yes: bool,
+    pub(super) from: Option<String>,
+}
+
 #[cfg(test)]
 mod tests {
     use clap::CommandFactory;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use reqwest::redirect;
 
-use super::run::{park, ready_and_alive};
+use super::parked::{park, ready_and_alive};
 use crate::config::{Flags, ToFetch, to_fetch};
 use crate::core::{Known, Rule, Why};
 use crate::edge::{fs, http};

@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 
 use anyhow::bail;
 
-use super::recover::{RecoverArgs, k3s};
-use super::{DONE, FAILED, runtime, state_dir, status};
+use super::args::RecoverArgs;
+use super::{DONE, FAILED, local_k3s, runtime, state_dir, status};
 use crate::config::Flags;
 use crate::core::Known;
 use crate::core::labels::DESTROYED;
@@ -21,7 +21,7 @@ pub(super) fn say(flags: &Flags, args: &RecoverArgs) -> anyhow::Result<Option<u8
 }
 
 async fn says(flags: &Flags, args: &RecoverArgs) -> anyhow::Result<Option<u8>> {
-    let (data_dir, loopback) = k3s(flags);
+    let (data_dir, loopback) = local_k3s(flags);
     let (http, paths) = (Http::new(), Paths::new(&data_dir, &state_dir(flags)));
     let at = SocketAddr::new(loopback, 6443);
     let Known::Yes(api) = KubeApi::local(&http, K3sRole::Server, &paths, at) else { return Ok(None) };

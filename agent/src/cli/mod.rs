@@ -27,6 +27,7 @@ mod metrics;
 mod open;
 #[cfg(test)]
 mod page;
+mod parked;
 mod recover;
 mod reset;
 mod restore;
@@ -41,6 +42,7 @@ mod unknown;
 mod up;
 mod upgrade;
 
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -48,6 +50,7 @@ use args::{Cli, Command, ConfigCommand, FoundingCommand, ImageCommand, OutputKin
 use clap::FromArgMatches;
 
 use crate::config::{Env, Flags, Loaded, load, with_texts};
+use crate::edge::task::Runtime;
 use crate::ledger::{self, Record};
 
 /// It went as asked.
@@ -168,10 +171,7 @@ pub fn main() -> ExitCode {
         }
         Command::Recover { survivor, destroyed, although_they_may_return, reason, from, yes } => {
             let may_return = although_they_may_return;
-            recover::recover(
-                &flags,
-                recover::RecoverArgs { survivor, destroyed, may_return, reason, yes, from },
-            )
+            recover::recover(&flags, args::RecoverArgs { survivor, destroyed, may_return, reason, yes, from })
         }
         Command::Reset(args) => reset::reset(&flags, args),
         Command::Backup(command) => backup::backup(&flags, command, json),
@@ -249,14 +249,18 @@ fn record(state_dir: &std::path::Path) -> anyhow::Result<Record> {
     record.ok_or_else(|| anyhow::anyhow!("Muster has not run on this machine. To start it: muster up"))
 }
 
+/// k3s's data directory, and where it answers on this machine.
+fn local_k3s(flags: &Flags) -> (std::path::PathBuf, IpAddr) {
+    match settings(flags) {
+        Ok(loaded) => (loaded.settings.k3s.data_dir, crate::k3s::loopback(&loaded.settings.k3s.service_cidr)),
+        Err(_) => ("/var/lib/rancher/k3s".into(), Ipv4Addr::LOCALHOST.into()),
+    }
+}
+
 /// A runtime for commands that wait for something.
-fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
+fn runtime() -> anyhow::Result<Runtime> {
     use anyhow::Context;
-    tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .enable_all()
-        .build()
-        .context("cannot start the asynchronous runtime")
+    Runtime::new().context("cannot start the asynchronous runtime")
 }
 
 /// Prints a value as JSON in one line.

@@ -1,15 +1,18 @@
 //! `muster recover` and `muster fold`: the evidence, what would be lost, and the request that the agent carries out.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::bail;
 
-use super::{DONE, FAILED, backup, destroyed, record, restore, runtime, settings, state_dir, status};
-use crate::config::{Flags, load};
+use super::args::RecoverArgs;
+use super::{
+    DONE, FAILED, backup, destroyed, local_k3s, record, restore, runtime, settings, state_dir, status,
+};
+use crate::config::Flags;
 use crate::core::recovery::number;
 use crate::core::{Known, Rule};
 use crate::decide::heal::quorum::majority;
@@ -20,7 +23,7 @@ use crate::engine::requests;
 use crate::gossip::Role;
 use crate::k3s::kube::KubeApi;
 use crate::k3s::reset::wal;
-use crate::k3s::{K3sRole, Paths, loopback};
+use crate::k3s::{K3sRole, Paths};
 use crate::ledger::{Data, Record};
 use crate::report::{Status, StatusPeer};
 
@@ -29,16 +32,6 @@ const HEARD_WITHIN: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Reasons that indicate a second cluster.
 const DISPUTES: [Rule; 3] = [Rule::RecoveryAgainstQuorum, Rule::RecoveryUnproven, Rule::RecoveryDisputed];
-
-/// What the operator says to `muster recover`.
-pub(super) struct RecoverArgs {
-    pub(super) survivor: Option<String>,
-    pub(super) destroyed: Vec<String>,
-    pub(super) may_return: bool,
-    pub(super) reason: String,
-    pub(super) yes: bool,
-    pub(super) from: Option<String>,
-}
 
 pub(super) fn recover(flags: &Flags, args: RecoverArgs) -> anyhow::Result<u8> {
     // With a quorum, only the pods of those machines need recovering.
@@ -92,6 +85,11 @@ pub(super) fn recover(flags: &Flags, args: RecoverArgs) -> anyhow::Result<u8> {
         number(record.recovery.as_ref())
     );
     evidence(&record, &status, &paths);
+    survive(flags, &args, &record, status)
+}
+
+/// Prints the agent's judgement, and asks it to make this server the survivor.
+fn survive(flags: &Flags, args: &RecoverArgs, record: &Record, status: Status) -> anyhow::Result<u8> {
     let own = &status.node.name;
     let voters = &record.voters;
     let destroyed: BTreeSet<String> = args.destroyed.iter().cloned().collect();
@@ -115,7 +113,7 @@ pub(super) fn recover(flags: &Flags, args: RecoverArgs) -> anyhow::Result<u8> {
         Some(name) if name != own => bail!("--survivor {name}: this machine is {own}; run it there"),
         Some(_) if args.yes => {}
         _ => {
-            println!("\nNothing was done. To do it: {}", command(own, &args));
+            println!("\nNothing was done. To do it: {}", command(own, args));
             return Ok(FAILED);
         }
     }
@@ -128,7 +126,7 @@ pub(super) fn recover(flags: &Flags, args: RecoverArgs) -> anyhow::Result<u8> {
         restores: None,
         asked_unix: clock::wall_seconds(),
     };
-    requests::leave(&state_dir, &request)?;
+    requests::leave(&state_dir(flags), &request)?;
     // An older agent judges when it is asked.
     if outlook.is_none()
         && let Some(why) = status::refusal(flags, &[Rule::RecoveryRefused])?
@@ -284,15 +282,7 @@ fn newest_file(directory: &Path) -> Option<(String, i64)> {
 }
 
 fn data_dir(flags: &Flags) -> std::path::PathBuf {
-    k3s(flags).0
-}
-
-/// k3s's data directory, and where it answers on this machine.
-pub(super) fn k3s(flags: &Flags) -> (std::path::PathBuf, IpAddr) {
-    match load(Path::new("/"), &crate::config::Env::of_process(), flags) {
-        Ok(loaded) => (loaded.settings.k3s.data_dir, loopback(&loaded.settings.k3s.service_cidr)),
-        Err(_) => ("/var/lib/rancher/k3s".into(), Ipv4Addr::LOCALHOST.into()),
-    }
+    local_k3s(flags).0
 }
 
 pub(super) fn fold(flags: &Flags, into: &str, yes: bool) -> anyhow::Result<u8> {
@@ -320,7 +310,7 @@ pub(super) fn fold(flags: &Flags, into: &str, yes: bool) -> anyhow::Result<u8> {
         let paths = Paths::new(&data_dir(flags), &state_dir);
         println!(
             "What its side has, and the other may not have: {}.",
-            runtime()?.block_on(holdings(&paths, k3s(flags).1))
+            runtime()?.block_on(holdings(&paths, local_k3s(flags).1))
         );
     }
     println!(

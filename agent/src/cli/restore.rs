@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context, anyhow, bail};
 
+use super::args::RecoverArgs;
 use super::backup::{LocalBackup, WORKS_ONLY, describe};
-use super::recover::RecoverArgs;
 use super::{DONE, FAILED, runtime};
 use crate::backup::pack::SNAPSHOT;
 use crate::backup::store::Store;

@@ -1,7 +1,8 @@
 //! From merged values to [`Settings`]: every refusal names key, value, origin and what is allowed.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use super::keys::{Key, Value, ValueKind};
@@ -121,18 +122,17 @@ impl Checker<'_> {
             "balancer" => Ok((WantedRole::Agent, true)),
             _ => Err("valid values are auto, server, agent and balancer".into()),
         });
-        let engine = self.text(Key::BalancerEngine, |text| match text {
-            "muster" => Ok(Engine::Muster),
-            "haproxy" => Ok(Engine::Haproxy),
-            "haproxy-keepalived" => Ok(Engine::HaproxyKeepalived),
-            _ => Err("valid values are muster, haproxy and haproxy-keepalived".into()),
-        });
+        let engine = self.choice(
+            Key::BalancerEngine,
+            &[
+                ("muster", Engine::Muster),
+                ("haproxy", Engine::Haproxy),
+                ("haproxy-keepalived", Engine::HaproxyKeepalived),
+            ],
+        );
         let zone = self.text(Key::Zone, labels::zone);
-        let founding = self.text(Key::Founding, |text| match text {
-            "auto" => Ok(FoundingMode::Auto),
-            "never" => Ok(FoundingMode::Never),
-            _ => Err("valid values are auto and never".into()),
-        });
+        let founding =
+            self.choice(Key::Founding, &[("auto", FoundingMode::Auto), ("never", FoundingMode::Never)]);
         let founding_until = self.text(Key::FoundingUntil, |text| {
             parse_day(text).ok_or_else(|| "use a day, such as \"2026-12-31\"".into())
         });
@@ -163,15 +163,7 @@ impl Checker<'_> {
             self.refuse(Key::StateDir, &state.display().to_string(), reason.into());
         }
         let host = self.host();
-        let mut api_addresses = self.list(Key::ApiAddresses, |text| names::url(text, &["https"]));
-        let floating_address = self.text(Key::ApiFloatingAddress, names::floating_address);
-        if let Some(address) = floating_address {
-            api_addresses.insert(0, crate::core::server_url(address));
-            if node_ips.contains(&address) {
-                let reason = "this is the node's own address (node-ip). A floating address must be free";
-                self.refuse(Key::ApiFloatingAddress, &address.to_string(), reason.into());
-            }
-        }
+        let (api_addresses, floating_address) = self.api(&node_ips);
         let discovery = self.discovery(is_lone(self.merged));
         let timing = self.timing();
         let labels = WantedLabels {
@@ -223,6 +215,19 @@ impl Checker<'_> {
         })
     }
 
+    fn api(&mut self, node_ips: &[IpAddr]) -> (Vec<String>, Option<IpAddr>) {
+        let mut api_addresses = self.list(Key::ApiAddresses, |text| names::url(text, &["https"]));
+        let floating_address = self.text(Key::ApiFloatingAddress, names::floating_address);
+        if let Some(address) = floating_address {
+            api_addresses.insert(0, crate::core::server_url(address));
+            if node_ips.contains(&address) {
+                let reason = "this is the node's own address (node-ip). A floating address must be free";
+                self.refuse(Key::ApiFloatingAddress, &address.to_string(), reason.into());
+            }
+        }
+        (api_addresses, floating_address)
+    }
+
     fn servers(&mut self) -> Option<usize> {
         let votes = self.merged.get(Key::DatastoreKind).is_none();
         self.whole(Key::Servers, |servers| match servers {
@@ -237,11 +242,7 @@ impl Checker<'_> {
 
     /// The metrics have no authentication, so any address but loopback needs explicit consent.
     fn metrics_listen(&mut self) -> Option<Option<SocketAddr>> {
-        let network = self.text(Key::MetricsAccess, |text| match text {
-            "loopback" => Ok(false),
-            "network" => Ok(true),
-            _ => Err("valid values are loopback and network".into()),
-        });
+        let network = self.choice(Key::MetricsAccess, &[("loopback", false), ("network", true)]);
         self.text(Key::MetricsListen, |text| {
             if text == "off" {
                 return Ok(None);
@@ -283,21 +284,12 @@ impl Checker<'_> {
             "iscsi" | "nfs" => Ok(text.to_owned()),
             _ => Err("valid values are iscsi and nfs".into()),
         });
-        let open_firewall = self.text(Key::HostFirewall, |text| match text {
-            "report" => Ok(false),
-            "open" => Ok(true),
-            _ => Err("valid values are report and open".into()),
-        });
-        let mut bounded = |key, from, to, unit| {
-            self.whole(key, |number| match number {
-                n if (from..=to).contains(&n) => Ok(n),
-                _ => Err(format!("valid values are {from} to {to} {unit}")),
-            })
-        };
-        let max_fsync_ms = bounded(Key::HostMaxFsyncMs, 1, 10_000, "milliseconds");
-        let min_memory_mib = bounded(Key::HostMinMemoryMib, 256, 1 << 24, "MiB");
-        let min_disk_free_mib = bounded(Key::HostMinDiskFreeMib, 0, 1 << 30, "MiB");
-        let max_clock_offset_ms = bounded(Key::HostMaxClockOffsetMs, 1, 60_000, "milliseconds");
+        let open_firewall = self.choice(Key::HostFirewall, &[("report", false), ("open", true)]);
+
+        let max_fsync_ms = self.within(Key::HostMaxFsyncMs, 1..=10_000, "milliseconds");
+        let min_memory_mib = self.within(Key::HostMinMemoryMib, 256..=1 << 24, "MiB");
+        let min_disk_free_mib = self.within(Key::HostMinDiskFreeMib, 0..=1 << 30, "MiB");
+        let max_clock_offset_ms = self.within(Key::HostMaxClockOffsetMs, 1..=60_000, "milliseconds");
         let limits = Limits {
             max_fsync_ms: max_fsync_ms?,
             min_memory_mib: min_memory_mib?,
@@ -314,15 +306,9 @@ impl Checker<'_> {
     }
 
     fn timing(&mut self) -> Option<Timing> {
-        let mut bounded = |key, from, to| {
-            self.whole(key, |number| match number {
-                n if (from..=to).contains(&n) => Ok(n),
-                _ => Err(format!("valid values are {from} to {to} milliseconds")),
-            })
-        };
-        let gossip_interval_ms = bounded(Key::GossipIntervalMs, 10, 60_000);
-        let settle_ms = bounded(Key::SettleMs, 0, 600_000);
-        let nominee_patience_ms = bounded(Key::NomineePatienceMs, 1_000, 3_600_000);
+        let gossip_interval_ms = self.within(Key::GossipIntervalMs, 10..=60_000, "milliseconds");
+        let settle_ms = self.within(Key::SettleMs, 0..=600_000, "milliseconds");
+        let nominee_patience_ms = self.within(Key::NomineePatienceMs, 1_000..=3_600_000, "milliseconds");
         Some(Timing {
             gossip_interval_ms: gossip_interval_ms?,
             settle_ms: settle_ms?,
@@ -331,25 +317,12 @@ impl Checker<'_> {
     }
 
     fn healing(&mut self) -> Option<Healing> {
-        let mode = self.text(Key::HealingMode, |text| match text {
-            "auto" => Ok(HealingMode::Auto),
-            "off" => Ok(HealingMode::Off),
-            _ => Err("valid values are auto and off".into()),
-        });
-        let mut bounded = |key, from, to| {
-            self.whole(key, |number| match number {
-                n if (from..=to).contains(&n) => Ok(Duration::from_secs(n)),
-                _ => Err(format!("valid values are {from} to {to} seconds")),
-            })
-        };
-        let grace = bounded(Key::HealingGraceS, 5, 86_400);
-        let patience = bounded(Key::HealingPatienceS, 30, 3_600);
-        let drain = bounded(Key::HealingDrainS, 0, 3_600);
-        let notices = self.text(Key::HealingNotices, |text| match text {
-            "leave" => Ok(true),
-            "ignore" => Ok(false),
-            _ => Err("valid values are leave and ignore".into()),
-        });
+        let mode = self.choice(Key::HealingMode, &[("auto", HealingMode::Auto), ("off", HealingMode::Off)]);
+
+        let grace = self.within(Key::HealingGraceS, 5..=86_400, "seconds").map(Duration::from_secs);
+        let patience = self.within(Key::HealingPatienceS, 30..=3_600, "seconds").map(Duration::from_secs);
+        let drain = self.within(Key::HealingDrainS, 0..=3_600, "seconds").map(Duration::from_secs);
+        let notices = self.choice(Key::HealingNotices, &[("leave", true), ("ignore", false)]);
         let reboots = self.text(Key::HostReboots, |text| match text {
             "by-hand" => Ok(false),
             "in-turn" if mode == Some(HealingMode::Off) => {
@@ -363,19 +336,10 @@ impl Checker<'_> {
     }
 
     fn backups(&mut self) -> Option<BackupSettings> {
-        let on = self.text(Key::BackupMode, |text| match text {
-            "auto" => Ok(true),
-            "off" => Ok(false),
-            _ => Err("valid values are auto and off".into()),
-        });
-        let mut bounded = |key, from, to, what| {
-            self.whole(key, |number| match number {
-                n if (from..=to).contains(&n) => Ok(n),
-                _ => Err(format!("valid values are {from} to {to} {what}")),
-            })
-        };
-        let minutes = bounded(Key::BackupEveryMin, 5, 10_080, "minutes");
-        let copies = bounded(Key::BackupCopies, 0, 16, "machines");
+        let on = self.choice(Key::BackupMode, &[("auto", true), ("off", false)]);
+
+        let minutes = self.within(Key::BackupEveryMin, 5..=10_080, "minutes");
+        let copies = self.within(Key::BackupCopies, 0..=16, "machines");
         Some(BackupSettings {
             on: on?,
             every: Duration::from_secs(60 * minutes?),
@@ -403,11 +367,7 @@ impl Checker<'_> {
         let region = self.text(Key::BackupRegion, discovery::plain_word);
         let credentials = self.text(Key::BackupCredentialsFile, names::absolute);
         let authority = self.text(Key::BackupCaFile, names::absolute);
-        let restores = self.text(Key::BackupRestore, |text| match text {
-            "ask" => Ok(false),
-            "latest" => Ok(true),
-            _ => Err("valid values are ask and latest".into()),
-        });
+        let restores = self.choice(Key::BackupRestore, &[("ask", false), ("latest", true)]);
         let Some((bucket, folder)) = place else {
             if self.merged.text(Key::BackupBucket).is_none()
                 && let Some(url) = endpoint
@@ -543,6 +503,22 @@ impl Checker<'_> {
                 None
             }
         }
+    }
+
+    fn choice<T: Copy>(&mut self, key: Key, choices: &[(&str, T)]) -> Option<T> {
+        let words: Vec<&str> = choices.iter().map(|(word, _)| *word).collect();
+        let (last, others) = words.split_last()?;
+        self.text(key, |text| match choices.iter().find(|(word, _)| *word == text) {
+            Some((_, value)) => Ok(*value),
+            None => Err(format!("valid values are {} and {last}", others.join(", "))),
+        })
+    }
+
+    fn within(&mut self, key: Key, range: RangeInclusive<u64>, unit: &str) -> Option<u64> {
+        self.whole(key, |number| match range.contains(&number) {
+            true => Ok(number),
+            false => Err(format!("valid values are {} to {} {unit}", range.start(), range.end())),
+        })
     }
 
     fn whole<T>(&mut self, key: Key, read: impl FnOnce(u64) -> Result<T, String>) -> Option<T> {

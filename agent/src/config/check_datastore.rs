@@ -49,11 +49,7 @@ impl Checker<'_> {
                 self.refuse(key, "", what.into());
             }
         }
-        let tls = self.text(Key::DatastoreTls, |text| match text {
-            "on" => Ok(true),
-            "off" => Ok(false),
-            _ => Err("valid values are on and off".into()),
-        });
+        let tls = self.choice(Key::DatastoreTls, &[("on", true), ("off", false)]);
         let authority = self.text(Key::DatastoreCaFile, names::absolute);
         let client = self.pair();
         let backup_within = self.whole(Key::DatastoreBackupWithinH, |hours| match hours {

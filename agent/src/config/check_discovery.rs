@@ -36,11 +36,7 @@ impl Checker<'_> {
             _ => Err("use 16 to 10000 probes per second".into()),
         });
         let sweep = self.sweep(lone);
-        let mdns = self.text(Key::DiscoveryMdns, |text| match text {
-            "on" => Ok(true),
-            "off" => Ok(false),
-            _ => Err("valid values are on and off".into()),
-        });
+        let mdns = self.choice(Key::DiscoveryMdns, &[("on", true), ("off", false)]);
         let timeout = self.whole(Key::DiscoveryExecTimeoutMs, |number| match number {
             100..=60_000 => Ok(Duration::from_millis(number)),
             _ => Err("use 100 to 60000 milliseconds".into()),

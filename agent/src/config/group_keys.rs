@@ -48,13 +48,15 @@ pub(crate) fn unsettled(keys: &BTreeMap<String, Value>, settings: &K3sSettings) 
                 let usual = || usual_dns(services.as_ref().unwrap_or(&settings.service_cidr));
                 differs(setting, told.join(","), &settings.cluster_dns.clone().unwrap_or_else(usual))
             }
-            "k3s.cluster-domain" => differs(setting, told.join(","), &settings.cluster_domain),
-            "k3s.flannel-backend" => differs(setting, told.join(","), &settings.flannel_backend),
             "k3s.data-dir" => {
                 let same = told.last().is_some_and(|told| Path::new(told) == settings.data_dir);
                 (!same).then(|| assign("data-dir", told.last().map_or("", String::as_str)))
             }
             "k3s.disable" => disabled(&told, &settings.disable),
+            _ if setting != "k3s.datastore" => {
+                let shared = settings.shared_flags().into_iter().find(|(flag, _)| *flag == plain_key(key));
+                shared.and_then(|(_, has)| differs(setting, told.join(","), has))
+            }
             // The keys beside the endpoint go into the same section.
             _ if plain_key(key) != "datastore-endpoint" => None,
             // This is k3s's name for its embedded datastore.

@@ -13,8 +13,8 @@ use super::names::{NOT_A_FLAG, is_flag};
 pub(crate) fn misspelt(table: &BTreeMap<String, Value>) -> Vec<(String, &'static str)> {
     let near = |key: &str| {
         let distance = |flag: &&str| strsim::damerau_levenshtein(key, flag);
-        let like = free().filter(|flag| key.len() > 5 && distance(flag) <= 2).min_by_key(distance);
-        like.filter(|_| whose(key).is_none())
+        let unknown = key.len() > 5 && whose(key).is_none();
+        free().filter(|flag| unknown && distance(flag) <= 2).min_by_key(distance)
     };
     table.keys().filter_map(|key| Some((key.clone(), near(plain_key(key))?))).collect()
 }

@@ -155,6 +155,21 @@ pub struct K3sSettings {
     pub agent_config: BTreeMap<String, serde_json::Value>,
 }
 
+impl K3sSettings {
+    /// The flags of k3s that must be the same on all machines; empty where k3s's default applies. Each is the setting `k3s.<flag>`.
+    /// Servers get them, machines compare them, and k3s's own files must agree with them. Before adding one, read [`Settings::parameters`].
+    #[must_use]
+    pub fn shared_flags(&self) -> [(&'static str, &str); 5] {
+        [
+            ("cluster-cidr", &self.cluster_cidr),
+            ("service-cidr", &self.service_cidr),
+            ("cluster-dns", self.cluster_dns.as_deref().unwrap_or_default()),
+            ("cluster-domain", &self.cluster_domain),
+            ("flannel-backend", &self.flannel_backend),
+        ]
+    }
+}
+
 impl fmt::Debug for K3sSettings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // Raw keys by name only: an operator may have put a secret into a value.
@@ -163,11 +178,7 @@ impl fmt::Debug for K3sSettings {
             .field("sources", &self.sources)
             .field("checksums", &self.checksums)
             .field("data_dir", &self.data_dir)
-            .field("cluster_cidr", &self.cluster_cidr)
-            .field("service_cidr", &self.service_cidr)
-            .field("cluster_dns", &self.cluster_dns)
-            .field("cluster_domain", &self.cluster_domain)
-            .field("flannel_backend", &self.flannel_backend)
+            .field("shared_flags", &self.shared_flags())
             .field("disable", &self.disable)
             .field("tls_san", &self.tls_san)
             .field("token", &self.token)
@@ -445,11 +456,9 @@ impl Settings {
         // A list stands in the place of the number that follows from it.
         let listed: Vec<String> = self.listed_founders.iter().map(IpAddr::to_string).collect();
         put("founders", if listed.is_empty() { self.founders.to_string() } else { listed.join(",") });
-        put("k3s.cluster-cidr", self.k3s.cluster_cidr.clone());
-        put("k3s.service-cidr", self.k3s.service_cidr.clone());
-        put("k3s.cluster-dns", self.k3s.cluster_dns.clone().unwrap_or_default());
-        put("k3s.cluster-domain", self.k3s.cluster_domain.clone());
-        put("k3s.flannel-backend", self.k3s.flannel_backend.clone());
+        for (flag, value) in self.k3s.shared_flags() {
+            put(&format!("k3s.{flag}"), value.to_owned());
+        }
         let disable: BTreeSet<&str> = self.k3s.disable.iter().map(String::as_str).collect();
         put("k3s.disable", disable.into_iter().collect::<Vec<_>>().join(","));
         if let Some(datastore) = &self.k3s.datastore {

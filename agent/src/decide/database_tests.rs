@@ -2,12 +2,12 @@ use super::*;
 use crate::config::Settings;
 use crate::core::{CaHash, Datastore, MemberSeen, NodeReady, Rule};
 use crate::database::Founder;
+use crate::decide::K3sWanted;
 use crate::decide::guard::{GuardFacts, Quorum, holds};
 use crate::decide::heal::NodeSeen;
 use crate::decide::tests::{
-    address, alone, certified, claim, heal_of, hears, record, server, settings, view,
+    address, alone, certified, claim, decide, heal_of, hears, record, server, settings, view,
 };
-use crate::decide::{K3sWanted, decide};
 use crate::founding::testing::{ballot, id};
 use crate::founding::{OpenRequest, Proposal};
 use crate::gossip::Claim;

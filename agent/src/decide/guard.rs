@@ -84,6 +84,7 @@ pub fn asks(act: &Act) -> Vec<Question> {
         | Act::FetchK3s
         | Act::FetchMuster { .. }
         | Act::TryMuster
+        | Act::ChangeToken { .. }
         | Act::Check { .. }
         | Act::AskMembers { .. }
         | Act::Configure { .. }
@@ -119,6 +120,7 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
         | Act::FetchK3s
         | Act::FetchMuster { .. }
         | Act::TryMuster
+        | Act::ChangeToken { .. }
         | Act::Check { .. }
         | Act::AskMembers { .. }
         | Act::Seal { .. } => Ok(()),

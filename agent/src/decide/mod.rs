@@ -5,6 +5,7 @@
 //! another one.
 
 pub mod address;
+pub(crate) mod backups;
 mod database;
 mod drill;
 mod firewall;
@@ -20,6 +21,7 @@ mod parked;
 mod plan;
 mod ready;
 pub mod recover;
+pub mod release;
 mod report;
 mod retired;
 mod rules;
@@ -27,6 +29,7 @@ mod settled;
 mod since;
 #[cfg(test)]
 pub(crate) mod tests;
+pub(crate) mod token;
 mod view;
 
 use std::collections::BTreeMap;
@@ -39,7 +42,7 @@ pub use observed::{
     AddressSeen, AnnulRequest, Binary, DiscoverySeen, HostSeen, K3sSeen, NodeFacts, Observed, SourceSeen,
     UnitSeen, Watch,
 };
-pub use plan::{Act, K3sWanted, Plan};
+pub use plan::{Act, K3sWanted, Plan, TokenStep};
 pub use report::{Outcome, Report};
 pub use since::{Since, Watcher};
 pub use view::says_removed;
@@ -120,7 +123,7 @@ pub fn decide(seen: &Observed, settings: &Settings) -> Plan {
             plan.acts.push(Act::FetchK3s);
         }
     }
-    plan.acts.splice(0..0, address::hold(seen, settings));
+    plan.acts.splice(0..0, address::hold(seen, settings).into_iter().chain(token::change(seen, settings)));
     plan
 }
 

@@ -1,6 +1,7 @@
 //! The result of a decision, as plain values, so that a plan can be printed, compared and tested.
 
-use std::net::IpAddr;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use serde::Serialize;
 
 use super::heal::Remedy;
 use super::observed::Observed;
+use crate::config::Stage;
 use crate::core::{CaHash, Datastore, KeyStep, MusterRelease, NodeId, Phase, Rule, Why};
 use crate::founding::Certificate;
 use crate::gossip::{Claim, Role};
@@ -39,6 +41,21 @@ impl K3sWanted {
             K3sWanted::InCluster { role, .. } => *role,
         }
     }
+}
+
+/// One step of this machine in a change of the token.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum TokenStep {
+    /// Ask one of these servers for the new token.
+    Ask(Vec<SocketAddr>),
+    /// Save the token that was received.
+    Accept,
+    /// Save which machines get the new token.
+    List(BTreeSet<NodeId>),
+    Reach(Stage),
+    /// Restart the agent, so that it derives everything from the new token.
+    RestartAfter(Duration),
 }
 
 /// One step. All are idempotent; the irreversible ones carry a guard that is asked again just before.
@@ -88,6 +105,8 @@ pub enum Act {
     FetchMuster { release: Box<MusterRelease>, from: Vec<IpAddr> },
     /// Restart the agent, so that it tries the new Muster.
     TryMuster,
+    /// Take a step towards a new token.
+    ChangeToken { step: TokenStep },
     /// Stop k3s on this server for a drill; it starts again when the drill is over.
     Pause {
         /// Whether the drill may break the quorum.

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use super::merge::{self, Candidate, SourceAnswer};
 use super::{Facts, LookupContext, Source, run};
+use crate::edge::task::spawn;
 
 /// The answer of one source.
 #[derive(Debug, Clone, Serialize)]
@@ -51,10 +52,10 @@ pub async fn lookup_once(sources: Vec<Box<dyn Source>>, own: SocketAddr) -> Disc
     for mut source in sources {
         let (tell, mut told) = mpsc::unbounded_channel();
         let context = LookupContext { own, enough: enough.clone(), tell };
-        lookups.push(tokio::spawn(async move {
+        lookups.push(spawn(async move {
             let (name, origin, began) = (source.name(), source.origin(), Instant::now());
             // Addresses found before a deadline count.
-            let early = tokio::spawn(async move {
+            let early = spawn(async move {
                 let (mut early, mut first) = (Vec::new(), None);
                 while let Some(address) = told.recv().await {
                     first.get_or_insert_with(Instant::now);

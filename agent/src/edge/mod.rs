@@ -20,5 +20,6 @@ pub mod serve;
 pub mod sigv4;
 pub mod sockets;
 pub mod systemd;
+pub mod task;
 pub mod text;
 pub mod web;

@@ -1,4 +1,4 @@
-//! A server for plain HTTP: metrics for programs on this machine, and encrypted files for other machines.
+//! A server for plain HTTP, with limits on connections and time.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -7,10 +7,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use hyper::body::Incoming;
-use hyper::header::{ALLOW, CONTENT_TYPE, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper::{Method, Request, Response, StatusCode};
+use hyper::{Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
 pub use reqwest::Body;
 use tokio::net::{TcpListener, TcpStream};
@@ -18,11 +17,8 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 
 use crate::core::lock;
+use crate::edge::task::spawn;
 
-/// Where the page is.
-pub const PATH: &str = "/metrics";
-/// The text format of Prometheus.
-const TEXT: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 /// Pause before a port that is in use is tried again.
 const AGAIN: Duration = Duration::from_secs(10);
 /// The longest time for a connection that reads a page.
@@ -31,9 +27,6 @@ pub const AT_MOST: Duration = Duration::from_secs(10);
 const ASKS_WITHIN: Duration = Duration::from_secs(5);
 /// Connections at one time; others wait in the kernel.
 const CONNECTIONS: usize = 32;
-
-/// Renders the page for each request.
-pub type RenderPage = Arc<dyn Fn() -> String + Send + Sync>;
 
 /// The client's address. Each request has it in its extensions.
 #[derive(Debug, Clone, Copy)]
@@ -47,12 +40,6 @@ pub type Handler = Arc<dyn Fn(&Request<Incoming>) -> PendingResponse + Send + Sy
 #[must_use]
 pub fn now(answer: Response<Body>) -> PendingResponse {
     Box::pin(std::future::ready(answer))
-}
-
-/// Answers with one page alone.
-#[must_use]
-pub fn only(page: RenderPage) -> Handler {
-    Arc::new(move |request| now(answer(request.method(), request.uri().path(), &page)))
 }
 
 /// Serves until it is dropped.
@@ -70,7 +57,7 @@ impl HttpServer {
         let failure = Arc::new(Mutex::new(None));
         let (at, address) = watch::channel(None);
         let said = Arc::clone(&failure);
-        let task = tokio::spawn(async move {
+        let task = spawn(async move {
             loop {
                 let error = match TcpListener::bind(listen).await {
                     Ok(listener) => {
@@ -91,7 +78,7 @@ impl HttpServer {
     #[must_use]
     pub fn failed(cause: String) -> Self {
         let (at, address) = watch::channel(None);
-        let task = tokio::spawn(async move {
+        let task = spawn(async move {
             at.closed().await;
         });
         Self { failure: Arc::new(Mutex::new(Some(cause))), address, task }
@@ -134,7 +121,7 @@ async fn accept(listener: &TcpListener, handler: &Handler, at_most: Duration) ->
         match listener.accept().await {
             Ok((stream, from)) => {
                 let handler = Arc::clone(handler);
-                tokio::spawn(async move {
+                spawn(async move {
                     // If a connection ends early, nobody here needs to know.
                     let _ = tokio::time::timeout(at_most, serve(stream, from, handler)).await;
                     drop(place);
@@ -160,28 +147,17 @@ async fn serve(stream: TcpStream, from: SocketAddr, handler: Handler) {
     let _ = server.keep_alive(false).max_buf_size(16 * 1024).serve_connection(io, service).await;
 }
 
-fn answer(method: &Method, path: &str, page: &RenderPage) -> Response<Body> {
-    let mut answer = Response::new(Body::default());
-    if path != PATH {
-        *answer.status_mut() = StatusCode::NOT_FOUND;
-        *answer.body_mut() = format!("there is nothing here; the metrics are at {PATH}\n").into();
-    } else if method == Method::GET || method == Method::HEAD {
-        answer.headers_mut().insert(CONTENT_TYPE, TEXT);
-        *answer.body_mut() = page().into();
-    } else {
-        *answer.status_mut() = StatusCode::METHOD_NOT_ALLOWED;
-        answer.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
-    }
-    answer
-}
-
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
 
-    async fn ask(at: SocketAddr, request: &str) -> String {
+    fn page() -> Handler {
+        Arc::new(|_| now(Response::new("x 1".into())))
+    }
+
+    pub(crate) async fn ask(at: SocketAddr, request: &str) -> String {
         let mut stream = TcpStream::connect(at).await.unwrap();
         stream.write_all(request.as_bytes()).await.unwrap();
         let mut text = String::new();
@@ -190,35 +166,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_page_is_read_and_nothing_else_is_there() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let at = listener.local_addr().unwrap();
-        let page = only(Arc::new(|| "muster_era 1\n".to_owned()));
-        let task = tokio::spawn(async move { accept(&listener, &page, AT_MOST).await });
-        for (request, status, body) in [
-            ("GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n", "HTTP/1.1 200 ", "muster_era 1\n"),
-            ("GET /metrics?x=1 HTTP/1.0\r\n\r\n", "HTTP/1.0 200 ", "muster_era 1\n"),
-            (
-                "GET /none HTTP/1.1\r\nHost: x\r\n\r\n",
-                "HTTP/1.1 404 ",
-                "there is nothing here; the metrics are at /metrics\n",
-            ),
-            ("POST /metrics HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\n\r\n", "HTTP/1.1 405 ", ""),
-            ("no request at all\r\n\r\n", "HTTP/1.1 400 ", ""),
-        ] {
-            let text = ask(at, request).await;
-            assert!(text.starts_with(status), "{request:?}: {text}");
-            assert!(text.ends_with(&format!("\r\n\r\n{body}")), "{request:?}: {text}");
-        }
-        task.abort();
-    }
-
-    #[tokio::test]
     async fn whoever_finds_no_room_is_served_when_others_leave() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let at = listener.local_addr().unwrap();
-        let page = only(Arc::new(|| "x 1\n".to_owned()));
-        let task = tokio::spawn(async move { accept(&listener, &page, AT_MOST).await });
+        let task = tokio::spawn(async move { accept(&listener, &page(), AT_MOST).await });
         let mut silent = Vec::new();
         for _ in 0..CONNECTIONS {
             silent.push(TcpStream::connect(at).await.unwrap());
@@ -232,8 +183,7 @@ mod tests {
     async fn who_asks_nothing_is_sent_away() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let at = listener.local_addr().unwrap();
-        let page = only(Arc::new(|| "x 1\n".to_owned()));
-        let task = tokio::spawn(async move { accept(&listener, &page, Duration::from_secs(3_600)).await });
+        let task = tokio::spawn(async move { accept(&listener, &page(), Duration::from_secs(3_600)).await });
         let mut silent = TcpStream::connect(at).await.unwrap();
         silent.write_all(b"GET /met").await.unwrap();
         tokio::time::pause();
@@ -249,7 +199,7 @@ mod tests {
     async fn a_taken_port_is_a_failure_that_is_told() {
         let taken = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let at = taken.local_addr().unwrap();
-        let served = HttpServer::start(at, only(Arc::new(String::new)), AT_MOST);
+        let served = HttpServer::start(at, page(), AT_MOST);
         while served.failure().is_none() {
             tokio::task::yield_now().await;
         }

@@ -26,6 +26,9 @@ use crate::ledger::Record;
 pub trait World {
     /// Reads everything that a decision needs.
     async fn observe(&mut self) -> Observed;
+    /// Saves the facts that the gate of k3s and the next start need, such as a new CA. The next tick retries what fails.
+    fn save(&mut self, _seen: &Observed) {}
+
     /// Answers a guard's questions just before its step. An unknown answer makes the guard refuse.
     async fn answer(&mut self, questions: &[Question], seen: &Observed) -> GuardFacts;
     /// Writes and syncs the ledger, and returns what was written: counters may be higher, and this node's own
@@ -54,6 +57,7 @@ pub trait World {
 pub async fn tick<W: World>(world: &mut W, settings: &Settings) -> Report {
     let seen = world.observe().await;
     let mut plan = decide(&seen, settings);
+    world.save(&seen);
     let mut done = Vec::new();
     if plan.commit.is_none() && world.is_ledger_in_doubt() {
         plan.commit = Some(Box::new(Record::clone(&seen.record)));
@@ -123,6 +127,7 @@ fn rule_of(act: &Act) -> Rule {
         Act::Reboot { .. } => Rule::RebootDue,
         Act::ChangeKeys { .. } => Rule::SecretsKeyChanging,
         Act::FetchMuster { .. } | Act::TryMuster => Rule::MusterUpgrade,
+        Act::ChangeToken { .. } => Rule::TokenChanging,
         Act::Pause { .. } => Rule::DrillRefused,
         Act::HoldDatabase { .. } | Act::FreeDatabase => Rule::DatastoreFounder,
         Act::Halt => Rule::DatastoreReplaced,

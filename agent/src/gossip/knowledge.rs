@@ -21,7 +21,7 @@ pub(super) const PARAMETERS: &str = "p";
 /// Version of the claim's format.
 const VERSION: u8 = 1;
 /// Largest signed value published or read, in bytes.
-pub(super) const MAX_VALUE: usize = 16 * 1024;
+pub const MAX_VALUE: usize = 16 * 1024;
 /// Nodes remembered.
 const MAX_PEERS: usize = 5_000;
 /// Silent nodes to remember. This is the largest group size, so no node is forgotten while gossip still

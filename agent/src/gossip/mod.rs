@@ -26,8 +26,7 @@ pub mod recovery_signature;
 pub mod seal;
 pub mod signed;
 mod task;
-#[cfg(any(test, fuzzing))]
-pub(crate) mod testing;
+pub mod testing;
 mod view;
 mod window;
 

@@ -10,6 +10,7 @@ use async_trait::async_trait;
 use tokio::sync::mpsc;
 
 use crate::core::lock;
+use crate::edge::task::spawn;
 
 /// Sends and receives datagrams.
 #[async_trait]
@@ -200,7 +201,7 @@ impl Wire for MemoryWire {
             if delay.is_zero() {
                 let _ = port.send((from, copy));
             } else {
-                tokio::spawn(async move {
+                spawn(async move {
                     tokio::time::sleep(delay).await;
                     let _ = port.send((from, copy));
                 });

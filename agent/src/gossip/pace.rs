@@ -106,10 +106,10 @@ pub(super) fn worth_greeting(mut silent: Vec<(u64, SocketAddr)>, turn: u64) -> V
 }
 
 /// SplitMix64: enough to choose peers, which nobody gains by guessing.
-pub(super) struct Dice(pub(super) u64);
+pub struct Dice(pub u64);
 
 impl Dice {
-    pub(super) fn roll(&mut self) -> u64 {
+    pub fn roll(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -24,6 +24,7 @@ use super::signed::Signer;
 use super::view::{GossipCounters, PeerView};
 use crate::core::{NodeId, Phase, lock};
 use crate::edge::clock;
+use crate::edge::task::spawn;
 use crate::founding::Parameters;
 
 /// The first and the longest back-off between restarts.
@@ -277,7 +278,7 @@ impl Gossip {
             next_generation: config.next_generation,
             dice,
         };
-        let supervisor = tokio::spawn(supervisor.keep_running(config.generation, wire));
+        let supervisor = spawn(supervisor.keep_running(config.generation, wire));
         Ok(Self { shared, commands, address: advertise, supervisor })
     }
 
@@ -481,7 +482,3 @@ impl Supervisor {
         ended.and_then(Result::ok)
     }
 }
-
-#[cfg(test)]
-#[path = "task_tests.rs"]
-mod tests;

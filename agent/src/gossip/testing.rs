@@ -3,20 +3,22 @@
 use ring::signature::Ed25519KeyPair;
 
 use super::claim::Claim;
+pub use super::knowledge::MAX_VALUE;
+pub use super::pace::Dice;
 use super::signed::Signer;
 use crate::core::NodeId;
 use crate::founding::Parameters;
 
-pub(crate) fn signer(seed: u8) -> Signer {
+pub fn signer(seed: u8) -> Signer {
     Signer::new(Ed25519KeyPair::from_seed_unchecked(&[seed; 32]).expect("32 bytes"))
 }
 
-pub(crate) fn parameters() -> Parameters {
+pub fn parameters() -> Parameters {
     let text = |text: &str| text.to_owned();
     Parameters([(text("servers"), text("3")), (text("k3s.cluster-cidr"), text("10.42.0.0/16"))].into())
 }
 
-pub(crate) fn claim(owner: &NodeId, generation: u64, counter: u64) -> Claim {
+pub fn claim(owner: &NodeId, generation: u64, counter: u64) -> Claim {
     Claim {
         generation,
         counter,

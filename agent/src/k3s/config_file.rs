@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::path::PathBuf;
+use std::sync::Mutex;
 
 use ring::digest::{SHA256, digest};
 use serde_json::Value;
 
 use super::own::is_musters;
 use crate::config::{deciding_argument, plain_key};
-use crate::core::Datastore;
+use crate::core::{Datastore, lock};
 
 /// A configuration file that k3s could not read either: half-written, or no mapping.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -103,6 +104,19 @@ const MOST_REPEATED: usize = 1_000;
 /// The normalised keys of a YAML mapping. If a key has two spellings, such as `etcd-arg` and `etcd-arg+`, all
 /// values count.
 pub(crate) fn read_mapping(text: &str) -> Result<BTreeMap<String, Value>, ConfigFileError> {
+    // Every tick asks several times for the same few files.
+    static RECENT: Mutex<Vec<(String, BTreeMap<String, Value>)>> = Mutex::new(Vec::new());
+    if let Some((_, keys)) = lock(&RECENT).iter().find(|(known, _)| known == text) {
+        return Ok(keys.clone());
+    }
+    let keys = parse_mapping(text)?;
+    let mut recent = lock(&RECENT);
+    recent.insert(0, (text.to_owned(), keys.clone()));
+    recent.truncate(4);
+    Ok(keys)
+}
+
+fn parse_mapping(text: &str) -> Result<BTreeMap<String, Value>, ConfigFileError> {
     let blank = text.lines().all(|line| {
         let line = line.trim();
         line.is_empty() || line.starts_with('#') || line == "---"

@@ -11,6 +11,7 @@
 //! k3s is never a child of the agent: units run it, and each start asks `muster gate` first.
 
 pub mod authorities;
+pub mod balancer;
 mod ca;
 mod config_file;
 pub mod discard;
@@ -45,7 +46,7 @@ mod token;
 mod transfer;
 pub mod unpacked;
 pub mod unsettled;
-pub mod upgrade;
+
 pub mod vitals;
 
 use std::fmt;

@@ -229,13 +229,9 @@ fn server(
     // A group is pointless unless it may read the file.
     let grouped = settings.server_config.keys().any(|key| plain_key(key) == "write-kubeconfig-group");
     put("write-kubeconfig-mode", json!(if grouped { "0640" } else { "0600" }));
-    put("cluster-cidr", json!(settings.cluster_cidr));
-    put("service-cidr", json!(settings.service_cidr));
-    if let Some(dns) = &settings.cluster_dns {
-        put("cluster-dns", json!(dns));
+    for (flag, value) in settings.shared_flags().into_iter().filter(|(_, value)| !value.is_empty()) {
+        put(flag, json!(value));
     }
-    put("cluster-domain", json!(settings.cluster_domain));
-    put("flannel-backend", json!(settings.flannel_backend));
     if !settings.disable.is_empty() {
         // Sorted, as in the parameters: the order has no meaning and must not make two files differ.
         let mut disable = settings.disable.clone();

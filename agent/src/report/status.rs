@@ -394,7 +394,7 @@ pub fn status(
         phase: plan.phase,
         since_seconds: seconds(timeline.since(seen.now)),
         why: plan.why.clone(),
-        host: seen.host.short.clone(),
+        host: seen.host.short.iter().cloned().chain(crate::decide::token::progress(seen)).collect(),
         notes: fixed.notes.clone(),
         decisions: fixed.decisions.clone(),
         certificate: record.certificate.clone(),

@@ -11,6 +11,9 @@ impl Whole {
     /// A turn of one agent: the write, then what is said, then the steps. A crash may cut it after the write.
     fn turn(&self, last: &State, n: usize, view: u8, cut: bool) -> Option<State> {
         let (plan, record, claim) = last.decided(self, n, view)?;
+        if cut && plan.commit.is_none() {
+            return None;
+        }
         let mut state = last.clone();
         if let Some(certificate) = &record.certificate {
             let stored = (record.era, certificate.cluster_id.clone());
@@ -23,7 +26,7 @@ impl Whole {
         // The request is cleared once its era is over, and does not come true again.
         state.machines[n].annul &= state.machines[n].record.era == 1;
         if cut {
-            return (plan.commit.is_some() && state != *last).then_some(state);
+            return (state != *last).then_some(state);
         }
         state.machines[n].said = Some(claim.into());
         for act in plan.acts {
@@ -56,6 +59,7 @@ impl Whole {
                 | Act::ChangeKeys { .. }
                 | Act::FetchMuster { .. }
                 | Act::TryMuster
+                | Act::ChangeToken { .. }
                 | Act::Heal { .. }
                 | Act::ResetEtcd { .. }
                 | Act::Restore { .. }
@@ -143,10 +147,13 @@ impl Model for Whole {
     }
 
     fn next_state(&self, last: &State, action: Action) -> Option<State> {
-        let mut state = last.clone();
-        match action {
+        let mut state = match action {
             Action::Turn(n, view) => return self.turn(last, n, view, false),
             Action::Cut(n, view) => return self.turn(last, n, view, true),
+            _ => last.clone(),
+        };
+        match action {
+            Action::Turn(..) | Action::Cut(..) => {}
             Action::Annul(n) => {
                 state.used[0] = true;
                 state.machines[n].annul = true;

@@ -401,8 +401,8 @@ impl Door for One<'_> {
                 Outcome::Done
             }
             Act::ChangeKeys { step } => self.world.change_keys(number, step),
-            Act::FetchMuster { .. } | Act::TryMuster => {
-                unreachable!("every machine has the same Muster here")
+            Act::FetchMuster { .. } | Act::TryMuster | Act::ChangeToken { .. } => {
+                unreachable!("every machine has the same Muster and token here")
             }
             Act::Pause { .. } => Outcome::Refused("there are no drills here".to_owned()),
             Act::ResetEtcd { number: recovery, attempt } => {

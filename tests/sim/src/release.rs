@@ -7,7 +7,7 @@ use muster::config::Settings;
 use muster::core::Upgrade;
 use muster::decide::Observed;
 use muster::decide::heal::{HealSeen, ReleaseSeen};
-use muster::k3s::upgrade::{Aim, OwnRelease, choose};
+use muster::decide::release::{Aim, OwnRelease, choose};
 
 use crate::control::Control;
 use crate::dice::Dice;

@@ -70,6 +70,10 @@ impl Input<'_> {
         }
     }
 
+    pub(super) fn voters(&self) -> usize {
+        self.members.iter().filter(|member| !member.learner).count()
+    }
+
     pub(super) fn node(&self, name: &str) -> Option<&NodeSeen> {
         self.seen.nodes.yes()?.iter().find(|node| node.name == name)
     }

@@ -9,6 +9,7 @@
 //! promotes and demotes, one change at a time. Everything here is a function from values to values; the effects are in
 //! `engine/real`.
 
+mod choose;
 mod due;
 pub mod guard;
 mod hold;
@@ -32,23 +33,29 @@ mod upgrade;
 mod verdict;
 mod volumes;
 
+pub use choose::{REMOVING, SPLIT, choose};
 pub use hold::{Hold, Off};
 pub use input::{Advice, Input, keeps_place, on_their_way};
 pub(super) use nodeless::{NODELESS_ALONE, registers};
+#[cfg(test)]
+pub(super) use own::tests as own_tests;
 #[cfg(test)]
 pub(super) use own::tests;
 pub(super) use own::{cluster, frees, is_one_server_too_many, split, voters_changed, was_promoted};
 pub(super) use quorum_lost::{quorum_lost, servers_lost};
 pub use reboot::{RebootOrder, asks_for_reboot};
-pub use remedy::{REMOVING, Remedy, SPLIT, VACANT, choose};
+pub use remedy::Remedy;
 pub use restart::{RENEW_BEFORE, is_due, wants_turn};
 pub(super) use restart::{RENEW_NOW, in_turn};
 pub(super) use secrets::keys_are_behind;
 pub use secrets::{KeysRequest, KeysSeen, keys_are_rotated, keys_claim};
 pub use seen::{
-    HealSeen, Held, Holder, LeaveRequest, NodeSeen, Order, OwnSeen, Reach, ReleaseSeen, Requests, RestartSeen,
+    HealSeen, Held, Holder, LeaveRequest, NodeSeen, Order, OwnSeen, Reach, ReleaseSeen, Requests,
+    RestartSeen, TokenChange, TokenSeen,
 };
 pub(super) use self_upgrade::fetches_muster;
+pub(crate) use self_upgrade::{Installed, after_fetching};
+pub use shape::VACANT;
 pub(super) use upgrade::{gives_up_release, goes_back, is_back, is_tried, learns};
 pub use verdict::{Evidence, Judged, OwnServer, Seat, Verdict, judge, strangers};
 pub use volumes::{ended, hold_volumes};

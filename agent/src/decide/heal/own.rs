@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::{Input, NodeSeen, Order, OwnServer, SPLIT, choose, judge, volumes};
+use super::{Input, NodeSeen, Order, OwnServer, SPLIT, choose, volumes};
 use crate::config::{HealingMode, Settings};
 use crate::core::{Datastore, Known, Phase, Rule, Why};
 use crate::decide::join::give_up;
@@ -134,7 +134,7 @@ pub(in crate::decide) fn cluster(
     let Known::Yes(nodes) = &seen.heal.nodes else { return };
     plan.why.extend(nodes.iter().filter_map(|node| of_old_name(seen, node)));
     let own = OwnServer { id: &seen.node.id, name: &seen.node.name };
-    let judged = judge(own, members, &seen.peers.peers, &seen.heal);
+    let Some(judged) = &seen.heal.judged else { return };
     let advice = choose(&Input {
         now: seen.now,
         own,
@@ -148,7 +148,7 @@ pub(in crate::decide) fn cluster(
         first: &certificate.first_servers,
         labels: &settings.labels,
         members,
-        judged: &judged,
+        judged,
         peers: &seen.peers.peers,
         seen: &seen.heal,
     });

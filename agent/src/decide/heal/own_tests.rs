@@ -4,9 +4,11 @@ use std::sync::Arc;
 
 use super::*;
 use crate::core::{Datastore, MemberSeen, NodeReady};
+use crate::decide::UnitSeen;
 use crate::decide::heal::{self, HealSeen, Held, Holder, LeaveRequest, NodeSeen, Reach, Remedy};
-use crate::decide::tests::{address, certified, claim, heal_of, hears, record, rule, server, settings, view};
-use crate::decide::{UnitSeen, decide};
+use crate::decide::tests::{
+    address, certified, claim, decide, heal_of, hears, record, rule, server, settings, view,
+};
 use crate::founding::testing::id;
 use crate::gossip::Claim;
 
@@ -576,8 +578,8 @@ fn ages_begin_with_what_is_seen_and_an_unread_list_keeps_them() {
         (seen.now, seen.k3s.ready) = (at(now), ready);
         let mut heal =
             HealSeen { nodes: nodes.clone(), requests: seen.heal.requests.clone(), ..HealSeen::default() };
-        let verdicts = watch.take(&seen, &mut heal, 3, Duration::from_secs(60));
-        assert_eq!(verdicts.is_some(), judged, "{now}");
+        watch.take(&seen, &mut heal, 3, Duration::from_secs(60));
+        assert_eq!(heal.judged.is_some(), judged, "{now}");
         assert_eq!((heal.since.uneven, heal.since.unheard), (uneven, unheard), "{now}");
         assert_eq!(heal.since.verdicts["node2"].1, at(1), "{now}");
     }

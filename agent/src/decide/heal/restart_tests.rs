@@ -7,8 +7,8 @@ use super::{
     HealSeen, Holder, KeysRequest, KeysSeen, NodeSeen, Order, RebootOrder, Remedy, keys_are_rotated,
 };
 use crate::core::{KeyState, KeyStep, Known, MusterProgress, MusterRelease, MusterStage, Phase};
-use crate::decide::tests::{heal_of, hears, record, server, settings, view};
-use crate::decide::{Act, Observed, UnitSeen, decide};
+use crate::decide::tests::{decide, heal_of, hears, record, server, settings, view};
+use crate::decide::{Act, Observed, UnitSeen};
 use crate::founding::testing::id;
 use crate::gossip::{Claim, KeysClaim, Role};
 use crate::ledger::Data;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::config::Stage;
 use crate::core::labels::Labelled;
 use crate::core::{KeyState, Known, MusterProgress, NodeId, NodeReady, Upgrade, Why};
 use crate::decide::recover::{FoldRequest, RecoverRequest, ResetSeen};
@@ -147,6 +148,10 @@ pub struct HealSeen {
     /// The last machine that this agent has drained.
     pub drained: Option<String>,
     pub since: Since,
+    /// The verdict on each server; none while the members or the Nodes cannot be read.
+    pub judged: Option<Vec<super::Judged>>,
+    /// None on a machine with a worker token.
+    pub token: Option<TokenSeen>,
     pub own: OwnSeen,
     pub restart: RestartSeen,
     pub requests: Requests,
@@ -187,6 +192,30 @@ pub struct RestartSeen {
     pub reboot: bool,
     pub keys: super::KeysSeen,
     pub muster: Option<MusterProgress>,
+}
+
+/// This machine's tokens. They are named by their public ids.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct TokenSeen {
+    /// The token under which this agent started.
+    pub began: String,
+    /// The new token on its disk.
+    pub next: Option<TokenChange>,
+    /// A token that a server has just sent, and whether it succeeds the one on the disk.
+    pub received: Option<(TokenChange, bool)>,
+    /// False while a request runs, and for a moment after it.
+    pub may_ask: bool,
+    /// Whether a restart is scheduled.
+    pub restarts: bool,
+}
+
+/// A [`crate::config::NextToken`] without its secret.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TokenChange {
+    pub id: String,
+    pub stage: Stage,
+    pub members: BTreeSet<NodeId>,
+    pub leaked: bool,
 }
 
 /// What an operator or a cloud asks of this machine.

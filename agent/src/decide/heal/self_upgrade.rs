@@ -56,6 +56,35 @@ pub(in crate::decide) fn fetches_muster(seen: &Observed, role: Role, plan: &mut 
     plan.why.extend(own.and_then(report));
 }
 
+/// How the running program got onto this machine, or why that does not matter for a release.
+#[derive(Clone, Copy)]
+pub(crate) enum Installed {
+    OtherProcessor,
+    Already,
+    ByPackage,
+    ReadOnly,
+    ByHand,
+    ByUp,
+}
+
+/// Muster replaces only a program that `muster up` installed, and never by an older one.
+pub(crate) fn after_fetching(
+    release: MusterRelease,
+    installed: Installed,
+    failure: Option<&str>,
+) -> MusterProgress {
+    let (stage, cause) = match installed {
+        _ if release.compared_to_own().is_lt() => (MusterStage::Done, ""),
+        Installed::Already => (MusterStage::Done, ""),
+        Installed::OtherProcessor => (MusterStage::Skipped, "the command named no file for this processor"),
+        Installed::ByPackage => (MusterStage::Skipped, "a package owns the program"),
+        Installed::ReadOnly => (MusterStage::Skipped, "the program is in a read-only image"),
+        Installed::ByHand => (MusterStage::Skipped, "muster up did not install the program"),
+        Installed::ByUp => failure.map_or((MusterStage::Ready, ""), |cause| (MusterStage::Fetching, cause)),
+    };
+    release.at(stage, cause)
+}
+
 fn report(own: &MusterProgress) -> Option<Why> {
     let (rule, next) = match own.stage {
         MusterStage::Fetching => {

@@ -6,14 +6,21 @@ use std::time::Duration;
 
 use super::input::{Advice, Input, keeps_place};
 use super::quorum::{self, MemberChange};
-use super::remedy::{Remedy, SURPLUS, VACANT};
+use super::remedy::Remedy;
 use super::verdict::Verdict;
 use crate::core::labels::missing;
 use crate::core::{Rule, Why};
 use crate::gossip::{Claim, Peer, WantedRole};
 
+/// How long there must have been too few servers before an agent is promoted: a list and a claim may be a moment apart.
+pub const VACANT: Duration = Duration::from_secs(2);
+
+/// How long the number of servers must have been too high before a living one is demoted.
+pub const SURPLUS: Duration = Duration::from_secs(30);
+
 /// More voters than wanted, all of them alive.
-pub(super) fn surplus(input: &Input<'_>, voters: usize) -> Advice {
+pub(super) fn surplus(input: &Input<'_>) -> Advice {
+    let voters = input.voters();
     let detail = format!("{voters} servers vote and {} are wanted", input.target);
     let lasts = input.seen.since.uneven.map_or(Duration::ZERO, |since| input.now.saturating_sub(since));
     let mut living: Vec<&Claim> = input.of_cluster().filter(|claim| claim.votes()).collect();
@@ -58,7 +65,8 @@ pub(super) fn surplus(input: &Input<'_>, voters: usize) -> Advice {
 }
 
 /// Fewer voters than wanted.
-pub(super) fn vacancy(input: &Input<'_>, voters: usize) -> Advice {
+pub(super) fn vacancy(input: &Input<'_>) -> Advice {
+    let voters = input.voters();
     if voters >= input.target {
         let Advice { why, remedy } = super::reboot::begins(input);
         return Advice { why, remedy: remedy.or_else(|| labels(input).remedy) };

@@ -3,10 +3,9 @@
 use super::*;
 use crate::config::Settings;
 use crate::core::Known;
-use crate::decide::decide;
 use crate::decide::heal::tests::healer;
 use crate::decide::heal::{Holder, ReleaseSeen};
-use crate::decide::tests::{heal_of, hears, record, rule, server, settings, view};
+use crate::decide::tests::{decide, heal_of, hears, record, rule, server, settings, view};
 use crate::founding::testing::id;
 use crate::gossip::Claim;
 

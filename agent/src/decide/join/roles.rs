@@ -82,12 +82,17 @@ pub(in crate::decide) fn choose(seen: &Observed, settings: &Settings, certificat
         let next = format!("its place becomes free if nothing changes for {} s", PLACE_KEPT.as_secs());
         return Choice::Wait(Why::new(Rule::PlaceKept, detail, next));
     }
-    // Vacancies go to the best-ranked newcomers; all see the same ranks, and etcd's own list settles a tie of views.
-    let zones = Zones::of(servers().map(|claim| claim.zone.as_str()));
+    competes(seen, settings, certificate, taken)
+}
+
+/// Vacancies go to the best-ranked newcomers. All see the same ranks, and etcd's own list settles a tie of views.
+fn competes(seen: &Observed, settings: &Settings, certificate: &Certificate, taken: usize) -> Choice {
+    let servers = seen.live().filter(|claim| is_server(claim, certificate));
+    let zones = Zones::of(servers.map(|claim| claim.zone.as_str()));
     let rank = |zone: &str, fitness: u8, wants: WantedRole, id: &NodeId| {
         (wants == WantedRole::Server, zones.rank(zone, fitness), Reverse(id.clone()))
     };
-    let mine = rank(seen.zone(settings), seen.node.fitness, settings.role, me);
+    let mine = rank(seen.zone(settings), seen.node.fitness, settings.role, &seen.node.id);
     // A machine without a founding vote offers to be a server only once it knows the certificate.
     let may_serve = |claim: &Claim| {
         let waits = claim.certificate.is_none() && !settings.gives_vote(claim.address);

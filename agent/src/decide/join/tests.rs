@@ -6,8 +6,8 @@ use super::*;
 use crate::core::{CaHash, ClusterId};
 use crate::decide::heal::LeaveRequest;
 use crate::decide::ready::starting;
-use crate::decide::tests::{address, certified, hears, record, rule, server, settings, view};
-use crate::decide::{Act, Binary, UnitSeen, decide};
+use crate::decide::tests::{address, certified, decide, hears, record, rule, server, settings, view};
+use crate::decide::{Act, Binary, UnitSeen};
 use crate::founding::testing::{ballot, certificate, id};
 
 #[test]

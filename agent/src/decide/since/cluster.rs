@@ -7,7 +7,7 @@ use super::{follow, lasts};
 use crate::core::recovery::number;
 use crate::core::{Known, NodeId};
 use crate::decide::heal::{
-    HealSeen, Judged, LeaveRequest, Order, OwnServer, RebootOrder, Verdict, is_tried, judge, keeps_place,
+    HealSeen, LeaveRequest, Order, OwnServer, RebootOrder, Verdict, is_tried, judge, keeps_place,
     keys_are_behind, notice, on_their_way, strangers,
 };
 use crate::decide::observed::Observed;
@@ -42,15 +42,8 @@ pub struct Since {
 }
 
 impl Since {
-    /// Takes a whole look in, with what healing saw of it, and writes the ages into that. Gives the verdicts; none where the members or
-    /// the Nodes are unread: unknown is no other verdict, and keeps the ages.
-    pub fn take(
-        &mut self,
-        seen: &Observed,
-        heal: &mut HealSeen,
-        target: usize,
-        grace: Duration,
-    ) -> Option<Vec<Judged>> {
+    /// Judges the servers, and writes verdicts and ages into `heal`. While the members or the Nodes cannot be read, the ages stay.
+    pub fn take(&mut self, seen: &Observed, heal: &mut HealSeen, target: usize, grace: Duration) {
         let (now, peers, members) = (seen.now, &seen.peers.peers, seen.k3s.members.yes());
         let silent = peers.values().filter(|peer| !peer.live).map(|peer| peer.claim.owner.clone());
         follow(&mut self.silent, now, silent);
@@ -82,7 +75,7 @@ impl Since {
         }
         let unheard = heal.requests.leave.is_some() && matches!(seen.k3s.ready, Known::Unknown(_));
         lasts(&mut self.unheard, now, unheard);
-        let mut verdicts = None;
+
         if let Some(certificate) = &seen.record.certificate {
             let recovery = number(seen.record.recovery.as_ref());
             let strangers = members.map(|list| strangers(list, peers, &certificate.cluster_id, recovery));
@@ -101,11 +94,10 @@ impl Since {
                 let voters = members.iter().filter(|member| !member.learner).count();
                 let named = judged.iter().map(|one| (one.name.as_str(), one.verdict));
                 self.update(now, named, on_way, Some(voters.cmp(&target)));
-                verdicts = Some(judged);
+                heal.judged = Some(judged);
             }
         }
         heal.since = self.clone();
-        verdicts
     }
 
     /// Takes the verdicts by name, who is on its way, and how the number of voters compares with the wanted one (unknown keeps what

@@ -3,7 +3,7 @@
 use super::survey::node_seen;
 use super::{Real, pods};
 use crate::core::{CaHash, Known, chain, lock, url_host};
-use crate::decide::{Act, K3sWanted};
+use crate::decide::{Act, K3sWanted, token};
 use crate::edge::{clock, netif};
 use crate::engine::Outcome;
 use crate::gossip::Role;
@@ -77,6 +77,10 @@ impl Real {
             Act::ChangeKeys { step } => self.k3s.change_keys(&self.http, step).await,
             Act::FetchMuster { release, from } => self.fetch_muster(*release, &from),
             Act::TryMuster => self.try_muster(),
+            Act::ChangeToken { step } => {
+                let trusted = token::trusted(lock(&self.ledger).record());
+                self.rotation.take(step, trusted, &self.wake)
+            }
             Act::Halt => self.stop(K3sRole::Server).await,
             Act::RaiseDatabase => self.database.raise().await,
             Act::Mark => self.mark().await,

@@ -13,6 +13,7 @@ use super::floating::{AddressCandidate, LeaseAccess};
 use crate::balance::{BY_MUSTER, CheckResult, Pool, Proxy};
 use crate::core::{Known, lock};
 use crate::edge::http::{Credentials, HttpRequest, Trust};
+use crate::edge::task::spawn;
 use crate::k3s::K3sRole;
 use crate::k3s::kube::KubeApi;
 
@@ -53,7 +54,7 @@ impl ApiProxy {
             tracing::warn!(%address, "port 6443 is taken: connections to this address are not spread over the servers");
         }
         let (end, ended) = oneshot::channel();
-        let task = tokio::spawn(checker.run(at, pool, proxy, Arc::clone(&failure), ended));
+        let task = spawn(checker.run(at, pool, proxy, Arc::clone(&failure), ended));
         Self { end: Some(end), failure, task }
     }
 

@@ -11,6 +11,7 @@ use crate::config::{Limits, Settings};
 use crate::core::{Known, Rule, Why, chain, lock};
 use crate::decide::HostSeen;
 use crate::edge::clock;
+use crate::edge::task::spawn;
 use crate::gossip::PeerView;
 use crate::host::{self, Examined, HostPlan, HostWanted, LocalMachine, Machine};
 use crate::k3s::unpacked;
@@ -103,7 +104,7 @@ impl Host {
         let limits = settings.host.limits;
         let (state_dir, data_dir) = (settings.state_dir.clone(), settings.k3s.data_dir.clone());
         let (state, view, wake) = (Arc::clone(&self.state), self.view.clone(), Arc::clone(&self.wake));
-        tokio::spawn(async move {
+        spawn(async move {
             let seen = pass(&state_dir, &wanted).await;
             let unmeasured = lock(&state).class().is_none();
             let examined = if unmeasured { measured(data_dir.clone(), limits).await } else { None };
@@ -125,13 +126,13 @@ impl Host {
                 wake.notify_one();
             }
             if first {
-                tokio::spawn(watch_needs(Arc::downgrade(&state), state_dir, wanted, Arc::clone(&wake)));
+                spawn(watch_needs(Arc::downgrade(&state), state_dir, wanted, Arc::clone(&wake)));
             }
             if keep {
-                tokio::spawn(watch_clock(Arc::downgrade(&state), Arc::clone(&wake)));
-                tokio::spawn(watch_disk(Arc::downgrade(&state), data_dir, Arc::clone(&wake)));
+                spawn(watch_clock(Arc::downgrade(&state), Arc::clone(&wake)));
+                spawn(watch_disk(Arc::downgrade(&state), data_dir, Arc::clone(&wake)));
                 let measure = |peers: Vec<String>| async move { host::paths(&peers).await };
-                tokio::spawn(watch_paths(
+                spawn(watch_paths(
                     Arc::downgrade(&state),
                     |state: &mut HostState| &mut state.narrow,
                     view,

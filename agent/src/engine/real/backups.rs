@@ -11,11 +11,12 @@ use super::SharedLedger;
 use super::tasks::Periodic;
 use crate::backup::dir::proven;
 use crate::backup::exchange;
-use crate::backup::rule::{self, BackupHolder};
+use crate::backup::rule;
 use crate::backup::store::{Store, StoreError};
 use crate::backup::{BackupDir, BackupMaker, Finder, Reason, drill};
 use crate::config::{BackupSettings as Wanted, Settings};
 use crate::core::{ClusterId, Known, NodeId, Rule, Why, lock};
+use crate::decide::backups::{BackupHolder, drills, fetches, is_due};
 use crate::edge::http::Http;
 use crate::edge::serve::HttpServer;
 use crate::edge::systemd::Init;
@@ -273,7 +274,7 @@ impl BackupWorker {
         let own = lock(&self.state).own.as_ref().map(|own| own.owner.clone());
         let paused =
             lock(&self.state).undrilled.as_ref().is_some_and(|(at, _)| unix.saturating_sub(*at) < DRILLS);
-        if paused || !own.is_some_and(|me| rule::drills(&me, &all, self.began_unix, unix)) {
+        if paused || !own.is_some_and(|me| drills(&me, &all, self.began_unix, unix)) {
             return;
         }
         let Some(status) = self.newest_of(cluster) else { return };
@@ -453,11 +454,11 @@ impl BackupWorker {
             (own.owner.clone(), settled, own.k3s_version.clone().unwrap_or_default())
         };
         let all = self.holders(&certificate.cluster_id);
-        let done = if settled && rule::is_due(&me, &all, self.wanted.every, unix) {
+        let done = if settled && is_due(&me, &all, self.wanted.every, unix) {
             let made = self.maker.make(&self.finder.http, certificate, &k3s, Reason::Schedule).await;
             made.map(|about| tracing::info!(id = about.id, revision = about.revision, "backup made"))
                 .map_err(|cause| format!("no backup could be made: {cause}"))
-        } else if let Some((id, from)) = rule::fetches(&me, &all, self.wanted.copies, unix) {
+        } else if let Some((id, from)) = fetches(&me, &all, self.wanted.copies, unix) {
             let fetched = self.fetch(id, &from, &certificate.cluster_id).await;
             fetched
                 .map(|()| tracing::info!(id, "backup copied from another machine"))

@@ -11,11 +11,10 @@ use super::tasks::Periodic;
 use crate::config::DatastoreSettings;
 use crate::core::{ClusterId, Known, Secret, chain, lock};
 use crate::database::{self, DatabaseAddress, DatabaseSeen, Founder};
-use crate::decide::{Observed, bar, cluster_of, complete_by_database};
+use crate::decide::{Observed, cluster_of, complete_by_database};
 use crate::edge::{clock, fs};
 use crate::engine::Outcome;
 use crate::gossip::{Role, WantedRole};
-use crate::k3s::permit;
 use crate::ledger::Data;
 use crate::report::StatusDatastore;
 
@@ -262,10 +261,6 @@ impl Real {
         self.database.keep(!agent && self.settings.role != WantedRole::Agent, &self.wake);
         seen.database = self.database.seen(seen.now);
         complete_by_database(seen);
-        let right = bar(seen).is_none();
-        if let Err(error) = permit::give(&self.k3s.paths, right) {
-            tracing::warn!(error = %chain(&error), "the gate of k3s could not be told whether the database is the right one");
-        }
     }
 }
 

@@ -9,13 +9,13 @@ use super::tasks::Job;
 use crate::config::{BinarySource, K3sSettings};
 use crate::core::{Why, chain};
 use crate::decide::Binary;
+use crate::decide::release::Aim;
 use crate::edge::clock;
 use crate::edge::fs::{self, FsError};
 use crate::k3s::Paths;
 use crate::k3s::fetch::{self, AskVersion, Progress, RunBinary, WantedBinary};
 use crate::k3s::kept;
 use crate::k3s::release::Arch;
-use crate::k3s::upgrade::Aim;
 
 /// The first and the longest back-off after a failed fetch. Local sources are cheap to retry; mirrors are
 /// not.

@@ -24,6 +24,7 @@ use crate::edge::floating::{NetworkCard, address_in_use};
 use crate::edge::http::Http;
 use crate::edge::neighbour::Hardware;
 use crate::edge::systemd::Init;
+use crate::edge::task::spawn;
 use crate::edge::{clock, netif};
 use crate::k3s::lease::{FLOATING, FLOATS, LeaseTracker};
 use crate::report::StatusFloating;
@@ -198,7 +199,7 @@ impl Floating {
                     run_dir: self.run_dir.clone(),
                     state,
                 };
-                self.task = Some(FloatingTask { stop: Some(stop), ended: tokio::spawn(holder.run(stopped)) });
+                self.task = Some(FloatingTask { stop: Some(stop), ended: spawn(holder.run(stopped)) });
             }
             _ => {}
         }

@@ -10,10 +10,7 @@ use super::survey::{Questions, Surveyor, node_seen};
 use crate::core::labels::{IDENTITY, ORDER};
 use crate::core::{Known, NodeId, Upgrade, Why, chain, lock};
 use crate::decide::Observed;
-use crate::decide::heal::{
-    HealSeen, KeysRequest, LeaveRequest, NodeSeen, Order, Remedy, Requests, ended, keys_are_rotated,
-    wants_turn,
-};
+use crate::decide::heal::{HealSeen, LeaveRequest, NodeSeen, Order, Remedy, Requests, ended, wants_turn};
 use crate::engine::{ClusterOps, EtcdMember, NodeChange, Outcome, carry_out, requests};
 use crate::gossip::Role;
 use crate::k3s::etcd::EtcdApi;
@@ -92,11 +89,8 @@ impl Real {
                 heal.own.order = live.node.yes().and_then(order);
             }
         }
-        if let Some(judged) =
-            self.healing.take(seen, &mut heal, self.settings.servers, self.settings.healing.grace)
-        {
-            self.decisions.note_verdicts(&judged);
-        }
+        heal.token = record.certificate.as_ref().and_then(|_| self.rotation.observe(seen.now));
+        self.healing.take(seen, &mut heal, self.settings.servers, self.settings.healing.grace);
         if heal.requests.leave.is_none()
             && !heal.restart.reboot
             && heal.drained.as_ref() == Some(&self.node.name)
@@ -107,11 +101,6 @@ impl Real {
         }
         seen.heal = heal.into();
         self.survey.ask_for_turn(wants_turn(seen));
-        if keys_are_rotated(seen)
-            && let Err(error) = requests::withdraw::<KeysRequest>(&self.settings.state_dir)
-        {
-            tracing::warn!(error = %chain(&error), "a finished request could not be deleted");
-        }
     }
 
     /// The health of the local k3s, for the status.

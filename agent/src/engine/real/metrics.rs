@@ -3,17 +3,23 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-use hyper::Request;
 use hyper::body::Incoming;
+use hyper::header::{ALLOW, CONTENT_TYPE, HeaderValue};
+use hyper::{Method, Request, Response, StatusCode};
 use tokio::sync::watch;
 
 use super::page;
 use crate::core::{Rule, Why};
 use crate::edge::clock;
-use crate::edge::serve::{AT_MOST, Handler, HttpServer, PATH, now, only};
+use crate::edge::serve::{AT_MOST, Body, Handler, HttpServer, now};
 use crate::report::decisions::chain::Entry;
 use crate::report::findings::{FindingContext, findings};
 use crate::report::{Status, metrics};
+
+const PATH: &str = "/metrics";
+
+/// The text format of Prometheus.
+const TEXT: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 
 #[derive(Debug)]
 struct ShownStatus {
@@ -73,12 +79,55 @@ impl Metrics {
 
 /// Answers with the page at its path, and with the metrics at theirs.
 fn answers(shown: watch::Receiver<Option<ShownStatus>>, port: u16) -> Handler {
-    let of_metrics = shown.clone();
-    let text =
-        move || of_metrics.borrow().as_ref().map(|shown| metrics::text(&shown.status)).unwrap_or_default();
-    let metrics = only(Arc::new(text));
     Arc::new(move |request: &Request<Incoming>| match request.uri().path() {
         page::PATH => now(page::answer(request, port, || shown.borrow().as_ref().map(ShownStatus::page))),
-        _ => metrics(request),
+        path => now(answer(request.method(), path, || {
+            shown.borrow().as_ref().map(|shown| metrics::text(&shown.status)).unwrap_or_default()
+        })),
     })
+}
+
+fn answer(method: &Method, path: &str, page: impl FnOnce() -> String) -> Response<Body> {
+    let mut answer = Response::new(Body::default());
+    if path != PATH {
+        *answer.status_mut() = StatusCode::NOT_FOUND;
+        *answer.body_mut() = format!("there is nothing here; the metrics are at {PATH}\n").into();
+    } else if method == Method::GET || method == Method::HEAD {
+        answer.headers_mut().insert(CONTENT_TYPE, TEXT);
+        *answer.body_mut() = page().into();
+    } else {
+        *answer.status_mut() = StatusCode::METHOD_NOT_ALLOWED;
+        answer.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
+    }
+    answer
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::edge::serve::tests::ask;
+
+    #[tokio::test]
+    async fn the_page_is_read_and_nothing_else_is_there() {
+        let page: Handler = Arc::new(|request| {
+            now(answer(request.method(), request.uri().path(), || "muster_era 1\n".to_owned()))
+        });
+        let server = HttpServer::start((Ipv4Addr::LOCALHOST, 0).into(), page, AT_MOST);
+        let at = server.address().await;
+        for (request, status, body) in [
+            ("GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n", "HTTP/1.1 200 ", "muster_era 1\n"),
+            ("GET /metrics?x=1 HTTP/1.0\r\n\r\n", "HTTP/1.0 200 ", "muster_era 1\n"),
+            (
+                "GET /none HTTP/1.1\r\nHost: x\r\n\r\n",
+                "HTTP/1.1 404 ",
+                "there is nothing here; the metrics are at /metrics\n",
+            ),
+            ("POST /metrics HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\n\r\n", "HTTP/1.1 405 ", ""),
+            ("no request at all\r\n\r\n", "HTTP/1.1 400 ", ""),
+        ] {
+            let text = ask(at, request).await;
+            assert!(text.starts_with(status), "{request:?}: {text}");
+            assert!(text.ends_with(&format!("\r\n\r\n{body}")), "{request:?}: {text}");
+        }
+    }
 }

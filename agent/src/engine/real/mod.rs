@@ -34,6 +34,7 @@ mod reporter;
 mod restart;
 mod restore;
 mod rotation;
+mod save;
 pub(crate) mod self_upgrade;
 pub mod start;
 mod supervisors;
@@ -121,6 +122,10 @@ impl Real {
 impl World for Real {
     async fn observe(&mut self) -> Observed {
         self.observe_all().await
+    }
+
+    fn save(&mut self, seen: &Observed) {
+        self.save_facts(seen);
     }
 
     async fn answer(&mut self, questions: &[Question], seen: &Observed) -> GuardFacts {

@@ -37,13 +37,6 @@ impl Real {
         let dice = u64::from_be_bytes([
             random[24], random[25], random[26], random[27], random[28], random[29], random[30], random[31],
         ]);
-        let (own, servers) = (self.claim.as_ref(), self.settings.servers);
-        if let Some((token, other)) = self.rotation.advance(&record, &peers, own, servers, &self.wake) {
-            self.old_tokens.turn(token, other.as_ref());
-        }
-        if let Some(keys) = self.old_tokens.update(&record, &peers, own) {
-            self.gossip.rotate(&keys);
-        }
         self.take_new_name(&record);
         self.k3s.refresh(now, &record).await;
         if self.k3s.met_other_ca() {
@@ -53,7 +46,7 @@ impl Real {
             }
         }
         self.k3s.learn(&record, self.supervisors.shown());
-        self.k3s.aim(&record, &self.node.name, &peers, servers);
+        self.k3s.aim(&record, &self.node.name, &peers, self.settings.servers);
         self.supervisors.ask_api(&self.settings, self.node.address, now, &record).await;
         let k3s = self.k3s.seen(now, &record);
         let wal = self.k3s.facts().map_or(Known::Absent, K3sFacts::kept);
@@ -100,7 +93,7 @@ impl Real {
         let mut seen = self.host.seen(release);
         seen.due = self.host.is_due(now, self.k3s.release());
         seen.short.extend(self.duplicates.detect(self.node.address, peers));
-        seen.short.extend(self.rotation.why());
+
         seen.short.extend(self.annulment_request().err());
         seen.short.extend(requests::read::<OpenRequest>(&self.settings.run_dir, |_| true).err());
         seen.short.extend(requests::read::<Upgrade>(&self.settings.state_dir, |_| true).err());

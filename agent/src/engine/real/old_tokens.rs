@@ -15,7 +15,7 @@ use crate::config::Settings;
 use crate::core::{ClusterId, Secret, chain};
 use crate::edge::fs;
 use crate::gossip::past::{self, Raw};
-use crate::gossip::{Claim, GossipKeys, PeerView, Role};
+use crate::gossip::{GossipKeys, PeerView, Role};
 use crate::identity::GroupToken;
 use crate::identity::keys::KeyRing;
 use crate::ledger::Record;
@@ -43,7 +43,7 @@ pub(super) struct OldTokens {
     name: String,
     /// None with a worker token.
     keys: Option<GossipKeys>,
-    servers: usize,
+
     memory: Option<StoredKeys>,
     written: bool,
     /// Whether gossip still has an older key ring.
@@ -56,7 +56,7 @@ impl OldTokens {
             path: settings.state_dir.join(FILE),
             name: settings.cluster.clone(),
             keys: settings.token.cluster().map(|_| gossip_keys(settings)),
-            servers: settings.servers,
+
             memory: None,
             written: false,
             turned: false,
@@ -73,13 +73,8 @@ impl OldTokens {
         }
     }
 
-    /// Learns from the peers, and returns the key ring if it changed. `own` is this machine's last claim.
-    pub(super) fn update(
-        &mut self,
-        record: &Record,
-        peers: &PeerView,
-        own: Option<&Claim>,
-    ) -> Option<GossipKeys> {
+    /// Learns from the peers, and returns the key ring if it changed. `retires` says whether keys that are out of use may be retired.
+    pub(super) fn update(&mut self, record: &Record, peers: &PeerView, retires: bool) -> Option<GossipKeys> {
         let keys = self.keys.as_ref()?;
         let cluster = &record.certificate.as_ref()?.cluster_id;
         let known = self.memory.take().filter(|memory| memory.cluster == *cluster);
@@ -91,7 +86,7 @@ impl OldTokens {
         for sealed in members.flat_map(|claim| &claim.token.past) {
             memory.retired.extend(past::open(keys, &self.name, sealed).map(hex::encode));
         }
-        if own.is_some_and(|own| leads(record, peers, own, self.servers)) {
+        if retires {
             memory.retired.extend(memory.used.difference(&ring).cloned());
         }
         memory.retired.retain(|key| !ring.contains(key));
@@ -140,22 +135,6 @@ fn raw(digits: &str) -> Option<Raw> {
     hex::decode(digits).ok()?.try_into().ok()
 }
 
-/// Whether most servers use this machine's token. A single machine that got another token by mistake retires
-/// nothing.
-pub(super) fn leads(record: &Record, peers: &PeerView, own: &Claim, servers: usize) -> bool {
-    if !own.serves() {
-        return false;
-    }
-    let live =
-        peers.peers.values().filter(|peer| peer.live && !peer.quiet && peer.claim.role == Role::Server);
-    let speaking: BTreeSet<&str> = live.map(|peer| &*peer.claim.name).chain([&*own.name]).collect();
-    // An external database has no list of voters.
-    if record.voters.is_empty() {
-        return speaking.len() * 2 > servers;
-    }
-    record.voters.keys().filter(|name| speaking.contains(name.as_str())).count() * 2 > record.voters.len()
-}
-
 #[cfg(test)]
 mod tests {
     use std::net::IpAddr;
@@ -163,6 +142,7 @@ mod tests {
 
     use super::*;
     use crate::founding::testing::{certificate, id};
+    use crate::gossip::Claim;
     use crate::gossip::testing::{claim, peer};
 
     const OLD: Raw = [1; 32];
@@ -202,7 +182,7 @@ mod tests {
             path: state.join(FILE),
             name: "lab".to_owned(),
             keys: Some(GossipKeys { seal, open: open.to_vec(), retired: Vec::new() }),
-            servers: 3,
+
             memory: None,
             written: false,
             turned: false,
@@ -216,22 +196,22 @@ mod tests {
     #[test]
     fn a_token_that_was_changed_on_most_servers_is_retired_for_ever() {
         let state = tempfile::tempdir().unwrap();
-        let (own, two) = (server("node1", 1), view(&[server("node2", 2)]));
+        let two = view(&[server("node2", 2)]);
         // The three steps by hand: both understood, exchanged, the old one gone.
         for (seal, open) in [(OLD, vec![]), (OLD, vec![NEW]), (NEW, vec![OLD])] {
             let mut tokens = begin(state.path(), seal, &open);
-            assert_eq!(retired(tokens.update(&record(3), &two, Some(&own))), None);
+            assert_eq!(retired(tokens.update(&record(3), &two, true)), None);
         }
         let mut last = begin(state.path(), NEW, &[]);
-        assert_eq!(retired(last.update(&record(3), &PeerView::default(), Some(&own))), None, "it is alone");
-        assert_eq!(retired(last.update(&record(3), &two, Some(&own))), Some(vec![OLD]));
-        assert_eq!(retired(last.update(&record(3), &two, Some(&own))), None, "nothing new");
+        assert_eq!(retired(last.update(&record(3), &PeerView::default(), false)), None, "it is alone");
+        assert_eq!(retired(last.update(&record(3), &two, true)), Some(vec![OLD]));
+        assert_eq!(retired(last.update(&record(3), &two, true)), None, "nothing new");
         let mode =
             std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(&last.path).unwrap().permissions());
         assert_eq!(mode & 0o777, 0o600);
         // After a restart it knows by itself.
         let mut again = begin(state.path(), NEW, &[]);
-        assert_eq!(retired(again.update(&record(3), &PeerView::default(), None)), Some(vec![OLD]));
+        assert_eq!(retired(again.update(&record(3), &PeerView::default(), false)), Some(vec![OLD]));
 
         // A new member hears it from a server, and hands it on when that one is gone.
         let new_disk = tempfile::tempdir().unwrap();
@@ -239,24 +219,24 @@ mod tests {
         told.token.past = last.said(Role::Server);
         assert_eq!((told.token.past.len(), last.said(Role::Agent).len()), (1, 0));
         let mut newcomer = begin(new_disk.path(), NEW, &[]);
-        assert_eq!(retired(newcomer.update(&record(3), &view(&[told]), None)), Some(vec![OLD]));
+        assert_eq!(retired(newcomer.update(&record(3), &view(&[told]), false)), Some(vec![OLD]));
         assert_eq!(newcomer.said(Role::Server), last.said(Role::Server));
     }
 
     #[test]
     fn one_machine_with_another_token_retires_nothing() {
         let state = tempfile::tempdir().unwrap();
-        let own = server("node1", 1);
-        begin(state.path(), OLD, &[]).update(&record(3), &view(&[server("node2", 2)]), Some(&own));
+
+        begin(state.path(), OLD, &[]).update(&record(3), &view(&[server("node2", 2)]), true);
         let mut slip = begin(state.path(), [3; 32], &[]);
-        assert_eq!(retired(slip.update(&record(3), &PeerView::default(), Some(&own))), None);
+        assert_eq!(retired(slip.update(&record(3), &PeerView::default(), false)), None);
         // Put right again: the present one is never retired.
         let mut right = begin(state.path(), OLD, &[]);
-        let keys = right.update(&record(3), &view(&[server("node2", 2)]), Some(&own));
+        let keys = right.update(&record(3), &view(&[server("node2", 2)]), true);
         assert_eq!(retired(keys), Some(vec![[3; 32]]));
         // A machine that went to another cluster begins again there.
         let other = Record { certificate: Some(certificate(2)), ..record(1) };
         let mut moved = begin(state.path(), NEW, &[]);
-        assert_eq!(retired(moved.update(&other, &PeerView::default(), Some(&own))), None);
+        assert_eq!(retired(moved.update(&other, &PeerView::default(), true)), None);
     }
 }

@@ -15,6 +15,7 @@ use crate::balance::config::{KEPT, Keepalived, haproxy_of_balancer, may_replace}
 use crate::config::{Engine, Settings};
 use crate::core::{Rule, Why, chain, lock};
 use crate::edge::systemd::Init;
+use crate::edge::task::spawn;
 use crate::edge::{clock, exec, fs, netif};
 
 /// How often the server list is checked, and after how many checks the programs are checked and failures
@@ -109,7 +110,7 @@ impl Programs {
         yields(run_dir, true);
         let keeper =
             ProgramWorker { init: Arc::clone(init), why: Arc::clone(&why), runs: BTreeMap::new(), muster };
-        let task = tokio::spawn(keeper.run(checker, relay_client, floating));
+        let task = spawn(keeper.run(checker, relay_client, floating));
         Self { why, init: Arc::clone(init), task }
     }
 
@@ -122,7 +123,7 @@ impl Programs {
     pub(super) fn end(self) {
         let init = Arc::clone(&self.init);
         drop(self);
-        tokio::spawn(async move { stop([KEEPALIVED, HAPROXY].into_iter(), &init).await });
+        spawn(async move { stop([KEEPALIVED, HAPROXY].into_iter(), &init).await });
     }
 }
 

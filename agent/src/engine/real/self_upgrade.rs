@@ -11,6 +11,7 @@ use hyper::{Request, Response};
 use super::Real;
 use super::tasks::Job;
 use crate::core::{MusterProgress, MusterRelease, MusterStage, Sha256, chain};
+use crate::decide::heal::{Installed, after_fetching};
 use crate::edge::http::{Credentials, Http, HttpRequest, Trust};
 use crate::edge::serve::Body;
 use crate::edge::{clock, fs};
@@ -85,7 +86,7 @@ impl Real {
         let (own, now) = (&mut self.self_upgrade, clock::since_boot());
         if let Some(result) = own.job.poll().filter(|result| result.release == release) {
             own.retry_at = now + RETRY;
-            return self.save(&result);
+            return self.save_progress(&result);
         }
         if now >= own.retry_at {
             let from = from.iter().map(|address| SocketAddr::new(*address, self.settings.gossip_port));
@@ -102,12 +103,12 @@ impl Real {
     pub(super) fn try_muster(&mut self) -> Outcome {
         let own = requests::read::<MusterProgress>(&self.settings.state_dir, |_| true).unwrap_or_default();
         let Some(own) = own.filter(|own| own.stage == MusterStage::Ready) else { return Outcome::AlreadySo };
-        let outcome = self.save(&own.release.at(MusterStage::Trial, ""));
+        let outcome = self.save_progress(&own.release.at(MusterStage::Trial, ""));
         self.self_upgrade.begins_trial = outcome == Outcome::Done;
         outcome
     }
 
-    fn save(&self, progress: &MusterProgress) -> Outcome {
+    fn save_progress(&self, progress: &MusterProgress) -> Outcome {
         let saved = requests::leave(&self.settings.state_dir, progress);
         saved.map_or_else(|error| Outcome::Failed(format!("{error:#}")), |()| Outcome::Done)
     }
@@ -136,18 +137,15 @@ impl Download {
             failure = failure.or(fetched.err().filter(|_| own_sum(&release) == Some(sum)));
         }
         let running = std::env::current_exe().unwrap_or_default();
-        let (stage, cause) = match own_sum(&release) {
-            _ if release.compared_to_own().is_lt() => (MusterStage::Done, ""),
-            None => (MusterStage::Skipped, "the command named no file for this processor"),
-            Some(sum) if read_checked(&running, sum).is_some() => (MusterStage::Done, ""),
-            _ if running == Path::new(PACKAGED) => (MusterStage::Skipped, "a package owns the program"),
-            _ if is_read_only(&running) => (MusterStage::Skipped, "the program is in a read-only image"),
-            _ if running != program("muster") => {
-                (MusterStage::Skipped, "muster up did not install the program")
-            }
-            _ => failure.as_deref().map_or((MusterStage::Ready, ""), |cause| (MusterStage::Fetching, cause)),
+        let installed = match own_sum(&release) {
+            None => Installed::OtherProcessor,
+            Some(sum) if read_checked(&running, sum).is_some() => Installed::Already,
+            _ if running == Path::new(PACKAGED) => Installed::ByPackage,
+            _ if is_read_only(&running) => Installed::ReadOnly,
+            _ if running != program("muster") => Installed::ByHand,
+            _ => Installed::ByUp,
         };
-        release.at(stage, cause)
+        after_fetching(release, installed, failure.as_deref())
     }
 
     async fn fetch(&self, sum: &str) -> Result<(), String> {

@@ -1,6 +1,7 @@
 //! Background work that the loop never waits for: periodic tasks, and jobs with a result. Both stop when
 //! their owner is dropped.
 
+use crate::edge::task::spawn;
 use std::sync::Arc;
 
 use tokio::sync::{Notify, oneshot};
@@ -25,7 +26,7 @@ impl Periodic {
         F: Future<Output = ()> + Send + 'static,
     {
         if wanted && self.0.is_none() {
-            self.0 = Some(Task(tokio::spawn(looks())));
+            self.0 = Some(Task(spawn(looks())));
         }
         !wanted && self.stop()
     }
@@ -62,7 +63,7 @@ impl<T: Send + 'static> Job<T> {
         }
         let (done, result) = oneshot::channel();
         let wake = Arc::clone(wake);
-        let task = tokio::spawn(async move {
+        let task = spawn(async move {
             // When the owner is gone, nobody waits for the result.
             let _ = done.send(work.await);
             wake.notify_one();

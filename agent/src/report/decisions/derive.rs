@@ -373,6 +373,7 @@ fn description(act: &Act) -> Option<(String, &'static str, String)> {
         }
         Act::PrepareHost
         | Act::HoldAddress { .. }
+        | Act::ChangeToken { .. }
         | Act::FetchK3s
         | Act::FetchMuster { .. }
         | Act::Check { .. }

@@ -15,12 +15,14 @@ use super::pods;
 use crate::config::{K3sSettings, Settings};
 use crate::core::{Known, Rule, Why};
 use crate::decide::heal::{KeysSeen, RENEW_BEFORE, ReleaseSeen};
+use crate::decide::release::{OwnRelease, choose};
 use crate::edge::http::Http;
 use crate::edge::systemd::Init;
 use crate::edge::{clock, fs, netif};
 use crate::engine::Outcome;
 use crate::gossip::PeerView;
 use crate::host::CertificateSeen;
+use crate::k3s::balancer::listed;
 use crate::k3s::discard::Discarder;
 use crate::k3s::facts::K3sFacts;
 use crate::k3s::fetch::RunBinary;
@@ -29,7 +31,6 @@ use crate::k3s::probe::Probe;
 use crate::k3s::spec::Passwords;
 use crate::k3s::started::Started;
 use crate::k3s::step::Release;
-use crate::k3s::upgrade::{OwnRelease, choose, listed};
 use crate::k3s::{Paths, own, unsettled};
 use crate::ledger::{Data, Record};
 
@@ -70,6 +71,8 @@ pub(super) struct K3s {
     pub(super) on_disk: (Option<Started>, Duration),
     aside: Discarder,
     permanent: Option<Permanent>,
+    /// Whether `permanent` is newer than its file.
+    unsaved: bool,
 }
 
 impl K3s {
@@ -106,6 +109,7 @@ impl K3s {
             on_disk: (None, Duration::ZERO),
             aside: Discarder::default(),
             permanent: None,
+            unsaved: false,
         }
     }
 

@@ -20,8 +20,8 @@ impl K3s {
             return;
         };
         let kept = self.permanent.take().filter(|kept| kept.is_of(&certificate.ca_hash));
-        let before = kept.unwrap_or_else(|| Permanent::read(&self.paths.state_dir, &certificate.ca_hash));
-        let mut now = before.clone();
+        let mut now = kept.unwrap_or_else(|| Permanent::read(&self.paths.state_dir, &certificate.ca_hash));
+
         let mut new = false;
         for bundle in shown {
             new |= now.learn(bundle);
@@ -39,11 +39,18 @@ impl K3s {
                 new |= now.keep(&self.paths, &node.pods);
             }
         }
-        if new && let Err(error) = now.write(&self.paths.state_dir) {
-            tracing::warn!(error = %chain(&error), "the cluster's permanent settings could not be saved; tried again");
-            now = before;
-        }
+        self.unsaved |= new;
         self.permanent = Some(now);
+    }
+
+    /// Writes what was learned, for the gate and for the next start.
+    pub(crate) fn save_permanent(&mut self) {
+        match self.permanent.as_ref().filter(|_| self.unsaved).map(|kept| kept.write(&self.paths.state_dir)) {
+            Some(Err(error)) => {
+                tracing::warn!(error = %chain(&error), "the cluster's permanent settings could not be saved; tried again");
+            }
+            _ => self.unsaved = false,
+        }
     }
 
     /// The cluster's permanent settings, once known.

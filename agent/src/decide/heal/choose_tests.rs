@@ -1,3 +1,6 @@
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
 use super::*;
 use crate::core::labels::WantedLabels;
 use crate::core::{Datastore, Known, MemberSeen, NodeId, NodeReady, ParametersHash, Phase};

@@ -1,15 +1,13 @@
-//! Which release of k3s this machine should have. Pure.
+//! Which release of k3s this machine should have.
 //!
 //! Servers go to the newest release that an operator names: in the configuration, or by `muster upgrade k3s`. Where nobody names one, they keep
 //! the k3s they have: this program's own default is for new clusters. All other machines take the release that the servers run.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 
-use serde::Deserialize;
-
-use super::step::{Release, may_go_back, step, upgrades};
 use crate::core::{Rule, Why};
 use crate::gossip::{PeerView, Role};
+use crate::k3s::step::{Release, may_go_back, step, upgrades};
 use crate::ledger::{Data, Record};
 
 /// What Muster 0.1.0 installed where the configuration named nothing. Its agents do not say which k3s they have.
@@ -241,18 +239,6 @@ pub fn untold(listed: &[IpAddr], peers: &PeerView) -> Option<String> {
     silent.next().map(|claim| claim.name.clone())
 }
 
-/// The servers in the file that k3s's balancer keeps on an agent (`pkg/agent/loadbalancer`).
-#[must_use]
-pub fn listed(text: &str) -> Vec<IpAddr> {
-    #[derive(Deserialize)]
-    struct Kept {
-        #[serde(rename = "ServerAddresses")]
-        addresses: Option<Vec<String>>,
-    }
-    let kept = serde_json::from_str::<Kept>(text).ok().and_then(|kept| kept.addresses);
-    kept.iter().flatten().filter_map(|at| at.parse::<SocketAddr>().ok()).map(|at| at.ip()).collect()
-}
-
 /// The release of a silent server, if it is one step behind all live ones. Its API may still serve, so a new kubelet must not be newer.
 fn of_a_silent_server<'a>(live: &[Option<String>], peers: &'a PeerView) -> Option<&'a str> {
     let lowest = live.iter().flatten().min_by_key(|release| Release::parse(release))?;
@@ -269,8 +255,11 @@ fn of_a_silent_server<'a>(live: &[Option<String>], peers: &'a PeerView) -> Optio
 mod tests {
     use std::sync::Arc;
 
+    use std::net::SocketAddr;
+
     use super::*;
     use crate::gossip::{Claim, Peer};
+    use crate::k3s::balancer::listed;
 
     const NEW: &str = "v1.36.3+k3s1";
 

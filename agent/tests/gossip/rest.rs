@@ -2,9 +2,9 @@
 
 use super::*;
 
-/// an idle group, and does not boot on the same millisecond.
+/// An idle group whose machines did not boot on the same millisecond.
 async fn resting(network: &MemoryNetwork, count: u8) -> Vec<Gossip> {
-    let mut dice = super::super::super::pace::Dice(count.into());
+    let mut dice = Dice(count.into());
     let mut nodes: Vec<Gossip> = Vec::new();
     for seed in 1..=count {
         tokio::time::sleep(Duration::from_millis(dice.roll() % 1_000)).await;
@@ -26,7 +26,7 @@ fn said(gossip: &Gossip, counter: u64) -> Claim {
 }
 
 fn lose(network: &MemoryNetwork, percent: u64) {
-    let mut dice = super::super::super::pace::Dice(percent);
+    let mut dice = Dice(percent);
     network.set_fate(
         move |_, _, _| {
             if dice.roll() % 100 < percent { vec![] } else { vec![Duration::from_millis(1)] }
@@ -66,7 +66,7 @@ async fn a_death_is_noticed_as_soon_as_in_a_busy_group() {
         lose(&network, 0);
         let mut nodes = resting(&network, count).await;
         lose(&network, loss);
-        let (mut times, mut dice) = (Vec::new(), super::super::super::pace::Dice(loss));
+        let (mut times, mut dice) = (Vec::new(), Dice(loss));
         for _ in 0..(count / 3).min(4) {
             tokio::time::sleep(Duration::from_millis(20_000 + dice.roll() % 2_000)).await;
             let dead = nodes.pop().unwrap();
@@ -93,7 +93,7 @@ async fn a_death_is_noticed_as_soon_as_in_a_busy_group() {
 async fn a_death_makes_no_storm_on_a_slow_and_uneven_way() {
     for (way, within) in [(0, 1), (20, 5), (150, 20)] {
         let network = MemoryNetwork::default();
-        let mut dice = super::super::super::pace::Dice(way);
+        let mut dice = Dice(way);
         network.set_fate(move |_, _, _| vec![Duration::from_millis(way + dice.roll() % within)]);
         let mut nodes = resting(&network, 17).await;
         let sent = |nodes: &[Gossip]| nodes.iter().map(|node| node.counters().sent_datagrams).sum::<u64>();

@@ -1,0 +1,247 @@
+//! Turns verdicts into action: one remedy at a time, each with its reason, or the reason why nothing is done.
+
+use std::time::Duration;
+
+use super::input::{Advice, Input};
+use super::quorum::{self, MemberChange};
+use super::remedy::Remedy;
+use super::shape::{surplus, vacancy};
+use super::verdict::{Judged, Verdict};
+use super::{NodeSeen, Order, reboot, volumes};
+use crate::core::{Datastore, Rule, Why};
+use crate::gossip::Ask;
+
+/// How long a fact that needs no grace must have lasted: claims and lists are seconds apart.
+pub const SETTLED: Duration = Duration::from_secs(8);
+/// How long a server must have voted elsewhere before it is called a split and not an old list.
+pub const SPLIT: Duration = Duration::from_secs(30);
+/// How long the deletion of a dead server's Node may take: k3s removes the member first, within seconds, and
+/// retries forever if the Node lacks the metadata for that.
+pub const REMOVING: Duration = Duration::from_secs(60);
+
+/// The healer's rules. The first that answers decides; if none does, a vacancy is filled.
+const HEALING: [fn(&Input<'_>) -> Option<Advice>; 8] = [
+    is_draining,
+    // Nothing may change while there may be two clusters.
+    members_differ,
+    // One change at a time: these four finish what has begun.
+    reboot::finishes,
+    orders,
+    is_removing,
+    has_a_learner,
+    // A dead server goes before a living one.
+    lost,
+    has_too_many_servers,
+];
+
+/// Only the Lease holder calls this.
+#[must_use]
+pub fn choose(input: &Input<'_>) -> Advice {
+    let advice = HEALING.iter().find_map(|rule| rule(input)).unwrap_or_else(|| vacancy(input));
+    // The reason for a drain may be gone when it finishes. Do not leave the machine cordoned.
+    let drained = input.seen.drained.as_deref().and_then(|name| input.node(name));
+    let idle = drained.filter(|node| node.cordoned && node.order.is_none() && !node.deleting);
+    match (idle, &advice.remedy) {
+        (Some(node), None) if input.seen.draining.is_none() => {
+            Advice { remedy: Some(cordon_left(&node.name)), ..advice }
+        }
+        (Some(node), Some((_, remedy))) if remedy.subject().0 != node.name => {
+            Advice { remedy: Some(cordon_left(&node.name)), ..advice }
+        }
+        _ => advice,
+    }
+}
+
+fn cordon_left(name: &str) -> (Why, Remedy) {
+    let detail = format!("{name} was cordoned for a change that is over");
+    let why = Why::new(Rule::CordonLeft, detail, "pods may run there again");
+    (why, Remedy::Settle { name: name.to_owned() })
+}
+
+fn is_draining(input: &Input<'_>) -> Option<Advice> {
+    let detail = format!("{} is being drained", input.seen.draining.as_ref()?);
+    Some(Advice::wait(Why::new(Rule::Draining, detail, "its pods get a limited time to move away")))
+}
+
+fn members_differ(input: &Input<'_>) -> Option<Advice> {
+    let stranger = input.judged.iter().find(|one| one.verdict == Verdict::Stranger)?;
+    let detail = format!("{} reports that it votes, and this server's etcd does not list it", stranger.name);
+    if input.age(stranger) >= SPLIT {
+        let next = "there may be two clusters: nothing is changed until a person has compared their members";
+        return Some(Advice::wait(Why::new(Rule::MembersSplit, detail, next)));
+    }
+    Some(Advice::wait(Why::new(Rule::MembersDiffer, detail, "checked again")))
+}
+
+fn is_removing(input: &Input<'_>) -> Option<Advice> {
+    let listed = |node: &&NodeSeen| quorum::may_go(input.members, &node.name);
+    let deleting = input.seen.nodes.yes()?.iter().filter(|node| node.deleting);
+    let node = deleting.filter(listed).find(|node| !is_stuck(input, node))?;
+    let detail = format!("{} is being removed", node.name);
+    Some(Advice::wait(Why::new(Rule::Removing, detail, "k3s removes its member, then its Node")))
+}
+
+fn has_a_learner(input: &Input<'_>) -> Option<Advice> {
+    let learner = input.members.iter().find(|member| member.learner)?;
+    let judged = input.judged.iter().find(|one| one.name == learner.node);
+    // A member that has not started has no name and no Node. Only etcd's leader removes it.
+    if judged.is_some_and(|one| !one.name.is_empty() && is_lost(input, one)) {
+        return None;
+    }
+    let detail = match &learner.address {
+        Some(address) if learner.node.is_empty() => {
+            format!("a learner at {address} has been added and has not started")
+        }
+        _ => format!("{} is still a learner", learner.node),
+    };
+    let next =
+        "one change at a time; etcd promotes it when it has caught up, or removes it after five minutes";
+    Some(Advice::wait(Why::new(Rule::HealWaitsForLearner, detail, next)))
+}
+
+fn has_too_many_servers(input: &Input<'_>) -> Option<Advice> {
+    (input.voters() > input.target).then(|| surplus(input))
+}
+
+/// Whether this verdict leads to a removal.
+fn is_lost(input: &Input<'_>, one: &Judged) -> bool {
+    match one.verdict {
+        Verdict::Dead => input.age(one) >= input.grace.max(SETTLED),
+        Verdict::Gone => input.age(one) >= SETTLED,
+        _ => false,
+    }
+}
+
+/// Whether a dead server's Node has been in deletion for so long that k3s will not remove its member.
+fn is_stuck(input: &Input<'_>, node: &NodeSeen) -> bool {
+    let lost = input.judged.iter().any(|one| one.name == node.name && is_lost(input, one));
+    lost && input.seen.going_for(node, input.now) >= REMOVING
+}
+
+/// Follows up open orders: completed, overdue or in progress.
+fn orders(input: &Input<'_>) -> Option<Advice> {
+    let votes = |name: &str| input.members.iter().any(|member| member.node == name && !member.learner);
+    let nodes = || input.seen.nodes.yes().into_iter().flatten().filter(|node| !node.deleting);
+    if let Some(node) = nodes().find(|node| node.order == Some(Order::Server)) {
+        if votes(&node.name) && node.is_ready() {
+            let why = Why::new(
+                Rule::OrderDone,
+                format!("{} is a server now", node.name),
+                "pods may run there \
+                                                                                     again",
+            );
+            return Some(Advice::act(why, Remedy::Settle { name: node.name.clone() }));
+        }
+        let waited = input.waited(&node.name);
+        let listed = input.members.iter().any(|member| member.node == node.name);
+        // A machine that died while joining blocks all others, and so does a voter that never becomes Ready.
+        // etcd removes a slow learner itself.
+        let dead = input.judged.iter().any(|one| one.name == node.name && is_lost(input, one));
+        if dead || (waited >= input.patience && (!listed || votes(&node.name))) {
+            let what = match (dead, listed) {
+                (true, _) => "is dead",
+                (false, true) => "it votes and is not Ready",
+                (false, false) => "has not",
+            };
+            let detail =
+                format!("{} was told to become a server {} s ago, and {what}", node.name, waited.as_secs());
+            let why = Why::new(Rule::SpareFailed, detail, "another machine is tried");
+            return Some(Advice::act(why, Remedy::Withdraw { name: node.name.clone() }));
+        }
+        let detail = format!("{} has been joining as a server for {} s", node.name, waited.as_secs());
+        return Some(Advice::wait(Why::new(Rule::Promoting, detail, "one change at a time")));
+    }
+    let drained = |node: &&NodeSeen| input.seen.drained.as_ref() == Some(&node.name);
+    let leaves = |node: &&NodeSeen| {
+        input.of_cluster().any(|claim| claim.name == node.name && claim.asks() == Some(Ask::Leaving))
+    };
+    let cordoned =
+        nodes().find(|node| node.cordoned && node.order.is_none() && !leaves(node) && !drained(node))?;
+    Some(Advice { why: Vec::new(), remedy: Some(cordon_left(&cordoned.name)) })
+}
+
+/// A server that is lost, and whether it is removed now.
+fn lost(input: &Input<'_>) -> Option<Advice> {
+    let mut waiting = None;
+    let bad = input.judged.iter().filter(|one| matches!(one.verdict, Verdict::Dead | Verdict::Gone));
+    for one in bad {
+        let (age, name) = (input.age(one), &one.name);
+        let evidence = one.evidence.lines();
+        let what = if one.verdict == Verdict::Gone { "has been gone" } else { "has not answered" };
+        let said = format!("{name} {what} for {} s ({})", age.as_secs(), evidence.join("; "));
+        if !is_lost(input, one) {
+            let next = format!("replaced after {} s without a sign of life", input.grace.as_secs());
+            waiting.get_or_insert(Why::new(Rule::ServerSilent, said, next));
+            continue;
+        }
+        // Removing a dead member gains nothing by itself, and its machine may return. Remove it only if there
+        // is a replacement or a surplus.
+        let asks = input.of_cluster().any(|claim| claim.asks() == Some(Ask::Name) && claim.name == *name);
+        // etcd's strict check admits no new member while one is silent. So a newcomer needs all dead members
+        // removed.
+        let replaceable = input.voters() > input.target
+            || asks
+            || !input.spares().is_empty()
+            || !input.coming(|peer| peer.live).is_empty();
+        if !replaceable {
+            let next =
+                "it remains a member until a machine can take its place: start one, and it joins by itself";
+            waiting.get_or_insert(Why::new(Rule::NoSpare, said, next));
+            continue;
+        }
+        if let Err(refusal) = quorum::allows(input.members, &input.alive(), &MemberChange::RemoveDead(name)) {
+            let why =
+                Why::new(Rule::RemovalRefused, format!("{said}; {refusal}"), "nothing is removed meanwhile");
+            return Some(Advice::wait(why));
+        }
+        let node = input.node(name);
+        let Some(node) = node.filter(|node| !node.deleting) else {
+            let Some(address) = one.address else {
+                let next = "etcd has no address for it. Remove it by hand: \
+                            docs/recovery.md#a-dead-member-that-etcd-cannot-name";
+                waiting.get_or_insert(Why::new(Rule::MemberWithoutNode, said, next));
+                continue;
+            };
+            let next = match node {
+                Some(_) => "the deletion of its Node is stuck: etcd is told to remove the member",
+                None => "it has no Node: etcd is told to remove it",
+            };
+            let why = Why::new(Rule::MemberWithoutNode, said, next);
+            return Some(Advice::act(why, Remedy::RemoveMember { name: name.clone(), address, evidence }));
+        };
+        // Kubernetes frees the volumes of a deleted Node, and a server that is only cut off still writes to them.
+        if one.verdict == Verdict::Dead && node.held.volumes {
+            let Some(address) = one.address.filter(|_| Datastore::of(input.members) == Datastore::Etcd)
+            else {
+                let next = format!(
+                    "it has volumes, so it is not replaced. Start it. Only if it is destroyed: muster recover --destroyed {name}"
+                );
+                waiting.get_or_insert(Why::new(Rule::ServerSilent, said, next));
+                continue;
+            };
+            let why =
+                Why::new(Rule::ServerRemoved, said, "etcd removes its member; its Node keeps its volumes");
+            return Some(Advice::act(why, Remedy::RemoveMember { name: name.clone(), address, evidence }));
+        }
+        if volumes::keeps(input.seen, node, input.age(one)) {
+            let next = "its volumes are freed first; then it is replaced";
+            waiting.get_or_insert(Why::new(Rule::VolumesFreed, said, next));
+            continue;
+        }
+        let remedy =
+            Remedy::Remove { name: name.clone(), uid: node.uid.clone(), address: one.address, evidence };
+        let next = if node.server {
+            "its Node is deleted, and k3s removes its member"
+        } else {
+            "its Node is deleted; it lacks k3s's label for etcd, so etcd may have to be told, too"
+        };
+        let why = Why::new(Rule::ServerRemoved, said, next);
+        return Some(Advice::act(why, remedy));
+    }
+    // While one is silent, nothing else is changed.
+    waiting.map(Advice::wait)
+}
+
+#[cfg(test)]
+#[path = "choose_tests.rs"]
+mod tests;

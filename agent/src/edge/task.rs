@@ -1,0 +1,25 @@
+//! Runs futures behind a pointer. Called directly, tokio compiles its task code again for each of them.
+
+use std::pin::{Pin, pin};
+
+use tokio::task::JoinHandle;
+
+pub fn spawn<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+    tokio::spawn(Box::pin(work) as Pin<Box<dyn Future<Output = T> + Send>>)
+}
+
+pub struct Runtime(tokio::runtime::Runtime);
+
+impl Runtime {
+    /// # Errors
+    /// When the system refuses its threads or files.
+    pub fn new() -> std::io::Result<Self> {
+        tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().map(Self)
+    }
+
+    pub fn block_on<T>(&self, work: impl Future<Output = T>) -> T {
+        let (work, mut result) = (Box::pin(work), None);
+        self.0.block_on(pin!(async { result = Some(work.await) }) as Pin<&mut dyn Future<Output = ()>>);
+        result.expect("the future has run to its end")
+    }
+}
