@@ -1,11 +1,12 @@
 //! From the small state to what [`judge`] takes, and back.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use ahash::{HashMap, HashMapExt};
 use muster::config::{Env, Flags, Settings};
 use muster::core::{CaHash, ClusterId, Known, NodeId};
 use muster::decide::founding::{Judgement, LiveCheck, Move, Other, Own, Terms, judge};

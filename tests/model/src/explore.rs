@@ -1,11 +1,21 @@
 //! What can happen in a model of the vote, and what must hold in it.
 
+use std::cell::RefCell;
+
+use ahash::AHashMap;
 use stateright::{Model, Property};
 
 use crate::adapter;
 use crate::models::{Control, Founding, OVER, is_over};
 use crate::state::{Action, Flaw, Node, State, Step, Value};
 use crate::views;
+
+/// What one node may do next, in any of its views.
+#[derive(Clone)]
+struct Options {
+    steps: Vec<Step>,
+    acts_after_choice: bool,
+}
 
 impl Founding {
     /// Whether a node may nominate itself in this model.
@@ -55,7 +65,19 @@ impl Founding {
         calm && left && state.nodes.iter().any(|node| node.stored.is_none())
     }
 
-    fn moves(&self, state: &State, who: u8, actions: &mut Vec<Action>) {
+    /// Many states look the same to one node, so its options are computed once for each such look.
+    fn options(&self, state: &State, who: u8) -> Options {
+        type Key = (&'static str, bool, u8, u8, State);
+        thread_local! {
+            static KNOWN: RefCell<AHashMap<Key, Options>> = RefCell::default();
+        }
+        let key = (self.name, self.all_views, self.candidates, who, state.visible_to(who));
+        KNOWN.with_borrow_mut(|known| {
+            known.entry(key).or_insert_with_key(|(.., state)| self.in_every_view(state, who)).clone()
+        })
+    }
+
+    fn in_every_view(&self, state: &State, who: u8) -> Options {
         let node = &state.nodes[usize::from(who)];
         let scenes = if self.all_views { views::all(self, state, who) } else { views::few(self, state, who) };
         let mut steps: Vec<Step> = Vec::new();
@@ -66,6 +88,17 @@ impl Founding {
                 steps.push(step);
             }
         }
+        let stores = |(view, answers): &views::Scene| {
+            matches!(adapter::step(self, who, node, view, answers), Some(Step::Store(_)))
+        };
+        let acts_after_choice =
+            self.control == Control::None && !views::decided(self, state, who).iter().all(stores);
+        Options { steps, acts_after_choice }
+    }
+
+    fn moves(&self, state: &State, who: u8, actions: &mut Vec<Action>) {
+        let node = &state.nodes[usize::from(who)];
+        let Options { mut steps, acts_after_choice } = self.options(state, who);
         // Whoever stored it tells it, and a certificate that is heard is stored: a vote may have been overwritten by a later one.
         if self.storing && self.control == Control::None {
             for value in state.nodes.iter().filter_map(|node| node.stored) {
@@ -109,12 +142,8 @@ impl Founding {
                 }
             }
         }
-        if self.control == Control::None {
-            for (view, answers) in views::decided(self, state, who) {
-                if !matches!(adapter::step(self, who, node, &view, &answers), Some(Step::Store(_))) {
-                    actions.push(Action::Broken(Flaw::ActedAfterChosen));
-                }
-            }
+        if acts_after_choice {
+            actions.push(Action::Broken(Flaw::ActedAfterChosen));
         }
     }
 }

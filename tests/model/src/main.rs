@@ -21,6 +21,9 @@ use outside::{OUTSIDE, Outside};
 use stateright::{Checker, HasDiscoveries, Model};
 use whole::{WHOLE, Whole};
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Explores the founding protocol in every interleaving.
 #[derive(Parser)]
 #[command(name = "cargo model", version)]

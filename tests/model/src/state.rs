@@ -89,6 +89,16 @@ pub struct State {
 }
 
 impl State {
+    /// The part that a node can know: its own disk, what the others have published, and what their k3s serves.
+    #[must_use]
+    pub fn visible_to(&self, who: u8) -> Self {
+        let visible = |(n, node): (u8, &Node)| match n == who {
+            true => Node { published: Vec::new(), ..*node },
+            false => Node { published: node.published.clone(), k3s: node.k3s, ..Node::default() },
+        };
+        Self { nodes: (0..).zip(&self.nodes).map(visible).collect(), flaw: None }
+    }
+
     /// Every value that has `founders` votes under one ballot, over all votes ever published, and every value stored.
     #[must_use]
     pub fn clusters(&self, founders: usize) -> Vec<Value> {
