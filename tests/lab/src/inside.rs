@@ -1,5 +1,7 @@
 //! Looking into a host: commands, files, journal, and what its node says about itself.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -12,6 +14,13 @@ use crate::run::{Done, Run};
 use crate::status::{Certificate, Status};
 
 const PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+
+type ParsedStatus = (Vec<u8>, Option<Status>);
+
+thread_local! {
+    /// The last status of each host. It is read far more often than it changes.
+    static PARSED: RefCell<BTreeMap<u8, ParsedStatus>> = RefCell::default();
+}
 
 impl Host {
     /// A program that runs in the host, as root, with a plain environment.
@@ -81,7 +90,15 @@ impl Host {
     #[must_use]
     pub fn status(&self) -> Option<Status> {
         self.running()?;
-        serde_json::from_slice(&self.read("/run/muster/status.json")?).ok()
+        let text = self.read("/run/muster/status.json")?;
+        PARSED.with_borrow_mut(|parsed| {
+            let (known, status) = parsed.entry(self.index).or_default();
+            if *known != text {
+                *status = serde_json::from_slice(&text).ok();
+                *known = text;
+            }
+            status.clone()
+        })
     }
 
     /// The file as it stands, for a report.

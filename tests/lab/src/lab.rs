@@ -133,7 +133,7 @@ impl Lab {
             real: binaries.real,
             hosts: Vec::new(),
             owner: if spec.owned { Process::current() } else { None },
-            layers: vec![layer.build()?, rootfs.to_owned()],
+            layers: vec![layer.build(rootfs)?, rootfs.to_owned()],
         };
         lab.net().create()?;
         for index in 1..=spec.hosts {

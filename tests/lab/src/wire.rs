@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 use std::fs::File;
-use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4, UdpSocket};
 use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,7 +16,7 @@ use muster::edge::http::{Credentials, Http, HttpRequest, Trust};
 use nix::sched::{CloneFlags, setns};
 use nix::sys::socket::sockopt::ReceiveTimeout;
 use nix::sys::socket::{
-    AddressFamily, LinkAddr, SockFlag, SockProtocol, SockType, recvfrom, setsockopt, socket,
+    AddressFamily, LinkAddr, SockFlag, SockProtocol, SockType, SockaddrStorage, recvfrom, setsockopt, socket,
 };
 use nix::sys::time::{TimeVal, TimeValLike};
 
@@ -187,6 +187,18 @@ fn in_namespace<T: Send>(path: &Path, act: impl FnOnce() -> Result<T> + Send) ->
     };
     std::thread::scope(|scope| scope.spawn(enter).join())
         .map_err(|_| anyhow!("the thread in {} failed", path.display()))?
+}
+
+/// The addresses on a host's cards, whether it runs or not.
+pub(crate) fn addresses(net: &Net, index: u8) -> Result<Vec<IpAddr>> {
+    in_namespace(&net.host_path(index), || {
+        let all = nix::ifaddrs::getifaddrs()?.filter_map(|card| card.address);
+        let ip = |at: SockaddrStorage| match at.as_sockaddr_in() {
+            Some(four) => Some(four.ip().into()),
+            None => at.as_sockaddr_in6().map(|six| six.ip().into()),
+        };
+        Ok(all.filter_map(ip).collect())
+    })
 }
 
 /// What a URL answers, asked from the switch, or from within a host. Scenarios ask several times a second: a `curl` would cost as much as

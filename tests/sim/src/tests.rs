@@ -29,11 +29,8 @@ fn the_sum_does_not_depend_on_the_threads() {
 fn every_agent_that_is_broken_on_purpose_is_caught() {
     for control in Control::ALL.iter().chain(Control::HEALING).chain(Control::RECOVERY) {
         let kind = control.kind();
-        let caught = (0..20).any(|part| {
-            let script =
-                |place: usize| Script { control: *control, kind, ..Script::of(100 * part + place as u64) };
-            !run_all(100, 2, &script).violations.is_empty()
-        });
+        let caught = (0..2_000)
+            .any(|seed| run(Script { control: *control, kind, ..Script::of(seed) }).violation.is_some());
         assert!(caught, "{control:?} was not caught");
     }
 }

@@ -1,5 +1,7 @@
 //! Who asks: passwords of `cred/passwd`, or a client certificate of the cluster's client CA.
 
+use std::cell::RefCell;
+use std::collections::HashMap;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -147,7 +149,24 @@ fn by_certificate(
     leaf: &CertificateDer<'static>,
     rest: &[CertificateDer<'static>],
 ) -> Result<User, String> {
-    let pem = crate::paths::read(ca)?;
+    // Verifying costs more than the rest of a request. A result counts within the same ten seconds, and for the same CA.
+    type Chain = (u64, String, Vec<CertificateDer<'static>>);
+    thread_local! {
+        static VERIFIED: RefCell<HashMap<Chain, Result<User, String>>> = RefCell::default();
+    }
+    let period = crate::clock::unix_now() / 10;
+    let chain = (period, crate::paths::read(ca)?, [std::slice::from_ref(leaf), rest].concat());
+    VERIFIED.with_borrow_mut(|verified| {
+        verified.retain(|(at, ..), _| *at == period);
+        verified.entry(chain).or_insert_with_key(|(_, pem, _)| verify(pem, leaf, rest)).clone()
+    })
+}
+
+fn verify(
+    pem: &str,
+    leaf: &CertificateDer<'static>,
+    rest: &[CertificateDer<'static>],
+) -> Result<User, String> {
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(pem.as_bytes()).flatten() {
         roots.add(certificate).map_err(|e| e.to_string())?;

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use crate::api::resources::{DEPLOYMENTS, ENDPOINT_SLICES, LEASES, NAMESPACES, NODES, PODS, SECRETS};
 use crate::api::{Failure, objects};
+use crate::etcd::from_local_copy;
 use crate::members::{self, ADDRESS, ETCD_ROLE, NAME, REMOVE, REMOVED_NAME};
 use crate::shared::Shared;
 use crate::store::Store;
@@ -40,9 +41,9 @@ pub fn start(shared: &Arc<Shared>) {
             continue;
         }
         let shared = Arc::clone(shared);
-        tokio::spawn(async move { lead(shared, name, seconds, Duration::from_secs(deadline)).await });
+        tokio::spawn(from_local_copy(lead(shared, name, seconds, Duration::from_secs(deadline))));
     }
-    tokio::spawn(repeat(Arc::clone(shared), Duration::from_secs(2), |s| async move { own_node(&s).await }));
+    tokio::spawn(repeat(Arc::clone(shared), LOOK, |s| async move { own_node(&s).await }));
     tokio::spawn(repeat(Arc::clone(shared), Duration::from_secs(10), |s| async move { endpoints(&s).await }));
     if !shared.has_etcd() && shared.is_shared() {
         // Whoever emptied the database gets a new cluster, with new namespaces.
@@ -56,7 +57,7 @@ where
     F: Future<Output = Result<(), String>>,
 {
     loop {
-        let wait = match task(Arc::clone(&shared)).await {
+        let wait = match from_local_copy(task(Arc::clone(&shared))).await {
             Ok(()) => period,
             Err(e) => {
                 logs::debug(format!("controller: {e}"));

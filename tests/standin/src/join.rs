@@ -74,7 +74,10 @@ pub fn start_process(shared: &Arc<Shared>, plan: &Plan) -> Result<(), String> {
 /// # Errors
 /// When the certificates cannot be read.
 pub fn start_client(shared: &Shared) -> Result<Client, String> {
-    let client = Client::new(&shared.paths, vec![format!("https://{}:2379", shared.settings.loopback())])?;
+    let client = Client::new(
+        &shared.paths,
+        vec![format!("http://{}:{}", shared.settings.loopback(), crate::etcd::OWN_PORT)],
+    )?;
     // A second start keeps the first client: it is the same.
     let _ = shared.etcd.set(client.clone());
     Ok(client)

@@ -20,7 +20,7 @@ pub(super) struct ScenarioArgs {
     #[arg(long)]
     seed: Option<u64>,
     /// How many run at the same time at most. One more begins while a quarter of the processors' time is free.
-    #[arg(long, default_value_t = 9)]
+    #[arg(long, default_value_t = 16)]
     jobs: usize,
     #[arg(long, value_enum, default_value = "table")]
     output: Output,

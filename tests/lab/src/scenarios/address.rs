@@ -16,7 +16,7 @@ use crate::net::{GATEWAY, Net};
 use crate::probe;
 use crate::process::Started;
 use crate::run::Run;
-use crate::wire::on_switch;
+use crate::wire::{self, on_switch};
 
 /// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[
@@ -80,9 +80,7 @@ pub(super) fn holders(net: &Net, hosts: &[Host]) -> Vec<u8> {
 
 pub(super) fn holders_of(address: &str, net: &Net, hosts: &[Host]) -> Vec<u8> {
     let has = |host: &&Host| {
-        let shown =
-            Run::new("ip").args(["-n", &net.host(host.index), "-o", "addr", "show", "to", address]).ok();
-        shown.is_ok_and(|text| text.contains(address))
+        wire::addresses(net, host.index).is_ok_and(|own| own.iter().any(|own| address.parse() == Ok(*own)))
     };
     hosts.iter().filter(has).map(|host| host.index).collect()
 }

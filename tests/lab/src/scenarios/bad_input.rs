@@ -16,11 +16,6 @@ use crate::setup::layer;
 
 /// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[
-    Scenario::new(
-        "bad-duplicate-name",
-        "a host with another one's name is kept out by name, and joins when it is renamed",
-        duplicate_name,
-    ),
     Scenario::new("bad-seeds", "no seed answers: said by name, and the cluster forms when they do", seeds),
     Scenario::new(
         "bad-torn-ledger",
@@ -158,22 +153,6 @@ pub(super) fn torn_ledger(ctx: &mut Context) -> Result<()> {
 
 fn pid(host: &Host) -> Result<String> {
     host.shell("systemctl show --value -p MainPID k3s.service")
-}
-
-pub(super) fn duplicate_name(ctx: &mut Context) -> Result<()> {
-    let mut lab = ctx.cluster().servers(3).default_waits().up()?;
-    let twin = ctx.add_host(&mut lab, 4, "node2")?;
-    twin.start()?;
-    ctx.complains(&twin, &rules::NAME_TAKEN, 45)?;
-    ctx.formed(&lab, &lab.hosts[..3], 3, 10).context("the rest was disturbed")?;
-    twin.write("/etc/hostname", "node4\n")?;
-    twin.shell("hostname node4")?;
-    let began = Instant::now();
-    let four = Host { name: "node4".to_owned(), ..twin };
-    let all = [&lab.hosts[..3], std::slice::from_ref(&four)].concat();
-    ctx.formed(&lab, &all, 3, 60)?;
-    ctx.fact_seconds("joined_after_renaming_seconds", began);
-    Ok(())
 }
 
 pub(super) fn seeds(ctx: &mut Context) -> Result<()> {

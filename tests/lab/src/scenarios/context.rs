@@ -106,8 +106,21 @@ impl Context {
     ///
     /// # Errors
     /// It does not come within so many seconds (see [`Context::limit`]), or an invariant is broken.
-    pub fn until<T>(&self, what: &str, seconds: u64, look: impl FnMut() -> Result<Option<T>>) -> Result<T> {
-        self.until_every(EVERY, what, seconds, look)
+    pub fn until<T>(
+        &self,
+        what: &str,
+        seconds: u64,
+        mut look: impl FnMut() -> Result<Option<T>>,
+    ) -> Result<T> {
+        self.until_every(EVERY, what, seconds, || {
+            let began = Instant::now();
+            let found = look()?;
+            if found.is_none() {
+                // A look that starts programs must not take the processor from the hosts that it waits for.
+                std::thread::sleep((began.elapsed() * 10).min(EVERY * 3));
+            }
+            Ok(found)
+        })
     }
 
     /// As [`Context::until`], looking as often as said.

@@ -9,6 +9,7 @@ use rand::seq::SliceRandom;
 use super::Scenario;
 use super::context::{CLOSELY, Context, founder, without};
 use crate::host::Host;
+use crate::lab::Lab;
 use crate::rules;
 
 /// The scenarios of this file.
@@ -28,10 +29,9 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "the founder dies with the certificate just chosen: the rest wait, say why, and go on when it returns",
         after_choice,
     ),
-    Scenario::new("founder-wiped", "the founder is imaged anew: it joins and never founds again", wiped),
     Scenario::new(
         "power-cut",
-        "all hosts lose power and return in any order: the same cluster, the same certificate",
+        "all hosts lose power and return in any order: the same cluster; then the founder is reinstalled, and only joins",
         power_cut,
     ),
 ];
@@ -128,10 +128,9 @@ pub(super) fn after_choice(ctx: &mut Context) -> Result<()> {
     Ok(())
 }
 
-pub(super) fn wiped(ctx: &mut Context) -> Result<()> {
-    let lab = ctx.cluster().servers(3).agents(2).default_waits().up()?;
+fn wiped(ctx: &mut Context, lab: &Lab) -> Result<()> {
     let certificate = ctx.certificate(&lab.hosts)?;
-    let host = founder(&lab, &certificate)?;
+    let host = founder(lab, &certificate)?;
     ctx.fact("wiped", host.name.clone());
     host.wipe()?;
     let began = Instant::now();
@@ -178,7 +177,7 @@ pub(super) fn power_cut(ctx: &mut Context) -> Result<()> {
     let after = ctx.certificate(&lab.hosts)?;
     ensure!(after.identity() == before.identity(), "another certificate after the power cut");
     ensure!(lab.hosts.iter().all(|host| !host.armed()), "a host is configured to found a cluster");
-    Ok(())
+    wiped(ctx, &lab)
 }
 
 fn phase(host: &Host) -> String {

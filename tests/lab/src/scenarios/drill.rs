@@ -21,18 +21,13 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "drill-balancer",
-        "muster drill balancer: another server takes the floating address, and a client measures the gap",
+        "muster drill restore, then muster drill balancer: another server takes the floating address, and a client measures the gap",
         balancer,
     ),
     Scenario::new(
         "drill-quorum",
         "muster drill quorum on two of three servers: no writes meanwhile, and the same cluster afterwards",
         quorum,
-    ),
-    Scenario::new(
-        "drill-restore",
-        "muster drill restore: a backup comes back in the sandbox, and the report is kept",
-        restore,
     ),
 ];
 
@@ -184,6 +179,7 @@ pub(super) fn server(ctx: &mut Context) -> Result<()> {
 
 pub(super) fn balancer(ctx: &mut Context) -> Result<()> {
     let lab = up(ctx, 3, |host| host.write(address::SETTINGS.0, address::SETTINGS.1))?;
+    restore(&lab.hosts[0])?;
     let status = |host: &Host| host.shell("muster status");
     let holds =
         |host: &&Host| status(host).is_ok_and(|text| text.contains(&format!("held by {}", host.name)));
@@ -236,9 +232,7 @@ pub(super) fn quorum(ctx: &mut Context) -> Result<()> {
     k3s(ctx, &servers[0], "active", 1)
 }
 
-pub(super) fn restore(ctx: &mut Context) -> Result<()> {
-    let lab = up(ctx, 3, |_| Ok(()))?;
-    let one = &lab.hosts[0];
+fn restore(one: &Host) -> Result<()> {
     let said = one.shell("muster drill last; test $? = 1")?;
     ensure!(said.contains("There was no drill"), "{said}");
     one.shell("muster backup now")?;

@@ -10,19 +10,21 @@ use super::address::holders_of;
 use super::context::{CLOSELY, Context, founder, without};
 use super::heal::agent_leaves;
 use crate::conf;
+use crate::host::Host;
 use crate::lab::Spec;
+use crate::wire::{GOSSIP, Tap};
 use crate::{net, rules};
 
 /// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "late-joiner",
-        "a later host becomes an agent, and so does one that wants to be a server when servers are full",
+        "a later host with a taken name stays out until it is renamed; it becomes an agent, like one that wants to be a server",
         late_joiner,
     ),
     Scenario::new(
         "formation",
-        "five identical hosts become three voters and two agents, with one certificate",
+        "five identical hosts become three voters and two agents, with one certificate; no secret can be read anywhere",
         formation,
     ),
     Scenario::new(
@@ -40,7 +42,9 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 
 pub(super) fn formation(ctx: &mut Context) -> Result<()> {
     let began = Instant::now();
-    let lab = ctx.cluster().servers(3).agents(2).default_waits().start()?;
+    let lab = ctx.cluster().servers(3).agents(2).default_waits().off()?;
+    let tap = Tap::start(&lab.net(), GOSSIP)?;
+    lab.start(&lab.hosts)?;
     let rows = ctx.formed(&lab, &lab.hosts, 3, 90)?;
     ctx.fact_seconds("formed_seconds", began);
     let certificate = ctx.certificate(&lab.hosts)?;
@@ -63,7 +67,7 @@ pub(super) fn formation(ctx: &mut Context) -> Result<()> {
         .map(|(phase, seconds)| (phase, seconds.into()))
         .collect();
     ctx.fact("founder_phases", phases);
-    Ok(())
+    super::hostile::secrets(ctx, &lab, &tap)
 }
 
 /// k3s's own ports are on `[::1]` alone there.
@@ -174,11 +178,18 @@ pub(super) fn by_hand(ctx: &mut Context) -> Result<()> {
 pub(super) fn late_joiner(ctx: &mut Context) -> Result<()> {
     let mut lab = ctx.cluster().servers(3).default_waits().up()?;
     let before = ctx.certificate(&lab.hosts)?;
+    let twin = ctx.add_host(&mut lab, 4, "node2")?;
+    twin.start()?;
+    ctx.complains(&twin, &rules::NAME_TAKEN, 45)?;
+    ctx.formed(&lab, &lab.hosts[..3], 3, 10).context("the rest was disturbed")?;
+    twin.write("/etc/hostname", "node4\n")?;
+    twin.shell("hostname node4")?;
+    let late = Host { name: "node4".to_owned(), ..twin };
+    lab.hosts[3] = late.clone();
     let began = Instant::now();
-    let late = ctx.add_host(&mut lab, 4, "node4")?;
     let eager = ctx.add_host(&mut lab, 5, "node5")?;
     eager.write(conf::DROP_IN, "role = \"server\"\n")?;
-    lab.start(&[late.clone(), eager.clone()])?;
+    eager.start()?;
     let why = ctx.says(&eager, rules::SERVERS_FULL, 60)?;
     ctx.fact("line", format!("{}: {}", why.rule, why.detail));
     let rows = ctx.formed(&lab, &lab.hosts, 3, 60)?;

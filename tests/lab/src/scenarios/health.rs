@@ -9,6 +9,7 @@ use super::Scenario;
 use super::context::Context;
 use super::heal::{FILLED, NOTICED, quick, role};
 use crate::host::Host;
+use crate::lab::Lab;
 use crate::prometheus::{self, Prometheus};
 use crate::run::Run;
 
@@ -16,18 +17,13 @@ use crate::run::Run;
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "health-cluster",
-        "muster health --all: silent machines and a lost quorum are findings, and go away with their causes",
+        "a real Prometheus and muster health --all: silent machines and a lost quorum are findings, and go away with their causes",
         cluster,
     ),
     Scenario::new(
         "health-database-full",
         "a full etcd is no lost quorum: it is named, and the advice makes the cluster take changes again",
         database_full,
-    ),
-    Scenario::new(
-        "health-alerts",
-        "a real Prometheus with the alert rules: none fires on a cluster that is well, the right one for a silent machine",
-        alerts,
     ),
 ];
 
@@ -56,7 +52,9 @@ fn says(ctx: &Context, host: &Host, code: i64, rules: &[&str], seconds: u64) -> 
 }
 
 pub(super) fn cluster(ctx: &mut Context) -> Result<()> {
-    let lab = ctx.cluster().servers(3).agents(1).up()?;
+    let open = "metrics-listen = \"0.0.0.0:7847\"\nmetrics-access = \"network\"\n";
+    let lab = ctx.cluster().servers(3).agents(1).file("/etc/muster/conf.d/50-metrics.toml", open).up()?;
+    alerts(ctx, &lab)?;
     for host in &lab.hosts {
         says(ctx, host, 0, &[], 60)?;
     }
@@ -163,9 +161,8 @@ fn impatient(rules: &str) -> String {
     lines.collect()
 }
 
-pub(super) fn alerts(ctx: &mut Context) -> Result<()> {
-    let open = "metrics-listen = \"0.0.0.0:7847\"\nmetrics-access = \"network\"\n";
-    let lab = ctx.cluster().servers(3).agents(1).file("/etc/muster/conf.d/50-metrics.toml", open).up()?;
+/// A real Prometheus fires no alert on a healthy cluster, and the right one for a silent machine.
+fn alerts(ctx: &mut Context, lab: &Lab) -> Result<()> {
     let rules = lab.hosts[0].shell("muster metrics rules")?;
 
     let room = tempfile::tempdir()?;

@@ -46,11 +46,6 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         selective_path,
     ),
     Scenario::new(
-        "secrets",
-        "after a formation no secret is in arguments, environments, journals, answers, open files or on the wire",
-        secrets,
-    ),
-    Scenario::new(
         "two-groups",
         "two groups with two tokens on one segment, each seeded with the other: two clusters, no word between them",
         two_groups,
@@ -346,11 +341,7 @@ pub(super) fn copied_first_boot(ctx: &mut Context) -> Result<()> {
 }
 
 /// After a formation no secret stands anywhere it must not; and the search finds what is planted.
-pub(super) fn secrets(ctx: &mut Context) -> Result<()> {
-    let lab = ctx.cluster().servers(3).agents(1).default_waits().off()?;
-    let tap = Tap::start(&lab.net(), GOSSIP)?;
-    lab.start(&lab.hosts)?;
-    ctx.formed(&lab, &lab.hosts, 3, 90)?;
+pub(super) fn secrets(ctx: &mut Context, lab: &Lab, tap: &Tap) -> Result<()> {
     let heard = tap.heard();
     ensure!(heard.len() > 100, "only {} datagrams were heard", heard.len());
     let mut report = Report::default();
@@ -363,7 +354,7 @@ pub(super) fn secrets(ctx: &mut Context) -> Result<()> {
     ctx.fact("datagrams", heard.len());
     ensure!(report.hits.is_empty(), "{}", report.hits.join("; "));
     no_core(ctx, &lab.hosts[1])?;
-    plant(ctx, &lab, &tap)
+    plant(ctx, lab, tap)
 }
 
 /// Core files on a host's disk, wherever they are.

@@ -22,20 +22,32 @@ fn page(host: &Host) -> Result<String> {
 }
 
 /// What a browser shows of it, on one line.
-fn read(host: &Host) -> Result<String> {
-    let seen = browser::look(&page(host)?, 400)?;
-    ensure!(seen.faults().is_empty(), "the page of {} in a browser: {:?}", host.name, seen.faults());
-    Ok(seen.text.split_whitespace().collect::<Vec<_>>().join(" "))
+fn read(page: &str) -> Result<String> {
+    let seen = browser::look(page, 400)?;
+    ensure!(seen.faults().is_empty(), "the page in a browser: {:?}", seen.faults());
+    Ok(one_line(&seen.text))
+}
+
+fn one_line(text: &str) -> String {
+    text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 /// Waits until the page says all of this, in this order.
 fn says(ctx: &Context, host: &Host, wanted: &[&str], seconds: u64) -> Result<()> {
     let mut last = String::new();
     let found = ctx.until(&format!("the page of {} says {wanted:?}", host.name), seconds, || {
-        last = read(host)?;
-        let mut rest = last.as_str();
-        let all = wanted.iter().all(|one| rest.split_once(one).map(|(_, behind)| rest = behind).is_some());
-        Ok(all.then_some(()))
+        let has_all = |mut rest: &str| {
+            wanted.iter().all(|one| rest.split_once(one).map(|(_, behind)| rest = behind).is_some())
+        };
+        // A browser takes seconds to start, so it waits until the source has the words.
+        let page = page(host)?;
+        last = one_line(
+            &page.split('<').filter_map(|tag| Some(tag.split_once('>')?.1)).collect::<Vec<_>>().join(" "),
+        );
+        if has_all(&last) {
+            last = read(&page)?;
+        }
+        Ok(has_all(&last).then_some(()))
     });
     found.with_context(|| format!("it said: {last}"))
 }
@@ -128,7 +140,6 @@ pub(super) fn cluster(ctx: &mut Context) -> Result<()> {
     refused(one, two)?;
     faults_are_seen(&page(one)?)?;
     ctx.fact("bytes", page(one)?.len());
-    costs(ctx, one)?;
 
     three.power_cut()?;
     let silent = format!("{} does not answer", three.name);

@@ -1,10 +1,11 @@
 //! The layer that is the same on every host of a lab: binary, unit, configuration, token, k3s.
 
 use std::fs;
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use nix::sys::stat::{Mode, SFlag, mknod};
 use rand::Rng;
 
 use super::binaries::{self, Binaries};
@@ -12,21 +13,16 @@ use crate::conf::{self, Conf};
 use crate::net;
 use crate::{cgroup, paths};
 
-const UNUSED: &[&str] = &[
-    "modprobe@.service",
-    "dev-hugepages.mount",
-    "sys-kernel-debug.mount",
-    "sys-kernel-tracing.mount",
-    "sys-kernel-config.mount",
-    "sys-fs-fuse-connections.mount",
-    "systemd-update-utmp.service",
-    "systemd-update-utmp-runlevel.service",
-    "systemd-sysusers.service",
-    "systemd-tmpfiles-setup-dev.service",
-    "systemd-pstore.service",
-    "systemd-repart.service",
-    "getty.target",
-];
+/// The beginnings of the names of units that no host needs. systemd reads every unit that it finds at each boot and each reload.
+const UNUSED: &str = "apt- autovt blockdev bluetooth boot-complete console-getty container-getty cryptdisks cryptsetup \
+    debug-shell dev- dpkg- e2scrub emergency factory-reset fstrim getty hibernate hwclock hybrid-sleep initrd \
+    integritysetup kexec kmod modprobe pam_ printer proc-sys quotaon rc remote-crypt remote-verity rescue rpcbind \
+    runlevel serial-getty smartcard sound suspend sys- system-update systemd-ask-password systemd-backlight \
+    systemd-binfmt systemd-boot systemd-firstboot systemd-fsck systemd-hibernate systemd-hybrid systemd-initctl \
+    systemd-journald-audit systemd-kexec systemd-pcrphase systemd-pstore systemd-quota systemd-random-seed \
+    systemd-remount-fs systemd-repart systemd-rfkill systemd-suspend systemd-sysext systemd-sysusers \
+    systemd-tmpfiles-clean systemd-tmpfiles-setup-dev systemd-update-utmp systemd-user-sessions systemd-volatile \
+    usb-gadget veritysetup x11-";
 /// Setting up logind's own mounts and filters costs more than all that it does in a host.
 const PLAIN_LOGIND: &str = "[Service]\nPrivateTmp=no\nProtectSystem=no\nProtectHome=no\nProtectControlGroups=no\n\
     ProtectKernelLogs=no\nProtectKernelModules=no\nProtectHostname=no\nReadWritePaths=\nSystemCallFilter=\n";
@@ -53,11 +49,17 @@ impl Layer<'_> {
     ///
     /// # Errors
     /// Something cannot be written, or the unit is missing from the sources.
-    pub fn build(&self) -> Result<PathBuf> {
+    pub fn build(&self, rootfs: &Path) -> Result<PathBuf> {
         let root = paths::work_dir(self.lab).join("layer");
         let put = |path: &str, mode: u32, content: &[u8]| put(&root, path, mode, content);
         let copy = |path: &str, from: &Path| -> Result<()> {
             let to = target(&root, path)?;
+            // A link shares its pages in memory with all other labs. Hosts never write to this layer.
+            let is_executable =
+                fs::symlink_metadata(from).is_ok_and(|file| file.mode() == 0o100_755 && file.uid() == 0);
+            if is_executable && fs::hard_link(from, &to).is_ok() {
+                return Ok(());
+            }
             fs::copy(from, &to).with_context(|| format!("copy {}", from.display()))?;
             fs::set_permissions(&to, fs::Permissions::from_mode(0o755)).context("make it executable")
         };
@@ -90,7 +92,7 @@ impl Layer<'_> {
             put("etc/systemd/system.conf.d/50-lab.conf", 0o644, text.as_bytes())?;
         }
         if !self.binaries.real {
-            lighten_boot(&root)?;
+            lighten_boot(&root, rootfs)?;
         }
         put("etc/hosts", 0o644, hosts_file().as_bytes())?;
         // With this directory the journal outlives a power cut.
@@ -104,14 +106,32 @@ impl Layer<'_> {
 }
 
 /// Leaves out of the boot what neither Muster nor the stand-in uses. A whole run boots hundreds of hosts.
-fn lighten_boot(root: &Path) -> Result<()> {
-    for unit in UNUSED {
-        let link = target(root, &format!("etc/systemd/system/{unit}"))?;
-        symlink("/dev/null", link).with_context(|| format!("mask {unit}"))?;
+fn lighten_boot(root: &Path, rootfs: &Path) -> Result<()> {
+    for units in ["etc/systemd/system", "usr/lib/systemd/system"] {
+        hide_unused(root, rootfs, units)?;
     }
+    hide(root, "usr/lib/systemd/system-generators/systemd-fstab-generator")?;
     // Every host would copy this machine's kernel log.
     put(root, "etc/systemd/journald.conf.d/50-lab.conf", 0o644, b"[Journal]\nReadKMsg=no\n")?;
     put(root, "etc/systemd/system/systemd-logind.service.d/50-lab.conf", 0o644, PLAIN_LOGIND.as_bytes())
+}
+
+fn hide_unused(root: &Path, rootfs: &Path, directory: &str) -> Result<()> {
+    for entry in fs::read_dir(rootfs.join(directory)).with_context(|| format!("list {directory}"))? {
+        let name = entry?.file_name().to_string_lossy().into_owned();
+        let path = format!("{directory}/{name}");
+        if UNUSED.split(' ').any(|unused| name.starts_with(unused)) {
+            hide(root, &path)?;
+        } else if name.ends_with(".wants") {
+            hide_unused(root, rootfs, &path)?;
+        }
+    }
+    Ok(())
+}
+
+/// In an overlay, the character device 0:0 hides the file of a lower layer.
+fn hide(root: &Path, path: &str) -> Result<()> {
+    mknod(&target(root, path)?, SFlag::S_IFCHR, Mode::empty(), 0).with_context(|| format!("hide {path}"))
 }
 
 /// The file names of a k3s release for this machine's architecture: the binary and its checksums.

@@ -63,6 +63,15 @@ pub struct Client {
     bases: Vec<String>,
 }
 
+tokio::task_local! {
+    static LOCAL_COPY: ();
+}
+
+/// Lets a task read this member's copy without asking the quorum, as a controller reads its cache. Its writes still compare revisions.
+pub async fn from_local_copy<T>(task: impl Future<Output = T>) -> T {
+    LOCAL_COPY.scope((), task).await
+}
+
 fn number(value: &Value) -> u64 {
     value.as_str().and_then(|t| t.parse().ok()).or_else(|| value.as_u64()).unwrap_or(0)
 }
@@ -154,12 +163,17 @@ impl Client {
         Err(last)
     }
 
-    /// One key; linearizable, so it proves a quorum.
+    async fn range(&self, mut keys: Value, limit: Duration) -> Result<Value, String> {
+        keys["serializable"] = LOCAL_COPY.try_with(|()| ()).is_ok().into();
+        self.call("kv/range", &keys, limit).await
+    }
+
+    /// One key. It proves a quorum, except within [`from_local_copy`].
     ///
     /// # Errors
     /// As [`Client::call`].
     pub async fn get(&self, key: &str, limit: Duration) -> Result<Option<Entry>, String> {
-        let answer = self.call("kv/range", &json!({"key": encode(key)}), limit).await?;
+        let answer = self.range(json!({"key": encode(key)}), limit).await?;
         Ok(answer["kvs"].as_array().and_then(|kvs| kvs.first()).map(entry))
     }
 
@@ -169,7 +183,7 @@ impl Client {
     /// As [`Client::call`].
     pub async fn list(&self, prefix: &str, limit: Duration) -> Result<(Vec<Entry>, i64), String> {
         let end = STANDARD.encode(prefix_end(prefix));
-        let answer = self.call("kv/range", &json!({"key": encode(prefix), "range_end": end}), limit).await?;
+        let answer = self.range(json!({"key": encode(prefix), "range_end": end}), limit).await?;
         let entries = answer["kvs"].as_array().into_iter().flatten().map(entry).collect();
         Ok((entries, signed(&answer["header"]["revision"])))
     }

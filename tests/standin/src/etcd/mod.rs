@@ -3,5 +3,5 @@
 mod client;
 mod process;
 
-pub use client::{Client, Entry, Member};
-pub use process::{Exit, Member as Process, Plan};
+pub use client::{Client, Entry, Member, from_local_copy};
+pub use process::{Exit, Member as Process, OWN_PORT, Plan};

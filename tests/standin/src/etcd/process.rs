@@ -60,6 +60,9 @@ pub struct Member {
     last_error: Arc<Mutex<String>>,
 }
 
+/// The stand-in asks its own member here, on loopback and without TLS. With TLS, etcd's gateway costs about twice as much.
+pub const OWN_PORT: u16 = 12_379;
+
 /// For how long an etcd that starts has not set up its listeners yet.
 const STARTING: Duration = Duration::from_secs(2);
 /// etcd logs this at every request of the stand-in. k3s speaks gRPC, so its log has no such lines.
@@ -83,7 +86,7 @@ fn config_text(plan: &Plan, paths: &Paths) -> String {
     let mut config = json!({
         "name": plan.name,
         "data-dir": paths.etcd(),
-        "listen-client-urls": urls("https", 2379, true),
+        "listen-client-urls": format!("{},{}", urls("https", 2379, true), urls("http", OWN_PORT, false)),
         "advertise-client-urls": format!("https://{advertised_client}:2379"),
         "listen-peer-urls": urls("https", 2380, true),
         "listen-metrics-urls": urls("http", 2381, plan.expose_metrics),
@@ -145,7 +148,7 @@ impl Member {
         }
         // Many members share the machine that they are tested on. One thread each, and less collecting, costs a fifth less.
         command.env("GOMAXPROCS", "1").env("GOGC", "400");
-        die_with_parent(&mut command);
+        prepare_child(&mut command);
         let mut child = command.spawn().map_err(|e| format!("failed to start {}: {e}", plan.program))?;
         let pid = child.id().and_then(|id| i32::try_from(id).ok()).ok_or("etcd ended at once")?;
         let stderr = child.stderr.take().ok_or("etcd has no standard error")?;
@@ -235,9 +238,13 @@ fn write_tombstone(path: &std::path::Path) {
 }
 
 #[allow(unsafe_code)]
-fn die_with_parent(command: &mut Command) {
+fn prepare_child(command: &mut Command) {
     // SAFETY: between fork and exec only prctl(2) is called, which is async-signal-safe and allocates nothing.
     unsafe {
-        command.pre_exec(|| nix::sys::prctl::set_pdeathsig(Signal::SIGKILL).map_err(std::io::Error::from));
+        command.pre_exec(|| {
+            // Go's runtime sleeps for 20 µs at a time while it works. Let the kernel round that up.
+            nix::sys::prctl::set_timerslack(10_000_000)?;
+            Ok(nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?)
+        });
     }
 }
