@@ -170,14 +170,13 @@ fn tells(ctx: &Context, host: &Host, bucket: &Bucket, restore: &str) -> Result<(
     );
     host.write("/etc/muster/conf.d/70-store.toml", text)?;
     // The text ends in `[k3s.server-config]`.
-    let quick = quick(&ctx.spec(1, 1).conf.kubelet_args);
+    let quick = quick(&ctx.conf().kubelet_args);
     host.write(conf::DROP_IN, format!("{quick}etcd-s3 = true\netcd-s3-config-secret = \"store-of-k3s\"\n"))
 }
 
 /// A cluster with a store, and a backup in it. Its Node of the first host has a label from before the backup.
 fn stored(ctx: &mut Context, hosts: u8) -> Result<(Lab, Bucket, Host)> {
-    let spec = ctx.spec(hosts, 3);
-    let lab = ctx.lab(&spec)?;
+    let lab = ctx.cluster().servers(3).agents(hosts - 3).default_waits().off()?;
     let bucket = Bucket::open(&lab.net())?;
     for host in &lab.hosts {
         tells(ctx, host, &bucket, "ask")?;

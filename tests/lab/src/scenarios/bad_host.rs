@@ -29,9 +29,7 @@ pub(super) fn one(
     spoil: impl FnOnce(&Lab, &Host) -> Result<()>,
     mend: impl FnOnce(&Lab, &Host) -> Result<()>,
 ) -> Result<()> {
-    let mut spec = ctx.spec(1, 1);
-    spec.enabled = false;
-    let lab = ctx.lab(&spec)?;
+    let lab = ctx.cluster().default_waits().without_muster().off()?;
     let host = &lab.hosts[0];
     lab.start(&lab.hosts)?;
     lab.booted(&lab.hosts, Duration::from_secs(30))?;

@@ -10,7 +10,6 @@ use super::context::Context;
 use crate::conf;
 use crate::faults;
 use crate::host::Host;
-use crate::lab::Spec;
 use crate::rules;
 use crate::setup::layer;
 
@@ -97,8 +96,7 @@ pub(super) fn half_configuration(ctx: &mut Context) -> Result<()> {
 
 /// Every kind of string that is no cluster token, one after the other in the same file; `muster why` names each.
 pub(super) fn token(ctx: &mut Context) -> Result<()> {
-    let spec = Spec { enabled: false, ..ctx.spec(1, 1) };
-    let lab = ctx.lab(&spec)?;
+    let lab = ctx.cluster().default_waits().without_muster().off()?;
     let host = &lab.hosts[0];
     let whole = host.read(conf::TOKEN_FILE).context("there is no token")?;
     let cases = [

@@ -15,7 +15,7 @@ use super::heal;
 use crate::check::Checker;
 use crate::conf;
 use crate::host::Host;
-use crate::lab::{Lab, Spec};
+use crate::lab::Lab;
 use crate::setup::binaries::workspace;
 use crate::setup::layer;
 use crate::shelf::{Files, Shelf};
@@ -39,9 +39,8 @@ const STATE: &str = "/latest/meta-data/autoscaling/target-lifecycle-state";
 /// One machine for each cloud, each a cluster of its own; and AWS's is told that it will be terminated.
 pub(super) fn clouds(ctx: &mut Context) -> Result<()> {
     let count = STORES.len() + PLAIN.len();
-    let spec = Spec { enabled: false, ..ctx.spec(u8::try_from(count)?, 1) };
-    let lab = Lab::create(&spec, &ctx.binaries, &ctx.rootfs)?;
-    ctx.lab = Some(lab.clone());
+    let lab =
+        ctx.cluster().agents(u8::try_from(count)? - 1).default_waits().without_muster().unwatched().off()?;
     let checkers: Vec<Checker> =
         lab.hosts.iter().map(|host| Checker::start(std::slice::from_ref(host))).collect();
     let token = layer::token();

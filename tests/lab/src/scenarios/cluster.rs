@@ -4,9 +4,10 @@ use anyhow::Result;
 
 use super::Context;
 use super::heal::{quick, role};
+use crate::check::Checker;
 use crate::conf::{self, Conf};
 use crate::host::Host;
-use crate::lab::Lab;
+use crate::lab::{Lab, Spec};
 
 type Change<'a> = Box<dyn Fn(&Host) -> Result<()> + 'a>;
 
@@ -17,14 +18,27 @@ pub(super) struct Cluster<'a> {
     servers: u8,
     agents: u8,
     quick: bool,
-    configure: fn(&mut Conf),
+    enabled: bool,
+    bare_k3s: bool,
+    watched: bool,
+    configure: Box<dyn Fn(&mut Conf) + 'a>,
     changes: Vec<Change<'a>>,
 }
 
 impl Context {
     /// Plans a cluster of one server, with the short waits of healing that [`quick`] sets.
     pub(super) fn cluster(&mut self) -> Cluster<'_> {
-        Cluster { ctx: self, servers: 1, agents: 0, quick: true, configure: |_| (), changes: Vec::new() }
+        Cluster {
+            ctx: self,
+            servers: 1,
+            agents: 0,
+            quick: true,
+            enabled: true,
+            bare_k3s: false,
+            watched: true,
+            configure: Box::new(|_| ()),
+            changes: Vec::new(),
+        }
     }
 }
 
@@ -44,8 +58,23 @@ impl<'a> Cluster<'a> {
     }
 
     /// Changes `muster.toml`, which all hosts share, also those that are added later.
-    pub fn configure(self, configure: fn(&mut Conf)) -> Self {
-        Self { configure, ..self }
+    pub fn configure(self, configure: impl Fn(&mut Conf) + 'a) -> Self {
+        Self { configure: Box::new(configure), ..self }
+    }
+
+    /// Muster is installed, and does not start at boot.
+    pub fn without_muster(self) -> Self {
+        Self { enabled: false, ..self }
+    }
+
+    /// Installs k3s, for a cluster that is made by hand.
+    pub fn with_k3s(self) -> Self {
+        Self { bare_k3s: true, ..self }
+    }
+
+    /// For hosts that are meant to become several clusters, or to share an identity.
+    pub fn unwatched(self) -> Self {
+        Self { watched: false, ..self }
     }
 
     /// Writes a file on every host before its first boot.
@@ -61,9 +90,13 @@ impl<'a> Cluster<'a> {
 
     /// Makes the hosts and leaves them powered off. The invariants are watched from here on.
     pub fn off(&mut self) -> Result<Lab> {
-        let mut spec = self.ctx.spec(self.servers + self.agents, self.servers);
+        let Self { enabled, bare_k3s, servers, agents, ref mut ctx, .. } = *self;
+        let usual = Spec::new(&ctx.name, servers + agents, servers, &ctx.binaries);
+        let mut spec = Spec { enabled, bare_k3s, owned: true, hurried: true, ..usual };
         (self.configure)(&mut spec.conf);
-        let lab = self.ctx.lab(&spec)?;
+        let lab = Lab::create(&spec, &ctx.binaries, &ctx.rootfs)?;
+        ctx.checker = self.watched.then(|| Checker::start(&lab.hosts));
+        ctx.lab = Some(lab.clone());
         for host in &lab.hosts {
             if self.quick {
                 host.write(conf::DROP_IN, quick(&spec.conf.kubelet_args))?;

@@ -9,6 +9,7 @@ use rand::rngs::StdRng;
 use serde_json::{Map, Value, json};
 
 use crate::check::Checker;
+use crate::conf::Conf;
 use crate::host::Host;
 use crate::lab::{Lab, Spec};
 use crate::rules::Complaint;
@@ -56,21 +57,10 @@ impl Context {
         }
     }
 
-    /// A plan for hosts that want so many servers.
+    /// The configuration of a single host. It has what k3s needs on this machine.
     #[must_use]
-    pub fn spec(&self, hosts: u8, servers: u8) -> Spec {
-        Spec { owned: true, hurried: true, ..Spec::new(&self.name, hosts, servers, &self.binaries) }
-    }
-
-    /// Makes the lab; nothing is powered on yet. The invariants are watched from here on.
-    ///
-    /// # Errors
-    /// It cannot be made.
-    pub fn lab(&mut self, spec: &Spec) -> Result<Lab> {
-        let lab = Lab::create(spec, &self.binaries, &self.rootfs)?;
-        self.checker = Some(Checker::start(&lab.hosts));
-        self.lab = Some(lab.clone());
-        Ok(lab)
+    pub fn conf(&self) -> Conf {
+        Spec::new(&self.name, 1, 1, &self.binaries).conf
     }
 
     /// Adds a host to the lab; it is not powered on yet.

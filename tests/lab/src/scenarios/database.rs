@@ -14,7 +14,7 @@ use crate::check::Checker;
 use crate::conf;
 use crate::database::{DATABASE, Database, Kind, NAME, PASSWORD, USER};
 use crate::host::Host;
-use crate::lab::{Lab, Spec, all};
+use crate::lab::{Lab, all};
 use crate::net::GATEWAY;
 use crate::scan::{Needle, Report};
 use crate::setup::layer;
@@ -133,7 +133,7 @@ fn tell(ctx: &Context, database: &Database, host: &Host) -> Result<()> {
         "\n[k3s.datastore]\nkind = \"{kind}\"\nhost = \"{place}\"\ndatabase = \"{DATABASE}\"\nuser = \"{USER}\"\n\
          password-file = \"{PASSWORD_FILE}\"\nca-file = \"{AUTHORITY_FILE}\"\n"
     );
-    let quick = quick(&ctx.spec(1, 1).conf.kubelet_args);
+    let quick = quick(&ctx.conf().kubelet_args);
     host.write(conf::DROP_IN, format!("{quick}{settings}"))
 }
 
@@ -179,7 +179,7 @@ fn by_hand(lab: &Lab, host: &Host, kind: Kind, token: &str) -> Result<()> {
 
 /// k3s alone, configured by hand: what the stand-in plays, a real k3s does as well.
 pub(super) fn without_muster(ctx: &mut Context, kind: Kind) -> Result<()> {
-    let lab = ctx.lab(&Spec { enabled: false, bare_k3s: true, ..ctx.spec(3, 3) })?;
+    let lab = ctx.cluster().servers(3).default_waits().without_muster().with_k3s().off()?;
     let mut database = Database::start(&lab.net(), kind)?;
     lab.start(&lab.hosts)?;
     lab.booted(&lab.hosts, ctx.limit(60))?;

@@ -45,9 +45,13 @@ const NEVER: &str = "founding = \"never\"\n";
 
 /// Hosts without seeds, each with this drop-in; they are not powered on.
 fn lab(ctx: &mut Context, hosts: u8, told: &str) -> Result<Lab> {
-    let mut spec = ctx.spec(hosts, 3);
-    spec.conf.seeds = Vec::new();
-    let lab = ctx.lab(&spec)?;
+    let lab = ctx
+        .cluster()
+        .servers(3)
+        .agents(hosts - 3)
+        .default_waits()
+        .configure(|conf| conf.seeds = Vec::new())
+        .off()?;
     for host in &lab.hosts {
         host.write(conf::DROP_IN, format!("{NEVER}{told}"))?;
     }
@@ -113,11 +117,16 @@ pub(super) fn sweep(ctx: &mut Context) -> Result<()> {
 
 /// Two groups with two tokens sweep one segment: each finds itself alone.
 pub(super) fn two_sweeps(ctx: &mut Context) -> Result<()> {
-    let mut spec = ctx.spec(4, 1);
-    spec.conf.seeds = Vec::new();
-    spec.conf.founders = Some(2);
-    let lab = Lab::create(&spec, &ctx.binaries, &ctx.rootfs)?;
-    ctx.lab = Some(lab.clone());
+    let lab = ctx
+        .cluster()
+        .agents(3)
+        .default_waits()
+        .unwatched()
+        .configure(|conf| {
+            conf.seeds = Vec::new();
+            conf.founders = Some(2);
+        })
+        .off()?;
     let (one, two) = lab.hosts.split_at(2);
     let token = layer::token();
     for host in &lab.hosts {

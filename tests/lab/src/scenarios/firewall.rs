@@ -76,9 +76,7 @@ fn cycle(host: &Host, said: &Said) -> Result<(String, String)> {
 }
 
 pub(super) fn on_request(ctx: &mut Context) -> Result<()> {
-    let mut spec = ctx.spec(2, 1);
-    spec.enabled = false;
-    let lab = ctx.lab(&spec)?;
+    let lab = ctx.cluster().agents(1).default_waits().without_muster().off()?;
     for host in &lab.hosts {
         host.write(conf::DROP_IN, "[host]\nfirewall = \"open\"\n")?;
     }

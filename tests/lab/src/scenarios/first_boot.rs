@@ -12,7 +12,6 @@ use super::packages::BY_HAND;
 use crate::check::Checker;
 use crate::conf;
 use crate::host::Host;
-use crate::lab::{Lab, Spec};
 use crate::run::Run;
 use crate::setup::binaries::workspace;
 use crate::setup::layer;
@@ -82,7 +81,7 @@ pub(super) fn blank(ctx: &Context, host: &Host, plain: bool) -> Result<()> {
         "/etc/cloud/cloud.cfg.d/90-lab.cfg",
         "datasource_list: [ NoCloud, None ]\nnetwork: {config: disabled}\n",
     )?;
-    if let Some(text) = ctx.spec(3, 3).conf.surroundings() {
+    if let Some(text) = ctx.conf().surroundings() {
         host.write("/etc/muster/conf.d/10-lab.toml", text)?;
     }
     Ok(())
@@ -119,7 +118,7 @@ pub(super) fn done(ctx: &Context, host: &Host) -> Result<()> {
 
 /// The published user-data, the same on three machines; and a second boot, which does nothing.
 pub(super) fn image(ctx: &mut Context) -> Result<()> {
-    let lab = ctx.lab(&Spec { enabled: false, ..ctx.spec(3, 3) })?;
+    let lab = ctx.cluster().servers(3).default_waits().without_muster().off()?;
     let user_data = replaced(&example("user-data.yaml")?, TOKEN_LINE, &layer::token())?;
     let user_data =
         replaced(&user_data, GROUP[1], "founders = [\"10.77.0.1\", \"10.77.0.2\", \"10.77.0.3\"]")?;
@@ -179,7 +178,7 @@ fn schema(host: &Host) -> Result<usize> {
 
 /// A plain image: the archive is downloaded by checksum, and k3s from a mirror, all from one web server.
 pub(super) fn download(ctx: &mut Context) -> Result<()> {
-    let lab = ctx.lab(&Spec { enabled: false, ..ctx.spec(3, 3) })?;
+    let lab = ctx.cluster().servers(3).default_waits().without_muster().off()?;
     let made = tempfile::tempdir().context("a place for the archive")?;
     let build = Run::new(&workspace().join("images/packages/build").display().to_string());
     build
@@ -247,7 +246,7 @@ pub(super) fn download(ctx: &mut Context) -> Result<()> {
 
 /// Vendor-data as a script, beside a user-data with lists of its own; those of a cloud-config would be lost.
 pub(super) fn vendor(ctx: &mut Context) -> Result<()> {
-    let lab = ctx.lab(&Spec { enabled: false, ..ctx.spec(1, 1) })?;
+    let lab = ctx.cluster().default_waits().without_muster().off()?;
     let host = &lab.hosts[0];
     blank(ctx, host, false)?;
     let text = replaced(&example("vendor-data.sh")?, TOKEN_LINE, &layer::token())?;
@@ -265,9 +264,7 @@ pub(super) fn vendor(ctx: &mut Context) -> Result<()> {
 
 /// User-data that is wrong, each on a machine of its own: a clear line in cloud-init's status, the journal and `muster why`.
 pub(super) fn bad(ctx: &mut Context) -> Result<()> {
-    let spec = Spec { enabled: false, ..ctx.spec(6, 1) };
-    let lab = Lab::create(&spec, &ctx.binaries, &ctx.rootfs)?;
-    ctx.lab = Some(lab.clone());
+    let lab = ctx.cluster().agents(5).default_waits().without_muster().unwatched().off()?;
     let text = replaced(&example("user-data.yaml")?, GROUP[0], "servers = 1")?;
     let text = replaced(&text, &format!("      {}\n", GROUP[1]), "")?;
     let whole = || replaced(&text, TOKEN_LINE, &layer::token());

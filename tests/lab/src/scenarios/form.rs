@@ -11,7 +11,6 @@ use super::context::{CLOSELY, Context, founder, without};
 use super::heal::agent_leaves;
 use crate::conf;
 use crate::host::Host;
-use crate::lab::Spec;
 use crate::wire::{GOSSIP, Tap};
 use crate::{net, rules};
 
@@ -72,9 +71,13 @@ pub(super) fn formation(ctx: &mut Context) -> Result<()> {
 
 /// k3s's own ports are on `[::1]` alone there.
 pub(super) fn only_ipv6(ctx: &mut Context) -> Result<()> {
-    let mut spec = ctx.spec(4, 3);
-    spec.conf.seeds = (1..=3).map(|index| format!("{}{index}", net::NETWORK6)).collect();
-    let lab = ctx.lab(&spec)?;
+    let lab = ctx
+        .cluster()
+        .servers(3)
+        .agents(1)
+        .default_waits()
+        .configure(|conf| conf.seeds = (1..=3).map(|index| format!("{}{index}", net::NETWORK6)).collect())
+        .off()?;
     let floating = format!("{}f0", net::NETWORK6);
     for host in &lab.hosts {
         lab.net().only_ipv6(host.index)?;
@@ -131,14 +134,13 @@ pub(super) fn one_machine(ctx: &mut Context) -> Result<()> {
 
 /// A machine without any configuration, where a person has put the binary and a k3s and types one command.
 pub(super) fn by_hand(ctx: &mut Context) -> Result<()> {
-    let spec = Spec { enabled: false, ..ctx.spec(1, 1) };
-    let lab = ctx.lab(&spec)?;
+    let lab = ctx.cluster().default_waits().without_muster().off()?;
     let host = &lab.hosts[0];
     for file in [conf::CONFIG_FILE, conf::TOKEN_FILE, "/etc/systemd/system/muster.service"] {
         fs::remove_file(host.path(file))?;
     }
     fs::rename(host.path("/usr/local/bin/muster"), host.path("/root/muster"))?;
-    if let Some(text) = spec.conf.surroundings() {
+    if let Some(text) = ctx.conf().surroundings() {
         host.write("/etc/muster/conf.d/10-lab.toml", text)?;
     }
     lab.start(&lab.hosts)?;

@@ -13,7 +13,6 @@ use super::context::Context;
 use super::first_boot::{self, TOKEN_LINE, blank, example, replaced, seed};
 use crate::conf;
 use crate::host::Host;
-use crate::lab::{Lab, Spec};
 use crate::run::{Done, Run};
 use crate::setup::layer;
 
@@ -148,8 +147,7 @@ pub(super) fn baked(ctx: &mut Context) -> Result<()> {
         ctx.fact("not_run", "with a real k3s a host's disk is not whole");
         return Ok(());
     }
-    let lab = Lab::create(&Spec { enabled: false, ..ctx.spec(2, 1) }, &ctx.binaries, &ctx.rootfs)?;
-    ctx.lab = Some(lab.clone());
+    let lab = ctx.cluster().agents(1).default_waits().without_muster().unwatched().off()?;
     let [model, copy] = lab.hosts.as_slice() else { anyhow::bail!("two hosts expected") };
     model.write(conf::DROP_IN, ALONE)?;
     model.start()?;

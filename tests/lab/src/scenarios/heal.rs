@@ -79,7 +79,7 @@ pub(super) const FILLED: u64 = 60;
 /// A further machine with the same configuration, powered off.
 pub(super) fn add(ctx: &mut Context, lab: &mut Lab, index: u8) -> Result<Host> {
     let fresh = ctx.add_host(lab, index, &format!("node{index}"))?;
-    fresh.write(conf::DROP_IN, quick(&ctx.spec(1, 1).conf.kubelet_args))?;
+    fresh.write(conf::DROP_IN, quick(&ctx.conf().kubelet_args))?;
     Ok(fresh)
 }
 

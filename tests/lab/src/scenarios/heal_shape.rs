@@ -28,7 +28,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 /// What a scenario adds to a host's configuration, beside what all of healing's set.
 fn reconfigure(ctx: &Context, host: &Host, more: &str) -> Result<()> {
     // Keys of the top level stand before every table.
-    host.write(conf::DROP_IN, format!("{more}\n{}", quick(&ctx.spec(1, 1).conf.kubelet_args)))
+    host.write(conf::DROP_IN, format!("{more}\n{}", quick(&ctx.conf().kubelet_args)))
 }
 
 fn agents(lab: &Lab, verb: &str) -> Result<()> {
@@ -105,11 +105,10 @@ pub(super) fn zones(ctx: &mut Context) -> Result<()> {
 }
 
 pub(super) fn certificates(ctx: &mut Context) -> Result<()> {
-    let spec = ctx.spec(3, 3);
-    let lab = ctx.lab(&spec)?;
+    let lab = ctx.cluster().servers(3).default_waits().off()?;
     const SHORT: &str = "/etc/systemd/system/k3s.service.d/50-scenario.conf";
     for host in &lab.hosts {
-        host.write(conf::DROP_IN, quick(&spec.conf.kubelet_args))?;
+        host.write(conf::DROP_IN, quick(&ctx.conf().kubelet_args))?;
         host.write(SHORT, "[Service]\nEnvironment=CATTLE_NEW_SIGNED_CERT_EXPIRATION_DAYS=20\n")?;
         let balancer = format!("addresses = [\"https://{GATEWAY}:6443\"]\n");
         host.write(address::SETTINGS.0, format!("{}{balancer}", address::SETTINGS.1))?;

@@ -93,8 +93,7 @@ pub(super) fn cluster(ctx: &mut Context) -> Result<()> {
 /// etcd's database reaches its limit. That is no lost quorum, and what the finding advises leads on.
 pub(super) fn database_full(ctx: &mut Context) -> Result<()> {
     const SETTINGS: &str = "/etc/muster/conf.d/60-etcd.toml";
-    let spec = ctx.spec(3, 3);
-    let others = quick(&spec.conf.kubelet_args);
+    let others = quick(&ctx.conf().kubelet_args);
     let limit = |mib: u64| format!("{others}etcd-arg = [\"quota-backend-bytes={}\"]\n", mib << 20);
     let lab = ctx.cluster().servers(3).file(SETTINGS, limit(32)).up()?;
     let one = &lab.hosts[0];

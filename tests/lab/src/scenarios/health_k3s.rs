@@ -71,9 +71,8 @@ pub(super) fn certificate(ctx: &mut Context) -> Result<()> {
 
 /// k3s dies while its scheduler holds a Lease of an hour: until then no scheduler works. Beside it a system pod has no machine.
 pub(super) fn kubernetes(ctx: &mut Context) -> Result<()> {
-    let spec = ctx.spec(1, 1);
     let lease = "kube-scheduler-arg = [\"leader-elect-lease-duration=3600s\"]\n";
-    let settings = format!("{}{lease}", quick(&spec.conf.kubelet_args));
+    let settings = format!("{}{lease}", quick(&ctx.conf().kubelet_args));
     let lab = ctx.cluster().servers(1).file(SETTINGS, &settings).up()?;
     let one = &lab.hosts[0];
     let labels = json!({"app": "addon"});

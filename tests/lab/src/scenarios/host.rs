@@ -135,9 +135,7 @@ rm -rf /etc/apt/sources.list /etc/apt/sources.list.d/*
 echo 'deb [trusted=yes] file:/opt/repository ./' >/etc/apt/sources.list"#;
 
 pub(super) fn package(ctx: &mut Context) -> Result<()> {
-    let mut spec = ctx.spec(1, 1);
-    spec.enabled = false;
-    let lab = ctx.lab(&spec)?;
+    let lab = ctx.cluster().default_waits().without_muster().off()?;
     let host = &lab.hosts[0];
     host.write(conf::DROP_IN, "[host]\npackages = [\"nfs\"]\n")?;
     lab.start(&lab.hosts)?;

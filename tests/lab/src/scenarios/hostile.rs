@@ -207,10 +207,13 @@ pub(super) fn selective_path(ctx: &mut Context) -> Result<()> {
 
 /// Two groups of two machines on one segment, each given the addresses of all four.
 pub(super) fn two_groups(ctx: &mut Context) -> Result<()> {
-    let mut spec = ctx.spec(4, 1);
-    spec.conf.founders = Some(2);
-    let lab = Lab::create(&spec, &ctx.binaries, &ctx.rootfs)?;
-    ctx.lab = Some(lab.clone());
+    let lab = ctx
+        .cluster()
+        .agents(3)
+        .default_waits()
+        .unwatched()
+        .configure(|conf| conf.founders = Some(2))
+        .off()?;
     let (one, two) = lab.hosts.split_at(2);
     let token = layer::token();
     for host in two {
@@ -296,8 +299,7 @@ pub(super) fn copied_disk(ctx: &mut Context) -> Result<()> {
 
 /// A disk that has run once, ledger and all, and was never sealed is put into a second machine before there is a cluster.
 pub(super) fn copied_first_boot(ctx: &mut Context) -> Result<()> {
-    let lab = Lab::create(&ctx.spec(3, 3), &ctx.binaries, &ctx.rootfs)?;
-    ctx.lab = Some(lab.clone());
+    let lab = ctx.cluster().servers(3).default_waits().unwatched().off()?;
     let [original, copy, third] = lab.hosts.as_slice() else { bail!("three hosts were asked for") };
     // The copy is not watched: that it has the original's identity is the point.
     ctx.checker = Some(Checker::start(&[original.clone(), third.clone()]));

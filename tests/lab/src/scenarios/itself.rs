@@ -20,9 +20,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
 const MARK: &str = "/root/mark";
 
 pub(super) fn itself(ctx: &mut Context) -> Result<()> {
-    let mut spec = ctx.spec(3, 3);
-    spec.enabled = false;
-    let lab = ctx.lab(&spec)?;
+    let lab = ctx.cluster().servers(3).default_waits().without_muster().off()?;
     lab.start(&lab.hosts)?;
     lab.booted(&lab.hosts, Duration::from_secs(60))?;
     network(ctx, &lab)?;

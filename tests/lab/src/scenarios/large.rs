@@ -30,18 +30,24 @@ const QUICK: &str = "/etc/muster/conf.d/40-quick.toml";
 
 /// Boots a group from one file. The last machines are workers that have no more than a worker token.
 fn group(ctx: &mut Context, hosts: u8, workers: usize) -> Result<Lab> {
-    let mut spec = ctx.spec(hosts, 3);
-    spec.conf.founders = None;
-    spec.conf.seeds = Vec::new();
-    spec.conf.listed = (1..=3).map(net::address).collect();
-    let lab = ctx.lab(&spec)?;
+    let lab = ctx
+        .cluster()
+        .servers(3)
+        .agents(hosts - 3)
+        .default_waits()
+        .configure(|conf| {
+            conf.founders = None;
+            conf.seeds = Vec::new();
+            conf.listed = (1..=3).map(net::address).collect();
+        })
+        .off()?;
     for host in lab.hosts.iter().rev().take(workers) {
         let token = String::from_utf8(host.read(conf::TOKEN_FILE).context("the token of the lab")?)?;
         let keys = ClusterKeys::derive("lab", &Secret::new(token.trim().to_owned()));
         host.write_mode(conf::TOKEN_FILE, format!("{}\n", keys.worker_token.expose()), 0o600)?;
         host.write(conf::DROP_IN, "role = \"agent\"\n")?;
     }
-    all(&lab.hosts, |host| host.write(QUICK, quick(&spec.conf.kubelet_args)))?;
+    all(&lab.hosts, |host| host.write(QUICK, quick(&ctx.conf().kubelet_args)))?;
     lab.start(&lab.hosts)?;
     ctx.formed(&lab, &lab.hosts, 3, 120)?;
     Ok(lab)
@@ -113,9 +119,8 @@ pub(super) fn lost(ctx: &mut Context) -> Result<()> {
 
 /// A machine that holds a worker token answers others in a member's name: nobody believes it. With the cluster token they do.
 pub(super) fn forged(ctx: &mut Context) -> Result<()> {
-    let mut spec = ctx.spec(1, 1);
-    spec.conf.seeds = vec![net::GATEWAY.to_owned()];
-    let lab = ctx.lab(&spec)?;
+    let lab =
+        ctx.cluster().default_waits().configure(|conf| conf.seeds = vec![net::GATEWAY.to_owned()]).off()?;
     let host = &lab.hosts[0];
     let token = String::from_utf8(host.read(conf::TOKEN_FILE).context("the token of the lab")?)?;
     let keys = ClusterKeys::derive("lab", &Secret::new(token.trim().to_owned()));

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use super::Scenario;
 use super::context::Context;
-use crate::lab::{Lab, Spec};
+use crate::lab::Lab;
 use crate::{conf, net, rules};
 
 /// The scenarios of this file.
@@ -18,32 +18,33 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 /// The machines that found.
 const LISTED: u8 = 3;
 
-fn group(ctx: &Context, hosts: u8) -> Spec {
-    let mut spec = ctx.spec(hosts, 3);
-    spec.conf.founders = None;
-    spec
-}
-
 /// All hosts boot at once from one file that lists three of them as founders and has no seeds.
 pub(super) fn listed(ctx: &mut Context) -> Result<()> {
-    let mut spec = group(ctx, 8);
-    spec.conf.seeds = Vec::new();
-    spec.conf.listed = (1..=LISTED).map(net::address).collect();
+    let listed: Vec<String> = (1..=LISTED).map(net::address).collect();
     let began = Instant::now();
-    let lab = ctx.lab(&spec)?;
+    let lab = ctx
+        .cluster()
+        .servers(3)
+        .agents(5)
+        .default_waits()
+        .configure(|conf| {
+            (conf.founders, conf.seeds, conf.listed) = (None, Vec::new(), listed.clone());
+        })
+        .off()?;
     lab.start(&lab.hosts)?;
     let last = lab.hosts.last().context("a host")?;
     let why = ctx.says(last, rules::NOT_A_FOUNDER, 30)?;
     ensure!(why.detail.contains(&net::address(last.index)), "its own address is missing: {}", why.detail);
     ctx.fact("line", format!("{}: {}", why.rule, why.detail));
-    founded_by(ctx, &lab, &spec.conf.listed)?;
+    founded_by(ctx, &lab, &listed)?;
     ctx.fact_seconds("formed_seconds", began);
     Ok(())
 }
 
 /// Twelve hosts boot with nothing said about founders: they wait, and one line that they show lets them go on.
 pub(super) fn advised(ctx: &mut Context) -> Result<()> {
-    let lab = ctx.lab(&group(ctx, 12))?;
+    let lab =
+        ctx.cluster().servers(3).agents(9).default_waits().configure(|conf| conf.founders = None).off()?;
     // The first few must not found before the others are heard.
     for host in &lab.hosts {
         host.write(conf::DROP_IN, "timing.settle-ms = 30000\n")?;

@@ -90,7 +90,7 @@ fn reboots(ctx: &mut Context) -> Result<()> {
 
 fn new_key(ctx: &mut Context) -> Result<()> {
     // A later table replaces the lab's whole.
-    let kubelet = json!(ctx.spec(1, 1).conf.kubelet_args);
+    let kubelet = json!(ctx.conf().kubelet_args);
     let lab = ctx
         .cluster()
         .servers(3)

@@ -11,7 +11,6 @@ use super::Scenario;
 use super::context::Context;
 use crate::conf;
 use crate::host::Host;
-use crate::lab::Spec;
 use crate::setup::binaries::workspace;
 
 /// The scenarios of this file.
@@ -79,15 +78,14 @@ fn reset(ctx: &mut Context, server: &Host, other: &Host, said: &mut String) -> R
 }
 
 pub(super) fn manual(ctx: &mut Context) -> Result<()> {
-    let spec = Spec { enabled: false, ..ctx.spec(2, 1) };
-    let lab = ctx.lab(&spec)?;
+    let lab = ctx.cluster().agents(1).default_waits().without_muster().off()?;
     let (host, other) = (&lab.hosts[0], &lab.hosts[1]);
     for host in &lab.hosts {
         // Bare but for the program, which `cargo install` puts there, and k3s, which the lab does not download.
         for file in [conf::CONFIG_FILE, conf::TOKEN_FILE, "/etc/systemd/system/muster.service"] {
             fs::remove_file(host.path(file))?;
         }
-        if let Some(text) = spec.conf.surroundings() {
+        if let Some(text) = ctx.conf().surroundings() {
             host.write("/etc/muster/conf.d/10-lab.toml", text)?;
         }
     }

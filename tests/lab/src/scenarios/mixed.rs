@@ -109,7 +109,7 @@ fn founds(ctx: &mut Context, release: &Release) -> Result<()> {
     ctx.fact("founder", if by.index % 2 == 0 { "released" } else { "this one" });
     for index in [5, 6] {
         let fresh = ctx.add_host(&mut lab, index, &format!("node{index}"))?;
-        fresh.write(conf::DROP_IN, quick(&ctx.spec(1, 1).conf.kubelet_args))?;
+        fresh.write(conf::DROP_IN, quick(&ctx.conf().kubelet_args))?;
         if index % 2 == 0 {
             old.put(&fresh)?;
         }

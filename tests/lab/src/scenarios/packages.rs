@@ -10,7 +10,7 @@ use super::context::Context;
 use super::first_boot::{blank, done, example, replaced, seed};
 use crate::conf;
 use crate::host::Host;
-use crate::lab::{Lab, Spec};
+use crate::lab::Lab;
 use crate::run::Run;
 use crate::setup::binaries::workspace;
 use crate::setup::layer;
@@ -93,7 +93,7 @@ pub(super) fn pid(host: &Host, unit: &str) -> Result<String> {
 
 /// One machine with a k3s in its image, no Muster, and a booted systemd.
 fn bare(ctx: &mut Context) -> Result<(Lab, Host)> {
-    let lab = ctx.lab(&Spec { enabled: false, ..ctx.spec(1, 1) })?;
+    let lab = ctx.cluster().default_waits().without_muster().off()?;
     let host = lab.hosts[0].clone();
     for file in [conf::CONFIG_FILE, conf::TOKEN_FILE].into_iter().chain(BY_HAND) {
         std::fs::remove_file(host.path(file)).with_context(|| format!("remove {file}"))?;
@@ -106,7 +106,7 @@ fn bare(ctx: &mut Context) -> Result<(Lab, Host)> {
 
 /// The configuration, as a person writes it after the installation.
 fn configure(ctx: &Context, host: &Host) -> Result<()> {
-    host.write(conf::CONFIG_FILE, ctx.spec(1, 1).conf.render())?;
+    host.write(conf::CONFIG_FILE, ctx.conf().render())?;
     host.write_mode(conf::TOKEN_FILE, format!("{}\n", layer::token()), 0o600)
 }
 
@@ -328,7 +328,7 @@ pub(super) fn over_hand(ctx: &mut Context) -> Result<()> {
 /// The published user-data for a repository, with the repository as a directory of the host.
 pub(super) fn first_boot(ctx: &mut Context) -> Result<()> {
     let made = Made::new(ctx, "deb", &[""])?;
-    let lab = ctx.lab(&Spec { enabled: false, ..ctx.spec(3, 3) })?;
+    let lab = ctx.cluster().servers(3).default_waits().without_muster().off()?;
     let text = example("user-data-package.yaml")?;
     let from = text.find("      source: ").context("no source in the example")?;
     let to = text.find("packages: [muster]").context("no package in the example")?;

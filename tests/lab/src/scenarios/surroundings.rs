@@ -13,7 +13,6 @@ use super::firewall::hand;
 use super::heal::{FILLED, NOTICED, quick};
 use crate::conf;
 use crate::host::Host;
-use crate::lab::Spec;
 use crate::run::Run;
 
 /// What is different from a bare host.
@@ -144,12 +143,19 @@ fn lives(ctx: &mut Context, around: &Around) -> Result<()> {
 }
 
 fn lives_with(ctx: &mut Context, around: &Around, prepare: impl Fn(&Host) -> Result<()>) -> Result<()> {
-    let mut spec = Spec { enabled: false, ..ctx.spec(4, 3) };
-    (spec.conf.founders, spec.conf.seeds) = (None, Vec::new());
-    spec.conf.listed = (1..=3).map(|n| format!("{}{n}", around.network)).collect();
-    let lab = ctx.lab(&spec)?;
+    let lab = ctx
+        .cluster()
+        .servers(3)
+        .agents(1)
+        .default_waits()
+        .without_muster()
+        .configure(|conf| {
+            (conf.founders, conf.seeds) = (None, Vec::new());
+            conf.listed = (1..=3).map(|n| format!("{}{n}", around.network)).collect();
+        })
+        .off()?;
     for host in &lab.hosts {
-        host.write(conf::DROP_IN, format!("{}{}", around.settings, quick(&spec.conf.kubelet_args)))?;
+        host.write(conf::DROP_IN, format!("{}{}", around.settings, quick(&ctx.conf().kubelet_args)))?;
         for (path, text) in around.files {
             host.write(path, text)?;
         }
@@ -235,10 +241,17 @@ fn serving(ctx: &Context, hosts: &[Host], seconds: u64) -> Result<()> {
 
 /// It takes connections and closes them, and leads to the founder as soon as that one's k3s listens.
 pub(super) fn balancer(ctx: &mut Context) -> Result<()> {
-    let mut spec = Spec { enabled: false, ..ctx.spec(4, 3) };
-    spec.conf.founders = None;
-    spec.conf.listed = (1..=3).map(|n| format!("10.77.0.{n}")).collect();
-    let lab = ctx.lab(&spec)?;
+    let lab = ctx
+        .cluster()
+        .servers(3)
+        .agents(1)
+        .default_waits()
+        .without_muster()
+        .configure(|conf| {
+            conf.founders = None;
+            conf.listed = (1..=3).map(|n| format!("10.77.0.{n}")).collect();
+        })
+        .off()?;
     let (servers, balancer) = lab.hosts.split_at(3);
     balancer[0].write("/etc/haproxy/haproxy.cfg", BALANCER)?;
     for host in servers {
@@ -271,10 +284,9 @@ pub(super) fn moved(ctx: &mut Context) -> Result<()> {
 
 /// Flatcar and others have their programs in an image.
 pub(super) fn read_only(ctx: &mut Context) -> Result<()> {
-    let spec = Spec { enabled: false, ..ctx.spec(1, 1) };
-    let lab = ctx.lab(&spec)?;
+    let lab = ctx.cluster().default_waits().without_muster().off()?;
     let host = &lab.hosts[0];
-    if let Some(text) = spec.conf.surroundings() {
+    if let Some(text) = ctx.conf().surroundings() {
         host.write("/etc/muster/conf.d/10-lab.toml", text)?;
     }
     for file in [conf::CONFIG_FILE, conf::TOKEN_FILE, "/etc/systemd/system/muster.service"] {

@@ -31,10 +31,9 @@ const CREDENTIAL: &str = "/etc/credstore/muster.token";
 
 /// The token lies in systemd's store of credentials alone, for root alone.
 pub(super) fn credential(ctx: &mut Context) -> Result<()> {
-    let spec = ctx.spec(1, 1);
-    let lab = ctx.lab(&spec)?;
+    let lab = ctx.cluster().default_waits().off()?;
     let host = &lab.hosts[0];
-    let text = replaced(&spec.conf.render(), &format!("token-file = \"{}\"\n", conf::TOKEN_FILE), "")?;
+    let text = replaced(&ctx.conf().render(), &format!("token-file = \"{}\"\n", conf::TOKEN_FILE), "")?;
     host.write(conf::CONFIG_FILE, text)?;
     let token = host.read(conf::TOKEN_FILE).context("the token of the lab")?;
     fs::remove_file(host.path(conf::TOKEN_FILE)).context("remove the token's file")?;
