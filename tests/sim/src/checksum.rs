@@ -39,6 +39,7 @@ pub fn print(histories: usize, seed: u64, threads: usize) -> ExitCode {
         ("restoring", Kind::Restoring, false),
         ("healing", Kind::Healing, false),
         ("recovery", Kind::Recovery, false),
+        ("upgrading", Kind::Upgrading, false),
     ];
     for (name, kind, listed) in kinds {
         let script = |place: usize| Script { kind, listed, tell: true, ..Script::of(seed + place as u64) };
