@@ -304,7 +304,7 @@ pub(super) fn fold(flags: &Flags, into: &str, yes: bool) -> anyhow::Result<u8> {
         certificate.cluster_id.short(),
         certificate.ca_hash.short()
     );
-    let server = matches!(record.data, Data::Member { role: Role::Server, .. });
+    let server = record.is_member_server();
     if server {
         println!("Members of its side, as last listed here: {}.", names(&record.voters));
         let paths = Paths::new(&data_dir(flags), &state_dir);

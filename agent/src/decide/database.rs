@@ -242,7 +242,7 @@ pub(super) fn parked(seen: &Observed) -> Option<Plan> {
         Blocker::Wrong(why) if running => Some(acts(Phase::Parked, why, vec![Act::Halt], SOON)),
         Blocker::Wrong(why) => Some(waits(Phase::Parked, why, SOON)),
         Blocker::Restored(why) => {
-            let down = matches!(seen.k3s.server_unit, Known::Yes(UnitSeen::Inactive | UnitSeen::Failed));
+            let down = seen.is_stopped(Role::Server);
             let step = if down { Act::RaiseDatabase } else { Act::Halt };
             Some(acts(Phase::Degraded, why, vec![step], SOON))
         }
@@ -308,7 +308,7 @@ pub(super) fn was_replaced(case: &Case<'_>) -> Option<Says> {
     let members = seen.k3s.members.yes()?;
     let mut others = seen.alive(certificate);
     others.retain(|name| *name != seen.node.name && members.iter().any(|member| member.node == *name));
-    if others.len() < settings.servers || seen.now.saturating_sub(since) < VACANT {
+    if others.len() < settings.servers || seen.age(since) < VACANT {
         return None;
     }
     let reason = format!("its Node was removed, and there are {} servers without it", others.len());

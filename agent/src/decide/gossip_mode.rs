@@ -50,7 +50,7 @@ pub fn should_gossip(seen: &Observed, settings: &Settings) -> bool {
             let mut founders = live().filter(|claim| settings.gives_vote(claim.address)).peekable();
             founders.peek().is_some() && founders.all(|claim| claim.answers)
         };
-        let new = seen.now.saturating_sub(seen.watch.started) < BOOTS;
+        let new = seen.age(seen.watch.started) < BOOTS;
         if new || speaks_now && answer() {
             return false;
         }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::database::{Blocker, bar};
 use super::heal::guard::needed;
-use super::heal::quorum::{MemberChange, needed as needed_of};
+use super::heal::quorum::{MemberChange, needed as needed_of, voters};
 use super::heal::{NODELESS_ALONE, NodeSeen, RENEW_NOW, Reach, guard as remedy, is_back};
 use super::observed::Observed;
 use super::plan::{Act, K3sWanted};
@@ -55,8 +55,8 @@ impl GuardFacts {
             address: seen.node.address,
             heals: false,
             leaf_ends: seen.heal.restart.leaf_ends.clone(),
-            nodeless: seen.heal.since.nodeless.map_or(Duration::ZERO, |since| seen.now.saturating_sub(since)),
-            goes_back: is_back(seen) && seen.k3s.voter != Known::Yes(true),
+            nodeless: seen.age(seen.heal.since.nodeless),
+            goes_back: is_back(seen) && !seen.k3s.votes(),
             quorum: Known::unknown("the members of etcd", unasked),
             reach: Known::unknown("whether a server answers", unasked),
             node: Known::unknown("the Node", unasked),
@@ -156,15 +156,15 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
         }
         // k3s cannot save the keys without a quorum. It compares the servers' keys itself.
         Act::ChangeKeys { .. } => {
-            ledger(matches!(data, Data::Member { role: Role::Server, .. }))?;
+            ledger(record.is_member_server())?;
             needed(&facts.quorum, "the members of etcd").map(drop)
         }
         Act::Pause { costs_quorum } => {
-            ledger(matches!(data, Data::Member { role: Role::Server, .. }))?;
+            ledger(record.is_member_server())?;
             if *costs_quorum { Ok(()) } else { pauses(facts) }
         }
         // Only a Node that this very k3s registered.
-        Act::Mark => ledger(matches!(data, Data::Member { role: Role::Server, .. })),
+        Act::Mark => ledger(record.is_member_server()),
         Act::Heal { remedy, .. } => {
             remedy::holds(remedy, &facts.name, facts.heals, &facts.quorum, &facts.reach, &facts.node)
         }
@@ -190,7 +190,7 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
         }
         // Only one machine creates the cluster in a database. It takes that right before it configures k3s,
         // and releases it only without data.
-        Act::HoldDatabase { .. } => ledger(record.certificate.is_none() && *data == Data::None),
+        Act::HoldDatabase { .. } => ledger(record.is_new()),
         Act::FreeDatabase => ledger(record.proposal.is_none() && *data == Data::None),
         Act::Halt => {
             let wrong = facts.wrong_database;
@@ -217,8 +217,11 @@ fn restarts(facts: &GuardFacts) -> Result<(), Refusal> {
         return Ok(());
     }
     let quorum = needed(&facts.quorum, "the members of etcd")?;
-    let voters = quorum.members.iter().filter(|member| !member.learner).count();
-    if voters == 1 { Ok(()) } else { quorum.allows(&MemberChange::RemoveLiving(&facts.name)) }
+    if voters(&quorum.members).count() == 1 {
+        Ok(())
+    } else {
+        quorum.allows(&MemberChange::RemoveLiving(&facts.name))
+    }
 }
 
 /// A drill or a reboot can wait: every other voter must live, and they must be a majority of all.

@@ -60,7 +60,7 @@ fn waits_for_a_server(case: &Case<'_>) -> Option<Says> {
     if is_drained(case) || !seen.k3s.ready.is_unknown() {
         return None;
     }
-    let asked = seen.heal.since.unheard.map_or(Duration::ZERO, |since| seen.now.saturating_sub(since));
+    let asked = seen.age(seen.heal.since.unheard);
     let left = UNHEARD.checked_sub(asked).filter(|left| !left.is_zero())?;
     let detail = format!("this agent leaves ({}), and no server answers for its Node", reason(case));
     let next =
@@ -100,7 +100,7 @@ fn has_left(case: &Case<'_>) -> Option<Says> {
         seen.k3s.members.yes()?
     } else {
         seen.target(case.certificate)?;
-        seen.members.yes().filter(|members| members.iter().any(|member| !member.learner))?
+        seen.members.yes().filter(|members| quorum::voters(members).next().is_some())?
     };
     if lists(case, members) {
         return None;

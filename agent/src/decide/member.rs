@@ -3,13 +3,12 @@
 use super::heal::quorum::{self, MemberChange};
 use super::heal::{self, NodeSeen};
 use super::join::{give_up, removed, roles, server};
-use super::observed::UnitSeen;
 use super::plan::{Act, K3sWanted, Plan, SOON, STEADY, WAITING, acts, commits, discards, waits};
 use super::ready::{starting, waits_to_run};
 use super::rules::{Case, Says, Step, first};
 use super::{database, drill, leaves};
 use crate::config::Settings;
-use crate::core::{Known, Phase, Rule, Why};
+use crate::core::{Phase, Rule, Why};
 use crate::gossip::{Role, WantedRole};
 use crate::ledger::{Data, Record};
 
@@ -45,7 +44,7 @@ fn waits_for_host_and_k3s(case: &Case<'_>) -> Option<Says> {
 fn has_lost_a_servers_data(case: &Case<'_>) -> Option<Says> {
     let Case { seen, certificate, .. } = *case;
     let lost = seen.k3s.server_data.is_absent() || seen.heal.own.wal.is_absent();
-    if !case.is_server() || !lost || seen.k3s.voter == Known::Yes(true) {
+    if !case.is_server() || !lost || seen.k3s.votes() {
         return None;
     }
     // Without a working server it could not rejoin, and a disk that mounts late would be given up for
@@ -100,7 +99,8 @@ fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     let mut plan = acts(Phase::Serving, serving(settings, role), keeps(case), STEADY);
     if case.is_server() {
         plan.commit = learned(case);
-        heal::cluster(seen, settings, certificate, &mut plan);
+        plan.acts.extend(heal::marks(seen));
+        heal::heals(case, &mut plan);
     }
     heal::in_turn(seen, role, certificate, &mut plan);
     // These come last, because their guards may refuse for a long time and must not hold up other steps.
@@ -182,7 +182,7 @@ fn keeps(case: &Case<'_>) -> Vec<Act> {
     let server =
         server::running_through(seen, role, case.runs()).or_else(|| server::stable_server(seen, certificate));
     let wanted = K3sWanted::InCluster { role, server, ca: certificate.ca_hash.clone() };
-    let stands = matches!(seen.unit_of(role), Known::Yes(UnitSeen::Inactive | UnitSeen::Failed));
+    let stands = seen.is_stopped(role);
     let start = stands.then_some(Act::Start { role });
     [Act::Configure { wanted }, Act::Enable { role }].into_iter().chain(start).collect()
 }

@@ -61,7 +61,7 @@ pub(super) fn decide(seen: &Observed, settings: &Settings) -> Option<Plan> {
         plan.why = seen.host.blocks_all.clone();
         return Some(plan);
     }
-    let other_role = seen.host.prepared && record.certificate.is_none() && record.data == Data::None;
+    let other_role = seen.host.prepared && record.is_new();
     if other_role && seen.k3s.server_data.yes().is_some() {
         let detail = "this machine has data of a k3s server, and Muster has no record of its cluster";
         let next = "a cluster may depend on it, so nothing is changed here. If Muster ran here before, put \

@@ -45,7 +45,7 @@ pub(super) fn starting(seen: &Observed, role: Role) -> Why {
     }
     let missing = match (role, seen.datastore()) {
         (Role::Server, Datastore::Etcd) if k3s.voter.is_unknown() => "its etcd does not answer yet",
-        (Role::Server, Datastore::Etcd) if k3s.voter != Known::Yes(true) => {
+        (Role::Server, Datastore::Etcd) if !k3s.votes() => {
             if seen.record.served {
                 "its etcd member does not vote at the moment"
             } else {

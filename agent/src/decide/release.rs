@@ -93,7 +93,7 @@ pub struct OwnRelease<'a> {
 /// The choice for a machine, by its ledger and what others say.
 #[must_use]
 pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Aim {
-    let live = || peers.peers.values().filter(|peer| peer.live).map(|peer| &*peer.claim);
+    let live = || peers.live();
     let cluster = record.certificate.is_some();
     let servers: Vec<Option<String>> = live()
         .filter(|claim| !cluster || claim.role == Role::Server)
@@ -226,7 +226,7 @@ fn server(scene: &ReleaseFacts<'_>, kept: &str) -> Aim {
 /// them, gossip counts.
 #[must_use]
 pub fn untold(listed: &[IpAddr], peers: &PeerView) -> Option<String> {
-    let claims = || peers.peers.values().filter(|peer| peer.live).map(|peer| &*peer.claim);
+    let claims = || peers.live();
     let servers = || claims().filter(|claim| claim.role == Role::Server);
     if let Some(address) = listed.iter().find(|address| servers().all(|claim| claim.address != **address)) {
         return Some(format!("the server at {address}"));

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::heal::quorum;
-use super::observed::{Observed, UnitSeen};
+use super::heal::quorum::{self, has_vote, voters};
+use super::observed::{K3sSeen, Observed, UnitSeen};
 use crate::config::Settings;
 use crate::core::recovery::number;
 use crate::core::{Known, MemberSeen, NodeId, Phase, Rule, Why};
@@ -41,7 +41,7 @@ impl Observed {
 
     /// The claims of live peers.
     pub(super) fn live(&self) -> impl Iterator<Item = &Claim> {
-        self.claims().filter(|(_, live)| *live).map(|(claim, _)| claim)
+        self.peers.live()
     }
 
     /// Machines of a cluster, and whether they are live.
@@ -50,6 +50,10 @@ impl Observed {
         certificate: &'a Certificate,
     ) -> impl Iterator<Item = (&'a Claim, bool)> {
         self.claims().filter(|(claim, _)| claim.is_of(&certificate.cluster_id))
+    }
+
+    pub(super) fn live_in<'a>(&'a self, certificate: &'a Certificate) -> impl Iterator<Item = &'a Claim> {
+        self.peers.live_in(&certificate.cluster_id)
     }
 
     /// Whether a peer knows the same recovery as this machine. A peer that knows a later one counts only if
@@ -81,8 +85,25 @@ impl Observed {
 
     /// Names of the cluster's servers that live, this one among them when it votes.
     pub(super) fn alive(&self, certificate: &Certificate) -> BTreeSet<String> {
-        let own = (self.k3s.voter == Known::Yes(true)).then_some(&*self.node.name);
-        quorum::living(&certificate.cluster_id, &self.peers.peers, own)
+        let others = self.live_in(certificate).filter(|claim| claim.votes()).map(|claim| &claim.name);
+        others.chain(self.k3s.votes().then_some(&self.node.name)).cloned().collect()
+    }
+
+    /// Whether the other live voters keep the quorum of these members while this server is away.
+    pub(super) fn others_keep_quorum(&self, certificate: &Certificate, members: &[MemberSeen]) -> bool {
+        let others = self.alive(certificate).iter().filter(|name| **name != self.node.name).count();
+        others >= quorum::needed(members, voters(members).count())
+    }
+
+    /// Whether a machine is a live server that could vote if the others returned. A machine of the same name
+    /// without server data does not count.
+    pub(super) fn could_vote(&self, name: &str) -> bool {
+        self.live().any(|claim| claim.name == name && claim.role == Role::Server)
+    }
+
+    /// The members that the local etcd lists; none while it lists none.
+    pub(super) fn own_members(&self) -> &[MemberSeen] {
+        self.k3s.members.yes().map_or(&[], Vec::as_slice)
     }
 
     /// The other live servers of this machine's cluster.
@@ -97,15 +118,17 @@ impl Observed {
     /// Addresses of the cluster's live servers.
     pub(crate) fn servers(&self) -> BTreeSet<IpAddr> {
         let Some(certificate) = &self.record.certificate else { return BTreeSet::new() };
-        let live = self.of_cluster(certificate).filter(|(claim, live)| *live && claim.role == Role::Server);
-        live.map(|(claim, _)| claim.address).collect()
+        self.live_in(certificate)
+            .filter(|claim| claim.role == Role::Server)
+            .map(|claim| claim.address)
+            .collect()
     }
 
     /// Whether the cluster lists this machine as a voter; `None` if that is unknown.
     pub(super) fn is_voter(&self, id: &NodeId) -> Option<bool> {
-        let members = self.k3s.members.yes().filter(|_| self.k3s.voter == Known::Yes(true))?;
+        let members = self.k3s.members.yes().filter(|_| self.k3s.votes())?;
         let nodes = self.heal.nodes.yes()?;
-        let votes = |name: &str| members.iter().any(|member| !member.learner && member.node == name);
+        let votes = |name: &str| has_vote(members, name);
         Some(nodes.iter().any(|node| node.identity.as_deref() == Some(id.as_str()) && votes(&node.name)))
     }
 
@@ -133,8 +156,17 @@ impl Observed {
         settings.zone.as_deref().or_else(found).unwrap_or_default()
     }
 
-    /// The unit of k3s in a role.
-    pub(super) fn unit_of(&self, role: Role) -> &Known<UnitSeen> {
+    /// How long ago something began; zero if it has not.
+    pub(super) fn age(&self, since: impl Into<Option<Duration>>) -> Duration {
+        since.into().map_or(Duration::ZERO, |since| self.now.saturating_sub(since))
+    }
+
+    /// Whether k3s is known not to run in a role.
+    pub(super) fn is_stopped(&self, role: Role) -> bool {
+        matches!(self.unit_of(role), Known::Yes(UnitSeen::Inactive | UnitSeen::Failed))
+    }
+
+    fn unit_of(&self, role: Role) -> &Known<UnitSeen> {
         if role == Role::Server { &self.k3s.server_unit } else { &self.k3s.agent_unit }
     }
 
@@ -145,11 +177,10 @@ impl Observed {
 
     /// Whether it has joined: its own member votes and is healthy, the API is ready, and the Node is Ready; for an agent the last alone.
     pub(super) fn is_ready(&self, role: Role) -> bool {
-        let yes = |fact: &Known<bool>| *fact == Known::Yes(true);
-        let k3s = &self.k3s;
+        let ready = self.k3s.ready == Known::Yes(true);
         match role {
-            Role::Server => yes(&k3s.voter) && yes(&k3s.api) && yes(&k3s.ready),
-            Role::Agent => yes(&k3s.ready),
+            Role::Server => self.k3s.serves() && ready,
+            Role::Agent => ready,
             Role::Undecided | Role::Unknown => false,
         }
     }
@@ -157,8 +188,7 @@ impl Observed {
     /// Whether it is a server that serves: its own member votes, and its API is ready.
     #[must_use]
     pub fn serves(&self) -> bool {
-        let server = matches!(self.record.data, Data::Member { role: Role::Server, .. });
-        server && self.k3s.voter == Known::Yes(true) && self.k3s.api == Known::Yes(true)
+        self.record.is_member_server() && self.k3s.serves()
     }
 
     /// Whether it has a server's data to lose: one that has not joined yet has none.
@@ -190,13 +220,24 @@ impl Observed {
             self.record.data,
             Data::Member { role: Role::Server, .. } | Data::Joining { role: Role::Server, .. }
         );
-        let long = self.watch.voteless_since.is_some_and(|since| self.now.saturating_sub(since) >= VOTELESS);
-        member && long
+        member && self.age(self.watch.voteless_since) >= VOTELESS
     }
 
     /// Whether this member cannot take part: k3s says so, or it has run for long without a vote.
     pub(super) fn is_out(&self) -> bool {
         says_removed(&self.k3s.trouble) || self.is_voteless()
+    }
+}
+
+impl K3sSeen {
+    /// Whether the local etcd member is known to vote.
+    pub fn votes(&self) -> bool {
+        self.voter == Known::Yes(true)
+    }
+
+    /// Whether it votes, and the API is ready.
+    pub(super) fn serves(&self) -> bool {
+        self.votes() && self.api == Known::Yes(true)
     }
 }
 
@@ -209,6 +250,12 @@ pub(super) fn is_server(record: &Record) -> bool {
             | Data::Member { role: Role::Server, .. }
             | Data::Joining { role: Role::Server, .. }
     )
+}
+
+/// Whether a peer is a server, or a first server that has not taken its role yet.
+pub(super) fn is_to_be_a_server(claim: &Claim, certificate: &Certificate) -> bool {
+    claim.role == Role::Server
+        || (claim.role == Role::Undecided && certificate.first_servers.contains(&claim.owner))
 }
 
 /// Whether k3s says that its cluster has removed this member, or never took it in.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::core::NodeId;
+use crate::core::{ClusterId, NodeId};
 use crate::founding::Parameters;
 use crate::gossip::Claim;
 
@@ -100,4 +100,16 @@ pub struct PeerView {
     pub retired: bool,
     /// Counters at the moment of the last change of anything else.
     pub counters: GossipCounters,
+}
+
+impl PeerView {
+    /// The claims of live peers.
+    pub fn live(&self) -> impl Iterator<Item = &Claim> {
+        self.peers.values().filter(|peer| peer.live).map(|peer| &*peer.claim)
+    }
+
+    /// The claims of a cluster's live machines.
+    pub fn live_in<'a>(&'a self, cluster: &'a ClusterId) -> impl Iterator<Item = &'a Claim> {
+        self.live().filter(move |claim| claim.is_of(cluster))
+    }
 }

@@ -171,6 +171,15 @@ impl Record {
         Self { cluster: cluster.to_owned(), era: 1, ..Self::default() }
     }
 
+    /// Whether this machine knows no cluster and has no data of k3s.
+    pub fn is_new(&self) -> bool {
+        self.certificate.is_none() && self.data == Data::None
+    }
+
+    pub fn is_member_server(&self) -> bool {
+        matches!(self.data, Data::Member { role: Role::Server, .. })
+    }
+
     /// The operator's request on k3s's release that counts for this machine's cluster.
     #[must_use]
     pub fn wanted(&self) -> Option<&Upgrade> {

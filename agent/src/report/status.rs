@@ -427,7 +427,7 @@ pub fn status(
             })
             .collect(),
         wanted: StatusWanted {
-            spares: seen.peers.peers.values().filter(|peer| peer.live && is_spare(&peer.claim)).count(),
+            spares: seen.peers.live().filter(|claim| is_spare(claim)).count(),
             k3s: record.wanted().cloned(),
             muster: seen.heal.restart.muster.clone(),
             ..fixed.wanted.clone()

@@ -127,7 +127,7 @@ fn against(seen: &Observed, others: &[AnnulPeer], destroyed: &BTreeSet<String>) 
     let own = match &record.data {
         Data::Member { .. } => record.served || founder(record) != Some(&me.id),
         Data::Recovering { .. } => true,
-        Data::Joining { .. } => seen.k3s.voter == Known::Yes(true) || seen.k3s.ready == Known::Yes(true),
+        Data::Joining { .. } => seen.k3s.votes() || seen.k3s.ready == Known::Yes(true),
         // A provisional cluster is worth nothing before it is chosen, and nobody joins it.
         Data::None | Data::Provisional { .. } | Data::Discarding { .. } => false,
     };
@@ -465,7 +465,7 @@ pub(in crate::decide) fn annulled_but_live(seen: &Observed) -> Option<Plan> {
             "no other cluster is created next to it. To join it, make this machine a new node: muster reset";
         return Some(waits(Phase::Seeking, Why::new(Rule::AnnulledClusterLives, detail, next), WAITING));
     }
-    if seen.now.saturating_sub(seen.watch.settled_since) < SETTLED {
+    if seen.age(seen.watch.settled_since) < SETTLED {
         let next = "waits until that cluster gives up its data or continues; then this machine joins";
         return Some(waits(Phase::Seeking, Why::new(Rule::AnnulledClusterLives, detail, next), WAITING));
     }

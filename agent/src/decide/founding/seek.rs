@@ -8,7 +8,7 @@ use super::{LiveCheck, Move, Other, Own, Terms, api, fenced, founders, judge};
 use crate::config::Settings;
 use crate::core::{CaHash, Known, Phase, Rule, Why};
 use crate::decide::database;
-use crate::decide::observed::{Observed, UnitSeen};
+use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, K3sWanted, Plan, SOON, WAITING, commits, store, waits};
 use crate::decide::recover::ResetSeen;
 use crate::founding::{NewestBackup, Permission, PermissionClaim, Proposal};
@@ -171,13 +171,13 @@ fn own(seen: &Observed, settings: &Settings) -> Own {
 /// and without them it never starts again.
 fn serves(seen: &Observed) -> Option<&CaHash> {
     let ca = seen.k3s.disk_ca.yes().filter(|disk| seen.k3s.served_ca.yes() == Some(disk))?;
-    let ready = [&seen.k3s.voter, &seen.k3s.api].into_iter().all(|fact| *fact == Known::Yes(true));
+
     let saved = match &seen.database {
         Known::Absent => true,
         Known::Yes(database) => database::is_saved(database),
         Known::Unknown(_) => false,
     };
-    (ready && saved).then_some(ca)
+    (seen.k3s.serves() && saved).then_some(ca)
 }
 
 /// Why no cluster may be created in k3s's data directory.
@@ -311,9 +311,9 @@ fn terms(seen: &Observed, settings: &Settings) -> Terms {
         parameters: seen.shared.hash.clone(),
         fitness: seen.node.fitness,
         zone: seen.zone(settings).to_owned(),
-        settled_for: seen.now.saturating_sub(seen.watch.settled_since),
+        settled_for: seen.age(seen.watch.settled_since),
         settle: Duration::from_millis(settings.timing.settle_ms),
-        nominee_watched_for: seen.now.saturating_sub(seen.watch.nominee_since),
+        nominee_watched_for: seen.age(seen.watch.nominee_since),
         patience: Duration::from_millis(settings.timing.nominee_patience_ms),
         may_retry: seen.now >= seen.watch.retry_at,
         permission: permission(seen, settings),
@@ -386,7 +386,7 @@ fn keep_provisional(seen: &Observed) -> Vec<Act> {
     if database::bar(seen).is_some() {
         return steps;
     }
-    if matches!(seen.k3s.server_unit, Known::Yes(UnitSeen::Inactive | UnitSeen::Failed)) {
+    if seen.is_stopped(Role::Server) {
         steps.push(Act::Start { role: Role::Server });
     }
     if let Data::Provisional { restores: Some(backup), .. } = &seen.record.data

@@ -50,7 +50,7 @@ pub(in crate::decide) fn certificate(seen: &Observed, settings: &Settings) -> Op
         Some(waits(Phase::Seeking, Why::new(Rule::CertificateUnproven, detail, next), wake))
     };
     if record.register == Register::default() {
-        if seen.now.saturating_sub(seen.watch.started) < LISTENS {
+        if seen.age(seen.watch.started) < LISTENS {
             let cause = format!(
                 "this machine listens for {} s, in case others know of another cluster",
                 LISTENS.as_secs()

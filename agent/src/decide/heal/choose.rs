@@ -2,25 +2,27 @@
 
 use std::time::Duration;
 
-use super::input::{Advice, Input};
+use super::healer::{Advice, Healer};
+use super::own::of_old_name;
 use super::quorum::{self, MemberChange};
 use super::remedy::Remedy;
 use super::shape::{surplus, vacancy};
-use super::verdict::{Judged, Verdict};
+use super::verdict::{Judged, SPLIT, Verdict};
 use super::{NodeSeen, Order, reboot, volumes};
-use crate::core::{Datastore, Rule, Why};
+use crate::config::HealingMode;
+use crate::core::{Datastore, Known, Rule, Why};
+use crate::decide::plan::{Act, Plan, WAITING};
+use crate::decide::rules::Case;
 use crate::gossip::Ask;
 
 /// How long a fact that needs no grace must have lasted: claims and lists are seconds apart.
 pub const SETTLED: Duration = Duration::from_secs(8);
-/// How long a server must have voted elsewhere before it is called a split and not an old list.
-pub const SPLIT: Duration = Duration::from_secs(30);
 /// How long the deletion of a dead server's Node may take: k3s removes the member first, within seconds, and
 /// retries forever if the Node lacks the metadata for that.
 pub const REMOVING: Duration = Duration::from_secs(60);
 
 /// The healer's rules. The first that answers decides; if none does, a vacancy is filled.
-const HEALING: [fn(&Input<'_>) -> Option<Advice>; 8] = [
+const HEALING: [fn(&Healer<'_>) -> Option<Advice>; 8] = [
     is_draining,
     // Nothing may change while there may be two clusters.
     members_differ,
@@ -34,15 +36,32 @@ const HEALING: [fn(&Input<'_>) -> Option<Advice>; 8] = [
     has_too_many_servers,
 ];
 
-/// Only the Lease holder calls this.
-#[must_use]
-pub fn choose(input: &Input<'_>) -> Advice {
-    let advice = HEALING.iter().find_map(|rule| rule(input)).unwrap_or_else(|| vacancy(input));
+/// Adds the cluster's faults and one remedy to the plan of the server that holds the Lease.
+pub(in crate::decide) fn heals(case: &Case<'_>, plan: &mut Plan) {
+    let Case { seen, settings, certificate, .. } = *case;
+    if settings.healing.mode == HealingMode::Off || !seen.heal.is_mine(seen.now) {
+        return;
+    }
+    let (Known::Yes(members), Known::Yes(nodes)) = (&seen.k3s.members, &seen.heal.nodes) else { return };
+    plan.why.extend(nodes.iter().filter_map(|node| of_old_name(seen, node)));
+    let Some(judged) = &seen.heal.judged else { return };
+    let advice = choose(&Healer { seen, settings, certificate, members, judged });
+    // A fault of the cluster does not block this node, so its own reason comes first.
+    plan.why.extend(advice.why);
+    if let Some((why, remedy)) = advice.remedy {
+        plan.why.push(why.clone());
+        plan.acts.push(Act::Heal { remedy, why });
+        plan.wake = plan.wake.min(WAITING);
+    }
+}
+
+fn choose(healer: &Healer<'_>) -> Advice {
+    let advice = HEALING.iter().find_map(|rule| rule(healer)).unwrap_or_else(|| vacancy(healer));
     // The reason for a drain may be gone when it finishes. Do not leave the machine cordoned.
-    let drained = input.seen.drained.as_deref().and_then(|name| input.node(name));
+    let drained = healer.seen.heal.drained.as_deref().and_then(|name| healer.node(name));
     let idle = drained.filter(|node| node.cordoned && node.order.is_none() && !node.deleting);
     match (idle, &advice.remedy) {
-        (Some(node), None) if input.seen.draining.is_none() => {
+        (Some(node), None) if healer.seen.heal.draining.is_none() => {
             Advice { remedy: Some(cordon_left(&node.name)), ..advice }
         }
         (Some(node), Some((_, remedy))) if remedy.subject().0 != node.name => {
@@ -58,34 +77,34 @@ fn cordon_left(name: &str) -> (Why, Remedy) {
     (why, Remedy::Settle { name: name.to_owned() })
 }
 
-fn is_draining(input: &Input<'_>) -> Option<Advice> {
-    let detail = format!("{} is being drained", input.seen.draining.as_ref()?);
+fn is_draining(healer: &Healer<'_>) -> Option<Advice> {
+    let detail = format!("{} is being drained", healer.seen.heal.draining.as_ref()?);
     Some(Advice::wait(Why::new(Rule::Draining, detail, "its pods get a limited time to move away")))
 }
 
-fn members_differ(input: &Input<'_>) -> Option<Advice> {
-    let stranger = input.judged.iter().find(|one| one.verdict == Verdict::Stranger)?;
+fn members_differ(healer: &Healer<'_>) -> Option<Advice> {
+    let stranger = healer.judged.iter().find(|one| one.verdict == Verdict::Stranger)?;
     let detail = format!("{} reports that it votes, and this server's etcd does not list it", stranger.name);
-    if input.age(stranger) >= SPLIT {
+    if healer.age(stranger) >= SPLIT {
         let next = "there may be two clusters: nothing is changed until a person has compared their members";
         return Some(Advice::wait(Why::new(Rule::MembersSplit, detail, next)));
     }
     Some(Advice::wait(Why::new(Rule::MembersDiffer, detail, "checked again")))
 }
 
-fn is_removing(input: &Input<'_>) -> Option<Advice> {
-    let listed = |node: &&NodeSeen| quorum::may_go(input.members, &node.name);
-    let deleting = input.seen.nodes.yes()?.iter().filter(|node| node.deleting);
-    let node = deleting.filter(listed).find(|node| !is_stuck(input, node))?;
+fn is_removing(healer: &Healer<'_>) -> Option<Advice> {
+    let listed = |node: &&NodeSeen| quorum::may_go(healer.members, &node.name);
+    let deleting = healer.seen.heal.nodes.yes()?.iter().filter(|node| node.deleting);
+    let node = deleting.filter(listed).find(|node| !is_stuck(healer, node))?;
     let detail = format!("{} is being removed", node.name);
     Some(Advice::wait(Why::new(Rule::Removing, detail, "k3s removes its member, then its Node")))
 }
 
-fn has_a_learner(input: &Input<'_>) -> Option<Advice> {
-    let learner = input.members.iter().find(|member| member.learner)?;
-    let judged = input.judged.iter().find(|one| one.name == learner.node);
+fn has_a_learner(healer: &Healer<'_>) -> Option<Advice> {
+    let learner = healer.members.iter().find(|member| member.learner)?;
+    let judged = healer.judged.iter().find(|one| one.name == learner.node);
     // A member that has not started has no name and no Node. Only etcd's leader removes it.
-    if judged.is_some_and(|one| !one.name.is_empty() && is_lost(input, one)) {
+    if judged.is_some_and(|one| !one.name.is_empty() && is_lost(healer, one)) {
         return None;
     }
     let detail = match &learner.address {
@@ -99,29 +118,29 @@ fn has_a_learner(input: &Input<'_>) -> Option<Advice> {
     Some(Advice::wait(Why::new(Rule::HealWaitsForLearner, detail, next)))
 }
 
-fn has_too_many_servers(input: &Input<'_>) -> Option<Advice> {
-    (input.voters() > input.target).then(|| surplus(input))
+fn has_too_many_servers(healer: &Healer<'_>) -> Option<Advice> {
+    (healer.voters() > healer.settings.servers).then(|| surplus(healer))
 }
 
 /// Whether this verdict leads to a removal.
-fn is_lost(input: &Input<'_>, one: &Judged) -> bool {
+fn is_lost(healer: &Healer<'_>, one: &Judged) -> bool {
     match one.verdict {
-        Verdict::Dead => input.age(one) >= input.grace.max(SETTLED),
-        Verdict::Gone => input.age(one) >= SETTLED,
+        Verdict::Dead => healer.age(one) >= healer.settings.healing.grace.max(SETTLED),
+        Verdict::Gone => healer.age(one) >= SETTLED,
         _ => false,
     }
 }
 
 /// Whether a dead server's Node has been in deletion for so long that k3s will not remove its member.
-fn is_stuck(input: &Input<'_>, node: &NodeSeen) -> bool {
-    let lost = input.judged.iter().any(|one| one.name == node.name && is_lost(input, one));
-    lost && input.seen.going_for(node, input.now) >= REMOVING
+fn is_stuck(healer: &Healer<'_>, node: &NodeSeen) -> bool {
+    let lost = healer.judged.iter().any(|one| one.name == node.name && is_lost(healer, one));
+    lost && healer.seen.heal.going_for(node, healer.seen.now) >= REMOVING
 }
 
 /// Follows up open orders: completed, overdue or in progress.
-fn orders(input: &Input<'_>) -> Option<Advice> {
-    let votes = |name: &str| input.members.iter().any(|member| member.node == name && !member.learner);
-    let nodes = || input.seen.nodes.yes().into_iter().flatten().filter(|node| !node.deleting);
+fn orders(healer: &Healer<'_>) -> Option<Advice> {
+    let votes = |name: &str| quorum::has_vote(healer.members, name);
+    let nodes = || healer.seen.heal.nodes.yes().into_iter().flatten().filter(|node| !node.deleting);
     if let Some(node) = nodes().find(|node| node.order == Some(Order::Server)) {
         if votes(&node.name) && node.is_ready() {
             let why = Why::new(
@@ -132,12 +151,12 @@ fn orders(input: &Input<'_>) -> Option<Advice> {
             );
             return Some(Advice::act(why, Remedy::Settle { name: node.name.clone() }));
         }
-        let waited = input.waited(&node.name);
-        let listed = input.members.iter().any(|member| member.node == node.name);
+        let waited = healer.waited(&node.name);
+        let listed = healer.members.iter().any(|member| member.node == node.name);
         // A machine that died while joining blocks all others, and so does a voter that never becomes Ready.
         // etcd removes a slow learner itself.
-        let dead = input.judged.iter().any(|one| one.name == node.name && is_lost(input, one));
-        if dead || (waited >= input.patience && (!listed || votes(&node.name))) {
+        let dead = healer.judged.iter().any(|one| one.name == node.name && is_lost(healer, one));
+        if dead || (waited >= healer.settings.healing.patience && (!listed || votes(&node.name))) {
             let what = match (dead, listed) {
                 (true, _) => "is dead",
                 (false, true) => "it votes and is not Ready",
@@ -151,9 +170,9 @@ fn orders(input: &Input<'_>) -> Option<Advice> {
         let detail = format!("{} has been joining as a server for {} s", node.name, waited.as_secs());
         return Some(Advice::wait(Why::new(Rule::Promoting, detail, "one change at a time")));
     }
-    let drained = |node: &&NodeSeen| input.seen.drained.as_ref() == Some(&node.name);
+    let drained = |node: &&NodeSeen| healer.seen.heal.drained.as_ref() == Some(&node.name);
     let leaves = |node: &&NodeSeen| {
-        input.of_cluster().any(|claim| claim.name == node.name && claim.asks() == Some(Ask::Leaving))
+        healer.live().any(|claim| claim.name == node.name && claim.asks() == Some(Ask::Leaving))
     };
     let cordoned =
         nodes().find(|node| node.cordoned && node.order.is_none() && !leaves(node) && !drained(node))?;
@@ -161,40 +180,47 @@ fn orders(input: &Input<'_>) -> Option<Advice> {
 }
 
 /// A server that is lost, and whether it is removed now.
-fn lost(input: &Input<'_>) -> Option<Advice> {
+fn lost(healer: &Healer<'_>) -> Option<Advice> {
     let mut waiting = None;
-    let bad = input.judged.iter().filter(|one| matches!(one.verdict, Verdict::Dead | Verdict::Gone));
+    let bad = healer.judged.iter().filter(|one| matches!(one.verdict, Verdict::Dead | Verdict::Gone));
     for one in bad {
-        let (age, name) = (input.age(one), &one.name);
+        let (age, name) = (healer.age(one), &one.name);
         let evidence = one.evidence.lines();
         let what = if one.verdict == Verdict::Gone { "has been gone" } else { "has not answered" };
         let said = format!("{name} {what} for {} s ({})", age.as_secs(), evidence.join("; "));
-        if !is_lost(input, one) {
-            let next = format!("replaced after {} s without a sign of life", input.grace.as_secs());
+        if !is_lost(healer, one) {
+            let next = format!(
+                "replaced after {} s without a sign of life",
+                healer.settings.healing.grace.as_secs()
+            );
             waiting.get_or_insert(Why::new(Rule::ServerSilent, said, next));
             continue;
         }
         // Removing a dead member gains nothing by itself, and its machine may return. Remove it only if there
         // is a replacement or a surplus.
-        let asks = input.of_cluster().any(|claim| claim.asks() == Some(Ask::Name) && claim.name == *name);
+        let asks = healer.live().any(|claim| claim.asks() == Some(Ask::Name) && claim.name == *name);
         // etcd's strict check admits no new member while one is silent. So a newcomer needs all dead members
         // removed.
-        let replaceable = input.voters() > input.target
+        let replaceable = healer.voters() > healer.settings.servers
             || asks
-            || !input.spares().is_empty()
-            || !input.coming(|peer| peer.live).is_empty();
+            || !healer.spares().is_empty()
+            || !healer.coming(|peer| peer.live).is_empty();
         if !replaceable {
             let next =
                 "it remains a member until a machine can take its place: start one, and it joins by itself";
             waiting.get_or_insert(Why::new(Rule::NoSpare, said, next));
             continue;
         }
-        if let Err(refusal) = quorum::allows(input.members, &input.alive(), &MemberChange::RemoveDead(name)) {
+        if let Err(refusal) = quorum::allows(
+            healer.members,
+            &healer.seen.alive(healer.certificate),
+            &MemberChange::RemoveDead(name),
+        ) {
             let why =
                 Why::new(Rule::RemovalRefused, format!("{said}; {refusal}"), "nothing is removed meanwhile");
             return Some(Advice::wait(why));
         }
-        let node = input.node(name);
+        let node = healer.node(name);
         let Some(node) = node.filter(|node| !node.deleting) else {
             let Some(address) = one.address else {
                 let next = "etcd has no address for it. Remove it by hand: \
@@ -211,7 +237,7 @@ fn lost(input: &Input<'_>) -> Option<Advice> {
         };
         // Kubernetes frees the volumes of a deleted Node, and a server that is only cut off still writes to them.
         if one.verdict == Verdict::Dead && node.held.volumes {
-            let Some(address) = one.address.filter(|_| Datastore::of(input.members) == Datastore::Etcd)
+            let Some(address) = one.address.filter(|_| Datastore::of(healer.members) == Datastore::Etcd)
             else {
                 let next = format!(
                     "it has volumes, so it is not replaced. Start it. Only if it is destroyed: muster recover --destroyed {name}"
@@ -223,7 +249,7 @@ fn lost(input: &Input<'_>) -> Option<Advice> {
                 Why::new(Rule::ServerRemoved, said, "etcd removes its member; its Node keeps its volumes");
             return Some(Advice::act(why, Remedy::RemoveMember { name: name.clone(), address, evidence }));
         }
-        if volumes::keeps(input.seen, node, input.age(one)) {
+        if volumes::keeps(&healer.seen.heal, node, healer.age(one)) {
             let next = "its volumes are freed first; then it is replaced";
             waiting.get_or_insert(Why::new(Rule::VolumesFreed, said, next));
             continue;

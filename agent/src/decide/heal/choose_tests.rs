@@ -2,9 +2,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use super::*;
-use crate::core::labels::WantedLabels;
 use crate::core::{Datastore, Known, MemberSeen, NodeId, NodeReady, ParametersHash, Phase};
 use crate::decide::heal::{Evidence, HealSeen, Held, OwnServer, Reach, Seat};
+use crate::decide::tests::{alone, settings, view};
 use crate::founding::testing::{certificate, id};
 use crate::gossip::{Claim, Fitness, Peer, Role, WantedRole};
 
@@ -116,27 +116,17 @@ impl World {
         // Everything has been as it is since second 0.
         self.seen.since.verdicts =
             judged.iter().map(|one| (one.name.clone(), (one.verdict, Duration::ZERO))).collect();
-        let certificate = certificate(1);
-        choose(&Input {
-            asks_for_reboot: false,
-            now: Duration::from_secs(seconds),
-            own,
-            zone: "a",
-            votes: true,
-            cluster: &certificate.cluster_id,
-            target: self.target,
-            grace: Duration::from_secs(300),
-            patience: Duration::from_secs(200),
-            first: &certificate.first_servers,
-            labels: &WantedLabels {
-                agent: [("tier".to_owned(), "work".to_owned())].into(),
-                ..WantedLabels::default()
-            },
-            members: &self.members,
-            judged: &judged,
-            peers: &self.peers,
-            seen: &self.seen,
-        })
+        let mut settings = settings(&[]);
+        (settings.servers, settings.zone) = (self.target, Some("a".to_owned()));
+        settings.healing.grace = Duration::from_secs(300);
+        settings.healing.patience = Duration::from_secs(200);
+        settings.labels.agent = [("tier".to_owned(), "work".to_owned())].into();
+        let mut seen = alone(&settings);
+        (seen.now, seen.k3s.voter) = (Duration::from_secs(seconds), Known::Yes(true));
+        seen.heal = self.seen.clone().into();
+        view(&mut seen).peers = self.peers.clone();
+        let (certificate, members) = (&certificate(1), &self.members);
+        choose(&Healer { seen: &seen, settings: &settings, certificate, members, judged: &judged })
     }
 
     /// The rule that speaks, and the machine that is touched, if any.

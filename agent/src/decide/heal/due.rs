@@ -67,7 +67,7 @@ const BY_HAND: Duration = Duration::from_secs(300);
 
 /// Two servers would be away if a person began at the same moment.
 pub(super) fn leaves_it_to_a_person(seen: &Observed) -> Option<Cow<'static, str>> {
-    let left = BY_HAND.checked_sub(seen.now.saturating_sub(seen.heal.restart.ready_since?))?;
+    let left = BY_HAND.checked_sub(seen.age(seen.heal.restart.ready_since?))?;
     let text = format!(
         "k3s is restarted for it in {} s, one machine at a time, unless you restart it first",
         left.as_secs()
@@ -80,14 +80,8 @@ pub(super) fn just_restarted(seen: &Observed) -> Option<Cow<'static, str>> {
     restarted_within(seen, SHOWS).then(|| "k3s has just been restarted".into())
 }
 
-/// How many servers vote, as far as that is known.
-pub(super) fn voters(seen: &Observed) -> usize {
-    let members = seen.k3s.members.yes().map_or(&[][..], Vec::as_slice);
-    members.iter().filter(|member| !member.learner).count()
-}
-
 pub(super) fn restarted_within(seen: &Observed, time: Duration) -> bool {
-    seen.heal.restart.restarted.is_some_and(|at| seen.now.saturating_sub(at) < time)
+    seen.heal.restart.restarted.is_some_and(|at| seen.age(at) < time)
 }
 
 /// The length of an agent's restart slot, in seconds.

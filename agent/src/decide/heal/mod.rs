@@ -12,8 +12,8 @@
 mod choose;
 mod due;
 pub mod guard;
+mod healer;
 mod hold;
-mod input;
 mod nodeless;
 pub(crate) mod notice;
 mod own;
@@ -33,15 +33,16 @@ mod upgrade;
 mod verdict;
 mod volumes;
 
-pub use choose::{REMOVING, SPLIT, choose};
+pub use choose::REMOVING;
+pub(super) use choose::heals;
+pub(super) use healer::{keeps_place, on_their_way};
 pub use hold::{Hold, Off};
-pub use input::{Advice, Input, keeps_place, on_their_way};
 pub(super) use nodeless::{NODELESS_ALONE, registers};
 #[cfg(test)]
 pub(super) use own::tests as own_tests;
 #[cfg(test)]
 pub(super) use own::tests;
-pub(super) use own::{cluster, frees, is_one_server_too_many, split, voters_changed, was_promoted};
+pub(super) use own::{frees, is_one_server_too_many, marks, split, voters_changed, was_promoted};
 pub(super) use quorum_lost::{quorum_lost, servers_lost};
 pub use reboot::{RebootOrder, asks_for_reboot};
 pub use remedy::Remedy;
@@ -57,5 +58,5 @@ pub(super) use self_upgrade::fetches_muster;
 pub(crate) use self_upgrade::{Installed, after_fetching};
 pub use shape::VACANT;
 pub(super) use upgrade::{gives_up_release, goes_back, is_back, is_tried, learns};
-pub use verdict::{Evidence, Judged, OwnServer, Seat, Verdict, judge, strangers};
+pub use verdict::{Evidence, Judged, OwnServer, SPLIT, Seat, Verdict, judge, strangers};
 pub use volumes::{ended, hold_volumes};

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use super::quorum;
-use crate::core::{Known, Rule, Why};
+use crate::core::{Rule, Why};
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan};
 use crate::founding::Certificate;
@@ -20,26 +19,21 @@ const NODELESS_AGAIN: Duration = Duration::from_secs(600);
 /// Restarts k3s after its Node was deleted, because a kubelet registers only at its start.
 pub(in crate::decide) fn registers(seen: &Observed, role: Role, certificate: &Certificate, plan: &mut Plan) {
     let Some(since) = seen.heal.since.nodeless else { return };
-    let serves = seen.k3s.voter == Known::Yes(true) && seen.k3s.api == Known::Yes(true);
-    if role == Role::Server && !serves {
+    if role == Role::Server && !seen.k3s.serves() {
         return;
     }
-    let mut others = seen.alive(certificate);
-    others.remove(&seen.node.name);
-    let members = seen.k3s.members.yes().map_or(&[][..], Vec::as_slice);
-    let voters = members.iter().filter(|member| !member.learner).count();
-    let apart = role == Role::Agent || others.len() >= quorum::needed(members, voters);
+    let apart = role == Role::Agent || seen.others_keep_quorum(certificate, seen.own_members());
     let needed = match (seen.record.served, apart) {
         (false, _) => NODELESS_AGAIN,
         (true, true) => NODELESS,
         (true, false) => NODELESS_ALONE,
     };
-    let lasts = seen.now.saturating_sub(since);
+    let lasts = seen.age(since);
     // A starting k3s looks the same, and a first start may take minutes.
     if lasts < Duration::from_secs(15) || !seen.record.served && lasts < needed {
         return;
     }
-    let again = seen.heal.restart.restarted.is_none_or(|at| seen.now.saturating_sub(at) >= NODELESS_AGAIN);
+    let again = seen.heal.restart.restarted.is_none_or(|at| seen.age(at) >= NODELESS_AGAIN);
     let detail = format!(
         "this machine has had no Node for {} s, and k3s registers one only at its start",
         lasts.as_secs()

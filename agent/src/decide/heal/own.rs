@@ -1,15 +1,17 @@
-//! Healing as part of a member's tick: its own remedies, and the cluster's when this node holds the Lease.
+//! What healing means for a member itself: orders on its Node, its voters, a split that it sees.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::{Input, NodeSeen, Order, OwnServer, SPLIT, choose, volumes};
+use super::quorum::voters;
+use super::verdict::SPLIT;
+use super::{NodeSeen, Order, volumes};
 use crate::config::{HealingMode, Settings};
 use crate::core::{Datastore, Known, Phase, Rule, Why};
 use crate::decide::join::give_up;
 use crate::decide::observed::Observed;
-use crate::decide::plan::{Act, Plan, STEADY, WAITING, commits, discards, waits};
+use crate::decide::plan::{Act, STEADY, commits, discards, waits};
 use crate::decide::rules::{Case, Says};
 use crate::founding::Certificate;
 use crate::gossip::{Ask, Role, WantedRole};
@@ -45,7 +47,7 @@ pub(in crate::decide) fn is_one_server_too_many(case: &Case<'_>) -> Option<Says>
         return None;
     }
     let members = seen.members.yes()?;
-    let voters = members.iter().filter(|member| !member.learner).count();
+    let voters = voters(members).count();
     if voters < settings.servers || members.iter().any(|member| member.node == seen.node.name) {
         return None;
     }
@@ -56,15 +58,12 @@ pub(in crate::decide) fn is_one_server_too_many(case: &Case<'_>) -> Option<Says>
 /// The voters to save in the ledger, if they changed. Without a quorum etcd cannot list them.
 pub(in crate::decide) fn voters_changed(seen: &Observed) -> Option<BTreeMap<String, IpAddr>> {
     let members = seen.k3s.members.yes()?;
-    if seen.k3s.voter != Known::Yes(true) || Datastore::of(members) == Datastore::Database {
+    if !seen.k3s.votes() || Datastore::of(members) == Datastore::Database {
         return None;
     }
     // Save them even while a learner joins: the power may fail then.
-    let voters: BTreeMap<String, IpAddr> = members
-        .iter()
-        .filter(|member| !member.learner)
-        .filter_map(|member| Some((member.node.clone(), member.address?)))
-        .collect();
+    let voters: BTreeMap<String, IpAddr> =
+        voters(members).filter_map(|member| Some((member.node.clone(), member.address?))).collect();
     (!voters.is_empty() && voters != seen.record.voters).then_some(voters)
 }
 
@@ -73,7 +72,7 @@ pub(in crate::decide) fn voters_changed(seen: &Observed) -> Option<BTreeMap<Stri
 pub(in crate::decide) fn split(seen: &Observed, certificate: &Certificate) -> Option<Why> {
     let next = "there may be two clusters, and nothing is changed. Run muster status on both sides, choose \
                 one, and on every machine of the other run muster fold --into NODE";
-    let age = |since: &Duration| seen.now.saturating_sub(*since);
+    let age = |since: &Duration| seen.age(*since);
     if let Some((name, since)) = seen.heal.since.strangers.iter().find(|(_, since)| age(since) >= SPLIT) {
         let detail = format!(
             "{name} reports that it votes, and has been missing in this server's member list for {} s",
@@ -91,7 +90,7 @@ pub(in crate::decide) fn split(seen: &Observed, certificate: &Certificate) -> Op
 
 /// A Node without a kubelet whose machine is live under another name. Under Muster 0.1.0 a renamed host
 /// registered a second Node.
-fn of_old_name(seen: &Observed, node: &NodeSeen) -> Option<Why> {
+pub(super) fn of_old_name(seen: &Observed, node: &NodeSeen) -> Option<Why> {
     let identity = node.identity.as_deref().filter(|_| node.is_left_behind())?;
     let own = (seen.node.id.as_str() == identity).then_some(&seen.node.name);
     let name = own.or_else(|| seen.live().find(|c| c.owner.as_str() == identity).map(|c| &c.name))?;
@@ -113,52 +112,14 @@ pub(in crate::decide) fn frees(seen: &Observed, settings: &Settings) -> Option<(
     Some((why.clone(), Act::Heal { remedy, why }))
 }
 
-/// The cluster's remedies: only the holder of the Lease has any.
-pub(in crate::decide) fn cluster(
-    seen: &Observed,
-    settings: &Settings,
-    certificate: &Certificate,
-    plan: &mut Plan,
-) {
-    if seen.k3s.voter == Known::Yes(true)
-        && seen.k3s.api == Known::Yes(true)
-        && matches!(&seen.heal.own.marked, Known::Absent)
-        || matches!(&seen.heal.own.marked, Known::Yes(id) if *id != seen.node.id)
-    {
-        plan.acts.push(Act::Mark);
-    }
-    if settings.healing.mode == HealingMode::Off || !seen.heal.is_mine(seen.now) {
-        return;
-    }
-    let Known::Yes(members) = &seen.k3s.members else { return };
-    let Known::Yes(nodes) = &seen.heal.nodes else { return };
-    plan.why.extend(nodes.iter().filter_map(|node| of_old_name(seen, node)));
-    let own = OwnServer { id: &seen.node.id, name: &seen.node.name };
-    let Some(judged) = &seen.heal.judged else { return };
-    let advice = choose(&Input {
-        now: seen.now,
-        own,
-        zone: seen.zone(settings),
-        votes: seen.k3s.voter == Known::Yes(true),
-        asks_for_reboot: super::asks_for_reboot(seen),
-        cluster: &certificate.cluster_id,
-        target: settings.servers,
-        grace: settings.healing.grace,
-        patience: settings.healing.patience,
-        first: &certificate.first_servers,
-        labels: &settings.labels,
-        members,
-        judged,
-        peers: &seen.peers.peers,
-        seen: &seen.heal,
-    });
-    // A fault of the cluster does not block this node, so its own reason comes first.
-    plan.why.extend(advice.why);
-    if let Some((why, remedy)) = advice.remedy {
-        plan.why.push(why.clone());
-        plan.acts.push(Act::Heal { remedy, why });
-        plan.wake = plan.wake.min(WAITING);
-    }
+/// Writes this server's identity on its Node, unless it is there.
+pub(in crate::decide) fn marks(seen: &Observed) -> Option<Act> {
+    let due = match &seen.heal.own.marked {
+        Known::Yes(id) => *id != seen.node.id,
+        Known::Absent => seen.k3s.serves(),
+        Known::Unknown(_) => false,
+    };
+    due.then_some(Act::Mark)
 }
 
 #[cfg(test)]

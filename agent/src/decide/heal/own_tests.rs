@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::*;
 use crate::core::{Datastore, MemberSeen, NodeReady};
+use crate::decide::Plan;
 use crate::decide::UnitSeen;
 use crate::decide::heal::{self, HealSeen, Held, Holder, LeaveRequest, NodeSeen, Reach, Remedy};
 use crate::decide::tests::{

@@ -2,11 +2,10 @@
 //!
 //! Raft's majority: a cluster of `n` voters needs `n / 2 + 1` of them for every write, for a change of its members too.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
 
-use crate::core::{ClusterId, Datastore, MemberSeen, NodeId};
-use crate::gossip::{Peer, Role};
+use crate::core::{Datastore, MemberSeen};
 
 /// A change of the members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,19 +82,12 @@ pub fn needed(members: &[MemberSeen], voters: usize) -> usize {
     }
 }
 
-/// The live servers that claim to vote, including this one (`own`) if it votes.
-#[must_use]
-pub fn living(cluster: &ClusterId, peers: &BTreeMap<NodeId, Peer>, own: Option<&str>) -> BTreeSet<String> {
-    let live = peers.values().filter(|peer| peer.live).map(|peer| &*peer.claim);
-    let serving = live.filter(|claim| claim.is_of(cluster) && claim.votes());
-    serving.map(|claim| claim.name.as_str()).chain(own).map(str::to_owned).collect()
+pub fn voters(members: &[MemberSeen]) -> impl Iterator<Item = &MemberSeen> {
+    members.iter().filter(|member| !member.learner)
 }
 
-/// Whether a machine is a live server that could vote if the others returned. A machine of the same name
-/// without server data does not count.
-#[must_use]
-pub fn could_vote(peers: &BTreeMap<NodeId, Peer>, name: &str) -> bool {
-    peers.values().any(|peer| peer.live && peer.claim.name == name && peer.claim.role == Role::Server)
+pub fn has_vote(members: &[MemberSeen], name: &str) -> bool {
+    voters(members).any(|member| member.node == name)
 }
 
 /// The last known voters, split into present and missing.
@@ -137,8 +129,7 @@ pub fn allows(
     if let Some(learner) = learner {
         return Err(QuorumRefusal::Learner(learner.node.clone()));
     }
-    let voters: BTreeSet<&str> =
-        members.iter().filter(|member| !member.learner).map(|member| member.node.as_str()).collect();
+    let voters: BTreeSet<&str> = voters(members).map(|member| member.node.as_str()).collect();
     let living = |without: Option<&str>| {
         voters.iter().filter(|voter| Some(**voter) != without && alive.contains(**voter)).count()
     };
@@ -167,7 +158,7 @@ pub fn allows(
 /// after another votes.
 #[must_use]
 pub fn may_go(members: &[MemberSeen], name: &str) -> bool {
-    let others = members.iter().any(|member| !member.learner && member.node != name);
+    let others = voters(members).any(|member| member.node != name);
     others && members.iter().any(|member| member.node == name)
 }
 

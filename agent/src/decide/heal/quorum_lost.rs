@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::quorum::{self, VoterCount, majority};
+use super::quorum::{VoterCount, majority};
 use crate::core::{Datastore, Known, Rule, Why};
 use crate::decide::observed::Observed;
 use crate::founding::Certificate;
@@ -13,10 +13,10 @@ use crate::gossip::{Claim, Role};
 /// Names the missing servers, how long they have been silent, and what would restore the quorum.
 pub(in crate::decide) fn quorum_lost(seen: &Observed) -> Option<Why> {
     let voters = &seen.record.voters;
-    if voters.len() < 2 || seen.k3s.api == Known::Yes(true) || seen.k3s.voter == Known::Yes(true) {
+    if voters.len() < 2 || seen.k3s.api == Known::Yes(true) || seen.k3s.votes() {
         return None;
     }
-    let there = |name: &str| name == seen.node.name || quorum::could_vote(&seen.peers.peers, name);
+    let there = |name: &str| name == seen.node.name || seen.could_vote(name);
     let standing = VoterCount::of(voters.keys(), there);
     let lacks = standing.lacks();
     if lacks == 0 {
@@ -42,7 +42,7 @@ pub(in crate::decide) fn quorum_lost(seen: &Observed) -> Option<Why> {
 fn silence(seen: &Observed, name: &str, address: IpAddr) -> String {
     let known = seen.peers.peers.values().find(|peer| peer.claim.name == name);
     match known.and_then(|peer| seen.heal.since.silent.get(&peer.claim.owner)) {
-        Some(since) => silent_for(name, address, seen.now.saturating_sub(*since)),
+        Some(since) => silent_for(name, address, seen.age(*since)),
         None => unheard(name, address),
     }
 }
@@ -78,7 +78,7 @@ fn nobody_left<'a>(
         return None;
     }
     let one = |claim: &&Claim| match since(claim) {
-        Some(since) => silent_for(&claim.name, claim.address, seen.now.saturating_sub(since)),
+        Some(since) => silent_for(&claim.name, claim.address, seen.age(since)),
         None => unheard(&claim.name, claim.address),
     };
     let silent: Vec<String> = silent.iter().map(one).collect();
@@ -112,7 +112,7 @@ pub(in crate::decide) fn servers_lost(
     let told = live().find(|peer| peer.claim.why == Rule::QuorumLost)?;
     let missing: Vec<String> = of_it()
         .filter(|peer| !peer.live && peer.claim.role == Role::Server)
-        .filter(|peer| !quorum::could_vote(&seen.peers.peers, &peer.claim.name))
+        .filter(|peer| !seen.could_vote(&peer.claim.name))
         .map(|peer| silence(seen, &peer.claim.name, peer.claim.address))
         .collect();
     let missing = if missing.is_empty() { "not known here".to_owned() } else { missing.join("; ") };

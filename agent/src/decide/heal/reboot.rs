@@ -10,8 +10,9 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use super::due::{Due, Patience, is_barred, voters};
-use super::input::{Advice, Input};
+use super::due::{Due, Patience, is_barred};
+use super::healer::{Advice, Healer};
+use super::quorum::voters;
 use super::{HealSeen, NodeSeen, Order, Remedy, Verdict};
 use crate::core::{Phase, Rule, Why};
 use crate::decide::observed::Observed;
@@ -67,7 +68,7 @@ fn lets_others_go_first(seen: &Observed) -> bool {
 }
 
 fn objection(seen: &Observed, role: Role) -> Option<Cow<'static, str>> {
-    if role == Role::Server && voters(seen) < 3 {
+    if role == Role::Server && voters(seen.own_members()).count() < 3 {
         return Some("reboot it yourself: with fewer than three servers, the API is down meanwhile".into());
     }
     if seen.heal.restart.release.replaced {
@@ -96,45 +97,45 @@ pub(super) fn system_wants_reboot(seen: &Observed, role: Role) -> Option<Due> {
     })
 }
 
-fn ordered<'a>(input: &Input<'a>) -> impl Iterator<Item = &'a NodeSeen> {
-    let nodes = input.seen.nodes.yes().into_iter().flatten();
+fn ordered<'a>(healer: &Healer<'a>) -> impl Iterator<Item = &'a NodeSeen> {
+    let nodes = healer.seen.heal.nodes.yes().into_iter().flatten();
     nodes.filter(|node| node.order == Some(Order::Reboot) && !node.deleting && !node.held.freed)
 }
 
 /// The healer lets pods run again on a machine that serves and asks no more.
-pub(super) fn finishes(input: &Input<'_>) -> Option<Advice> {
+pub(super) fn finishes(healer: &Healer<'_>) -> Option<Advice> {
     let is_back = |name: &str| {
         let done = |claim: &Claim| claim.phase == Phase::Serving && !claim.restart.reboot;
-        if name == input.own.name {
-            !input.asks_for_reboot
+        if name == healer.seen.node.name {
+            !asks_for_reboot(healer.seen)
         } else {
-            input.of_cluster().any(|claim| claim.name == name && done(claim))
+            healer.live().any(|claim| claim.name == name && done(claim))
         }
     };
-    let name = &ordered(input).find(|node| node.is_ready() && is_back(&node.name))?.name;
+    let name = &ordered(healer).find(|node| node.is_ready() && is_back(&node.name))?.name;
     let why = Why::new(Rule::Rebooting, format!("the turn of {name} is over"), "pods may run there again");
     Some(Advice::act(why, Remedy::Settle { name: name.clone() }))
 }
 
 /// The healer gives the next machine its turn, servers first.
-pub(super) fn begins(input: &Input<'_>) -> Advice {
-    if let Some(NodeSeen { name, .. }) = ordered(input).next() {
+pub(super) fn begins(healer: &Healer<'_>) -> Advice {
+    if let Some(NodeSeen { name, .. }) = ordered(healer).next() {
         let next = "no other machine reboots before it is back. If it never returns: docs/recovery.md#programs-of-a-dead-machine";
         return Advice::wait(Why::new(Rule::Rebooting, format!("{name} has its turn to reboot"), next));
     }
     // Any worker can claim the name of another machine.
     let is_unique = |name: &str| {
-        name != input.own.name && input.of_cluster().filter(|claim| claim.name == name).count() == 1
+        name != healer.seen.node.name && healer.live().filter(|claim| claim.name == name).count() == 1
     };
-    let asking = input.of_cluster().filter(|claim| claim.restart.reboot && claim.phase == Phase::Serving);
+    let asking = healer.live().filter(|claim| claim.restart.reboot && claim.phase == Phase::Serving);
     let mut asking: Vec<_> = asking.map(|claim| (claim.role != Role::Server, &*claim.name, false)).collect();
-    asking.extend(input.asks_for_reboot.then_some((false, input.own.name, true)));
-    asking.sort_by_key(|&(agent, name, _)| (input.seen.drained.as_deref() != Some(name), agent, name));
+    asking.extend(asks_for_reboot(healer.seen).then_some((false, &*healer.seen.node.name, true)));
+    asking.sort_by_key(|&(agent, name, _)| (healer.seen.heal.drained.as_deref() != Some(name), agent, name));
     let Some((_, name, _)) = asking.into_iter().find(|&(_, name, own)| own || is_unique(name)) else {
         return Advice::default();
     };
     let detail = format!("{name} needs a reboot");
-    match input.judged.iter().find(|server| server.verdict != Verdict::Healthy) {
+    match healer.judged.iter().find(|server| server.verdict != Verdict::Healthy) {
         Some(server) => {
             Advice::wait(Why::new(Rule::RebootDue, detail, format!("waits until {} is healthy", server.name)))
         }

@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use super::due::{
     Due, Patience, is_barred, just_restarted, leaves_it_to_a_person, outside_its_slot, place,
-    restarted_within, voters,
+    restarted_within,
 };
-use super::quorum;
+use super::quorum::voters;
 use super::reboot::system_wants_reboot;
 use super::secrets::keys_change;
 use super::self_upgrade::other_muster;
@@ -48,7 +48,7 @@ pub fn is_due(seen: &Observed) -> bool {
 /// other server.
 #[must_use]
 pub fn wants_turn(seen: &Observed) -> bool {
-    let server = matches!(seen.record.data, Data::Member { role: Role::Server, .. });
+    let server = seen.record.is_member_server();
     server && is_due(seen) && !goes_last(seen)
 }
 
@@ -86,20 +86,15 @@ fn waits_for(seen: &Observed, certificate: &Certificate, patience: Patience) -> 
     let others = || members.iter().filter(|member| member.node != seen.node.name);
     let is_well = |name: &str| {
         let serves = |claim: &Claim| claim.serves() && claim.ready == Some(true);
-        seen.of_cluster(certificate).any(|(claim, live)| live && claim.name == name && serves(claim))
+        seen.live_in(certificate).any(|claim| claim.name == name && serves(claim))
     };
     let away = others().find(|member| member.learner || !is_well(&member.node));
-    let enough = || {
-        let voters = members.iter().filter(|member| !member.learner).count();
-        let mut living = seen.alive(certificate);
-        living.remove(&seen.node.name);
-        living.len() >= quorum::needed(members, voters)
-    };
+
     match (patience, away) {
         (Patience::All, Some(away)) => {
             return Some(format!("waits until {} votes and is ready", away.node).into());
         }
-        (Patience::Majority, Some(_)) if !enough() => {
+        (Patience::Majority, Some(_)) if !seen.others_keep_quorum(certificate, members) => {
             return Some("waits until a majority votes without this server".into());
         }
         _ => {}
@@ -147,7 +142,7 @@ fn settings_changed(seen: &Observed, role: Role) -> Option<Due> {
         rule: Rule::K3sSettingsChanged,
         detail: format!("k3s was started before these settings were changed: {}", changed.join(", ")),
         cure: "k3s is restarted, which applies them; pods keep running",
-        hold: if role == Role::Server && voters(seen) < 3 {
+        hold: if role == Role::Server && voters(seen.own_members()).count() < 3 {
             Some("to apply them: systemctl restart k3s. The API is down for a few seconds then, so Muster leaves it to you".into())
         } else {
             let leaves = leaves_it_to_a_person(seen).filter(|_| role == Role::Server);

@@ -136,7 +136,7 @@ pub(super) fn keys_change(seen: &Observed, role: Role) -> Option<Due> {
         _ => "step 1 of 3: the servers get a new key for Secrets",
     };
     if loaded(seen, request).is_none() {
-        let saves = restart.ready_since.is_some_and(|at| seen.now.saturating_sub(at) < SAVED);
+        let saves = restart.ready_since.is_some_and(|at| seen.age(at) < SAVED);
         let again = just_restarted(seen).filter(|_| restart.restarted > restart.ready_since);
         return Some(due(detail, saves.then_some("k3s saves the keys".into()).or(again), None));
     }

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::input::{Advice, Input, keeps_place};
+use super::healer::{Advice, Healer, keeps_place};
 use super::quorum::{self, MemberChange};
 use super::remedy::Remedy;
 use super::verdict::Verdict;
@@ -19,34 +19,38 @@ pub const VACANT: Duration = Duration::from_secs(2);
 pub const SURPLUS: Duration = Duration::from_secs(30);
 
 /// More voters than wanted, all of them alive.
-pub(super) fn surplus(input: &Input<'_>) -> Advice {
-    let voters = input.voters();
-    let detail = format!("{voters} servers vote and {} are wanted", input.target);
-    let lasts = input.seen.since.uneven.map_or(Duration::ZERO, |since| input.now.saturating_sub(since));
-    let mut living: Vec<&Claim> = input.of_cluster().filter(|claim| claim.votes()).collect();
+pub(super) fn surplus(healer: &Healer<'_>) -> Advice {
+    let voters = healer.voters();
+    let detail = format!("{voters} servers vote and {} are wanted", healer.settings.servers);
+    let lasts = healer.seen.age(healer.seen.heal.since.uneven);
+    let mut living: Vec<&Claim> = healer.live().filter(|claim| claim.votes()).collect();
     // Deleting a Node that lacks k3s's label leaves its member running. That member is unhealthy, so it goes
     // first.
-    let nodeless = |name: &str| input.seen.nodes.yes().is_some() && input.node(name).is_none();
+    let nodeless = |name: &str| healer.seen.heal.nodes.yes().is_some() && healer.node(name).is_none();
     let left = |name: &str| nodeless(name) && living.iter().any(|claim| claim.name == name);
-    let healthy = input.judged.iter().all(|one| one.verdict == Verdict::Healthy || left(&one.name));
+    let healthy = healer.judged.iter().all(|one| one.verdict == Verdict::Healthy || left(&one.name));
     if lasts < SURPLUS || !healthy {
         let next = format!("one is demoted when all are healthy and this has lasted {} s", SURPLUS.as_secs());
         return Advice::wait(Why::new(Rule::ServersSurplus, detail, next));
     }
     // One without a Node goes first, then an unfit one, then one of the fullest zone, then the least fit; among equals the one with
     // the highest identity.
-    let zones = input.zones();
+    let zones = healer.zones();
     living.sort_by_key(|claim| {
         let rank = zones.rank(&claim.zone, claim.fitness.class);
         (!nodeless(&claim.name), claim.wants == WantedRole::Server, rank, Reverse(claim.owner.clone()))
     });
     for claim in living {
-        let uid = match input.node(&claim.name) {
+        let uid = match healer.node(&claim.name) {
             Some(node) if !node.deleting => node.uid.clone(),
             None if nodeless(&claim.name) => String::new(),
             _ => continue,
         };
-        match quorum::allows(input.members, &input.alive(), &MemberChange::RemoveLiving(&claim.name)) {
+        match quorum::allows(
+            healer.members,
+            &healer.seen.alive(healer.certificate),
+            &MemberChange::RemoveLiving(&claim.name),
+        ) {
             Ok(()) => {
                 let remedy = Remedy::Demote { name: claim.name.clone(), uid, stuck: false };
                 let why = Why::new(
@@ -65,20 +69,22 @@ pub(super) fn surplus(input: &Input<'_>) -> Advice {
 }
 
 /// Fewer voters than wanted.
-pub(super) fn vacancy(input: &Input<'_>) -> Advice {
-    let voters = input.voters();
-    if voters >= input.target {
-        let Advice { why, remedy } = super::reboot::begins(input);
-        return Advice { why, remedy: remedy.or_else(|| labels(input).remedy) };
+pub(super) fn vacancy(healer: &Healer<'_>) -> Advice {
+    let voters = healer.voters();
+    if voters >= healer.settings.servers {
+        let Advice { why, remedy } = super::reboot::begins(healer);
+        return Advice { why, remedy: remedy.or_else(|| labels(healer).remedy) };
     }
-    let detail = format!("{voters} of {} servers", input.target);
-    let there = |peer: &Peer| keeps_place(peer, &input.seen.since.silent, input.now, input.grace);
-    if let Some(claim) = input.coming(there).first() {
+    let detail = format!("{voters} of {} servers", healer.settings.servers);
+    let there = |peer: &Peer| {
+        keeps_place(peer, &healer.seen.heal.since.silent, healer.seen.now, healer.settings.healing.grace)
+    };
+    if let Some(claim) = healer.coming(there).first() {
         let next = format!("{} is on its way", claim.name);
         return Advice::wait(Why::new(Rule::ServerJoining, detail, next));
     }
-    let lasts = input.seen.since.uneven.map_or(Duration::ZERO, |since| input.now.saturating_sub(since));
-    let spares = input.spares();
+    let lasts = healer.seen.age(healer.seen.heal.since.uneven);
+    let spares = healer.spares();
     let Some(spare) = spares.first() else {
         let next = "no agent can become a server: start a machine, and it joins by itself";
         return Advice::wait(Why::new(Rule::ServersMissing, detail, next));
@@ -95,11 +101,14 @@ pub(super) fn vacancy(input: &Input<'_>) -> Advice {
 }
 
 /// Sets labels when there is nothing else to do.
-fn labels(input: &Input<'_>) -> Advice {
-    let told = input.of_cluster().map(|claim| (claim.name.as_str(), claim.zone.as_str()));
-    let zones: BTreeMap<&str, &str> =
-        told.chain([(input.own.name, input.zone)]).filter(|(_, zone)| !zone.is_empty()).collect();
-    let lacking = input.seen.labelled.as_ref().and_then(|nodes| missing(nodes, input.labels, &zones));
+fn labels(healer: &Healer<'_>) -> Advice {
+    let told = healer.live().map(|claim| (claim.name.as_str(), claim.zone.as_str()));
+    let zones: BTreeMap<&str, &str> = told
+        .chain([(&*healer.seen.node.name, healer.seen.zone(healer.settings))])
+        .filter(|(_, zone)| !zone.is_empty())
+        .collect();
+    let lacking =
+        healer.seen.heal.labelled.as_ref().and_then(|nodes| missing(nodes, &healer.settings.labels, &zones));
     let Some((name, labels)) = lacking else { return Advice::default() };
     let words: Vec<String> = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
     let why = Why::new(Rule::LabelsSet, format!("{name} lacks {}", words.join(", ")), "set through the API");

@@ -9,16 +9,17 @@ use std::time::Duration;
 
 use super::ReleaseSeen;
 use super::due::{
-    Due, Patience, SHOWS, just_restarted, leaves_it_to_a_person, outside_its_slot, restarted_within, voters,
+    Due, Patience, SHOWS, just_restarted, leaves_it_to_a_person, outside_its_slot, restarted_within,
 };
 use super::quorum::majority;
+use super::quorum::voters;
 use crate::core::{Phase, Rule, Upgrade, Why};
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan, commits};
 use crate::decide::rules::{Case, Says};
 use crate::founding::Certificate;
 use crate::gossip::Role;
-use crate::ledger::{Data, Record};
+use crate::ledger::Record;
 
 /// How long a server may take to become ready with another release.
 const READY_WITHIN: Duration = Duration::from_secs(300);
@@ -55,7 +56,7 @@ pub(super) fn other_release(seen: &Observed, role: Role) -> Option<Due> {
 /// Why the servers do not begin with a release: one machine with another file or another default starts nothing.
 fn is_not_agreed(seen: &Observed, next: &str) -> Option<Cow<'static, str>> {
     let accepted = seen.record.wanted().is_some_and(|wanted| wanted.outage && wanted.release == next);
-    if voters(seen) < 3 && !accepted {
+    if voters(seen.own_members()).count() < 3 && !accepted {
         let text = format!(
             "waits for a third server, since the API is down for a few seconds otherwise. To begin anyway: muster upgrade k3s {next} \
              --yes"
@@ -78,7 +79,7 @@ fn is_not_agreed(seen: &Observed, next: &str) -> Option<Cow<'static, str>> {
 pub(in crate::decide) fn is_tried(seen: &Observed, release: &ReleaseSeen) -> bool {
     let record = &seen.record;
     let other = release.runs.as_ref().zip(record.ran.as_ref()).is_some_and(|(runs, ran)| runs != ran);
-    let server = matches!(record.data, Data::Member { role: Role::Server, .. });
+    let server = record.is_member_server();
     record.served
         && server
         && other
@@ -90,7 +91,7 @@ pub(in crate::decide) fn is_tried(seen: &Observed, release: &ReleaseSeen) -> boo
 pub(in crate::decide) fn gives_up_release(case: &Case<'_>) -> Option<Says> {
     let Case { seen, certificate, .. } = *case;
     let (release, from) = seen.heal.restart.release.runs.as_ref().zip(seen.record.ran.as_ref())?;
-    let lasts = seen.now.saturating_sub(seen.heal.since.tried?);
+    let lasts = seen.age(seen.heal.since.tried?);
     if seen.record.halted().is_some_and(|halted| halted.release == *release) {
         return None;
     }

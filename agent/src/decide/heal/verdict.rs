@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use serde::Serialize;
 
@@ -11,6 +12,9 @@ use super::{HealSeen, NodeSeen, Reach, volumes};
 use crate::core::recovery::number;
 use crate::core::{ClusterId, Datastore, Known, MemberSeen, NodeId, NodeReady, Phase};
 use crate::gossip::{Ask, Claim, Peer, Role};
+
+/// How long a server must have voted elsewhere before it is called a split and not an old list.
+pub const SPLIT: Duration = Duration::from_secs(30);
 
 /// The conclusion about a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]

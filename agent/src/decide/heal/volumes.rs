@@ -43,17 +43,17 @@ pub(in crate::decide) fn frees(seen: &Observed, heals: bool) -> Option<(Why, Rem
         let why = Why::new(Rule::CordonLeft, detail, "it takes pods again");
         return Some((why, Remedy::Readmit { name: node.name.clone() }));
     }
-    let live = || seen.peers.peers.values().filter(|peer| peer.live).map(|peer| &*peer.claim);
+
     let (node, by) = nodes()
         .filter(|node| !node.held.freed && node.is_left_behind() && (heals || node.held.destroyed))
         .filter(|node| {
-            live().all(|claim| {
+            seen.live().all(|claim| {
                 claim.name != node.name && Some(claim.owner.as_str()) != node.identity.as_deref()
             })
         })
         .find_map(|node| Some((node, gone(heal, node)?)))?;
     // If another machine has the address now, an answer from it proves nothing.
-    let free = |address: &&IpAddr| live().all(|claim| claim.address != **address);
+    let free = |address: &&IpAddr| seen.live().all(|claim| claim.address != **address);
     let address = node.addresses.iter().find(free).copied();
     let detail = format!("{} is gone for good ({by}), and Kubernetes keeps its pods and volumes", node.name);
     let why = Why::new(Rule::VolumesFreed, detail, "they are freed, so that its programs start elsewhere");

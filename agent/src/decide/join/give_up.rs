@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use crate::config::Settings;
-use crate::core::{Known, Rule, Why};
+use crate::core::{Rule, Why};
+use crate::decide::heal::quorum::voters;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, ask_members, discards};
 use crate::decide::rules::{Case, Says};
@@ -24,7 +25,7 @@ const GAVE_UP: &str = "this machine could not become a server";
 /// Whether it has tried for long enough.
 pub(in crate::decide) fn is_overdue(seen: &Observed, settings: &Settings) -> bool {
     matches!(seen.record.data, Data::Joining { role: Role::Server, .. })
-        && seen.k3s.voter != Known::Yes(true)
+        && !seen.k3s.votes()
         && seen.watch.trying_for >= settings.healing.patience + MARGIN
 }
 
@@ -48,7 +49,7 @@ pub(in crate::decide) fn cannot_become_a_server(case: &Case<'_>) -> Option<Says>
         return None;
     }
     let members = seen.members.yes()?;
-    let mut voters = members.iter().filter(|member| !member.learner).peekable();
+    let mut voters = voters(members).peekable();
     if voters.peek().is_none() || voters.any(|member| seen.is_this(member)) {
         return None;
     }
@@ -61,7 +62,7 @@ pub(in crate::decide) fn cannot_become_a_server(case: &Case<'_>) -> Option<Says>
 
 /// Why this machine gave up, for as long as it is not chosen again.
 pub(in crate::decide) fn gave_up(seen: &Observed) -> Option<Why> {
-    let ago = seen.now.saturating_sub(seen.watch.gave_up?);
+    let ago = seen.age(seen.watch.gave_up?);
     let left = AGAIN.checked_sub(ago).filter(|left| !left.is_zero())?;
     let detail = format!("{GAVE_UP}, {} s ago", ago.as_secs());
     let next = format!("it may be tried again in {} s; `muster log` has the cause", left.as_secs());

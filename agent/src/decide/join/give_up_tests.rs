@@ -1,6 +1,7 @@
 //! A machine that was to become a server and cannot.
 
 use super::*;
+use crate::core::Known;
 use crate::core::{Datastore, MemberSeen};
 use crate::decide::tests::{address, certified, heal_of, hears, record, rule, server, settings};
 use crate::decide::{Plan, UnitSeen, decide};

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use crate::core::{Datastore, Known, Phase, Rule, Why};
-use crate::decide::heal::quorum::majority;
-use crate::decide::observed::{Observed, UnitSeen};
+use crate::decide::heal::quorum::{majority, voters};
+use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, WAITING, acts, ask_members, discards, waits};
 use crate::decide::recover;
 use crate::decide::rules::{Case, Says};
@@ -39,7 +39,7 @@ pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<Says> {
     }
     if let Some(why) = recover::renumbered(seen, certificate) {
         // The others may still reach a machine that kept its address.
-        let stands = matches!(seen.k3s.server_unit, Known::Yes(UnitSeen::Inactive | UnitSeen::Failed));
+        let stands = seen.is_stopped(Role::Server);
         let start = stands.then_some(Act::Start { role: Role::Server });
         return Says::plan(acts(Phase::Degraded, why, start.into_iter().collect(), WAITING));
     }
@@ -47,7 +47,7 @@ pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<Says> {
     let tombstone = seen.heal.own.tombstone.yes().is_some();
     let moved = seen.record.voters.get(&seen.node.name).is_some_and(|address| *address != seen.node.address);
     // A member whose address changed may vote by the connections that it opens itself; its API never serves.
-    let well = seen.k3s.voter == Known::Yes(true) && !(moved && seen.k3s.api != Known::Yes(true));
+    let well = seen.k3s.votes() && !(moved && seen.k3s.api != Known::Yes(true));
     let voteless = seen.is_voteless();
     if well || (says.is_none() && !tombstone && !moved && !voteless) {
         return None;
@@ -81,14 +81,14 @@ pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<Says> {
         return asking(format!("{said}; asking {} for the cluster's members", server.name));
     };
     // A list without voters is not valid.
-    if !members.iter().any(|member| !member.learner) {
+    if voters(members).next().is_none() {
         return asking(format!("{said}; {} lists no voters", server.name));
     }
     let reason = match members.iter().find(|member| seen.is_this(member)) {
         None if !tombstone
             && !moved
             && !voteless
-            && seen.watch.out_since.is_none_or(|since| seen.now.saturating_sub(since) < OUT) =>
+            && seen.watch.out_since.is_none_or(|since| seen.age(since) < OUT) =>
         {
             return asking(format!("{said}; {} lists {}", server.name, names(members)));
         }
@@ -97,7 +97,7 @@ pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<Says> {
             // It may still vote: it gives its data up only when the others are a majority without it.
             let mut others = seen.alive(certificate);
             others.remove(&seen.node.name);
-            let voters = members.iter().filter(|member| !member.learner).count();
+            let voters = voters(members).count();
             if others.len() < majority(voters) {
                 return asking(format!("{said}; {} of {voters} voters live without it", others.len()));
             }

@@ -8,7 +8,9 @@ use crate::config::Settings;
 use crate::core::zones::Zones;
 use crate::core::{Known, MemberSeen, NodeId, Phase, Rule, Why};
 use crate::decide::database;
+use crate::decide::heal::quorum::has_vote;
 use crate::decide::observed::Observed;
+use crate::decide::view::is_to_be_a_server;
 use crate::founding::Certificate;
 use crate::gossip::{Ask, Claim, Role, WantedRole};
 
@@ -50,7 +52,7 @@ pub(in crate::decide) fn choose(seen: &Observed, settings: &Settings, certificat
         return as_listed();
     }
     // If every first server's own claim accounts for it, no place is free and no list is needed.
-    let servers = || seen.live().filter(|claim| is_server(claim, certificate));
+    let servers = || seen.live().filter(|claim| is_to_be_a_server(claim, certificate));
     if !listed && servers().count() >= settings.servers {
         return Choice::Take(Role::Agent, full(settings, servers().count()));
     }
@@ -77,7 +79,7 @@ pub(in crate::decide) fn choose(seen: &Observed, settings: &Settings, certificat
         certificate.first_servers.iter().filter(|id| *id != me).any(|id| {
             seen.peers.peers.get(id).is_none_or(|peer| !peer.live && peer.claim.voter != Some(true))
         });
-    if silent && seen.now.saturating_sub(seen.watch.settled_since) < PLACE_KEPT {
+    if silent && seen.age(seen.watch.settled_since) < PLACE_KEPT {
         let detail = format!("a first server is silent; {taken} of {} servers", settings.servers);
         let next = format!("its place becomes free if nothing changes for {} s", PLACE_KEPT.as_secs());
         return Choice::Wait(Why::new(Rule::PlaceKept, detail, next));
@@ -87,7 +89,7 @@ pub(in crate::decide) fn choose(seen: &Observed, settings: &Settings, certificat
 
 /// Vacancies go to the best-ranked newcomers. All see the same ranks, and etcd's own list settles a tie of views.
 fn competes(seen: &Observed, settings: &Settings, certificate: &Certificate, taken: usize) -> Choice {
-    let servers = seen.live().filter(|claim| is_server(claim, certificate));
+    let servers = seen.live().filter(|claim| is_to_be_a_server(claim, certificate));
     let zones = Zones::of(servers.map(|claim| claim.zone.as_str()));
     let rank = |zone: &str, fitness: u8, wants: WantedRole, id: &NodeId| {
         (wants == WantedRole::Server, zones.rank(zone, fitness), Reverse(id.clone()))
@@ -147,11 +149,6 @@ fn full(settings: &Settings, taken: usize) -> Why {
     Why::new(Rule::ServersFull, detail, "this node joins as an agent")
 }
 
-fn is_server(claim: &Claim, certificate: &Certificate) -> bool {
-    claim.role == Role::Server
-        || (claim.role == Role::Undecided && certificate.first_servers.contains(&claim.owner))
-}
-
 /// The server that must become a voter before this one may join: k3s admits one learner at a time, and from
 /// one to two members is the most fragile moment of a cluster. A server that takes newcomers in lists a new
 /// voter seconds before the voter itself can tell (k3s answers for the member list only when its own API
@@ -162,12 +159,9 @@ pub(in crate::decide) fn ahead<'a>(seen: &'a Observed, certificate: &Certificate
         (position.unwrap_or(usize::MAX), id.clone())
     };
     let mine = place(&seen.node.id);
-    let listed = |claim: &Claim| {
-        let members = seen.members.yes().into_iter().flatten();
-        members.filter(|member| !member.learner).any(|member| member.node == claim.name)
-    };
+    let listed = |claim: &Claim| seen.members.yes().is_some_and(|members| has_vote(members, &claim.name));
     seen.live()
-        .filter(|claim| is_server(claim, certificate) && claim.voter != Some(true))
+        .filter(|claim| is_to_be_a_server(claim, certificate) && claim.voter != Some(true))
         // Do not wait for a parked machine, which needs an operator.
         .filter(|claim| place(&claim.owner) < mine && !listed(claim) && claim.phase != Phase::Parked)
         .min_by_key(|claim| place(&claim.owner))

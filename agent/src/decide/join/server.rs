@@ -23,7 +23,7 @@ pub(in crate::decide) fn is_left(seen: &Observed, role: Role, certificate: &Cert
     let Known::Yes(through) = &seen.k3s.configured_server else { return false };
     // A server that is silent for seconds only is waited for. If k3s is stopped after it asked to become a learner and before it ran as
     // one, that learner stays and no other machine can join until etcd's leader removes it.
-    let for_long = seen.now.saturating_sub(seen.watch.settled_since) >= LEFT;
+    let for_long = seen.age(seen.watch.settled_since) >= LEFT;
     for_long && fresh && !serves(seen, *through) && seen.target(certificate).is_some()
 }
 
@@ -87,7 +87,7 @@ fn gone_for(seen: &Observed, address: IpAddr) -> Duration {
         silent.copied().unwrap_or(settled)
     };
     let since = at(seen, address).map(since).max().unwrap_or(settled);
-    seen.now.saturating_sub(since)
+    seen.age(since)
 }
 
 /// The server to name in a member's configuration: kept while it is one, so that the file does not change with every claim.
@@ -211,7 +211,7 @@ fn missing(seen: &Observed, certificate: &Certificate, silent: &BTreeSet<String>
         peers.filter_map(|peer| seen.heal.since.silent.get(&peer.claim.owner)).max()
     };
     let words = |name: String| match since(&name) {
-        Some(since) => format!("{name}, silent for {} s", seen.now.saturating_sub(*since).as_secs()),
+        Some(since) => format!("{name}, silent for {} s", seen.age(*since).as_secs()),
         None => name,
     };
     names.into_iter().map(words).collect()

@@ -72,7 +72,7 @@ pub(in crate::decide) fn against<'a>(
 
 /// Live servers of the cluster that claim to vote.
 fn voting<'a>(seen: &'a Observed, certificate: &'a Certificate) -> impl Iterator<Item = &'a Claim> {
-    seen.of_cluster(certificate).filter(|(claim, live)| *live && claim.votes()).map(|(claim, _)| claim)
+    seen.live_in(certificate).filter(|claim| claim.votes())
 }
 
 /// A machine without server data may have accepted a decision while no server voted. It drops the decision if
@@ -177,7 +177,7 @@ fn stand(seen: &Observed, certificate: &Certificate, recovery: &Recovery) -> Rec
     if seen.holds_data() && record.recovery.as_ref().is_some_and(|own| own.is(recovery)) {
         return if has_not_started(seen) { RecoveryStage::Decided } else { RecoveryStage::Serves };
     }
-    let live = seen.of_cluster(certificate).filter(|(_, live)| *live).map(|(claim, _)| claim);
+    let live = seen.live_in(certificate);
     let speaks = live.filter(|claim| claim.recovery.as_ref().is_some_and(|theirs| theirs.is(recovery)));
     let stands = speaks.map(|claim| match claim.role {
         Role::Server => RecoveryStage::Serves,
@@ -324,7 +324,7 @@ fn has_quorum(seen: &Observed, recovery: &Recovery) -> Option<Plan> {
     let told = |detail: String, next: String| {
         Some(waits(Phase::Parked, Why::new(Rule::RecoveryAgainstQuorum, detail, next), WAITING))
     };
-    let has = seen.k3s.voter == Known::Yes(true);
+    let has = seen.k3s.votes();
     let kept = seen.record.kept_against.is_some_and(|kept| kept > number(seen.record.recovery.as_ref()));
     // The survivor's cluster stops the etcd of a removed member while k3s keeps running. So use the last
     // known state.
@@ -381,7 +381,7 @@ fn has_quorum(seen: &Observed, recovery: &Recovery) -> Option<Plan> {
 /// Servers that vote outside the survivor's cluster and do not know of its recovery.
 pub(in crate::decide) fn disputed(seen: &Observed, certificate: &Certificate) -> Option<Why> {
     let recovery = seen.record.recovery.as_ref()?;
-    let members = seen.k3s.members.yes().filter(|_| seen.k3s.voter == Known::Yes(true))?;
+    let members = seen.k3s.members.yes().filter(|_| seen.k3s.votes())?;
     let others: Vec<&str> = voting(seen, certificate)
         .filter(|claim| number(claim.recovery.as_ref()) < recovery.number)
         .filter(|claim| members.iter().all(|member| member.node != claim.name))

@@ -83,7 +83,7 @@ pub(super) fn decide(seen: &Observed, settings: &Settings) -> Result<Option<Plan
 /// What a recovery by this server would mean now; none on a machine that is no server of the cluster.
 pub(crate) fn outlook(seen: &Observed) -> Option<Outlook> {
     let certificate = seen.record.certificate.as_ref().filter(|certificate| is_member(seen, certificate))?;
-    if seen.k3s.voter == Known::Yes(true) {
+    if seen.k3s.votes() {
         return Some(Outlook { against: Some(NotLost::OwnVotes), ..Outlook::default() });
     }
     Some(Outlook::of(&this(seen), &seen.record.voters, &witnesses(seen, certificate)))
@@ -91,8 +91,7 @@ pub(crate) fn outlook(seen: &Observed) -> Option<Outlook> {
 
 /// The decision of others that conflicts with the local cluster.
 fn keeps<'a>(seen: &'a Observed, certificate: &'a Certificate) -> Option<&'a Recovery> {
-    heard::against(seen, certificate)
-        .filter(|_| is_member(seen, certificate) && seen.k3s.voter == Known::Yes(true))
+    heard::against(seen, certificate).filter(|_| is_member(seen, certificate) && seen.k3s.votes())
 }
 
 fn is_member(seen: &Observed, certificate: &Certificate) -> bool {
@@ -187,7 +186,7 @@ fn moved_alone(seen: &Observed, certificate: &Certificate) -> Option<Plan> {
     let own = this(seen);
     let voters = &seen.record.voters;
     let alone = voters.len() == 1 && is_member(seen, certificate) && seen.k3s.server_data.yes().is_some();
-    let listened = seen.now.saturating_sub(seen.watch.started) >= HEARD;
+    let listened = seen.age(seen.watch.started) >= HEARD;
     if !alone || !listened || !seen.is_out() || is_shared(seen, certificate) {
         return None;
     }
@@ -222,7 +221,7 @@ fn asked(seen: &Observed, certificate: &Certificate, request: &RecoverRequest) -
     let Lost { silent, living } =
         lost(&own, &seen.record.voters, &others, &request.destroyed, request.may_return)
             .map_err(|reason| refused(reason.to_string()))?;
-    if seen.now.saturating_sub(seen.watch.started) < HEARD {
+    if seen.age(seen.watch.started) < HEARD {
         let next = format!("continues when the agent has listened for {} s", HEARD.as_secs());
         return Err(Why::new(
             Rule::RecoveryWaitsForGossip,
@@ -261,7 +260,7 @@ fn this(seen: &Observed) -> Witness {
         live: true,
         server: true,
         agent: false,
-        votes: seen.k3s.voter == Known::Yes(true),
+        votes: seen.k3s.votes(),
         log: seen.heal.own.log,
     }
 }
@@ -323,13 +322,10 @@ pub(super) fn renumbered(seen: &Observed, certificate: &Certificate) -> Option<W
 /// A live machine that may still run a server from before the recovery.
 fn unfenced<'a>(seen: &'a Observed, certificate: &'a Certificate) -> Option<&'a Claim> {
     let recovery = seen.record.recovery.as_ref();
-    seen.of_cluster(certificate)
-        .filter(|(claim, live)| *live && claim.role != Role::Agent)
-        .map(|(claim, _)| claim)
-        .find(|claim| {
-            let took = claim.recovery.as_ref().zip(recovery).is_some_and(|(theirs, ours)| theirs.is(ours));
-            !(claim.fenced && took)
-        })
+    seen.live_in(certificate).filter(|claim| claim.role != Role::Agent).find(|claim| {
+        let took = claim.recovery.as_ref().zip(recovery).is_some_and(|(theirs, ours)| theirs.is(ours));
+        !(claim.fenced && took)
+    })
 }
 
 /// The steps of the surviving server.
@@ -375,7 +371,7 @@ fn survive(
         let next = "continues when it has, or when it is switched off";
         return waits(Phase::Degraded, Why::new(Rule::RecoveryWaitsForFence, detail, next), WAITING);
     }
-    if !begun && seen.now.saturating_sub(seen.watch.started) < HEARD {
+    if !begun && seen.age(seen.watch.started) < HEARD {
         let why = at(1, "listening for other servers first");
         return waits(Phase::Degraded, why, WAITING);
     }
@@ -429,7 +425,7 @@ fn starts(
             let why = Why::new(Rule::RecoveryNotAlone, detail, "the reset is run again");
             return moved(attempt.saturating_add(1), RecoveryStep::Resetting, why);
         }
-        if seen.k3s.voter == Known::Yes(true) && seen.k3s.api == Known::Yes(true) {
+        if seen.k3s.serves() {
             let mut next = Record::clone(&seen.record);
             next.data = Data::Member { role: Role::Server, cluster: certificate.cluster_id.clone() };
             next.served = true;
@@ -445,7 +441,7 @@ fn starts(
     let ca = certificate.ca_hash.clone();
     let mut steps =
         vec![Act::Configure { wanted: K3sWanted::InCluster { role: Role::Server, server: None, ca } }];
-    if matches!(seen.k3s.server_unit, Known::Yes(UnitSeen::Inactive | UnitSeen::Failed)) {
+    if seen.is_stopped(Role::Server) {
         steps.push(Act::Start { role: Role::Server });
     }
     let mut plan = acts(Phase::Degraded, why.clone(), steps, SOON);

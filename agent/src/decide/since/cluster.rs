@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::{follow, lasts};
 use crate::core::recovery::number;
 use crate::core::{Known, NodeId};
+use crate::decide::heal::quorum::voters;
 use crate::decide::heal::{
     HealSeen, LeaveRequest, Order, OwnServer, RebootOrder, Verdict, is_tried, judge, keeps_place,
     keys_are_behind, notice, on_their_way, strangers,
@@ -84,14 +85,14 @@ impl Since {
                 let own = OwnServer { id: &seen.node.id, name: &seen.node.name };
                 let judged = judge(own, members, peers, heal);
                 let ordered = nodes.iter().filter(|node| node.order == Some(Order::Server));
-                let (cluster, first) = (&certificate.cluster_id, &certificate.first_servers);
+
                 let there = |peer: &Peer| keeps_place(peer, &self.silent, now, grace);
-                let coming = on_their_way(peers, cluster, first, members, there);
+                let coming = on_their_way(seen, certificate, members, there);
                 let on_way: BTreeSet<&str> = ordered
                     .map(|node| node.name.as_str())
                     .chain(coming.map(|claim| claim.name.as_str()))
                     .collect();
-                let voters = members.iter().filter(|member| !member.learner).count();
+                let voters = voters(members).count();
                 let named = judged.iter().map(|one| (one.name.as_str(), one.verdict));
                 self.update(now, named, on_way, Some(voters.cmp(&target)));
                 heal.judged = Some(judged);

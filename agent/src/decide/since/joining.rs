@@ -42,7 +42,7 @@ impl Watcher {
         lasts(&mut self.watch.out_since, now, says_removed(&k3s.trouble));
         let running = matches!(k3s.server_unit, Known::Yes(UnitSeen::Active | UnitSeen::Starting));
         // From etcd's first start on: before it, k3s may wait for long to be added, and a list of that time proves nothing.
-        let voteless = running && wal.yes().is_some() && k3s.voter != Known::Yes(true);
+        let voteless = running && wal.yes().is_some() && !k3s.votes();
         lasts(&mut self.watch.voteless_since, now, voteless);
         self.watch.voted = k3s.voter.yes().copied().unwrap_or(self.watch.voted);
         self.tries(now, view, record, k3s);
@@ -52,8 +52,7 @@ impl Watcher {
             self.live = live().cloned().collect();
             self.watch.settled_since = now;
         }
-        let proposals =
-            view.peers.values().filter(|peer| peer.live).filter_map(|peer| peer.claim.proposal.as_ref());
+        let proposals = view.live().filter_map(|claim| claim.proposal.as_ref());
         let nominee = proposals.map(|proposal| &proposal.ballot).max();
         if nominee != self.nominee.as_ref() {
             self.nominee = nominee.cloned();
@@ -73,10 +72,10 @@ impl Watcher {
     /// How long it has tried to become a server: over data that were moved aside meanwhile, too, as those of a learner that was removed.
     fn tries(&mut self, now: Duration, view: &PeerView, record: &Record, k3s: &K3sSeen) {
         let passed = now.saturating_sub(std::mem::replace(&mut self.last, now));
-        let votes = k3s.voter == Known::Yes(true);
+        let votes = k3s.votes();
         match &record.data {
             Data::Joining { role: Role::Server, .. } if !votes => {
-                let serves = view.peers.values().any(|peer| peer.live && peer.claim.serves());
+                let serves = view.live().any(|claim| claim.serves());
                 let runs = matches!(
                     k3s.server_unit,
                     Known::Yes(UnitSeen::Active | UnitSeen::Starting | UnitSeen::Failed)

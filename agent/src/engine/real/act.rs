@@ -97,7 +97,7 @@ impl Real {
 
     pub(super) fn spec(&self, wanted: &K3sWanted) -> Result<Option<K3sSpec>, SpecError> {
         let peers = self.view.borrow().clone();
-        let cluster = peers.peers.values().filter(|peer| peer.live).map(|peer| &*peer.claim);
+        let cluster = peers.live();
         let interface = pods::told(
             netif::interface_of(self.node.address),
             crate::k3s::own::names_interface(&self.k3s.paths),

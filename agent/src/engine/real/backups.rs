@@ -172,8 +172,7 @@ impl Backups {
         let cluster = lock(&keeper.ledger).record().certificate.as_ref()?.cluster_id.clone();
         let view = keeper.view.borrow().clone();
         let own = lock(&keeper.state).own.clone();
-        let claims =
-            view.peers.values().filter(|peer| peer.live).map(|peer| &*peer.claim).chain(own.as_ref());
+        let claims = view.live().chain(own.as_ref());
         let held = claims.filter(|claim| claim.is_of(&cluster));
         let held: Vec<(i64, &BackupClaim, &str)> = held
             .filter_map(|claim| {
@@ -315,9 +314,8 @@ impl BackupWorker {
     /// The last backup that passed a drill on any machine. It is kept until another one passes.
     fn proven(&self, cluster: &ClusterId) -> Option<String> {
         let view = self.view.borrow().clone();
-        let live = view.peers.values().filter(|peer| peer.live && peer.claim.is_of(cluster));
-        let said = live.filter_map(|peer| {
-            let said = peer.claim.backup.as_ref()?;
+        let said = view.live_in(cluster).filter_map(|claim| {
+            let said = claim.backup.as_ref()?;
             Some((said.drilled?, said.proven.clone()?))
         });
         said.chain(lock(&self.state).drilled.clone()).max().map(|(_, id)| id)
@@ -326,8 +324,7 @@ impl BackupWorker {
     /// The newest backup, and the other machines that have it.
     fn newest_of(&self, cluster: &ClusterId) -> Option<(String, Vec<SocketAddr>)> {
         let view = self.view.borrow().clone();
-        let claims = view.peers.values().filter(|peer| peer.live).map(|peer| &*peer.claim);
-        let held = claims.filter(|claim| claim.is_of(cluster));
+        let held = view.live_in(cluster);
         let held: Vec<(&str, IpAddr)> =
             held.filter_map(|claim| Some((claim.backup.as_ref()?.newest.as_str(), claim.address))).collect();
         let own = lock(&self.state).newest.clone();
@@ -505,10 +502,9 @@ impl BackupWorker {
     /// All live machines of the cluster that keep backups, and this one.
     fn holders(&self, cluster: &ClusterId) -> Vec<BackupHolder> {
         let view = self.view.borrow().clone();
-        let live = view.peers.values().filter(|peer| peer.live).map(|peer| &*peer.claim);
         let said = self.said();
         let own = lock(&self.state).own.clone().map(|own| Claim { backup: Some(said), ..own });
-        live.chain(own.as_ref()).filter_map(|claim| BackupHolder::of(claim, cluster)).collect()
+        view.live().chain(own.as_ref()).filter_map(|claim| BackupHolder::of(claim, cluster)).collect()
     }
 
     async fn fetch(&self, id: &str, from: &[&NodeId], cluster: &ClusterId) -> Result<(), String> {

@@ -8,7 +8,6 @@ use crate::decide::Observed;
 use crate::decide::guard::{GuardFacts, Question, Quorum};
 use crate::decide::heal::{NodeSeen, Reach};
 use crate::edge::clock;
-use crate::gossip::Role;
 
 impl Real {
     pub(super) async fn answers(&mut self, questions: &[Question], seen: &Observed) -> GuardFacts {
@@ -47,12 +46,8 @@ impl Real {
         };
         let own = (facts.voter() == Known::Yes(true)).then(|| self.node.name.clone());
         let view = self.view.borrow().clone();
-        let said: BTreeSet<&str> = view
-            .peers
-            .values()
-            .filter(|peer| peer.live && peer.claim.role == Role::Server && peer.claim.voter == Some(true))
-            .map(|peer| peer.claim.name.as_str())
-            .collect();
+        let said: BTreeSet<&str> =
+            view.live().filter(|claim| claim.votes()).map(|claim| claim.name.as_str()).collect();
         let ask = members
             .iter()
             .filter(|member| said.contains(member.node.as_str()))

@@ -46,7 +46,7 @@ impl Real {
 
     /// Adds what healing needs to the observation.
     pub(super) fn observe_healing(&mut self, seen: &mut Observed, record: &Record) {
-        let server = matches!(record.data, Data::Member { role: Role::Server, .. });
+        let server = record.is_member_server();
         let serves = seen.serves();
         let members = seen.k3s.members.yes();
         let ask = members.into_iter().flatten().filter_map(|member| member.address).collect();
@@ -67,7 +67,7 @@ impl Real {
             Err(why) => (None, Some(why)),
         };
         let heard = self.gossip.speakers();
-        let claimed = seen.peers.peers.values().filter(|peer| peer.live).map(|peer| peer.claim.address);
+        let claimed = seen.peers.live().map(|claim| claim.address);
         let mut heal = HealSeen {
             mute: claimed.filter(|address| !heard.contains(address)).collect(),
             requests: Requests { leave, stays, notice, drill: self.drill(seen.now), ..Requests::default() },
@@ -135,7 +135,7 @@ impl Real {
     /// Writes this machine's identity on its Node, so that a replacement of the same name is recognised.
     pub(super) async fn mark(&mut self) -> Outcome {
         // Only a member has a Node that its own k3s registered.
-        if !matches!(lock(&self.ledger).record().data, Data::Member { role: Role::Server, .. }) {
+        if !lock(&self.ledger).record().is_member_server() {
             return Outcome::Refused("this node is not a server".to_owned());
         }
         let fields = json!({ "metadata": { "annotations": { IDENTITY: self.node.id.as_str() } } });

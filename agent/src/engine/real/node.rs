@@ -36,7 +36,7 @@ impl Real {
     /// Whether the agent must restart with the listed address. A machine that is in a cluster, or is creating
     /// one, keeps its address.
     pub(super) fn has_listed_address(&self, record: &Record) -> bool {
-        let free = record.certificate.is_none() && record.data == Data::None;
+        let free = record.is_new();
         free && is_named_elsewhere(&self.settings, self.node.address, |ip| netif::interface_of(ip).is_some())
     }
 

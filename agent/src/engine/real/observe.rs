@@ -39,11 +39,10 @@ impl Real {
         ]);
         self.take_new_name(&record);
         self.k3s.refresh(now, &record).await;
-        if self.k3s.met_other_ca() {
-            let servers = peers.peers.values().filter(|peer| peer.live && peer.claim.role == Role::Server);
-            if let Some(server) = servers.map(|peer| peer.claim.address).next() {
-                self.supervisors.check_again(server, self.node.address, now).await;
-            }
+        if self.k3s.met_other_ca()
+            && let Some(server) = peers.live().find(|claim| claim.role == Role::Server)
+        {
+            self.supervisors.check_again(server.address, self.node.address, now).await;
         }
         self.k3s.learn(&record, self.supervisors.shown());
         self.k3s.aim(&record, &self.node.name, &peers, self.settings.servers);
@@ -129,7 +128,7 @@ impl Real {
 /// Before a cluster is known: why k3s would refuse this address with the configured pod networks.
 fn other_family(pods: &str, address: IpAddr, record: &Record) -> Option<Why> {
     let is_ipv4 = !pods.split(',').next().unwrap_or_default().contains(':');
-    let new = record.certificate.is_none() && record.data == Data::None;
+    let new = record.is_new();
     (new && address.is_ipv4() != is_ipv4).then(|| {
         let detail = format!(
             "this machine has the address {address}, and the pods of k3s.cluster-cidr have {pods}: k3s would not start"

@@ -72,7 +72,7 @@ pub(super) async fn watch_paths<S, F>(
         tokio::time::sleep(if round == 0 { AGAIN.0 } else { AGAIN.1 }).await;
         let live = |view: &watch::Receiver<Arc<PeerView>>| -> BTreeSet<IpAddr> {
             let view = view.borrow();
-            view.peers.values().filter(|peer| peer.live).map(|peer| peer.claim.address).collect()
+            view.live().map(|claim| claim.address).collect()
         };
         let asked = turn(&live(&view), round);
         let seen = if asked.is_empty() { Vec::new() } else { measure(asked.clone()).await };

@@ -131,9 +131,9 @@ impl Real {
         heal.requests.unread =
             [recover.as_ref().err(), fold.as_ref().err()].into_iter().flatten().next().cloned();
         (heal.requests.recover, heal.requests.fold) = (recover.unwrap_or_default(), fold.unwrap_or_default());
-        let voteless = seen.k3s.voter != Known::Yes(true) && seen.k3s.server_data.yes().is_some();
-        let member = matches!(record.data, Data::Member { role: Role::Server, .. });
-        let serves = || seen.peers.peers.values().any(|peer| peer.live && peer.claim.serves());
+        let voteless = !seen.k3s.votes() && seen.k3s.server_data.yes().is_some();
+        let member = record.is_member_server();
+        let serves = || seen.peers.live().any(|claim| claim.serves());
         let left = matches!(record.data, Data::Joining { role: Role::Server, .. }) && !serves();
         let logs = self.k3s.paths.data_dir.join("server/db/etcd/member/wal");
         let (end, votes) = match voteless && (member || left) {

@@ -14,7 +14,7 @@ use crate::core::{Phase, Rule, Why, lock};
 use crate::decide::Observed;
 use crate::edge::{clock, fs};
 use crate::engine::{Outcome, Report};
-use crate::ledger::{Data, Record};
+use crate::ledger::Record;
 use crate::report::discarded::{self, Discarded};
 use crate::report::file::{status_path, write_status};
 use crate::report::{Status, StatusInputs, StatusWanted, Timeline, status};
@@ -56,7 +56,7 @@ impl Reporter {
     /// Whether the agent must reload its settings. This applies only to a machine that is in no cluster.
     pub(super) fn is_outdated(&self, record: &Record) -> bool {
         let parked = self.last.as_ref().is_some_and(|(_, phase, ..)| *phase == Phase::Parked);
-        let free = record.certificate.is_none() && record.data == Data::None;
+        let free = record.is_new();
         free && self.settings.as_ref().is_some_and(|watch| watch.is_outdated(parked))
     }
 

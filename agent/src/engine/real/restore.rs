@@ -72,7 +72,7 @@ impl Real {
                 .collect(),
             me: self.restorer(),
             heard,
-            asked: request.is_some() || view.peers.values().any(|peer| peer.live && peer.claim.door.opened),
+            asked: request.is_some() || view.live().any(|claim| claim.door.opened),
             replaces: request.and_then(|request| request.replaces),
             password: self.k3s.passwords.server.clone(),
             k3s: self.k3s.version(),

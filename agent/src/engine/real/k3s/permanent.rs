@@ -6,11 +6,10 @@ use std::path::Path;
 use super::K3s;
 use crate::core::{CaHash, Known, Rule, Why, chain};
 use crate::edge::fs;
-use crate::gossip::Role;
 use crate::k3s::permanent::Permanent;
 use crate::k3s::probe::ca_of_servers;
 use crate::k3s::{CaBundle, K3sRole, TokenFile};
-use crate::ledger::{Data, Record};
+use crate::ledger::Record;
 
 impl K3s {
     /// Learns from the last probe and from the CAs of other servers.
@@ -32,7 +31,7 @@ impl K3s {
             {
                 new |= now.learn(&bundle);
             }
-            let member = matches!(record.data, Data::Member { role: Role::Server, .. });
+            let member = record.is_member_server();
             let serves = record.served && member && facts.node_ready() == Known::Yes(true);
             let node = facts.live.yes().and_then(|live| live.node.yes());
             if let Some(node) = node.filter(|_| serves) {
