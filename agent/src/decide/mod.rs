@@ -10,6 +10,7 @@ mod database;
 mod drill;
 mod firewall;
 pub mod founding;
+pub mod gate;
 mod gossip_mode;
 pub mod guard;
 pub mod heal;
@@ -47,6 +48,7 @@ pub use report::{Outcome, Report};
 pub use since::{Since, Watcher};
 pub use view::says_removed;
 
+use founding::{annul, trust};
 use plan::{WAITING, waits};
 use rules::{Says, first};
 
@@ -59,49 +61,40 @@ use crate::ledger::{Data, Record, Remembered};
 /// A rule for every machine, with the annulment that it follows.
 type First = fn(&Observed, &Settings, Option<&Annulment>) -> Option<Says>;
 
-/// What decides before anything else, in this order.
-const FIRST: [First; 4] = [
-    // This comes before parking: a parked machine must not keep serving an abandoned cluster.
-    recovers,
-    stands_still,
-    follows_what_is_settled,
-    has_a_cluster,
+/// What decides before anything else. The first plan counts.
+const FIRST: &[First] = &[
+    // Before parking: a parked machine must not keep serving an abandoned cluster.
+    |seen, settings, _| recover::decide(seen, settings),
+    |seen, settings, _| parked::decide(seen, settings),
+    // Data of a cluster that is over goes before any other cluster is considered.
+    |seen, _, _| settled::moves_data_aside(seen),
+    |seen, _, _| annul::goes_on(seen).map(Says::Plan),
+    |seen, settings, annulment| Says::plan(annul::follow(seen, settings, annulment?)),
+    |seen, _, _| annul::annulled_but_live(seen).map(Says::Plan),
+    // Others have created the cluster.
+    |seen, settings, _| trust::certificate(seen, settings).map(Says::Plan),
+    |seen, settings, _| settled::two_clusters(seen, settings),
+    |seen, settings, _| Says::plan(join::decide(seen, settings, seen.record.certificate.as_ref()?)),
 ];
-
-fn recovers(seen: &Observed, settings: &Settings, _: Option<&Annulment>) -> Option<Says> {
-    recover::decide(seen, settings).map_or_else(Says::note, |plan| plan.map(Says::Plan))
-}
-
-fn stands_still(seen: &Observed, settings: &Settings, _: Option<&Annulment>) -> Option<Says> {
-    parked::decide(seen, settings).map(Says::Plan)
-}
-
-fn follows_what_is_settled(seen: &Observed, settings: &Settings, ends: Option<&Annulment>) -> Option<Says> {
-    settled::decide(seen, settings, ends).map(Says::Plan)
-}
-
-fn has_a_cluster(seen: &Observed, settings: &Settings, _: Option<&Annulment>) -> Option<Says> {
-    Says::plan(join::decide(seen, settings, seen.record.certificate.as_ref()?))
-}
 
 /// Decides what to do about what was seen.
 #[must_use]
 pub fn decide(seen: &Observed, settings: &Settings) -> Plan {
-    let annulment = founding::annul::judge(seen, settings);
+    let annulment = annul::judge(seen, settings);
     let followed = annulment.as_ref().and_then(|said| said.as_ref().ok());
     let (plan, refused) = first(FIRST.iter().map(|rule| rule(seen, settings, followed)));
     // Without a certificate, find peers, vote, and create the cluster.
     let mut plan = plan.unwrap_or_else(|| founding::decide(seen, settings));
     // A refused request is reported first. Everything else continues.
     plan.why.splice(0..0, refused);
-    founding::annul::temper(seen, &mut plan);
+    annul::temper(seen, &mut plan);
     if let Some(Err(refused)) = annulment {
         // What others announce is not this machine's own reason.
         let at = if refused.asked { 0 } else { plan.why.len() };
         plan.why.insert(at, refused.why);
     }
     if let Some(next) = &plan.commit
-        && let Err(why) = founding::annul::gives_up(seen, settings, next)
+        && let Err(why) = annul::gives_up(seen, settings, next)
     {
         plan = waits(Phase::Degraded, why, WAITING);
     }

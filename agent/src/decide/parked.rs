@@ -1,75 +1,102 @@
 //! The reasons for which a machine parks and does nothing.
 
+use std::time::Duration;
+
 use super::observed::Observed;
 use super::plan::{Plan, STEADY, WAITING, waits};
+use super::retired;
+use super::rules::{Check, Says};
 use crate::config::Settings;
 use crate::core::{Phase, Rule, Why};
 use crate::ledger::Data;
 
-/// The plan of a parked machine, if this one must park.
-pub(super) fn decide(seen: &Observed, settings: &Settings) -> Option<Plan> {
-    let record = &seen.record;
-    if record.cluster != settings.cluster {
-        let detail = format!(
-            "this machine belongs to cluster {:?}, and the configuration says {:?}",
-            record.cluster, settings.cluster
-        );
-        let next = "put the old name back, and restart muster: a cluster keeps its name for life. Only to move this one machine to another \
-                    cluster: muster reset";
-        return Some(waits(Phase::Parked, Why::new(Rule::ClusterRenamed, detail, next), STEADY));
-    }
-    if let Some(echo) = seen.peers.echo
-        && (echo.generation, echo.counter) > (seen.node.generation, seen.node.counter)
-    {
-        let detail = format!(
-            "other machines know a later state of this machine (generation {}, counter {}) than its disk has ({}, {})",
-            echo.generation, echo.counter, seen.node.generation, seen.node.counter
-        );
-        let next = "another machine runs with a copy of this disk, or this disk was rolled back; make the copy a new node: run \
-                    muster reset there";
-        return Some(waits(Phase::Parked, Why::new(Rule::IdentityCloned, detail, next), STEADY));
-    }
-    if seen.peers.twin {
-        let detail = "another machine uses this machine's identity";
-        let next = "a copy of this disk runs elsewhere; make the copy a new node: run muster reset there";
-        return Some(waits(Phase::Parked, Why::new(Rule::IdentityCloned, detail, next), STEADY));
-    }
-    if let Some(plan) = super::retired::parks(seen, settings) {
-        return Some(plan);
-    }
-    let newcomer = matches!(record.data, Data::None);
-    if let (true, Some(leave)) = (newcomer, &seen.heal.requests.leave) {
-        let next = "it stays out, also after a reboot. To join again: muster leave --cancel";
-        return Some(waits(Phase::Parked, Why::new(Rule::LeftCluster, leave.reason.clone(), next), STEADY));
-    }
-    let namesake = seen.live().find(|c| c.name == seen.node.name && c.address != seen.node.address);
-    // A machine that is joining and has nothing on its disk counts as new: k3s would refuse it forever.
+/// The first rule that answers decides. Each of them stops everything, so the order only chooses what people read.
+const PARKED: &[Check] = &[
+    // The machine is not what its configuration or its disk says.
+    cluster_was_renamed,
+    disk_was_rolled_back,
+    has_a_twin,
+    |seen, settings| retired::parks(seen, settings).map(Says::Plan),
+    // These keep a newcomer out, and never stop a member.
+    has_left,
+    name_is_taken,
+    address_is_shared,
+    // k3s could not run here.
+    host_is_unfit,
+    has_unclaimed_data,
+];
+
+pub(super) fn decide(seen: &Observed, settings: &Settings) -> Option<Says> {
+    PARKED.iter().find_map(|rule| rule(seen, settings))
+}
+
+fn parks(why: Why, wake: Duration) -> Option<Says> {
+    Says::plan(waits(Phase::Parked, why, wake))
+}
+
+fn cluster_was_renamed(seen: &Observed, settings: &Settings) -> Option<Says> {
+    let old = Some(&seen.record.cluster).filter(|old| **old != settings.cluster)?;
+    let detail =
+        format!("this machine belongs to cluster {old:?}, and the configuration says {:?}", settings.cluster);
+    let next = "put the old name back, and restart muster: a cluster keeps its name for life. Only to move this \
+                one machine to another cluster: muster reset";
+    parks(Why::new(Rule::ClusterRenamed, detail, next), STEADY)
+}
+
+fn disk_was_rolled_back(seen: &Observed, _: &Settings) -> Option<Says> {
+    let own = (seen.node.generation, seen.node.counter);
+    let echo = seen.peers.echo.filter(|echo| (echo.generation, echo.counter) > own)?;
+    let detail = format!(
+        "other machines know a later state of this machine (generation {}, counter {}) than its disk has {own:?}",
+        echo.generation, echo.counter
+    );
+    let next = "another machine runs with a copy of this disk, or this disk was rolled back; make the copy a new \
+                node: run muster reset there";
+    parks(Why::new(Rule::IdentityCloned, detail, next), STEADY)
+}
+
+fn has_a_twin(seen: &Observed, _: &Settings) -> Option<Says> {
+    let detail = seen.peers.twin.then_some("another machine uses this machine's identity")?;
+    let next = "a copy of this disk runs elsewhere; make the copy a new node: run muster reset there";
+    parks(Why::new(Rule::IdentityCloned, detail, next), STEADY)
+}
+
+fn has_left(seen: &Observed, _: &Settings) -> Option<Says> {
+    let leave = seen.heal.requests.leave.as_ref().filter(|_| seen.record.data == Data::None)?;
+    let next = "it stays out, also after a reboot. To join again: muster leave --cancel";
+    parks(Why::new(Rule::LeftCluster, leave.reason.clone(), next), STEADY)
+}
+
+/// A machine that is joining and has nothing on its disk counts as new: k3s would refuse it forever.
+fn name_is_taken(seen: &Observed, _: &Settings) -> Option<Says> {
     let bare = seen.k3s.server_data.is_absent() && seen.k3s.agent_data.is_absent();
-    let as_new = newcomer || matches!(record.data, Data::Joining { .. }) && bare;
-    if let (true, Some(other)) = (as_new, namesake) {
-        let detail = format!("{} at {} has the same name as this node", other.name, other.address);
-        let next = "give every machine a host name of its own, or set node-name; continues by itself";
-        return Some(waits(Phase::Parked, Why::new(Rule::DuplicateName, detail, next), WAITING));
+    if seen.record.data != Data::None && !(matches!(seen.record.data, Data::Joining { .. }) && bare) {
+        return None;
     }
-    // If two machines have one address, nobody can prove which of them serves a founder's CA.
+    let other = seen.live().find(|c| c.name == seen.node.name && c.address != seen.node.address)?;
+    let detail = format!("{} at {} has the same name as this node", other.name, other.address);
+    let next = "give every machine a host name of its own, or set node-name; continues by itself";
+    parks(Why::new(Rule::DuplicateName, detail, next), WAITING)
+}
+
+/// If two machines have one address, nobody can prove which of them serves a founder's CA.
+fn address_is_shared(seen: &Observed, _: &Settings) -> Option<Says> {
     let shared = seen.host.short.iter().find(|why| why.rule == Rule::AddressShared);
-    if let (true, Some(why)) = (newcomer, shared) {
-        return Some(waits(Phase::Parked, why.clone(), WAITING));
-    }
-    if let Some(why) = seen.host.blocks_all.first() {
-        let mut plan = waits(Phase::Parked, why.clone(), WAITING);
-        plan.why = seen.host.blocks_all.clone();
-        return Some(plan);
-    }
-    let other_role = seen.host.prepared && record.is_new();
-    if other_role && seen.k3s.server_data.yes().is_some() {
-        let detail = "this machine has data of a k3s server, and Muster has no record of its cluster";
-        let next = "a cluster may depend on it, so nothing is changed here. If Muster ran here before, put \
-                    its state directory back as it was last. Only if nobody needs the data any more, make \
-                    this machine a new node: muster reset";
-        return Some(waits(Phase::Parked, Why::new(Rule::UnclaimedData, detail, next), STEADY));
-    }
-    None
+    parks(shared.filter(|_| seen.record.data == Data::None)?.clone(), WAITING)
+}
+
+fn host_is_unfit(seen: &Observed, _: &Settings) -> Option<Says> {
+    let plan = waits(Phase::Parked, seen.host.blocks_all.first()?.clone(), WAITING);
+    Says::plan(Plan { why: seen.host.blocks_all.clone(), ..plan })
+}
+
+fn has_unclaimed_data(seen: &Observed, _: &Settings) -> Option<Says> {
+    seen.k3s.server_data.yes().filter(|_| seen.host.prepared && seen.record.is_new())?;
+    let detail = "this machine has data of a k3s server, and Muster has no record of its cluster";
+    let next = "a cluster may depend on it, so nothing is changed here. If Muster ran here before, put its state \
+                directory back as it was last. Only if nobody needs the data any more, make this machine a new \
+                node: muster reset";
+    parks(Why::new(Rule::UnclaimedData, detail, next), STEADY)
 }
 
 #[cfg(test)]

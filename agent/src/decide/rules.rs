@@ -23,7 +23,14 @@ impl Says {
     pub(super) fn note(why: Why) -> Option<Self> {
         Some(Self::Note(why))
     }
+
+    pub(super) fn is_plan(&self) -> bool {
+        matches!(self, Self::Plan(_))
+    }
 }
+
+/// A rule for any machine.
+pub(super) type Check = fn(&Observed, &Settings) -> Option<Says>;
 
 /// A machine that has a role in a cluster, or is on its way into it.
 pub(super) struct Case<'a> {

@@ -1,50 +1,35 @@
-//! What other nodes have settled already: an annulment, a certificate, and data that must be discarded.
+//! What is settled already: data that must be moved aside, and a second certificate.
 
 use super::database;
 use super::founding::{annul, trust};
 use super::observed::Observed;
 use super::plan::{Act, Plan, SOON, STEADY, acts, commits, waits};
+use super::rules::Says;
 use crate::config::Settings;
 use crate::core::{Phase, Rule, Why};
 use crate::founding::Annulment;
 use crate::ledger::{Data, Record};
 
-/// The plan that follows from what others have settled. `annulment` is the one that this machine follows.
-pub(super) fn decide(seen: &Observed, settings: &Settings, annulment: Option<&Annulment>) -> Option<Plan> {
-    let record = &seen.record;
-
-    if let Data::Discarding { reason } = &record.data {
-        return Some(discarding(seen, reason));
-    }
-
-    if let Some(plan) = annul::goes_on(seen) {
-        return Some(plan);
-    }
-    if let Some(annulment) = annulment {
-        return Some(annul::follow(seen, settings, annulment));
-    }
-    if let Some(plan) = annul::annulled_but_live(seen) {
-        return Some(plan);
-    }
-    let Some(known) = &record.certificate else { return trust::certificate(seen, settings) };
+/// One era has one certificate, so two of them need a person.
+pub(super) fn two_clusters(seen: &Observed, settings: &Settings) -> Option<Says> {
+    let (record, known) = (&seen.record, seen.record.certificate.as_ref()?);
     let heard = seen.heard().filter_map(|claim| claim.certificate.as_ref());
     let mut certificates = heard.filter(|c| c.era == record.era);
-    if let Some(other) = certificates.find(|other| !database::is_same(seen, settings, other, known)) {
-        let detail = format!(
-            "cluster {} of {} and cluster {} of {} both claim era {}",
-            known.cluster_id.short(),
-            known.founder_name,
-            other.cluster_id.short(),
-            other.founder_name,
-            record.era
-        );
-        let next = "Muster changes nothing; decide which cluster stays";
-        return Some(waits(Phase::Parked, Why::new(Rule::TwoClusters, detail, next), STEADY));
-    }
-    None
+    let other = certificates.find(|other| !database::is_same(seen, settings, other, known))?;
+    let detail = format!(
+        "cluster {} of {} and cluster {} of {} both claim era {}",
+        known.cluster_id.short(),
+        known.founder_name,
+        other.cluster_id.short(),
+        other.founder_name,
+        record.era
+    );
+    let next = "Muster changes nothing; decide which cluster stays";
+    Says::plan(waits(Phase::Parked, Why::new(Rule::TwoClusters, detail, next), STEADY))
 }
 
-fn discarding(seen: &Observed, reason: &str) -> Plan {
+pub(super) fn moves_data_aside(seen: &Observed) -> Option<Says> {
+    let Data::Discarding { reason } = &seen.record.data else { return None };
     // The configuration must be gone, too: a nominee may have died after it wrote that and before k3s wrote any data.
     let gone = seen.k3s.server_data.is_absent()
         && seen.k3s.agent_data.is_absent()
@@ -59,10 +44,10 @@ fn discarding(seen: &Observed, reason: &str) -> Plan {
         // The list of voters belongs to the old cluster: this machine may vote again at another address.
         next.voters.clear();
         next.discarded = next.next_discarded();
-        return commits(Phase::Joining, why(Rule::ProvisionalDiscarded), next);
+        return Says::plan(commits(Phase::Joining, why(Rule::ProvisionalDiscarded), next));
     }
     let step = Act::Discard { number: seen.record.next_discarded() };
-    acts(Phase::Joining, why(Rule::Discarding), vec![step], SOON)
+    Says::plan(acts(Phase::Joining, why(Rule::Discarding), vec![step], SOON))
 }
 
 #[cfg(test)]

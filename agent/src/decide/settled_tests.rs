@@ -4,6 +4,7 @@ use super::super::decide;
 use super::super::tests::{alone, certified, claim, hears, record, rule, settings};
 use super::*;
 use crate::decide::plan::store;
+use crate::founding::Annulment;
 use crate::founding::testing::{ballot, certificate, id};
 use crate::gossip::{Claim, Role};
 

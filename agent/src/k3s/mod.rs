@@ -1,9 +1,9 @@
-//! k3s on this node: the binary, its configuration, its units, the gate before every start, and what it says of itself.
+//! k3s on this node: the binary, its configuration, its units, and what it says of itself.
 //!
 //! ```text
 //! settings, certificate --> spec --> render --> files and units (pure) --> place [edge]
 //! settings --> release (which artefact, which sum) --> fetch [edge]    (verified, then renamed into place)
-//! disk, units, endpoints --> probe [edge] --> facts --> the planner, and gate (local facts only)
+//! disk, units, endpoints --> probe [edge] --> facts --> the decision, and the gate (local facts only)
 //! journal --> logtext --> a row of the hazard table
 //! data that must not be used again --> discard --> moves, performed one by one
 //! ```

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use muster::config::{Env, Flags, Settings};
 use muster::core::{CaHash, ClusterId, Datastore, Known, MemberSeen, NodeId, Phase};
+use muster::decide::gate::may_start;
 use muster::decide::{
     AnnulRequest, Binary, DiscoverySeen, HostSeen, K3sSeen, K3sWanted, NodeFacts, Observed, Plan, UnitSeen,
     Watch, decide,
@@ -16,7 +17,7 @@ use muster::engine::ClaimInput;
 use muster::founding::{Annulment, HashedParameters, Register};
 use muster::gossip::{Claim, Peer, PeerView, Role};
 use muster::k3s::facts::DiskFacts;
-use muster::k3s::gate::{GateFacts, GateLedger, may_start};
+use muster::k3s::gate::{GateFacts, GateLedger};
 use muster::k3s::{ConfigFile, K3sRole, Paths, TokenFile, TokenForm};
 use muster::ledger::Record;
 

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use muster::core::{CaHash, Datastore, Known, MemberSeen, Rule, Why};
+use muster::decide::gate::may_start;
 use muster::decide::{Binary, K3sSeen, K3sWanted, UnitSeen};
 use muster::gossip::Role;
 use muster::k3s::facts::DiskFacts;
-use muster::k3s::gate::{GateFacts, GateLedger, may_start};
+use muster::k3s::gate::{GateFacts, GateLedger};
 use muster::k3s::{ConfigFile, K3sRole, Paths, TokenFile, TokenForm};
 
 use crate::control::Control;

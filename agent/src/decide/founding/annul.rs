@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{seek, trust};
+use super::{restore, trust};
 use crate::config::Settings;
 use crate::core::{Known, NodeId, Phase, Rule, Why};
 use crate::decide::observed::{NodeFacts, Observed};
@@ -254,7 +254,7 @@ pub(in crate::decide) fn judge(seen: &Observed, settings: &Settings) -> Option<R
             reason: request.reason.clone(),
         }));
     }
-    if let Some((era, reason)) = seek::ends(seen, settings) {
+    if let Some((era, reason)) = restore::ends(seen, settings) {
         return Some(Ok(Annulment { era, cluster_id: None, by: seen.node.id.clone(), reason }));
     }
     // No era follows the highest one. Accepting its end would rewrite the ledger on every tick.
@@ -434,7 +434,7 @@ pub(in crate::decide) fn temper(seen: &Observed, plan: &mut Plan) {
 pub(in crate::decide) fn follow(seen: &Observed, settings: &Settings, annulment: &Annulment) -> Plan {
     let mut next = Record::clone(&seen.record);
     next.open_next_era(annulment.clone());
-    next.restores = seek::restores_after(seen, settings, annulment.era);
+    next.restores = restore::backup_after(seen, settings, annulment.era);
     if next.data != Data::None {
         next.data =
             Data::Discarding { reason: format!("era {} was annulled: {}", annulment.era, annulment.reason) };

@@ -7,14 +7,14 @@ use crate::core::{Known, Phase, Rule, Why};
 use crate::decide::observed::{Observed, SourceSeen};
 use crate::decide::plan::{Plan, WAITING, waits};
 use crate::decide::ready::{lacks_binary, lacks_host};
-use crate::decide::rules::{Says, first};
+use crate::decide::rules::{Check, Says, first};
 use crate::gossip::{MOST_MEMBERS, WantedRole};
 
 /// The most peers with other parameters to name, so that the message fits on one line.
 const MOST_NAMED: usize = 4;
 
 /// The first match wins. Faults that need a person come before those that end by themselves.
-const FENCES: &[fn(&Observed, &Settings) -> Option<Says>] = &[
+const FENCES: &[Check] = &[
     each_machine_could_found,
     no_peer_answers,
     parameters_differ,

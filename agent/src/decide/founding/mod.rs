@@ -13,6 +13,7 @@ pub mod annul;
 mod api;
 mod fenced;
 mod founders;
+mod restore;
 mod rule;
 mod seek;
 mod terms;
@@ -20,7 +21,8 @@ mod terms;
 mod tests;
 pub(super) mod trust;
 
+pub(crate) use restore::requested_backup;
 pub use rule::judge;
 pub(super) use seek::decide;
-pub(crate) use seek::{permission_claim, requested_backup};
+pub(crate) use seek::permission_claim;
 pub use terms::{Judgement, LiveCheck, Move, Other, Own, Terms};

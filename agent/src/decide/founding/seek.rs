@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::{LiveCheck, Move, Other, Own, Terms, api, fenced, founders, judge};
+use super::{LiveCheck, Move, Other, Own, Terms, api, fenced, founders, judge, restore};
 use crate::config::Settings;
 use crate::core::{CaHash, Known, Phase, Rule, Why};
 use crate::decide::database;
@@ -14,11 +14,6 @@ use crate::decide::recover::ResetSeen;
 use crate::founding::{NewestBackup, Permission, PermissionClaim, Proposal};
 use crate::gossip::Role;
 use crate::ledger::{Data, Record};
-
-/// How long the store's heartbeat must be silent before an automatic restore. Servers write it every minute.
-const SILENT: Duration = Duration::from_secs(300);
-/// The pause between attempts to restore a backup.
-const RETRY_AFTER: Duration = Duration::from_secs(30);
 
 struct Checks<'a>(&'a BTreeMap<IpAddr, Known<CaHash>>);
 
@@ -64,7 +59,7 @@ pub(in crate::decide) fn decide(seen: &Observed, settings: &Settings) -> Plan {
     plan.why.extend(large_group(seen, settings));
     if matches!(seen.record.data, Data::Provisional { .. }) {
         plan.wake = plan.wake.min(SOON);
-        plan.why.splice(0..0, restoring(seen));
+        plan.why.splice(0..0, restore::progress(seen));
         // While the machine waits for k3s, k3s's own reasons come first.
         let at = if plan.phase == Phase::Founding { 0 } else { plan.why.len() };
         plan.why.splice(at..at, seen.k3s.trouble.iter().cloned());
@@ -109,7 +104,7 @@ fn judged(seen: &Observed, settings: &Settings) -> Plan {
                 if let Some(waits) = database::before_founding(seen) {
                     return waits;
                 }
-                let restores = restores(seen, settings);
+                let restores = restore::backup(seen, settings);
                 next.data = Data::Provisional { ballot: proposal.ballot.clone(), restores };
             }
             Move::Store(certificate) => return store(seen, certificate),
@@ -200,79 +195,8 @@ fn not_empty(seen: &Observed) -> Option<Why> {
 fn permission(seen: &Observed, settings: &Settings) -> Permission {
     let opened = seen.opened().is_some()
         || seen.record.restores.is_some()
-        || automatic_restore(seen, settings).is_some();
+        || restore::automatic(seen, settings).is_some();
     Permission::of(settings.founds, &seen.permission.today, opened, &seen.permission.backups)
-}
-
-/// The backup to restore automatically, if the configuration allows it and the cluster's heartbeat has
-/// stopped.
-fn automatic_restore<'a>(seen: &'a Observed, settings: &Settings) -> Option<&'a NewestBackup> {
-    let found = seen.permission.backups.yes()?;
-    let restores = settings.backups.store.as_ref().is_some_and(|store| store.restores);
-    // A cluster without a heartbeat in the store may still run. Only a person can know.
-    (restores && found.silent_for.yes().is_some_and(|silent| *silent >= SILENT)).then_some(found)
-}
-
-/// The era that a restore on this machine ends, and the reason. It tells a server of that era that its data
-/// is old.
-pub(in crate::decide) fn ends(seen: &Observed, settings: &Settings) -> Option<(u64, String)> {
-    let record = &seen.record;
-    if record.certificate.is_some() && !seen.is_bare() {
-        return None;
-    }
-    let request = seen
-        .permission
-        .opened
-        .as_ref()
-        .filter(|request| request.restores.is_some() && request.era > record.era);
-    if let Some(request) = request {
-        return Some((request.era - 1, request.reason.clone()));
-    }
-    if record.certificate.is_some() {
-        return None;
-    }
-    let found =
-        automatic_restore(seen, settings).filter(|found| (record.era..u64::MAX).contains(&found.era))?;
-    Some((found.era, format!("back to backup {}", found.id)))
-}
-
-/// The backup that an operator named on this machine for the founding of this era, or that this machine began the era with.
-pub(crate) fn requested_backup(seen: &Observed) -> Option<String> {
-    match seen.permission.opened.as_ref().filter(|request| request.era == seen.record.era) {
-        Some(request) => request.restores.clone(),
-        None => seen.record.restores.clone(),
-    }
-}
-
-/// The backup that starts the next era, chosen by a request here or on a live peer, or by the configuration.
-pub(in crate::decide) fn restores_after(seen: &Observed, settings: &Settings, era: u64) -> Option<String> {
-    let request = seen
-        .permission
-        .opened
-        .as_ref()
-        .filter(|request| request.era > era)
-        .and_then(|request| request.restores.clone());
-    let heard =
-        || seen.live().filter(|claim| claim.era > era).filter_map(|claim| claim.restores.clone()).max();
-    let allowed =
-        || automatic_restore(seen, settings).filter(|found| found.era == era).map(|found| found.id.clone());
-    request.or_else(heard).or_else(allowed)
-}
-
-/// The backup that a new cluster starts from. An operator's request takes precedence over the configuration.
-fn restores(seen: &Observed, settings: &Settings) -> Option<String> {
-    let era = seen.record.era;
-    if seen.permission.opened.as_ref().is_some_and(|request| request.era == era) {
-        return requested_backup(seen);
-    }
-    match seen.live().find(|claim| claim.opens(era)) {
-        Some(claim) => claim.restores.clone(),
-        None => seen
-            .record
-            .restores
-            .clone()
-            .or_else(|| automatic_restore(seen, settings).map(|found| found.id.clone())),
-    }
 }
 
 /// The part of the claim about the permission, while there is no certificate.
@@ -338,49 +262,13 @@ fn large_group(seen: &Observed, settings: &Settings) -> Option<Why> {
     Some(Why::new(Rule::GroupExceedsFounders, detail, next))
 }
 
-/// The reason to show while a backup is being restored.
-fn restoring(seen: &Observed) -> Option<Why> {
-    let Data::Provisional { restores: Some(backup), .. } = &seen.record.data else { return None };
-    if let Some(other) = &seen.heal.restore.restorer {
-        let detail = format!("{other} restores this cluster from its backup, or has done so");
-        let next = format!(
-            "fix the network between this machine and {other}: it then joins. Only if {other} is destroyed: \
-             muster recover --from latest"
-        );
-        return Some(Why::new(Rule::RestoredElsewhere, detail, next));
-    }
-    match &seen.heal.restore.reset {
-        ResetSeen::Succeeded => None,
-        ResetSeen::Failed(cause, _) | ResetSeen::Unknown(cause) => {
-            let detail = format!("backup {backup} could not be restored here: {cause}");
-            Some(Why::new(
-                Rule::RestoreFailed,
-                detail,
-                "tried again here, and after a while on another machine",
-            ))
-        }
-        ResetSeen::NotRun | ResetSeen::Running => {
-            let detail = format!("this machine restores the cluster from backup {backup}");
-            Some(Why::new(Rule::RestoringBackup, detail, "continues by itself"))
-        }
-    }
-}
-
 /// Steps that keep a provisional cluster running.
 fn keep_provisional(seen: &Observed) -> Vec<Act> {
     if !matches!(seen.record.data, Data::Provisional { .. }) {
         return Vec::new();
     }
-    if let Data::Provisional { ballot, restores: Some(backup) } = &seen.record.data
-        && seen.heal.restore.reset != ResetSeen::Succeeded
-    {
-        let due = match &seen.heal.restore.reset {
-            ResetSeen::NotRun => true,
-            ResetSeen::Failed(_, since) => since.is_none_or(|since| since >= RETRY_AFTER),
-            ResetSeen::Running | ResetSeen::Unknown(_) | ResetSeen::Succeeded => false,
-        };
-        let restore = Act::Restore { backup: backup.clone(), ballot: ballot.counter };
-        return due.then_some(restore).into_iter().collect();
+    if let Some(steps) = restore::steps(seen) {
+        return steps;
     }
     let mut steps = vec![Act::Configure { wanted: K3sWanted::Provisional }];
     if database::bar(seen).is_some() {

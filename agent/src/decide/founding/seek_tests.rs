@@ -1,9 +1,10 @@
 use super::*;
 use crate::core::Known;
 use crate::decide::decide;
+use crate::decide::recover::ResetSeen;
 use crate::decide::tests::{alone, claim, heal_of, hears, record, rule, settings};
-use crate::founding::OpenRequest;
 use crate::founding::testing::{ballot, certificate};
+use crate::founding::{NewestBackup, OpenRequest};
 use crate::identity::birth::parse_day;
 
 /// Three machines with a token of 17 December that founds for three days, on this day.
@@ -156,8 +157,8 @@ fn where_the_store_has_backups_no_empty_cluster_is_founded_and_a_word_brings_the
     let next = decide(&seen, &ours).commit.unwrap();
     assert_eq!((next.era, next.annulment.as_ref().map(|one| one.era)), (4, Some(3)));
     *record(&mut seen) = *next;
-    assert_eq!(requested_backup(&seen).as_deref(), Some("one"));
-    assert_eq!(restores(&seen, &ours).as_deref(), Some("one"));
+    assert_eq!(restore::requested_backup(&seen).as_deref(), Some("one"));
+    assert_eq!(restore::backup(&seen, &ours).as_deref(), Some("one"));
     let own = ballot(1, 1);
     record(&mut seen).data = Data::Provisional { ballot: own, restores: Some("one".to_owned()) };
     let restore = Act::Restore { backup: "one".to_owned(), ballot: 1 };
@@ -202,7 +203,7 @@ fn who_may_not_found_says_for_what_it_waits() {
 fn a_cluster_that_comes_back_from_its_backup_says_how_far_it_is() {
     let ours = settings(&[]);
     let mut seen = alone(&ours);
-    assert_eq!(restoring(&seen), None);
+    assert_eq!(restore::progress(&seen), None);
     record(&mut seen).data = Data::Provisional { ballot: ballot(1, 1), restores: Some("monday".into()) };
     let failed = || ResetSeen::Failed("no space".into(), None);
     for (reset, restorer, wanted) in [
@@ -215,7 +216,7 @@ fn a_cluster_that_comes_back_from_its_backup_says_how_far_it_is() {
     ] {
         let heal = heal_of(&mut seen);
         (heal.restore.reset, heal.restore.restorer) = (reset.clone(), restorer.map(str::to_owned));
-        let said = restoring(&seen).map(|why| why.rule.to_string());
+        let said = restore::progress(&seen).map(|why| why.rule.to_string());
         assert_eq!(said.as_deref(), wanted, "{reset:?} {restorer:?}");
     }
 }

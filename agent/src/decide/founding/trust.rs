@@ -24,6 +24,9 @@ const LISTENS: Duration = Duration::from_secs(3);
 
 /// The plan of a machine without a certificate, when others claim to know one of this era.
 pub(in crate::decide) fn certificate(seen: &Observed, settings: &Settings) -> Option<Plan> {
+    if seen.record.certificate.is_some() {
+        return None;
+    }
     let record = &seen.record;
     let mut heard =
         seen.heard().filter(|claim| claim.certificate.as_ref().is_some_and(|one| one.era == record.era));

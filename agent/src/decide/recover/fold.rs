@@ -2,26 +2,26 @@
 
 use std::sync::Arc;
 
+use super::EXPIRES;
 use crate::core::recovery::number;
 use crate::core::{Known, Phase, Rule, Why};
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan, SOON, WAITING, acts, ask_members, commits};
+use crate::decide::rules::Says;
+use crate::decide::view::is_server;
 use crate::founding::{Annulment, Certificate};
 use crate::gossip::{Claim, Role};
 use crate::ledger::{Data, Fold, Record};
 
 /// What `muster fold` asked for: a plan, or why it is not done.
-pub(in crate::decide) fn decide(seen: &Observed, certificate: &Certificate) -> Result<Option<Plan>, Why> {
-    let Some(request) = &seen.heal.requests.fold else { return Ok(None) };
-    let refused = |cause: String| {
-        Err(Why::new(Rule::FoldRefused, cause, "nothing was changed; the request expires after 5 minutes"))
-    };
+pub(in crate::decide) fn decide(seen: &Observed, certificate: &Certificate) -> Option<Says> {
+    let request = seen.heal.requests.fold.as_ref()?;
     let named = |claim: &&Claim| claim.name == request.into || claim.address.to_string() == request.into;
     let Some(server) = seen.live().filter(named).max_by_key(|claim| claim.voter == Some(true)) else {
         return refused(format!("{} does not answer", request.into));
     };
     if seen.record.fold.as_ref().is_some_and(|fold| fold.address == server.address) {
-        return Ok(None);
+        return None;
     }
     match &server.certificate {
         Some(theirs) if theirs.cluster_id == certificate.cluster_id => {}
@@ -45,35 +45,45 @@ pub(in crate::decide) fn decide(seen: &Observed, certificate: &Certificate) -> R
             server.name, own.number, own.name
         ));
     }
+    let next = "it must show the certificate's CA and a list of its members";
+    unproven(seen, server, certificate, "the", next).or_else(|| into_same(seen, server, certificate, next))
+}
+
+fn refused(cause: String) -> Option<Says> {
+    Says::note(Why::new(Rule::FoldRefused, cause, EXPIRES))
+}
+
+/// Answers until the server works and shows the CA of a certificate.
+fn unproven(
+    seen: &Observed,
+    server: &Claim,
+    certificate: &Certificate,
+    whose: &str,
+    next: &'static str,
+) -> Option<Says> {
     if !server.serves() {
         return refused(format!("{} is not a working server now", server.name));
     }
-    let role = match &seen.record.data {
-        Data::Member { role, .. } | Data::Joining { role, .. } => *role,
-        Data::Recovering { .. } => Role::Server,
-        Data::None | Data::Provisional { .. } | Data::Discarding { .. } => Role::Undecided,
-    };
-    let why = |detail: String| {
-        let next = "it must show the certificate's CA and a list of its members";
-        Why::new(Rule::FoldAsks, detail, next)
-    };
     match seen.checks.get(&server.address) {
-        Some(Known::Yes(ca)) if *ca == certificate.ca_hash => {}
+        Some(Known::Yes(ca)) if *ca == certificate.ca_hash => None,
         Some(Known::Yes(ca)) => {
-            return refused(format!("{} serves CA {}, not the certificate's", server.name, ca.short()));
+            refused(format!("{} serves CA {}, not {whose} certificate's", server.name, ca.short()))
         }
         _ => {
-            let ask = Act::Check { address: server.address };
-            let why = why(format!("asking {} for its CA", server.name));
-            return Ok(Some(acts(Phase::Degraded, why, vec![ask], SOON)));
+            let why = Why::new(Rule::FoldAsks, format!("asking {} for its CA", server.name), next);
+            Says::plan(acts(Phase::Degraded, why, vec![Act::Check { address: server.address }], SOON))
         }
     }
+}
+
+/// Moves this machine to the other half of its own cluster.
+fn into_same(seen: &Observed, server: &Claim, certificate: &Certificate, next: &'static str) -> Option<Says> {
     let Known::Yes(theirs) = &seen.members else {
         let ask = ask_members(server, certificate);
-        let why = why(format!("asking {} for its members", server.name));
-        return Ok(Some(acts(Phase::Degraded, why, vec![ask], WAITING)));
+        let why = Why::new(Rule::FoldAsks, format!("asking {} for its members", server.name), next);
+        return Says::plan(acts(Phase::Degraded, why, vec![ask], WAITING));
     };
-    if role == Role::Server {
+    if is_server(&seen.record) && !matches!(seen.record.data, Data::Provisional { .. }) {
         // The two are separate clusters only if this server's own list lacks the other server.
         let lists_me = theirs.iter().any(|member| member.node == seen.node.name);
         let apart = seen
@@ -98,27 +108,13 @@ pub(in crate::decide) fn decide(seen: &Observed, certificate: &Certificate) -> R
     next.recovery.clone_from(&server.recovery);
     next.voters.clear();
     let then = "k3s is stopped, its data moved aside, not deleted, and it joins through that server alone";
-    Ok(Some(commits(Phase::Joining, Why::new(Rule::Folding, reason, then), next)))
+    Says::plan(commits(Phase::Joining, Why::new(Rule::Folding, reason, then), next))
 }
 
 /// Moves a machine of an earlier era to the cluster that replaced its own, such as a restored one.
-fn into_later(seen: &Observed, server: &Claim, theirs: &Arc<Certificate>) -> Result<Option<Plan>, Why> {
-    let refused = |cause: String| {
-        Err(Why::new(Rule::FoldRefused, cause, "nothing was changed; the request expires after 5 minutes"))
-    };
-    if !server.serves() {
-        return refused(format!("{} is not a working server now", server.name));
-    }
-    match seen.checks.get(&server.address) {
-        Some(Known::Yes(ca)) if *ca == theirs.ca_hash => {}
-        Some(Known::Yes(ca)) => {
-            return refused(format!("{} serves CA {}, not its certificate's", server.name, ca.short()));
-        }
-        _ => {
-            let next = "it must show the certificate's CA";
-            let why = Why::new(Rule::FoldAsks, format!("asking {} for its CA", server.name), next);
-            return Ok(Some(acts(Phase::Degraded, why, vec![Act::Check { address: server.address }], SOON)));
-        }
+fn into_later(seen: &Observed, server: &Claim, theirs: &Arc<Certificate>) -> Option<Says> {
+    if let Some(says) = unproven(seen, server, theirs, "its", "it must show the certificate's CA") {
+        return Some(says);
     }
     let reason =
         format!("this machine moves to the cluster of era {}, which {} serves", theirs.era, server.name);
@@ -136,5 +132,5 @@ fn into_later(seen: &Observed, server: &Claim, theirs: &Arc<Certificate>) -> Res
         next.data = Data::Discarding { reason: reason.clone() };
     }
     let then = "k3s is stopped, its data moved aside, not deleted, and it joins as a new node";
-    Ok(Some(commits(Phase::Joining, Why::new(Rule::Folding, reason, then), next)))
+    Says::plan(commits(Phase::Joining, Why::new(Rule::Folding, reason, then), next))
 }

@@ -11,6 +11,7 @@ use crate::core::recovery::number;
 use crate::core::{Known, Phase, Recovery, Rule, Why};
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Plan, STEADY, WAITING, commits, waits};
+use crate::decide::rules::Says;
 use crate::decide::view::is_server;
 use crate::founding::Certificate;
 use crate::gossip::recovery_signature::is_signed;
@@ -31,8 +32,9 @@ fn announced<'a>(seen: &'a Observed, certificate: &'a Certificate) -> Vec<Announ
     let own = seen.record.recovery.as_ref();
     let mut found: Vec<Announced<'a>> = Vec::new();
     // A machine that was told to fold into a server listens only to that server.
-    for (claim, live) in seen.of_cluster(certificate).filter(|(claim, _)| seen.may_join_through(claim)) {
-        let Some(recovery) = &claim.recovery else { continue };
+    let counts = |claim: &Claim| claim.is_of(&certificate.cluster_id) && seen.may_join_through(claim);
+    for (claim, live) in seen.claims() {
+        let Some(recovery) = claim.recovery.as_ref().filter(|_| counts(claim)) else { continue };
         let news = recovery.number >= number(own).max(1) && own.is_none_or(|own| !own.is(recovery));
         if recovery.cluster != certificate.cluster_id || !news || recovery.number >= MOST {
             continue;
@@ -98,9 +100,9 @@ fn drops_decision(seen: &Observed, certificate: &Certificate) -> Option<Plan> {
 }
 
 /// Returns a plan, or the reason why a decision is not accepted here.
-pub(in crate::decide) fn judge(seen: &Observed, certificate: &Certificate) -> Result<Option<Plan>, Why> {
+pub(in crate::decide) fn judge(seen: &Observed, certificate: &Certificate) -> Option<Says> {
     if let Some(plan) = drops_decision(seen, certificate).or_else(|| completes(seen, certificate)) {
-        return Ok(Some(plan));
+        return Says::plan(plan);
     }
     let own = seen.record.recovery.as_ref();
     let (mut counts, mut doubt) = (Vec::new(), None);
@@ -112,7 +114,7 @@ pub(in crate::decide) fn judge(seen: &Observed, certificate: &Certificate) -> Re
             Err(_) => {}
         }
     }
-    let Some(first) = counts.first() else { return doubt.map_or(Ok(None), Err) };
+    let Some(first) = counts.first() else { return doubt.map(Says::Note) };
     let highest = first.recovery.number;
     let is_live = |announced: &&Announced<'_>| announced.by.iter().any(|(_, live)| *live);
     let rivals = counts.iter().filter(|one| one.recovery.number == highest).filter(is_live);
@@ -124,7 +126,7 @@ pub(in crate::decide) fn judge(seen: &Observed, certificate: &Certificate) -> Re
             Some(winner) => chosen = winner,
             // Once it serves, a person can keep it or give it up.
             None if matches!(seen.record.data, Data::Recovering { .. }) && !has_not_started(seen) => {
-                return Ok(None);
+                return None;
             }
             None => {
                 let detail = format!(
@@ -133,16 +135,16 @@ pub(in crate::decide) fn judge(seen: &Observed, certificate: &Certificate) -> Re
                 );
                 let next = "nothing is changed here; keep one of them: on every machine of the other, muster fold --into the one that \
                             stays";
-                return Ok(Some(waits(Phase::Parked, Why::new(Rule::TwoRecoveries, detail, next), STEADY)));
+                return Says::plan(waits(Phase::Parked, Why::new(Rule::TwoRecoveries, detail, next), STEADY));
             }
         }
     } else if highest <= number(own) {
-        return doubt.map_or(Ok(None), Err);
+        return doubt.map(Says::Note);
     }
     if own.is_some_and(|own| own.is(chosen)) {
-        return doubt.map_or(Ok(None), Err);
+        return doubt.map(Says::Note);
     }
-    Ok(Some(take(seen, chosen)))
+    Says::plan(take(seen, chosen))
 }
 
 /// How far a decision has come.
@@ -379,7 +381,7 @@ fn has_quorum(seen: &Observed, recovery: &Recovery) -> Option<Plan> {
 }
 
 /// Servers that vote outside the survivor's cluster and do not know of its recovery.
-pub(in crate::decide) fn disputed(seen: &Observed, certificate: &Certificate) -> Option<Why> {
+pub(in crate::decide) fn disputed(seen: &Observed, certificate: &Certificate) -> Option<Says> {
     let recovery = seen.record.recovery.as_ref()?;
     let members = seen.k3s.members.yes().filter(|_| seen.k3s.votes())?;
     let others: Vec<&str> = voting(seen, certificate)
@@ -398,5 +400,5 @@ pub(in crate::decide) fn disputed(seen: &Observed, certificate: &Certificate) ->
         "nothing is changed; keep one. To keep this one, on each of them: muster fold --into {own} --yes. To keep theirs, on {first}: \
          muster recover --survivor {first} --yes, then here: muster fold --into {first} --yes"
     );
-    Some(Why::new(Rule::RecoveryDisputed, detail, next))
+    Says::note(Why::new(Rule::RecoveryDisputed, detail, next))
 }

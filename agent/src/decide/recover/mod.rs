@@ -9,6 +9,7 @@
 mod fold;
 mod heard;
 pub mod lost;
+mod survivor;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -18,6 +19,7 @@ use super::heal::quorum::majority;
 use super::observed::{Observed, UnitSeen};
 use super::parked;
 use super::plan::{Act, K3sWanted, Plan, SOON, STEADY, WAITING, acts, commits, waits};
+use super::rules::Says;
 use super::view::{claims_data, claims_it_began};
 pub use lost::{FoldRequest, Outlook, RecoverRequest, ResetSeen};
 use lost::{Lost, NotLost, Witness, lost, moved, newest};
@@ -31,53 +33,44 @@ use crate::ledger::{Data, Record, RecoveryStep};
 
 /// How long the agent must listen before it considers a machine silent.
 const HEARD: Duration = Duration::from_secs(15);
-/// How soon a reset that failed is tried again.
-const AGAIN: Duration = Duration::from_secs(30);
-/// How many resets may fail to give a cluster of one before an operator is needed.
-const ATTEMPTS: u32 = 3;
 
-/// Returns a plan that overrides all others, or the reason why a request is refused.
-pub(super) fn decide(seen: &Observed, settings: &Settings) -> Result<Option<Plan>, Why> {
-    let Some(certificate) = &seen.record.certificate else { return Ok(None) };
+const EXPIRES: &str = "nothing was changed; the request expires after 5 minutes";
+
+type RecoveryRule = fn(&Observed, &Certificate) -> Option<Says>;
+
+/// These apply on a parked machine, too: it must not keep serving an abandoned cluster. The first answer counts.
+const URGENT: &[RecoveryRule] = &[
+    // An operator's choice between two clusters comes before what others announce.
+    |seen, certificate| fold::decide(seen, certificate).filter(Says::is_plan),
+    was_asked_to_keep,
+    |seen, certificate| heard::judge(seen, certificate).filter(Says::is_plan),
+    // Only its refusal is left.
+    fold::decide,
+];
+
+/// The rest, unless the machine is parked. A recovery that has begun is finished before another one begins.
+const RECOVERING: &[RecoveryRule] = &[
+    survivor::survives,
+    was_asked_to_recover,
+    moved_alone,
+    // Only notes are left.
+    heard::judge,
+    heard::disputed,
+    |seen, _| seen.heal.requests.unread.clone().map(Says::Note),
+];
+
+pub(super) fn decide(seen: &Observed, settings: &Settings) -> Option<Says> {
+    let certificate = seen.record.certificate.as_ref()?;
     if seen.record.cluster != settings.cluster || matches!(seen.record.data, Data::Discarding { .. }) {
-        return Ok(None);
+        return None;
     }
-    let folds = fold::decide(seen, certificate);
-    if let Ok(Some(plan)) = folds {
-        return Ok(Some(plan));
-    }
-    let asked_for = seen
-        .heal
-        .requests
-        .recover
-        .as_ref()
-        .filter(|request| request.after == number(seen.record.recovery.as_ref()));
-    // A request to keep the local cluster also unparks the machine.
-    if let Some(request) = asked_for
-        && let Some(against) = keeps(seen, certificate)
-    {
-        return asked_to_keep(seen, certificate, request, against).map(Some);
-    }
-    // This comes before parking: a parked machine must not keep serving an abandoned cluster.
-    let heard = heard::judge(seen, certificate);
-    if let Ok(Some(plan)) = heard {
-        return Ok(Some(plan));
-    }
-    folds?;
-    if parked::decide(seen, settings).is_some() {
-        return Ok(None);
-    }
-    if let Data::Recovering { number, attempt, step, .. } = &seen.record.data {
-        return Ok(Some(survive(seen, certificate, *number, *attempt, *step)));
-    }
-    if let Some(request) = asked_for {
-        return asked(seen, certificate, request).map(Some);
-    }
-    if let Some(plan) = moved_alone(seen, certificate) {
-        return Ok(Some(plan));
-    }
-    heard?;
-    heard::disputed(seen, certificate).or_else(|| seen.heal.requests.unread.clone()).map_or(Ok(None), Err)
+    let first = |rules: &[RecoveryRule]| rules.iter().find_map(|rule| rule(seen, certificate));
+    first(URGENT).or_else(|| first(RECOVERING).filter(|_| parked::decide(seen, settings).is_none()))
+}
+
+fn request(seen: &Observed) -> Option<&RecoverRequest> {
+    let known = number(seen.record.recovery.as_ref());
+    seen.heal.requests.recover.as_ref().filter(|request| request.after == known)
 }
 
 /// What a recovery by this server would mean now; none on a machine that is no server of the cluster.
@@ -89,17 +82,17 @@ pub(crate) fn outlook(seen: &Observed) -> Option<Outlook> {
     Some(Outlook::of(&this(seen), &seen.record.voters, &witnesses(seen, certificate)))
 }
 
-/// The decision of others that conflicts with the local cluster.
-fn keeps<'a>(seen: &'a Observed, certificate: &'a Certificate) -> Option<&'a Recovery> {
-    heard::against(seen, certificate).filter(|_| is_member(seen, certificate) && seen.k3s.votes())
-}
-
 fn is_member(seen: &Observed, certificate: &Certificate) -> bool {
     matches!(&seen.record.data, Data::Member { role: Role::Server, cluster } if *cluster == certificate.cluster_id)
 }
 
-fn refused(cause: String) -> Why {
-    Why::new(Rule::RecoveryRefused, cause, "nothing was changed; the request expires after 5 minutes")
+fn refused(cause: String) -> Option<Says> {
+    Says::note(Why::new(Rule::RecoveryRefused, cause, EXPIRES))
+}
+
+fn names_another(seen: &Observed, request: &RecoverRequest) -> Option<Says> {
+    let named = Some(&request.survivor).filter(|named| **named != seen.node.name)?;
+    refused(format!("--survivor names {named}, and this machine is {}", seen.node.name))
 }
 
 fn decision(seen: &Observed, certificate: &Certificate, reason: &str) -> Recovery {
@@ -117,17 +110,11 @@ fn decision(seen: &Observed, certificate: &Certificate, reason: &str) -> Recover
 }
 
 /// The cluster that serves here stays, and what was decided elsewhere is void: nobody gives data up for that.
-fn asked_to_keep(
-    seen: &Observed,
-    certificate: &Certificate,
-    request: &RecoverRequest,
-    against: &Recovery,
-) -> Result<Plan, Why> {
-    if request.survivor != seen.node.name {
-        return Err(refused(format!(
-            "--survivor names {}, and this machine is {}",
-            request.survivor, seen.node.name
-        )));
+fn was_asked_to_keep(seen: &Observed, certificate: &Certificate) -> Option<Says> {
+    let request = request(seen).filter(|_| is_member(seen, certificate) && seen.k3s.votes())?;
+    let against = heard::against(seen, certificate)?;
+    if let Some(refusal) = names_another(seen, request) {
+        return Some(refusal);
     }
     let recovery = Recovery { keeps: true, ..decision(seen, certificate, &request.reason) };
     let detail = format!(
@@ -136,7 +123,7 @@ fn asked_to_keep(
     );
     let next = format!("on every machine of the other cluster: muster fold --into {} --yes", seen.node.name);
     let record = Record { recovery: Some(recovery), ..Record::clone(&seen.record) };
-    Ok(commits(Phase::Serving, Why::new(Rule::ClusterKept, detail, next), record))
+    Says::plan(commits(Phase::Serving, Why::new(Rule::ClusterKept, detail, next), record))
 }
 
 /// Whether another server holds data of this cluster, or has begun to join it: a disk that was copied before that lists its own member
@@ -182,52 +169,49 @@ pub(super) fn may_be_a_copy(
 }
 
 /// The only voter of a cluster has another address: its etcd must be told, and there is nobody whose data could be lost.
-fn moved_alone(seen: &Observed, certificate: &Certificate) -> Option<Plan> {
-    let own = this(seen);
+fn moved_alone(seen: &Observed, certificate: &Certificate) -> Option<Says> {
     let voters = &seen.record.voters;
     let alone = voters.len() == 1 && is_member(seen, certificate) && seen.k3s.server_data.yes().is_some();
     let listened = seen.age(seen.watch.started) >= HEARD;
     if !alone || !listened || !seen.is_out() || is_shared(seen, certificate) {
         return None;
     }
-    let others = witnesses(seen, certificate);
+    let (own, others) = (this(seen), witnesses(seen, certificate));
     let (was, now) = *moved(&own, voters, &others).get(own.name.as_str())?;
     lost(&own, voters, &others, &Default::default(), false).ok()?;
     let reason = format!("its address was {was} and is {now}");
     let detail = format!("the address of the only server was {was} and is {now}");
-    if let Some(plan) = may_be_a_copy(seen, certificate, was, Rule::RecoveryWaitsForGossip, &detail) {
-        return Some(plan);
-    }
-    Some(begins(seen, certificate, decision(seen, certificate, &reason), detail))
+    let copied = may_be_a_copy(seen, certificate, was, Rule::RecoveryWaitsForGossip, &detail);
+    Says::plan(
+        copied.unwrap_or_else(|| begins(seen, certificate, decision(seen, certificate, &reason), detail)),
+    )
 }
 
-/// What `muster recover` asked for.
-fn asked(seen: &Observed, certificate: &Certificate, request: &RecoverRequest) -> Result<Plan, Why> {
-    if request.survivor != seen.node.name {
-        let cause = format!("--survivor names {}, and this machine is {}", request.survivor, seen.node.name);
-        return Err(refused(cause));
+fn was_asked_to_recover(seen: &Observed, certificate: &Certificate) -> Option<Says> {
+    let request = request(seen)?;
+    if let Some(refusal) = names_another(seen, request) {
+        return Some(refusal);
     }
     if !is_member(seen, certificate) || seen.k3s.server_data.yes().is_none() {
-        return Err(refused("this machine holds no data of a server that was a member".to_owned()));
+        return refused("this machine holds no data of a server that was a member".to_owned());
     }
     if let Some(backup) = &request.restores {
         let recovery =
             Recovery { restores: Some(backup.clone()), ..decision(seen, certificate, &request.reason) };
         let detail =
             format!("recovery {}: the cluster goes back to backup {backup}, on this server", recovery.number);
-        return Ok(begins(seen, certificate, recovery, detail));
+        return Says::plan(begins(seen, certificate, recovery, detail));
     }
     let (own, others) = (this(seen), witnesses(seen, certificate));
     let Lost { silent, living } =
-        lost(&own, &seen.record.voters, &others, &request.destroyed, request.may_return)
-            .map_err(|reason| refused(reason.to_string()))?;
+        match lost(&own, &seen.record.voters, &others, &request.destroyed, request.may_return) {
+            Ok(lost) => lost,
+            Err(reason) => return refused(reason.to_string()),
+        };
     if seen.age(seen.watch.started) < HEARD {
         let next = format!("continues when the agent has listened for {} s", HEARD.as_secs());
-        return Err(Why::new(
-            Rule::RecoveryWaitsForGossip,
-            "it is not known yet which servers are silent",
-            next,
-        ));
+        let detail = "it is not known yet which servers are silent";
+        return Says::note(Why::new(Rule::RecoveryWaitsForGossip, detail, next));
     }
     let recovery = decision(seen, certificate, &request.reason);
     let given_up: Vec<String> = silent.into_iter().chain(living).collect();
@@ -236,7 +220,7 @@ fn asked(seen: &Observed, certificate: &Certificate, request: &RecoverRequest) -
         recovery.number,
         if given_up.is_empty() { "the others are".to_owned() } else { given_up.join(", ") }
     );
-    Ok(begins(seen, certificate, recovery, detail))
+    Says::plan(begins(seen, certificate, recovery, detail))
 }
 
 fn begins(seen: &Observed, certificate: &Certificate, recovery: Recovery, detail: String) -> Plan {
@@ -317,134 +301,4 @@ pub(super) fn renumbered(seen: &Observed, certificate: &Certificate) -> Option<W
         format!("{back}: muster recover shows on each server how new its data is; then run it on the newest")
     };
     Some(Why::new(Rule::ServersRenumbered, detail, next))
-}
-
-/// A live machine that may still run a server from before the recovery.
-fn unfenced<'a>(seen: &'a Observed, certificate: &'a Certificate) -> Option<&'a Claim> {
-    let recovery = seen.record.recovery.as_ref();
-    seen.live_in(certificate).filter(|claim| claim.role != Role::Agent).find(|claim| {
-        let took = claim.recovery.as_ref().zip(recovery).is_some_and(|(theirs, ours)| theirs.is(ours));
-        !(claim.fenced && took)
-    })
-}
-
-/// The steps of the surviving server.
-fn survive(
-    seen: &Observed,
-    certificate: &Certificate,
-    number: u64,
-    attempt: u32,
-    step: RecoveryStep,
-) -> Plan {
-    let at = |part: u8, doing: &str| {
-        let detail = format!("recovery {number}, step {part} of 3: {doing}");
-        Why::new(Rule::Recovering, detail, "continues by itself, also after a crash or a reboot")
-    };
-    let moved = |attempt: u32, step: RecoveryStep, why: Why| {
-        let mut next = Record::clone(&seen.record);
-        let cluster = certificate.cluster_id.clone();
-        next.data = Data::Recovering { cluster, number, attempt, step };
-        commits(Phase::Degraded, why, next)
-    };
-    if step == RecoveryStep::Starting {
-        return starts(seen, certificate, attempt, &at(3, "k3s starts as a cluster of one"), moved);
-    }
-    match &seen.k3s.server_unit {
-        Known::Yes(UnitSeen::Inactive | UnitSeen::Failed) => {}
-        Known::Yes(UnitSeen::Active | UnitSeen::Starting) => {
-            let stop = Act::Stop { role: Role::Server };
-            return acts(Phase::Degraded, at(1, "k3s is stopped"), vec![stop], SOON);
-        }
-        Known::Absent | Known::Unknown(_) => {
-            return waits(Phase::Degraded, at(1, "Muster cannot tell whether k3s runs"), WAITING);
-        }
-    }
-    // Finish a reset that has begun. A machine that arrives now learns of the decision, which came first.
-    let begun = step == RecoveryStep::Resetting && seen.heal.restore.reset != ResetSeen::NotRun;
-    if !begun && let Some(other) = unfenced(seen, certificate) {
-        let detail = format!(
-            "{} at {} is live and has not moved its data aside yet (it reports: {})",
-            other.name,
-            other.address,
-            if other.why.is_empty() { "nothing" } else { &*other.why }
-        );
-        let next = "continues when it has, or when it is switched off";
-        return waits(Phase::Degraded, Why::new(Rule::RecoveryWaitsForFence, detail, next), WAITING);
-    }
-    if !begun && seen.age(seen.watch.started) < HEARD {
-        let why = at(1, "listening for other servers first");
-        return waits(Phase::Degraded, why, WAITING);
-    }
-    if step == RecoveryStep::Fencing {
-        return moved(attempt, RecoveryStep::Resetting, at(2, "k3s resets the members of etcd to this one"));
-    }
-    let reset = Act::ResetEtcd { number, attempt };
-    let doing = at(2, "k3s resets the members of etcd to this one");
-    match &seen.heal.restore.reset {
-        ResetSeen::NotRun => acts(Phase::Degraded, doing, vec![reset], SOON),
-        ResetSeen::Running => waits(Phase::Degraded, doing, SOON),
-        ResetSeen::Succeeded => {
-            moved(attempt, RecoveryStep::Starting, at(3, "the membership has been reset"))
-        }
-        ResetSeen::Failed(cause, since) => {
-            let next = format!("tried again every {} s; its log is in the state directory", AGAIN.as_secs());
-            let why = Why::new(Rule::RecoveryResetFailed, cause.clone(), next);
-            let due = since.is_none_or(|since| since >= AGAIN);
-            acts(Phase::Degraded, why, if due { vec![reset] } else { Vec::new() }, WAITING)
-        }
-        ResetSeen::Unknown(cause) => {
-            let next = "Muster changes nothing while it cannot tell, and looks again";
-            let why = Why::new(Rule::RecoveryResetFailed, format!("Muster cannot tell: {cause}"), next);
-            waits(Phase::Degraded, why, WAITING)
-        }
-    }
-}
-
-/// The last step: the only member, a voter, the API ready.
-fn starts(
-    seen: &Observed,
-    certificate: &Certificate,
-    attempt: u32,
-    why: &Why,
-    moved: impl Fn(u32, RecoveryStep, Why) -> Plan,
-) -> Plan {
-    if let Known::Yes(members) = &seen.k3s.members
-        && !members.is_empty()
-    {
-        let others: Vec<&str> = members
-            .iter()
-            .filter(|member| member.node != seen.node.name)
-            .map(|member| member.node.as_str())
-            .collect();
-        if !others.is_empty() {
-            let detail = format!("etcd still lists {} after the reset", others.join(", "));
-            if attempt >= ATTEMPTS {
-                let next = "read its logs in the state directory. Every copy of the data is kept";
-                return waits(Phase::Degraded, Why::new(Rule::RecoveryNotAlone, detail, next), STEADY);
-            }
-            let why = Why::new(Rule::RecoveryNotAlone, detail, "the reset is run again");
-            return moved(attempt.saturating_add(1), RecoveryStep::Resetting, why);
-        }
-        if seen.k3s.serves() {
-            let mut next = Record::clone(&seen.record);
-            next.data = Data::Member { role: Role::Server, cluster: certificate.cluster_id.clone() };
-            next.served = true;
-            next.voters = BTreeMap::from([(seen.node.name.clone(), seen.node.address)]);
-            let detail = "this server is the only member, votes, and its API is ready";
-            return commits(
-                Phase::Degraded,
-                Why::new(Rule::Recovered, detail, "the others join it one at a time"),
-                next,
-            );
-        }
-    }
-    let ca = certificate.ca_hash.clone();
-    let mut steps =
-        vec![Act::Configure { wanted: K3sWanted::InCluster { role: Role::Server, server: None, ca } }];
-    if seen.is_stopped(Role::Server) {
-        steps.push(Act::Start { role: Role::Server });
-    }
-    let mut plan = acts(Phase::Degraded, why.clone(), steps, SOON);
-    plan.why.extend(seen.k3s.trouble.iter().cloned());
-    plan
 }

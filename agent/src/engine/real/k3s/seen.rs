@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use super::K3s;
 use crate::core::{Datastore, Known, MemberSeen, Rule, Why, url_host};
+use crate::decide::gate::may_start;
 use crate::decide::{Binary, HostSeen, K3sSeen, UnitSeen};
 use crate::edge::systemd::UnitState;
 use crate::k3s::Paths;
 use crate::k3s::facts::{ForeignKind, K3sFacts, ListedMember};
-use crate::k3s::gate::{GateLedger, may_start};
+use crate::k3s::gate::GateLedger;
 use crate::k3s::kube::NodeInfo;
 use crate::k3s::logtext::JournalFinding;
 use crate::k3s::probe::gate_facts;

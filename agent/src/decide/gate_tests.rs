@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::core::Secret;
+use crate::k3s::facts::{DiskFacts, Foreign};
 use crate::k3s::{full_agent_token, full_server_token};
 
 fn ca() -> CaHash {

@@ -1,0 +1,124 @@
+//! A cluster that begins with a backup, after the loss of all servers: which backup, and how far the restore is.
+
+use std::time::Duration;
+
+use crate::config::Settings;
+use crate::core::{Rule, Why};
+use crate::decide::observed::Observed;
+use crate::decide::plan::Act;
+use crate::decide::recover::ResetSeen;
+use crate::founding::NewestBackup;
+use crate::ledger::Data;
+
+/// How long the store's heartbeat must be silent before an automatic restore. Servers write it every minute.
+const SILENT: Duration = Duration::from_secs(300);
+
+/// The pause between attempts to restore a backup.
+const RETRY_AFTER: Duration = Duration::from_secs(30);
+
+/// The backup to restore automatically, if the configuration allows it and the cluster's heartbeat has
+/// stopped.
+pub(super) fn automatic<'a>(seen: &'a Observed, settings: &Settings) -> Option<&'a NewestBackup> {
+    let found = seen.permission.backups.yes()?;
+    let restores = settings.backups.store.as_ref().is_some_and(|store| store.restores);
+    // A cluster without a heartbeat in the store may still run. Only a person can know.
+    (restores && found.silent_for.yes().is_some_and(|silent| *silent >= SILENT)).then_some(found)
+}
+
+/// The era that a restore on this machine ends, and the reason. It tells a server of that era that its data
+/// is old.
+pub(super) fn ends(seen: &Observed, settings: &Settings) -> Option<(u64, String)> {
+    let record = &seen.record;
+    if record.certificate.is_some() && !seen.is_bare() {
+        return None;
+    }
+    let request = seen
+        .permission
+        .opened
+        .as_ref()
+        .filter(|request| request.restores.is_some() && request.era > record.era);
+    if let Some(request) = request {
+        return Some((request.era - 1, request.reason.clone()));
+    }
+    if record.certificate.is_some() {
+        return None;
+    }
+    let found = automatic(seen, settings).filter(|found| (record.era..u64::MAX).contains(&found.era))?;
+    Some((found.era, format!("back to backup {}", found.id)))
+}
+
+/// The backup that starts the next era, chosen by a request here or on a live peer, or by the configuration.
+pub(super) fn backup_after(seen: &Observed, settings: &Settings, era: u64) -> Option<String> {
+    let request = seen
+        .permission
+        .opened
+        .as_ref()
+        .filter(|request| request.era > era)
+        .and_then(|request| request.restores.clone());
+    let heard =
+        || seen.live().filter(|claim| claim.era > era).filter_map(|claim| claim.restores.clone()).max();
+    let allowed = || automatic(seen, settings).filter(|found| found.era == era).map(|found| found.id.clone());
+    request.or_else(heard).or_else(allowed)
+}
+
+/// The backup that an operator named on this machine for the founding of this era, or that this machine began the era with.
+pub(crate) fn requested_backup(seen: &Observed) -> Option<String> {
+    match seen.permission.opened.as_ref().filter(|request| request.era == seen.record.era) {
+        Some(request) => request.restores.clone(),
+        None => seen.record.restores.clone(),
+    }
+}
+
+/// The backup that a new cluster starts from. An operator's request takes precedence over the configuration.
+pub(super) fn backup(seen: &Observed, settings: &Settings) -> Option<String> {
+    let era = seen.record.era;
+    if seen.permission.opened.as_ref().is_some_and(|request| request.era == era) {
+        return requested_backup(seen);
+    }
+    match seen.live().find(|claim| claim.opens(era)) {
+        Some(claim) => claim.restores.clone(),
+        None => {
+            seen.record.restores.clone().or_else(|| automatic(seen, settings).map(|found| found.id.clone()))
+        }
+    }
+}
+
+/// The reason to show while a backup is being restored.
+pub(super) fn progress(seen: &Observed) -> Option<Why> {
+    let Data::Provisional { restores: Some(backup), .. } = &seen.record.data else { return None };
+    if let Some(other) = &seen.heal.restore.restorer {
+        let detail = format!("{other} restores this cluster from its backup, or has done so");
+        let next = format!(
+            "fix the network between this machine and {other}: it then joins. Only if {other} is destroyed: \
+             muster recover --from latest"
+        );
+        return Some(Why::new(Rule::RestoredElsewhere, detail, next));
+    }
+    match &seen.heal.restore.reset {
+        ResetSeen::Succeeded => None,
+        ResetSeen::Failed(cause, _) | ResetSeen::Unknown(cause) => {
+            let detail = format!("backup {backup} could not be restored here: {cause}");
+            Some(Why::new(
+                Rule::RestoreFailed,
+                detail,
+                "tried again here, and after a while on another machine",
+            ))
+        }
+        ResetSeen::NotRun | ResetSeen::Running => {
+            let detail = format!("this machine restores the cluster from backup {backup}");
+            Some(Why::new(Rule::RestoringBackup, detail, "continues by itself"))
+        }
+    }
+}
+
+/// What a nominee does instead of starting k3s, until its backup is restored.
+pub(super) fn steps(seen: &Observed) -> Option<Vec<Act>> {
+    let Data::Provisional { ballot, restores: Some(backup) } = &seen.record.data else { return None };
+    let due = match &seen.heal.restore.reset {
+        ResetSeen::Succeeded => return None,
+        ResetSeen::NotRun => true,
+        ResetSeen::Failed(_, since) => since.is_none_or(|since| since >= RETRY_AFTER),
+        ResetSeen::Running | ResetSeen::Unknown(_) => false,
+    };
+    Some(due.then(|| Act::Restore { backup: backup.clone(), ballot: ballot.counter }).into_iter().collect())
+}

@@ -1,0 +1,153 @@
+//! The steps of the server that survives a recovery. Each resumes after a crash.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::{HEARD, ResetSeen};
+use crate::core::{Known, Phase, Rule, Why};
+use crate::decide::observed::{Observed, UnitSeen};
+use crate::decide::plan::{Act, K3sWanted, Plan, SOON, STEADY, WAITING, acts, commits, waits};
+use crate::decide::rules::Says;
+use crate::founding::Certificate;
+use crate::gossip::{Claim, Role};
+use crate::ledger::{Data, Record, RecoveryStep};
+
+/// How soon a reset that failed is tried again.
+const AGAIN: Duration = Duration::from_secs(30);
+
+/// How many resets may fail to give a cluster of one before an operator is needed.
+const ATTEMPTS: u32 = 3;
+
+pub(super) fn survives(seen: &Observed, certificate: &Certificate) -> Option<Says> {
+    let Data::Recovering { number, attempt, step, .. } = seen.record.data else { return None };
+    Says::plan(survive(seen, certificate, number, attempt, step))
+}
+
+fn survive(
+    seen: &Observed,
+    certificate: &Certificate,
+    number: u64,
+    attempt: u32,
+    step: RecoveryStep,
+) -> Plan {
+    let at = |part: u8, doing: &str| {
+        let detail = format!("recovery {number}, step {part} of 3: {doing}");
+        Why::new(Rule::Recovering, detail, "continues by itself, also after a crash or a reboot")
+    };
+    let moved = |attempt: u32, step: RecoveryStep, why: Why| {
+        let mut next = Record::clone(&seen.record);
+        let cluster = certificate.cluster_id.clone();
+        next.data = Data::Recovering { cluster, number, attempt, step };
+        commits(Phase::Degraded, why, next)
+    };
+    if step == RecoveryStep::Starting {
+        return starts(seen, certificate, attempt, &at(3, "k3s starts as a cluster of one"), moved);
+    }
+    match &seen.k3s.server_unit {
+        Known::Yes(UnitSeen::Inactive | UnitSeen::Failed) => {}
+        Known::Yes(UnitSeen::Active | UnitSeen::Starting) => {
+            let stop = Act::Stop { role: Role::Server };
+            return acts(Phase::Degraded, at(1, "k3s is stopped"), vec![stop], SOON);
+        }
+        Known::Absent | Known::Unknown(_) => {
+            return waits(Phase::Degraded, at(1, "Muster cannot tell whether k3s runs"), WAITING);
+        }
+    }
+    // Finish a reset that has begun. A machine that arrives now learns of the decision, which came first.
+    let begun = step == RecoveryStep::Resetting && seen.heal.restore.reset != ResetSeen::NotRun;
+    if !begun && let Some(other) = unfenced(seen, certificate) {
+        let detail = format!(
+            "{} at {} is live and has not moved its data aside yet (it reports: {})",
+            other.name,
+            other.address,
+            if other.why.is_empty() { "nothing" } else { &*other.why }
+        );
+        let next = "continues when it has, or when it is switched off";
+        return waits(Phase::Degraded, Why::new(Rule::RecoveryWaitsForFence, detail, next), WAITING);
+    }
+    if !begun && seen.age(seen.watch.started) < HEARD {
+        let why = at(1, "listening for other servers first");
+        return waits(Phase::Degraded, why, WAITING);
+    }
+    if step == RecoveryStep::Fencing {
+        return moved(attempt, RecoveryStep::Resetting, at(2, "k3s resets the members of etcd to this one"));
+    }
+    let reset = Act::ResetEtcd { number, attempt };
+    let doing = at(2, "k3s resets the members of etcd to this one");
+    match &seen.heal.restore.reset {
+        ResetSeen::NotRun => acts(Phase::Degraded, doing, vec![reset], SOON),
+        ResetSeen::Running => waits(Phase::Degraded, doing, SOON),
+        ResetSeen::Succeeded => {
+            moved(attempt, RecoveryStep::Starting, at(3, "the membership has been reset"))
+        }
+        ResetSeen::Failed(cause, since) => {
+            let next = format!("tried again every {} s; its log is in the state directory", AGAIN.as_secs());
+            let why = Why::new(Rule::RecoveryResetFailed, cause.clone(), next);
+            let due = since.is_none_or(|since| since >= AGAIN);
+            acts(Phase::Degraded, why, if due { vec![reset] } else { Vec::new() }, WAITING)
+        }
+        ResetSeen::Unknown(cause) => {
+            let next = "Muster changes nothing while it cannot tell, and looks again";
+            let why = Why::new(Rule::RecoveryResetFailed, format!("Muster cannot tell: {cause}"), next);
+            waits(Phase::Degraded, why, WAITING)
+        }
+    }
+}
+
+/// The last step: the only member, a voter, the API ready.
+fn starts(
+    seen: &Observed,
+    certificate: &Certificate,
+    attempt: u32,
+    why: &Why,
+    moved: impl Fn(u32, RecoveryStep, Why) -> Plan,
+) -> Plan {
+    if let Known::Yes(members) = &seen.k3s.members
+        && !members.is_empty()
+    {
+        let others: Vec<&str> = members
+            .iter()
+            .filter(|member| member.node != seen.node.name)
+            .map(|member| member.node.as_str())
+            .collect();
+        if !others.is_empty() {
+            let detail = format!("etcd still lists {} after the reset", others.join(", "));
+            if attempt >= ATTEMPTS {
+                let next = "read its logs in the state directory. Every copy of the data is kept";
+                return waits(Phase::Degraded, Why::new(Rule::RecoveryNotAlone, detail, next), STEADY);
+            }
+            let why = Why::new(Rule::RecoveryNotAlone, detail, "the reset is run again");
+            return moved(attempt.saturating_add(1), RecoveryStep::Resetting, why);
+        }
+        if seen.k3s.serves() {
+            let mut next = Record::clone(&seen.record);
+            next.data = Data::Member { role: Role::Server, cluster: certificate.cluster_id.clone() };
+            next.served = true;
+            next.voters = BTreeMap::from([(seen.node.name.clone(), seen.node.address)]);
+            let detail = "this server is the only member, votes, and its API is ready";
+            return commits(
+                Phase::Degraded,
+                Why::new(Rule::Recovered, detail, "the others join it one at a time"),
+                next,
+            );
+        }
+    }
+    let ca = certificate.ca_hash.clone();
+    let mut steps =
+        vec![Act::Configure { wanted: K3sWanted::InCluster { role: Role::Server, server: None, ca } }];
+    if seen.is_stopped(Role::Server) {
+        steps.push(Act::Start { role: Role::Server });
+    }
+    let mut plan = acts(Phase::Degraded, why.clone(), steps, SOON);
+    plan.why.extend(seen.k3s.trouble.iter().cloned());
+    plan
+}
+
+/// A live machine that may still run a server from before the recovery.
+fn unfenced<'a>(seen: &'a Observed, certificate: &'a Certificate) -> Option<&'a Claim> {
+    let recovery = seen.record.recovery.as_ref();
+    seen.live_in(certificate).filter(|claim| claim.role != Role::Agent).find(|claim| {
+        let took = claim.recovery.as_ref().zip(recovery).is_some_and(|(theirs, ours)| theirs.is(ours));
+        !(claim.fenced && took)
+    })
+}
