@@ -39,7 +39,7 @@ pub(super) fn rotate(flags: &Flags, yes: bool) -> anyhow::Result<u8> {
     let (settings, state_dir) = (&server.settings, &server.settings.state_dir);
     let paths = Paths::new(&settings.k3s.data_dir, state_dir);
     let state = || encryption::state(&paths).yes().cloned();
-    let from = match requests::read::<KeysRequest>(state_dir, |_| true) {
+    let from = match requests::read::<KeysRequest>(state_dir) {
         Ok(Some(begun)) => begun.from,
         _ => {
             check(&server, &paths)?;

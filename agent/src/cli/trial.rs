@@ -26,7 +26,7 @@ const POLL: Duration = Duration::from_millis(500);
 
 /// Runs the trial if one is due. True when the new program is installed, and the service must restart. `alive` feeds the watchdog.
 pub(super) async fn run(settings: &Settings, alive: fn()) -> bool {
-    let own = requests::read::<MusterProgress>(&settings.state_dir, |_| true).unwrap_or_default();
+    let own = requests::read::<MusterProgress>(&settings.state_dir).unwrap_or_default();
     let Some(own) = own.filter(|own| own.stage == MusterStage::Trial) else { return false };
     let installed = program("muster");
     let candidate = installed.with_file_name(".muster-next");

@@ -24,10 +24,12 @@ mod ready;
 pub mod recover;
 pub mod release;
 mod report;
+pub(crate) mod requests;
 mod retired;
 mod rules;
 mod settled;
 mod since;
+pub(crate) mod tasks;
 #[cfg(test)]
 pub(crate) mod tests;
 pub(crate) mod token;

@@ -1,13 +1,11 @@
 //! What is settled already: data that must be moved aside, and a second certificate.
 
 use super::database;
-use super::founding::{annul, trust};
 use super::observed::Observed;
-use super::plan::{Act, Plan, SOON, STEADY, acts, commits, waits};
+use super::plan::{Act, SOON, STEADY, acts, commits, waits};
 use super::rules::Says;
 use crate::config::Settings;
 use crate::core::{Phase, Rule, Why};
-use crate::founding::Annulment;
 use crate::ledger::{Data, Record};
 
 /// One era has one certificate, so two of them need a person.

@@ -102,7 +102,7 @@ impl Observed {
     }
 
     /// The members that the local etcd lists; none while it lists none.
-    pub(super) fn own_members(&self) -> &[MemberSeen] {
+    pub(crate) fn own_members(&self) -> &[MemberSeen] {
         self.k3s.members.yes().map_or(&[], Vec::as_slice)
     }
 

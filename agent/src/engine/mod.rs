@@ -24,10 +24,11 @@ use crate::ledger::Record;
 /// The engine's only access to the outside. The agent and the simulator each implement it.
 #[expect(async_fn_in_trait, reason = "both implementations are ours and run on one task")]
 pub trait World {
-    /// Reads everything that a decision needs.
+    /// Reads everything that a decision needs. It writes nothing, and starts no task.
     async fn observe(&mut self) -> Observed;
-    /// Saves the facts that the gate of k3s and the next start need, such as a new CA. The next tick retries what fails.
-    fn save(&mut self, _seen: &Observed) {}
+    /// Saves the facts that the gate of k3s and the next start need, deletes requests that are over, and steers the
+    /// background tasks. The next tick retries what fails.
+    fn keep_up(&mut self, _seen: &Observed) {}
 
     /// Answers a guard's questions just before its step. An unknown answer makes the guard refuse.
     async fn answer(&mut self, questions: &[Question], seen: &Observed) -> GuardFacts;
@@ -57,7 +58,7 @@ pub trait World {
 pub async fn tick<W: World>(world: &mut W, settings: &Settings) -> Report {
     let seen = world.observe().await;
     let mut plan = decide(&seen, settings);
-    world.save(&seen);
+    world.keep_up(&seen);
     let mut done = Vec::new();
     if plan.commit.is_none() && world.is_ledger_in_doubt() {
         plan.commit = Some(Box::new(Record::clone(&seen.record)));

@@ -2,6 +2,7 @@
 //! reads them on its next tick. Those that must survive a reboot are in the state directory, the others in
 //! the run directory.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use serde::Serialize;
@@ -11,8 +12,11 @@ use crate::core::{Known, MusterProgress, Rule, Upgrade, Why, chain};
 use crate::decide::AnnulRequest;
 use crate::decide::heal::{Hold, KeysRequest, LeaveRequest};
 use crate::decide::recover::{FoldRequest, RecoverRequest};
+use crate::decide::requests::{Expires, ReadAt};
+use crate::edge::clock;
 use crate::edge::fs::{self, FsError};
 use crate::founding::OpenRequest;
+use crate::ledger::Record;
 
 pub(crate) trait Request: Serialize + DeserializeOwned {
     const FILE: &'static str;
@@ -75,27 +79,52 @@ pub(crate) fn withdraw<R: Request>(directory: &Path) -> Result<bool, FsError> {
     fs::remove(&path).map(|()| true)
 }
 
-/// Reads a valid request. An expired or completed one is deleted, so that it cannot take effect later. An
-/// unreadable one is kept and reported.
-pub(crate) fn read<R: Request>(directory: &Path, counts: impl Fn(&R) -> bool) -> Result<Option<R>, Why> {
+/// Reads a request. An unreadable one is reported.
+pub(crate) fn read<R: Request>(directory: &Path) -> Result<Option<R>, Why> {
     let path = path::<R>(directory);
     let unread = |cause: String| {
         let detail = format!("the request in {} cannot be read: {cause}", path.display());
         Why::new(Rule::RequestUnreadable, detail, R::AGAIN)
     };
-    let text = match fs::known_text(&path) {
-        Known::Yes(text) => text,
-        Known::Absent => return Ok(None),
-        Known::Unknown(cause) => return Err(unread(cause.cause.into_owned())),
-    };
-    let request: R = serde_json::from_str(&text).map_err(|error| unread(error.to_string()))?;
-    if counts(&request) {
-        return Ok(Some(request));
+    match fs::known_text(&path) {
+        Known::Yes(text) => serde_json::from_str(&text).map(Some).map_err(|error| unread(error.to_string())),
+        Known::Absent => Ok(None),
+        Known::Unknown(cause) => Err(unread(cause.cause.into_owned())),
     }
-    if let Err(error) = fs::remove(&path) {
+}
+
+/// Reads a request that still counts.
+pub(crate) fn current<R: Request + Expires>(directory: &Path, record: &Record) -> Result<Option<R>, Why> {
+    Ok(read(directory)?.filter(|request| counts(request, directory, record)))
+}
+
+fn counts<R: Request + Expires>(request: &R, directory: &Path, record: &Record) -> bool {
+    let written_unix = std::fs::metadata(path::<R>(directory)).ok().map(|file| file.mtime());
+    request
+        .counts(record, ReadAt { since_boot: clock::since_boot(), unix: clock::wall_seconds(), written_unix })
+}
+
+/// Deletes the requests that are over. An unreadable one is kept.
+pub(crate) fn delete_expired(state_dir: &Path, run_dir: &Path, record: &Record) {
+    fn delete<R: Request + Expires>(directory: &Path, record: &Record) {
+        if read::<R>(directory).is_ok_and(|found| found.is_some_and(|one| !counts(&one, directory, record))) {
+            finish::<R>(directory);
+        }
+    }
+    delete::<OpenRequest>(run_dir, record);
+    delete::<AnnulRequest>(state_dir, record);
+    delete::<RecoverRequest>(state_dir, record);
+    delete::<FoldRequest>(state_dir, record);
+    delete::<Upgrade>(state_dir, record);
+    delete::<MusterProgress>(state_dir, record);
+    delete::<KeysRequest>(state_dir, record);
+}
+
+/// Deletes a request that is over.
+pub(crate) fn finish<R: Request>(directory: &Path) {
+    if let Err(error) = withdraw::<R>(directory) {
         tracing::warn!(error = %chain(&error), "a finished request could not be deleted");
     }
-    Ok(None)
 }
 
 #[cfg(test)]
@@ -103,23 +132,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_of_another_version_counts_and_an_unreadable_one_is_kept_and_named() {
-        let state = tempfile::tempdir().unwrap();
+    fn reading_deletes_nothing_and_an_unreadable_request_is_kept_and_named() {
+        let (state, record) = (tempfile::tempdir().unwrap(), Record::new("lab"));
         let path = path::<RecoverRequest>(state.path());
-        let ask = |counts: bool| read(state.path(), |request: &RecoverRequest| request.after == 0 && counts);
+        let ask = || current::<RecoverRequest>(state.path(), &record);
+        let stays = || {
+            delete_expired(state.path(), state.path(), &record);
+            path.exists()
+        };
         let put = |text: &str| fs::write_atomic(&path, text.as_bytes(), 0o600).unwrap();
-        assert_eq!(ask(true), Ok(None));
-        put(
-            r#"{"after":0,"survivor":"node1","reason":"x","destroyed":[],"may_return":true,"asked_unix":1,"later":{"a":1}}"#,
-        );
-        assert_eq!(ask(true).unwrap().map(|request| request.survivor).as_deref(), Some("node1"));
-        assert_eq!(ask(false), Ok(None));
-        assert!(!path.exists(), "one that lapsed is cleared");
+        let of_a_later_version = |unix: i64| {
+            format!(
+                r#"{{"after":0,"survivor":"node1","reason":"x","destroyed":[],"may_return":true,"asked_unix":{unix},"later":{{"a":1}}}}"#
+            )
+        };
+        assert_eq!(ask(), Ok(None));
+        put(&of_a_later_version(clock::wall_seconds()));
+        assert_eq!(ask().unwrap().map(|request| request.survivor).as_deref(), Some("node1"));
+        assert!(stays());
+        put(&of_a_later_version(1));
+        assert_eq!(ask(), Ok(None));
+        assert!(path.exists() && !stays());
         put("{\"after\":0,");
-        let why = ask(true).unwrap_err();
+        let why = ask().unwrap_err();
         assert_eq!(why.rule, "request-unreadable");
         assert!(why.detail.contains("recover.json"), "{why:?}");
-        assert!(path.exists(), "one that cannot be read is kept");
+        assert!(stays());
         assert_eq!(withdraw::<RecoverRequest>(state.path()).ok(), Some(true));
         assert_eq!(withdraw::<RecoverRequest>(state.path()).ok(), Some(false));
     }

@@ -10,8 +10,7 @@ use crate::core::{CaHash, Known, Phase, Rule, Why};
 use crate::decide::database;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, K3sWanted, Plan, SOON, WAITING, commits, store, waits};
-use crate::decide::recover::ResetSeen;
-use crate::founding::{NewestBackup, Permission, PermissionClaim, Proposal};
+use crate::founding::{Permission, PermissionClaim, Proposal};
 use crate::gossip::Role;
 use crate::ledger::{Data, Record};
 

@@ -6,11 +6,11 @@ use super::EXPIRES;
 use crate::core::recovery::number;
 use crate::core::{Known, Phase, Rule, Why};
 use crate::decide::observed::Observed;
-use crate::decide::plan::{Act, Plan, SOON, WAITING, acts, ask_members, commits};
+use crate::decide::plan::{Act, SOON, WAITING, acts, ask_members, commits};
 use crate::decide::rules::Says;
 use crate::decide::view::is_server;
 use crate::founding::{Annulment, Certificate};
-use crate::gossip::{Claim, Role};
+use crate::gossip::Claim;
 use crate::ledger::{Data, Fold, Record};
 
 /// What `muster fold` asked for: a plan, or why it is not done.

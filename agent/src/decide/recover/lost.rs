@@ -10,9 +10,6 @@ use serde::{Deserialize, Serialize};
 use crate::core::LogEnd;
 use crate::decide::heal::quorum::majority;
 
-/// How long a request is valid, in wall-clock seconds. A refused request must not take effect days later.
-pub const REQUEST_LASTS: i64 = 300;
-
 /// What `muster recover` left for the agent. What a later version adds to it is ignored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoverRequest {

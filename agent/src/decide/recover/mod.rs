@@ -11,14 +11,13 @@ mod heard;
 pub mod lost;
 mod survivor;
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
 use super::heal::quorum::majority;
-use super::observed::{Observed, UnitSeen};
+use super::observed::Observed;
 use super::parked;
-use super::plan::{Act, K3sWanted, Plan, SOON, STEADY, WAITING, acts, commits, waits};
+use super::plan::{Act, Plan, SOON, WAITING, acts, commits, waits};
 use super::rules::Says;
 use super::view::{claims_data, claims_it_began};
 pub use lost::{FoldRequest, Outlook, RecoverRequest, ResetSeen};

@@ -1,6 +1,5 @@
 //! Carries out the steps of a plan. Each may be repeated without harm.
 
-use super::survey::node_seen;
 use super::{Real, pods};
 use crate::core::{CaHash, Known, chain, lock, url_host};
 use crate::decide::{Act, K3sWanted, token};
@@ -164,38 +163,6 @@ impl Real {
         }
         self.floating.stop().await;
         self.k3s.discard(number).await
-    }
-
-    async fn remove_node(&mut self, name: &str, by: &str, seen_dead: bool) -> Outcome {
-        let (what, result) = match self.surveyor().kube() {
-            Known::Yes(api) => match api.node(name).await {
-                Known::Yes(node) if !seen_dead && !node_seen(&node).is_left_behind() => {
-                    return Outcome::Refused(format!("the kubelet of node {name} answers"));
-                }
-                Known::Yes(node) => ("node", api.delete_node(name, &node.uid).await),
-                Known::Absent => match api.node_password(name).await {
-                    Known::Yes(uid) => ("node password", api.delete_node_password(name, &uid).await),
-                    Known::Absent => return Outcome::AlreadySo,
-                    Known::Unknown(unread) => return Outcome::Failed(unread.to_string()),
-                },
-                Known::Unknown(unread) => return Outcome::Failed(unread.to_string()),
-            },
-            Known::Absent => return Outcome::Failed("this server has no admin certificate yet".to_owned()),
-            Known::Unknown(unread) => return Outcome::Failed(unread.to_string()),
-        };
-        match result {
-            Ok(true) => {
-                tracing::warn!(
-                    node = name,
-                    new_identity = by,
-                    "{what} removed: a new machine of this name asks to join"
-                );
-                self.k3s.forget();
-                Outcome::Done
-            }
-            Ok(false) => Outcome::AlreadySo,
-            Err(error) => Outcome::Failed(chain(&error)),
-        }
     }
 }
 

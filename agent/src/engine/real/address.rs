@@ -14,27 +14,28 @@ use crate::engine::Outcome;
 use crate::ledger::Data;
 
 impl Real {
-    /// Observes the floating address, and passes the current servers to its background task and to the Lease
-    /// relay.
-    pub(super) fn observe_address(
+    pub(super) fn observe_address(&self, seen: &Observed) -> Option<AddressSeen> {
+        let balances = self.settings.balances && seen.record.data == Data::None;
+        let floats = self.settings.floating_address.is_some() || balances;
+        let balancers = self.floating.relay.asked().is_some();
+        floats.then(|| AddressSeen { works: self.floating.works(), balancers })
+    }
+
+    /// Passes the current servers to the address's background task and to the Lease relay.
+    pub(super) fn steer_address(
         &mut self,
         seen: &Observed,
-        surveyor: &Surveyor,
+        surveyor: Option<&Surveyor>,
         members: &BTreeSet<IpAddr>,
-    ) -> Option<AddressSeen> {
+    ) {
         // A balancer has no list of members, and neither has a cluster on a database.
         self.floating.learn(if members.is_empty() { seen.servers() } else { members.clone() });
         let balancers = seen.peers.peers.values().filter(|peer| peer.claim.balances);
         let balancers = balancers.map(|peer| peer.claim.address).collect();
-        let group = ApiMachines { servers: self.floating.servers(), balancers };
-        self.floating.relay.open(Some(surveyor).filter(|_| seen.serves()), group);
-        let asked = self.floating.relay.asked();
-        if let Some(holder) = &asked {
-            self.floating.hears(holder);
+        self.floating.relay.open(surveyor, ApiMachines { servers: self.floating.servers(), balancers });
+        if let Some(holder) = self.floating.relay.asked() {
+            self.floating.hears(&holder);
         }
-        let balances = self.settings.balances && seen.record.data == Data::None;
-        let floats = self.settings.floating_address.is_some() || balances;
-        floats.then(|| AddressSeen { works: self.floating.works(), balancers: asked.is_some() })
     }
 
     /// Competes for the address as a server or a balancer, or releases it.

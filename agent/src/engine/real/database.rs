@@ -11,11 +11,9 @@ use super::tasks::Periodic;
 use crate::config::DatastoreSettings;
 use crate::core::{ClusterId, Known, Secret, chain, lock};
 use crate::database::{self, DatabaseAddress, DatabaseSeen, Founder};
-use crate::decide::{Observed, cluster_of, complete_by_database};
+use crate::decide::{Observed, cluster_of, complete_by_database, tasks};
 use crate::edge::{clock, fs};
 use crate::engine::Outcome;
-use crate::gossip::{Role, WantedRole};
-use crate::ledger::Data;
 use crate::report::StatusDatastore;
 
 /// The interval between inspections.
@@ -152,7 +150,7 @@ impl Database {
         }
         match &*lock(&self.latest) {
             Some((at, seen)) if now.saturating_sub(*at) <= FRESH => seen.clone(),
-            _ => Known::unknown("the database", "not looked at yet"),
+            _ => uninspected(),
         }
     }
 
@@ -248,20 +246,21 @@ impl Real {
         }
     }
 
-    /// Adds the database's state to the observation, and tells the gate whether it is the right database.
+    /// Adds the database's state to the observation.
     pub(super) fn observe_database(&mut self, seen: &mut Observed) {
         if !self.database.is_used() {
             return;
         }
-        let agent = matches!(
-            seen.record.data,
-            Data::Joining { role: Role::Agent, .. } | Data::Member { role: Role::Agent, .. }
-        );
+
         self.database.note(seen.record.certificate.as_ref().map(|certificate| &certificate.cluster_id));
-        self.database.keep(!agent && self.settings.role != WantedRole::Agent, &self.wake);
-        seen.database = self.database.seen(seen.now);
+        let inspects = tasks::inspects_database(seen, &self.settings);
+        seen.database = if inspects { self.database.seen(seen.now) } else { uninspected() };
         complete_by_database(seen);
     }
+}
+
+fn uninspected() -> Known<DatabaseSeen> {
+    Known::unknown("the database", "not looked at yet")
 }
 
 async fn connect_and_inspect(settings: &DatastoreSettings, token: &Secret) -> Known<DatabaseSeen> {

@@ -25,28 +25,25 @@ pub(super) async fn begins(run_dir: &Path) {
 }
 
 impl Real {
-    /// What the current drill keeps switched off. Removes the file of a finished or unreadable drill.
+    /// What the current drill keeps switched off.
     pub(super) fn drill(&self, now: Duration) -> Option<Hold> {
-        let path = requests::path::<Hold>(&self.settings.run_dir);
-        let text = fs::known_text(&path);
-        let hold = Hold::read(&text, now, self.settings.healing.grace);
-        if hold.is_none() && !text.is_absent() {
-            match fs::remove(&path) {
-                Ok(()) => tracing::info!("the drill is over"),
-                Err(error) => {
-                    tracing::warn!(error = %chain(&error), "the file of a finished drill could not be deleted")
-                }
-            }
+        let text = fs::known_text(&requests::path::<Hold>(&self.settings.run_dir));
+        Hold::read(&text, now, self.settings.healing.grace)
+    }
+
+    /// Deletes the file of a finished or unreadable drill.
+    pub(super) fn delete_finished_drill(&self) {
+        let file = fs::known_there(&requests::path::<Hold>(&self.settings.run_dir));
+        if !file.is_absent() && self.drill(clock::since_boot()).is_none() {
+            tracing::info!("the drill is over");
+            requests::finish::<Hold>(&self.settings.run_dir);
         }
-        hold
     }
 
     /// Ends a drill before the agent exits, because nothing else would start k3s again.
     pub(super) async fn end_drill(&self) {
         let Some(hold) = self.drill(clock::since_boot()) else { return };
-        if let Err(error) = fs::remove(&requests::path::<Hold>(&self.settings.run_dir)) {
-            tracing::warn!(error = %chain(&error), "the file of the drill could not be deleted");
-        }
+        requests::finish::<Hold>(&self.settings.run_dir);
         if hold.off != Off::Address
             && let Err(error) = self.k3s.init.start(K3sRole::Server.service()).await
         {

@@ -1,22 +1,17 @@
-//! What healing sees and does on this machine.
+//! What healing sees on this machine.
 
 use std::path::Path;
 use std::time::Duration;
 
-use serde_json::json;
-
 use super::Real;
-use super::survey::{Questions, Surveyor, node_seen};
+use super::survey::Surveyor;
 use crate::core::labels::{IDENTITY, ORDER};
-use crate::core::{Known, NodeId, Upgrade, Why, chain, lock};
-use crate::decide::Observed;
-use crate::decide::heal::{HealSeen, LeaveRequest, NodeSeen, Order, Remedy, Requests, ended, wants_turn};
-use crate::engine::{ClusterOps, EtcdMember, NodeChange, Outcome, carry_out, requests};
-use crate::gossip::Role;
-use crate::k3s::etcd::EtcdApi;
+use crate::core::{Known, NodeId};
+use crate::decide::heal::{HealSeen, Order, Requests};
+use crate::decide::{Observed, tasks};
+use crate::engine::ClusterOps;
 use crate::k3s::kube::NodeInfo;
 use crate::k3s::{K3sRole, loopback};
-use crate::ledger::{Data, Record};
 use crate::report::StatusVitals;
 
 impl Real {
@@ -36,50 +31,20 @@ impl Real {
         }
     }
 
-    /// This machine's Kubernetes client. A server uses its admin certificate. An agent uses its kubelet's,
-    /// which may cordon its own Node and evict its own pods.
-    fn speaker(&self) -> Surveyor {
-        let agent = matches!(lock(&self.ledger).record().data, Data::Member { role: Role::Agent, .. });
-        let role = if agent { K3sRole::Agent } else { K3sRole::Server };
-        Surveyor { role, ..self.surveyor() }
-    }
-
     /// Adds what healing needs to the observation.
-    pub(super) fn observe_healing(&mut self, seen: &mut Observed, record: &Record) {
-        let server = record.is_member_server();
-        let serves = seen.serves();
-        let members = seen.k3s.members.yes();
-        let ask = members.into_iter().flatten().filter_map(|member| member.address).collect();
-        let names = members.into_iter().flatten().map(|member| member.node.clone()).collect();
-        let ended = ended(&seen.peers.peers, &seen.discovery.terminated).map(str::to_owned).collect();
-        let surveyor = self.surveyor();
-        seen.address = self.observe_address(seen, &surveyor, &ask);
-        self.vitals.keep(server && seen.k3s.voter.yes().is_some(), &surveyor);
+    pub(super) fn observe_healing(&mut self, seen: &mut Observed, requests: Requests) {
+        let record = &*seen.record;
         self.k3s.check_certificates(seen.now);
-        self.survey.keep(serves, || surveyor, Questions { ask, names, ended });
-        let notice = seen.discovery.ending.clone().filter(|_| self.settings.healing.notices);
-        let (leave, stays) = match self.leave_request() {
-            Ok(leave) => (leave, None),
-            // An unreadable request may be the one that keeps a departed machine out. A member keeps running.
-            Err(why) if record.data == Data::None => {
-                (Some(LeaveRequest { reason: why.detail.to_string() }), None)
-            }
-            Err(why) => (None, Some(why)),
-        };
         let heard = self.gossip.speakers();
         let claimed = seen.peers.live().map(|claim| claim.address);
         let mut heal = HealSeen {
             mute: claimed.filter(|address| !heard.contains(address)).collect(),
-            requests: Requests { leave, stays, notice, drill: self.drill(seen.now), ..Requests::default() },
+            requests,
             terminated: seen.discovery.terminated.clone(),
             ..HealSeen::default()
         };
-        self.survey.fill(seen.now, &mut heal);
+        self.survey.fill(seen.now, tasks::surveys(seen), &mut heal);
         heal.restart = self.observe_restarts(seen.now, record);
-        heal.requests.keys = requests::read(&self.settings.state_dir, |_| server).unwrap_or_default();
-        // Clear a request that was accepted or superseded.
-        let counts = |wanted: &Upgrade| Some(wanted) > record.wanted();
-        heal.requests.upgrade = requests::read(&self.settings.state_dir, counts).unwrap_or_default();
         if let Some(facts) = self.k3s.facts() {
             heal.own.tombstone = facts.disk.tombstone.clone();
             heal.own.wal = facts.kept();
@@ -100,7 +65,6 @@ impl Real {
             heal.drained = None;
         }
         seen.heal = heal.into();
-        self.survey.ask_for_turn(wants_turn(seen));
     }
 
     /// The health of the local k3s, for the status.
@@ -118,123 +82,6 @@ impl Real {
         vitals.certificates = self.k3s.certificates().iter().map(|one| (file(&one.path), one.ends)).collect();
         vitals.datastore = self.database.status(now);
         vitals
-    }
-
-    /// An operator's request that this machine leaves.
-    pub(super) fn leave_request(&self) -> Result<Option<LeaveRequest>, Why> {
-        let persistent = requests::read(&self.settings.state_dir, |_| true)?;
-        if persistent.is_some() { Ok(persistent) } else { requests::read(&self.settings.run_dir, |_| true) }
-    }
-
-    pub(super) async fn heal(&mut self, remedy: Remedy, why: &Why) -> Outcome {
-        let outcome = carry_out(self, &remedy).await;
-        tracing::warn!(rule = %why.rule, ?outcome, "{}", why.detail);
-        outcome
-    }
-
-    /// Writes this machine's identity on its Node, so that a replacement of the same name is recognised.
-    pub(super) async fn mark(&mut self) -> Outcome {
-        // Only a member has a Node that its own k3s registered.
-        if !lock(&self.ledger).record().is_member_server() {
-            return Outcome::Refused("this node is not a server".to_owned());
-        }
-        let fields = json!({ "metadata": { "annotations": { IDENTITY: self.node.id.as_str() } } });
-        let outcome = match self.surveyor().kube() {
-            Known::Yes(api) => match api.merge_node(&self.node.name, fields, None).await {
-                Ok(()) => Outcome::Done,
-                Err(error) => Outcome::Failed(chain(&error)),
-            },
-            Known::Absent => return Outcome::Failed("this server has no admin certificate yet".to_owned()),
-            Known::Unknown(unread) => return Outcome::Failed(unread.to_string()),
-        };
-        self.k3s.forget();
-        outcome
-    }
-}
-
-impl ClusterOps for Real {
-    async fn node(&mut self, name: &str) -> Known<NodeSeen> {
-        match self.speaker().kube() {
-            Known::Yes(api) => api.node(name).await.map(|node| node_seen(&node)),
-            Known::Absent => Known::unknown(format!("node {name}"), UNCERTIFIED),
-            Known::Unknown(unread) => Known::Unknown(unread),
-        }
-    }
-
-    async fn members(&mut self) -> Known<Vec<EtcdMember>> {
-        let one = |member: &crate::k3s::facts::ListedMember| EtcdMember {
-            id: member.id,
-            seen: super::k3s::member(member),
-        };
-        let members = self.k3s.probe_now().await.live.and_then(|live| live.members);
-        members.map(|members| members.iter().map(one).collect())
-    }
-
-    async fn remove(&mut self, member: &EtcdMember) -> Outcome {
-        let removed = match EtcdApi::local(&self.http, &self.k3s.paths) {
-            Known::Yes(etcd) => etcd.remove_member(member.id).await,
-            Known::Absent => Err("this server has no certificates for etcd".to_owned()),
-            Known::Unknown(unread) => Err(unread.to_string()),
-        };
-        self.k3s.forget();
-        done(removed)
-    }
-
-    async fn delete_node(&mut self, node: &NodeSeen) -> Outcome {
-        // This server's etcd ends with its Node: clients go elsewhere first. The next turn asks the guard again.
-        if node.name == self.node.name && !self.ready.may_stop() {
-            return Outcome::Begun;
-        }
-        let result = match self.speaker().kube() {
-            Known::Yes(api) => api.delete_node(&node.name, &node.uid).await.map_err(|error| chain(&error)),
-            Known::Absent => Err(UNCERTIFIED.to_owned()),
-            Known::Unknown(unread) => Err(unread.to_string()),
-        };
-        self.k3s.forget();
-        done(result)
-    }
-
-    async fn change_node(&mut self, node: &NodeSeen, change: NodeChange<'_>) -> Outcome {
-        match change {
-            NodeChange::Settle => self.survey.forget_drain(&node.name),
-            NodeChange::Labels(_) => self.survey.forget_labels(),
-            NodeChange::Order(_) | NodeChange::Gone(_) => {}
-        }
-        let speaker = self.speaker();
-        let api = match speaker.kube() {
-            Known::Yes(api) => api,
-            Known::Absent => return Outcome::Failed(UNCERTIFIED.to_owned()),
-            Known::Unknown(unread) => return Outcome::Failed(unread.to_string()),
-        };
-        let (name, uid) = (&node.name, &node.uid);
-        let label = |labels| api.merge_node(name, json!({ "metadata": { "labels": labels } }), Some(uid));
-        let result = match change {
-            NodeChange::Gone(gone) => api.tell_gone(name, uid, gone).await,
-            NodeChange::Order(order) => label(json!({ ORDER: order.word() })).await,
-            NodeChange::Labels(labels) => label(json!(labels)).await,
-            NodeChange::Settle => api.uncordon(name, uid).await,
-        };
-        result.map_or_else(|error| Outcome::Failed(chain(&error)), |()| Outcome::Done)
-    }
-
-    async fn drain(&mut self, node: &NodeSeen, returns: bool) -> Outcome {
-        let leaves = !returns && node.name == self.node.name;
-        let begun = self.survey.drain(self.speaker(), node, leaves, self.settings.healing.drain);
-        if begun { Outcome::Begun } else { Outcome::Refused("another machine is being drained".to_owned()) }
-    }
-
-    fn is_drained(&self, name: &str) -> bool {
-        self.survey.is_drained(name)
-    }
-}
-
-const UNCERTIFIED: &str = "this machine has no certificate for Kubernetes yet";
-
-fn done(result: Result<bool, String>) -> Outcome {
-    match result {
-        Ok(true) => Outcome::Done,
-        Ok(false) => Outcome::AlreadySo,
-        Err(error) => Outcome::Failed(error),
     }
 }
 

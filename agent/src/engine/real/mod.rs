@@ -8,11 +8,11 @@ mod address;
 mod api_proxy;
 mod background;
 mod backups;
+mod cluster;
 mod database;
 mod decisions;
 pub(crate) mod drill;
 mod duplicates;
-mod facts;
 mod fetch;
 mod floating;
 mod handover;
@@ -34,12 +34,12 @@ mod reporter;
 mod restart;
 mod restore;
 mod rotation;
-mod save;
 pub(crate) mod self_upgrade;
 pub mod start;
 mod supervisors;
 mod survey;
 mod tasks;
+mod upkeep;
 mod vitals;
 
 use std::net::SocketAddr;
@@ -124,8 +124,9 @@ impl World for Real {
         self.observe_all().await
     }
 
-    fn save(&mut self, seen: &Observed) {
+    fn keep_up(&mut self, seen: &Observed) {
         self.save_facts(seen);
+        self.steer_tasks(seen);
     }
 
     async fn answer(&mut self, questions: &[Question], seen: &Observed) -> GuardFacts {

@@ -1,19 +1,17 @@
 //! Builds one [`Observed`] from the ledger, the gossip view and the probes.
 
 use std::net::IpAddr;
-use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::Real;
 use crate::config::other_networks;
-use crate::core::{ClusterId, Known, MusterProgress, Rule, Upgrade, Why, lock};
-use crate::decide::heal::KeysRequest;
-use crate::decide::recover::lost::REQUEST_LASTS;
-use crate::decide::{AnnulRequest, HostSeen, NodeFacts, Observed};
+use crate::core::{ClusterId, Known, MusterProgress, Rule, Why, lock};
+use crate::decide::heal::{LeaveRequest, Requests};
+use crate::decide::{HostSeen, NodeFacts, Observed};
 use crate::edge::clock;
-use crate::engine::requests;
-use crate::founding::OpenRequest;
+use crate::engine::requests::{current, read};
+use crate::founding::PermissionSeen;
 use crate::gossip::{PeerView, Role};
 use crate::k3s::facts::K3sFacts;
 use crate::ledger::{Data, Record};
@@ -51,7 +49,7 @@ impl Real {
         let wal = self.k3s.facts().map_or(Known::Absent, K3sFacts::kept);
         let watch = self.watcher.update(now, &peers, &record, &k3s, &wal, dice);
         let host = self.host_seen(now, &peers, &record);
-        let kept = record.clone();
+
         let mut seen = Observed {
             database: Known::Absent,
             now,
@@ -64,8 +62,12 @@ impl Real {
                 counter: self.claim.as_ref().map_or(0, |claim| claim.counter),
                 fitness: self.host.class(),
             },
-            annul: self.annulment_request().unwrap_or_default(),
-            permission: super::permission::observe(&self.settings, &record, self.backups.found(), now),
+            annul: None,
+            permission: PermissionSeen {
+                today: super::permission::today(),
+                opened: None,
+                backups: self.backups.found(),
+            },
             record: Arc::new(record),
             host,
             address: None,
@@ -80,8 +82,10 @@ impl Real {
             heal: Arc::default(),
         };
         self.observe_database(&mut seen);
-        self.observe_healing(&mut seen, &kept);
-        self.observe_recovery(&mut seen, &kept).await;
+        seen.address = self.observe_address(&seen);
+        let requests = self.observe_requests(&mut seen);
+        self.observe_healing(&mut seen, requests);
+        self.observe_recovery(&mut seen).await;
         seen
     }
 
@@ -93,11 +97,6 @@ impl Real {
         seen.due = self.host.is_due(now, self.k3s.release());
         seen.short.extend(self.duplicates.detect(self.node.address, peers));
 
-        seen.short.extend(self.annulment_request().err());
-        seen.short.extend(requests::read::<OpenRequest>(&self.settings.run_dir, |_| true).err());
-        seen.short.extend(requests::read::<Upgrade>(&self.settings.state_dir, |_| true).err());
-        seen.short.extend(requests::read::<KeysRequest>(&self.settings.state_dir, |_| true).err());
-        seen.short.extend(requests::read::<MusterProgress>(&self.settings.state_dir, |_| true).err());
         seen.short.extend(self.k3s.short(self.node.address));
         self.k3s.note_stranger(record, &mut seen);
         let heard = || peers.peers.values().map(|peer| &peer.claim);
@@ -112,24 +111,42 @@ impl Real {
         seen
     }
 
-    /// What `muster founding annul` asked for. It is removed once its era is over, and after some minutes: a refused request must not be carried
-    /// out later, when nobody expects it.
-    fn annulment_request(&self) -> Result<Option<AnnulRequest>, Why> {
-        let (state_dir, era) = (&self.settings.state_dir, lock(&self.ledger).record().era);
-        // Check the age only if there is a request: one that is being written now has not expired.
-        let lapsed = || {
-            let asked = std::fs::metadata(requests::path::<AnnulRequest>(state_dir)).map(|file| file.mtime());
-            asked.map_or(true, |asked| (clock::wall_seconds() - asked).abs() > REQUEST_LASTS)
+    /// Reads what operators and the cloud ask of this machine. A request that cannot be read is reported.
+    fn observe_requests(&self, seen: &mut Observed) -> Requests {
+        fn noted<R>(found: Result<Option<R>, Why>, unread: &mut Vec<Why>) -> Option<R> {
+            found.map_err(|why| unread.push(why)).ok()?
+        }
+        let (state, run, record) = (&self.settings.state_dir, &self.settings.run_dir, &*seen.record);
+        let (short, mut unread) = (&mut seen.host.short, Vec::new());
+        seen.annul = noted(current(state, record), short);
+        seen.permission.opened = noted(current(run, record), short);
+        short.extend(read::<MusterProgress>(state).err());
+        let (leave, stays) = match read(state).transpose().or_else(|| read(run).transpose()).transpose() {
+            Ok(leave) => (leave, None),
+            // An unreadable request may be the one that keeps a departed machine out. A member keeps running.
+            Err(why) if record.data == Data::None => {
+                (Some(LeaveRequest { reason: why.detail.to_string() }), None)
+            }
+            Err(why) => (None, Some(why)),
         };
-        requests::read(state_dir, |request: &AnnulRequest| request.era >= era && !lapsed())
+        Requests {
+            leave,
+            stays,
+            upgrade: noted(current(state, record), short),
+            keys: noted(current(state, record), short),
+            recover: noted(current(state, record), &mut unread),
+            fold: noted(current(state, record), &mut unread),
+            unread: unread.into_iter().next(),
+            drill: self.drill(seen.now),
+            notice: seen.discovery.ending.clone().filter(|_| self.settings.healing.notices),
+        }
     }
 }
 
 /// Before a cluster is known: why k3s would refuse this address with the configured pod networks.
 fn other_family(pods: &str, address: IpAddr, record: &Record) -> Option<Why> {
     let is_ipv4 = !pods.split(',').next().unwrap_or_default().contains(':');
-    let new = record.is_new();
-    (new && address.is_ipv4() != is_ipv4).then(|| {
+    (record.is_new() && address.is_ipv4() != is_ipv4).then(|| {
         let detail = format!(
             "this machine has the address {address}, and the pods of k3s.cluster-cidr have {pods}: k3s would not start"
         );

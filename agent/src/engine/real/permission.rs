@@ -5,13 +5,11 @@ use std::time::Duration;
 
 use time::{Date, OffsetDateTime};
 
-use crate::config::Settings;
 use crate::core::Known;
 use crate::edge::clock;
 use crate::engine::requests;
-use crate::founding::{NewestBackup, OpenRequest, PermissionSeen};
+use crate::founding::OpenRequest;
 use crate::identity::birth::parse_day;
-use crate::ledger::Record;
 
 /// How long an operator's request holds. Machines that take part by then finish the founding.
 pub(crate) const HOLDS: Duration = Duration::from_secs(3_600);
@@ -36,26 +34,6 @@ pub(crate) fn request_opening(
     requests::leave_for_this_boot(run_dir, &request)
 }
 
-/// The local request, even if it has expired.
-pub(super) fn request(settings: &Settings) -> Option<OpenRequest> {
-    requests::read(&settings.run_dir, |_| true).unwrap_or_default()
-}
-
-/// The date and the request. A request that has expired, or was followed by a founding, is removed.
-pub(super) fn observe(
-    settings: &Settings,
-    record: &Record,
-    backups: Known<NewestBackup>,
-    now: Duration,
-) -> PermissionSeen {
-    let opened = requests::read(&settings.run_dir, |request: &OpenRequest| {
-        let over = Duration::from_millis(request.until_ms) <= now || request.era < record.era;
-        !over && (request.era != record.era || record.certificate.is_none())
-    });
-    let opened = opened.unwrap_or_default();
-    PermissionSeen { today: today(), opened, backups }
-}
-
 /// Today's date in UTC, by the wall clock; unknown where that shows a day before this program was made.
 pub(crate) fn today() -> Known<Date> {
     believed(clock::wall_seconds())
@@ -78,6 +56,7 @@ fn believed(wall_seconds: i64) -> Known<Date> {
 mod tests {
     use super::*;
     use crate::founding::testing::certificate;
+    use crate::ledger::Record;
 
     #[test]
     fn a_clock_before_the_programs_own_time_shows_no_date() {
@@ -89,34 +68,32 @@ mod tests {
     }
 
     #[test]
-    fn a_word_holds_for_its_time_and_for_one_founding() {
+    fn a_request_holds_for_its_time_and_for_one_founding() {
         let directory = tempfile::tempdir().unwrap();
-        let mut settings = crate::decide::tests::settings(&[]);
-        settings.run_dir = directory.path().to_owned();
-        let now = clock::since_boot();
-        let given = |record: &Record, at: Duration| {
-            observe(&settings, record, Known::Absent, at).opened.map(|request| request.reason)
+        let given = |record: &Record| {
+            requests::delete_expired(directory.path(), directory.path(), record);
+            requests::read::<OpenRequest>(directory.path()).unwrap().map(|request| request.reason)
         };
         let mut record = Record::new("lab");
-        assert_eq!(given(&record, now), None);
+        assert_eq!(given(&record), None);
 
         request_opening(directory.path(), 1, "the rack burnt", None).unwrap();
-        assert_eq!(given(&record, now).as_deref(), Some("the rack burnt"));
-        assert_eq!(given(&record, now + HOLDS / 2).as_deref(), Some("the rack burnt"));
-        assert_eq!(given(&record, now + 2 * HOLDS), None);
-        assert_eq!(given(&record, now), None, "a word that lapsed is gone");
+        assert_eq!(given(&record).as_deref(), Some("the rack burnt"));
+        let until = requests::read::<OpenRequest>(directory.path()).unwrap().unwrap().until_ms;
+        let left = Duration::from_millis(until) - clock::since_boot();
+        assert!(HOLDS / 2 < left && left <= HOLDS, "{left:?}");
 
         request_opening(directory.path(), 1, "again", None).unwrap();
         record.certificate = Some(certificate(1));
-        assert_eq!(given(&record, now), None);
+        assert_eq!(given(&record), None);
         record.certificate = None;
-        assert_eq!(given(&record, now), None, "it was for one founding");
+        assert_eq!(given(&record), None, "it was for one founding");
 
         request_opening(directory.path(), 2, "for the next era", None).unwrap();
         record.certificate = Some(certificate(1));
-        assert!(given(&record, now).is_some(), "it waits for the annulment that opens its era");
+        assert!(given(&record).is_some(), "it waits for the annulment that opens its era");
         record.certificate = None;
         record.era = 3;
-        assert_eq!(given(&record, now), None);
+        assert_eq!(given(&record), None);
     }
 }

@@ -1,4 +1,4 @@
-//! What `muster recover` and `muster fold` asked for, and k3s's reset of etcd, which runs as a service of its own.
+//! k3s's reset of etcd, for a recovery or a restore. It runs as a service of its own.
 //!
 //! As a child of the agent, the reset would share its sandbox and die with it. So the agent writes a service
 //! for it. The init system bounds its time. Its log and its files tell whether it succeeded, never its exit
@@ -14,18 +14,16 @@ use super::Real;
 use super::k3s::K3s;
 use super::restore::{Stopped, restore_files, stopped};
 use super::tasks::Job;
-use crate::core::recovery::number;
 use crate::core::{Known, LogEnd, brief, chain, lock};
-use crate::decide::recover::lost::REQUEST_LASTS;
-use crate::decide::recover::{FoldRequest, RecoverRequest, ResetSeen};
+use crate::decide::recover::ResetSeen;
 use crate::decide::{K3sWanted, Observed};
 use crate::edge::systemd::Init;
 use crate::edge::{clock, fs};
-use crate::engine::{Outcome, requests};
+use crate::engine::Outcome;
 use crate::gossip::Role;
 use crate::k3s::place;
 use crate::k3s::reset::{self, ResetFiles, wal};
-use crate::ledger::{Data, Record, RecoveryStep};
+use crate::ledger::{Data, RecoveryStep};
 
 /// How often etcd's log is read while its member does not vote.
 const LOG_AGAIN: Duration = Duration::from_secs(10);
@@ -115,22 +113,9 @@ impl Reset {
 }
 
 impl Real {
-    /// Adds operators' requests and the progress of a due reset to the observation.
-    pub(super) async fn observe_recovery(&mut self, seen: &mut Observed, record: &Record) {
-        let state_dir = &self.settings.state_dir;
-        let heal = Arc::make_mut(&mut seen.heal);
-        let known = number(record.recovery.as_ref());
-        let recover = requests::read(state_dir, |request: &RecoverRequest| {
-            request.after == known && is_fresh(request.asked_unix)
-        });
-        let fold = requests::read(state_dir, |request: &FoldRequest| {
-            // Another server may be named while the first one does not serve.
-            let under_way = record.fold.as_ref().is_some_and(|fold| fold.is(&request.into));
-            !under_way && is_fresh(request.asked_unix)
-        });
-        heal.requests.unread =
-            [recover.as_ref().err(), fold.as_ref().err()].into_iter().flatten().next().cloned();
-        (heal.requests.recover, heal.requests.fold) = (recover.unwrap_or_default(), fold.unwrap_or_default());
+    /// Adds the end of etcd's log and the progress of a due reset to the observation.
+    pub(super) async fn observe_recovery(&mut self, seen: &mut Observed) {
+        let (record, heal) = (&*seen.record, Arc::make_mut(&mut seen.heal));
         let voteless = !seen.k3s.votes() && seen.k3s.server_data.yes().is_some();
         let member = record.is_member_server();
         let serves = || seen.peers.live().any(|claim| claim.serves());
@@ -220,8 +205,4 @@ pub(super) async fn start(init: &dyn Init, log: &Path) -> Result<(), String> {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     Err(format!("{} did not start within {} s", reset::SERVICE, SHOWS.as_secs()))
-}
-
-fn is_fresh(asked: i64) -> bool {
-    (clock::wall_seconds().saturating_sub(asked)).abs() <= REQUEST_LASTS
 }

@@ -13,7 +13,8 @@ use crate::backup::{Finder, snapshot};
 use crate::core::{Secret, chain, lock};
 use crate::decide::K3sWanted;
 use crate::edge::fs;
-use crate::engine::Outcome;
+use crate::engine::{Outcome, requests};
+use crate::founding::OpenRequest;
 use crate::k3s::render::WantedFile;
 use crate::k3s::reset::{self, ResetFiles, restored};
 use crate::k3s::{Paths, place};
@@ -56,7 +57,7 @@ impl Real {
         if self.reset.runs() {
             return Outcome::AlreadySo;
         }
-        let request = super::permission::request(&self.settings);
+        let request = requests::read::<OpenRequest>(&self.settings.run_dir).unwrap_or_default();
         let heard = lock(&self.ledger).record().heard.iter().map(|id| id.as_str().to_owned()).collect();
         let view = self.view.borrow().clone();
         let has = |peer: &&crate::gossip::Peer| {

@@ -71,9 +71,8 @@ pub(super) fn answer<T>(state_dir: &Path, request: &Request<T>) -> Option<Respon
 
 /// How far this machine is with the newest release of its cluster.
 pub(crate) fn progress(state_dir: &Path, record: &Record) -> Option<MusterProgress> {
-    let cluster = &record.certificate.as_ref()?.cluster_id;
-    let mut own =
-        requests::read(state_dir, |own: &MusterProgress| own.release.cluster == *cluster).ok()??;
+    record.certificate.as_ref()?;
+    let mut own: MusterProgress = requests::current(state_dir, record).ok()??;
     if own.stage == MusterStage::Skipped && own.release.compared_to_own().is_le() {
         // Its package or its image has caught up.
         own = own.release.at(MusterStage::Done, "");
@@ -101,7 +100,7 @@ impl Real {
     }
 
     pub(super) fn try_muster(&mut self) -> Outcome {
-        let own = requests::read::<MusterProgress>(&self.settings.state_dir, |_| true).unwrap_or_default();
+        let own = requests::read::<MusterProgress>(&self.settings.state_dir).unwrap_or_default();
         let Some(own) = own.filter(|own| own.stage == MusterStage::Ready) else { return Outcome::AlreadySo };
         let outcome = self.save_progress(&own.release.at(MusterStage::Trial, ""));
         self.self_upgrade.begins_trial = outcome == Outcome::Done;

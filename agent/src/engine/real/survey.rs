@@ -44,8 +44,7 @@ pub(super) struct Survey {
 #[derive(Default)]
 struct SurveyState {
     questions: Questions,
-    /// Whether this server asks for its turn to restart k3s.
-    turn_wanted: bool,
+
     at: Duration,
     lease: Option<Known<Holder>>,
     turn: Option<Known<Holder>>,
@@ -62,6 +61,8 @@ pub(super) struct Questions {
     pub(super) names: BTreeSet<String>,
     /// Names of machines that their cloud has terminated.
     pub(super) ended: BTreeSet<String>,
+    /// Whether this server asks for its turn to restart k3s.
+    pub(super) turn_wanted: bool,
 }
 
 impl Survey {
@@ -79,13 +80,8 @@ impl Survey {
         }
     }
 
-    /// Whether this server asks for its turn to restart k3s.
-    pub(super) fn ask_for_turn(&mut self, wanted: bool) {
-        lock(&self.state).turn_wanted = wanted;
-    }
-
-    /// The latest findings.
-    pub(super) fn fill(&mut self, now: Duration, seen: &mut HealSeen) {
+    /// The latest findings. They count only while this machine `surveys`.
+    pub(super) fn fill(&mut self, now: Duration, surveys: bool, seen: &mut HealSeen) {
         if let Some(true) = self.drain.poll() {
             self.drained = self.draining.take();
         }
@@ -96,16 +92,12 @@ impl Survey {
         if now.saturating_sub(state.at) > FRESH {
             return;
         }
-        if let Some(lease) = &state.lease {
-            seen.lease = lease.clone();
+        seen.turn = state.turn.clone().unwrap_or_default();
+        if surveys {
+            seen.lease = state.lease.clone().unwrap_or_default();
+            seen.nodes = state.nodes.clone().unwrap_or_default();
+            seen.reach.clone_from(&state.reach);
         }
-        if let Some(turn) = &state.turn {
-            seen.turn = turn.clone();
-        }
-        if let Some(nodes) = &state.nodes {
-            seen.nodes = nodes.clone();
-        }
-        seen.reach.clone_from(&state.reach);
         seen.labelled = state.labelled.as_ref().map(|(_, nodes)| nodes.clone());
     }
 
@@ -217,10 +209,7 @@ impl Surveyor {
     async fn run(&self, state: &Mutex<SurveyState>) {
         let (mut memory, mut turns) = (LeaseTracker::default(), LeaseTracker::default());
         loop {
-            let (Questions { ask, mut names, ended }, turn_wanted) = {
-                let state = lock(state);
-                (state.questions.clone(), state.turn_wanted)
-            };
+            let Questions { ask, mut names, ended, turn_wanted } = lock(state).questions.clone();
             if !ended.is_empty() {
                 // Only those that still have a Node: the others are remembered for a day.
                 let state = lock(state);

@@ -69,6 +69,8 @@ pub(super) struct K3s {
     key_step: Option<(Duration, Outcome)>,
     /// What k3s would start with now, and since when.
     pub(super) on_disk: (Option<Started>, Duration),
+    /// The binary of the last probe and its release, until that is saved.
+    probed_binary: Option<(Started, String)>,
     aside: Discarder,
     permanent: Option<Permanent>,
     /// Whether `permanent` is newer than its file.
@@ -107,6 +109,7 @@ impl K3s {
             keys: KeysSeen::default(),
             key_step: None,
             on_disk: (None, Duration::ZERO),
+            probed_binary: None,
             aside: Discarder::default(),
             permanent: None,
             unsaved: false,
@@ -148,9 +151,8 @@ impl K3s {
         self.facts = Some((clock::since_boot(), facts));
         let on_disk = Started::now(&self.paths);
         // Unless the binary was replaced during the probe.
-        if let Some((now, release)) = on_disk.as_ref().filter(|_| before == on_disk).zip(self.installed()) {
-            now.remember(&self.paths, release);
-        }
+        self.probed_binary =
+            on_disk.clone().filter(|_| before == on_disk).zip(self.installed().map(str::to_owned));
         if on_disk != self.on_disk.0 {
             self.on_disk = (on_disk, clock::since_boot());
         }
@@ -159,6 +161,12 @@ impl K3s {
             on_disk: self.on_disk.0.as_ref().and_then(Started::keys),
             at_start: Started::read(&self.paths).as_ref().and_then(Started::keys),
         };
+    }
+
+    pub(super) fn save_release(&mut self) {
+        if let Some((binary, release)) = self.probed_binary.take() {
+            binary.remember(&self.paths, &release);
+        }
     }
 
     /// Probes at once, before an irreversible step.

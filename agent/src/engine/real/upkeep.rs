@@ -1,0 +1,52 @@
+//! What follows every observation, whatever the plan: facts are saved, and background tasks are steered.
+
+use super::Real;
+use super::survey::Questions;
+use crate::core::chain;
+use crate::decide::heal::{KeysRequest, ended, keys_are_rotated, wants_turn};
+use crate::decide::{Observed, bar, tasks, token};
+use crate::engine::requests;
+use crate::k3s::permit;
+
+impl Real {
+    pub(super) fn save_facts(&mut self, seen: &Observed) {
+        self.k3s.save_permanent();
+        self.k3s.save_release();
+        if self.database.is_used()
+            && let Err(error) = permit::give(&self.k3s.paths, bar(seen).is_none())
+        {
+            tracing::warn!(error = %chain(&error), "the gate of k3s could not be told whether the database is the right one");
+        }
+        if let Some(judged) = &seen.heal.judged {
+            self.decisions.note_verdicts(judged);
+        }
+        requests::delete_expired(&self.settings.state_dir, &self.settings.run_dir, &seen.record);
+        self.delete_finished_drill();
+        if keys_are_rotated(seen) {
+            requests::finish::<KeysRequest>(&self.settings.state_dir);
+        }
+    }
+
+    /// Starts and stops the background tasks, and tells them what they need to know.
+    pub(super) fn steer_tasks(&mut self, seen: &Observed) {
+        let (surveyor, surveys, members) = (self.surveyor(), tasks::surveys(seen), seen.own_members());
+        let questions = Questions {
+            ask: members.iter().filter_map(|member| member.address).collect(),
+            names: members.iter().map(|member| member.node.clone()).collect(),
+            ended: ended(&seen.peers.peers, &seen.discovery.terminated).map(str::to_owned).collect(),
+            turn_wanted: wants_turn(seen),
+        };
+        self.steer_address(seen, Some(&surveyor).filter(|_| surveys), &questions.ask);
+        self.vitals.keep(tasks::reads_vitals(seen), &surveyor);
+        self.survey.keep(surveys, || surveyor, questions);
+        self.database.keep(tasks::inspects_database(seen, &self.settings), &self.wake);
+        // Gossip must use a token before the claim says so.
+        if let Some((token, other)) = seen.heal.token.as_ref().and_then(|_| self.rotation.offer()) {
+            self.old_tokens.turn(token, other.as_ref());
+        }
+        let retires = token::is_used_by_most(seen, &self.settings);
+        if let Some(keys) = self.old_tokens.update(&seen.record, &seen.peers, retires) {
+            self.gossip.rotate(&keys);
+        }
+    }
+}
