@@ -6,12 +6,13 @@ use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::time::Duration;
 
 use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_CREATE, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage, NetlinkPayload,
+    Emitable, NLM_F_ACK, NLM_F_CREATE, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkDeserializable, NetlinkHeader,
+    NetlinkMessage, NetlinkPayload, NetlinkSerializable,
 };
+use netlink_packet_route::AddressFamily;
 use netlink_packet_route::address::{
     AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, CacheInfo,
 };
-use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use netlink_sys::protocols::NETLINK_ROUTE;
 use netlink_sys::{Socket, SocketAddr};
 use nix::sys::socket::{LinkAddr, bind, setsockopt, sockopt};
@@ -81,7 +82,7 @@ impl NetworkCard {
         lifetime.ifa_valid = seconds;
         message.attributes.push(AddressAttribute::CacheInfo(lifetime));
         message.attributes.push(AddressAttribute::Flags(AddressFlags::Nodad | AddressFlags::Noprefixroute));
-        ask(RouteNetlinkMessage::NewAddress(message), NLM_F_CREATE | NLM_F_REPLACE)
+        ask(AddressChange(libc::RTM_NEWADDR, message), NLM_F_CREATE | NLM_F_REPLACE)
     }
 
     /// Removes the address. It is no error if it is not there.
@@ -89,7 +90,7 @@ impl NetworkCard {
     /// # Errors
     /// As the kernel says.
     pub fn remove_address(&self, address: IpAddr) -> io::Result<()> {
-        match ask(RouteNetlinkMessage::DelAddress(self.message(address)), 0) {
+        match ask(AddressChange(libc::RTM_DELADDR, self.message(address)), 0) {
             Err(error) if error.raw_os_error() == Some(libc::EADDRNOTAVAIL) => Ok(()),
             other => other,
         }
@@ -162,20 +163,46 @@ impl NetworkCard {
     }
 }
 
+/// A type of message, and its address. The crate's own `RouteNetlinkMessage` would bring 0.5 MB of code for links and routes.
+struct AddressChange(u16, AddressMessage);
+
+impl NetlinkSerializable for AddressChange {
+    fn message_type(&self) -> u16 {
+        self.0
+    }
+
+    fn buffer_len(&self) -> usize {
+        self.1.buffer_len()
+    }
+
+    fn serialize(&self, buffer: &mut [u8]) {
+        self.1.emit(buffer);
+    }
+}
+
+/// The kernel answers with an error code, which is 0 on success.
+impl NetlinkDeserializable for AddressChange {
+    type Error = io::Error;
+
+    fn deserialize(header: &NetlinkHeader, _: &[u8]) -> io::Result<Self> {
+        Err(io::Error::other(format!("the kernel answered with a message of type {}", header.message_type)))
+    }
+}
+
 /// One request about an address, and the kernel's answer.
-fn ask(message: RouteNetlinkMessage, flags: u16) -> io::Result<()> {
+fn ask(message: AddressChange, flags: u16) -> io::Result<()> {
     let mut socket = Socket::new(NETLINK_ROUTE)?;
     socket.bind_auto()?;
     socket.connect(&SocketAddr::new(0, 0))?;
     let mut header = NetlinkHeader::default();
     header.flags = NLM_F_REQUEST | NLM_F_ACK | flags;
-    let mut message = NetlinkMessage::new(header, NetlinkPayload::from(message));
+    let mut message = NetlinkMessage::new(header, NetlinkPayload::InnerMessage(message));
     message.finalize();
     let mut bytes = vec![0; message.buffer_len()];
     message.serialize(&mut bytes);
     socket.send(&bytes, 0)?;
     let (answer, _) = socket.recv_from_full()?;
-    let answer = NetlinkMessage::<RouteNetlinkMessage>::deserialize(&answer).map_err(io::Error::other)?;
+    let answer = NetlinkMessage::<AddressChange>::deserialize(&answer).map_err(io::Error::other)?;
     match answer.payload {
         NetlinkPayload::Error(error) if error.code.is_some() => Err(error.to_io()),
         _ => Ok(()),

@@ -1,19 +1,56 @@
-//! The log: standard error, which is the journal under systemd. `MUSTER_LOG` takes tracing's filter syntax.
+//! The log: standard error, which is the journal under systemd. `MUSTER_LOG` has levels, such as `info,chitchat=debug`.
 
-use tracing_subscriber::EnvFilter;
+use tracing::Level;
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::prelude::*;
 
 /// Starts logging for the service. A second call changes nothing.
 #[expect(clippy::disallowed_methods, reason = "the log's own filter is read before any configuration can be")]
 pub fn begin() {
-    let filter = std::env::var("MUSTER_LOG").unwrap_or_else(|_| "info,chitchat=warn".to_owned());
-    let filter = EnvFilter::try_new(filter).unwrap_or_else(|_| EnvFilter::new("info,chitchat=warn"));
-    let built = tracing_subscriber::fmt()
-        .with_env_filter(filter)
+    let lines = tracing_subscriber::fmt::layer()
         .with_writer(std::io::stderr)
-        .with_ansi(false)
         .without_time()
         .with_target(false)
         // Standard error may be closed. That must not end the agent.
         .log_internal_errors(false);
-    let _ = built.try_init();
+    let levels = levels(std::env::var("MUSTER_LOG").ok().as_deref());
+    let _ = tracing_subscriber::registry().with(levels).with(lines).try_init();
+}
+
+/// `Targets` and not `EnvFilter`, because the agent has no spans to filter by.
+fn levels(wanted: Option<&str>) -> Targets {
+    let parse = |text: &str| {
+        let parts: Vec<&str> = text.split(',').map(str::trim).filter(|part| !part.is_empty()).collect();
+        parts.join(",").parse().ok()
+    };
+    let usual = || Targets::new().with_default(Level::INFO).with_target("chitchat", Level::WARN);
+    wanted.and_then(parse).unwrap_or_else(usual)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn levels_are_read_as_people_write_them() {
+        // The most that is logged of Muster and of chitchat.
+        for (wanted, own, gossip) in [
+            (None, Level::INFO, Level::WARN),
+            (Some("chitchat=loud"), Level::INFO, Level::WARN),
+            (Some("DEBUG"), Level::DEBUG, Level::DEBUG),
+            (Some("info, chitchat=debug,"), Level::INFO, Level::DEBUG),
+            (Some("warn,muster"), Level::TRACE, Level::WARN),
+            (Some(""), Level::ERROR, Level::ERROR),
+        ] {
+            let most = |target| {
+                let all = [Level::TRACE, Level::DEBUG, Level::INFO, Level::WARN, Level::ERROR];
+                all.into_iter().find(|level| levels(wanted).would_enable(target, level))
+            };
+            assert_eq!(
+                (most("muster::engine"), most("chitchat::server")),
+                (Some(own), Some(gossip)),
+                "{wanted:?}"
+            );
+        }
+    }
 }

@@ -9,7 +9,6 @@ use crate::core::labels::{IDENTITY, ORDER};
 use crate::core::{Known, NodeId};
 use crate::decide::heal::{HealSeen, Order, Requests};
 use crate::decide::{Observed, tasks};
-use crate::engine::ClusterOps;
 use crate::k3s::kube::NodeInfo;
 use crate::k3s::{K3sRole, loopback};
 use crate::report::StatusVitals;
