@@ -14,7 +14,12 @@ impl Runtime {
     /// # Errors
     /// When the system refuses its threads or files.
     pub fn new() -> std::io::Result<Self> {
-        tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().map(Self)
+        tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(2)
+            .thread_name("muster")
+            .enable_all()
+            .build()
+            .map(Self)
     }
 
     pub fn block_on<T>(&self, work: impl Future<Output = T>) -> T {

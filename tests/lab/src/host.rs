@@ -3,6 +3,7 @@
 //! All that is known about a running host is on disk, so a later command, or another thread, can take over.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -39,6 +40,9 @@ pub struct Host {
     pub layers: Vec<PathBuf>,
     /// Whether k3s is a real one, which needs more from its host.
     pub real: bool,
+    /// Whether its disk ignores syncs. A power cut here loses no written data either way.
+    #[serde(default)]
+    pub volatile: bool,
 }
 
 /// A host that runs.
@@ -115,9 +119,12 @@ impl Host {
         if is_mount(&root) {
             return Ok(());
         }
+        // A volatile overlay leaves a mark that forbids the next mount.
+        drop(fs::remove_dir_all(dir.join("work/work/incompat")));
         let lower: Vec<_> = self.layers.iter().map(|layer| layer.display().to_string()).collect();
         let options = format!(
-            "lowerdir={},upperdir={},workdir={}",
+            "{}lowerdir={},upperdir={},workdir={}",
+            if self.volatile { "volatile," } else { "" },
             lower.join(":"),
             dir.join("upper").display(),
             dir.join("work").display()
@@ -194,8 +201,8 @@ impl Host {
     fn await_leader(&self, nspawn: Process) -> Result<Process> {
         let deadline = Instant::now() + Duration::from_secs(15);
         loop {
-            for pid in process::children(nspawn.pid) {
-                if process::stat(pid).is_some_and(|stat| stat.comm == "systemd")
+            for pid in self.cgroup().processes() {
+                if process::stat(pid).is_some_and(|stat| stat.parent == nspawn.pid && stat.comm == "systemd")
                     && let Some(leader) = Process::of(pid)
                 {
                     return Ok(leader);
@@ -208,7 +215,7 @@ impl Host {
                 nspawn.kill();
                 bail!("no systemd in it after 15 s");
             }
-            std::thread::sleep(Duration::from_millis(10));
+            std::thread::sleep(Duration::from_millis(20));
         }
     }
 
@@ -376,10 +383,10 @@ impl Host {
     }
 }
 
-/// Whether something is mounted at exactly this place.
-#[must_use]
-pub fn is_mount(dir: &Path) -> bool {
-    mounts().iter().any(|mount| mount == dir)
+/// Whether another file system is mounted at exactly this place.
+fn is_mount(dir: &Path) -> bool {
+    let device = |dir: &Path| fs::metadata(dir).ok().map(|found| found.dev());
+    device(dir).is_some_and(|own| dir.parent().and_then(device) != Some(own))
 }
 
 /// Every mount point of this machine.

@@ -34,6 +34,8 @@ pub struct Spec {
     pub owned: bool,
     /// Whether the stand-in looks at learners sooner than k3s does: for what is not a measurement.
     pub hurried: bool,
+    /// Whether the hosts' disks ignore syncs, which saves processor time.
+    pub volatile: bool,
 }
 
 /// A lab that exists on this machine. Kept as `lab.json` for later commands.
@@ -51,6 +53,8 @@ pub struct Lab {
     pub hosts: Vec<Host>,
     owner: Option<Process>,
     layers: Vec<PathBuf>,
+    #[serde(default)]
+    volatile: bool,
 }
 
 impl Spec {
@@ -85,6 +89,7 @@ impl Spec {
             bare_k3s: false,
             owned: false,
             hurried: false,
+            volatile: false,
         }
     }
 }
@@ -134,6 +139,7 @@ impl Lab {
             hosts: Vec::new(),
             owner: if spec.owned { Process::current() } else { None },
             layers: vec![layer.build(rootfs)?, rootfs.to_owned()],
+            volatile: spec.volatile,
         };
         lab.net().create()?;
         for index in 1..=spec.hosts {
@@ -186,6 +192,7 @@ impl Lab {
             name: name.to_owned(),
             layers: self.layers.clone(),
             real: self.real,
+            volatile: self.volatile,
         };
         self.net().add_host(index)?;
         host.create_disk()?;

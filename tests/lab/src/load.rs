@@ -11,6 +11,9 @@ use crate::wait;
 const FEWEST: usize = 3;
 /// How long the processors are watched before one more begins: by then the one before it boots its hosts.
 const WATCHED: Duration = Duration::from_secs(3);
+/// A first look, which is enough if the processors are [`IDLE`].
+const GLANCE: Duration = Duration::from_secs(1);
+const IDLE: f64 = 0.5;
 /// The busy part of the processors' time up to which one more begins.
 const BUSY: f64 = 0.75;
 /// Memory that must be left, in KiB.
@@ -39,8 +42,11 @@ impl Room {
         let turn = self.turn.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         while self.running.load(Ordering::Relaxed) >= FEWEST && !is_over() && !wait::stopping() {
             let before = processors();
-            std::thread::sleep(WATCHED);
-            if busy(before, processors()) < BUSY && memory() > MEMORY {
+            let has_room = |time: Duration, most: f64| {
+                std::thread::sleep(time);
+                busy(before, processors()) < most && memory() > MEMORY
+            };
+            if has_room(GLANCE, IDLE) || has_room(WATCHED - GLANCE, BUSY) {
                 break;
             }
         }

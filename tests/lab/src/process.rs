@@ -109,28 +109,6 @@ fn parse_stat(text: &str) -> Option<Stat> {
     })
 }
 
-/// Ids of the children of `parent`, whichever of its threads made them.
-#[must_use]
-pub fn children(parent: i32) -> Vec<i32> {
-    let numbers = |dir: &str| -> Vec<i32> {
-        let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-        entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
-    };
-    // The kernel keeps a list for each thread where it was built so; else every process is asked for its parent.
-    if std::path::Path::new("/proc/self/task").join(std::process::id().to_string()).join("children").exists()
-    {
-        let threads = numbers(&format!("/proc/{parent}/task"));
-        let lists = threads.iter().map(|tid| format!("/proc/{parent}/task/{tid}/children"));
-        let texts: Vec<String> = lists.filter_map(|file| fs::read_to_string(file).ok()).collect();
-        return texts
-            .iter()
-            .flat_map(|text| text.split_whitespace())
-            .filter_map(|pid| pid.parse().ok())
-            .collect();
-    }
-    numbers("/proc").into_iter().filter(|pid| stat(*pid).is_some_and(|stat| stat.parent == parent)).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -147,7 +125,7 @@ mod tests {
     fn a_child_is_found_killed_and_gone() {
         let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
         let pid = i32::try_from(child.id()).unwrap();
-        assert!(children(i32::try_from(std::process::id()).unwrap()).contains(&pid));
+        assert_eq!(stat(pid).unwrap().parent, Process::current().unwrap().pid);
         let process = Process::of(pid).unwrap();
         process.kill();
         // Nobody has waited for it: a zombie counts as gone.

@@ -147,7 +147,12 @@ fn main() {
     let mut arguments: Vec<String> = std::env::args().collect();
     let called = arguments.remove(0);
     let name = Path::new(&called).file_name().map(|n| n.to_string_lossy().into_owned()).unwrap_or_default();
-    let runtime = match tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build() {
+    let runtime = match tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .thread_name("k3s")
+        .enable_all()
+        .build()
+    {
         Ok(runtime) => runtime,
         Err(e) => logs::fatal(format!("Error: {e}")),
     };

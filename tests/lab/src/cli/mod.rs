@@ -53,7 +53,7 @@ struct Source {
 enum Command {
     /// Start identical hosts and show how they form one cluster.
     Up(up::Up),
-    /// Install the lab's packages and build the hosts' root file system ahead of time.
+    /// Install the lab's packages and build the hosts' root file system ahead of time, and print its path.
     Prepare,
     /// Show the state of every node.
     Status {
@@ -185,7 +185,7 @@ fn run(cli: Cli) -> Result<ExitCode> {
         Command::Prepare => {
             let tell = |text: &str| eprintln!("==> {text}");
             packages::ensure(&tell)?;
-            rootfs::ensure(&tell)?;
+            println!("{}", rootfs::ensure(&tell)?.display());
         }
         Command::Status { output } => rehearse::status(name, output)?,
         Command::Why { host } => return rehearse::why(name, &host),

@@ -372,6 +372,7 @@ fn mean(before: (f64, f64), after: (f64, f64)) -> f64 {
 
 /// What `cargo lab bench backup` measures, with 50 MB in the cluster.
 pub(super) fn measured(ctx: &mut Context) -> Result<()> {
+    ctx.syncs = true;
     let (lab, bucket, server) = stored(ctx, 3)?;
     let tls = "/var/lib/rancher/k3s/server/tls/etcd";
     server.shell(&format!(

@@ -92,7 +92,7 @@ impl<'a> Cluster<'a> {
     pub fn off(&mut self) -> Result<Lab> {
         let Self { enabled, bare_k3s, servers, agents, ref mut ctx, .. } = *self;
         let usual = Spec::new(&ctx.name, servers + agents, servers, &ctx.binaries);
-        let mut spec = Spec { enabled, bare_k3s, owned: true, hurried: true, ..usual };
+        let mut spec = Spec { enabled, bare_k3s, volatile: !ctx.syncs, owned: true, hurried: true, ..usual };
         (self.configure)(&mut spec.conf);
         let lab = Lab::create(&spec, &ctx.binaries, &ctx.rootfs)?;
         ctx.checker = self.watched.then(|| Checker::start(&lab.hosts));

@@ -40,6 +40,8 @@ pub struct Context {
     pub lab: Option<Lab>,
     /// The watcher of invariants, once there is a lab.
     pub checker: Option<Checker>,
+    /// Whether the hosts' syncs reach this machine's disk. Set it before there is a lab, to measure a disk.
+    pub syncs: bool,
 }
 
 impl Context {
@@ -54,6 +56,7 @@ impl Context {
             facts: Map::new(),
             lab: None,
             checker: None,
+            syncs: false,
         }
     }
 

@@ -106,6 +106,7 @@ pub(super) fn kubernetes(ctx: &mut Context) -> Result<()> {
 
 /// The host's disk takes a few writes a second, and is a fast one again when k3s starts the next time.
 pub(super) fn disk(ctx: &mut Context) -> Result<()> {
+    ctx.syncs = true;
     let lab = ctx.cluster().servers(1).file(SETTINGS, "[host]\nmax-fsync-ms = 100\n").up()?;
     let one = &lab.hosts[0];
     let disk = paths::work_dir(&one.lab);

@@ -59,7 +59,11 @@ impl Report {
 
 fn plain(value: &Value) -> String {
     match value {
-        Value::String(text) => text.clone(),
+        // The JSON report has the whole text.
+        Value::String(text) if text.trim().contains('\n') => {
+            format!("({} lines)", text.trim().lines().count())
+        }
+        Value::String(text) => text.trim().to_owned(),
         other => other.to_string(),
     }
 }
