@@ -89,7 +89,6 @@ impl Host {
     /// What the node says; nothing when the host is down or its agent has not written yet.
     #[must_use]
     pub fn status(&self) -> Option<Status> {
-        self.running()?;
         let text = self.read("/run/muster/status.json")?;
         PARSED.with_borrow_mut(|parsed| {
             let (known, status) = parsed.entry(self.index).or_default();
@@ -104,7 +103,6 @@ impl Host {
     /// The file as it stands, for a report.
     #[must_use]
     pub fn status_text(&self) -> Option<String> {
-        self.running()?;
         String::from_utf8(self.read("/run/muster/status.json")?).ok()
     }
 

@@ -98,7 +98,7 @@ fn parse_stat(text: &str) -> Option<Stat> {
     // The name may hold spaces and parentheses: it ends at the last `)`.
     let (head, tail) = text.rsplit_once(')')?;
     let comm = head.split_once('(')?.1.to_owned();
-    let fields: Vec<&str> = tail.split_whitespace().collect();
+    let fields: Vec<&str> = tail.trim_start().splitn(21, ' ').collect();
     let number = |n: usize| fields.get(n)?.parse::<u64>().ok();
     Some(Stat {
         comm,

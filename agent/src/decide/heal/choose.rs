@@ -50,7 +50,8 @@ pub(in crate::decide) fn heals(case: &Case<'_>, plan: &mut Plan) {
     plan.why.extend(advice.why);
     if let Some((why, remedy)) = advice.remedy {
         plan.why.push(why.clone());
-        plan.acts.push(Act::Heal { remedy, why });
+        // One change at a time: an old list would hide the one that has just begun.
+        plan.acts.extend((!seen.heal.predates_remedy).then_some(Act::Heal { remedy, why }));
         plan.wake = plan.wake.min(WAITING);
     }
 }

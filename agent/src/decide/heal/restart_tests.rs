@@ -64,7 +64,9 @@ fn the_healer_orders_one_reboot_at_a_time() {
         node3(seen).order = Some(Order::Reboot);
         peer(seen, 3).restart.reboot = true;
     });
-    happens_unless(&seen, orders, &[SILENT, taken]);
+    let unseen: Obstacle =
+        ("its list may lack its own last order", |seen| heal_of(seen).predates_remedy = true);
+    happens_unless(&seen, orders, &[SILENT, taken, unseen]);
 
     node3(&mut seen).order = Some(Order::Reboot);
     let lifts = |act: &Act| matches!(act, Act::Heal { remedy: Remedy::Settle { .. }, .. });

@@ -136,6 +136,8 @@ pub struct HealSeen {
     pub turn: Known<Holder>,
     /// Nodes of servers, and Nodes that Muster has cordoned or marked as destroyed.
     pub nodes: Known<Vec<NodeSeen>>,
+    /// Whether `nodes` was read before this server's last remedy, and may not show it.
+    pub predates_remedy: bool,
     /// All Nodes, if the configuration asks for labels. The healer lists them once a minute.
     pub labelled: Option<Vec<Labelled>>,
     /// The result of a direct probe of each member.

@@ -39,12 +39,16 @@ pub(super) struct Survey {
     drain: Job<bool>,
     draining: Option<String>,
     drained: Option<String>,
+    /// When this server last changed a Node or a member.
+    remedied: Option<Duration>,
 }
 
 #[derive(Default)]
 struct SurveyState {
     questions: Questions,
 
+    /// When the last round began and ended.
+    began: Duration,
     at: Duration,
     lease: Option<Known<Holder>>,
     turn: Option<Known<Holder>>,
@@ -96,9 +100,14 @@ impl Survey {
         if surveys {
             seen.lease = state.lease.clone().unwrap_or_default();
             seen.nodes = state.nodes.clone().unwrap_or_default();
+            seen.predates_remedy = self.remedied.is_some_and(|at| state.began <= at);
             seen.reach.clone_from(&state.reach);
         }
         seen.labelled = state.labelled.as_ref().map(|(_, nodes)| nodes.clone());
+    }
+
+    pub(super) fn note_remedy(&mut self) {
+        self.remedied = Some(clock::since_boot());
     }
 
     /// Drops the cached labels after a change.
@@ -209,6 +218,7 @@ impl Surveyor {
     async fn run(&self, state: &Mutex<SurveyState>) {
         let (mut memory, mut turns) = (LeaseTracker::default(), LeaseTracker::default());
         loop {
+            let began = clock::since_boot();
             let Questions { ask, mut names, ended, turn_wanted } = lock(state).questions.clone();
             if !ended.is_empty() {
                 // Only those that still have a Node: the others are remembered for a day.
@@ -234,7 +244,7 @@ impl Surveyor {
             {
                 let mut state = lock(state);
                 let before = (state.lease.clone(), state.nodes.clone(), state.reach.clone());
-                state.at = clock::since_boot();
+                (state.began, state.at) = (began, clock::since_boot());
                 let last_turn = std::mem::replace(&mut state.turn, turn);
                 (state.lease, state.nodes, state.reach) = (Some(lease), Some(nodes), reach);
                 // The Lease's own deadline moves with every renewal and is no news.

@@ -41,11 +41,14 @@ pub(super) fn copied_id(ctx: &mut Context) -> Result<()> {
     lab.start(&lab.hosts)?;
     let (one, two) = (&lab.hosts[0], &lab.hosts[1]);
     for (host, other) in [(one, two), (two, one)] {
-        let why = ctx.until(&format!("{} says whose id it has", host.name), 30, || {
+        // It may hear the third host first.
+        ctx.until(&format!("{} says that {} has its id", host.name, other.name), 30, || {
             let status = host.status().unwrap_or_default();
-            Ok(status.host.into_iter().find(|why| why.rule == rules::SHARED_ID))
+            Ok(status
+                .host
+                .into_iter()
+                .find(|why| why.rule == rules::SHARED_ID && why.detail.contains(&other.name)))
         })?;
-        ensure!(why.detail.contains(&other.name), "{} names somebody else: {}", host.name, why.detail);
         let said = host.inside(&["muster", "why"], Duration::from_secs(5))?.stdout;
         ensure!(said.contains(rules::SHARED_ID), "`muster why` does not say it: {said}");
     }
