@@ -120,9 +120,6 @@ pub struct Bolt {
 
 impl Bolt {
     /// Opens the database in the first `length` bytes of a file.
-    ///
-    /// # Errors
-    /// When neither of its two pages of metadata is whole.
     pub fn open(file: File, length: u64) -> Result<Self, BoltError> {
         let meta = |at: u64| {
             let mut bytes = [0_u8; HEAD + META_SIZE];
@@ -167,9 +164,6 @@ impl Bolt {
     }
 
     /// The buckets, in the order of their names.
-    ///
-    /// # Errors
-    /// When the database is damaged, or the disk fails.
     pub fn buckets(&self) -> Result<Vec<BoltBucket>, BoltError> {
         let mut found = Vec::new();
         self.walk(self.page(self.root)?, &mut |element| {
@@ -185,9 +179,6 @@ impl Bolt {
     }
 
     /// Calls a function for every key of a bucket with its value, in order.
-    ///
-    /// # Errors
-    /// An error of that function, a damaged database, or a disk error.
     pub fn each(&self, bucket: &BoltBucket, each: Each<'_>) -> Result<(), BoltError> {
         let root = match &bucket.root {
             Root::Page(id) => self.page(*id)?,
@@ -259,9 +250,6 @@ struct Leaf {
 
 impl Writer {
     /// Starts a database in an empty file.
-    ///
-    /// # Errors
-    /// A disk error.
     pub fn new(file: File) -> Result<Self, BoltError> {
         let mut out = BufWriter::with_capacity(1 << 20, file);
         // Both pages of metadata are written last, when the root is known.
@@ -290,9 +278,6 @@ impl Writer {
     }
 
     /// Writes the list of buckets, and returns the file and its length.
-    ///
-    /// # Errors
-    /// A disk error.
     pub fn finish(mut self) -> Result<(File, u64), BoltError> {
         let mut leaf = Leaf::default();
         for (name, value) in std::mem::take(&mut self.buckets) {
@@ -324,17 +309,11 @@ impl Writer {
 
 impl TreeWriter<'_> {
     /// Writes a key with its value. Keys must come in order.
-    ///
-    /// # Errors
-    /// A disk error.
     pub fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), BoltError> {
         self.leaf.put(self.writer, 0, key, value)
     }
 
     /// Ends the bucket.
-    ///
-    /// # Errors
-    /// A disk error.
     pub fn finish(self) -> Result<(), BoltError> {
         let Self { writer, name, sequence, leaf } = self;
         let empty = leaf.elements.is_empty() && leaf.written.is_empty();

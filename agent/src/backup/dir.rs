@@ -38,9 +38,6 @@ impl BackupDir {
     }
 
     /// A new directory for unfinished backups, deleted when it is dropped. One that a crash left behind is deleted after a day.
-    ///
-    /// # Errors
-    /// A disk error.
     pub fn scratch_dir(&self) -> Result<TempDir, FsError> {
         fs::create_directory(&self.0, 0o700)?;
         for name in
@@ -62,9 +59,6 @@ impl BackupDir {
     }
 
     /// Moves a complete backup to its place.
-    ///
-    /// # Errors
-    /// A disk error, or an invalid name.
     pub fn put(&self, id: &str, file: &Path) -> Result<(), FsError> {
         let path = self.path(id).unwrap_or_else(|| self.0.join("unnamed"));
         fs::rename(file, &path)?;
@@ -135,9 +129,6 @@ impl BackupDir {
     }
 
     /// Checks that the disk has enough room for so many more bytes.
-    ///
-    /// # Errors
-    /// A text for people.
     pub fn has_room(&self, bytes: u64) -> Result<(), String> {
         let place = self.0.ancestors().find(|place| place.exists()).unwrap_or(Path::new("/"));
         let Ok(disk) = nix::sys::statvfs::statvfs(place) else { return Ok(()) };
@@ -159,9 +150,6 @@ impl BackupDir {
 }
 
 /// Checks that a file is a complete backup of this cluster with this name.
-///
-/// # Errors
-/// Why it is not.
 pub fn proven(
     path: &Path,
     id: &str,

@@ -323,9 +323,6 @@ Restart=no
 }
 
 /// Counts the objects of the API in this sandbox, and leaves the result there.
-///
-/// # Errors
-/// When it cannot be written.
 pub async fn count(sandbox: &Path) -> Result<(), String> {
     let said = counted(sandbox).await;
     let text = serde_json::to_vec(&said).map_err(|error| error.to_string())?;

@@ -67,9 +67,6 @@ fn answer<T>(
 }
 
 /// Fetches a backup into a file. The caller checks whether it is complete.
-///
-/// # Errors
-/// What to tell a person.
 pub async fn fetch(
     http: &Http,
     from: SocketAddr,

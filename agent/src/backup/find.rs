@@ -25,9 +25,6 @@ pub struct Finder {
 
 impl Finder {
     /// The path of a backup, fetched into `scratch` if this machine does not have it. The caller checks whether it is complete.
-    ///
-    /// # Errors
-    /// What to tell a person.
     pub async fn find(&self, id: &str, peers: &[SocketAddr], scratch: &Path) -> Result<PathBuf, String> {
         match self.here(id)? {
             Some(path) => Ok(path),

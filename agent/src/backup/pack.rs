@@ -354,26 +354,17 @@ fn lines(from: &mut impl BufRead) -> Result<(About, String), PackError> {
 pub const START: usize = MAGIC.len() + LINE as usize;
 
 /// Reads the description from the beginning of a backup.
-///
-/// # Errors
-/// When it is no backup.
 pub fn about_in(mut start: &[u8]) -> Result<About, PackError> {
     lines(&mut start).map(|(about, _)| about)
 }
 
 /// Reads the description of a file. This needs no key.
-///
-/// # Errors
-/// When it is no backup, or cannot be read.
 pub fn about(path: &Path) -> Result<About, PackError> {
     lines(&mut BufReader::new(File::open(path)?)).map(|(about, _)| about)
 }
 
 /// Reads a whole backup, and compares every file with its checksum. With a directory, the files are written
 /// there.
-///
-/// # Errors
-/// When it is incomplete, the key is wrong, or a disk fails.
 pub fn open(path: &Path, key: &BackupKey, into: Option<&Path>) -> Result<(About, Manifest), PackError> {
     let mut from = BufReader::with_capacity(1 << 20, File::open(path)?);
     let (about, lines) = lines(&mut from)?;

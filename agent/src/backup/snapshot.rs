@@ -56,9 +56,6 @@ pub struct Summary {
 }
 
 /// Checks the checksum at the end of a file. Returns the length of the database.
-///
-/// # Errors
-/// When they differ, or the disk fails.
 pub fn checked(path: &Path) -> Result<u64, SnapshotError> {
     let mut file = File::open(path)?;
     let length = file.metadata()?.len().checked_sub(SUM).ok_or(SnapshotError::Checksum)?;
@@ -151,9 +148,6 @@ fn kind(key: &[u8]) -> Option<String> {
 }
 
 /// Reads a whole snapshot whose checksum was compared.
-///
-/// # Errors
-/// When it is damaged in spite of that, or the disk fails.
 pub fn summary(path: &Path, length: u64) -> Result<Summary, SnapshotError> {
     let bolt = Bolt::open(File::open(path)?, length)?;
     let buckets = bolt.buckets()?;
@@ -215,9 +209,6 @@ pub fn is_of_a_machine(key: &[u8]) -> bool {
 
 /// Prepares the snapshot of an opened backup for k3s: checks it, raises the revision, and removes the keys
 /// for which `gone` is true. What an earlier try left next to `target` is removed.
-///
-/// # Errors
-/// When the snapshot is damaged, or the disk fails.
 pub fn prepare(from: &Path, target: &Path, gone: &dyn Fn(&[u8]) -> bool) -> Result<(), SnapshotError> {
     let length = checked(from)?;
     if let Some(parent) = target.parent() {
@@ -231,9 +222,6 @@ pub fn prepare(from: &Path, target: &Path, gone: &dyn Fn(&[u8]) -> bool) -> Resu
 /// client that watched the cluster from a later revision than the snapshot's is told to list again. Without
 /// this it would miss writes without an error. It is what `etcdutl snapshot restore --bump-revision
 /// --mark-compacted` does. Keys for which `gone` is true are deleted.
-///
-/// # Errors
-/// When the snapshot is damaged, or the disk fails.
 pub fn raised(
     from: &Path,
     length: u64,

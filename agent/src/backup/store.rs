@@ -133,9 +133,6 @@ impl KeyProvider for KeySource {
 
 impl Store {
     /// The store in the settings, if there is one. A machine with a worker token has none.
-    ///
-    /// # Errors
-    /// When the file of its authority cannot be used.
     pub fn new(settings: &Settings) -> Result<Option<Self>, String> {
         let (Some(wanted), Some(key)) = (settings.backups.store.clone(), settings.backup_key()) else {
             return Ok(None);
@@ -181,18 +178,12 @@ impl Store {
     }
 
     /// Puts a backup into the store.
-    ///
-    /// # Errors
-    /// What to tell a person.
     pub async fn keep(&self, about: &About, file: &Path) -> Result<(), StoreError> {
         let key = format!("{}/{}/{}{END}", self.root, folder(&about.cluster_id), about.id);
         self.bucket.upload(&key, File::open(file).map_err(failed)?).await
     }
 
     /// The backups of all clusters that had this name and token, the oldest first.
-    ///
-    /// # Errors
-    /// What to tell a person.
     pub async fn list(&self) -> Result<Vec<StoredBackup>, StoreError> {
         let prefix = format!("{}/", self.root);
         let objects = self.bucket.list(&prefix).await?;
@@ -209,9 +200,6 @@ impl Store {
     }
 
     /// The description of a backup.
-    ///
-    /// # Errors
-    /// When it cannot be read, or is not a backup.
     pub async fn about(&self, stored: &StoredBackup) -> Result<About, StoreError> {
         let start = self.bucket.get(&self.place(stored), 0, pack::START).await?;
         let start = start.ok_or_else(|| failed(format!("{} is gone", stored.id)))?;
@@ -219,9 +207,6 @@ impl Store {
     }
 
     /// Fetches a backup into a file. The caller checks whether it is complete.
-    ///
-    /// # Errors
-    /// What to tell a person.
     pub async fn fetch(&self, stored: &StoredBackup, to: &mut File) -> Result<(), StoreError> {
         let fetched = self.bucket.fetch(&self.place(stored), stored.bytes, to).await;
         fetched.map_err(|error| failed(format!("{}: {error}", stored.id)))
@@ -229,9 +214,6 @@ impl Store {
 
     /// Deletes the expired backups of a cluster, except the one in `never`. If that is not permitted, a rule
     /// of the bucket must do it.
-    ///
-    /// # Errors
-    /// What to tell a person.
     pub async fn prune(
         &self,
         cluster: &ClusterId,
@@ -264,9 +246,6 @@ impl Store {
     }
 
     /// Records that a cluster with this name serves.
-    ///
-    /// # Errors
-    /// What to tell a person.
     pub async fn write_heartbeat(&self) -> Result<(), StoreError> {
         self.bucket.put(&format!("{}/{ALIVE}", self.root), b"", WriteIf::Always).await.map(drop)
     }
@@ -274,9 +253,6 @@ impl Store {
     /// How long ago a server last recorded that a cluster with this name serves, by the store's clock.
     /// Unknown if no server ever did, or if the last record is older than the newest backup: then silence
     /// means nothing.
-    ///
-    /// # Errors
-    /// What to tell a person.
     pub async fn heartbeat_age(&self, newest_unix: i64) -> Result<Known<Duration>, StoreError> {
         let Some(reply) = self.bucket.get_whole(&format!("{}/{ALIVE}", self.root)).await? else {
             let cause = "its servers have never written their mark to the store";
@@ -339,9 +315,6 @@ impl Store {
     }
 
     /// Records a machine that restores a cluster on a person's command, for stores that ignore conditions.
-    ///
-    /// # Errors
-    /// What to tell a person.
     pub async fn claim_for_operator(&self, cluster: &str, me: &Restorer) -> Result<(), StoreError> {
         let text = serde_json::to_vec(me).map_err(failed)?;
         self.bucket.put(&self.mark(cluster), &text, WriteIf::Always).await.map(drop)
@@ -373,9 +346,6 @@ impl Store {
     }
 
     /// The machine that restored a cluster, if there is one.
-    ///
-    /// # Errors
-    /// What to tell a person.
     pub async fn restorer(&self, cluster: &str) -> Result<Option<Restorer>, StoreError> {
         Ok(self.read(&self.mark(cluster)).await?.map(|(restorer, _)| restorer))
     }

@@ -27,9 +27,6 @@ pub(super) const CLUSTER_TOKEN_HINT: &str = "put it in a file of mode 0600 and n
      the environment variable MUSTER_TOKEN";
 
 /// Reads one file's text.
-///
-/// # Errors
-/// The first thing that is wrong with it, by line.
 pub(super) fn parse(path: &Path, text: &str) -> Result<Fragment, ConfigError> {
     let reader = Reader { path, text };
     let document = DeTable::parse(text).map_err(|error| {

@@ -265,9 +265,6 @@ pub fn load_making_token(
 
 /// As [`load`], for what is done before a machine is given its token, or by a user who may not read it: a token that is missing or wrong is no
 /// fault. The settings hold an empty one.
-///
-/// # Errors
-/// As [`load`], for everything else.
 pub fn load_without_token(root: &Path, env: &Env, flags: &Flags) -> Result<Settings, ConfigErrors> {
     let mut errors = match load(root, env, flags) {
         Ok(loaded) => return Ok(loaded.settings),

@@ -78,9 +78,6 @@ pub struct DatastoreSettings {
 
 impl DatastoreSettings {
     /// How it is reached, with the password as it stands in its file now.
-    ///
-    /// # Errors
-    /// With what is wrong with that file.
     pub fn place(&self) -> Result<DatabaseAddress, String> {
         let file = self.password.display();
         let password = match read_token(&self.password) {

@@ -66,9 +66,6 @@ pub fn missing(
 }
 
 /// Reads `key=value`, as Kubernetes allows it.
-///
-/// # Errors
-/// With what is allowed.
 pub fn parse(text: &str) -> Result<(String, String), String> {
     let (key, value) = text.split_once('=').ok_or("a label is written as key=value")?;
     let (prefix, name) = key.split_once('/').map_or((None, key), |(prefix, name)| (Some(prefix), name));
@@ -99,9 +96,6 @@ pub fn parse(text: &str) -> Result<(String, String), String> {
 }
 
 /// Reads a failure domain: it becomes the value of a label.
-///
-/// # Errors
-/// With what is allowed.
 pub fn zone(text: &str) -> Result<String, String> {
     match parse(&format!("{LABEL}={text}")) {
         Ok((_, value)) if !value.is_empty() => Ok(value),

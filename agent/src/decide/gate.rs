@@ -20,9 +20,6 @@ const UNRECORDED: &str = "if this machine is a member that ran without Muster, l
 const MUSTER_WRITES: &str = "Muster writes it and starts k3s when this machine's role is known";
 
 /// The rule.
-///
-/// # Errors
-/// The reason for which k3s must not start.
 pub fn may_start(role: K3sRole, facts: &GateFacts, paths: &Paths) -> Result<(), Why> {
     let config = match &facts.config {
         Known::Yes(config) => config,

@@ -14,9 +14,6 @@ pub const MOST_BYTES: usize = 1 << 20;
 /// which may have lines of its own. Empty lines and what follows `#` are left out. `port` is the default.
 /// Other lines are counted and ignored. A list with only such lines is an error, because it does not mean "no
 /// peers" as an empty list does.
-///
-/// # Errors
-/// When not one line of several is an address.
 pub fn parse(text: &str, port: u16) -> Result<Found, Failure> {
     let text = text.trim_start_matches('\u{feff}').trim();
     let whole = text.starts_with('[').then(|| json(text, port)).flatten();

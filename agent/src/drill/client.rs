@@ -109,9 +109,6 @@ impl DrillClient {
     }
 
     /// Reads who holds the Lease; empty where nobody does. Every address is tried a few times.
-    ///
-    /// # Errors
-    /// The API does not answer.
     pub async fn read_lease(&mut self) -> Result<Option<lease::LeaseSeen>, String> {
         let mut cause = String::new();
         for _ in 0..TRIES * self.endpoints.len().max(1) {
@@ -128,9 +125,6 @@ impl DrillClient {
     }
 
     /// Writes the Lease over what was read. False when somebody else was faster.
-    ///
-    /// # Errors
-    /// The API does not take it.
     pub async fn write(&mut self, over: Option<&lease::LeaseSeen>, holder: &str) -> Result<bool, String> {
         let http = Http::new();
         let written = self.api(&http)?.write_lease(LEASE, over, holder, &clock::wall_text(), STALE).await;
@@ -142,9 +136,6 @@ impl DrillClient {
     }
 
     /// Takes the Lease for this drill.
-    ///
-    /// # Errors
-    /// Another drill runs, or the API does not answer.
     pub async fn begin(&mut self) -> Result<(), String> {
         let (seen, lives) = self.holder_now().await?;
         if lives {
@@ -159,9 +150,6 @@ impl DrillClient {
     }
 
     /// Joins the machines that wait for a drill of this size, or starts waiting as the first.
-    ///
-    /// # Errors
-    /// Another drill runs, or the API does not answer.
     pub async fn join(&mut self, node: &str, needed: usize) -> Result<(), String> {
         loop {
             let (seen, lives) = self.holder_now().await?;

@@ -50,18 +50,12 @@ fn path(state_dir: &Path) -> PathBuf {
 
 impl DrillRecord {
     /// Keeps it in place of the last one.
-    ///
-    /// # Errors
-    /// When the disk does not take it.
     pub fn keep(&self, state_dir: &Path) -> Result<(), FsError> {
         let text = serde_json::to_vec(self).unwrap_or_default();
         fs::write_atomic(&path(state_dir), &text, 0o600)
     }
 
     /// The last drill on this machine; none where there was none, or nobody can read it.
-    ///
-    /// # Errors
-    /// When it is there and cannot be read.
     pub fn last(state_dir: &Path) -> Result<Option<Self>, FsError> {
         Ok(fs::read_text(&path(state_dir))?.and_then(|text| serde_json::from_str(&text).ok()))
     }

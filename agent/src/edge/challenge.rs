@@ -58,9 +58,6 @@ impl Challenges {
 }
 
 /// Asks for a challenge.
-///
-/// # Errors
-/// What to tell a person.
 pub async fn challenge(http: &Http, url: &str, deadline: Duration) -> Result<String, String> {
     let ask = HttpRequest {
         url,

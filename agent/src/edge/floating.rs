@@ -45,9 +45,6 @@ pub struct NetworkCard {
 
 impl NetworkCard {
     /// The card whose network contains the address; otherwise the card of the node's own address.
-    ///
-    /// # Errors
-    /// The system cannot list the cards, or the card is not Ethernet.
     pub fn of(address: IpAddr, node: IpAddr) -> io::Result<Self> {
         let interfaces = if_addrs::get_if_addrs()?;
         let others = || interfaces.iter().filter(|one| one.ip() != address && !one.is_loopback());
@@ -73,9 +70,6 @@ impl NetworkCard {
     }
 
     /// Adds the address for so many seconds. This machine's own connections do not use it.
-    ///
-    /// # Errors
-    /// As the kernel says.
     pub fn add_address(&self, address: IpAddr, seconds: u32) -> io::Result<()> {
         let mut message = self.message(address);
         let mut lifetime = CacheInfo::default();
@@ -86,9 +80,6 @@ impl NetworkCard {
     }
 
     /// Removes the address. It is no error if it is not there.
-    ///
-    /// # Errors
-    /// As the kernel says.
     pub fn remove_address(&self, address: IpAddr) -> io::Result<()> {
         match ask(AddressChange(libc::RTM_DELADDR, self.message(address)), 0) {
             Err(error) if error.raw_os_error() == Some(libc::EADDRNOTAVAIL) => Ok(()),

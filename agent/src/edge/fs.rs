@@ -168,9 +168,6 @@ pub fn write_volatile(path: &Path, content: &[u8], mode: u32) -> Result<(), FsEr
 /// Overwrites an existing file without needing more space: the rest of its old length becomes spaces. This is
 /// for a file of this boot on a full file system. A reader may see a part of the old content for a moment.
 /// False if the content does not fit, or there is no file.
-///
-/// # Errors
-/// When it cannot be written.
 pub fn overwrite_volatile(path: &Path, content: &[u8]) -> Result<bool, FsError> {
     let fail = |source| FsError::Write { path: path.to_owned(), doing: "writing over it", source };
     let mut file = match OpenOptions::new().write(true).open(path) {
@@ -202,9 +199,6 @@ pub fn remove_tree(path: &Path) -> Result<(), FsError> {
 }
 
 /// Makes a directory and its missing parents with this mode. Existing ones keep their mode.
-///
-/// # Errors
-/// When one cannot be made.
 pub fn create_directory(path: &Path, mode: u32) -> Result<(), FsError> {
     std::fs::DirBuilder::new().recursive(true).mode(mode).create(path).map_err(|source| FsError::Change {
         path: path.to_owned(),
@@ -279,9 +273,6 @@ pub fn copy_atomic(from: &Path, to: &Path, mode: u32) -> Result<bool, FsError> {
 }
 
 /// Makes a symbolic link, unless the path exists.
-///
-/// # Errors
-/// When it cannot be made.
 pub fn link_if_free(target: &Path, link: &Path) -> Result<bool, FsError> {
     match std::os::unix::fs::symlink(target, link) {
         Ok(()) => Ok(true),
@@ -291,9 +282,6 @@ pub fn link_if_free(target: &Path, link: &Path) -> Result<bool, FsError> {
 }
 
 /// Makes a new file that only its owner can read and write.
-///
-/// # Errors
-/// When the path exists, or the file cannot be made.
 pub fn create_new(path: &Path) -> Result<File, FsError> {
     OpenOptions::new()
         .read(true)
@@ -305,9 +293,6 @@ pub fn create_new(path: &Path) -> Result<File, FsError> {
 }
 
 /// Opens a file for appending lines, made with this mode if it is new.
-///
-/// # Errors
-/// When it cannot be opened.
 pub fn open_append(path: &Path, mode: u32) -> Result<File, FsError> {
     OpenOptions::new().create(true).append(true).mode(mode).open(path).map_err(|source| FsError::Change {
         path: path.to_owned(),

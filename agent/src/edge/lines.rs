@@ -22,9 +22,6 @@ pub struct LineFile {
 
 impl LineFile {
     /// Opens the file, or makes an empty one with this mode; a new one's directory is synced.
-    ///
-    /// # Errors
-    /// When it cannot be opened for reading and writing.
     pub fn open(path: &Path, mode: u32) -> Result<Self, FsError> {
         let fail = |doing| move |source| FsError::Change { path: path.to_owned(), doing, source };
         let fresh = fs::known_there(path).is_absent();
@@ -54,9 +51,6 @@ impl LineFile {
     }
 
     /// Its last bytes, at most this many.
-    ///
-    /// # Errors
-    /// When they cannot be read.
     pub fn tail(&self, most: u64) -> Result<Vec<u8>, FsError> {
         let size = self.length.min(most);
         let mut bytes = vec![0; usize::try_from(size).unwrap_or(0)];
@@ -95,18 +89,12 @@ impl LineFile {
     }
 
     /// Waits until what was written is on the disk.
-    ///
-    /// # Errors
-    /// When the system cannot say so.
     pub fn sync(&self) -> Result<(), FsError> {
         self.file.sync_data().map_err(self.fail("sync"))
     }
 
     /// Checks whether the file is still as it was left. One that was removed or replaced is opened again, and
     /// changes by others stay: the next line then starts on a new line.
-    ///
-    /// # Errors
-    /// When it cannot be looked at or opened.
     pub fn settle(&mut self) -> Result<(), FsError> {
         let meta = self.file.metadata().map_err(self.fail("look at"))?;
         if meta.nlink() == 0 {
@@ -130,9 +118,6 @@ impl LineFile {
 
 /// Reads a file that its writer may rename at any moment together with the one it is renamed to: the older
 /// one first. `None` stands for a missing file.
-///
-/// # Errors
-/// When a file cannot be read, or the writer renamed it three times meanwhile.
 pub fn read_pair(older: &Path, newer: &Path) -> Result<[Option<Vec<u8>>; 2], FsError> {
     let fail = |source| FsError::Read { path: newer.to_owned(), source };
     for _ in 0..3 {

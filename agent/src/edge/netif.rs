@@ -138,9 +138,6 @@ const IN_A_NETWORK: u32 = 20;
 /// Chooses among the addresses there are. Without a configured address or interface, and before k3s is set up with one, those of the
 /// machine's own interfaces count; those of an interface that containers or a tunnel made only when there is nothing else, or the default
 /// route leaves by it.
-///
-/// # Errors
-/// When no address fits the settings.
 pub fn choose(facts: AddressFacts<'_>, settings: AddressSettings<'_>) -> Result<Choice, AddressError> {
     let points = |address: &Address| score(address, facts, settings);
     // Of equals the interface that is first by name, which no order of drivers changes, and of its addresses the first: the kernel
@@ -516,9 +513,6 @@ pub fn lacks(ip: IpAddr) -> bool {
 }
 
 /// The prefix length of this address's network, and the index of its interface.
-///
-/// # Errors
-/// When the machine cannot be asked, or does not have the address.
 pub fn network_of(own: IpAddr) -> Result<(u8, u32), String> {
     let interfaces = if_addrs::get_if_addrs().map_err(|error| error.to_string())?;
     let found = interfaces.iter().find(|interface| interface.ip() == own);

@@ -57,9 +57,6 @@ pub struct AccessKey {
 #[async_trait]
 pub trait KeyProvider: Send + Sync {
     /// The key as it is now.
-    ///
-    /// # Errors
-    /// What to tell a person.
     async fn keys(&self) -> Result<AccessKey, StoreError>;
 }
 
@@ -200,9 +197,6 @@ impl Bucket {
     }
 
     /// A part of an object, if it exists.
-    ///
-    /// # Errors
-    /// What to tell a person, as everywhere here.
     pub async fn get(&self, key: &str, from: u64, length: usize) -> Result<Option<WebResponse>, StoreError> {
         let range = format!("bytes={from}-{}", from + length as u64 - 1);
         found(self.send(Method::GET, Some(key), &[], &[("range", &range)], &[]).await?)

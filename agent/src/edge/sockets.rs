@@ -25,9 +25,6 @@ pub struct ListeningSocket {
 }
 
 /// All listening sockets in this process's network namespace.
-///
-/// # Errors
-/// The kernel has no `sock_diag`, or its answer is not understood.
 pub fn listening() -> io::Result<Vec<ListeningSocket>> {
     let mut socket = Socket::new(NETLINK_SOCK_DIAG)?;
     socket.bind_auto()?;

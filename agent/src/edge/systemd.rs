@@ -141,9 +141,6 @@ pub trait Init: Send + Sync {
     /// When it did not. The old files stay in force.
     async fn reload(&self) -> Result<(), InitError>;
     /// Starts the service without waiting for it.
-    ///
-    /// # Errors
-    /// When the command was not accepted.
     async fn start(&self, service: &str) -> Result<(), InitError>;
     /// Stops the service and waits until its main process is gone. Pods keep running.
     ///
@@ -151,19 +148,10 @@ pub trait Init: Send + Sync {
     /// When it is not known to be stopped within the bound.
     async fn stop(&self, service: &str, within: Duration) -> Result<(), InitError>;
     /// Makes the service reload its own files without a restart.
-    ///
-    /// # Errors
-    /// When it did not.
     async fn reread(&self, service: &str) -> Result<(), InitError>;
     /// Starts it at boot from now on.
-    ///
-    /// # Errors
-    /// When that was not changed.
     async fn enable(&self, service: &str) -> Result<(), InitError>;
     /// Does not start it at boot any more.
-    ///
-    /// # Errors
-    /// When that was not changed.
     async fn disable(&self, service: &str) -> Result<(), InitError>;
     /// The last lines the service wrote.
     async fn tail(&self, service: &str, lines: usize) -> Known<String>;

@@ -11,8 +11,6 @@ pub fn spawn<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) 
 pub struct Runtime(tokio::runtime::Runtime);
 
 impl Runtime {
-    /// # Errors
-    /// When the system refuses its threads or files.
     pub fn new() -> std::io::Result<Self> {
         tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)

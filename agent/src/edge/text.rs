@@ -37,9 +37,6 @@ impl From<NotText> for Error {
 }
 
 /// The text of these bytes: UTF-8, or UTF-16 with or without its mark. The mark is dropped, and every line ends in `\n`.
-///
-/// # Errors
-/// When they are not text.
 pub fn decode(bytes: &[u8]) -> std::result::Result<String, NotText> {
     let text = match bytes {
         [0xef, 0xbb, 0xbf, rest @ ..] => utf8(rest)?,
@@ -100,17 +97,11 @@ fn with_plain_ends(characters: impl Iterator<Item = char>, most: usize) -> Strin
 }
 
 /// Reads a text file up to this length; `None` if there is none. A link to `/dev/null` is an empty file.
-///
-/// # Errors
-/// When it cannot be read, is longer, or is not text.
 pub fn read(path: &Path, most: usize) -> Result<Option<String>> {
     read_if(path, most, |_| true)
 }
 
 /// As [`read`], if `may` accepts the metadata of the open file; otherwise `None`.
-///
-/// # Errors
-/// As [`read`].
 pub fn read_if(path: &Path, most: usize, may: impl FnOnce(&Metadata) -> bool) -> Result<Option<String>> {
     let Some((bytes, more)) = start(path, most, may)? else { return Ok(None) };
     if more {
@@ -120,9 +111,6 @@ pub fn read_if(path: &Path, most: usize, may: impl FnOnce(&Metadata) -> bool) ->
 }
 
 /// As [`read`], but returns the first complete lines of a longer file, and whether there is more.
-///
-/// # Errors
-/// When it cannot be read or is not text.
 pub fn read_beginning(path: &Path, most: usize) -> Result<Option<(String, bool)>> {
     let Some((mut bytes, more)) = start(path, most, |_| true)? else { return Ok(None) };
     if more {

@@ -34,9 +34,6 @@ pub trait World {
     async fn answer(&mut self, questions: &[Question], seen: &Observed) -> GuardFacts;
     /// Writes and syncs the ledger, and returns what was written: counters may be higher, and this node's own
     /// decision is signed.
-    ///
-    /// # Errors
-    /// One line for `muster why`, when the old content stands.
     async fn commit(&mut self, record: Record) -> Result<Record, Why>;
     /// Whether the last write failed. The new content may still have reached the disk, where the gate reads
     /// it.

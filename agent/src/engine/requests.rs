@@ -60,17 +60,11 @@ pub(crate) fn leave<R: Request>(state_dir: &Path, request: &R) -> anyhow::Result
 }
 
 /// Leaves one in the run directory: it ends with this boot.
-///
-/// # Errors
-/// As [`leave`].
 pub(crate) fn leave_for_this_boot<R: Request>(run_dir: &Path, request: &R) -> anyhow::Result<()> {
     Ok(fs::write_volatile(&path::<R>(run_dir), &serde_json::to_vec(request)?, 0o600)?)
 }
 
 /// Returns false if there was no request.
-///
-/// # Errors
-/// When it cannot be deleted.
 pub(crate) fn withdraw<R: Request>(directory: &Path) -> Result<bool, FsError> {
     let path = path::<R>(directory);
     if fs::known_there(&path).is_absent() {

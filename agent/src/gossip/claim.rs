@@ -47,9 +47,6 @@ pub enum Role {
 }
 
 /// Reads a role that another version may have written.
-///
-/// # Errors
-/// When it is no text.
 pub fn role_or_unknown<'de, D: Deserializer<'de>>(value: D) -> Result<Role, D::Error> {
     let word = Cow::<'de, str>::deserialize(value)?;
     Ok(Role::deserialize(StrDeserializer::<ValueError>::new(&word)).unwrap_or(Role::Unknown))

@@ -7,8 +7,6 @@ use super::window::SessionId;
 
 /// Largest datagram sent, and the largest one looked at, in bytes of UDP payload: no path splits it.
 pub const MAX_DATAGRAM: usize = 1_200;
-/// Bytes of the envelope around an unsplit message.
-pub const OVERHEAD: usize = HEADER + 1 + TAG;
 
 pub(super) const VERSION: u8 = 1;
 pub(super) const HEADER: usize = 1 + 4 + 16 + 8;

@@ -16,9 +16,6 @@ use crate::edge::task::spawn;
 #[async_trait]
 pub trait Wire: Send + Sync + 'static {
     /// The address it is bound to.
-    ///
-    /// # Errors
-    /// When the system cannot tell.
     fn local_addr(&self) -> io::Result<SocketAddr>;
     /// Sends one datagram.
     ///
@@ -26,9 +23,6 @@ pub trait Wire: Send + Sync + 'static {
     /// Whatever the system said; the datagram was not sent.
     async fn send_to(&self, bytes: &[u8], to: SocketAddr) -> io::Result<()>;
     /// Receives one datagram, cut to the buffer. Cancel-safe.
-    ///
-    /// # Errors
-    /// Whatever the system said.
     async fn recv_from(&self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)>;
 }
 
@@ -36,9 +30,6 @@ pub trait Wire: Send + Sync + 'static {
 #[async_trait]
 pub trait Network: Send + Sync + 'static {
     /// Binds an address; port 0 takes a free port.
-    ///
-    /// # Errors
-    /// When the address is taken or not of this host.
     async fn bind(&self, address: SocketAddr) -> io::Result<Arc<dyn Wire>>;
 }
 

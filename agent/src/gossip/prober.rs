@@ -31,9 +31,6 @@ impl Prober {
     }
 
     /// A prober on its own free port, for a command that runs next to the agent.
-    ///
-    /// # Errors
-    /// When no socket can be had, or the kernel has no random bytes.
     pub async fn alone(keys: &GossipKeys, cluster: &str, listen: SocketAddr) -> Result<Self, StartError> {
         let bound = UdpNetwork.bind(listen).await;
         let wire = bound.map_err(|source| StartError::Bind { address: listen, source })?;

@@ -221,9 +221,6 @@ pub struct Gossip {
 
 impl Gossip {
     /// Binds the socket and starts gossiping. Nobody is greeted before [`Gossip::meet`].
-    ///
-    /// # Errors
-    /// When the address cannot be bound, or the kernel has no random bytes.
     pub async fn start(config: GossipConfig) -> Result<Self, StartError> {
         let address = config.listen;
         let bound = config.network.bind(address).await;

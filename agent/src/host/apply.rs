@@ -64,9 +64,6 @@ const ROUNDS: usize = 4;
 const MOMENT: Duration = Duration::from_secs(1);
 
 /// Checks, plans and applies until nothing is left to do, or nothing more succeeds.
-///
-/// # Errors
-/// As [`apply`].
 pub async fn prepare<M: Machine>(machine: &mut M, wanted: &HostWanted) -> Result<Prepared, HostError> {
     let mut reports = Vec::new();
     let data_dir = wanted.data_dir.as_deref();

@@ -194,9 +194,6 @@ pub struct Journal {
 
 impl Journal {
     /// Reads the text of a journal.
-    ///
-    /// # Errors
-    /// When a line other than a torn last one is damaged.
     pub fn parse(text: &str) -> Result<Self, JournalError> {
         let mut journal = Self::default();
         for (index, line) in text.split_inclusive('\n').enumerate() {
@@ -242,9 +239,6 @@ impl Journal {
     }
 
     /// Adds a record.
-    ///
-    /// # Errors
-    /// The number, when no intent had it.
     pub fn add(&mut self, record: JournalRecord) -> Result<(), u64> {
         self.records += 1;
         match record {
@@ -315,9 +309,6 @@ impl Journal {
     }
 
     /// The shortest text with the same meaning.
-    ///
-    /// # Errors
-    /// When a record cannot be written as JSON.
     pub fn rewritten(&mut self) -> Result<String, serde_json::Error> {
         let mut text: String = self.newer.iter().map(|line| format!("{line}\n")).collect();
         let mut records = 0;
@@ -355,9 +346,6 @@ impl Journal {
 }
 
 /// A record as a line.
-///
-/// # Errors
-/// When it cannot be written as JSON.
 pub fn line(record: &JournalRecord) -> Result<String, serde_json::Error> {
     serde_json::to_string(record).map(|text| text + "\n")
 }

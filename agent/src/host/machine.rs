@@ -54,9 +54,6 @@ pub trait Machine: Send {
     /// When they are not written, or, if `synced`, possibly not on the disk.
     fn journal_append(&mut self, lines: &str, synced: bool) -> Result<(), HostError>;
     /// Replaces the journal, or removes it.
-    ///
-    /// # Errors
-    /// When the old one is still there.
     fn journal_replace(&mut self, text: Option<&str>) -> Result<(), HostError>;
     /// Keeps other processes from changing the host until [`Machine::unlock`].
     ///
@@ -76,9 +73,6 @@ pub trait Machine: Send {
     /// When it remains.
     fn sweep(&mut self, path: &str) -> Result<(), HostError>;
     /// Makes one directory, mode 0755.
-    ///
-    /// # Errors
-    /// When it is not there afterwards.
     fn make_directory(&mut self, path: &str) -> Result<(), HostError>;
     /// Removes an empty directory.
     ///
@@ -86,9 +80,6 @@ pub trait Machine: Send {
     /// When it remains, for example because it is not empty.
     fn remove_directory(&mut self, path: &str) -> Result<(), HostError>;
     /// Sets a sysctl of the running kernel.
-    ///
-    /// # Errors
-    /// What the kernel said.
     fn set_sysctl(&mut self, key: &str, value: &str) -> Result<(), HostError>;
     /// Turns swap off. This takes as long as moving its pages back to memory.
     fn swap_off(&mut self, path: &str) -> impl Future<Output = Result<(), HostError>> + Send;

@@ -28,9 +28,6 @@ impl Tree {
 
     /// Where an absolute path of the host lies. The last component is not followed; for an image, a link on the way that
     /// leads outside is refused, so that preparing an image can never touch the machine that prepares it.
-    ///
-    /// # Errors
-    /// When a link on the way leads outside, or that cannot be told.
     pub fn at(&self, path: &str) -> Result<PathBuf, HostError> {
         let inner = self.root.join(path.trim_start_matches('/'));
         if self.root == Path::new("/") {
@@ -55,9 +52,6 @@ impl Tree {
     }
 
     /// Reads the file or link at a path, if there is one. Links are not followed.
-    ///
-    /// # Errors
-    /// When it cannot be told, or is neither a file nor a link.
     pub fn read(&self, path: &str) -> Result<Option<FileState>, HostError> {
         let at = self.at(path)?;
         let fail = |source| fs::FsError::Read { path: at.clone(), source };

@@ -114,9 +114,6 @@ fn subject(row: &Row) -> &'static str {
 
 /// Checks once, and repairs what a running k3s needs. If all is well, this reads a few files, writes nothing
 /// and starts no process.
-///
-/// # Errors
-/// As [`apply`].
 pub async fn repair<M: Machine>(
     machine: &mut M,
     wanted: &HostWanted,

@@ -72,9 +72,6 @@ pub fn parse_day(text: &str) -> Option<Date> {
 }
 
 /// A number of days as `90d`.
-///
-/// # Errors
-/// One line that says what is allowed.
 pub fn parse_days(text: &str) -> Result<u16, String> {
     let days = text.strip_suffix('d').and_then(parse_number);
     days.filter(|days| (1..=MOST_DAYS).contains(days))

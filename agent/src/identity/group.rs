@@ -16,9 +16,6 @@ pub enum GroupToken {
 
 impl GroupToken {
     /// Reads either. Only a machine that `works`, and does nothing else, may have a worker token.
-    ///
-    /// # Errors
-    /// When it is neither, or a worker token on another machine.
     pub fn parse(text: &str, works: bool) -> Result<Self, TokenError> {
         if works && token::names_worker(text) {
             return token::parse_worker(text).map(Self::Worker);

@@ -30,9 +30,6 @@ impl std::fmt::Debug for NodeKey {
 
 impl NodeKey {
     /// A new identity.
-    ///
-    /// # Errors
-    /// When the kernel gives no random bytes.
     pub fn generate() -> Result<Self, KeyError> {
         let document = Ed25519KeyPair::generate_pkcs8(&SystemRandom::new())
             .map_err(|_| KeyError("the kernel gave no random bytes for a node key"))?;
@@ -40,9 +37,6 @@ impl NodeKey {
     }
 
     /// The identity kept in a ledger.
-    ///
-    /// # Errors
-    /// When the bytes are not an Ed25519 key.
     pub fn from_pkcs8(bytes: &[u8]) -> Result<Self, KeyError> {
         let pair = Ed25519KeyPair::from_pkcs8(bytes).map_err(|_| KeyError("the node key is damaged"))?;
         let id = id_of(pair.public_key().as_ref());

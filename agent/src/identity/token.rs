@@ -156,9 +156,6 @@ impl fmt::Debug for WorkerToken {
 }
 
 /// Reads a worker token.
-///
-/// # Errors
-/// When it is anything else.
 pub fn parse_worker(text: &str) -> Result<WorkerToken, TokenError> {
     let token = one_line(text)?;
     let parts = token.strip_prefix(WORKER_PREFIX).and_then(|rest| rest.split_once('.'));

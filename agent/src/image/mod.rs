@@ -164,9 +164,6 @@ impl OpenImage {
 }
 
 /// Looks at an image and changes nothing.
-///
-/// # Errors
-/// When it cannot be looked at as a whole.
 pub fn verify(order: &ImageOptions) -> Result<Verified, ImageError> {
     Ok(OpenImage::of(order)?.verified(&[]))
 }

@@ -41,9 +41,6 @@ fn is_cluster_token(rest: &[u8]) -> bool {
 }
 
 /// Whether a text of any length holds a secret; it is read piece by piece.
-///
-/// # Errors
-/// When it cannot be read.
 pub fn stream_holds(mut from: impl Read, secret: &[u8]) -> io::Result<bool> {
     let finder = Finder::new(secret);
     let overlap = secret.len().saturating_sub(1);

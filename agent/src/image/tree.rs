@@ -79,9 +79,6 @@ pub struct ImageTree {
 
 impl ImageTree {
     /// The tree under a directory.
-    ///
-    /// # Errors
-    /// When it is no directory that can be opened.
     pub fn open(root: &Path) -> Result<Self, TreeError> {
         let fail =
             |source: std::io::Error| TreeError { doing: "open as a root", path: root.to_owned(), source };
@@ -98,9 +95,6 @@ impl ImageTree {
     }
 
     /// Device and number of the root: two paths to one directory have the same.
-    ///
-    /// # Errors
-    /// When it cannot be told.
     pub fn number(&self) -> Result<(u64, u64), TreeError> {
         let stat = fstat(&self.root).map_err(|errno| error("look at", Path::new("/"), errno))?;
         Ok((stat.st_dev, stat.st_ino))
@@ -133,9 +127,6 @@ impl ImageTree {
     }
 
     /// What is at a path; its last component is not followed.
-    ///
-    /// # Errors
-    /// When it cannot be told.
     pub fn kind(&self, path: &Path) -> Result<Option<EntryKind>, TreeError> {
         let fail = |errno| error("look at", path, errno);
         let Some((parent, name)) = self.parent(path).map_err(fail)? else { return Ok(None) };
@@ -143,9 +134,6 @@ impl ImageTree {
     }
 
     /// The names in a directory, in their order; none when there is no such directory.
-    ///
-    /// # Errors
-    /// When they cannot be told.
     pub fn names(&self, path: &Path) -> Result<Option<Vec<TreeEntry>>, TreeError> {
         let fail = |errno| error("list", path, errno);
         let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY;
@@ -154,9 +142,6 @@ impl ImageTree {
     }
 
     /// The path that a path ends at within the image once all links are followed; none when they lead to nothing.
-    ///
-    /// # Errors
-    /// When it cannot be told.
     pub fn real(&self, path: &Path) -> Result<Option<PathBuf>, TreeError> {
         let fail = |source| TreeError { doing: "follow", path: path.to_owned(), source };
         let Some(fd) = self.resolve(path, OFlag::O_PATH).map_err(|errno| fail(errno.into()))? else {
@@ -170,9 +155,6 @@ impl ImageTree {
     }
 
     /// A regular file, open for reading, links followed within the image; none when nothing, or no regular file, stands there.
-    ///
-    /// # Errors
-    /// When it cannot be opened.
     pub fn file(&self, path: &Path) -> Result<Option<std::fs::File>, TreeError> {
         // Without O_NONBLOCK a pipe would hold us forever.
         let flags = OFlag::O_RDONLY | OFlag::O_NONBLOCK | OFlag::O_NOCTTY;
@@ -187,9 +169,6 @@ impl ImageTree {
     }
 
     /// At most `limit` bytes of such a file.
-    ///
-    /// # Errors
-    /// When it cannot be read.
     pub fn read(&self, path: &Path, limit: u64) -> Result<Option<Vec<u8>>, TreeError> {
         let Some(file) = self.file(path)? else { return Ok(None) };
         let mut bytes = Vec::new();
@@ -198,9 +177,6 @@ impl ImageTree {
     }
 
     /// The target of a link as it is written; none if there is no link.
-    ///
-    /// # Errors
-    /// When it cannot be told.
     pub fn target(&self, path: &Path) -> Result<Option<PathBuf>, TreeError> {
         let fail = |errno| error("read the link", path, errno);
         let Some((parent, name)) = self.parent(path).map_err(fail)? else { return Ok(None) };
@@ -247,9 +223,6 @@ impl ImageTree {
     }
 
     /// Everything that was changed is on the disk afterwards.
-    ///
-    /// # Errors
-    /// When the file system says that it is not.
     pub fn sync(&self) -> Result<(), TreeError> {
         syncfs(&self.root).map_err(|errno| error("sync", Path::new("/"), errno))
     }

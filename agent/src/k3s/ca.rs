@@ -53,9 +53,6 @@ impl std::fmt::Debug for CaBundle {
 
 impl CaBundle {
     /// Reads a bundle and computes its hash.
-    ///
-    /// # Errors
-    /// When it holds no certificate, or a broken one.
     pub fn from_pem(pem: Vec<u8>) -> Result<Self, CaError> {
         let hash = hash(&pem)?;
         Ok(Self { pem, hash })

@@ -56,9 +56,6 @@ pub struct ConfigFile {
 
 impl ConfigFile {
     /// Reads a text. An empty one is a file without keys.
-    ///
-    /// # Errors
-    /// When it is not a YAML mapping.
     pub fn parse(text: &str) -> Result<Self, ConfigFileError> {
         let map = read_mapping(text)?;
         let text_of = |key: &str| map.get(key).map(scalar).filter(|value| !value.is_empty());

@@ -65,9 +65,6 @@ const DISKS: [&str; 5] = ["server", "agent", "server/db", "server/db/etcd", "ser
 const DEPTH: u32 = 2;
 
 /// The renames in order; empty if there is nothing to move.
-///
-/// # Errors
-/// When it cannot be told what is there, or a disk is missing.
 pub fn plan(paths: &Paths, mounts: &Mounts) -> Result<Vec<Rename>, DiscardError> {
     let mut moves = Vec::new();
     if let Some(data) = resolved(&paths.data_dir)? {
@@ -187,9 +184,6 @@ impl View<'_> {
 
 /// A free place for something that is kept of k3s's data, on the same file system: `k3s-WHAT-N` beside the data directory, or
 /// `WHAT-N` in it where it is a file system of its own. `data` is named without links.
-///
-/// # Errors
-/// When it cannot be told which names are taken.
 pub fn spare(data: &Path, what: &str, mounts: &Mounts) -> Result<PathBuf, DiscardError> {
     let (directory, prefix) = match (data.parent(), data.file_name()) {
         (Some(parent), Some(name)) if !mounts.begins(data) => {
@@ -207,9 +201,6 @@ pub(super) fn is_mount(path: &Path) -> bool {
 }
 
 /// A directory named without links; none when it is not there.
-///
-/// # Errors
-/// When a link on the way leads nowhere, or Muster cannot check that.
 pub fn resolved(path: &Path) -> Result<Option<PathBuf>, DiscardError> {
     match std::fs::canonicalize(path) {
         Ok(path) => Ok(Some(path)),

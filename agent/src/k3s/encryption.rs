@@ -41,16 +41,11 @@ pub struct EncryptionApi<'a> {
 }
 
 impl EncryptionApi<'_> {
-    /// # Errors
-    /// What k3s answered instead.
     pub async fn status(&self) -> Result<EncryptionStatus, String> {
         serde_json::from_slice(&self.call("status", None).await?).map_err(|error| error.to_string())
     }
 
     /// Never forced: k3s refuses a step while the servers' keys differ, or if it was taken already.
-    ///
-    /// # Errors
-    /// What k3s answered.
     pub async fn take(&self, step: KeyStep) -> Result<(), String> {
         self.call("config", Some(json!({ "stage": step }))).await.map(drop)
     }

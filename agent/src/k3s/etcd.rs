@@ -59,9 +59,6 @@ impl<'a> EtcdApi<'a> {
     }
 
     /// The cluster's revision, as this member knows it.
-    ///
-    /// # Errors
-    /// etcd does not answer, or says something else.
     pub async fn revision(&self) -> Result<u64, String> {
         let revision = |body: &[u8]| {
             let value: serde_json::Value = serde_json::from_slice(body).ok()?;
@@ -71,9 +68,6 @@ impl<'a> EtcdApi<'a> {
     }
 
     /// Its leader and its alarms, as this member knows them.
-    ///
-    /// # Errors
-    /// As above.
     pub async fn state(&self) -> Result<EtcdState, String> {
         self.status(EtcdState::parse).await
     }

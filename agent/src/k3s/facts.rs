@@ -157,9 +157,6 @@ fn number_or_text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::
 }
 
 /// Reads what `/db/info` answers.
-///
-/// # Errors
-/// When it is no member list.
 pub fn parse_members(body: &[u8]) -> Result<Vec<ListedMember>, serde_json::Error> {
     #[derive(Deserialize)]
     struct List {

@@ -85,9 +85,6 @@ fn list(attempts: &[(String, AttemptError)]) -> String {
 #[async_trait]
 pub trait AskVersion: Send + Sync {
     /// The first line of `<path> --version`.
-    ///
-    /// # Errors
-    /// When it does not run.
     async fn version_line(&self, path: &Path) -> Result<String, ExecError>;
 
     /// Gives a binary that was put in place the label that the policy of SELinux has for that place. With its directory's label, k3s would run
@@ -337,9 +334,6 @@ async fn version_of(
 }
 
 /// The SHA-256 of a file in hexadecimal; none when it is not there.
-///
-/// # Errors
-/// When it is there and cannot be read.
 pub async fn sum_of_file(path: &Path) -> Result<Option<String>, FsError> {
     let path = path.to_owned();
     blocking(move || {

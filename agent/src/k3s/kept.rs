@@ -44,9 +44,6 @@ pub fn exchange(target: &Path, data_dir: &Path, runs: Option<&str>, next: &str) 
 }
 
 /// Keeps the installed binary under this release's name, and deletes other kept ones.
-///
-/// # Errors
-/// When there is no room for it.
 pub fn keep(target: &Path, data_dir: &Path, release: &str) -> Result<(), FsError> {
     keep_with(target, data_dir, release, target)
 }

@@ -217,9 +217,6 @@ impl KubeApi<'_> {
 
     /// The pods on a machine that can be moved: not those of DaemonSets, not those that the kubelet itself runs from files, and
     /// not those that have ended.
-    ///
-    /// # Errors
-    /// When the list did not come whole.
     pub async fn movable_pods(&self, node: &str) -> Result<Vec<Pod>, KubeError> {
         let what = format!("the pods of node {node}");
         let select = url_encoded(&format!("spec.nodeName={node}"));
@@ -234,9 +231,6 @@ impl KubeApi<'_> {
     }
 
     /// Asks that a pod be moved. True when it is on its way or gone; false when a disruption budget holds it (429).
-    ///
-    /// # Errors
-    /// When the API refused for another reason.
     pub async fn evict(&self, pod: &Pod) -> Result<bool, KubeError> {
         let path = format!("/api/v1/namespaces/{}/pods/{}/eviction", pod.namespace, pod.name);
         let body = json!({
@@ -260,9 +254,6 @@ impl KubeApi<'_> {
     /// Keeps new pods away from a machine and moves its own away, for at most this long. What is left is returned. Pods without a
     /// controller are evicted only from a machine that `ends` as a member: the eviction deletes them, and no other machine starts
     /// them again.
-    ///
-    /// # Errors
-    /// When the machine cannot be cordoned, or its pods not be listed.
     pub async fn drain(
         &self,
         node: &str,

@@ -93,9 +93,6 @@ pub enum ElfError {
 }
 
 /// Checks the first bytes of an executable (20 are enough).
-///
-/// # Errors
-/// When it is none, or one for another machine.
 pub fn check_elf(head: &[u8], wanted: Arch) -> Result<(), ElfError> {
     let is_elf = head.len() >= 20 && head.starts_with(b"\x7fELF");
     if !is_elf {
@@ -229,9 +226,6 @@ pub enum SourceError {
 }
 
 /// The candidate that a source means. `is_directory` tells a baked directory from a file.
-///
-/// # Errors
-/// When the source cannot be used.
 pub fn candidate(
     source: &BinarySource,
     is_directory: bool,

@@ -115,9 +115,6 @@ impl std::fmt::Debug for K3sSpec {
 
 impl K3sSpec {
     /// The node that makes the cluster. Its token is the bare password: the CA does not exist yet.
-    ///
-    /// # Errors
-    /// When a name, a password or an operator's key cannot be used.
     pub fn founder(
         node: &NodeNames,
         settings: &K3sSettings,
@@ -129,9 +126,6 @@ impl K3sSpec {
 
     /// A server that is a member: never `cluster-init`, and another server's address when one is known, so that a wiped
     /// disk can only join.
-    ///
-    /// # Errors
-    /// When a name, a password or an operator's key cannot be used.
     pub fn disarmed_server(
         node: &NodeNames,
         settings: &K3sSettings,
@@ -145,9 +139,6 @@ impl K3sSpec {
     }
 
     /// An agent. k3s agent dies on keys it does not know, so it gets its own few.
-    ///
-    /// # Errors
-    /// When a name, a password or an operator's key cannot be used.
     pub fn agent(
         node: &NodeNames,
         settings: &K3sSettings,

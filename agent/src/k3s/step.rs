@@ -76,9 +76,6 @@ impl Release {
 
 /// Whether one release may open another's data; the error names the upgrade path. Unofficial releases are the
 /// operator's responsibility.
-///
-/// # Errors
-/// With the reason and the way to go.
 pub fn step(from: &str, to: &str) -> Result<(), String> {
     let (Some(old), Some(new)) = (Release::parse(from), Release::parse(to)) else { return Ok(()) };
     if new.minor < old.minor {
@@ -107,9 +104,6 @@ pub fn step(from: &str, to: &str) -> Result<(), String> {
 }
 
 /// Whether servers may be upgraded from one release to another: by the rules for their data, and without losing fixes.
-///
-/// # Errors
-/// As [`step`].
 pub fn upgrades(from: &str, to: &str) -> Result<(), String> {
     step(from, to)?;
     let (Some(old), Some(new)) = (Release::parse(from), Release::parse(to)) else { return Ok(()) };
@@ -132,9 +126,6 @@ pub fn may_go_back(from: &str, to: &str, mut others: impl Iterator<Item = String
 }
 
 /// Whether new machines with this release can restore a backup.
-///
-/// # Errors
-/// Why not, and what to set.
 pub fn restores(backup: &str, here: &str) -> Result<(), String> {
     step(backup, here).map_err(|cause| format!("{cause}. Set k3s.version = \"{backup}\" on all new machines, and run systemctl restart muster on each"))
 }

@@ -127,9 +127,6 @@ pub struct Lacking {
 }
 
 /// The Deployments or DaemonSets of a list that lack pods.
-///
-/// # Errors
-/// When it is no such list.
 pub fn lacking(kind: &str, body: &[u8]) -> Result<Vec<Lacking>, serde_json::Error> {
     #[derive(Deserialize)]
     struct List {

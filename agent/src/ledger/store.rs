@@ -221,9 +221,6 @@ impl Ledger {
 /// Reads the record without the key, the lock or any right to write: for `muster gate` and
 /// `muster founding show`. It also reads a newer version that has all the fields this program needs: no field
 /// ever changes its meaning.
-///
-/// # Errors
-/// When it is there and cannot be read completely.
 pub fn peek(state: &Path) -> Result<Option<Record>, LedgerError> {
     let path = state.join("ledger.json");
     let Some(text) = fs::read_text(&path)? else { return Ok(None) };

@@ -49,9 +49,6 @@ impl Discarded {
 
 /// Everything that was moved aside from a data directory of k3s: next to it, in it where it is a file system of its own, and in the
 /// database's own one. The oldest first.
-///
-/// # Errors
-/// When a directory cannot be listed, because it may have such data.
 pub fn list(data: &Path) -> Result<Vec<DiscardedDir>, Unread> {
     let own = data.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
     let beside = data.parent().unwrap_or(Path::new("/"));
@@ -84,9 +81,6 @@ pub fn list(data: &Path) -> Result<Vec<DiscardedDir>, Unread> {
 }
 
 /// The same in numbers.
-///
-/// # Errors
-/// As [`list`].
 pub fn sum(data: &Path) -> Result<Discarded, Unread> {
     let found = list(data)?;
     let within = found.iter().filter(|aside| aside.path.starts_with(data.join("server/db")));

@@ -32,9 +32,6 @@ pub struct Quorum {
 
 impl Quorum {
     /// Whether this change of members is safe.
-    ///
-    /// # Errors
-    /// With the reason.
     pub fn allows(&self, change: &MemberChange<'_>) -> Result<(), Refusal> {
         quorum::allows(&self.members, &self.alive, change).map_err(|refusal| Refusal::no(refusal.to_string()))
     }
@@ -99,9 +96,6 @@ pub fn asks(remedy: &Remedy) -> Vec<Question> {
 }
 
 /// Whether a remedy may be carried out by this machine. `heals` says whether it holds the healer's Lease.
-///
-/// # Errors
-/// With the reason why not.
 pub fn holds(
     remedy: &Remedy,
     own: &str,

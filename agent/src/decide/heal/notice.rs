@@ -13,9 +13,6 @@ const HEARD: Duration = Duration::from_secs(12);
 
 /// Whether this machine follows its notice. At most half of the machines do (two of three): if more have a
 /// notice, a false alarm is the likelier cause.
-///
-/// # Errors
-/// With what it waits for.
 pub fn follow(
     notice: &str,
     lasts: Duration,

@@ -116,9 +116,6 @@ impl VoterCount {
 
 /// Whether a change leaves a majority of live voters before and after it. `alive` are the names of the members that are known to
 /// serve: what is not known to live counts as dead.
-///
-/// # Errors
-/// With the reason.
 pub fn allows(
     members: &[MemberSeen],
     alive: &BTreeSet<String>,

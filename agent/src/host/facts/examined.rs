@@ -80,9 +80,6 @@ pub struct CertificateSeen {
 }
 
 /// The validity of the first certificate of a PEM file, in seconds since 1970.
-///
-/// # Errors
-/// When it holds none that can be read.
 pub fn parse_validity(pem: &[u8]) -> Result<(i64, i64), String> {
     let block = Pem::iter_from_buffer(pem).next().ok_or("it holds no certificate")?;
     let block = block.map_err(|error| error.to_string())?;

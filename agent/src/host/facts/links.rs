@@ -25,9 +25,6 @@ pub struct InitLimits {
 }
 
 /// Parses `/proc/1/limits` and `/proc/1/status`.
-///
-/// # Errors
-/// When a line is missing or is not of its form.
 pub fn parse_init_limits(limits: &str, status: &str) -> Result<InitLimits, String> {
     let line = limits.lines().find_map(|line| line.strip_prefix("Max open files"));
     let hard = line.and_then(|line| line.split_whitespace().nth(1)).ok_or("it has no line on open files")?;

@@ -18,9 +18,6 @@ pub struct Listener {
 }
 
 /// Interface of the IPv4 default route in `/proc/net/route`; a route that rejects does not count.
-///
-/// # Errors
-/// A line that is not one of that file.
 pub fn parse_route4(text: &str) -> Result<Option<String>, String> {
     for line in text.lines().skip(1).filter(|line| !line.trim().is_empty()) {
         let fields: Vec<&str> = line.split_whitespace().collect();
@@ -44,9 +41,6 @@ pub struct Route6 {
 }
 
 /// IPv6 default routes of `/proc/net/ipv6_route`; the reject route on `lo` does not count.
-///
-/// # Errors
-/// A line that is not one of that file.
 pub fn parse_routes6(text: &str) -> Result<Vec<Route6>, String> {
     let mut routes = Vec::new();
     for line in text.lines().filter(|line| !line.trim().is_empty()) {
@@ -73,9 +67,6 @@ fn usable(flags: u32) -> bool {
 }
 
 /// Sockets that wait for traffic in `/proc/net/{tcp,tcp6,udp,udp6}`: listening TCP, unconnected UDP.
-///
-/// # Errors
-/// A line that is not one of those files.
 pub fn parse_sockets(text: &str, protocol: Protocol) -> Result<Vec<Listener>, String> {
     let wanted_state = match protocol {
         Protocol::Tcp => "0A",

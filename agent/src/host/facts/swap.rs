@@ -18,9 +18,6 @@ pub struct ActiveSwap {
 }
 
 /// Parses `/proc/swaps`. Columns are right for every kernel since 2.6; an area is never skipped silently.
-///
-/// # Errors
-/// The line that has no five fields or no numbers where they belong.
 pub fn parse_swaps(text: &str) -> Result<Vec<ActiveSwap>, String> {
     let mut swaps = Vec::new();
     for line in text.lines().skip(1).filter(|line| !line.trim().is_empty()) {

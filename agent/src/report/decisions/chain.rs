@@ -65,9 +65,6 @@ impl Default for Head {
 }
 
 /// The line of an entry, with its line end, and its hash.
-///
-/// # Errors
-/// When it cannot be written as JSON.
 pub fn line(entry: &Entry) -> Result<(String, Head), serde_json::Error> {
     let content = serde_json::to_string(entry)?;
     let hash = digest(content.as_bytes());
@@ -84,9 +81,6 @@ pub enum LineError {
 }
 
 /// Reads a line without its end.
-///
-/// # Errors
-/// When it is not a line, or was changed.
 pub fn read(line: &[u8]) -> Result<(Entry, Head), LineError> {
     let shape = line.len() > CONTENT
         && line.starts_with(BEFORE_HASH)

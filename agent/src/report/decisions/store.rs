@@ -58,9 +58,6 @@ pub struct DecisionLog {
 impl DecisionLog {
     /// Opens the log of a state directory, or begins one. An incomplete end after a crash is moved to another
     /// file, and a line says so.
-    ///
-    /// # Errors
-    /// When the files cannot be read or written.
     pub fn open(state_dir: &Path) -> Result<Self, DecisionError> {
         Self::open_limited(state_dir, LIMIT)
     }
@@ -117,9 +114,6 @@ impl DecisionLog {
     }
 
     /// The last decisions of this file, as many as a page shows.
-    ///
-    /// # Errors
-    /// When they cannot be read.
     pub fn recent(&self) -> Result<Vec<Entry>, DecisionError> {
         let bytes = self.file.tail(RECENT)?;
         let lines = bytes.split(|&byte| byte == b'\n');
