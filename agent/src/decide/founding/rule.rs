@@ -407,6 +407,11 @@ fn value(
             )],
         };
     }
+    own_value(own, voters, terms)
+}
+
+/// Starts this machine's provisional cluster, and proposes it when it is up.
+fn own_value(own: &Own, voters: &[&Other], terms: &Terms) -> Judgement {
     match &own.provisional {
         Known::Yes(ca_hash) => {
             let certificate = Certificate {

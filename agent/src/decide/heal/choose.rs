@@ -221,52 +221,55 @@ fn lost(healer: &Healer<'_>) -> Option<Advice> {
                 Why::new(Rule::RemovalRefused, format!("{said}; {refusal}"), "nothing is removed meanwhile");
             return Some(Advice::wait(why));
         }
-        let node = healer.node(name);
-        let Some(node) = node.filter(|node| !node.deleting) else {
-            let Some(address) = one.address else {
-                let next = "etcd has no address for it. Remove it by hand: \
-                            docs/recovery.md#a-dead-member-that-etcd-cannot-name";
-                waiting.get_or_insert(Why::new(Rule::MemberWithoutNode, said, next));
-                continue;
-            };
-            let next = match node {
-                Some(_) => "the deletion of its Node is stuck: etcd is told to remove the member",
-                None => "it has no Node: etcd is told to remove it",
-            };
-            let why = Why::new(Rule::MemberWithoutNode, said, next);
-            return Some(Advice::act(why, Remedy::RemoveMember { name: name.clone(), address, evidence }));
-        };
-        // Kubernetes frees the volumes of a deleted Node, and a server that is only cut off still writes to them.
-        if one.verdict == Verdict::Dead && node.held.volumes {
-            let Some(address) = one.address.filter(|_| Datastore::of(healer.members) == Datastore::Etcd)
-            else {
-                let next = format!(
-                    "it has volumes, so it is not replaced. Start it. Only if it is destroyed: muster recover --destroyed {name}"
-                );
-                waiting.get_or_insert(Why::new(Rule::ServerSilent, said, next));
-                continue;
-            };
-            let why =
-                Why::new(Rule::ServerRemoved, said, "etcd removes its member; its Node keeps its volumes");
-            return Some(Advice::act(why, Remedy::RemoveMember { name: name.clone(), address, evidence }));
+        match removal(healer, one, said) {
+            Ok(advice) => return Some(advice),
+            Err(why) => waiting = waiting.or(Some(why)),
         }
-        if volumes::keeps(&healer.seen.heal, node, healer.age(one)) {
-            let next = "its volumes are freed first; then it is replaced";
-            waiting.get_or_insert(Why::new(Rule::VolumesFreed, said, next));
-            continue;
-        }
-        let remedy =
-            Remedy::Remove { name: name.clone(), uid: node.uid.clone(), address: one.address, evidence };
-        let next = if node.server {
-            "its Node is deleted, and k3s removes its member"
-        } else {
-            "its Node is deleted; it lacks k3s's label for etcd, so etcd may have to be told, too"
-        };
-        let why = Why::new(Rule::ServerRemoved, said, next);
-        return Some(Advice::act(why, remedy));
     }
     // While one is silent, nothing else is changed.
     waiting.map(Advice::wait)
+}
+
+/// How a lost server is removed, or why it stays for now.
+fn removal(healer: &Healer<'_>, one: &Judged, said: String) -> Result<Advice, Why> {
+    let (name, evidence) = (&one.name, one.evidence.lines());
+    let node = healer.node(name);
+    let Some(node) = node.filter(|node| !node.deleting) else {
+        let Some(address) = one.address else {
+            let next = "etcd has no address for it. Remove it by hand: \
+                            docs/recovery.md#a-dead-member-that-etcd-cannot-name";
+            return Err(Why::new(Rule::MemberWithoutNode, said, next));
+        };
+        let next = match node {
+            Some(_) => "the deletion of its Node is stuck: etcd is told to remove the member",
+            None => "it has no Node: etcd is told to remove it",
+        };
+        let why = Why::new(Rule::MemberWithoutNode, said, next);
+        return Ok(Advice::act(why, Remedy::RemoveMember { name: name.clone(), address, evidence }));
+    };
+    // Kubernetes frees the volumes of a deleted Node, and a server that is only cut off still writes to them.
+    if one.verdict == Verdict::Dead && node.held.volumes {
+        let Some(address) = one.address.filter(|_| Datastore::of(healer.members) == Datastore::Etcd) else {
+            let next = format!(
+                "it has volumes, so it is not replaced. Start it. Only if it is destroyed: muster recover --destroyed {name}"
+            );
+            return Err(Why::new(Rule::ServerSilent, said, next));
+        };
+        let why = Why::new(Rule::ServerRemoved, said, "etcd removes its member; its Node keeps its volumes");
+        return Ok(Advice::act(why, Remedy::RemoveMember { name: name.clone(), address, evidence }));
+    }
+    if volumes::keeps(&healer.seen.heal, node, healer.age(one)) {
+        let next = "its volumes are freed first; then it is replaced";
+        return Err(Why::new(Rule::VolumesFreed, said, next));
+    }
+    let remedy = Remedy::Remove { name: name.clone(), uid: node.uid.clone(), address: one.address, evidence };
+    let next = if node.server {
+        "its Node is deleted, and k3s removes its member"
+    } else {
+        "its Node is deleted; it lacks k3s's label for etcd, so etcd may have to be told, too"
+    };
+    let why = Why::new(Rule::ServerRemoved, said, next);
+    Ok(Advice::act(why, remedy))
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use crate::decide::recover;
 use crate::decide::rules::{Case, Says};
 use crate::decide::view::removal_notice;
 use crate::founding::Certificate;
-use crate::gossip::Role;
+use crate::gossip::{Claim, Role};
 
 /// How long k3s must say so without a break. The lists that are asked for are up to some seconds old, and a member that was added a
 /// moment ago says the same until etcd has written its name into the list.
@@ -71,6 +71,12 @@ pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<Says> {
         let next = "continues when one answers: its member list decides";
         return Says::plan(waits(Phase::Degraded, Why::new(Rule::RemovalUnverified, detail, next), WAITING));
     };
+    by_member_list(case, server, said, tombstone || moved || voteless)
+}
+
+/// Decides by the members that `server` lists. Without `shown_here`, k3s's message is the only sign.
+fn by_member_list(case: &Case<'_>, server: &Claim, said: &str, shown_here: bool) -> Option<Says> {
+    let Case { seen, certificate, .. } = *case;
     let ask = ask_members(server, certificate);
     let asking = |detail: String| {
         let next = "its member list decides whether this machine joins as a new node";
@@ -85,11 +91,7 @@ pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<Says> {
         return asking(format!("{said}; {} lists no voters", server.name));
     }
     let reason = match members.iter().find(|member| seen.is_this(member)) {
-        None if !tombstone
-            && !moved
-            && !voteless
-            && seen.watch.out_since.is_none_or(|since| seen.age(since) < OUT) =>
-        {
+        None if !shown_here && seen.watch.out_since.is_none_or(|since| seen.age(since) < OUT) => {
             return asking(format!("{said}; {} lists {}", server.name, names(members)));
         }
         None => format!("the cluster has removed this member, and {} lists {}", server.name, names(members)),

@@ -92,8 +92,7 @@ impl Real {
 
     pub(super) async fn heal(&mut self, remedy: Remedy, why: &Why) -> Outcome {
         let outcome = carry_out(self, &remedy).await;
-        // A request that failed may have arrived.
-        if matches!(outcome, Outcome::Done | Outcome::Failed(_)) {
+        if matches!(outcome, Outcome::Done) {
             self.survey.note_remedy();
         }
         tracing::warn!(rule = %why.rule, ?outcome, "{}", why.detail);

@@ -33,12 +33,12 @@ use ring::aead::{Aad, LessSafeKey};
 use ring::hmac;
 use zeroize::Zeroize;
 
+pub use super::envelope::MAX_DATAGRAM;
 use super::envelope::{
     COOKIE, HEADER, KIND_ALARM, KIND_ANSWER, KIND_CHALLENGE, KIND_FRAGMENT, KIND_MISSING, KIND_PING,
     KIND_PONG, KIND_PROBE, KIND_RETIRED, KIND_WHOLE, PIECE, SessionRef, TAG, Unsealed, VERSION, WITH_COOKIE,
     nonce, read_header, read_plain, unseal,
 };
-pub use super::envelope::{MAX_DATAGRAM, OVERHEAD};
 use super::keys::{GossipKeys, Ring, RingKeyId};
 use super::pending::Pending;
 use super::rate_limit::RateLimit;
