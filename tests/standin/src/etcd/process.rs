@@ -68,8 +68,13 @@ const STARTING: Duration = Duration::from_secs(2);
 /// etcd logs this at every request of the stand-in. k3s speaks gRPC, so its log has no such lines.
 const GATEWAY_WARNING: &str = "ignoring common name in gRPC-gateway proxy request";
 /// Words with which etcd says that it was removed.
-const REMOVED: [&str; 2] =
-    ["the member has been permanently removed", "this member has been permanently removed"];
+const REMOVED: [&str; 3] = [
+    "the member has been permanently removed",
+    "this member has been permanently removed",
+    // A removed etcd panics if it is asked for its status before it ends (etcd-io/etcd#21966). The stand-in
+    // asks far more often than k3s.
+    "failed to find local ID in cluster members",
+];
 
 fn config_text(plan: &Plan, paths: &Paths) -> String {
     let host = if plan.address.contains(':') { format!("[{}]", plan.address) } else { plan.address.clone() };
