@@ -15,7 +15,7 @@ const WATCHED: Duration = Duration::from_secs(3);
 const GLANCE: Duration = Duration::from_secs(1);
 const IDLE: f64 = 0.5;
 /// The busy part of the processors' time up to which one more begins.
-const BUSY: f64 = 0.75;
+const BUSY: f64 = 0.85;
 /// Memory that must be left, in KiB.
 const MEMORY: u64 = 2 * 1024 * 1024;
 
