@@ -56,19 +56,19 @@ fn duplicates(own: &IdentityHashes, address: IpAddr, view: &PeerView) -> Vec<Why
             UniqueFact::MachineId => Why::new(
                 Rule::MachineIdShared,
                 format!(
-                    "{with} has the machine-id of this machine: one was copied from the other, or both from one image"
+                    "this machine has the same machine-id as {with}: one was copied from the other, or both from one image"
                 ),
                 "empty it in the image: new machines then differ. Leave it on a machine that is in a cluster: with another one it loses its place there",
             ),
             UniqueFact::ProductUuid => Why::new(
                 Rule::ProductUuidShared,
-                format!("{with} has the same hardware UUID as this machine"),
+                format!("this machine has the same hardware UUID as {with}"),
                 "give the copied virtual machine a UUID of its own. While the machine-ids differ, nothing \
                  else is needed",
             ),
             UniqueFact::HardwareAddress => Why::new(
                 Rule::HardwareAddressShared,
-                format!("{with} has the same hardware address as this machine"),
+                format!("this machine has the same hardware address as {with}"),
                 "give each machine one of its own: otherwise they lose packets in a common network",
             ),
         }
@@ -132,7 +132,7 @@ mod tests {
             "an older version"
         );
         let said = duplicates(&a, here, &view(b, there, true));
-        assert!(said[0].detail.starts_with("node2 has the machine-id of this machine"), "{said:?}");
+        assert!(said[0].detail.starts_with("this machine has the same machine-id as node2"), "{said:?}");
     }
 
     #[test]
