@@ -19,7 +19,7 @@ pub(super) struct ScenarioArgs {
     /// Seed of the scenarios' dice; without it one is thrown, and told.
     #[arg(long)]
     seed: Option<u64>,
-    /// How many run at the same time at most. One more begins while a quarter of the processors' time is free.
+    /// How many run at the same time at most. One more begins while the processors are less than 85 % busy.
     #[arg(long, default_value_t = 16)]
     jobs: usize,
     #[arg(long, value_enum, default_value = "table")]
