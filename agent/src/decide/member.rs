@@ -40,11 +40,9 @@ fn waits_for_host_and_k3s(case: &Case<'_>) -> Option<Says> {
     waits_to_run(case.seen).filter(|_| !case.runs()).map(Says::Plan)
 }
 
-/// Without etcd's log a server has lost its data, whatever other files k3s has recreated.
 fn has_lost_a_servers_data(case: &Case<'_>) -> Option<Says> {
     let Case { seen, certificate, .. } = *case;
-    let lost = seen.k3s.server_data.is_absent() || seen.heal.own.wal.is_absent();
-    if !case.is_server() || !lost || seen.k3s.votes() {
+    if !case.is_server() || !seen.lacks_server_data() || seen.k3s.votes() {
         return None;
     }
     // Without a working server it could not rejoin, and a disk that mounts late would be given up for

@@ -197,6 +197,12 @@ impl Observed {
         is_server(&self.record) && !(joins && self.k3s.server_data.is_absent())
     }
 
+    /// Whether a server's data is missing on the disk. Without etcd's log it is, whatever other files k3s has
+    /// recreated.
+    pub(super) fn lacks_server_data(&self) -> bool {
+        self.k3s.server_data.is_absent() || self.heal.own.wal.is_absent()
+    }
+
     /// Whether it has no cluster's data. A machine that only began to join before the servers were lost has
     /// none.
     pub(super) fn is_bare(&self) -> bool {

@@ -362,7 +362,7 @@ fn heard(seen: &Observed, settings: &Settings, era: u64) -> Objectors {
     let is_over =
         claims().any(|peer| peer.live && peer.claim.certificate.as_ref().is_some_and(|c| c.era > era));
     // A machine that began to join may be in the founder's member list, so an operator must confirm here.
-    against.own = in_use(seen, settings, &others) || (began(seen) && !is_over);
+    against.own = in_use(seen, settings, &others) && !is_left_behind(seen) || (began(seen) && !is_over);
     let founder = claims()
         .filter_map(|peer| peer.claim.certificate.as_ref())
         .find(|certificate| certificate.era == era)
@@ -382,6 +382,19 @@ fn heard(seen: &Observed, settings: &Settings, era: u64) -> Objectors {
         against.live.retain(server);
     }
     against
+}
+
+/// Whether this server has lost its data, and a new cluster has followed its own. That cluster must have
+/// another CA: then the gate refuses the old data, should it come back.
+fn is_left_behind(seen: &Observed) -> bool {
+    let (Data::Member { role: Role::Server, .. }, Some(own)) = (&seen.record.data, &seen.record.certificate)
+    else {
+        return false;
+    };
+    let is_new = |theirs: &Certificate| theirs.era > own.era && theirs.ca_hash != own.ca_hash;
+    seen.lacks_server_data()
+        && !seen.k3s.votes()
+        && seen.live().any(|claim| claim.serves() && claim.certificate.as_deref().is_some_and(is_new))
 }
 
 /// Whether this machine would lose data in use if it followed an annulment: those of a cluster that it joined, or founded with others in
@@ -495,9 +508,8 @@ pub(in crate::decide) fn gives_up(seen: &Observed, settings: &Settings, next: &R
     let Some(certificate) = kept.filter(|_| matches!(next.data, Data::Discarding { .. })) else {
         return Ok(());
     };
-    let nothing = seen.k3s.server_data.is_absent()
-        || seen.heal.own.wal.is_absent()
-        || seen.k3s.disk_ca.yes().is_some_and(|ca| *ca != certificate.ca_hash);
+    let nothing =
+        seen.lacks_server_data() || seen.k3s.disk_ca.yes().is_some_and(|ca| *ca != certificate.ca_hash);
     let served = seen.live().any(|claim| claim.is_of(&certificate.cluster_id) && claim.serves());
     let survives = next.recovery.as_ref().filter(|_| next.recovery != record.recovery);
     let survives = survives.is_some_and(|recovery| recovery.survivor != seen.node.id);

@@ -362,6 +362,36 @@ fn what_others_annulled_is_given_up_by_a_lone_founder_alone() {
 }
 
 #[test]
+fn a_server_without_its_data_follows_when_a_cluster_with_another_ca_serves() {
+    let ours = settings(&[]);
+    let follows = |wal: Known<()>, later_ca: Option<u8>| {
+        let mut seen = serves_alone(&ours);
+        heal_of(&mut seen).own.wal = wal;
+        seen.k3s.members = Known::unknown("members", "no answer");
+        seen.k3s.voter = Known::Yes(false);
+        record(&mut seen).heard.insert(id(4));
+        let other = later_ca.map_or_else(
+            || claim(4, &ours),
+            |ca| {
+                let ca_hash = certificate(ca).ca_hash.clone();
+                server(
+                    4,
+                    &Arc::new(Certificate { era: 2, ca_hash, ..Certificate::clone(&certificate(4)) }),
+                    &ours,
+                )
+            },
+        );
+        hears(&mut seen, Claim { annulment: says(1), era: 2, ..other }, &ours);
+        decide(&seen, &ours).commit.is_some_and(|next| next.era == 2)
+    };
+    assert!(follows(Known::Absent, Some(4)));
+    assert!(!follows(Known::Absent, None), "its disk may only be late, and nothing waits for it");
+    assert!(!follows(Known::Absent, Some(1)), "the gate would not refuse the old data");
+    assert!(!follows(Known::unknown("log", "unreadable"), Some(4)), "unknown is not absent");
+    assert!(!follows(Known::Yes(()), Some(4)), "it has the data");
+}
+
+#[test]
 fn who_hears_of_an_annulment_asks_the_same() {
     let ours = settings(&[]);
     let hear = |change: &dyn Fn(&mut Observed, &Arc<Certificate>)| {
