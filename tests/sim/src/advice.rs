@@ -10,6 +10,7 @@ use muster::decide::AnnulRequest;
 use muster::decide::recover::{FoldRequest, RecoverRequest};
 use muster::ledger::{Data as Kept, Record};
 
+use crate::gossip::INTERVAL;
 use crate::k3s::Member;
 use crate::machine::{Data, Machine};
 use crate::world::World;
@@ -408,6 +409,11 @@ impl World {
         let now = self.now;
         let nothing = |machine: &&Machine| machine.gone || machine.disk.data == Data::Empty;
         let destroyed = self.machines.iter().filter(nothing).map(|machine| machine.name.clone());
+        // A machine that was never heard is named by its identity.
+        let holders = self.machines.iter().filter(|machine| !nothing(machine));
+        let held: Vec<usize> = holders.map(|machine| usize::from(machine.disk.identity)).collect();
+        let empty = self.identities.iter().enumerate().filter(|(at, _)| !held.contains(at));
+        let destroyed = destroyed.chain(empty.map(|(_, id)| id.short().to_owned()));
         // A liar that was found holds nothing either.
         let destroyed = destroyed.chain([crate::liar::NAME.to_owned()]).collect();
         let machine = self.machine(number);
@@ -469,7 +475,8 @@ impl World {
         true
     }
 
-    /// Nobody gives up the last copy of a cluster's data that somebody else has joined, whatever a person said.
+    /// Nobody gives up the last copy of a cluster's data that somebody else has joined, whatever a person said. What happened to another
+    /// machine within the last interval of gossip does not count: nobody can know it yet.
     pub fn check_last_copy(&mut self, number: u8, next: &Record) {
         let machine = &self.machines[usize::from(number) - 1];
         let served = matches!(machine.record.data, Kept::Member { .. } | Kept::Recovering { .. });
@@ -481,8 +488,14 @@ impl World {
         }
         let members = &self.etcds[cluster].members;
         let listed = members.iter().any(|one| one.id == member && !one.learner);
-        let kept = members.iter().any(|one| one.id != member && !one.learner && self.keeps(cluster, one));
-        let agents = self.machines.iter().any(|one| !one.gone && one.disk.data == Data::Agent { cluster });
+        let is_known = |one: &Machine| self.now >= one.changed + INTERVAL;
+        let keeps =
+            |one: &Member| self.keeps(cluster, one) || !is_known(&self.machines[usize::from(one.number) - 1]);
+        let kept = members.iter().any(|one| one.id != member && !one.learner && keeps(one));
+        let agents = self
+            .machines
+            .iter()
+            .any(|one| !one.gone && one.disk.data == Data::Agent { cluster } && is_known(one));
         if listed && !kept && (members.len() > 1 || agents) {
             let name = machine.name.clone();
             self.broken(|| format!("{name} gives up the last copy of data in use"));

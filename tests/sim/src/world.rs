@@ -154,6 +154,7 @@ impl World {
             number,
             at: number,
             gone: false,
+            changed: Duration::ZERO,
             up: false,
             agent: false,
             paused: None,
