@@ -28,7 +28,7 @@ impl One<'_> {
                 }
             }
         }
-        facts.heals = seen.heal.is_mine(self.world.clock(self.number));
+        facts.heals = seen.heal.is_still_mine(&seen.heal.lease, self.world.clock(self.number));
         facts
     }
 

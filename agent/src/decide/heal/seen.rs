@@ -11,6 +11,7 @@ use crate::core::labels::Labelled;
 use crate::core::{KeyState, Known, MusterProgress, NodeId, NodeReady, Upgrade, Why};
 use crate::decide::recover::{FoldRequest, RecoverRequest, ResetSeen};
 use crate::decide::since::Since;
+use crate::k3s::lease::{ACTS, DURATION};
 
 /// Who holds the Lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -260,5 +261,34 @@ impl HealSeen {
     #[must_use]
     pub fn is_mine(&self, now: Duration) -> bool {
         self.lease.yes().and_then(|holder| holder.until).is_some_and(|until| now < until)
+    }
+
+    /// Whether it may still act on what it decided with these facts. `lease` is the Lease as it is now: it
+    /// must be this node's, and nobody else can have held it in between.
+    #[must_use]
+    pub fn is_still_mine(&self, lease: &Known<Holder>, now: Duration) -> bool {
+        let until = |lease: &Known<Holder>| lease.yes().and_then(|holder| holder.until);
+        let unbroken = until(&self.lease).is_some_and(|until| now < until + DURATION.saturating_sub(ACTS));
+        unbroken && until(lease).is_some_and(|until| now < until)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_decision_outlasts_slow_questions_only_while_the_lease_is_renewed() {
+        let s = Duration::from_secs;
+        let renewed =
+            |at: Option<u64>| Known::Yes(Holder { id: "a".to_owned(), until: at.map(|at| s(at) + ACTS) });
+        let seen = HealSeen { lease: renewed(Some(100)), ..HealSeen::default() };
+        assert!(seen.is_still_mine(&renewed(Some(100)), s(108)));
+        assert!(seen.is_still_mine(&renewed(Some(106)), s(111)), "a silent server takes five seconds to ask");
+        assert!(!seen.is_still_mine(&renewed(Some(100)), s(109)), "it was not renewed");
+        assert!(!seen.is_still_mine(&renewed(None), s(105)), "a renewal failed");
+        assert!(!seen.is_still_mine(&Known::unknown("the Lease", "no answer"), s(105)));
+        assert!(!seen.is_still_mine(&renewed(Some(115)), s(115)), "another may have held it meanwhile");
+        assert!(!HealSeen::default().is_still_mine(&renewed(Some(100)), s(101)), "it decided without it");
     }
 }

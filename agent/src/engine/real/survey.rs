@@ -106,6 +106,11 @@ impl Survey {
         seen.labelled = state.labelled.as_ref().map(|(_, nodes)| nodes.clone());
     }
 
+    /// The healer's Lease as it is now.
+    pub(super) fn lease(&self) -> Known<Holder> {
+        lock(&self.state).lease.clone().unwrap_or_default()
+    }
+
     pub(super) fn note_remedy(&mut self) {
         self.remedied = Some(clock::since_boot());
     }
@@ -226,11 +231,8 @@ impl Surveyor {
                 let listed = state.labelled.iter().flat_map(|(_, nodes)| nodes).map(|node| &node.name);
                 names.extend(listed.filter(|name| ended.contains(*name)).cloned());
             }
-            let (lease, nodes, reach) = tokio::join!(
-                self.lease(lease::NAME, &mut memory, async || true),
-                self.nodes(&names),
-                self.reach_all(&ask)
-            );
+            let (lease, nodes, reach) =
+                tokio::join!(self.keep_lease(state, &mut memory), self.nodes(&names), self.reach_all(&ask));
             let turn = if turn_wanted {
                 Some(self.lease(lease::TURN, &mut turns, async || true).await)
             } else {
@@ -262,6 +264,18 @@ impl Surveyor {
             }
             tokio::time::sleep(if steady { STEADY } else { ALERT }).await;
         }
+    }
+
+    /// A holder learns of its renewal at once, because the round may wait seconds for a silent server. A new
+    /// holder waits for the round.
+    async fn keep_lease(&self, state: &Mutex<SurveyState>, memory: &mut LeaseTracker) -> Known<Holder> {
+        let lease = self.lease(lease::NAME, memory, async || true).await;
+        if let Some(last) = &mut lock(state).lease
+            && last.yes().is_some_and(|holder| holder.until.is_some())
+        {
+            last.clone_from(&lease);
+        }
+        lease
     }
 
     fn is_steady(

@@ -52,8 +52,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "heal-paused",
         "a server is frozen until it was replaced, and wakes: it serves nobody, and joins as an agent",
         paused,
-    )
-    .long(),
+    ),
 ];
 
 /// What the scenarios set, so that they measure the remedy and not the patience: the shortest grace that is allowed, and a
