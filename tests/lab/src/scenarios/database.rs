@@ -655,7 +655,7 @@ pub(super) fn founder_gone(ctx: &mut Context, kind: Kind) -> Result<()> {
     let rest = without(&lab, &dead);
     let why = ctx.until("somebody says that the founder is silent", 60, || {
         let said = rest.iter().filter_map(Host::status).flat_map(|status| status.why);
-        Ok(said.into_iter().find(|why| why.rule == FOUNDER && why.detail.contains("silent")))
+        Ok(said.into_iter().find(|why| why.rule == FOUNDER && why.next.contains("muster founding open")))
     })?;
     ctx.fact("line", format!("{}: {}; {}", why.rule, why.detail, why.next));
     rest[0].shell("muster founding open --yes")?;
