@@ -128,6 +128,7 @@ impl Database {
                 let init =
                     Run::new("mariadb-install-db").args(["--no-defaults", "--user=mysql", "--skip-test-db"]);
                 let init = init.arg(format!("--datadir={}", data.display()));
+                let init = init.arg(format!("--tmpdir={}", database.room.path().display()));
                 init.arg("--auth-root-authentication-method=normal").within(START).ok()?;
             }
         }
@@ -248,7 +249,8 @@ impl Database {
                 command.args(["mariadbd", "--no-defaults", "--skip-name-resolve", "--max-connections=500"]);
                 command.args(["--innodb-flush-log-at-trx-commit=0", "--innodb-flush-method=nosync"]);
                 command.args(["--innodb-log-file-size=16M", "--innodb-use-native-aio=0"]);
-                command.arg(format!("--datadir={}", data.display()));
+                // At its start MariaDB deletes the temporary tables in that directory, also those of others.
+                command.args([format!("--datadir={}", data.display()), format!("--tmpdir={room}")]);
                 command.args([format!("--bind-address={GATEWAY}"), format!("--port={port}")]);
                 command.args([format!("--socket={room}/socket"), format!("--pid-file={room}/pid")]);
                 command

@@ -92,7 +92,7 @@ pub(super) fn clouds(ctx: &mut Context) -> Result<()> {
         ensure!(is(host, conf::TOKEN_FILE, &token), "{cloud}'s token is not that of the user-data");
         let rules = host.shell("nft list table inet muster_metadata")?;
         ensure!(
-            rules.contains("hook forward") && rules.contains("ip daddr 169.254.169.254 drop"),
+            rules.contains("hook forward") && rules.contains("169.254.169.254 } tcp dport != 53 drop"),
             "{cloud}: pods reach the metadata service: {rules}"
         );
         let answered =
