@@ -10,7 +10,6 @@ use muster::decide::AnnulRequest;
 use muster::decide::recover::{FoldRequest, RecoverRequest};
 use muster::ledger::{Data as Kept, Record};
 
-use crate::gossip::INTERVAL;
 use crate::k3s::Member;
 use crate::machine::{Data, Machine};
 use crate::world::World;
@@ -475,8 +474,7 @@ impl World {
         true
     }
 
-    /// Nobody gives up the last copy of a cluster's data that somebody else has joined, whatever a person said. What happened to another
-    /// machine within the last interval of gossip does not count: nobody can know it yet.
+    /// Nobody gives up the last copy of a cluster's data that somebody else has joined, whatever a person said.
     pub fn check_last_copy(&mut self, number: u8, next: &Record) {
         let machine = &self.machines[usize::from(number) - 1];
         let served = matches!(machine.record.data, Kept::Member { .. } | Kept::Recovering { .. });
@@ -488,14 +486,8 @@ impl World {
         }
         let members = &self.etcds[cluster].members;
         let listed = members.iter().any(|one| one.id == member && !one.learner);
-        let is_known = |one: &Machine| self.now >= one.changed + INTERVAL;
-        let keeps =
-            |one: &Member| self.keeps(cluster, one) || !is_known(&self.machines[usize::from(one.number) - 1]);
-        let kept = members.iter().any(|one| one.id != member && !one.learner && keeps(one));
-        let agents = self
-            .machines
-            .iter()
-            .any(|one| !one.gone && one.disk.data == Data::Agent { cluster } && is_known(one));
+        let kept = members.iter().any(|one| one.id != member && !one.learner && self.keeps(cluster, one));
+        let agents = self.machines.iter().any(|one| !one.gone && one.disk.data == Data::Agent { cluster });
         if listed && !kept && (members.len() > 1 || agents) {
             let name = machine.name.clone();
             self.broken(|| format!("{name} gives up the last copy of data in use"));

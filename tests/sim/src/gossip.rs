@@ -70,7 +70,7 @@ fn nanoseconds(at: Duration) -> u64 {
 }
 
 /// The interval of gossip.
-pub const INTERVAL: Duration = Duration::from_secs(1);
+const INTERVAL: Duration = Duration::from_secs(1);
 /// Rounds before the interval is over, and rounds earned with each interval: as the agent's own.
 const BURST: u32 = 40;
 const EARNED: u32 = 4;

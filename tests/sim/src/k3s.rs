@@ -280,7 +280,6 @@ impl World {
 
     fn join(&mut self, number: u8, role: Role, cluster: usize) -> bool {
         if role == Role::Agent {
-            self.machine(number).changed = self.now;
             self.machine(number).disk.data = Data::Agent { cluster };
             return true;
         }

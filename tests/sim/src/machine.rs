@@ -132,8 +132,6 @@ pub struct Machine {
     pub voter: usize,
     /// Copied from another machine, identity and all.
     pub copy: bool,
-    /// When it last lost power, or joined as an agent.
-    pub changed: Duration,
     /// When peace switches it on again.
     pub back: Duration,
     /// Under [`crate::control::Control::PublishedFirst`]: what a power cut before a moment leaves on the disk.

@@ -80,9 +80,6 @@ impl World {
         let again = self.now + Duration::from_secs(2);
         let back = self.now + self.outage;
         let machine = self.machine(number);
-        if crash == Crash::Power && machine.up {
-            machine.changed = now;
-        }
         machine.back = back;
         machine.agent = false;
         machine.phase = None;

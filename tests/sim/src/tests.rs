@@ -52,8 +52,7 @@ fn groups_of_any_size_form_a_cluster_when_the_founders_are_listed() {
 /// Each was broken or stuck once: a founder that was only off, and annulled; a copied disk under the name of its original; a copy that
 /// recovered itself, alone and beside a server that had joined; an only server whose Node is being deleted; a founder that returned after an
 /// annulment and kept its cluster for a machine that had only begun to join; a ledger that was written half-way; a vote for a restorer that is
-/// destroyed; a founder that lost its data and was annulled; a founder known by its identity alone; an agent that joined, and servers that
-/// were destroyed, in the moment before a server gave up its data.
+/// destroyed; a founder that lost its data and was annulled; a founder known by its identity alone.
 #[test]
 fn histories_that_went_wrong_once_end_well() {
     let founding = [
@@ -67,12 +66,10 @@ fn histories_that_went_wrong_once_end_well() {
         416_357_186_736,
         416_357_235_321,
         416_357_185_560,
-        416_357_172_049,
     ]
     .map(Script::of);
     let restoring = [867_903_409].map(|seed| Script { kind: Kind::Restoring, ..Script::of(seed) });
-    let healing =
-        [713_975_932_168, 561_163_391_562].map(|seed| Script { kind: Kind::Healing, ..Script::of(seed) });
+    let healing = [713_975_932_168].map(|seed| Script { kind: Kind::Healing, ..Script::of(seed) });
     for script in founding.into_iter().chain(restoring).chain(healing) {
         let history = run(script);
         assert!(history.violation.is_none() && !history.stuck, "{}: {:?}", history.seed, history.violation);

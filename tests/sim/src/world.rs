@@ -154,7 +154,6 @@ impl World {
             number,
             at: number,
             gone: false,
-            changed: Duration::ZERO,
             up: false,
             agent: false,
             paused: None,

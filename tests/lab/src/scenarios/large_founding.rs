@@ -6,7 +6,6 @@ use anyhow::{Context as _, Result, ensure};
 
 use super::Scenario;
 use super::context::Context;
-use crate::host::Host;
 use crate::lab::Lab;
 use crate::{conf, net, rules};
 
@@ -51,12 +50,15 @@ pub(super) fn advised(ctx: &mut Context) -> Result<()> {
         host.write(conf::DROP_IN, "timing.settle-ms = 30000\n")?;
     }
     lab.start(&lab.hosts)?;
-    // Not on every host: those that stop first keep the last five below the limit.
-    let line = ctx.until("the advice names the line to write", 60, || {
-        let statuses: Option<Vec<_>> = lab.hosts.iter().map(Host::status).collect();
-        let mut said = statuses.into_iter().flatten().filter_map(|status| status.why.into_iter().next());
-        Ok(said.find_map(|why| Some(why.next.split_once("muster there: ")?.1.to_owned())))
-    })?;
+    let mut lines = Vec::new();
+    for host in &lab.hosts {
+        let line = ctx.until("the advice names the line to write", 60, || {
+            let why = host.status().and_then(|status| status.why.into_iter().next());
+            Ok(why.and_then(|why| Some(why.next.split_once("muster there: ")?.1.to_owned())))
+        })?;
+        lines.push(line);
+    }
+    let line = lines.remove(0);
     ctx.fact("line", line.clone());
     let began = Instant::now();
     for host in &lab.hosts {
