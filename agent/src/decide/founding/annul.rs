@@ -362,7 +362,7 @@ fn heard(seen: &Observed, settings: &Settings, era: u64) -> Objectors {
     let is_over =
         claims().any(|peer| peer.live && peer.claim.certificate.as_ref().is_some_and(|c| c.era > era));
     // A machine that began to join may be in the founder's member list, so an operator must confirm here.
-    against.own = in_use(seen, settings, &others) && !is_left_behind(seen) || (began(seen) && !is_over);
+    against.own = in_use(seen, settings, &others) && !is_superseded(seen) || (began(seen) && !is_over);
     let founder = claims()
         .filter_map(|peer| peer.claim.certificate.as_ref())
         .find(|certificate| certificate.era == era)
@@ -386,7 +386,7 @@ fn heard(seen: &Observed, settings: &Settings, era: u64) -> Objectors {
 
 /// Whether this server has lost its data, and a new cluster has followed its own. That cluster must have
 /// another CA: then the gate refuses the old data, should it come back.
-fn is_left_behind(seen: &Observed) -> bool {
+fn is_superseded(seen: &Observed) -> bool {
     let (Data::Member { role: Role::Server, .. }, Some(own)) = (&seen.record.data, &seen.record.certificate)
     else {
         return false;
