@@ -359,8 +359,7 @@ fn heard(seen: &Observed, settings: &Settings, era: u64) -> Objectors {
     let others = others(seen, era);
     let mut against = against(seen, &others, &BTreeSet::new());
     let claims = || seen.peers.peers.values();
-    let is_over =
-        claims().any(|peer| peer.live && peer.claim.certificate.as_ref().is_some_and(|c| c.era > era));
+    let is_over = is_over(seen, era);
     // A machine that began to join may be in the founder's member list, so an operator must confirm here.
     against.own = in_use(seen, settings, &others) && !is_superseded(seen) || (began(seen) && !is_over);
     let founder = claims()
@@ -382,6 +381,11 @@ fn heard(seen: &Observed, settings: &Settings, era: u64) -> Objectors {
         against.live.retain(server);
     }
     against
+}
+
+/// Whether a live machine knows of a cluster that came after this era.
+fn is_over(seen: &Observed, era: u64) -> bool {
+    seen.live().any(|claim| claim.certificate.as_ref().is_some_and(|certificate| certificate.era > era))
 }
 
 /// Whether this server has lost its data, and a new cluster has followed its own. That cluster must have
@@ -406,6 +410,11 @@ fn in_use(seen: &Observed, settings: &Settings, others: &[AnnulPeer]) -> bool {
     };
     let whole = settings.founders < 2 || settings.servers < 2 || record.recovery.is_some();
     if whole || founder(record) != Some(&seen.node.id) || others.iter().any(|other| other.holds) {
+        return true;
+    }
+    // No member list shows an agent, and it may have joined since its last claim.
+    let is_joining = |claim: &Claim| claim.role == Role::Agent && of_era(claim, record.era);
+    if seen.live().any(is_joining) && !is_over(seen, record.era) {
         return true;
     }
     // A founder gives up a cluster that has served only if the member list shows it alone; an unknown list is

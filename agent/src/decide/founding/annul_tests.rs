@@ -266,7 +266,7 @@ fn what_others_annulled_is_given_up_by_a_lone_founder_alone() {
     let many = settings(&[]);
     let one = settings(&[("MUSTER_SERVERS", "1"), ("MUSTER_ROLE", "server")]);
     type Change = fn(&mut Observed, &Settings);
-    let rows: [(&str, &Settings, Change, bool); 10] = [
+    let rows: [(&str, &Settings, Change, bool); 11] = [
         ("it is alone", &many, |_, _| {}, true),
         (
             "another had begun to join, and is not in it any more",
@@ -341,6 +341,16 @@ fn what_others_annulled_is_given_up_by_a_lone_founder_alone() {
                 let agent =
                     Claim { role: Role::Agent, voter: None, api: None, ..server(3, &certificate(1), ours) };
                 hears(seen, agent, ours);
+            },
+            false,
+        ),
+        (
+            "an agent is on its way in",
+            &many,
+            |seen, ours| {
+                let (role, phase) = (Role::Agent, Phase::Joining);
+                let server = server(3, &certificate(1), ours);
+                hears(seen, Claim { role, phase, voter: None, api: None, ready: None, ..server }, ours);
             },
             false,
         ),
