@@ -41,6 +41,8 @@ pub struct Observed {
     pub checks: BTreeMap<IpAddr, Known<CaHash>>,
     /// Etcd members, as a server of the cluster listed them in the last seconds.
     pub members: Known<Vec<MemberSeen>>,
+    /// Whether that list came after the previous observation.
+    pub members_are_fresh: bool,
     /// Configured API addresses, and whether a cluster answers there.
     pub api: BTreeMap<String, Known<CaHash>>,
     /// k3s on this machine.

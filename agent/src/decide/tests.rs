@@ -71,6 +71,7 @@ pub(super) fn alone(settings: &Settings) -> Observed {
         },
         checks: BTreeMap::new(),
         members: Known::unknown("members", "not asked"),
+        members_are_fresh: true,
         api: BTreeMap::new(),
         k3s: quiet(),
         heal: Arc::default(),

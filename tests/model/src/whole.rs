@@ -373,6 +373,7 @@ impl State {
             checks,
             members: asked
                 .map_or_else(|| Known::unknown("members", "no answer"), |c| Known::Yes(self.list(c))),
+            members_are_fresh: true,
             api: BTreeMap::new(),
             k3s: self.k3s_seen(n),
             heal: Arc::new(muster::decide::heal::HealSeen {

@@ -155,6 +155,8 @@ pub struct Machine {
     pub checks: Vec<(IpAddr, Duration, Known<CaHash>)>,
     /// The last member list asked for.
     pub members: Option<(Duration, Vec<MemberSeen>)>,
+    /// Whether they were listed since it last looked.
+    pub members_are_fresh: bool,
     /// What it remembers of its own watching.
     pub watcher: Watcher,
     /// When it looks again.

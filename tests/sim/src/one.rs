@@ -215,6 +215,7 @@ impl Door for One<'_> {
                 Some((at, members)) if recent(at) => Known::Yes(members.clone()),
                 _ => Known::unknown("members", "not asked lately"),
             },
+            members_are_fresh: std::mem::take(&mut machine.members_are_fresh),
             api: BTreeMap::new(),
             k3s,
             heal: Arc::clone(&world.no_healing),
@@ -362,9 +363,13 @@ impl Door for One<'_> {
                 Some(cluster) if self.world.etcds[cluster].ca == ca => {
                     let members = self.world.members(cluster);
                     self.world.machine(number).members = Some((clock, members));
+                    self.world.machine(number).members_are_fresh = true;
                     Outcome::Done
                 }
-                _ => Outcome::Failed("no answer".to_owned()),
+                _ => {
+                    self.world.machine(number).members = None;
+                    Outcome::Failed("no answer".to_owned())
+                }
             },
             Act::Configure { wanted } => self.configure(wanted),
             Act::Start { .. } => {

@@ -66,10 +66,12 @@ fn histories_that_went_wrong_once_end_well() {
         416_357_186_736,
         416_357_235_321,
         416_357_185_560,
+        416_357_172_049,
     ]
     .map(Script::of);
     let restoring = [867_903_409].map(|seed| Script { kind: Kind::Restoring, ..Script::of(seed) });
-    let healing = [713_975_932_168].map(|seed| Script { kind: Kind::Healing, ..Script::of(seed) });
+    let healing =
+        [713_975_932_168, 561_163_391_562].map(|seed| Script { kind: Kind::Healing, ..Script::of(seed) });
     for script in founding.into_iter().chain(restoring).chain(healing) {
         let history = run(script);
         assert!(history.violation.is_none() && !history.stuck, "{}: {:?}", history.seed, history.violation);

@@ -176,6 +176,7 @@ impl World {
             counter: 0,
             checks: Vec::new(),
             members: None,
+            members_are_fresh: false,
             watcher: Watcher::new(self.now),
             next: self.now,
             agent_again: None,

@@ -397,6 +397,9 @@ fn a_machine_whose_address_changed_joins_anew() {
     let plan = decide(&seen, &ours);
     assert!(discards(&plan), "{plan:?}");
     assert!(plan.why[0].detail.contains("10.0.0.99"), "{:?}", plan.why);
+    // The server that listed the members may have ended since.
+    let plan = decide(&Observed { members_are_fresh: false, ..seen.clone() }, &ours);
+    assert!(!discards(&plan) && matches!(plan.acts[..], [Act::AskMembers { .. }]), "{plan:?}");
     // Another server of the cluster has the address now.
     seen.members = Known::Yes(vec![listed(1, 2), listed(2, 2), listed(3, 3)]);
     assert!(discards(&decide(&seen, &ours)));

@@ -78,11 +78,12 @@ pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<Says> {
 fn by_member_list(case: &Case<'_>, server: &Claim, said: &str, shown_here: bool) -> Option<Says> {
     let Case { seen, certificate, .. } = *case;
     let ask = ask_members(server, certificate);
-    let asking = |detail: String| {
+    let asking_within = |wake: Duration, detail: String| {
         let next = "its member list decides whether this machine joins as a new node";
         let why = Why::new(Rule::RemovalUnverified, detail, next);
-        Says::plan(acts(Phase::Degraded, why, vec![ask.clone()], WAITING))
+        Says::plan(acts(Phase::Degraded, why, vec![ask.clone()], wake))
     };
+    let asking = |detail: String| asking_within(WAITING, detail);
     let Known::Yes(members) = &seen.members else {
         return asking(format!("{said}; asking {} for the cluster's members", server.name));
     };
@@ -111,6 +112,10 @@ fn by_member_list(case: &Case<'_>, server: &Claim, said: &str, shown_here: bool)
             let copied = recover::may_be_a_copy(seen, certificate, was, Rule::RemovalUnverified, &detail);
             if let Some(plan) = copied {
                 return Says::plan(plan);
+            }
+            // It is still a voter, and gossip calls a server alive for seconds after its end.
+            if !seen.members_are_fresh {
+                return asking_within(Duration::ZERO, format!("{detail}; asking {} once more", server.name));
             }
             detail
         }

@@ -76,6 +76,7 @@ impl Real {
             watch,
             checks: self.supervisors.checks(now, self.k3s.permanent()),
             members: self.supervisors.members(now),
+            members_are_fresh: self.supervisors.take_fresh(),
             api: self.supervisors.api(),
             k3s,
             discovery: self.discovery.seen(),

@@ -26,12 +26,19 @@ pub(super) struct Supervisors {
     http: Arc<Http>,
     checks: BTreeMap<IpAddr, (Duration, Known<CaBundle>)>,
     members: Option<(Duration, Known<Vec<MemberSeen>>)>,
+    members_are_fresh: bool,
     api: BTreeMap<String, (Duration, Known<CaHash>)>,
 }
 
 impl Supervisors {
     pub(super) fn new(http: &Arc<Http>) -> Self {
-        Self { http: Arc::clone(http), checks: BTreeMap::new(), members: None, api: BTreeMap::new() }
+        Self {
+            http: Arc::clone(http),
+            checks: BTreeMap::new(),
+            members: None,
+            members_are_fresh: false,
+            api: BTreeMap::new(),
+        }
     }
 
     /// Asks a machine, possibly this one, for its CA. Another local address never counts as another machine.
@@ -77,6 +84,7 @@ impl Supervisors {
             Known::Unknown(unread) => Known::Unknown(unread),
         };
         self.members = Some((clock::since_boot(), members.clone()));
+        self.members_are_fresh = true;
         members
     }
 
@@ -120,6 +128,11 @@ impl Supervisors {
             Some((at, members)) if now.saturating_sub(*at) < RECENT => members.clone(),
             _ => Known::unknown("the members of the cluster", "not asked lately"),
         }
+    }
+
+    /// Whether the members were listed since the last call.
+    pub(super) fn take_fresh(&mut self) -> bool {
+        std::mem::take(&mut self.members_are_fresh)
     }
 
     /// What answers at the configured API addresses.
