@@ -49,6 +49,8 @@ pub async fn output(program: &str, args: &[&str], deadline: Duration) -> Result<
         .args(args)
         // Programs of the host do not need the cluster token.
         .env_remove("MUSTER_TOKEN")
+        // `systemctl` would report its own end there, and systemd logs that as a fault.
+        .env_remove("NOTIFY_SOCKET")
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
