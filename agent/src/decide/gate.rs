@@ -212,8 +212,7 @@ fn on_a_database(config: &ConfigFile, facts: &GateFacts) -> Result<(), Why> {
         (None, _) if !ledger.provisional_armed => {
             return refuse(
                 Rule::GateNoWord,
-                "Muster has not decided yet whether this machine creates or \
-                                             joins a cluster",
+                "Muster has not decided yet whether this machine creates or joins a cluster",
                 MUSTER_WRITES,
             );
         }

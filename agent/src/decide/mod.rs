@@ -114,7 +114,7 @@ pub fn decide(seen: &Observed, settings: &Settings) -> Plan {
     }
     if begins {
         let runs_none = settings.balances && seen.record.data == Data::None;
-        if seen.k3s.binary == Binary::Wanted && !runs_none {
+        if matches!(seen.k3s.binary, Binary::Wanted | Binary::Failed { is_due: true, .. }) && !runs_none {
             plan.acts.push(Act::FetchK3s);
         }
     }

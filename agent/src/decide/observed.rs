@@ -209,10 +209,12 @@ pub enum Binary {
     },
     /// In place.
     Ready,
-    /// Every source failed; tried again later.
+    /// Every source failed, and no later attempt has received anything.
     Failed {
         /// Every source with its failure.
         cause: String,
+        /// Whether the next attempt should begin.
+        is_due: bool,
     },
 }
 

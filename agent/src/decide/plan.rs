@@ -253,12 +253,7 @@ pub(super) fn store(seen: &Observed, certificate: Arc<Certificate>) -> Plan {
     next.restores = None;
     commits(
         Phase::Joining,
-        Why::new(
-            Rule::CertificateStored,
-            detail,
-            "this machine will never create \
-                                                                       another one",
-        ),
+        Why::new(Rule::CertificateStored, detail, "this machine will never create another one"),
         next,
     )
 }

@@ -15,14 +15,9 @@ pub(super) fn lacks_host(seen: &Observed) -> Option<Why> {
 pub(super) fn lacks_binary(seen: &Observed) -> Option<Why> {
     Some(match &seen.k3s.binary {
         Binary::Ready => return None,
-        Binary::Wanted => Why::new(
-            Rule::K3sWanted,
-            "k3s is not installed yet",
-            "it is being \
-                                                                                           downloaded",
-        ),
+        Binary::Wanted => Why::new(Rule::K3sWanted, "k3s is not installed yet", "it is being downloaded"),
         Binary::Fetching { progress } => Why::new(Rule::FetchingK3s, progress.clone(), "continues by itself"),
-        Binary::Failed { cause } => {
+        Binary::Failed { cause, .. } => {
             let next = "set k3s.version in muster.toml to the release that is there, or that the servers run; or correct k3s.sources. \
                         Every source is tried again by itself";
             Why::new(Rule::K3sUnavailable, cause.clone(), next)

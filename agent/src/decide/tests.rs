@@ -144,7 +144,7 @@ fn without_a_certificate_each_obstacle_has_its_name() {
         }),
         ("k3s-unavailable", Phase::Preparing, |seen, ours, _| {
             hears(seen, claim(2, ours), ours);
-            seen.k3s.binary = Binary::Failed { cause: "no source".into() };
+            seen.k3s.binary = Binary::Failed { cause: "no source".into(), is_due: false };
         }),
         ("unclaimed-data", Phase::Parked, |seen, _, _| seen.k3s.server_data = Known::Yes(())),
         ("data-unknown", Phase::Parked, |seen, ours, _| {

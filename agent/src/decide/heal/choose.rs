@@ -147,8 +147,7 @@ fn orders(healer: &Healer<'_>) -> Option<Advice> {
             let why = Why::new(
                 Rule::OrderDone,
                 format!("{} is a server now", node.name),
-                "pods may run there \
-                                                                                     again",
+                "pods may run there again",
             );
             return Some(Advice::act(why, Remedy::Settle { name: node.name.clone() }));
         }

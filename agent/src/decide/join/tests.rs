@@ -69,7 +69,9 @@ fn a_newcomer_takes_no_role_before_its_host_and_k3s_are_ready() {
         ("preparing-host", (|seen| seen.host.prepared = false) as fn(&mut Observed)),
         ("k3s-wanted", |seen| seen.k3s.binary = Binary::Wanted),
         ("fetching-k3s", |seen| seen.k3s.binary = Binary::Fetching { progress: "1 of 2 MB".into() }),
-        ("k3s-unavailable", |seen| seen.k3s.binary = Binary::Failed { cause: "no source".into() }),
+        ("k3s-unavailable", |seen| {
+            seen.k3s.binary = Binary::Failed { cause: "no source".into(), is_due: false }
+        }),
         ("foreign-data", |seen| seen.k3s.agent_data = Known::Yes(())),
         ("data-unknown", |seen| seen.k3s.server_data = Known::unknown("data", "an input/output error")),
         ("data-unknown", |seen| seen.k3s.agent_data = Known::unknown("data", "an input/output error")),

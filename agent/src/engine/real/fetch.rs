@@ -32,6 +32,8 @@ pub(super) struct Fetch {
     /// The release that this machine should have; `None` before the first observation.
     aim: Option<Aim>,
     failures: u32,
+    /// Why the last of them failed.
+    cause: String,
     again: Duration,
 }
 
@@ -45,6 +47,7 @@ impl Fetch {
             version: String::new(),
             aim: None,
             failures: 0,
+            cause: String::new(),
             again: Duration::ZERO,
         }
     }
@@ -108,13 +111,15 @@ impl Fetch {
             }
             _ => {}
         }
-        if matches!(self.binary, Binary::Failed { .. }) && now >= self.again {
-            return Binary::Wanted;
+        let progress = self.progress.borrow();
+        let failed = |is_due| Binary::Failed { cause: self.cause.clone(), is_due };
+        match self.binary {
+            Binary::Wanted if self.failures > 0 => failed(now >= self.again),
+            // A source that does not answer takes most of the time. The cause stays in view meanwhile.
+            Binary::Fetching { .. } if self.failures > 0 && progress.done == 0 => failed(false),
+            Binary::Fetching { .. } => Binary::Fetching { progress: text(&progress) },
+            _ => self.binary.clone(),
         }
-        if let Binary::Fetching { progress } = &mut self.binary {
-            *progress = text(&self.progress.borrow());
-        }
-        self.binary.clone()
     }
 
     /// Collects the result of a finished attempt.
@@ -127,7 +132,7 @@ impl Fetch {
                 let pause = AGAIN.0.saturating_mul(1 << self.failures.min(8)).min(AGAIN.1);
                 self.failures += 1;
                 self.again = clock::since_boot() + pause;
-                self.binary = Binary::Failed { cause };
+                (self.binary, self.cause) = (Binary::Wanted, cause);
             }
             None => {}
         }
@@ -166,6 +171,7 @@ impl Fetch {
         let staged = matches!(self.aim, Some(Aim::Prepare(_)));
         let place = if staged { kept::path(&paths.binary, &k3s.version) } else { paths.binary.clone() };
         let (target, held) = (place, paths.state_dir.join("k3s-install.lock"));
+        self.progress.send_replace(Progress::default());
         let progress = self.progress.clone();
         let (wanted, binary, data_dir) = (k3s.version.clone(), target.clone(), paths.data_dir.clone());
         let before = move || {
@@ -235,6 +241,24 @@ mod tests {
         assert_eq!(fetch.release(None, &sources), Some("v1.36.3+k3s1"));
         fs::write_atomic(&file, b"k3s", 0o755).unwrap();
         assert_eq!(fetch.release(None, &sources), None);
+    }
+
+    #[tokio::test]
+    async fn the_cause_of_a_failure_stays_until_a_later_attempt_receives_something() {
+        let wake = Arc::new(Notify::new());
+        let mut fetch = Fetch::new(Arc::clone(&wake));
+        let fetching = || Binary::Fetching { progress: String::new() };
+        let failed = |is_due| Binary::Failed { cause: "no source".into(), is_due };
+        fetch.binary = fetching();
+        fetch.job.begin(&wake, async { Err("no source".to_owned()) });
+        wake.notified().await;
+        assert_eq!(fetch.binary(Duration::ZERO), failed(false));
+        assert_eq!(fetch.binary(Duration::MAX), failed(true));
+        fetch.binary = fetching();
+        fetch.job.begin(&wake, std::future::pending());
+        assert_eq!(fetch.binary(Duration::MAX), failed(false));
+        fetch.progress.send_modify(|progress| progress.done = 1);
+        assert!(matches!(fetch.binary(Duration::MAX), Binary::Fetching { .. }));
     }
 
     #[test]
