@@ -109,7 +109,7 @@ for name in haproxy keepalived; do
     if [ -e /var/lib/dpkg/info/$name.$script ]; then cp /var/lib/dpkg/info/$name.$script $made/DEBIAN/$script; fi
   done
   dpkg-query -W -f 'Package: ${Package}\nVersion: ${Version}\nArchitecture: ${Architecture}\nMaintainer: ${Maintainer}\nDepends: ${Depends}\nDescription: ${binary:Summary}\n' $name >$made/DEBIAN/control
-  dpkg-deb --root-owner-group --build $made /opt/repository/$name.deb >/dev/null
+  dpkg-deb --root-owner-group -Znone --build $made /opt/repository/$name.deb >/dev/null
   { cat $made/DEBIAN/control
     echo "Filename: ./$name.deb"
     echo "Size: $(stat -c %s /opt/repository/$name.deb)"

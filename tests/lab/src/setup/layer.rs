@@ -23,9 +23,8 @@ const UNUSED: &str = "apt- autovt blockdev bluetooth boot-complete console-getty
     systemd-remount-fs systemd-repart systemd-rfkill systemd-suspend systemd-sysext systemd-sysusers \
     systemd-tmpfiles-clean systemd-tmpfiles-setup-dev systemd-update-utmp systemd-user-sessions systemd-volatile \
     usb-gadget veritysetup x11-";
-/// Setting up logind's own mounts and filters costs more than all that it does in a host.
-const PLAIN_LOGIND: &str = "[Service]\nPrivateTmp=no\nProtectSystem=no\nProtectHome=no\nProtectControlGroups=no\n\
-    ProtectKernelLogs=no\nProtectKernelModules=no\nProtectHostname=no\nReadWritePaths=\nSystemCallFilter=\n";
+/// Hosts do not copy this machine's kernel log. journald clears every new file, so they are small.
+const JOURNAL: &str = "[Journal]\nReadKMsg=no\nRuntimeMaxFileSize=512K\nSystemMaxFileSize=2M\n";
 
 /// What the common layer holds.
 #[derive(Debug)]
@@ -111,9 +110,9 @@ fn lighten_boot(root: &Path, rootfs: &Path) -> Result<()> {
         hide_unused(root, rootfs, units)?;
     }
     hide(root, "usr/lib/systemd/system-generators/systemd-fstab-generator")?;
-    // Every host would copy this machine's kernel log.
-    put(root, "etc/systemd/journald.conf.d/50-lab.conf", 0o644, b"[Journal]\nReadKMsg=no\n")?;
-    put(root, "etc/systemd/system/systemd-logind.service.d/50-lab.conf", 0o644, PLAIN_LOGIND.as_bytes())
+    // The bus starts it when somebody asks for it.
+    hide(root, "usr/lib/systemd/system/multi-user.target.wants/systemd-logind.service")?;
+    put(root, "etc/systemd/journald.conf.d/50-lab.conf", 0o644, JOURNAL.as_bytes())
 }
 
 fn hide_unused(root: &Path, rootfs: &Path, directory: &str) -> Result<()> {
