@@ -6,6 +6,8 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use muster::core::lock;
+
 use crate::host::Host;
 use crate::probe;
 use crate::status::{Certificate, Status};
@@ -323,11 +325,6 @@ fn sample(host: &Host, asked: &mut BTreeMap<u8, Instant>) -> Sample {
         None
     };
     Sample { host: host.name.clone(), armed: host.armed(), status, served_ca, voters: None }
-}
-
-/// A thread that panicked while it held the lock has left a value that is whole enough to report from.
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
 #[cfg(test)]

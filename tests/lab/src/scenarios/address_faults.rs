@@ -25,12 +25,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "address-cut",
         "the address's holder is cut off from the others; without the kernel's time the address would be on two, and that is seen",
         cut,
-    ),
+    ).after("address-returns"),
     Scenario::new(
         "address-returns",
         "networkd restarts on the address's holder, its card goes off and on, and the machine sleeps until another has the address",
         returns,
-    ),
+    ).after("address-moves"),
     Scenario::new(
         "address-database",
         "servers on a PostgreSQL have a floating address: its holder loses its power, and the database is away for a while",

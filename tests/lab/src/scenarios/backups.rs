@@ -35,7 +35,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "restore-living",
         "the cluster goes back to a backup although all servers live: they give up what came later, and join again",
         living,
-    ),
+    ).after("backup-copies"),
     Scenario::new(
         "backup-copies",
         "a backup is made, two others copy it, any machine checks and opens it; no secret of the cluster is in it",

@@ -22,7 +22,7 @@ use crate::shelf::{Files, Shelf};
 
 /// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[
-    Scenario::new("heal-notice", "a cloud tells a server that its machine will be taken away: it leaves before that, and a spare takes its place", notice),
+    Scenario::new("heal-notice", "a cloud tells a server that its machine will be taken away: it leaves before that, and a spare takes its place", notice).after("heal-power-off"),
     Scenario::new("cloud-init-clouds", "the user-data for AWS, Google, Azure, Hetzner and OpenStack, with played stores; AWS's from a metadata service, which gives notice", clouds).long(),
 ];
 

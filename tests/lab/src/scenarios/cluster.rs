@@ -1,6 +1,6 @@
 //! The one way in which a scenario gets a cluster.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 
 use super::Context;
 use super::heal::{quick, role};
@@ -115,7 +115,17 @@ impl<'a> Cluster<'a> {
 
     /// Makes the hosts, powers them on and waits until they are one cluster. With short waits it is also ready to heal.
     pub fn up(&mut self) -> Result<Lab> {
-        let lab = self.start()?;
+        let lab = match self.ctx.lab.clone().filter(|_| self.ctx.inherited) {
+            Some(lab) => {
+                ensure!(
+                    lab.hosts.len() == usize::from(self.servers + self.agents),
+                    "it inherits another cluster"
+                );
+                self.ctx.checker = self.watched.then(|| Checker::start(&lab.hosts));
+                lab
+            }
+            None => self.start()?,
+        };
         let seconds = if lab.hosts.len() == 1 { 60 } else { 90 };
         self.ctx.formed(&lab, &lab.hosts, usize::from(self.servers), seconds)?;
         if self.quick {

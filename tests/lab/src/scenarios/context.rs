@@ -38,6 +38,8 @@ pub struct Context {
     pub facts: Map<String, Value>,
     /// The lab, once it is made.
     pub lab: Option<Lab>,
+    /// Whether an earlier scenario made that lab.
+    pub inherited: bool,
     /// The watcher of invariants, once there is a lab.
     pub checker: Option<Checker>,
     /// Whether the hosts' syncs reach this machine's disk. Set it before there is a lab, to measure a disk.
@@ -55,6 +57,7 @@ impl Context {
             dice: StdRng::seed_from_u64(seed),
             facts: Map::new(),
             lab: None,
+            inherited: false,
             checker: None,
             syncs: false,
         }

@@ -18,7 +18,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "drill-server",
         "muster drill server: k3s stops and returns, also when the command or the agent is killed or the power goes; else refused",
         server,
-    ),
+    ).after("drill-quorum"),
     Scenario::new(
         "drill-balancer",
         "muster drill restore, then muster drill balancer: another server takes the floating address, and a client measures the gap",

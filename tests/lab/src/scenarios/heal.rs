@@ -22,7 +22,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "heal-without-spare",
         "a server dies and nobody can take its place: said, its member kept; a new machine takes it",
         without_spare,
-    ),
+    )
+    .after("heal-data-lost"),
     Scenario::new(
         "heal-quorum-lost",
         "two of three servers are off: said who is missing; one returns, and the cluster serves again",
@@ -37,7 +38,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "heal-power-off",
         "a server that reboots stays a member; powered off for good, with its unit enabled, it leaves first",
         power_off,
-    ),
+    )
+    .after("heal-leave"),
     Scenario::new(
         "heal-address",
         "a server comes back with another address: its old member is removed, and it joins again",
@@ -47,7 +49,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "heal-data-lost",
         "a server loses k3s's data and nothing else: its old member is removed, and it joins again",
         data_lost,
-    ),
+    )
+    .after("heal-quorum-lost"),
     Scenario::new(
         "heal-paused",
         "a server is frozen until it was replaced, and wakes: it serves nobody, and joins as an agent",

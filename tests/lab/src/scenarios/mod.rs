@@ -46,6 +46,8 @@ mod volumes;
 pub use context::Context;
 pub(crate) use heal::quick;
 
+use std::iter::successors;
+
 use anyhow::Result;
 
 /// One scenario. Each file lists its own in `SCENARIOS`; nothing else needs to know of a new one.
@@ -57,6 +59,8 @@ pub struct Scenario {
     pub about: &'static str,
     /// The run that it belongs to.
     pub when: When,
+    /// The scenario whose cluster it takes over, if both are run.
+    after: Option<&'static str>,
     run: fn(&mut Context) -> Result<()>,
 }
 
@@ -74,7 +78,12 @@ pub enum When {
 impl Scenario {
     /// One that `tests/run` runs.
     const fn new(name: &'static str, about: &'static str, run: fn(&mut Context) -> Result<()>) -> Self {
-        Self { name, about, when: When::Always, run }
+        Self { name, about, when: When::Always, after: None, run }
+    }
+
+    /// Saves a formation. The other scenario must ask for the same cluster, and leave it whole.
+    const fn after(self, other: &'static str) -> Self {
+        Self { after: Some(other), ..self }
     }
 
     const fn long(self) -> Self {
@@ -170,9 +179,37 @@ pub fn select(word: &str) -> Result<Vec<Scenario>> {
     Ok(chosen)
 }
 
+/// Groups the scenarios that share a cluster, each in its order. A group stands where the first of its members stood.
+fn by_cluster(scenarios: &[Scenario]) -> Vec<Vec<Scenario>> {
+    let before = |one: &Scenario| scenarios.iter().find(|other| Some(other.name) == one.after).copied();
+    let next = |one: &Scenario| scenarios.iter().find(|other| other.after == Some(one.name)).copied();
+    let mut groups: Vec<Vec<Scenario>> = Vec::new();
+    for scenario in scenarios {
+        if groups.iter().flatten().all(|placed| placed.name != scenario.name) {
+            groups.push(successors(successors(Some(*scenario), before).last(), next).collect());
+        }
+    }
+    groups
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn scenarios_that_share_a_cluster_run_once_each_and_in_order() {
+        let all: Vec<Scenario> = every().collect();
+        let groups = by_cluster(&all);
+        for scenario in &all {
+            assert_eq!(groups.iter().flatten().filter(|one| one.name == scenario.name).count(), 1);
+        }
+        for group in &groups {
+            assert_eq!(group[0].after, None, "{} follows no scenario", group[0].name);
+            assert!(group.windows(2).all(|pair| pair[1].after == Some(pair[0].name)));
+        }
+        let follower = groups.iter().find_map(|group| group.get(1)).unwrap();
+        assert_eq!(by_cluster(&[*follower]).concat().len(), 1, "it runs without the other one, too");
+    }
 
     #[test]
     fn names_are_unique_and_fit_the_name_of_a_lab() {

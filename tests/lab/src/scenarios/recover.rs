@@ -16,7 +16,7 @@ use crate::probe;
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("heal-split", "a server that was cut off is reset by hand: two clusters, both freeze when they meet; one is folded into the other", split),
     Scenario::new("heal-recover-old-pair", "both given-up servers return together, unheard, and serve the old cluster: two are named, and one is kept by the commands named", old_pair),
-    Scenario::new("heal-renumbered", "all servers come back with new addresses: the command that muster why names leads on", renumbered),
+    Scenario::new("heal-renumbered", "all servers come back with new addresses: the command that muster why names leads on", renumbered).after("heal-recover-old-pair"),
     Scenario::new("heal-recover", "two of three servers are destroyed: one is made the survivor, three voters again; an old disk joins as a new node", recovered).long(),
 ];
 

@@ -7,9 +7,10 @@ use std::sync::Mutex;
 use std::time::Instant;
 
 use anyhow::{Context as _, Result};
+use muster::core::lock;
 use serde_json::{Map, Value, json};
 
-use super::{Context, Scenario};
+use super::{Context, Scenario, by_cluster};
 use crate::lab::Lab;
 use crate::load::Room;
 use crate::setup::binaries::{self, Binaries};
@@ -78,39 +79,48 @@ pub fn run(
     jobs: usize,
     each: impl Fn(&Report) + Sync,
 ) -> Vec<Report> {
-    let queue = Mutex::new(scenarios.iter().copied().collect::<VecDeque<_>>());
-    let reports = Mutex::new(Vec::new());
-    let again = Mutex::new(Vec::new());
-    let queue = || queue.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    let queue = Mutex::new(VecDeque::from(by_cluster(scenarios)));
+    let (reports, again) = (Mutex::new(Vec::new()), Mutex::new(Vec::new()));
+    let fresh = |scenario: Scenario| {
+        Context::new(binaries, rootfs, format!("s{}-{}", std::process::id(), scenario.name), seed)
+    };
     let room = Room::default();
+    let work = || {
+        while !wait::stopping() {
+            let _place = room.enter(|| lock(&queue).is_empty());
+            let Some(group) = lock(&queue).pop_front() else { break };
+            let mut left: Option<Lab> = None;
+            for (at, &scenario) in group.iter().enumerate() {
+                let mut ctx = fresh(scenario);
+                if let Some(lab) = left.take() {
+                    (ctx.name, ctx.lab, ctx.inherited) = (lab.name.clone(), Some(lab), true);
+                }
+                let report = one(scenario, &mut ctx, at + 1 < group.len());
+                left = ctx.lab;
+                if !report.passed && jobs > 1 && !wait::stopping() {
+                    eprintln!(
+                        "==> {} failed beside others, and is run again alone: {}",
+                        scenario.name, report.why
+                    );
+                    lock(&again).push((scenario, report.why));
+                } else {
+                    each(&report);
+                    lock(&reports).push(report);
+                }
+                if wait::stopping() && left.is_none() {
+                    break;
+                }
+            }
+        }
+    };
     std::thread::scope(|scope| {
         for _ in 0..jobs.max(1) {
-            scope.spawn(|| {
-                while !wait::stopping() {
-                    let place = room.enter(|| queue().is_empty());
-                    let Some(scenario) = queue().pop_front() else { break };
-                    let report = one(scenario, binaries, rootfs, seed);
-                    drop(place);
-                    if !report.passed && jobs > 1 && !wait::stopping() {
-                        eprintln!(
-                            "==> {} failed beside others, and is run again alone: {}",
-                            scenario.name, report.why
-                        );
-                        again
-                            .lock()
-                            .unwrap_or_else(std::sync::PoisonError::into_inner)
-                            .push((scenario, report.why));
-                        continue;
-                    }
-                    each(&report);
-                    reports.lock().unwrap_or_else(std::sync::PoisonError::into_inner).push(report);
-                }
-            });
+            scope.spawn(work);
         }
     });
-    let mut reports = reports.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner);
-    for (scenario, why) in again.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner) {
-        let mut report = one(scenario, binaries, rootfs, seed);
+    let mut reports = std::mem::take(&mut *lock(&reports));
+    for (scenario, why) in lock(&again).drain(..) {
+        let mut report = one(scenario, &mut fresh(scenario), false);
         if report.passed {
             report.facts.insert("failed_beside_others".to_owned(), why.into());
         }
@@ -120,11 +130,14 @@ pub fn run(
     reports
 }
 
-fn one(scenario: Scenario, binaries: &Binaries, rootfs: &Path, seed: u64) -> Report {
-    let began = Instant::now();
-    let name = format!("s{}-{}", std::process::id(), scenario.name);
-    let mut ctx = Context::new(binaries, rootfs, name.clone(), seed);
-    let mut result = (scenario.run)(&mut ctx);
+/// Runs a scenario and removes its lab. If it passes and `is_followed`, the lab stays in `ctx` instead.
+fn one(scenario: Scenario, ctx: &mut Context, is_followed: bool) -> Report {
+    let used = |ctx: &Context| -> f64 {
+        let hosts = ctx.lab.iter().flat_map(|lab| &lab.hosts);
+        hosts.filter_map(|host| host.cgroup().used()).map(|time| time.as_secs_f64()).sum()
+    };
+    let (began, used_before) = (Instant::now(), used(ctx));
+    let mut result = (scenario.run)(ctx);
     if let Some(checker) = ctx.checker.take() {
         let (looks, violations) = checker.finish();
         ctx.fact("looks", looks);
@@ -133,17 +146,15 @@ fn one(scenario: Scenario, binaries: &Binaries, rootfs: &Path, seed: u64) -> Rep
         }
     }
     let mut why = result.err().map(|error| format!("{error:#}")).unwrap_or_default();
-    let mut processor = 0.0;
-    if let Some(lab) = &ctx.lab {
-        let used = lab.hosts.iter().filter_map(|host| host.cgroup().used());
-        processor = used.map(|time| time.as_secs_f64()).sum();
+    let processor = used(ctx) - used_before;
+    if let Some(lab) = ctx.lab.take_if(|_| !is_followed || !why.is_empty()) {
         if !why.is_empty() {
-            match keep_logs(lab, scenario.name) {
+            match keep_logs(&lab, scenario.name) {
                 Ok(dir) => why = format!("{why} [logs: {}]", dir.display()),
                 Err(error) => why = format!("{why} [logs could not be kept: {error:#}]"),
             }
         }
-        if let Err(error) = sweep::remove(&name) {
+        if let Err(error) = sweep::remove(&ctx.name) {
             why = if why.is_empty() { format!("{error:#}") } else { format!("{why}; {error:#}") };
         }
     }
@@ -153,7 +164,7 @@ fn one(scenario: Scenario, binaries: &Binaries, rootfs: &Path, seed: u64) -> Rep
         seconds: began.elapsed().as_secs_f64(),
         processor,
         why,
-        facts: ctx.facts,
+        facts: std::mem::take(&mut ctx.facts),
     }
 }
 

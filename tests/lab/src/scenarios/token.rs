@@ -21,7 +21,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "token-rotate",
         "muster token rotate while a server is off: it comes back by itself, a new machine needs the new token alone, an old image is refused",
         by_command,
-    ),
+    ).after("lying-member"),
 ];
 
 /// Both tokens are understood from here on.

@@ -22,7 +22,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "volumes-of-a-silent-server",
         "a server with a volume is replaced for its silence: its Node keeps the volume, and the machine joins again later",
         silent_server,
-    ),
+    ).after("heal-paused"),
 ];
 
 const TAINT: &str = "node.kubernetes.io/out-of-service";
