@@ -22,6 +22,8 @@ use crate::edge::task::spawn;
 const DIAL: Duration = Duration::from_secs(1);
 /// A connection is idle when the server sent the last bytes so long ago: a client that has asked waits for an answer, however long that takes.
 const QUIET: Duration = Duration::from_millis(30);
+/// A client that has been silent for so long is unlikely to ask just now.
+const RESTING: Duration = Duration::from_millis(500);
 /// After so long a connection moves even if it is busy.
 const BUSY: Duration = Duration::from_secs(2);
 /// How often it checks for that.
@@ -62,8 +64,14 @@ impl Talk {
 
     fn is_quiet(&self) -> bool {
         let last = Duration::from_millis(self.last.load(Ordering::Relaxed));
-        self.waiting.load(Ordering::Relaxed) == 0 && clock::since_boot().saturating_sub(last) >= QUIET
+        self.waiting.load(Ordering::Relaxed) == 0
+            && is_safe_to_close(clock::since_boot().saturating_sub(last))
     }
+}
+
+/// A request that crosses the close is lost. A client that asks at a steady pace is furthest from its next request just after an answer.
+fn is_safe_to_close(silence: Duration) -> bool {
+    (QUIET..2 * QUIET).contains(&silence) || silence >= RESTING
 }
 
 /// Counts the traffic of one connection, for itself and for all.
@@ -392,6 +400,13 @@ mod tests {
         let mut answer = Vec::new();
         stream.read_to_end(&mut answer).await.unwrap();
         assert_eq!(answer, b"told");
+    }
+
+    #[test]
+    fn a_connection_is_closed_at_the_start_of_a_pause_or_after_a_long_one() {
+        for (silence_ms, is_safe) in [(10, false), (35, true), (99, false), (249, false), (5_000, true)] {
+            assert_eq!(is_safe_to_close(Duration::from_millis(silence_ms)), is_safe, "{silence_ms} ms");
+        }
     }
 
     #[tokio::test]
