@@ -1,5 +1,6 @@
 //! When to gossip between regular rounds, and with whom. Time and randomness are arguments.
 
+use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -57,6 +58,11 @@ impl Rounds {
         self.last = Some(now);
         true
     }
+}
+
+/// The member after this one in the ring of addresses.
+pub(super) fn successor(own: SocketAddr, live: &HashSet<SocketAddr>) -> Option<SocketAddr> {
+    live.iter().copied().min_by_key(|address| (*address <= own, *address))
 }
 
 /// How far the wall clock may jump between two checks, in milliseconds. Slewing stays far below this, and a
@@ -131,8 +137,6 @@ impl Dice {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::HashSet;
-
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
@@ -192,6 +196,13 @@ mod tests {
         assert!(all.iter().filter(|port| **port >= 492).count() >= 100, "every other time");
         assert!(all.iter().filter(|port| **port < 492).count() > 80, "nobody is given up");
         assert!(all[..32].contains(&499), "the latest of 500 within some minutes: {all:?}");
+    }
+
+    #[test]
+    fn everybody_is_the_successor_of_somebody() {
+        let all: HashSet<SocketAddr> = [3, 200, 17, 9].map(|n| ([10, 0, 0, n], 7846).into()).into();
+        let next = |own: &SocketAddr| successor(*own, &(&all - &[*own].into()));
+        assert_eq!(all.iter().filter_map(next).collect::<HashSet<_>>(), all);
     }
 
     #[test]

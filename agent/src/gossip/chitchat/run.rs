@@ -16,7 +16,7 @@ use crate::core::NodeId;
 use crate::edge::clock;
 use crate::gossip::knowledge::{CLAIM, OfferResult, PARAMETERS};
 use crate::gossip::network::Wire;
-use crate::gossip::pace::{Dice, FANOUT, QUESTIONS, Renewal, Rounds, worth_greeting};
+use crate::gossip::pace::{Dice, FANOUT, QUESTIONS, Renewal, Rounds, successor, worth_greeting};
 use crate::gossip::quiet::messages::PollReply;
 use crate::gossip::seal::ping::{Incarnation, mark};
 use crate::gossip::task::{GossipCommand, GossipState};
@@ -381,7 +381,8 @@ impl Driver {
     }
 
     /// Greets some members now: first those just heard of, who are not live before their heartbeat was seen to advance, then
-    /// live ones, who get what is new.
+    /// live ones, who get what is new. The next live one is always among them: chance alone leaves somebody out once in
+    /// a hundred times.
     fn round(&mut self) {
         if !self.rounds.take(Instant::now()) {
             return;
@@ -391,8 +392,9 @@ impl Driver {
         for stranger in &strangers {
             self.detector.greeted(stranger);
         }
+        targets.extend(successor(self.own.gossip_advertise_addr, &self.live));
         let others = self.live.difference(&targets).copied().collect();
-        targets.extend(self.dice.choose(others, FANOUT - strangers.len()));
+        targets.extend(self.dice.choose(others, FANOUT.saturating_sub(targets.len())));
         for target in targets {
             self.greet(target);
         }
