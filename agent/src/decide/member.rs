@@ -32,7 +32,13 @@ pub(super) fn decide(case: &Case<'_>) -> Plan {
     let (plan, notes) = first(MEMBER.iter().map(|rule| rule(case)));
     let goes_on =
         || if case.seen.is_ready(case.role) { serves(case, notes) } else { comes_back(case, notes) };
-    plan.unwrap_or_else(goes_on)
+    let mut plan = plan.unwrap_or_else(goes_on);
+    // Whatever else a server does, it may be the one that is left when the quorum is lost.
+    if plan.commit.is_none() && case.is_server() {
+        let saved = |voters| Box::new(Record { voters, ..Record::clone(&case.seen.record) });
+        plan.commit = heal::voters_changed(case.seen).map(saved);
+    }
+    plan
 }
 
 /// A running k3s needs neither the binary's source nor a prepared host.
@@ -127,13 +133,12 @@ fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
 /// What a server that serves has learned, for its ledger.
 fn learned(case: &Case<'_>) -> Option<Box<Record>> {
     let Case { seen, certificate, .. } = *case;
-    let (voters, upgrade) = (heal::voters_changed(seen), heal::learns(seen, certificate));
+    let upgrade = heal::learns(seen, certificate);
     let ran = seen.heal.restart.release.runs.as_ref().filter(|runs| seen.record.ran.as_ref() != Some(runs));
-    if voters.is_none() && upgrade.is_none() && ran.is_none() {
+    if upgrade.is_none() && ran.is_none() {
         return None;
     }
     let mut next = Record::clone(&seen.record);
-    next.voters = voters.unwrap_or(next.voters);
     next.upgrade = upgrade.or(next.upgrade);
     next.ran = ran.cloned().or(next.ran);
     Some(Box::new(next))

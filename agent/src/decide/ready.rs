@@ -3,7 +3,7 @@
 use super::observed::{Binary, Observed};
 use super::plan::{Plan, SOON, WAITING, waits};
 use crate::core::{Datastore, Known, Phase, Rule, Why};
-use crate::gossip::Role;
+use crate::gossip::{Claim, Role};
 
 /// Why the host is not ready, if so.
 pub(super) fn lacks_host(seen: &Observed) -> Option<Why> {
@@ -50,5 +50,7 @@ pub(super) fn starting(seen: &Observed, role: Role) -> Why {
         (Role::Server, _) if k3s.api != Known::Yes(true) => "its API is not ready yet",
         _ => "its Kubernetes node is not Ready yet",
     };
-    Why::new(Rule::K3sStarting, missing, next)
+    let nobody_votes = seen.record.served && seen.is_voteless() && !seen.other_servers().any(Claim::votes);
+    let advice = "no other server votes either. If it lasts: docs/recovery.md#enough-servers-and-no-quorum";
+    Why::new(Rule::K3sStarting, missing, if nobody_votes { advice } else { next })
 }

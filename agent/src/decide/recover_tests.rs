@@ -6,7 +6,7 @@ use super::*;
 use crate::core::{Datastore, LogEnd, MemberSeen, NodeReady, Recovery, Rule};
 use crate::decide::heal::{Held, NodeSeen};
 use crate::decide::recover::{FoldRequest, RecoverRequest, ResetSeen};
-use crate::gossip::recovery_signature;
+use crate::gossip::{NoVote, recovery_signature};
 use crate::identity::NodeKey;
 use crate::k3s::gate::GateLedger;
 use crate::ledger::{Fold, RecoveryStep, Remembered};
@@ -95,6 +95,16 @@ fn a_request_is_carried_out_only_while_the_quorum_is_lost() {
             hears(seen, Claim { voter: Some(false), ..server(2, &certificate(1), ours) }, ours);
         }),
         ("recovery-refused", false, |seen, _| record(seen).data = member(Role::Agent)),
+        ("recovery-refused", false, |seen, _| heal_of(seen).own.tombstone = Known::Yes(())),
+        // A server that etcd has removed makes no majority, and need not be destroyed.
+        ("recovering", true, |seen, ours| {
+            hears(
+                seen,
+                Claim { voter: None, no_vote: Some(NoVote::Removed), ..server(2, &certificate(1), ours) },
+                ours,
+            );
+            heal_of(seen).requests.recover.as_mut().unwrap().destroyed.remove("node2");
+        }),
         ("recovery-refused", false, |seen, _| seen.k3s.server_data = Known::unknown("data", "I/O error")),
         ("recovery-waits-for-gossip", false, |seen, _| seen.watch.started = Duration::from_secs(99)),
     ];
@@ -365,6 +375,23 @@ fn an_operator_keeps_the_cluster_that_serves_against_a_recovery_elsewhere() {
         hears(&mut other, claim, &ours);
         heal_of(&mut other).requests.fold = Some(FoldRequest { into: "node2".into(), asked_unix: 0 });
         assert_eq!(rule(&decide(&other, &ours)), wanted);
+    }
+}
+
+#[test]
+fn a_survivor_whose_recovery_is_void_is_a_member_again_unless_it_has_begun_to_reset() {
+    let ours = settings(&[]);
+    for (attempt, step, returns) in [
+        (1, RecoveryStep::Fencing, true),
+        (1, RecoveryStep::Starting, false),
+        (2, RecoveryStep::Resetting, false),
+    ] {
+        let mut seen = stranded(&ours);
+        record(&mut seen).recovery = Some(recovery(1, 1));
+        record(&mut seen).data = recovering(1, attempt, step);
+        says(&mut seen, 2, Recovery { keeps: true, ..recovery(2, 2) }, &ours);
+        let wanted = if returns { member(Role::Server) } else { seen.record.data.clone() };
+        assert_eq!(decide(&seen, &ours).commit.unwrap().data, wanted);
     }
 }
 
@@ -1049,6 +1076,48 @@ fn a_reset_that_never_makes_a_cluster_of_one_waits_for_a_person() {
     assert_eq!(world.done, 3);
     let plan = decide(&world.observed(), &ours);
     assert_eq!(rule(&plan), "recovery-not-alone");
+}
+
+#[test]
+fn a_server_that_cannot_vote_says_so_and_the_last_member_reports_the_lost_quorum() {
+    let ours = settings(&[]);
+    type Change = fn(&mut Observed);
+    let cases: [(Change, Option<&str>); 5] = [
+        (|_| {}, None),
+        (|seen| seen.node.address = address(9), Some("which is at 10.0.0.9 now")),
+        (|seen| heal_of(seen).own.tombstone = Known::Yes(()), Some("which etcd has removed")),
+        (|seen| seen.k3s.server_data = Known::Absent, Some("whose data is not on its disk")),
+        (
+            |seen| {
+                record(seen).data =
+                    Data::Joining { role: Role::Server, cluster: certificate(1).cluster_id.clone() }
+            },
+            Some("which is joining as a new server"),
+        ),
+    ];
+    for (change, wanted) in cases {
+        let mut other = stranded(&ours);
+        change(&mut other);
+        let said = crate::engine::ClaimInput::new(&other, &ours, &decide(&other, &ours), &other.record);
+        let mut seen = stranded(&ours);
+        let no_vote = said.claim.no_vote;
+        let address = if other.node.address == address(1) { address(2) } else { other.node.address };
+        hears(&mut seen, Claim { voter: None, no_vote, address, ..server(2, &certificate(1), &ours) }, &ours);
+        let plan = decide(&seen, &ours);
+        assert_eq!(rule(&plan) == "quorum-lost", wanted.is_some(), "{:?}", plan.why);
+        assert!(plan.why[0].detail.contains(wanted.unwrap_or_default()), "{:?}", plan.why);
+    }
+}
+
+#[test]
+fn servers_that_live_and_find_no_quorum_say_where_to_look() {
+    let ours = settings(&[]);
+    let mut seen = stranded(&ours);
+    hears(&mut seen, Claim { voter: Some(false), ..server(2, &certificate(1), &ours) }, &ours);
+    seen.watch.voteless_since = Some(seen.now);
+    assert!(decide(&seen, &ours).why[0].next.starts_with("continues by itself"));
+    seen.now += Duration::from_secs(30);
+    assert!(decide(&seen, &ours).why[0].next.contains("enough-servers-and-no-quorum"));
 }
 
 #[test]

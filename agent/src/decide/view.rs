@@ -9,9 +9,9 @@ use super::heal::quorum::{self, has_vote, voters};
 use super::observed::{K3sSeen, Observed, UnitSeen};
 use crate::config::Settings;
 use crate::core::recovery::number;
-use crate::core::{Known, MemberSeen, NodeId, Phase, Rule, Why};
+use crate::core::{Datastore, Known, MemberSeen, NodeId, Phase, Rule, Why};
 use crate::founding::Certificate;
-use crate::gossip::{Claim, Role};
+use crate::gossip::{Claim, NoVote, Role};
 use crate::ledger::{Data, Record};
 
 /// What k3s says when the cluster has removed this member, or never took it in.
@@ -98,7 +98,25 @@ impl Observed {
     /// Whether a machine is a live server that could vote if the others returned. A machine of the same name
     /// without server data does not count.
     pub(super) fn could_vote(&self, name: &str) -> bool {
-        self.live().any(|claim| claim.name == name && claim.role == Role::Server)
+        self.live().any(|claim| claim.name == name && claim.could_vote())
+    }
+
+    /// Why this server would not vote even if the others returned.
+    pub(crate) fn no_vote(&self, record: &Record) -> Option<NoVote> {
+        if self.k3s.votes() || self.datastore() == Datastore::Database {
+            return None;
+        }
+        match record.data {
+            Data::Joining { role: Role::Server, .. } => Some(NoVote::Joining),
+            _ if !record.is_member_server() => None,
+            _ if self.has_tombstone() => Some(NoVote::Removed),
+            _ => self.lacks_server_data().then_some(NoVote::DataMissing),
+        }
+    }
+
+    /// Whether this server's etcd has learned that it was removed.
+    pub(super) fn has_tombstone(&self) -> bool {
+        self.heal.own.tombstone.yes().is_some()
     }
 
     /// The members that the local etcd lists; none while it lists none.

@@ -57,6 +57,7 @@ impl ClaimInput {
             proposal: record.proposal.clone().filter(|_| !certified),
             certificate: record.certificate.clone(),
             log: seen.heal.own.log.filter(|_| server),
+            no_vote: seen.no_vote(record),
             annulment: record.annulment.clone(),
             recovery: record.recovery.clone(),
             // k3s may still serve data that is being moved aside. The node is fenced only once the move is

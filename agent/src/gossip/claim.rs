@@ -88,6 +88,21 @@ impl Ask {
     }
 }
 
+/// Why a server cannot help to make a quorum, although others may list a voter of its name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum NoVote {
+    /// etcd has removed its member. It keeps the data until a server serves.
+    Removed,
+    /// k3s's data is not on its disk.
+    DataMissing,
+    /// It is joining, and has not voted yet.
+    Joining,
+    /// A value from a newer version.
+    #[serde(other)]
+    Unknown,
+}
+
 /// How well suited a machine is as the founder. Higher is better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Default)]
 pub struct Fitness {
@@ -216,6 +231,9 @@ pub struct Claim {
     /// How far etcd's log on its disk reaches, while it is a server whose member does not vote.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log: Option<crate::core::LogEnd>,
+    /// Why this server would not vote even if the others returned.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub no_vote: Option<NoVote>,
     /// The latest annulment it knows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub annulment: Option<Annulment>,
@@ -299,6 +317,7 @@ impl Claim {
             proposal: None,
             certificate: None,
             log: None,
+            no_vote: None,
             annulment: None,
             recovery: None,
             fenced: false,
@@ -334,6 +353,18 @@ impl Claim {
     #[must_use]
     pub fn next_release(&self) -> Option<&str> {
         self.restart.next.as_deref().or(self.k3s_version.as_deref())
+    }
+
+    /// Whether it is a server that votes, or would if the others returned.
+    #[must_use]
+    pub fn could_vote(&self) -> bool {
+        self.role == Role::Server && self.no_vote.is_none()
+    }
+
+    /// Whether it is the survivor of a recovery that is not finished. It then claims no role, and has a server's data.
+    #[must_use]
+    pub fn is_recovering(&self) -> bool {
+        !self.fenced && self.recovery.as_ref().is_some_and(|recovery| recovery.survivor == self.owner)
     }
 
     /// Whether it is of this cluster.

@@ -31,7 +31,8 @@ mod view;
 mod window;
 
 pub use claim::{
-    Ask, BackupClaim, Claim, Fitness, KeysClaim, RestartClaim, Role, TokenClaim, WantedRole, role_or_unknown,
+    Ask, BackupClaim, Claim, Fitness, KeysClaim, NoVote, RestartClaim, Role, TokenClaim, WantedRole,
+    role_or_unknown,
 };
 pub use keys::GossipKeys;
 pub use network::{GroupNetwork, MemoryNetwork, Network, UdpNetwork};

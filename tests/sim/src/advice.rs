@@ -113,7 +113,7 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::AnnulmentRefused, Looks),
     (Rule::AnnulledClusterLives, Renews),
     (Rule::DataInUse, Restores),
-    (Rule::AnnulmentUnproven, Looks),
+    (Rule::AnnulmentUnproven, Runs),
     (Rule::CertificateUnproven, Renews),
     (Rule::CertificateDisputed, FLAW),
     (Rule::TwoClusters, FLAW),
@@ -302,6 +302,11 @@ impl Words {
         (now < *at + LASTS && request.era >= record.era).then(|| request.clone())
     }
 
+    /// Whether the latest annulment that was asked for here is about this era.
+    pub fn has_annulled(&self, era: u64) -> bool {
+        self.annul.as_ref().is_some_and(|(_, request)| request.era == era)
+    }
+
     /// A recovery is asked for.
     pub fn recover(&mut self, now: Duration, request: RecoverRequest) {
         self.recover = Some((now, request));
@@ -439,8 +444,10 @@ impl World {
         {
             return;
         }
-        let lost = voters().filter(|voter| !self.keeps(cluster, voter));
-        let destroyed = lost.map(|voter| self.machines[usize::from(voter.number) - 1].name.clone()).collect();
+        let name = |voter: &Member| &self.machines[usize::from(voter.number) - 1].name;
+        let kept =
+            |listed: &String| voters().any(|voter| name(voter) == listed && self.keeps(cluster, voter));
+        let destroyed = machine.record.voters.keys().filter(|listed| !kept(listed)).cloned().collect();
         let request = RecoverRequest {
             after: muster::core::recovery::number(machine.record.recovery.as_ref()),
             survivor: machine.name.clone(),

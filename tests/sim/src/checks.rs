@@ -1,5 +1,6 @@
 //! The promises, checked after every event against the whole truth, which no agent sees.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use muster::core::{CaHash, ClusterId, NodeId, Rule};
@@ -7,7 +8,7 @@ use muster::decide::{K3sWanted, Plan};
 use muster::founding::{Ballot, Certificate, Register};
 use muster::ledger::{Data as Kept, Record};
 
-use crate::machine::Data;
+use crate::machine::{Data, Machine};
 use crate::world::World;
 
 /// What was voted for and stored, by whom, over the whole history.
@@ -277,6 +278,23 @@ impl World {
         if let Some(broken) = broken {
             self.broken(|| broken);
         }
+    }
+
+    /// Voters that do not report the lost quorum, although their agent runs and their ledger has the true list of voters.
+    pub fn hiding_lost_quorum(&self) -> Vec<u8> {
+        let tells =
+            [Rule::QuorumLost, Rule::ServersRenumbered, Rule::Recovering, Rule::RecoveryWaitsForFence];
+        let hides = |machine: &&Machine| {
+            let Data::Server { cluster, member } = machine.disk.data else { return false };
+            let voters = || self.etcds[cluster].members.iter().filter(|one| !one.learner);
+            let names: BTreeSet<_> =
+                voters().map(|one| &self.machines[usize::from(one.number) - 1].name).collect();
+            let knows = names.len() > 1 && names.into_iter().eq(machine.record.voters.keys());
+            let runs = machine.phase.is_some() && machine.paused.is_none();
+            let told = machine.why.iter().any(|why| why.is_any(&tells));
+            voters().any(|one| one.id == member) && knows && runs && !told
+        };
+        self.machines.iter().filter(hides).map(|machine| machine.number).collect()
     }
 
     /// Everything that must hold when all have come to rest.

@@ -215,6 +215,7 @@ fn peace(world: &mut World) -> (Option<f64>, bool) {
         }
         let lost = world.lost_quorum() || world.voters().is_empty() || world.is_forgotten();
         if lost && lost_since.replace(world.now).is_some() {
+            check_lost_quorum_is_told(world, each);
             return (None, true);
         }
         if !lost {
@@ -223,6 +224,20 @@ fn peace(world: &mut World) -> (Option<f64>, bool) {
         if world.violation.is_some() || world.now > began + PEACE {
             return (None, false);
         }
+    }
+}
+
+/// A machine that has just started gets some time to notice.
+fn check_lost_quorum_is_told(world: &mut World, each: impl FnMut(&mut World)) {
+    let before = world.hiding_lost_quorum();
+    if before.is_empty() {
+        return;
+    }
+    until(world, Duration::from_secs(30), each, |_| false);
+    let still = world.hiding_lost_quorum().into_iter().find(|number| before.contains(number));
+    if let Some(number) = still.filter(|_| world.lost_quorum()) {
+        let rule = world.machine(number).rule().to_owned();
+        world.broken(|| format!("node{number} has lost its quorum, and says {rule}"));
     }
 }
 

@@ -171,7 +171,8 @@ impl World {
         }
     }
 
-    /// A member that runs, is in nobody's list any more and reaches the others leaves a tombstone and dies.
+    /// A member that runs, is in nobody's list any more and reaches one that is leaves a tombstone and dies. That one
+    /// needs no quorum to tell it.
     fn find_removed(&mut self, number: u8) {
         let machine = &self.machines[usize::from(number) - 1];
         let Data::Server { cluster, member } = machine.disk.data else { return };
@@ -179,7 +180,7 @@ impl World {
         if listed || machine.disk.tombstone || !self.member_up(number, cluster) {
             return;
         }
-        let told = |m: &Member| self.linked(number, m.number) && self.quorate(m.number, cluster);
+        let told = |m: &Member| self.linked(number, m.number) && self.member_up(m.number, cluster);
         if !self.etcds[cluster].members.iter().any(told) {
             return;
         }

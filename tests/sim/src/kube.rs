@@ -283,6 +283,9 @@ impl World {
                 }
                 self.etcds[cluster].members.retain(|member| member.id != id);
                 self.say(0, || format!("k3s removes the member of {name}"));
+                if let Some(number) = self.heals.as_mut().and_then(|heals| heals.doomed.take()) {
+                    self.destroy(number);
+                }
             }
             self.etcds[cluster].kube.nodes.remove(&name);
             self.check_invariants();

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster::core::Phase;
+use muster::core::{Phase, Rule};
 use muster::founding::Certificate;
 use muster::ledger::{Data as Kept, Record};
 
@@ -114,6 +114,14 @@ impl World {
                 "duplicate-name" | "name-held" if machine.name != crate::machine::name(number) => {
                     self.coverage.fault("mended-rename");
                     self.machine(number).name = crate::machine::name(number);
+                }
+                // The person who annulled knows that it is true.
+                _ if late
+                    && machine.why.iter().any(|why| why.rule == Rule::AnnulmentUnproven)
+                    && self.machines.iter().any(|other| other.words.has_annulled(machine.record.era)) =>
+                {
+                    self.coverage.fault("obeyed: founding annul");
+                    self.annul_on(number);
                 }
                 // The disk of a machine that is gone, in another one: its member answers at the old address only.
                 _ if copy && late && machine.phase != Some(Phase::Serving) => {

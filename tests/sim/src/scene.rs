@@ -37,6 +37,8 @@ pub struct Heals {
     pub struck: Duration,
     /// A cloud tells whose machine it has ended.
     pub cloud: bool,
+    /// The machine that is destroyed when k3s next removes a member.
+    pub doomed: Option<u8>,
 }
 
 impl Heals {
@@ -75,6 +77,9 @@ pub enum Scene {
     Leaves,
     /// A machine is told to leave while another server is down.
     LeavesTooLate,
+    /// A server leaves, and another one is destroyed just as k3s removes the member. Chance finds it too seldom, so a test asks for it.
+    #[cfg(test)]
+    LeavesBesideALoss,
     /// Another number of servers is wanted.
     Resized,
     /// The network parts.
@@ -164,6 +169,8 @@ impl Scene {
             Scene::PausedLong => "paused-until-removed",
             Scene::Leaves => "leaves",
             Scene::LeavesTooLate => "leaves-beside-a-dead-server",
+            #[cfg(test)]
+            Scene::LeavesBesideALoss => "leaves-as-a-server-is-destroyed",
             Scene::Resized => "other-number-wanted",
             Scene::Parted => "partition",
             Scene::OneWay => "asymmetric-partition",
@@ -316,6 +323,14 @@ impl World {
                 if let Some(other) = self.one_of(&others) {
                     self.leave(other);
                 }
+            }
+            #[cfg(test)]
+            Scene::LeavesBesideALoss => {
+                let others: Vec<u8> = self.voters().into_iter().filter(|other| *other != number).collect();
+                let doomed = self.one_of(&others);
+                self.heals.get_or_insert_default().doomed = doomed;
+                self.prompt = Some(Duration::from_secs(5));
+                self.leave(number);
             }
             Scene::Resized => self.resize(),
             Scene::Parted => {

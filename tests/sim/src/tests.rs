@@ -52,7 +52,9 @@ fn groups_of_any_size_form_a_cluster_when_the_founders_are_listed() {
 /// Each was broken or stuck once: a founder that was only off, and annulled; a copied disk under the name of its original; a copy that
 /// recovered itself, alone and beside a server that had joined; an only server whose Node is being deleted; a founder that returned after an
 /// annulment and kept its cluster for a machine that had only begun to join; a ledger that was written half-way; a vote for a restorer that is
-/// destroyed; a founder that lost its data and was annulled; a founder known by its identity alone.
+/// destroyed; a founder that lost its data and was annulled; a founder known by its identity alone; an annulment that a
+/// reimaged founder cannot check; a quorum that is lost by one death and one new address; a survivor that
+/// was taken for a machine without data.
 #[test]
 fn histories_that_went_wrong_once_end_well() {
     let founding = [
@@ -67,12 +69,14 @@ fn histories_that_went_wrong_once_end_well() {
         416_357_235_321,
         416_357_185_560,
         416_357_172_049,
+        405_741_409_246,
     ]
     .map(Script::of);
     let restoring = [867_903_409].map(|seed| Script { kind: Kind::Restoring, ..Script::of(seed) });
-    let healing =
-        [713_975_932_168, 561_163_391_562].map(|seed| Script { kind: Kind::Healing, ..Script::of(seed) });
-    for script in founding.into_iter().chain(restoring).chain(healing) {
+    let healing = [713_975_932_168, 561_163_391_562, 1_239]
+        .map(|seed| Script { kind: Kind::Healing, ..Script::of(seed) });
+    let recovery = [400_219_371_165].map(|seed| Script { kind: Kind::Recovery, ..Script::of(seed) });
+    for script in founding.into_iter().chain(restoring).chain(healing).chain(recovery) {
         let history = run(script);
         assert!(history.violation.is_none() && !history.stuck, "{}: {:?}", history.seed, history.violation);
     }
@@ -132,6 +136,15 @@ fn histories_of_recoveries_keep_the_promises_and_one_seed_gives_the_same_bytes()
 }
 
 /// Another server votes already, and its agent may not know it yet: the cluster comes back with its data, and no empty one takes its place.
+#[test]
+fn the_last_member_survives_and_not_the_server_that_left() {
+    for seed in 1..=12 {
+        let scene = Some(crate::scene::Scene::LeavesBesideALoss);
+        let history = run(Script { kind: Kind::Healing, scene, tell: true, ..Script::of(seed) });
+        assert!(history.violation.is_none() && history.formed_at.is_some(), "{seed}: {:#?}", history.story);
+    }
+}
+
 #[test]
 fn a_founder_that_is_lost_at_the_second_vote_costs_no_data() {
     let case = Some(crate::recovery::Case::Young);

@@ -287,6 +287,9 @@ pub(in crate::decide) fn judge(seen: &Observed, settings: &Settings) -> Option<R
              data and join that cluster: muster fold --into {0} --yes",
             later.name
         )
+    } else if is_over(seen, annulment.era) && seen.k3s.serves() {
+        "nothing is changed here, and there are two clusters now. Keep one: docs/recovery.md#two-clusters"
+            .to_owned()
     } else if !against.has_no_holder() || !against.agents.is_empty() {
         "nothing is changed here, and the cluster keeps running. Compare muster founding show on both \
          machines"

@@ -260,6 +260,18 @@ fn joined(seen: &mut Observed) {
     record(seen).certificate = Some(born);
 }
 
+#[test]
+fn a_founder_that_others_joined_names_the_second_cluster() {
+    let ours = settings(&[]);
+    let mut seen = serves_alone(&ours);
+    seen.k3s.members = Known::Yes(vec![member(1), member(2)]);
+    let later = Arc::new(Certificate { era: 2, ..Certificate::clone(&certificate(4)) });
+    hears(&mut seen, Claim { annulment: says(1), era: 2, ..server(4, &later, &ours) }, &ours);
+    let plan = decide(&seen, &ours);
+    let told = |why: &Why| why.rule == "annulment-refused" && why.next.contains("two clusters");
+    assert!(plan.why.iter().any(told), "{:?}", plan.why);
+}
+
 /// A founder that comes back after the others went on gives up a cluster that never had anybody else, and no other.
 #[test]
 fn what_others_annulled_is_given_up_by_a_lone_founder_alone() {

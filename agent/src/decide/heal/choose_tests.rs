@@ -225,9 +225,21 @@ fn a_terminated_or_replaced_machine_needs_no_grace() {
     three.node(3).ready = Known::Yes(NodeReady::NotReady);
     let mut lost = claim(3, Role::Undecided);
     (lost.address, lost.why, lost.phase) = (address(33), "name-held".into(), Phase::Joining);
-    three.hears(lost, true);
+    three.hears(lost.clone(), true);
     assert_eq!(three.says(7), waits("server-silent"), "claims and lists are seconds apart");
     assert_eq!(three.says(8), acts("server-removed", 3));
+    let recovery = crate::core::Recovery {
+        number: 1,
+        cluster: certificate(1).cluster_id.clone(),
+        survivor: id(3),
+        name: name(3),
+        reason: String::new(),
+        keeps: false,
+        restores: None,
+        signature: String::new(),
+    };
+    three.hears(Claim { recovery: Some(recovery), ..lost }, true);
+    assert_eq!(three.at(10_000).remedy, None, "a survivor claims no role, and has its data and its pods");
 }
 
 #[test]

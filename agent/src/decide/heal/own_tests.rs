@@ -722,4 +722,8 @@ fn the_voters_are_kept_for_the_day_without_a_quorum() {
         Known::Yes(vec![listed(1, 1), listed(3, 3), MemberSeen { learner: true, ..listed(4, 4) }]);
     let next = decide(&seen, &ours).commit.unwrap();
     assert_eq!(next.voters.keys().collect::<Vec<_>>(), ["node1", "node3"], "a learner is no voter");
+    seen.k3s.members = Known::Yes(vec![listed(1, 1), listed(2, 2), listed(3, 3), listed(5, 5)]);
+    heal_of(&mut seen).requests.leave = Some(LeaveRequest { reason: "workshop".into() });
+    let plan = decide(&seen, &ours);
+    assert_eq!((rule(&plan), plan.commit.as_ref().map(|next| next.voters.len())), ("leaving", Some(4)));
 }

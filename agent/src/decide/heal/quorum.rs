@@ -90,30 +90,6 @@ pub fn has_vote(members: &[MemberSeen], name: &str) -> bool {
     voters(members).any(|member| member.node == name)
 }
 
-/// The last known voters, split into present and missing.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct VoterCount {
-    /// Those that are there.
-    pub there: Vec<String>,
-    /// The others.
-    pub missing: Vec<String>,
-}
-
-impl VoterCount {
-    /// Sorts the voters.
-    #[must_use]
-    pub fn of<'a>(voters: impl IntoIterator<Item = &'a String>, is_there: impl Fn(&str) -> bool) -> Self {
-        let (there, missing) = voters.into_iter().cloned().partition(|name| is_there(name));
-        Self { there, missing }
-    }
-
-    /// How many more voters must come back before anything can be written; none where the quorum is not lost.
-    #[must_use]
-    pub fn lacks(&self) -> usize {
-        majority(self.there.len() + self.missing.len()).saturating_sub(self.there.len())
-    }
-}
-
 /// Whether a change leaves a majority of live voters before and after it. `alive` are the names of the members that are known to
 /// serve: what is not known to live counts as dead.
 pub fn allows(

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::quorum::{VoterCount, majority};
+use super::quorum::majority;
 use crate::core::{Datastore, Known, Rule, Why};
 use crate::decide::observed::Observed;
 use crate::founding::Certificate;
-use crate::gossip::{Claim, Role};
+use crate::gossip::{Claim, NoVote, Role};
 
 /// Names the missing servers, how long they have been silent, and what would restore the quorum.
 pub(in crate::decide) fn quorum_lost(seen: &Observed) -> Option<Why> {
@@ -16,26 +16,40 @@ pub(in crate::decide) fn quorum_lost(seen: &Observed) -> Option<Why> {
     if voters.len() < 2 || seen.k3s.api == Known::Yes(true) || seen.k3s.votes() {
         return None;
     }
-    let there = |name: &str| name == seen.node.name || seen.could_vote(name);
-    let standing = VoterCount::of(voters.keys(), there);
-    let lacks = standing.lacks();
-    if lacks == 0 {
+    let missing: Vec<String> = voters.iter().filter_map(|(name, at)| absence(seen, name, *at)).collect();
+    let (there, needed) = (voters.len() - missing.len(), majority(voters.len()));
+    if there >= needed {
         return None;
     }
-    let missing = standing.missing.iter().filter_map(|name| Some(silence(seen, name, *voters.get(name)?)));
-    let missing: Vec<String> = missing.collect();
     let detail = format!(
-        "{} of {} servers alive, {} needed; missing: {}",
-        standing.there.len(),
+        "{there} of {} servers alive, {needed} needed; missing: {}",
         voters.len(),
-        majority(voters.len()),
         missing.join("; ")
     );
     let next = format!(
         "start {} of them. Only if they are destroyed: muster recover. Muster changes nothing by itself",
-        lacks
+        needed - there
     );
     Some(Why::new(Rule::QuorumLost, detail, next))
+}
+
+/// Why the voter of this name and address cannot help to make a quorum; none if it can.
+fn absence(seen: &Observed, name: &str, address: IpAddr) -> Option<String> {
+    let own = (name == seen.node.name).then(|| (seen.node.address, seen.no_vote(&seen.record)));
+    let others = seen.live().filter(|claim| claim.name == name && claim.role == Role::Server);
+    let live: Vec<_> = own.into_iter().chain(others.map(|claim| (claim.address, claim.no_vote))).collect();
+    if live.contains(&(address, None)) {
+        return None;
+    }
+    let because = match live.first() {
+        None => return Some(silence(seen, name, address)),
+        Some((now, None)) => &format!("which is at {now} now and needs its old address back"),
+        Some((_, Some(NoVote::Removed))) => "which etcd has removed",
+        Some((_, Some(NoVote::DataMissing))) => "whose data is not on its disk",
+        Some((_, Some(NoVote::Joining))) => "which is joining as a new server",
+        Some((_, Some(NoVote::Unknown))) => "which cannot vote",
+    };
+    Some(format!("{name} at {address}, {because}"))
 }
 
 /// How long a server has been silent.

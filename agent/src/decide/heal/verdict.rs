@@ -245,7 +245,8 @@ fn of_member(
     let same_name = peers.values().filter(another).find(|peer| peer.claim.name == member.node);
     let reach = member.address.and_then(|address| seen.reach.get(&address).copied());
     // An unknown role from a newer version does not prove that the machine has no server data.
-    let is_none = |claim: &Claim| matches!(claim.role, Role::Undecided | Role::Agent);
+    let is_none =
+        |claim: &Claim| matches!(claim.role, Role::Undecided | Role::Agent) && !claim.is_recovering();
     // The owner's signed claim is the best evidence: a machine that lost its data, or has another address,
     // says so itself.
     let confessed = of_it

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::core::{Datastore, Known, Phase, Rule, Why};
 use crate::decide::heal::quorum::{majority, voters};
+use crate::decide::heal::quorum_lost;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, WAITING, acts, ask_members, discards, waits};
 use crate::decide::recover;
@@ -44,7 +45,7 @@ pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<Says> {
         return Says::plan(acts(Phase::Degraded, why, start.into_iter().collect(), WAITING));
     }
     let says = removal_notice(&seen.k3s.trouble);
-    let tombstone = seen.heal.own.tombstone.yes().is_some();
+    let tombstone = seen.has_tombstone();
     let moved = seen.record.voters.get(&seen.node.name).is_some_and(|address| *address != seen.node.address);
     // A member whose address changed may vote by the connections that it opens itself; its API never serves.
     let well = seen.k3s.votes() && !(moved && seen.k3s.api != Known::Yes(true));
@@ -69,7 +70,10 @@ pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<Says> {
     let Some(server) = seen.target(certificate) else {
         let detail = format!("{said}; no working server can be asked");
         let next = "continues when one answers: its member list decides";
-        return Says::plan(waits(Phase::Degraded, Why::new(Rule::RemovalUnverified, detail, next), WAITING));
+        let mut plan = waits(Phase::Degraded, Why::new(Rule::RemovalUnverified, detail, next), WAITING);
+        // Without a quorum none will answer. A removed server's list of voters is out of date.
+        plan.why.splice(0..0, quorum_lost(seen).filter(|_| !tombstone));
+        return Says::plan(plan);
     };
     by_member_list(case, server, said, tombstone || moved || voteless)
 }

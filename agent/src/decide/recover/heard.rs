@@ -183,7 +183,7 @@ fn stand(seen: &Observed, certificate: &Certificate, recovery: &Recovery) -> Rec
     let speaks = live.filter(|claim| claim.recovery.as_ref().is_some_and(|theirs| theirs.is(recovery)));
     let stands = speaks.map(|claim| match claim.role {
         Role::Server => RecoveryStage::Serves,
-        _ if claim.owner == recovery.survivor && !claim.fenced => RecoveryStage::Decided,
+        _ if claim.is_recovering() => RecoveryStage::Decided,
         _ => RecoveryStage::Spoken,
     });
     stands.max().unwrap_or(RecoveryStage::Spoken)
@@ -297,6 +297,10 @@ fn take(seen: &Observed, recovery: &Recovery) -> Plan {
     }
     if recovery.keeps {
         let detail = format!("the cluster of {name} stays, and earlier recoveries are void");
+        // A survivor that has reset nothing is still a member, and must not go on to make a second cluster.
+        if matches!(next.data, Data::Recovering { attempt: 1, .. }) && has_not_started(seen) {
+            next.data = Data::Member { role: Role::Server, cluster: recovery.cluster.clone() };
+        }
         let why = Why::new(Rule::RecoveryHeard, detail, "kept; nothing else changes here");
         return commits(seen_phase(seen), why, next);
     }

@@ -61,10 +61,10 @@ pub struct Witness {
     /// Its address now.
     pub address: IpAddr,
     pub live: bool,
-    /// Whether it says that it is a server, or on its way to be one.
+    /// Whether it says that it is a server that could vote.
     pub server: bool,
-    /// Whether it says that it is an agent: what it held as a server was given up.
-    pub agent: bool,
+    /// Whether it says that it is an agent, or that etcd has removed it: its member never votes again.
+    pub out: bool,
     /// Whether it says that its etcd member votes.
     pub votes: bool,
     /// How far etcd's log on its disk reaches, where it says so.
@@ -98,7 +98,8 @@ pub fn moved<'a>(
     found
 }
 
-/// The living voter whose data is the newest: none while one of them does not say how far its log reaches.
+/// The living voter whose data is the newest: none while one of them does not say how far its log reaches. A server that
+/// says so counts even if it is not listed, because it may have joined while this one was off.
 #[must_use]
 pub fn newest<'a>(
     own: &'a Witness,
@@ -106,7 +107,7 @@ pub fn newest<'a>(
     others: &'a [Witness],
 ) -> Option<&'a Witness> {
     let living = || others.iter().filter(|one| one.holds_data()).chain([own]);
-    let voters = || living().filter(|one| voters.contains_key(&one.name));
+    let voters = || living().filter(|one| voters.contains_key(&one.name) || one.log.is_some());
     if voters().any(|one| one.log.is_none()) {
         return None;
     }
@@ -130,6 +131,8 @@ pub enum NotLost {
     OwnVotes,
     /// A live server says that it votes.
     Serves(String),
+    /// etcd has removed this server. k3s would move its data aside and reset an empty cluster.
+    Removed,
     /// This machine is not a voter.
     NotAVoter(Vec<String>),
     /// Enough voters live: k3s must only be started on them.
@@ -160,6 +163,11 @@ impl fmt::Display for NotLost {
             NotLost::Serves(name) => {
                 write!(f, "{name} is live and its etcd member votes: the quorum is not lost")
             }
+            NotLost::Removed => write!(
+                f,
+                "etcd has removed this server: run this on another one. If none is left: muster recover --from \
+                 latest"
+            ),
             NotLost::NotAVoter(voters) => {
                 write!(f, "this machine is not one of the voters: {}", voters.join(", "))
             }
@@ -258,6 +266,9 @@ pub fn lost(
     if let Some(other) = others.iter().find(|other| other.holds_data() && other.votes) {
         return Err(NotLost::Serves(other.name.clone()));
     }
+    if own.out {
+        return Err(NotLost::Removed);
+    }
     let moved = moved(own, voters, others);
     // The only voter has everything that was ever acknowledged.
     let moved_alone = voters.len() == 1 && moved.contains_key(own.name.as_str());
@@ -282,11 +293,11 @@ pub fn lost(
     {
         return Err(NotLost::Newer { name: newest.name.clone(), theirs, own: own_log });
     }
-    // A voter whose place an agent has taken cannot come back.
+    // A voter that was removed, or whose place an agent has taken, cannot come back.
     let gave_up = |name: &String| {
         others
             .iter()
-            .any(|one| one.live && one.agent && one.name == *name && voters.get(name) == Some(&one.address))
+            .any(|one| one.live && one.out && one.name == *name && voters.get(name) == Some(&one.address))
     };
     let returns = |name: &&String| !destroyed.contains(*name) && !gave_up(name);
     let unconfirmed: Vec<String> = silent.iter().filter(returns).cloned().collect();
@@ -316,14 +327,14 @@ mod tests {
         text.split_whitespace().map(|name| (name.to_owned(), place(name))).collect()
     }
 
-    /// `b!` votes, `c-` is silent, `d~` lives and is no server, `d~~` is an agent, `e@` lives at a new address; `b7` has a log of 7 entries.
+    /// `b!` votes, `c-` is silent, `d~` lives and is no server, `d~~` is an agent or removed, `e@` lives at a new address; `b7` has a log of 7 entries.
     fn witnesses(text: &str) -> Vec<Witness> {
         let one = |word: &str| Witness {
             name: word[..1].to_owned(),
             address: if word.contains('@') { [10, 0, 1, word.as_bytes()[0]].into() } else { place(word) },
             live: !word.contains('-'),
             server: !word.contains('~'),
-            agent: word.contains("~~"),
+            out: word.contains("~~"),
             votes: word.contains('!') || word.contains('-'),
             log: word.chars().last().and_then(|last| last.to_digit(10)).map(log),
         };
@@ -392,6 +403,17 @@ mod tests {
                 Err(NotLost::Newer { name: "b".into(), theirs: log(8), own: log(7) }),
             ),
             ("a b c", "a@7", "b@8 c@", "", "one does not tell", false, gone("", "b c")),
+            (
+                "a b c",
+                "a7",
+                "b- c- x8",
+                "b c",
+                "one that joined while this one was off is ahead",
+                true,
+                Err(NotLost::Newer { name: "x".into(), theirs: log(8), own: log(7) }),
+            ),
+            ("a b c", "a7", "b- c- x6 y", "b c", "unlisted ones are not ahead", false, gone("b c", "")),
+            ("a b c", "a~~", "b- c-", "b c", "it was removed", true, Err(NotLost::Removed)),
         ];
         for (listed, own_word, others, destroyed, about, may_return, wanted) in cases {
             let (own, others) = (own(own_word), witnesses(others));
@@ -413,7 +435,7 @@ mod tests {
             let name = |n: usize| format!("s{n}");
             let at = |n: usize, moved: bool| IpAddr::from([10, 0, u8::from(moved), n as u8]);
             let one = |n: usize, live: bool, moved: bool, end: u32| Witness {
-                name: name(n), address: at(n, moved), live, server: true, agent: false, votes: false, log: Some(log(end)),
+                name: name(n), address: at(n, moved), live, server: true, out: false, votes: false, log: Some(log(end)),
             };
             let voters: BTreeMap<String, IpAddr> = (0..=others.len()).map(|n| (name(n), at(n, false))).collect();
             let all: BTreeSet<String> = voters.keys().cloned().collect();

@@ -27,7 +27,7 @@ use crate::config::Settings;
 use crate::core::recovery::{REASON, number};
 use crate::core::{Known, Phase, Recovery, Rule, Why};
 use crate::founding::Certificate;
-use crate::gossip::{Claim, Role};
+use crate::gossip::{Claim, NoVote, Role};
 use crate::ledger::{Data, Record, RecoveryStep};
 
 /// How long the agent must listen before it considers a machine silent.
@@ -241,8 +241,8 @@ fn this(seen: &Observed) -> Witness {
         name: seen.node.name.clone(),
         address: seen.node.address,
         live: true,
-        server: true,
-        agent: false,
+        server: !seen.has_tombstone(),
+        out: seen.has_tombstone(),
         votes: seen.k3s.votes(),
         log: seen.heal.own.log,
     }
@@ -254,8 +254,8 @@ fn witnesses(seen: &Observed, certificate: &Certificate) -> Vec<Witness> {
             name: claim.name.clone(),
             address: claim.address,
             live,
-            server: claim.role == Role::Server,
-            agent: claim.role == Role::Agent,
+            server: claim.could_vote(),
+            out: claim.role == Role::Agent || claim.no_vote == Some(NoVote::Removed),
             votes: claim.voter == Some(true),
             log: claim.log,
         })
