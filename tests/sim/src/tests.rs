@@ -54,7 +54,7 @@ fn groups_of_any_size_form_a_cluster_when_the_founders_are_listed() {
 /// annulment and kept its cluster for a machine that had only begun to join; a ledger that was written half-way; a vote for a restorer that is
 /// destroyed; a founder that lost its data and was annulled; a founder known by its identity alone; an annulment that a
 /// reimaged founder cannot check; a quorum that is lost by one death and one new address; a survivor that
-/// was taken for a machine without data.
+/// was taken for a machine without data; a founder whose copy was joined.
 #[test]
 fn histories_that_went_wrong_once_end_well() {
     let founding = [
@@ -72,7 +72,8 @@ fn histories_that_went_wrong_once_end_well() {
         405_741_409_246,
     ]
     .map(Script::of);
-    let restoring = [867_903_409].map(|seed| Script { kind: Kind::Restoring, ..Script::of(seed) });
+    let restoring = [867_903_409, 601_009_618_940, 601_009_634_618]
+        .map(|seed| Script { kind: Kind::Restoring, ..Script::of(seed) });
     let healing = [713_975_932_168, 561_163_391_562, 1_239]
         .map(|seed| Script { kind: Kind::Healing, ..Script::of(seed) });
     let recovery = [400_219_371_165].map(|seed| Script { kind: Kind::Recovery, ..Script::of(seed) });

@@ -16,7 +16,7 @@ use roles::Choice;
 use crate::config::Settings;
 use crate::core::{Datastore, Known, Phase, Rule, Why};
 use crate::founding::Certificate;
-use crate::gossip::Role;
+use crate::gossip::{Claim, Role};
 use crate::ledger::{Data, Record};
 
 pub(super) fn decide(seen: &Observed, settings: &Settings, certificate: &Certificate) -> Plan {
@@ -63,6 +63,15 @@ fn provisional(seen: &Observed, certificate: &Certificate) -> Plan {
                 "{} created the cluster; this machine's provisional one was not chosen",
                 certificate.founder_name
             ),
+        );
+    }
+    // Nobody can join a provisional cluster. So a server whose etcd has run has joined a copy of this disk.
+    let joined = |claim: &&Claim| certificate.first_servers.contains(&claim.owner) && claim.voter.is_some();
+    let other = seen.of_cluster(certificate).map(|(claim, _)| claim).find(joined);
+    if let Some(other) = other.filter(|_| seen.datastore() == Datastore::Etcd) {
+        return discard(
+            seen,
+            format!("{} has joined a copy of this machine, which created the cluster", other.name),
         );
     }
     match &seen.k3s.disk_ca {

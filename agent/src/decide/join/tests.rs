@@ -40,6 +40,22 @@ fn a_provisional_cluster_becomes_the_one_only_under_its_founder_and_its_ca() {
 }
 
 #[test]
+fn a_founder_whose_copy_was_joined_makes_no_second_cluster() {
+    let ours = settings(&[]);
+    let born =
+        Arc::new(Certificate { first_servers: vec![id(1), id(2)], ..Certificate::clone(&certificate(1)) });
+    for (n, voter, wanted) in
+        [(2, Some(false), "discarding"), (2, None, "founded"), (7, Some(true), "founded")]
+    {
+        let (mut seen, _) = certified(&ours);
+        record(&mut seen).data = Data::Provisional { ballot: ballot(1, 1), restores: None };
+        seen.k3s.disk_ca = Known::Yes(born.ca_hash.clone());
+        hears(&mut seen, Claim { voter, ..server(n, &born, &ours) }, &ours);
+        assert_eq!(rule(&provisional(&seen, &born)), wanted, "{n} {voter:?}");
+    }
+}
+
+#[test]
 fn data_of_another_cluster_are_discarded_and_its_own_are_kept() {
     let ours = settings(&[]);
     let (seen, born) = certified(&ours);
