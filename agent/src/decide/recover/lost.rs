@@ -131,7 +131,7 @@ pub enum NotLost {
     OwnVotes,
     /// A live server says that it votes.
     Serves(String),
-    /// etcd has removed this server. k3s would move its data aside and reset an empty cluster.
+    /// etcd has removed this server, so its log ends there and the others may have gone on.
     Removed,
     /// This machine is not a voter.
     NotAVoter(Vec<String>),
