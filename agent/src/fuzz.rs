@@ -46,44 +46,6 @@ pub const TARGETS: &[Target] = &[
     target("host-journal", 8 * KIB, 16 * MIB, 2_000, host::fuzz),
 ];
 
-/// An input read from its front: numbers and pieces; zero and empty at its end.
-pub(crate) struct Tape<'a>(pub(crate) &'a [u8]);
-
-impl<'a> Tape<'a> {
-    pub(crate) fn is_over(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    pub(crate) fn byte(&mut self) -> u8 {
-        let Some((first, rest)) = self.0.split_first() else { return 0 };
-        self.0 = rest;
-        *first
-    }
-
-    /// A number of two bytes.
-    pub(crate) fn short(&mut self) -> u16 {
-        u16::from_be_bytes([self.byte(), self.byte()])
-    }
-
-    /// A number below a bound of at most 256, which is not zero.
-    pub(crate) fn below(&mut self, bound: usize) -> usize {
-        usize::from(self.byte()) % bound
-    }
-
-    /// As many bytes, or what is left.
-    pub(crate) fn take(&mut self, length: usize) -> &'a [u8] {
-        let (piece, rest) = self.0.split_at(length.min(self.0.len()));
-        self.0 = rest;
-        piece
-    }
-
-    /// A piece that begins with its length in two bytes.
-    pub(crate) fn piece(&mut self) -> &'a [u8] {
-        let length = usize::from(self.short());
-        self.take(length)
-    }
-}
-
 /// What a person reads is one line, and not an endless one.
 pub(crate) fn check_line(line: &str, longest: usize) {
     assert!(!line.chars().any(char::is_control), "not one line: {line:?}");

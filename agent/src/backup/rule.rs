@@ -2,36 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+pub(crate) use muster_core::backup::DAY;
+pub use muster_core::backup::made_at;
+
 use super::pack::Reason;
 use crate::edge::clock;
-
-pub(crate) const HOUR: i64 = 3_600;
-pub(crate) const DAY: i64 = 24 * HOUR;
-
-/// When a backup with this name was made, seconds since 1970: `20261219T210000Z-1a2b3c`. None if the name has
-/// another form.
-#[must_use]
-pub fn made_at(id: &str) -> Option<i64> {
-    let (moment, chance) = id.split_once('-')?;
-    let digits = |from: usize, to: usize| -> Option<i64> {
-        let part = moment.get(from..to)?;
-        part.bytes().all(|byte| byte.is_ascii_digit()).then(|| part.parse().ok())?
-    };
-    let form = moment.len() == 16
-        && moment.get(8..9) == Some("T")
-        && moment.ends_with('Z')
-        && chance.len() == 6
-        && chance.bytes().all(|byte| byte.is_ascii_hexdigit());
-    if !form {
-        return None;
-    }
-    let month = time::Month::try_from(u8::try_from(digits(4, 6)?).ok()?).ok()?;
-    let date =
-        time::Date::from_calendar_date(digits(0, 4)?.try_into().ok()?, month, digits(6, 8)?.try_into().ok()?);
-    let (hour, minute, second) = (digits(9, 11)?, digits(11, 13)?, digits(13, 15)?);
-    let time = time::Time::from_hms(hour.try_into().ok()?, minute.try_into().ok()?, second.try_into().ok()?);
-    Some(date.ok()?.with_time(time.ok()?).assume_utc().unix_timestamp())
-}
 
 /// The name of a backup that is made now.
 #[must_use]
@@ -69,6 +44,8 @@ pub fn kept<'a>(all: impl IntoIterator<Item = (&'a str, i64, Reason)>, now_unix:
 
 #[cfg(test)]
 mod tests {
+    use muster_core::backup::HOUR;
+
     use super::super::pack::{About, testing::about};
     use super::*;
 

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use async_trait::async_trait;
-use serde::{Deserialize, Serialize};
+pub use muster_core::backup::Restorer;
 
 use super::pack::{self, About, Reason};
 use super::rule;
@@ -42,30 +42,6 @@ pub struct StoredBackup {
     pub cluster: String,
     /// Length of its file.
     pub bytes: u64,
-}
-
-/// The machine that restores a cluster: a nominee, under its ballot.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Restorer {
-    /// Its identity.
-    pub node: String,
-    /// Its name, for people.
-    pub name: String,
-    /// Counter of its ballot.
-    pub ballot: u64,
-    /// Whether the vote for its cluster is about to begin. Then no other machine may take over.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub sealed: bool,
-}
-
-impl Restorer {
-    /// Whether another nominee may take over. It may under a higher ballot if it has `heard` of this one, so
-    /// that one vote decides between them. It also may if a person's command `replaces` this one.
-    #[must_use]
-    pub fn yields_to(&self, to: &Restorer, heard: &BTreeSet<String>, replaces: Option<&str>) -> bool {
-        let below = !self.sealed && heard.contains(&self.node) && self.ballot <= to.ballot;
-        below || replaces == Some(&self.node)
-    }
 }
 
 /// The result of a request to restore a cluster.

@@ -143,7 +143,7 @@ fn note(settings: &Settings) -> anyhow::Result<u8> {
     let record = ledger::peek(&settings.state_dir)?;
     let certificate = record.and_then(|record| record.certificate);
     let certificate = certificate.context("this machine is in no cluster yet: see muster why")?;
-    let place = datastore.place().map_err(|cause| anyhow!(cause))?;
+    let place = crate::config::database_address(datastore).map_err(|cause| anyhow!(cause))?;
     let noted = runtime()?.block_on(async {
         // Nothing is written into the database of somebody else.
         match database::inspect(&place, Passwords::of(settings).server.expose()).await {

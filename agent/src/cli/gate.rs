@@ -34,7 +34,7 @@ pub(super) fn gate(flags: &Flags, role: GateRole, data_dir: Option<PathBuf>) -> 
         GateRole::Server => K3sRole::Server,
         GateRole::Agent => K3sRole::Agent,
     };
-    match may_start(role, &facts, &paths) {
+    match may_start(role, &facts, &paths.data_dir) {
         Ok(()) => {
             // At a terminal somebody only asks, and k3s does not start.
             if !std::io::stdin().is_terminal() {

@@ -26,7 +26,7 @@ fn backups(settings: &Settings) -> anyhow::Result<Known<NewestBackup>> {
 /// Another machine that is creating the cluster in the external database and has not saved it yet.
 fn founder_in_database(settings: &Settings) -> anyhow::Result<Option<String>> {
     let Some(datastore) = &settings.k3s.datastore else { return Ok(None) };
-    let place = datastore.place().map_err(|cause| anyhow!(cause))?;
+    let place = crate::config::database_address(datastore).map_err(|cause| anyhow!(cause))?;
     let token = Passwords::of(settings).server;
     let own = node_name(settings).ok();
     match runtime()?.block_on(database::inspect(&place, token.expose())) {

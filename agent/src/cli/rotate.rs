@@ -7,7 +7,7 @@ use anyhow::{Context, bail};
 use super::config::print_token;
 use super::rollout::ServingServer;
 use super::{DONE, backup, settings};
-use crate::config::{Flags, NextToken, Stage};
+use crate::config::{Flags, NextToken, Stage, next_token_file};
 use crate::core::Rule;
 use crate::edge::clock;
 use crate::identity::successor;
@@ -35,10 +35,11 @@ pub(super) fn rotate(flags: &Flags, leaked: bool, json: bool) -> anyhow::Result<
     let server = ServingServer::here(flags, "muster token rotate")?;
     let (settings, state_dir) = (&server.settings, &server.settings.state_dir);
     let token = settings.token.cluster().context(WORKS_ONLY)?;
-    let begun = || NextToken::read(state_dir).filter(|next| next.stage != Stage::Done && next.follows(token));
+    let begun =
+        || next_token_file::read(state_dir).filter(|next| next.stage != Stage::Done && next.follows(token));
     if let Some(next) = begun() {
         if leaked && !next.leaked {
-            NextToken { leaked, ..next }.keep(state_dir)?;
+            next_token_file::save(state_dir, &NextToken { leaked, ..next })?;
         }
         eprintln!("A change of the token has begun already. It continues.");
     } else if settings.previous_token.is_some() {
@@ -50,7 +51,10 @@ pub(super) fn rotate(flags: &Flags, leaked: bool, json: bool) -> anyhow::Result<
         let token = successor::next(token, random)
             .context("the first token of this cluster is too long to be followed by another one")?;
         let (members, made_unix) = (Default::default(), clock::wall_seconds());
-        NextToken { token, stage: Stage::Known, members, made_unix, leaked }.keep(state_dir)?;
+        next_token_file::save(
+            state_dir,
+            &NextToken { token, stage: Stage::Known, members, made_unix, leaked },
+        )?;
         eprintln!("Every machine gets the new token. k3s keeps running.");
     }
     if !server.follow(Rule::TokenChanging, PATIENCE, || begun().is_none())? {
@@ -70,7 +74,7 @@ pub(super) fn rotate(flags: &Flags, leaked: bool, json: bool) -> anyhow::Result<
     );
     eprintln!("Keep the new token outside the cluster, too. It also opens the older backups.");
     if leaked {
-        let given = NextToken::read(state_dir).map(|next| next.members).unwrap_or_default();
+        let given = next_token_file::read(state_dir).map(|next| next.members).unwrap_or_default();
         let others =
             server.status.peers.iter().filter(|peer| peer.id.parse().is_ok_and(|id| given.contains(&id)));
         eprintln!("\nThese other machines get it. If one is not yours, switch it off and run this again:");

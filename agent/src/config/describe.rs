@@ -67,7 +67,7 @@ pub fn key_of_flag(flag: &str) -> Option<&'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::generated;
+    use crate::manual;
 
     /// The sections in the order of the page; the first is that of keys without one.
     const SECTIONS: [&str; 10] =
@@ -90,7 +90,7 @@ mod tests {
         assert!(Key::ALL.iter().all(|key| SECTIONS.contains(&section(*key))));
         for section in SECTIONS {
             let name = format!("keys {section}");
-            generated::stands("configuration.md", name.trim_end(), &table(section));
+            manual::stands("configuration.md", name.trim_end(), &table(section));
         }
     }
 

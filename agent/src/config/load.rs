@@ -11,7 +11,7 @@ use super::flags::Flags;
 use super::keys::Key;
 use super::keys::Value;
 use super::merge::{Merged, SetBy};
-use super::next_token::NextToken;
+use super::next_token_file;
 use super::problem::{ConfigError, ConfigErrors};
 use super::settings::Settings;
 use super::show::{ShownSetting, masked_text, shown, token_row};
@@ -190,7 +190,7 @@ fn followed(
 ) -> (Option<(GroupToken, TokenSource)>, Option<Secret>) {
     let Some((GroupToken::Cluster(token), source)) = cluster else { return (cluster, previous) };
     let state = places.beneath(Path::new(merged.text(Key::StateDir).unwrap_or_default()));
-    let next = NextToken::read(&state).filter(|next| next.follows(&token));
+    let next = next_token_file::read(&state).filter(|next| next.follows(&token));
     let (token, other) = next.map_or((token, None), |next| next.tokens());
     (Some((GroupToken::Cluster(token), source)), previous.or(other))
 }

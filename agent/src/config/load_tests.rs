@@ -826,3 +826,29 @@ fn a_relative_directory_begins_where_the_command_was_typed() {
         )]
     );
 }
+
+#[test]
+fn the_settings_for_tests_are_those_that_the_same_variables_give() {
+    let dated = format!("muster-2026-12-17-3d-{}", "ab".repeat(32));
+    let cases: [&[(&str, &str)]; 9] = [
+        &[],
+        &[("MUSTER_TOKEN", &dated)],
+        &[("MUSTER_SERVERS", "5")],
+        &[("MUSTER_FOUNDERS", "4")],
+        &[("MUSTER_FOUNDERS", "10.0.0.3, 10.0.0.1,10.0.0.2")],
+        &[("MUSTER_FOUNDERS", "10.0.0.2,10.0.0.3")],
+        &[("MUSTER_ROLE", "server"), ("MUSTER_FOUNDING", "never")],
+        &[("MUSTER_ROLE", "balancer")],
+        &[("MUSTER_HEALING_MODE", "off")],
+    ];
+    let decided_by = |s: &crate::config::Settings| {
+        let founding = (s.founders, &s.seeds, s.founding, s.founds, s.token_id(), s.parameters());
+        format!("{founding:?} {:?}", (s.role, s.balances, s.timing, s.healing, &s.backups))
+    };
+    for variables in cases {
+        let root = tempfile::tempdir().unwrap();
+        let all: Vec<_> = crate::config::testing::VARIABLES.iter().chain(variables).copied().collect();
+        let loaded = crate::config::load(root.path(), &Env::of(&all), &Flags::default()).unwrap();
+        assert_eq!(decided_by(&crate::config::testing::settings(variables)), decided_by(&loaded.settings));
+    }
+}

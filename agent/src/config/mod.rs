@@ -18,15 +18,14 @@
 
 mod changes;
 mod check;
+mod datastore;
 mod describe;
-mod discovery;
 mod fingerprint;
 mod flags;
 mod fragment;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
 mod group_keys;
-mod k3s_flags;
 mod k3s_keys;
 mod kernel;
 mod keys;
@@ -36,10 +35,9 @@ mod merge;
 mod mistakes_tests;
 mod names;
 mod networks;
-mod next_token;
+pub mod next_token_file;
 mod node_labels;
 mod problem;
-mod settings;
 mod show;
 mod sources;
 mod syntax;
@@ -47,7 +45,12 @@ mod token_file;
 mod trust;
 mod words;
 
+#[cfg(test)]
+pub(crate) use muster_core::config::testing;
+use muster_core::config::{discovery, k3s_flags, next_token, settings};
+
 pub use changes::ConfigWatcher;
+pub use datastore::database_address;
 pub use describe::{all_keys, key_of_flag, with_texts};
 pub use discovery::{
     Cidr, CloudKind, CloudSettings, DiscoverySettings, DnsSettings, ExecSettings, Find, SweepNetwork,

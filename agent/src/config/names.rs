@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use ipnet::IpNet;
 
+pub(super) use super::discovery::Cidr;
 use super::settings::{BinarySource, Seed};
 
 const API_PORT: u16 = 6443;
@@ -218,72 +219,6 @@ pub(super) fn node_ips(text: &str) -> Result<Vec<IpAddr>, String> {
 /// The word for an address family.
 pub(super) fn family(is_ipv4: bool) -> &'static str {
     if is_ipv4 { "IPv4" } else { "IPv6" }
-}
-
-/// A network: its first address and a prefix length of at least 1.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Cidr(IpNet);
-
-impl Cidr {
-    /// The network in which an address with this prefix length lies.
-    pub(crate) fn containing(text: &str) -> Option<Self> {
-        let (ip, prefix) = text.split_once('/')?;
-        let ip: IpAddr = ip.parse().ok()?;
-        let bits = if ip.is_ipv4() { 32 } else { 128 };
-        let prefix = prefix.parse().ok().filter(|prefix| (1..=bits).contains(prefix))?;
-        Some(Self::around(ip, prefix))
-    }
-
-    pub(super) fn parse(text: &str) -> Result<Self, String> {
-        let (ip, prefix) = text.split_once('/').ok_or("a network is written as address/prefix length")?;
-        let ip: IpAddr = ip.parse().map_err(|_| format!("`{ip}` is not an IPv4 or IPv6 address"))?;
-        let bits = if ip.is_ipv4() { 32 } else { 128 };
-        let prefix: u8 = prefix
-            .parse()
-            .ok()
-            .filter(|&prefix| prefix >= 1 && prefix <= bits)
-            .ok_or_else(|| format!("the prefix length must be from 1 to {bits}"))?;
-        let network = Self::around(ip, prefix);
-        if network.first() != ip {
-            return Err(format!("host bits are set after the prefix; the network is {network}"));
-        }
-        Ok(network)
-    }
-
-    #[must_use]
-    pub fn around(ip: IpAddr, prefix: u8) -> Self {
-        Self(IpNet::new(ip, prefix.max(1)).unwrap_or(ip.into()).trunc())
-    }
-
-    pub(super) fn first(self) -> IpAddr {
-        self.0.addr()
-    }
-
-    pub(super) fn prefix(self) -> u8 {
-        self.0.prefix_len()
-    }
-
-    /// Whether the address lies in the network.
-    #[must_use]
-    pub fn contains(self, ip: IpAddr) -> bool {
-        self.0.contains(&ip)
-    }
-
-    pub(super) fn is_ipv4(self) -> bool {
-        self.first().is_ipv4()
-    }
-
-    /// Whether the two share an address.
-    #[must_use]
-    pub fn overlaps(self, other: Cidr) -> bool {
-        self.0.contains(&other.0) || other.0.contains(&self.0)
-    }
-}
-
-impl std::fmt::Display for Cidr {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.0.fmt(f)
-    }
 }
 
 /// One network, or one of IPv4 and one of IPv6 with a comma between them.

@@ -3,35 +3,8 @@
 use std::fmt;
 use std::path::PathBuf;
 
+use super::{DatabaseKind, DatabaseTrust, authority};
 use crate::core::Secret;
-
-/// The kind of database server.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum DatabaseKind {
-    Postgres,
-    /// MySQL or MariaDB.
-    Mysql,
-}
-
-impl DatabaseKind {
-    /// The port where such a server listens when nobody says otherwise.
-    #[must_use]
-    pub fn port(self) -> u16 {
-        match self {
-            DatabaseKind::Postgres => 5432,
-            DatabaseKind::Mysql => 3306,
-        }
-    }
-}
-
-/// How the database's certificate is checked.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum DatabaseTrust {
-    /// Not at all: nothing is encrypted.
-    Plain,
-    /// By the authorities in this file; by the system's where there is none.
-    Authorities(Option<PathBuf>),
-}
 
 /// A database as k3s and Muster reach it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,9 +35,4 @@ impl DatabaseAddress {
     pub(super) fn authority(&self) -> String {
         authority(&self.host, self.port)
     }
-}
-
-/// Host and port, an IPv6 address in brackets.
-pub(crate) fn authority(host: &str, port: u16) -> String {
-    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }

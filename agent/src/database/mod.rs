@@ -18,14 +18,12 @@ mod mysql;
 mod namespace;
 mod postgres;
 mod revision;
-mod seen;
 mod session;
 mod tls;
 
-pub(crate) use address::authority;
-pub use address::{DatabaseAddress, DatabaseKind, DatabaseTrust};
+pub use address::DatabaseAddress;
 pub use backup::note_backup;
 pub use founder::{free, hold};
 pub use inspect::inspect;
+pub use muster_core::database::{DatabaseKind, DatabaseSeen, DatabaseTrust, Fault, Founder, Keys, authority};
 pub use revision::{is_restored, raise};
-pub use seen::{DatabaseSeen, Fault, Founder, Keys};

@@ -20,7 +20,6 @@ mod fixed;
 pub mod lines;
 mod mdns;
 pub mod merge;
-pub mod pace;
 mod run;
 mod sources;
 pub mod sweep;
@@ -33,6 +32,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tokio::sync::{mpsc, watch};
 
+pub use muster_core::discovery::pace;
 pub use run::{Discovery, DiscoveryInputs, GroupSize};
 pub use sources::{SourceInputs, sources};
 pub use table::{DiscoveryReport, SourceReport, lookup_once, report_table};

@@ -1,17 +1,8 @@
 //! The only source of time and randomness.
 
-use std::time::Duration;
-
+pub use muster_gossip::system::{random, since_boot, wall_milliseconds};
 use nix::time::{ClockId, clock_gettime};
-use ring::rand::{SecureRandom, SystemRandom};
 use time::OffsetDateTime;
-
-/// Time since boot, suspended time included; it never jumps, whatever the wall clock does.
-#[must_use]
-pub fn since_boot() -> Duration {
-    // The call fails only for an unknown clock id or a bad pointer: neither can happen with this constant.
-    clock_gettime(ClockId::CLOCK_BOOTTIME).map_or(Duration::ZERO, Duration::from)
-}
 
 /// Seconds of the wall clock since 1970. For people, and for the check that k3s can start. Never use it to
 /// decide about membership.
@@ -40,25 +31,6 @@ pub fn utc(unix: i64) -> String {
 #[must_use]
 pub fn utc_short(unix: i64) -> String {
     utc(unix).replace(['-', ':'], "") + "Z"
-}
-
-/// Milliseconds since 1970.
-#[must_use]
-pub fn wall_milliseconds() -> i64 {
-    clock_gettime(ClockId::CLOCK_REALTIME)
-        .map_or(0, |time| time.tv_sec() * 1_000 + time.tv_nsec() / 1_000_000)
-}
-
-/// Random bytes from the kernel.
-///
-/// # Errors
-/// When the kernel returns none. The caller must not continue with predictable bytes.
-pub fn random<const N: usize>() -> std::io::Result<[u8; N]> {
-    let mut bytes = [0_u8; N];
-    SystemRandom::new()
-        .fill(&mut bytes)
-        .map_err(|_| std::io::Error::other("the kernel gave no random bytes"))?;
-    Ok(bytes)
 }
 
 /// How well the kernel's wall clock is synchronised.

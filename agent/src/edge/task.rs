@@ -2,11 +2,7 @@
 
 use std::pin::{Pin, pin};
 
-use tokio::task::JoinHandle;
-
-pub fn spawn<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
-    tokio::spawn(Box::pin(work) as Pin<Box<dyn Future<Output = T> + Send>>)
-}
+pub use muster_gossip::system::spawn;
 
 pub struct Runtime(tokio::runtime::Runtime);
 

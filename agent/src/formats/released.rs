@@ -9,7 +9,6 @@ use crate::config::{Env, Flags, Settings, load};
 use crate::edge::fs;
 use crate::gossip::Role;
 use crate::identity::Fingerprint;
-use crate::k3s::ConfigFile;
 use crate::k3s::gate::GateLedger;
 use crate::ledger::{Data, Ledger, peek};
 use crate::report::decisions::chain::{ChainFile, walk};
@@ -204,7 +203,7 @@ fn the_command_lines_of_released_units_hold() {
 fn the_gate_reads_released_configurations_of_k3s() {
     for (name, role) in [("config-server.yaml", "server"), ("config-agent.yaml", "agent")] {
         for release in [FIRST, SECOND] {
-            let config = ConfigFile::parse(&sample(release, name)).unwrap();
+            let config = crate::k3s::parse_config(&sample(release, name)).unwrap();
             assert!(config.server.is_some() && !config.cluster_init && config.argument.is_none(), "{role}");
             assert_eq!(config.data_dir.as_deref(), Some(Path::new("/var/lib/rancher/k3s")));
         }

@@ -3,7 +3,8 @@
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::PathBuf;
 
-use super::{TARGETS, Tape, Target};
+use super::{TARGETS, Target};
+use crate::gossip::fuzz::Tape;
 
 /// The inputs in the repository, by name.
 fn corpus(target: &Target) -> Vec<Vec<u8>> {

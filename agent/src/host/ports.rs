@@ -163,7 +163,7 @@ pub fn document_ports() -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::decide::tests::settings;
+    use crate::config::testing::settings;
 
     #[test]
     fn a_balancer_opens_the_api_and_what_machines_ask_each_other() {

@@ -453,5 +453,5 @@ proptest! {
 
 #[test]
 fn the_document_holds_the_generated_table() {
-    crate::core::generated::stands("images.md", "seal", &document_table());
+    crate::manual::stands("images.md", "seal", &document_table());
 }

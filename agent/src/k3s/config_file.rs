@@ -5,7 +5,7 @@ use std::collections::btree_map::Entry;
 use std::path::PathBuf;
 use std::sync::Mutex;
 
-use ring::digest::{SHA256, digest};
+pub(super) use muster_core::k3s::facts::{ConfigFile, digest_of};
 use serde_json::Value;
 
 use super::own::is_musters;
@@ -20,71 +20,27 @@ pub struct ConfigFileError {
     pub cause: String,
 }
 
-/// The few keys of a configuration file that matter here, and a digest of the text. The text itself is not kept: an
-/// operator's own keys may be secrets.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct ConfigFile {
-    /// SHA-256 of the text.
-    pub digest: String,
-    /// Muster wrote it.
-    pub by_muster: bool,
-    /// `cluster-init` is set to something other than false.
-    pub cluster_init: bool,
-    /// `server`, when it is not empty.
-    pub server: Option<String>,
-    /// `token-file`, when it is not empty.
-    pub token_file: Option<PathBuf>,
-    /// `agent-token-file`, when it is not empty.
-    pub agent_token_file: Option<PathBuf>,
-    /// A token is in the file itself. Muster never writes that.
-    pub inline_token: bool,
-    /// A `cluster-reset` key is set.
-    pub cluster_reset: bool,
-    /// An argument for etcd or the API that decides which cluster the node is in, with its key.
-    pub argument: Option<String>,
-    /// Where the cluster is: with a `datastore-endpoint` in an external database.
-    pub datastore: Datastore,
-    /// `data-dir`.
-    pub data_dir: Option<PathBuf>,
-    /// `node-name`.
-    pub node_name: Option<String>,
-    /// `node-ip`, one or two addresses as text.
-    pub node_ip: Vec<String>,
-    /// All keys, plain and sorted.
-    pub keys: Vec<String>,
-}
-
-impl ConfigFile {
-    /// Reads a text. An empty one is a file without keys.
-    pub fn parse(text: &str) -> Result<Self, ConfigFileError> {
-        let map = read_mapping(text)?;
-        let text_of = |key: &str| map.get(key).map(scalar).filter(|value| !value.is_empty());
-        let set = |key: &str| map.get(key).is_some_and(|value| !is_false(value));
-        Ok(Self {
-            digest: digest_of(text),
-            by_muster: is_musters(text),
-            cluster_init: set("cluster-init"),
-            server: text_of("server").or_else(|| text_of("s")),
-            token_file: text_of("token-file").map(PathBuf::from),
-            agent_token_file: text_of("agent-token-file").map(PathBuf::from),
-            inline_token: ["token", "t", "agent-token"].iter().any(|key| text_of(key).is_some()),
-            cluster_reset: map
-                .iter()
-                .any(|(key, value)| key.starts_with("cluster-reset") && !is_false(value)),
-            argument: map.iter().find_map(|(key, value)| deciding(key, value)),
-            datastore: text_of("datastore-endpoint").map_or(Datastore::Etcd, |_| Datastore::Database),
-            data_dir: text_of("data-dir").or_else(|| text_of("d")).map(PathBuf::from),
-            node_name: text_of("node-name"),
-            node_ip: map.get("node-ip").map(list).unwrap_or_default(),
-            keys: map.into_keys().collect(),
-        })
-    }
-
-    /// Whether the file on disk is this text, byte for byte.
-    #[must_use]
-    pub fn is(&self, text: &str) -> bool {
-        self.digest == digest_of(text)
-    }
+/// Reads a text. An empty one is a file without keys.
+pub fn parse_config(text: &str) -> Result<ConfigFile, ConfigFileError> {
+    let map = read_mapping(text)?;
+    let text_of = |key: &str| map.get(key).map(scalar).filter(|value| !value.is_empty());
+    let set = |key: &str| map.get(key).is_some_and(|value| !is_false(value));
+    Ok(ConfigFile {
+        digest: digest_of(text),
+        by_muster: is_musters(text),
+        cluster_init: set("cluster-init"),
+        server: text_of("server").or_else(|| text_of("s")),
+        token_file: text_of("token-file").map(PathBuf::from),
+        agent_token_file: text_of("agent-token-file").map(PathBuf::from),
+        inline_token: ["token", "t", "agent-token"].iter().any(|key| text_of(key).is_some()),
+        cluster_reset: map.iter().any(|(key, value)| key.starts_with("cluster-reset") && !is_false(value)),
+        argument: map.iter().find_map(|(key, value)| deciding(key, value)),
+        datastore: text_of("datastore-endpoint").map_or(Datastore::Etcd, |_| Datastore::Database),
+        data_dir: text_of("data-dir").or_else(|| text_of("d")).map(PathBuf::from),
+        node_name: text_of("node-name"),
+        node_ip: map.get("node-ip").map(list).unwrap_or_default(),
+        keys: map.into_keys().collect(),
+    })
 }
 
 /// An argument among those of a key that decides which cluster the node is in, such as
@@ -149,10 +105,6 @@ fn first_line(text: &str) -> String {
     text.lines().next().unwrap_or_default().to_owned()
 }
 
-fn digest_of(text: &str) -> String {
-    hex::encode(digest(&SHA256, text.as_bytes()))
-}
-
 fn scalar(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
@@ -193,7 +145,7 @@ mod tests {
         let yaml = "# comment\ncluster-init: true\nserver: https://10.77.0.2:6443\ntoken-file: /t\nnode-ip:\n  - 10.77.0.1\n  - fd00::1\n";
         let json = r#"{"cluster-init": true, "server": "https://10.77.0.2:6443", "token-file": "/t", "node-ip": "10.77.0.1,fd00::1"}"#;
         for text in [yaml, json] {
-            let file = ConfigFile::parse(text).unwrap();
+            let file = parse_config(text).unwrap();
             assert!(file.cluster_init, "{text}");
             assert_eq!(file.server.as_deref(), Some("https://10.77.0.2:6443"));
             assert_eq!(file.token_file, Some(PathBuf::from("/t")));
@@ -218,27 +170,24 @@ mod tests {
             ("other: x", false),
         ];
         for (text, set) in cases {
-            assert_eq!(ConfigFile::parse(text).unwrap().cluster_init, set, "{text}");
+            assert_eq!(parse_config(text).unwrap().cluster_init, set, "{text}");
         }
-        let empty = ConfigFile::parse("server: \"\"\ntoken:\n").unwrap();
+        let empty = parse_config("server: \"\"\ntoken:\n").unwrap();
         assert_eq!((empty.server, empty.inline_token), (None, false));
-        assert!(ConfigFile::parse("token: abc").unwrap().inline_token);
+        assert!(parse_config("token: abc").unwrap().inline_token);
         let argument = "etcd-arg: [force-new-cluster=true]\netcd-arg+: [quota-backend-bytes=1]\n";
-        assert_eq!(
-            ConfigFile::parse(argument).unwrap().argument.as_deref(),
-            Some("etcd-arg: force-new-cluster")
-        );
-        assert_eq!(ConfigFile::parse("etcd-arg: [quota-backend-bytes=1]").unwrap().argument, None);
-        assert!(ConfigFile::parse("cluster-reset-restore-path: /x").unwrap().cluster_reset);
+        assert_eq!(parse_config(argument).unwrap().argument.as_deref(), Some("etcd-arg: force-new-cluster"));
+        assert_eq!(parse_config("etcd-arg: [quota-backend-bytes=1]").unwrap().argument, None);
+        assert!(parse_config("cluster-reset-restore-path: /x").unwrap().cluster_reset);
     }
 
     #[test]
     fn half_a_file_is_an_error_and_an_empty_one_is_not() {
         for text in ["", "\n# nothing\n---\n"] {
-            assert_eq!(ConfigFile::parse(text).unwrap().keys, Vec::<String>::new());
+            assert_eq!(parse_config(text).unwrap().keys, Vec::<String>::new());
         }
         for text in ["{\"cluster-init\": tr", "- a\n- b\n", "server: \"https://10", "just words"] {
-            assert!(ConfigFile::parse(text).is_err(), "{text}");
+            assert!(parse_config(text).is_err(), "{text}");
         }
     }
 

@@ -2,8 +2,7 @@
 //!
 //! Every fact is three-valued. Nothing here reads anything: texts come in from `probe`.
 
-use std::path::PathBuf;
-
+pub use muster_core::k3s::facts::{DiskFacts, Foreign, ForeignKind};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
@@ -32,26 +31,6 @@ pub struct InstalledBinary {
 pub fn parse_version(text: &str) -> Option<&str> {
     let version = text.lines().next()?.split_once(" version ")?.1.split_whitespace().next()?;
     version.starts_with('v').then_some(version)
-}
-
-/// Where a key or variable that is not ours was found.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ForeignKind {
-    /// A file in `config.yaml.d`: k3s reads it after config.yaml.
-    ConfigDropIn,
-    /// An environment file of k3s's own installer. Our units read it, without the variables that contradict Muster.
-    Environment,
-    /// A drop-in of our unit.
-    UnitDropIn,
-}
-
-/// A file that is not Muster's and says something about which cluster k3s is in.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Foreign {
-    pub kind: ForeignKind,
-    pub path: PathBuf,
-    /// The keys or variables, without their values.
-    pub keys: Vec<String>,
 }
 
 /// The critical keys of a configuration drop-in, and those with an argument that decides as much. A file that cannot be parsed has the key `(unreadable)`.
@@ -93,27 +72,6 @@ pub fn variables_of(text: &str) -> Vec<String> {
     found.sort();
     found.dedup();
     found
-}
-
-/// The contents of k3s's data directory.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DiskFacts {
-    /// `server/db/etcd/member/wal`: with it k3s starts as an existing member, whatever the configuration says.
-    pub wal: Known<()>,
-    /// `server/db/state.db`: a single-server database.
-    pub sqlite: Known<()>,
-    /// `server/db/etcd/tombstone`: this member was removed.
-    pub tombstone: Known<()>,
-    /// `server/db/reset-flag`: a cluster-reset was begun. Present does not mean it worked.
-    pub reset_flag: Known<()>,
-    /// Hash of `server/tls/server-ca.crt`.
-    pub ca: Known<CaHash>,
-    /// `server/db/etcd/name`: this member's name.
-    pub etcd_name: Known<String>,
-    /// `agent/client-kubelet.crt`: the node has registered once.
-    pub kubelet_certificate: Known<()>,
-    /// `/etc/rancher/node/password`.
-    pub node_password: Known<()>,
 }
 
 /// One etcd member, as `/db/info` lists it.

@@ -187,7 +187,7 @@ fn a_k3s_of_somebody_elses_is_told_from_leftovers() {
 
 #[test]
 fn what_a_server_keeps_is_not_gone_while_its_configuration_is_unread() {
-    let config = |text: &str| Known::Yes(ConfigFile::parse(text).unwrap());
+    let config = |text: &str| Known::Yes(crate::k3s::parse_config(text).unwrap());
     let keys = || Known::Yes(crate::core::CaHash::from_digest(&[1; 32]));
     let on_disk = |config: Known<ConfigFile>, wal: Known<()>, ca: Known<crate::core::CaHash>| {
         let facts = serving();

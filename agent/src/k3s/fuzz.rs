@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 
 use super::ca::{CaBundle, CaError};
-use super::config_file::{ConfigFile, read_mapping};
+use super::config_file::read_mapping;
 use super::facts::{critical_keys_of, own_member, parse_health, parse_members, parse_version, variables_of};
 use super::release::{Arch, Sha256, check_elf, sum_of};
 use super::render::config_text;
@@ -84,7 +84,7 @@ fn config(first: &str, text: &str) {
         return;
     }
     let text = first.replace("CANARY", CANARY) + text;
-    match ConfigFile::parse(&text) {
+    match crate::k3s::parse_config(&text) {
         Ok(file) => {
             assert!(file.is(&text));
             let map = read_mapping(&text).expect("it was read a moment ago");

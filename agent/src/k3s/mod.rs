@@ -11,7 +11,6 @@
 //! k3s is never a child of the agent: units run it, and each start asks `muster gate` first.
 
 pub mod authorities;
-pub mod balancer;
 mod ca;
 mod config_file;
 pub mod discard;
@@ -21,11 +20,11 @@ pub mod facts;
 pub mod fetch;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
-pub mod gate;
+#[cfg(test)]
+mod gate_tests;
 pub mod kept;
 pub mod kube;
 pub mod kube_heal;
-pub mod lease;
 pub mod logtext;
 pub mod own;
 mod parts;
@@ -38,73 +37,25 @@ pub mod render;
 pub mod reset;
 pub mod spec;
 pub mod started;
-pub mod step;
 pub mod supervisor;
 #[cfg(test)]
 pub(crate) mod testing;
-mod token;
 mod transfer;
 pub mod unpacked;
 pub mod unsettled;
 
 pub mod vitals;
 
-use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 
 use nix::sys::statvfs::{FsFlags, statvfs};
 
-use crate::gossip::Role;
-
 pub use ca::{CaBundle, CaError};
-pub use config_file::{ConfigFile, ConfigFileError};
+pub use config_file::{ConfigFileError, parse_config};
+use muster_core::k3s::token;
+pub use muster_core::k3s::{ConfigFile, K3sRole, balancer, gate, lease, step};
 pub use token::{PasswordError, TokenFile, TokenForm, full_agent_token, full_server_token};
-
-/// What k3s runs as on a node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum K3sRole {
-    /// `k3s server`.
-    Server,
-    /// `k3s agent`.
-    Agent,
-}
-
-impl K3sRole {
-    /// For a machine's role in the cluster; none while that is undecided.
-    #[must_use]
-    pub fn of(role: Role) -> Option<Self> {
-        match role {
-            Role::Server => Some(K3sRole::Server),
-            Role::Agent => Some(K3sRole::Agent),
-            Role::Undecided | Role::Unknown => None,
-        }
-    }
-
-    /// Name of its service, without suffix.
-    #[must_use]
-    pub fn service(self) -> &'static str {
-        match self {
-            K3sRole::Server => "k3s",
-            K3sRole::Agent => "k3s-agent",
-        }
-    }
-
-    /// Its subcommand, and the word that `muster gate` takes.
-    #[must_use]
-    pub fn word(self) -> &'static str {
-        match self {
-            K3sRole::Server => "server",
-            K3sRole::Agent => "agent",
-        }
-    }
-}
-
-impl fmt::Display for K3sRole {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.word())
-    }
-}
 
 /// The loopback address on which k3s's own ports answer: IPv6 where the first service network is (`Loopback` in its
 /// `pkg/daemons/config`).

@@ -44,8 +44,8 @@ pub fn with_users_keys(settings: &K3sSettings, paths: &Paths) -> (K3sSettings, V
     }
     let mut notes = Vec::new();
     // Both keys apply when a node first gets its name and address. An existing node keeps its own.
-    let has = fs::known_text(&paths.config()).yes().and_then(|text| ConfigFile::parse(text).ok());
-    let (told, has) = (ConfigFile::parse(&text).unwrap_or_default(), has.filter(|has| has.by_muster));
+    let has = fs::known_text(&paths.config()).yes().and_then(|text| crate::k3s::parse_config(text).ok());
+    let (told, has) = (crate::k3s::parse_config(&text).unwrap_or_default(), has.filter(|has| has.by_muster));
     for (key, differs) in [
         ("node-name", has.as_ref().is_some_and(|has| has.node_name != told.node_name)),
         ("node-ip", has.as_ref().is_some_and(|has| has.node_ip != told.node_ip)),
@@ -112,7 +112,7 @@ fn merged(mut users: BTreeMap<String, Value>, ours: &BTreeMap<String, Value>) ->
 #[must_use]
 pub fn users_config(paths: &Paths) -> Option<ConfigFile> {
     let file = users_file(paths);
-    ConfigFile::parse(&file.yes()?.1).ok()
+    crate::k3s::parse_config(&file.yes()?.1).ok()
 }
 
 /// The operator's newest file: `config.yaml` until Muster writes its own, then the kept copy.

@@ -365,7 +365,7 @@ fn identity(path: &Path) -> Known<FileIdentity> {
 #[must_use]
 pub fn config(paths: &Paths) -> Known<ConfigFile> {
     let path = paths.config();
-    fs::known_text(&path).and_then(|text| match ConfigFile::parse(&text) {
+    fs::known_text(&path).and_then(|text| match crate::k3s::parse_config(&text) {
         Ok(config) => Known::Yes(config),
         Err(error) => Known::unknown(path.display().to_string(), error.to_string()),
     })

@@ -8,7 +8,6 @@ use super::super::spec::{NodeNames, Passwords, SpecError};
 use super::*;
 use crate::config::K3sSettings;
 use crate::core::CaHash;
-use crate::k3s::ConfigFile;
 
 fn node() -> NodeNames {
     NodeNames {
@@ -159,7 +158,7 @@ fn what_is_rendered_reads_back_as_what_was_meant() {
     assert!(text.is_ascii());
     let read: BTreeMap<String, Value> = serde_saphyr::from_str(&text).unwrap();
     assert_eq!(read, spec.keys);
-    let file = ConfigFile::parse(&text).unwrap();
+    let file = crate::k3s::parse_config(&text).unwrap();
     assert!(file.cluster_init && file.server.is_none() && file.is(&text));
 }
 

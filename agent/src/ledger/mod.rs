@@ -1,12 +1,11 @@
 //! The ledger: identity, votes, certificate and the state of k3s's data, in one file that is whole or an error.
 
-mod record;
 mod store;
 #[cfg(test)]
 mod tests;
 mod unknown;
 
-pub use record::{Data, Fold, Record, RecoveryStep, Remembered};
+pub use muster_core::ledger::{Data, Fold, Record, RecoveryStep, Remembered};
 #[cfg(any(test, fuzzing))]
 pub(crate) use store::fuzz::ledger as fuzz;
 pub use store::{Ledger, LedgerError, peek};

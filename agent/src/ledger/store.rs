@@ -133,7 +133,7 @@ impl Ledger {
         }
         let ledger = Self {
             path,
-            key: NodeKey::generate()?,
+            key: NodeKey::generate(&ring::rand::SystemRandom::new())?,
             fingerprint: here.clone(),
             record: Record::new(cluster),
             unknown: Unknown::default(),

@@ -20,6 +20,8 @@ pub fn begin() {
 /// `Targets` and not `EnvFilter`, because the agent has no spans to filter by.
 fn levels(wanted: Option<&str>) -> Targets {
     let parse = |text: &str| {
+        // Gossip was a module of the program before it became a crate.
+        let text = text.replace("muster::gossip", "muster_gossip");
         let parts: Vec<&str> = text.split(',').map(str::trim).filter(|part| !part.is_empty()).collect();
         parts.join(",").parse().ok()
     };

@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use ahash::{HashMap, HashMapExt};
-use muster::config::{Env, Flags, Settings};
+use muster::config::{Settings, testing};
 use muster::core::{CaHash, ClusterId, Known, NodeId};
 use muster::decide::founding::{Judgement, LiveCheck, Move, Other, Own, Terms, judge};
 use muster::founding::{self, Certificate, Parameters, Permission};
@@ -205,12 +205,7 @@ pub fn is_listed(listed: impl Iterator<Item = u8>, who: u8) -> bool {
     thread_local! {
         static LISTS: RefCell<HashMap<Vec<u8>, Settings>> = RefCell::new(HashMap::new());
     }
-    let made = || {
-        let env = [("MUSTER_TOKEN", "a-token-for-models-only-0123456789"), ("MUSTER_SEEDS", "10.0.0.9")];
-        let nowhere = std::path::Path::new("/nowhere/at/all");
-        let loaded = muster::config::load(nowhere, &Env::of(&env), &Flags::default());
-        loaded.expect("settings of a model").settings
-    };
+    let made = || testing::settings(&[]);
     let listed: Vec<u8> = listed.collect();
     LISTS.with_borrow_mut(|lists| {
         let list = lists.entry(listed).or_insert_with_key(|listed| Settings {

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use muster::config::{Env, Flags, Settings};
+use muster::config::{Settings, testing};
 use muster::core::{CaHash, ClusterId, Datastore, Known, MemberSeen, NodeId, Phase};
 use muster::decide::gate::may_start;
 use muster::decide::{
@@ -18,7 +18,7 @@ use muster::founding::{Annulment, HashedParameters, Register};
 use muster::gossip::{Claim, Peer, PeerView, Role};
 use muster::k3s::facts::DiskFacts;
 use muster::k3s::gate::{GateFacts, GateLedger};
-use muster::k3s::{ConfigFile, K3sRole, Paths, TokenFile, TokenForm};
+use muster::k3s::{ConfigFile, K3sRole, TokenFile, TokenForm};
 use muster::ledger::Record;
 
 use crate::models::Result;
@@ -263,20 +263,12 @@ pub fn ca(cluster: u8) -> CaHash {
     CaHash::from_digest(&[0x40 + cluster; 32])
 }
 
-fn settings() -> &'static (Settings, Arc<HashedParameters>, Paths) {
-    static MADE: OnceLock<(Settings, Arc<HashedParameters>, Paths)> = OnceLock::new();
+fn settings() -> &'static (Settings, Arc<HashedParameters>) {
+    static MADE: OnceLock<(Settings, Arc<HashedParameters>)> = OnceLock::new();
     MADE.get_or_init(|| {
-        let env = [
-            ("MUSTER_TOKEN", "a-token-for-models-only-0123456789"),
-            ("MUSTER_SEEDS", "10.0.0.9"),
-            ("MUSTER_FOUNDERS", "2"),
-        ];
-        let nowhere = std::path::Path::new("/nowhere/at/all");
-        let loaded =
-            muster::config::load(nowhere, &Env::of(&env), &Flags::default()).expect("settings of a model");
-        let shared = Arc::new(loaded.settings.parameters().into());
-        let paths = Paths::under(nowhere);
-        (loaded.settings, shared, paths)
+        let settings = testing::settings(&[("MUSTER_FOUNDERS", "2")]);
+        let shared = Arc::new(settings.parameters().into());
+        (settings, shared)
     })
 }
 
@@ -301,7 +293,7 @@ impl State {
     /// What an agent sees that hears these, a bit for each.
     pub fn seen(&self, n: usize, view: u8) -> Observed {
         let machine = &self.machines[n];
-        let (_, shared, _) = settings();
+        let (_, shared) = settings();
         let mut peers = PeerView::default();
         let mut checks = BTreeMap::new();
         for (other, peer) in self.machines.iter().enumerate().filter(|(other, _)| *other != n) {
@@ -499,7 +491,7 @@ impl State {
         let machine = &self.machines[n];
         let there = |yes: bool| if yes { Known::Yes(()) } else { Known::Absent };
         let Some(config) = &machine.config else { return false };
-        let (_, _, paths) = settings();
+        let data_dir = std::path::Path::new("/nowhere");
         let form = match config {
             K3sWanted::Provisional => TokenForm::Short,
             K3sWanted::InCluster { role, ca, .. } => {
@@ -516,7 +508,7 @@ impl State {
                     K3sWanted::InCluster { server: Some(server), .. } => Some(server.to_string()),
                     _ => None,
                 },
-                data_dir: Some(paths.data_dir.clone()),
+                data_dir: Some(data_dir.to_owned()),
                 ..ConfigFile::default()
             }),
             token: Known::Yes(TokenFile { form, password_hash12: String::new() }),
@@ -532,7 +524,7 @@ impl State {
             },
             foreign: Known::Yes(Vec::new()),
         };
-        model.armed || may_start(K3sRole::Server, &facts, paths).is_ok()
+        model.armed || may_start(K3sRole::Server, &facts, data_dir).is_ok()
     }
 
     /// k3s starts with what is on the disk, if the gate allows it.

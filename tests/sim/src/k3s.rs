@@ -8,12 +8,14 @@ use muster::decide::{Binary, K3sSeen, K3sWanted, UnitSeen};
 use muster::gossip::Role;
 use muster::k3s::facts::DiskFacts;
 use muster::k3s::gate::{GateFacts, GateLedger};
-use muster::k3s::{ConfigFile, K3sRole, Paths, TokenFile, TokenForm};
+use muster::k3s::{ConfigFile, K3sRole, TokenFile, TokenForm};
 
 use crate::control::Control;
 use crate::kube::Kube;
 use crate::machine::{Data, Lie, Machine, Running, Token, Writes, address};
 use crate::world::World;
+
+const DATA_DIR: &str = "/nowhere/var/lib/rancher/k3s";
 
 /// How long a member that was added has no name in the list: etcd writes it there once the member runs.
 const NAMELESS: Duration = Duration::from_secs(3);
@@ -55,10 +57,9 @@ const AGAIN: Duration = Duration::from_secs(5);
 impl World {
     /// The gate's word: the shipped rule, on this machine's disk.
     fn gate(&mut self, number: u8, role: K3sRole) -> bool {
-        let paths = std::sync::Arc::clone(&self.paths);
         let machine = &self.machines[usize::from(number) - 1];
-        let facts = self.gate_facts(machine, &paths);
-        match may_start(role, &facts, &paths) {
+        let facts = self.gate_facts(machine);
+        match may_start(role, &facts, DATA_DIR.as_ref()) {
             Ok(()) => true,
             Err(why) => {
                 self.coverage.gate(&why.rule);
@@ -68,7 +69,7 @@ impl World {
         }
     }
 
-    fn gate_facts(&self, machine: &Machine, paths: &Paths) -> GateFacts {
+    fn gate_facts(&self, machine: &Machine) -> GateFacts {
         let there = |yes: bool| if yes { Known::Yes(()) } else { Known::Absent };
         let server = match machine.disk.data {
             Data::Server { cluster, .. } => Some(self.etcds[cluster].ca.clone()),
@@ -92,7 +93,7 @@ impl World {
                     K3sWanted::InCluster { server: Some(server), .. } => Some(server.to_string()),
                     _ => None,
                 },
-                data_dir: Some(paths.data_dir.clone()),
+                data_dir: Some(DATA_DIR.into()),
                 ..ConfigFile::default()
             }),
         };

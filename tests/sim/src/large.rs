@@ -12,7 +12,7 @@ use std::time::Duration;
 use muster::config::Timing;
 use muster::discovery::pace;
 use muster::founding::Parameters;
-use muster::gossip::{Claim, Gossip, GossipConfig, GossipKeys, MemoryNetwork, PeerView, Signer};
+use muster_gossip::{Claim, Gossip, GossipConfig, GossipKeys, MemoryNetwork, PeerView, Signer};
 use ring::signature::Ed25519KeyPair;
 use serde_json::json;
 use tokio::sync::watch;

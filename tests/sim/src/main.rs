@@ -213,7 +213,7 @@ fn main() -> ExitCode {
 
 /// Short enough to be typed, and far from the seeds that are always played.
 fn fresh_seed() -> std::io::Result<u64> {
-    let drawn = muster::edge::clock::random::<8>()?;
+    let drawn = muster_gossip::system::random::<8>()?;
     Ok(1_000_000_000 + u64::from_be_bytes(drawn) % 999_000_000_000)
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster::backup::store::Restorer;
+use muster::backup::Restorer;
 use muster::config::{Settings, StoreSettings};
 use muster::core::{CaHash, Known};
 use muster::decide::Observed;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use muster::core::{CaHash, ClusterId, Phase};
 use muster::founding::{Certificate, Parameters};
-use muster::gossip::{Claim, DirectoryKeys, Gossip, GossipConfig, GossipKeys, MemoryNetwork, Role, SPARES};
+use muster_gossip::{Claim, DirectoryKeys, Gossip, GossipConfig, GossipKeys, MemoryNetwork, Role, SPARES};
 use serde_json::json;
 use tokio::time::Instant;
 

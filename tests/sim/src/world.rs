@@ -9,7 +9,6 @@ use muster::core::{Known, NodeId};
 use muster::decide::heal::HealSeen;
 use muster::engine::{Watcher, tick};
 use muster::founding::HashedParameters;
-use muster::k3s::Paths;
 use muster::ledger::Record;
 
 use crate::advice::Words;
@@ -40,8 +39,6 @@ pub struct World {
     pub settings: Vec<Arc<Settings>>,
     /// What all machines share.
     pub parameters: Arc<HashedParameters>,
-    /// Where k3s's files are: the same everywhere.
-    pub paths: Arc<Paths>,
     /// Every identity there ever was.
     pub identities: Vec<NodeId>,
     /// By sender: a bit for every machine that does not get what it sends.
@@ -105,7 +102,6 @@ impl World {
             dice: Dice::new(seed),
             machines: Vec::new(),
             parameters: Arc::new(settings[0].parameters().into()),
-            paths: Arc::new(Paths::under(std::path::Path::new("/nowhere"))),
             settings: Vec::new(),
             identities: Vec::new(),
             cut: Vec::new(),

@@ -219,7 +219,9 @@ impl Database {
 
     /// The database's address, with the current password.
     pub(super) fn place(&self) -> Result<DatabaseAddress, String> {
-        self.settings.as_ref().map_or_else(|| Err("none is configured".to_owned()), DatastoreSettings::place)
+        self.settings
+            .as_ref()
+            .map_or_else(|| Err("none is configured".to_owned()), crate::config::database_address)
     }
 
     pub(super) fn stop(&mut self) {
@@ -264,7 +266,7 @@ fn uninspected() -> Known<DatabaseSeen> {
 }
 
 async fn connect_and_inspect(settings: &DatastoreSettings, token: &Secret) -> Known<DatabaseSeen> {
-    match settings.place() {
+    match crate::config::database_address(settings) {
         Ok(place) => database::inspect(&place, token.expose()).await,
         Err(cause) => Known::unknown("the database", cause),
     }

@@ -58,7 +58,7 @@ impl Real {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::decide::tests::settings;
+    use crate::config::testing::settings;
 
     #[test]
     fn an_address_that_founders_lists_is_taken_when_its_interface_comes_up() {

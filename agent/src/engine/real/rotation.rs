@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 
 use super::handover::{Handover, TokenClient};
 use super::tasks::Job;
-use crate::config::{NextToken, Settings, Stage};
+use crate::config::{NextToken, Settings, Stage, next_token_file};
 use crate::core::{NodeId, Secret, chain};
 use crate::decide::TokenStep;
 use crate::decide::heal::{TokenChange, TokenSeen};
@@ -72,7 +72,7 @@ impl Rotation {
         let written = self.written();
         if written != self.read {
             self.read = written;
-            self.next = NextToken::read(&self.state_dir).filter(|next| next.follows(&began));
+            self.next = next_token_file::read(&self.state_dir).filter(|next| next.follows(&began));
         }
         self.received = None;
         match self.job.poll() {
@@ -98,7 +98,7 @@ impl Rotation {
     }
 
     fn written(&self) -> Option<SystemTime> {
-        std::fs::metadata(NextToken::path(&self.state_dir)).and_then(|at| at.modified()).ok()
+        std::fs::metadata(next_token_file::path(&self.state_dir)).and_then(|at| at.modified()).ok()
     }
 
     /// Offers the saved token to other machines. Returns the tokens to send and to listen with.
@@ -142,7 +142,7 @@ impl Rotation {
 
     /// A step counts once it is on the disk.
     fn keep(&mut self, next: NextToken, wake: &Notify) {
-        match next.keep(&self.state_dir) {
+        match next_token_file::save(&self.state_dir, &next) {
             Ok(()) => {
                 if self.next.as_ref().map(|one| one.stage) != Some(next.stage) {
                     tracing::info!(stage = ?next.stage, "the cluster's token is being changed");

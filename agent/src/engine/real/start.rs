@@ -230,7 +230,7 @@ fn kept_file(settings: &Settings, holds: impl Fn(&Data) -> bool) -> Option<Confi
         return None;
     }
     let text = fs::known_text(&Paths::new(&settings.k3s.data_dir, &settings.state_dir).config());
-    text.yes().and_then(|text| ConfigFile::parse(text).ok()).filter(|file| file.by_muster)
+    text.yes().and_then(|text| crate::k3s::parse_config(text).ok()).filter(|file| file.by_muster)
 }
 
 /// Where the configuration expects peers. Names are resolved to find the route to them.

@@ -164,7 +164,7 @@ fn gated(facts: &K3sFacts, record: &Record, paths: &Paths) -> Option<Why> {
     let ledger = GateLedger::of(record);
     let role = ledger.role?;
     facts.unit(role).yes().filter(|unit| unit.was_gated() && unit.is_down())?;
-    let asked = may_start(role, &gate_facts(paths, Known::Yes(ledger)), paths);
+    let asked = may_start(role, &gate_facts(paths, Known::Yes(ledger)), &paths.data_dir);
     let unsaid = || {
         Why::new(
             Rule::GateRefused,

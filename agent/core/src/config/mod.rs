@@ -1,0 +1,12 @@
+//! Checked settings, as plain values. The program reads and checks the files that they come from.
+
+mod cidr;
+pub mod discovery;
+pub mod k3s_flags;
+pub mod next_token;
+pub mod settings;
+#[doc(hidden)]
+pub mod testing;
+
+pub use next_token::{NextToken, Stage};
+pub use settings::*;

@@ -1,0 +1,125 @@
+//! The token that replaced the configured one, as received from the cluster. The configuration may keep the
+//! old one forever: a cluster's newer token always wins.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use zeroize::Zeroizing;
+
+use crate::core::{NodeId, Secret};
+use crate::identity::{successor, token};
+
+/// This machine's progress in the change. This list never grows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Stage {
+    /// It accepts the new token and sends with the old one.
+    Known,
+    /// It sends with the new token and accepts the old one.
+    Used,
+    /// It no longer accepts the old token.
+    Done,
+}
+
+/// A token that followed another one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NextToken {
+    pub token: Secret,
+    pub stage: Stage,
+    /// The machines that get it: those that were members when it was made. Empty until the agent has listed them.
+    pub members: BTreeSet<NodeId>,
+    /// When it was made, seconds since 1970.
+    pub made_unix: i64,
+    /// Somebody else has the old token: only servers are waited for, and machines that are off do not get the new one.
+    pub leaked: bool,
+}
+
+/// The same as text, on the disk and sealed between two machines.
+#[derive(Serialize, Deserialize)]
+struct NextTokenText<T> {
+    token: T,
+    stage: Stage,
+    #[serde(default)]
+    members: BTreeSet<NodeId>,
+    made_unix: i64,
+    #[serde(default)]
+    leaked: bool,
+}
+
+impl NextToken {
+    #[must_use]
+    pub fn parse(text: &[u8]) -> Option<Self> {
+        let NextTokenText::<String> { token, stage, members, made_unix, leaked } =
+            serde_json::from_slice(text).ok()?;
+        let token = token::parse(Secret::new(token).expose()).ok().filter(successor::follows)?;
+        Some(Self { token, stage, members, made_unix, leaked })
+    }
+
+    /// Its text, which is as secret as the token.
+    #[must_use]
+    pub fn text(&self) -> Zeroizing<Vec<u8>> {
+        let text = NextTokenText {
+            token: self.token.expose(),
+            stage: self.stage,
+            members: self.members.clone(),
+            made_unix: self.made_unix,
+            leaked: self.leaked,
+        };
+        // Room for all of it: a growing text leaves copies in memory.
+        let mut bytes = Zeroizing::new(Vec::with_capacity(4_096 + 64 * self.members.len()));
+        let written = serde_json::to_writer(&mut *bytes, &text);
+        debug_assert!(written.is_ok(), "it is text");
+        bytes
+    }
+
+    /// Whether it applies, because the configured token is older or the same.
+    #[must_use]
+    pub fn follows(&self, configured: &Secret) -> bool {
+        successor::is_older(configured, &self.token)
+            || successor::own(configured) == successor::own(&self.token)
+    }
+
+    /// The token to send with, and another one to accept.
+    #[must_use]
+    pub fn tokens(&self) -> (Secret, Option<Secret>) {
+        let before = || successor::ages(&self.token).into_iter().nth(1);
+        match (self.stage, before()) {
+            (Stage::Known, Some(before)) => (before, Some(self.token.clone())),
+            (Stage::Used, before) => (self.token.clone(), before),
+            (Stage::Known | Stage::Done, _) => (self.token.clone(), None),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::founding::testing::id;
+
+    #[test]
+    fn each_stage_has_its_tokens_and_none_is_shown() {
+        let old = Secret::new("correct-horse-battery-staple".to_owned());
+        let token = successor::next(&old, [7; 32]).unwrap();
+        let one = NextToken {
+            token: token.clone(),
+            stage: Stage::Known,
+            members: [id(1)].into(),
+            made_unix: 5,
+            leaked: true,
+        };
+        assert!(!format!("{one:?}").contains("0707"), "{one:?}");
+
+        let with = |stage| NextToken { stage, ..one.clone() }.tokens();
+        assert_eq!(with(Stage::Known), (old.clone(), Some(token.clone())));
+        assert_eq!(with(Stage::Used), (token.clone(), Some(old.clone())));
+        assert_eq!(with(Stage::Done), (token.clone(), None));
+        let later = successor::next(&token, [8; 32]).unwrap();
+        assert!(one.follows(&old) && one.follows(&token) && !one.follows(&later), "the newest counts");
+        assert!(!one.follows(&Secret::new("another-cluster-altogether".to_owned())));
+        // A text that followed nothing is nobody's next token.
+        assert_eq!(
+            NextToken::parse(br#"{"token":"correct-horse-battery-staple","stage":"done","made_unix":1}"#),
+            None
+        );
+    }
+}

@@ -1,0 +1,442 @@
+//! Checked settings: newtypes and numbers, no raw fragments left.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use super::discovery::DiscoverySettings;
+use super::k3s_flags::{Whose, whose};
+use crate::core::labels::WantedLabels;
+use crate::core::{Secret, url_host};
+use crate::database::{DatabaseKind, DatabaseTrust, authority};
+use crate::founding::{FoundingDays, Parameters};
+use crate::gossip::WantedRole;
+use crate::identity::{BackupKey, ClusterKeys, GroupToken, WorkerKeys};
+
+/// What carries connections on a machine that only balances.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Engine {
+    /// Muster itself.
+    #[default]
+    Muster,
+    /// HAProxy, and Muster keeps its file. The floating address is Muster's affair.
+    Haproxy,
+    /// The same, and Keepalived gives the floating address to one of the balancers.
+    HaproxyKeepalived,
+}
+
+/// Whether this node may take part in a founding.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum FoundingMode {
+    /// As the protocol decides.
+    #[default]
+    Auto,
+    /// Never: what an autoscaling group should be switched to after the first boot.
+    Never,
+}
+
+/// Where to look for peers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Seed {
+    /// A literal address.
+    Address(SocketAddr),
+    /// A host name, resolved again and again, and a port.
+    Name(String, u16),
+}
+
+/// Where the k3s binary may come from, tried in order.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum BinarySource {
+    /// A file (the binary), or a directory that holds `k3s` or `k3s-arm64` and `sha256sum-<arch>.txt`.
+    Path(PathBuf),
+    /// A base URL with release layout: `<base>/<version>/k3s`, `<base>/<version>/sha256sum-<arch>.txt`.
+    Url(String),
+}
+
+/// A database outside the group that keeps the cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DatastoreSettings {
+    pub kind: DatabaseKind,
+    /// A name or an address.
+    pub host: String,
+    pub port: u16,
+    /// The database's name.
+    pub database: String,
+    pub user: String,
+    /// File with the password, read whenever it is needed.
+    pub password: PathBuf,
+    /// How the server's certificate is checked.
+    pub trust: DatabaseTrust,
+    /// Certificate and key of this machine.
+    pub client: Option<(PathBuf, PathBuf)>,
+    /// How old its last backup may be; zero where nobody notes them.
+    pub backup_within: Duration,
+}
+
+impl DatastoreSettings {
+    /// Which database it is, for comparing machines and for people: nothing of it is secret.
+    #[must_use]
+    pub fn address(&self) -> String {
+        let kind = if self.kind == DatabaseKind::Postgres { "postgres" } else { "mysql" };
+        format!("{kind}://{}/{}", authority(&self.host, self.port), self.database)
+    }
+}
+
+/// What k3s is given.
+#[derive(Clone)]
+pub struct K3sSettings {
+    /// Pinned version, such as `v1.33.1+k3s1`.
+    pub version: String,
+    /// Whether the configuration names it; else it is this program's default, which is for new clusters.
+    pub version_named: bool,
+    /// Artefact sources in order.
+    pub sources: Vec<BinarySource>,
+    /// Checksum file to use instead of the one beside the artefact.
+    pub checksums: Option<BinarySource>,
+    /// SHA-256 of the binary, in hexadecimal; no checksum file is read then.
+    pub sha256: Option<String>,
+    /// k3s's data directory.
+    pub data_dir: PathBuf,
+    /// Pod CIDRs.
+    pub cluster_cidr: String,
+    /// Service CIDRs.
+    pub service_cidr: String,
+    /// Cluster DNS address, when not k3s's default.
+    pub cluster_dns: Option<String>,
+    pub cluster_domain: String,
+    pub flannel_backend: String,
+    /// Packaged components switched off.
+    pub disable: Vec<String>,
+    /// More names for the API certificate.
+    pub tls_san: Vec<String>,
+    /// An existing k3s server token (password part) to keep instead of the derived one.
+    pub token: Option<Secret>,
+    /// An existing k3s agent token (password part) to keep instead of the derived one.
+    pub agent_token: Option<Secret>,
+    /// The database that keeps the cluster instead of k3s's own etcd.
+    pub datastore: Option<DatastoreSettings>,
+    /// More keys for the servers' config.yaml.
+    pub server_config: BTreeMap<String, serde_json::Value>,
+    /// More keys for the agents' config.yaml.
+    pub agent_config: BTreeMap<String, serde_json::Value>,
+}
+
+impl K3sSettings {
+    /// The flags of k3s that must be the same on all machines; empty where k3s's default applies. Each is the setting `k3s.<flag>`.
+    /// Servers get them, machines compare them, and k3s's own files must agree with them. Before adding one, read [`Settings::parameters`].
+    #[must_use]
+    pub fn shared_flags(&self) -> [(&'static str, &str); 5] {
+        [
+            ("cluster-cidr", &self.cluster_cidr),
+            ("service-cidr", &self.service_cidr),
+            ("cluster-dns", self.cluster_dns.as_deref().unwrap_or_default()),
+            ("cluster-domain", &self.cluster_domain),
+            ("flannel-backend", &self.flannel_backend),
+        ]
+    }
+}
+
+impl fmt::Debug for K3sSettings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // Raw keys by name only: an operator may have put a secret into a value.
+        f.debug_struct("K3sSettings")
+            .field("version", &self.version)
+            .field("sources", &self.sources)
+            .field("checksums", &self.checksums)
+            .field("data_dir", &self.data_dir)
+            .field("shared_flags", &self.shared_flags())
+            .field("disable", &self.disable)
+            .field("tls_san", &self.tls_san)
+            .field("token", &self.token)
+            .field("agent_token", &self.agent_token)
+            .field("datastore", &self.datastore)
+            .field("server_config", &self.server_config.keys())
+            .field("agent_config", &self.agent_config.keys())
+            .finish()
+    }
+}
+
+/// Pace of the protocol. Time only decides when to try; nothing here is needed for safety.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Timing {
+    /// Gossip interval in milliseconds.
+    pub gossip_interval_ms: u64,
+    /// How long the set of eligible nodes must be unchanged before a node nominates itself, in milliseconds.
+    pub settle_ms: u64,
+    /// How long a nominee may take to bring its provisional cluster up before the next one is tried, in milliseconds.
+    pub nominee_patience_ms: u64,
+}
+
+impl Default for Timing {
+    fn default() -> Self {
+        Self { gossip_interval_ms: 1_000, settle_ms: 1_000, nominee_patience_ms: 240_000 }
+    }
+}
+
+/// The limits for a good server. Except for memory, a machine that misses one can still be a server, but
+/// ranks below all that meet them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Limits {
+    /// Slowest 99th percentile of one `fdatasync`, in milliseconds.
+    pub max_fsync_ms: u64,
+    /// Least memory of a server, in MiB; a machine with less is no server.
+    pub min_memory_mib: u64,
+    /// Least free space where k3s's data lie, in MiB.
+    pub min_disk_free_mib: u64,
+    /// Largest distance of the clock from its time source, in milliseconds.
+    pub max_clock_offset_ms: u64,
+}
+
+impl Default for Limits {
+    /// etcd recommends 10 ms for the disk, and its heartbeat is 100 ms. The memory is that of a 1 GiB machine
+    /// as the kernel counts it. The disk holds k3s's images, a log and a snapshot. etcd warns of clocks that
+    /// are a second apart.
+    fn default() -> Self {
+        Self { max_fsync_ms: 30, min_memory_mib: 900, min_disk_free_mib: 4_096, max_clock_offset_ms: 1_000 }
+    }
+}
+
+/// The host's settings, in addition to the table of rows.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct HostSettings {
+    /// Rows switched off by name.
+    pub skip: BTreeSet<String>,
+    /// Modules of the table that are loaded only when asked for.
+    pub modules: BTreeSet<String>,
+    /// Packages of the table that are installed only when asked for.
+    pub packages: BTreeSet<String>,
+    /// Whether a firewall that is on is opened for k3s; otherwise it is only reported.
+    pub open_firewall: bool,
+    /// Limits of the measurements.
+    pub limits: Limits,
+}
+
+/// Whether this node heals the cluster's membership when it holds the Lease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum HealingMode {
+    /// It does.
+    #[default]
+    Auto,
+    /// It only says what is wrong.
+    Off,
+}
+
+/// How the membership is healed. What a machine does about itself alone is not bounded by this.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Healing {
+    pub mode: HealingMode,
+    /// How long a server must have been dead, by every witness, before it is replaced.
+    pub grace: Duration,
+    /// How long a promoted machine may take to become a server before another one is tried.
+    pub patience: Duration,
+    /// How long the pods of a machine that changes its role may take to move away.
+    pub drain: Duration,
+    /// Whether a cloud's notice that this machine will be taken away makes it leave.
+    pub notices: bool,
+    /// Whether this machine asks the healer for a reboot when its system needs one.
+    pub reboots: bool,
+}
+
+impl Default for Healing {
+    /// Kubernetes moves pods away from a silent node after five minutes; so long a reboot may take. A k3s that joins needs one to
+    /// two minutes on a slow disk; one that cannot start must have given up before etcd's leader removes its learner, after five
+    /// minutes, since k3s adds it again in the same second.
+    fn default() -> Self {
+        Self {
+            mode: HealingMode::Auto,
+            grace: Duration::from_secs(300),
+            patience: Duration::from_secs(240),
+            drain: Duration::from_secs(60),
+            notices: true,
+            reboots: false,
+        }
+    }
+}
+
+/// Backups of the cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BackupSettings {
+    /// Whether this machine makes and keeps them.
+    pub on: bool,
+    /// How often one is made.
+    pub every: Duration,
+    /// How many other machines keep the newest.
+    pub copies: usize,
+    /// The external store, if any.
+    pub store: Option<StoreSettings>,
+}
+
+/// A bucket that speaks S3's protocol.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StoreSettings {
+    pub bucket: String,
+    /// A folder in it, without slashes at its ends; empty for none.
+    pub folder: String,
+    /// Base URL of the service; none for AWS.
+    pub endpoint: Option<String>,
+    /// Its region, where it is told.
+    pub region: Option<String>,
+    /// File with the access key; none for the machine's role.
+    pub credentials: Option<PathBuf>,
+    /// File with an authority of the operator's own.
+    pub authority: Option<PathBuf>,
+    /// Whether new machines restore a lost cluster automatically.
+    pub restores: bool,
+}
+
+impl Default for BackupSettings {
+    /// One costs a second or two and some megabytes.
+    fn default() -> Self {
+        Self { on: true, every: Duration::from_secs(3_600), copies: 2, store: None }
+    }
+}
+
+/// Everything the agent was told, checked.
+#[derive(Debug, Clone)]
+pub struct Settings {
+    /// Name of the cluster; part of every key derivation.
+    pub cluster: String,
+    /// Wanted servers: at least 1, and odd where k3s's etcd keeps the cluster.
+    pub servers: usize,
+    /// Votes a certificate needs.
+    pub founders: usize,
+    /// The machines that vote, by address, where the configuration lists them; empty where every machine does.
+    pub listed_founders: BTreeSet<IpAddr>,
+    /// Wanted role.
+    pub role: WantedRole,
+    /// Whether it runs no k3s and carries connections to the API servers. Its role is that of an agent then.
+    pub balances: bool,
+    /// By which program.
+    pub engine: Engine,
+    /// The failure domain of this machine, when it is told; else a cloud's metadata may know it.
+    pub zone: Option<String>,
+    /// Whether this node may create the cluster.
+    pub founding: FoundingMode,
+    /// The days on which the token can create a cluster; `None` if it never expires.
+    pub founds: Option<FoundingDays>,
+    /// Where to look for peers.
+    pub seeds: Vec<Seed>,
+    /// Where else.
+    pub discovery: DiscoverySettings,
+    /// The cluster token, or the worker token of a machine that only works.
+    pub token: GroupToken,
+    /// The cluster token that is being replaced: its key opens datagrams and seals none.
+    pub previous_token: Option<Secret>,
+    /// Node name, when not the host name.
+    pub node_name: Option<String>,
+    /// Node addresses, the first of the family of the first pod network; empty when they are chosen.
+    pub node_ips: Vec<IpAddr>,
+    /// Interface to take the node address from.
+    pub interface: Option<String>,
+    /// UDP port of gossip.
+    pub gossip_port: u16,
+    /// Where the metrics are read over plain HTTP; none when they are off.
+    pub metrics_listen: Option<SocketAddr>,
+    /// Durable state: the ledger, the decision log and the host journal.
+    pub state_dir: PathBuf,
+    /// State of this boot: the status file.
+    pub run_dir: PathBuf,
+    pub k3s: K3sSettings,
+    pub host: HostSettings,
+    /// API addresses (VIP, DNS name, load balancer) that must not answer when a cluster is created.
+    pub api_addresses: Vec<String>,
+    /// The address that one server after the other holds; `api_addresses` begins with it.
+    pub floating_address: Option<IpAddr>,
+    pub timing: Timing,
+    /// Healing of the membership.
+    pub healing: Healing,
+    pub backups: BackupSettings,
+    /// Labels that the healer sets on Nodes.
+    pub labels: WantedLabels,
+}
+
+impl Settings {
+    /// All keys of the cluster; none on a machine with a worker token.
+    #[must_use]
+    pub fn cluster_keys(&self) -> Option<ClusterKeys> {
+        self.token.cluster_keys(&self.cluster)
+    }
+
+    /// Tells this token from others. It is in clear on every datagram, and says nothing of the token.
+    #[must_use]
+    pub fn token_id(&self) -> String {
+        self.token.id(&self.cluster)
+    }
+
+    /// The workers' keys, which every machine has.
+    #[must_use]
+    pub fn worker_keys(&self) -> WorkerKeys {
+        self.token.worker_keys(&self.cluster)
+    }
+
+    /// What seals and opens backups; none on a machine with a worker token.
+    #[must_use]
+    pub fn backup_key(&self) -> Option<BackupKey> {
+        self.token.backup_key(&self.cluster)
+    }
+
+    /// Whether these settings name a host as one of this group: as a seed or founder, as this machine, or where the API answers.
+    #[must_use]
+    pub fn names_host(&self, host: &str) -> bool {
+        let ip: Option<IpAddr> = host.parse().ok();
+        let is_seed = |seed: &Seed| match seed {
+            Seed::Address(address) => ip == Some(address.ip()),
+            Seed::Name(name, _) => name == host,
+        };
+        self.seeds.iter().any(is_seed)
+            || ip.is_some_and(|ip| self.node_ips.contains(&ip))
+            || self.api_addresses.iter().any(|url| url_host(url) == host)
+            || self.k3s.tls_san.iter().any(|name| name == host)
+    }
+
+    /// Whether this node is told to look for others, by seeds or in any other way.
+    #[must_use]
+    pub fn looks_for_peers(&self) -> bool {
+        !self.seeds.is_empty() || self.discovery.looks()
+    }
+
+    /// Whether a machine with this address may vote and create the cluster, as far as the configuration goes.
+    /// Its address is the one that it tells the others.
+    #[must_use]
+    pub fn may_found(&self, own: IpAddr) -> bool {
+        self.role != WantedRole::Agent && self.founding != FoundingMode::Never && self.gives_vote(own)
+    }
+
+    /// Whether the parameters, which all machines share, give a machine with this address a vote in the founding.
+    #[must_use]
+    pub fn gives_vote(&self, address: IpAddr) -> bool {
+        self.listed_founders.is_empty() || self.listed_founders.contains(&address.to_canonical())
+    }
+
+    /// The values that every node must share: compared before any vote, hashed on the certificate. Agents of
+    /// two versions create a cluster together only while both hash the same: a parameter that comes later
+    /// goes in only where it is not its default, and no default of these ever changes.
+    #[must_use]
+    pub fn parameters(&self) -> Parameters {
+        let mut map = BTreeMap::new();
+        let mut put = |key: &str, value: String| {
+            map.insert(key.to_owned(), value);
+        };
+        put("cluster", self.cluster.clone());
+        put("servers", self.servers.to_string());
+        // A list stands in the place of the number that follows from it.
+        let listed: Vec<String> = self.listed_founders.iter().map(IpAddr::to_string).collect();
+        put("founders", if listed.is_empty() { self.founders.to_string() } else { listed.join(",") });
+        for (flag, value) in self.k3s.shared_flags() {
+            put(&format!("k3s.{flag}"), value.to_owned());
+        }
+        let disable: BTreeSet<&str> = self.k3s.disable.iter().map(String::as_str).collect();
+        put("k3s.disable", disable.into_iter().collect::<Vec<_>>().join(","));
+        if let Some(datastore) = &self.k3s.datastore {
+            put("k3s.datastore", datastore.address());
+        }
+        for (key, value) in &self.k3s.server_config {
+            if whose(key.trim_end_matches('+')) == Some(Whose::AllServers) {
+                put(&format!("k3s.server-config.{key}"), value.to_string());
+            }
+        }
+        Parameters(map)
+    }
+}

@@ -1,0 +1,106 @@
+//! Settings for tests and the model. A test of the program checks that they agree with its own reading of the same variables.
+
+use std::net::SocketAddr;
+
+use super::*;
+use crate::core::Secret;
+use crate::founding::FoundingDays;
+use crate::gossip::WantedRole;
+use crate::identity::GroupToken;
+use crate::identity::birth::Birth;
+
+/// The variables that [`settings`] starts from.
+pub const VARIABLES: [(&str, &str); 2] =
+    [("MUSTER_TOKEN", "a-token-for-tests-only-0123456789"), ("MUSTER_SEEDS", "10.0.0.9")];
+
+const GOSSIP_PORT: u16 = 7846;
+
+/// The default settings, changed by these environment variables.
+///
+/// # Panics
+/// On a variable or value that is not listed here.
+pub fn settings(variables: &[(&str, &str)]) -> Settings {
+    let mut settings = defaults();
+    let mut founders = None;
+    for &(name, value) in VARIABLES.iter().chain(variables) {
+        let addresses = || value.split(',').map(|text| text.trim().parse().expect("an address"));
+        let seed = |address| Seed::Address(SocketAddr::new(address, GOSSIP_PORT));
+        match (name, value) {
+            ("MUSTER_TOKEN", _) => {
+                let token = Secret::new(value.to_owned());
+                settings.founds = FoundingDays::of(Birth::of(&token), None);
+                settings.token = GroupToken::Cluster(token);
+            }
+            ("MUSTER_SEEDS", _) => settings.seeds = addresses().map(seed).collect(),
+            ("MUSTER_SERVERS", _) => settings.servers = value.parse().expect("a number"),
+            ("MUSTER_FOUNDERS", _) if value.contains('.') => {
+                settings.listed_founders = addresses().collect();
+                settings.seeds.extend(settings.listed_founders.iter().copied().map(seed));
+                founders = Some(settings.listed_founders.len() / 2 + 1);
+            }
+            ("MUSTER_FOUNDERS", _) => founders = Some(value.parse().expect("a number")),
+            ("MUSTER_ROLE", "auto") | ("MUSTER_FOUNDING", "auto") => {}
+            ("MUSTER_ROLE", "server") => settings.role = WantedRole::Server,
+            ("MUSTER_ROLE", "agent" | "balancer") => {
+                (settings.role, settings.balances) = (WantedRole::Agent, value == "balancer");
+            }
+            ("MUSTER_FOUNDING", "never") => settings.founding = FoundingMode::Never,
+            ("MUSTER_HEALING_MODE", "off") => settings.healing.mode = HealingMode::Off,
+            _ => panic!("the settings for tests do not know {name}={value}"),
+        }
+    }
+    Settings { founders: founders.unwrap_or(settings.servers), ..settings }
+}
+
+fn defaults() -> Settings {
+    Settings {
+        cluster: "muster".to_owned(),
+        servers: 3,
+        founders: 3,
+        listed_founders: Default::default(),
+        role: WantedRole::Auto,
+        balances: false,
+        engine: Engine::Muster,
+        zone: None,
+        founding: FoundingMode::Auto,
+        founds: None,
+        seeds: Vec::new(),
+        discovery: Default::default(),
+        token: GroupToken::Cluster(Secret::new(String::new())),
+        previous_token: None,
+        node_name: None,
+        node_ips: Vec::new(),
+        interface: None,
+        gossip_port: GOSSIP_PORT,
+        metrics_listen: None,
+        state_dir: "/var/lib/muster".into(),
+        run_dir: "/run/muster".into(),
+        k3s: K3sSettings {
+            version: "v1.36.3+k3s1".to_owned(),
+            version_named: false,
+            sources: Vec::new(),
+            checksums: None,
+            sha256: None,
+            data_dir: "/var/lib/rancher/k3s".into(),
+            cluster_cidr: "10.42.0.0/16".to_owned(),
+            service_cidr: "10.43.0.0/16".to_owned(),
+            cluster_dns: None,
+            cluster_domain: "cluster.local".to_owned(),
+            flannel_backend: "vxlan".to_owned(),
+            disable: Vec::new(),
+            tls_san: Vec::new(),
+            token: None,
+            agent_token: None,
+            datastore: None,
+            server_config: Default::default(),
+            agent_config: Default::default(),
+        },
+        host: HostSettings::default(),
+        api_addresses: Vec::new(),
+        floating_address: None,
+        timing: Timing::default(),
+        healing: Healing::default(),
+        backups: BackupSettings::default(),
+        labels: Default::default(),
+    }
+}

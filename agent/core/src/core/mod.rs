@@ -1,0 +1,43 @@
+//! The types that all modules share: identities, facts, phases and reasons.
+//!
+//! Nothing here touches a socket, file, clock or dice.
+
+mod causes;
+mod columns;
+mod datastore;
+mod encryption;
+mod ids;
+mod known;
+pub mod labels;
+mod lock;
+mod member;
+mod phase;
+mod plain;
+pub mod recovery;
+mod rule;
+mod secret;
+mod sha256;
+mod supervisor;
+mod upgrade;
+mod url;
+mod why;
+pub mod zones;
+
+pub use causes::{chain, first_cause};
+pub use columns::columns;
+pub use datastore::Datastore;
+pub use encryption::{KeyState, KeyStep};
+pub use ids::{CaHash, ClusterId, IdError, NodeId, ParametersHash};
+pub use known::{Known, Unread, brief};
+pub use lock::lock;
+pub use member::{MemberSeen, NodeReady};
+pub use phase::Phase;
+pub use plain::{plain, plain_with_places};
+pub use recovery::{LogEnd, Recovery};
+pub use rule::{Rule, SECTIONS, Section};
+pub use secret::Secret;
+pub use sha256::Sha256;
+pub use supervisor::{SUPERVISOR_PORT, server_url};
+pub use upgrade::{MusterProgress, MusterRelease, MusterStage, Upgrade};
+pub use url::{url_encoded, url_host};
+pub use why::Why;

@@ -1,0 +1,140 @@
+//! The rules that give a [`Why`](super::Why) its name. The log, the status, `muster why` and the tests quote the same names.
+
+use std::borrow::Cow;
+use std::fmt;
+
+/// Rules about one subject.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Section {
+    pub title: &'static str,
+    /// What each text of its rules is about.
+    pub columns: &'static [&'static str],
+    /// Its rules, in order.
+    pub rules: &'static [Rule],
+}
+
+const STEPS: &[&str] = &["what happened", "what Muster does", "what you do"];
+const REFUSAL: &[&str] = &["why k3s must not start"];
+const ERROR: &[&str] = &["what it means", "what to do"];
+
+macro_rules! rules {
+    ($($title:literal $columns:ident { $($rule:ident $name:literal: $($text:literal)|+;)+ })+) => {
+        /// A rule. Those of the host's rows, `host.<row>`, are made of the row's name; a few of them stand here, too.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        pub enum Rule {
+            $($(#[doc = concat!("`", $name, "`")] $rule,)+)+
+        }
+
+        impl Rule {
+            /// Its stable name, such as `waiting-for-founders`.
+            #[must_use]
+            pub const fn name(self) -> &'static str {
+                match self { $($(Self::$rule => $name,)+)+ }
+            }
+
+            /// What is said about it: a text for each column of its section.
+            #[must_use]
+            pub const fn texts(self) -> &'static [&'static str] {
+                match self { $($(Self::$rule => &[$($text),+],)+)+ }
+            }
+        }
+
+        /// All rules.
+        pub const SECTIONS: &[Section] =
+            &[$(Section { title: $title, columns: $columns, rules: &[$(Rule::$rule),+] }),+];
+    };
+}
+
+mod table;
+
+pub use table::{Rule, SECTIONS};
+
+impl Rule {
+    /// The rule of this name, with its section; none for a row of the host that has no line of its own, and for a name of another version.
+    #[must_use]
+    pub fn named(name: &str) -> Option<(Self, &'static Section)> {
+        SECTIONS.iter().find_map(|section| {
+            let rule = section.rules.iter().find(|rule| rule.name() == name)?;
+            Some((*rule, section))
+        })
+    }
+}
+
+impl Rule {
+    /// What a person must do about it; none where Muster, k3s or time see to it.
+    #[must_use]
+    pub fn advice(self) -> Option<&'static str> {
+        let advice = self.texts().get(1..)?.last()?;
+        let nobody =
+            advice.is_empty() || ["nothing", "if it lasts"].iter().any(|word| advice.starts_with(word));
+        (!nobody).then_some(advice)
+    }
+}
+
+impl fmt::Display for Rule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+impl From<Rule> for Cow<'static, str> {
+    fn from(rule: Rule) -> Self {
+        Cow::Borrowed(rule.name())
+    }
+}
+
+/// Names that were read, or came from another machine, are texts.
+impl PartialEq<Rule> for Cow<'_, str> {
+    fn eq(&self, rule: &Rule) -> bool {
+        **self == *rule.name()
+    }
+}
+
+impl PartialEq<Rule> for str {
+    fn eq(&self, rule: &Rule) -> bool {
+        *self == *rule.name()
+    }
+}
+
+impl PartialEq<Rule> for String {
+    fn eq(&self, rule: &Rule) -> bool {
+        **self == *rule.name()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn the_rules_that_need_a_person_are_told_from_the_others() {
+        for (rule, needs) in [
+            (Rule::QuorumLost, true),
+            (Rule::K3sPortTaken, true),
+            (Rule::ServerRemoved, false),
+            (Rule::K3sStarting, false),
+            (Rule::K3sRemoved, false),
+            (Rule::GateNoServer, false),
+        ] {
+            assert_eq!(rule.advice().is_some(), needs, "{rule}");
+        }
+    }
+
+    #[test]
+    fn each_rule_has_one_name_and_a_text_for_each_column() {
+        let mut names = BTreeSet::new();
+        for section in SECTIONS {
+            for rule in section.rules {
+                assert!(names.insert(rule.name()), "{rule} stands twice");
+                assert_eq!(rule.texts().len(), section.columns.len(), "{rule}");
+                assert_eq!(Rule::named(rule.name()), Some((*rule, section)));
+                // The name in the code is the name that people see.
+                let joined = rule.name().split(['-', '.', '_']).collect::<String>();
+                assert_eq!(format!("{rule:?}").to_lowercase(), joined);
+            }
+        }
+        assert_eq!(Rule::named("no-such-rule"), None);
+    }
+}

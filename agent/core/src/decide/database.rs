@@ -1,0 +1,372 @@
+//! An external database: whether it is the right one, and which machine may create the cluster in it.
+//!
+//! A cluster in a database cannot be moved aside. So only the founder starts k3s before the cluster's keys
+//! are saved there; afterwards every k3s with the token continues that cluster. The cluster's id comes from
+//! the UID of the namespace `kube-system`, because an emptied database gets a new UID under the same CA.
+
+use ring::digest::{SHA256, digest};
+
+use super::heal::VACANT;
+use super::observed::{Observed, UnitSeen};
+use super::plan::{Act, K3sWanted, Plan, SOON, WAITING, acts, commits, discards, waits};
+use super::rules::{Case, Says};
+use crate::config::{HealingMode, Settings};
+use crate::core::{ClusterId, Datastore, Known, MemberSeen, Phase, Rule, Why};
+use crate::database::{DatabaseSeen, Fault, Keys};
+use crate::founding::Certificate;
+use crate::gossip::{Ask, Role, WantedRole};
+use crate::ledger::{Data, Record};
+
+/// The id of the cluster whose `kube-system` has this UID.
+#[must_use]
+pub fn cluster_of(uid: &str) -> ClusterId {
+    ClusterId::from_digest(
+        digest(&SHA256, format!("muster cluster of kube-system {uid}").as_bytes()).as_ref(),
+    )
+}
+
+/// Adds what follows from the database to the observation: the cluster's id and its servers. Servers hold no
+/// cluster data, so only the live ones count.
+pub fn complete(seen: &mut Observed) {
+    if let Some(uid) = seen.database.yes().and_then(|database| database.cluster.as_deref()) {
+        seen.fresh_cluster = cluster_of(uid);
+    }
+    let cluster = seen.record.certificate.as_ref().map(|certificate| &certificate.cluster_id);
+    let servers =
+        seen.live().filter(|claim| claim.votes() && cluster.is_some_and(|cluster| claim.is_of(cluster)));
+    let members = servers.map(|claim| MemberSeen {
+        node: claim.name.clone(),
+        learner: false,
+        address: Some(claim.address),
+        datastore: Datastore::Database,
+    });
+    seen.members = Known::Yes(members.collect());
+}
+
+/// Why k3s may not run as a server here, as far as the database goes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Blocker {
+    /// It does not answer: nothing is known of it.
+    Silent(Why),
+    /// It is not this cluster's, or k3s could not use it.
+    Wrong(Why),
+    /// No machine has the right to create the cluster yet.
+    Free,
+    /// Another machine is creating the cluster.
+    Taken(Why),
+    /// The database was restored to an earlier state, so k3s must restart.
+    Restored(Why),
+}
+
+/// Why k3s may not start as a server here. Always `None` with embedded etcd.
+pub fn bar(seen: &Observed) -> Option<Blocker> {
+    let database = match &seen.database {
+        Known::Absent => return None,
+        Known::Unknown(unread) => {
+            let next = "start it, or correct k3s.datastore or its password file. k3s then serves by itself";
+            return Some(Blocker::Silent(Why::new(Rule::DatastoreSilent, unread.to_string(), next)));
+        }
+        Known::Yes(database) => database,
+    };
+    if let Some(certificate) = &seen.record.certificate {
+        let rights = database.faults.iter().find(|fault| matches!(fault, Fault::Rights(_)));
+        return match (&database.cluster, rights) {
+            // Ignore which token encrypts the keys: it may have been changed while the cluster served.
+            (Some(uid), _) if cluster_of(uid) == certificate.cluster_id => database.restored.then(restored),
+            // A user without read permission finds nothing.
+            (None, Some(fault)) => Some(Blocker::Silent(unfit(fault))),
+            (found, _) => Some(Blocker::Wrong(replaced(found.as_deref()))),
+        };
+    }
+    if database.keys == Keys::Foreign {
+        let detail = "the database holds a cluster that was created with another token";
+        let next = "compare k3s.datastore and the token with those of the cluster's other machines; a new cluster needs an empty database";
+        return Some(Blocker::Wrong(Why::new(Rule::DatastoreOtherToken, detail, next)));
+    }
+    if let Some(fault) = database.faults.iter().find(|fault| !is_tolerable(fault)) {
+        return Some(Blocker::Wrong(unfit(fault)));
+    }
+    match (database.keys, &database.founder) {
+        (Keys::Saved, _) => None,
+        (_, Some(founder)) if founder.node == seen.node.id.as_str() => None,
+        (_, None) => Some(Blocker::Free),
+        (_, Some(founder)) => Some(Blocker::Taken(taken(seen, &founder.node, &founder.name))),
+    }
+}
+
+fn restored() -> Blocker {
+    let detail = "the database was restored to an earlier state, and k3s still has the later one in memory";
+    let next = "k3s is restarted on every server, so that no machine misses a change; no action is needed";
+    Blocker::Restored(Why::new(Rule::DatastoreRestored, detail, next))
+}
+
+/// Whether k3s can begin with this fault.
+fn is_tolerable(fault: &Fault) -> bool {
+    matches!(fault, Fault::Connections { .. } | Fault::Isolation)
+}
+
+fn replaced(found: Option<&str>) -> Why {
+    let detail = match found {
+        Some(_) => "the database holds another cluster than this machine's",
+        None => "the database does not hold this machine's cluster: it is missing, empty, or another one",
+    };
+    let next = "Muster stops k3s on every server, so that no second cluster is created. Put the right \
+                database back, or restore its backup: the servers then continue by themselves";
+    Why::new(Rule::DatastoreReplaced, detail, next)
+}
+
+fn taken(seen: &Observed, node: &str, name: &str) -> Why {
+    if seen.live().any(|claim| claim.owner.as_str() == node) {
+        let detail = format!("{name} is creating the cluster in this database");
+        return Why::new(
+            Rule::DatastoreFounder,
+            detail,
+            "continues when that cluster serves, or when that machine gives up",
+        );
+    }
+    let detail = format!("{name} began to create a cluster in this database, and does not answer");
+    let next = "start that machine: it then continues. Only if it is destroyed: muster founding open --yes";
+    Why::new(Rule::DatastoreFounder, detail, next)
+}
+
+/// Why k3s could not use the database.
+fn unfit(fault: &Fault) -> Why {
+    let (detail, next) = match fault {
+        Fault::Collation(name) => (
+            format!(
+                "the database's table sorts names by the rules of {name}, and k3s would find nothing in it"
+            ),
+            "run in the database: ALTER TABLE kine ALTER COLUMN name TYPE text COLLATE \"C\"",
+        ),
+        Fault::Pooled => (
+            "a pooler in front of the database gives each transaction another connection, and forgets the statements that k3s has prepared"
+                .to_owned(),
+            "connect to the database directly, or let the pooler pool by session. PgBouncer 1.21 or later works with max_prepared_statements = 200, too",
+        ),
+        Fault::Case(name) => (
+            format!("there is {name}, too, which differs only in upper and lower case"),
+            "name the database as it is written on the server",
+        ),
+        Fault::Rights(cause) | Fault::Missing(cause) => {
+            (format!("the database's user has too few rights: {cause}"), "let the user own the database")
+        }
+        Fault::Steps(steps) => (
+            format!("the database server numbers rows in steps of {steps}, and k3s needs every number"),
+            "use a database with one writable server and auto_increment_increment = 1: k3s does not support \
+             several",
+        ),
+        Fault::Isolation => (
+            "innodb_snapshot_isolation is on, and k3s cannot delete old rows: its table keeps growing"
+                .to_owned(),
+            "set innodb_snapshot_isolation = OFF on the database server, then restart k3s on one server after the other",
+        ),
+        Fault::Connections { takes } => (
+            format!("the database server accepts {takes} connections, and each server may need 50"),
+            "raise max_connections",
+        ),
+    };
+    Why::new(Rule::DatastoreUnfit, detail, next)
+}
+
+/// Warnings while the cluster serves or is being created.
+pub(super) fn notes(seen: &Observed) -> Option<Why> {
+    let faults = &seen.database.yes()?.faults;
+    faults.iter().find(|fault| is_tolerable(fault) || matches!(fault, Fault::Steps(_))).map(unfit)
+}
+
+/// What a nominee does before it may start k3s in the database.
+pub(super) fn before_founding(seen: &Observed) -> Option<Plan> {
+    let holds = |instead: Option<String>| {
+        let detail = "this machine asks the database whether it may create the cluster there";
+        let why =
+            Why::new(Rule::DatastoreFounder, detail, "only one machine creates a cluster in a database");
+        acts(Phase::Founding, why, vec![Act::HoldDatabase { instead }], SOON)
+    };
+    Some(match bar(seen)? {
+        Blocker::Free => holds(None),
+        Blocker::Taken(why) => match gone(seen) {
+            Some(founder) => holds(Some(founder.to_owned())),
+            None => waits(Phase::Founding, why, WAITING),
+        },
+        Blocker::Silent(why) | Blocker::Wrong(why) | Blocker::Restored(why) => {
+            waits(Phase::Founding, why, WAITING)
+        }
+    })
+}
+
+/// The founder in the database, where it is silent and an operator allowed another founding: it is
+/// permanently gone.
+fn gone(seen: &Observed) -> Option<&str> {
+    let founder = &*seen.database.yes()?.founder.as_ref()?.node;
+    let live = seen.live().any(|claim| claim.owner.as_str() == founder);
+    (!live && seen.opened().is_some()).then_some(founder)
+}
+
+/// Releases the right to create the cluster if this machine is not using it, or was overtaken before it saved
+/// its keys.
+pub(super) fn gives_way(seen: &Observed) -> Option<Plan> {
+    let database = seen.database.yes()?;
+    let mine = database.founder.as_ref().is_some_and(|founder| founder.node == seen.node.id.as_str());
+    if !mine || database.keys == Keys::Saved || seen.record.proposal.is_some() {
+        return None;
+    }
+    match seen.record.data {
+        Data::Provisional { .. } => {
+            let reason = "another machine creates the cluster: this one had not started one in the database";
+            let mut next = Record::clone(&seen.record);
+            next.data = Data::Discarding { reason: reason.to_owned() };
+            Some(commits(Phase::Electing, Why::new(Rule::Discarding, reason, "k3s is stopped here"), next))
+        }
+        Data::None => {
+            let detail = "this machine lets another one create the cluster";
+            let why = Why::new(Rule::DatastoreFounder, detail, "the next machine continues");
+            Some(acts(Phase::Electing, why, vec![Act::FreeDatabase], SOON))
+        }
+        _ => None,
+    }
+}
+
+/// A server of the cluster whose database is not the cluster's, or does not answer while k3s is down.
+pub(super) fn parked(seen: &Observed) -> Option<Plan> {
+    let server = match &seen.record.data {
+        Data::Joining { role, .. } | Data::Member { role, .. } => *role == Role::Server,
+        _ => false,
+    };
+    if !server {
+        return None;
+    }
+    let running = matches!(seen.k3s.server_unit, Known::Yes(UnitSeen::Active | UnitSeen::Starting));
+    match bar(seen)? {
+        Blocker::Silent(_) if running => None,
+        Blocker::Silent(why) => Some(waits(Phase::Degraded, why, SOON)),
+        Blocker::Wrong(why) if running => Some(acts(Phase::Parked, why, vec![Act::Halt], SOON)),
+        Blocker::Wrong(why) => Some(waits(Phase::Parked, why, SOON)),
+        Blocker::Restored(why) => {
+            let down = seen.is_stopped(Role::Server);
+            let step = if down { Act::RaiseDatabase } else { Act::Halt };
+            Some(acts(Phase::Degraded, why, vec![step], SOON))
+        }
+        Blocker::Free | Blocker::Taken(_) => None,
+    }
+}
+
+/// An old Node keeps out a new server of the same name. All servers may be new, so the server deletes that
+/// Node itself once its kubelet is silent.
+pub(super) fn takes_its_name(seen: &Observed) -> Option<Act> {
+    let held = seen.k3s.trouble.iter().any(|why| why.rule == Rule::NameHeld);
+    let serves = seen.datastore() == Datastore::Database && seen.k3s.api == Known::Yes(true);
+    (held && serves).then(|| Act::RemoveNode {
+        name: seen.node.name.clone(),
+        address: seen.node.address,
+        by: seen.node.id.clone(),
+        seen_dead: false,
+    })
+}
+
+/// Why a new machine leaves the last places to servers that are silent: they may only be rebooting. As with etcd, it joins as an agent, and
+/// the healer promotes it when a silent server has been dead for the grace. Where no server serves, nobody could promote it, and the cluster
+/// needs it at once.
+pub(super) fn place_kept(
+    seen: &Observed,
+    settings: &Settings,
+    certificate: &Certificate,
+    taken: usize,
+) -> Option<Why> {
+    if seen.datastore() == Datastore::Etcd || seen.target(certificate).is_none() {
+        return None;
+    }
+    let back = |name: &str| seen.live().any(|claim| claim.name == name);
+    let mut away: Vec<&str> = seen
+        .of_cluster(certificate)
+        .filter(|(claim, live)| !live && claim.role == Role::Server)
+        .map(|(claim, _)| claim)
+        .filter(|claim| claim.asks() != Some(Ask::Leaving) && !back(&claim.name))
+        // This is the same machine before it was reimaged.
+        .filter(|claim| claim.name != seen.node.name && claim.address != seen.node.address)
+        .map(|claim| claim.name.as_str())
+        .collect();
+    if away.is_empty() || taken + away.len() < settings.servers {
+        return None;
+    }
+    away.sort_unstable();
+    let detail = format!("{} may come back, and keeps its place as a server", away.join(", "));
+    let next = match settings.healing.mode {
+        HealingMode::Auto => "this node joins as an agent, and becomes a server when that one is replaced",
+        HealingMode::Off => "this node joins as an agent, and stays one: healing.mode is \"off\"",
+    };
+    Some(Why::new(Rule::PlaceKept, detail, next))
+}
+
+/// A server whose Node was removed while enough others serve: another machine has its place, and it becomes an agent. Its k3s would
+/// register the Node again at its next start, and there would be one server too many again.
+pub(super) fn was_replaced(case: &Case<'_>) -> Option<Says> {
+    let Case { seen, settings, certificate, .. } = *case;
+    let since =
+        seen.heal.since.nodeless.filter(|_| case.is_server() && seen.datastore() == Datastore::Database)?;
+    // Use the local API's list; while it does not answer, the Node may exist. A server that is not listed has
+    // no place either, or is still joining.
+    let members = seen.k3s.members.yes()?;
+    let mut others = seen.alive(certificate);
+    others.retain(|name| *name != seen.node.name && members.iter().any(|member| member.node == *name));
+    if others.len() < settings.servers || seen.age(since) < VACANT {
+        return None;
+    }
+    let reason = format!("its Node was removed, and there are {} servers without it", others.len());
+    Says::plan(discards(&seen.record, Rule::ServersFull, reason, "joins as an agent"))
+}
+
+/// A joining server starts even if no other one serves, because the database has all that k3s needs.
+pub(super) fn starts_alone(seen: &Observed, certificate: &Certificate, running: bool) -> Option<Plan> {
+    let saved = seen.database.yes().is_some_and(is_saved) && bar(seen).is_none();
+    if !saved || running {
+        return None;
+    }
+    let wanted = K3sWanted::InCluster { role: Role::Server, server: None, ca: certificate.ca_hash.clone() };
+    let steps = vec![Act::Configure { wanted }, Act::Start { role: Role::Server }];
+    let detail = "no server serves now, and the whole cluster is in the database";
+    let mut plan =
+        acts(Phase::Joining, Why::new(Rule::K3sStarting, detail, "k3s starts from it"), steps, SOON);
+    plan.why.splice(0..0, seen.k3s.trouble.iter().cloned());
+    Some(plan)
+}
+
+/// Whether two certificates are of one cluster. When all servers were lost, new machines continue from the database with a certificate of their
+/// own; an old server that returns has the first one. A machine that is never a server need not know of the database, and has no data that
+/// could be of the wrong one.
+pub(super) fn is_same(seen: &Observed, settings: &Settings, one: &Certificate, other: &Certificate) -> bool {
+    let same = || one.cluster_id == other.cluster_id && one.ca_hash == other.ca_hash;
+    let outside = || seen.datastore() == Datastore::Database || settings.role == WantedRole::Agent;
+    one == other || outside() && same()
+}
+
+/// Why a machine cannot join yet while no server serves: the database has the whole cluster, whichever
+/// servers are lost.
+pub(super) fn nobody_serves(seen: &Observed) -> Option<Why> {
+    if seen.datastore() == Datastore::Etcd {
+        return None;
+    }
+    let detail = "no server serves now; the cluster is in the database";
+    let next = "continues when a server serves: start one, or a new machine";
+    Some(hinders(seen).unwrap_or_else(|| Why::new(Rule::NoServerLive, detail, next)))
+}
+
+/// The first reason to show while the database keeps k3s from serving.
+pub(super) fn hinders(seen: &Observed) -> Option<Why> {
+    match bar(seen)? {
+        Blocker::Silent(why) | Blocker::Wrong(why) | Blocker::Taken(why) | Blocker::Restored(why)
+            if seen.k3s.api != Known::Yes(true) =>
+        {
+            Some(why)
+        }
+        _ => None,
+    }
+}
+
+/// Whether the keys of a cluster and its `kube-system` are in the database: then it outlives this machine.
+pub(super) fn is_saved(database: &DatabaseSeen) -> bool {
+    database.keys == Keys::Saved && database.cluster.is_some()
+}
+
+#[cfg(test)]
+#[path = "database_tests.rs"]
+mod tests;

@@ -1,0 +1,546 @@
+//! Annulment: an operator ends an era. Every machine that may still hold the cluster's data is an objector.
+//! The agent that gets the request and those that hear of it apply this rule; the command prints the result
+//! from the status.
+//!
+//! It is meant for one case: a machine was chosen as founder and is permanently gone before anybody joined
+//! it.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::{restore, trust};
+use crate::config::Settings;
+use crate::core::{Known, NodeId, Phase, Rule, Why};
+use crate::decide::observed::{NodeFacts, Observed};
+use crate::decide::plan::{Act, Plan, SOON, WAITING, acts, commits, waits};
+use crate::decide::view::{claims_data, claims_it_began};
+use crate::founding::{Annulment, Certificate, Register};
+use crate::gossip::{Claim, Role};
+use crate::ledger::{Data, Record};
+
+/// How long the view must be stable before this machine returns to an annulled cluster that still runs. A
+/// founder that comes back alone gives that cluster up as soon as it hears of the annulment.
+const SETTLED: Duration = Duration::from_secs(15);
+
+/// Another machine, as far as it matters here.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct AnnulPeer {
+    id: NodeId,
+    /// Its name; the short form of its identity where nobody here knows it.
+    name: String,
+    address: Option<IpAddr>,
+    live: bool,
+    /// Whether its last claim said that it holds data of this cluster.
+    holds: bool,
+    /// Whether it has begun to join: the founder's own list may show it.
+    begun: bool,
+    /// Whether it may have become a server since it was last heard: an agent may not, and holds no data of a cluster whose servers are gone.
+    may_join: bool,
+    /// Whether it is an agent, which has none of the cluster's own data.
+    agent: bool,
+}
+
+/// The machines that block an annulment.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Objectors {
+    /// This machine itself.
+    pub own: bool,
+    /// Names of live machines that hold data of the cluster.
+    pub live: BTreeSet<String>,
+    /// Names of silent machines that hold some, or may.
+    pub silent: BTreeSet<String>,
+    /// Names of live agents: their pods may need a server that nobody hears of here.
+    pub agents: BTreeSet<String>,
+}
+
+impl Objectors {
+    #[must_use]
+    pub fn is_nobody(&self) -> bool {
+        self.has_no_holder() && self.silent.is_empty() && self.agents.is_empty()
+    }
+
+    /// Whether no live machine holds the cluster's own data.
+    #[must_use]
+    pub fn has_no_holder(&self) -> bool {
+        !self.own && self.live.is_empty()
+    }
+
+    /// The command to run if the disks of all silent machines are gone; `None` while a live machine holds the
+    /// data.
+    #[must_use]
+    pub fn command(&self, destroyed: &BTreeSet<String>) -> Option<String> {
+        let names: BTreeSet<&str> = self.silent.iter().chain(destroyed).map(String::as_str).collect();
+        let names: Vec<&str> = names.into_iter().collect();
+        let named =
+            if names.is_empty() { String::new() } else { format!(" --destroyed {}", names.join(",")) };
+        self.has_no_holder().then(|| format!("muster founding annul{named}"))
+    }
+}
+
+fn list(names: &BTreeSet<String>) -> String {
+    names.iter().map(String::as_str).collect::<Vec<_>>().join(", ")
+}
+
+impl fmt::Display for Objectors {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut parts = Vec::new();
+        if self.own {
+            parts.push("this machine holds data of the cluster that is in use".to_owned());
+        }
+        match self.live.len() {
+            0 => {}
+            1 => parts.push(format!("{} is live and holds data of the cluster", list(&self.live))),
+            _ => parts.push(format!("{} are live and hold data of the cluster", list(&self.live))),
+        }
+        match self.silent.len() {
+            0 => {}
+            1 => parts.push(format!("{} is silent and may hold data of the cluster", list(&self.silent))),
+            _ => parts.push(format!("{} are silent and may hold data of the cluster", list(&self.silent))),
+        }
+        match self.agents.len() {
+            0 => {}
+            1 => parts.push(format!("{} is a live agent of the cluster", list(&self.agents))),
+            _ => parts.push(format!("{} are live agents of the cluster", list(&self.agents))),
+        }
+        f.write_str(&parts.join("; "))
+    }
+}
+
+/// Whether this machine has begun to join.
+fn began(seen: &Observed) -> bool {
+    let k3s = &seen.k3s;
+    let bare = k3s.server_data.is_absent() && k3s.agent_data.is_absent() && k3s.configured_server.is_absent();
+    matches!(seen.record.data, Data::Joining { .. }) && !bare
+}
+
+/// The objectors to an annulment on this machine. `destroyed` names silent machines that, according to the
+/// operator, will never start with their disks again.
+///
+/// The founder does not object if this machine took part in the founding and nobody has begun to join. The
+/// operator then means the founder, and no other machine can have data.
+fn against(seen: &Observed, others: &[AnnulPeer], destroyed: &BTreeSet<String>) -> Objectors {
+    let (record, me) = (&*seen.record, &seen.node);
+    let own = match &record.data {
+        Data::Member { .. } => record.served || founder(record) != Some(&me.id),
+        Data::Recovering { .. } => true,
+        Data::Joining { .. } => seen.k3s.votes() || seen.k3s.ready == Known::Yes(true),
+        // A provisional cluster is worth nothing before it is chosen, and nobody joins it.
+        Data::None | Data::Provisional { .. } | Data::Discarding { .. } => false,
+    };
+    let listed = record.certificate.as_ref().is_some_and(|known| known.first_servers.contains(&me.id));
+    let was_there = !record.served && (listed || record.register.accepted.is_some());
+    let began = began(seen) || others.iter().any(|other| other.begun && Some(&other.id) != founder(record));
+    let excused = founder(record).filter(|_| was_there && !began);
+    let mut against = Objectors { own, ..Objectors::default() };
+    for other in others.iter().filter(|other| other.id != me.id) {
+        if other.live {
+            if other.holds {
+                let holders = if other.agent { &mut against.agents } else { &mut against.live };
+                holders.insert(other.name.clone());
+            }
+            continue;
+        }
+        let gone = destroyed.contains(&other.name) || destroyed.contains(other.id.short());
+        let may = (other.holds || other.may_join) && excused != Some(&other.id);
+        if may && !gone && (has_moved(other, record) || !is_replaced(other, me, others)) {
+            against.silent.insert(other.name.clone());
+        }
+    }
+    against
+}
+
+/// Whether the founder was last seen at an address other than the certificate's. That may have been a copy of
+/// its disk.
+fn has_moved(other: &AnnulPeer, record: &Record) -> bool {
+    let certificate = record.certificate.as_ref().filter(|certificate| certificate.founder == other.id);
+    certificate.is_some_and(|certificate| {
+        other.name != certificate.founder_name || other.address != Some(certificate.founder_address)
+    })
+}
+
+/// Whether another live identity has taken this one's place, which means that the machine was reimaged.
+fn is_replaced(gone: &AnnulPeer, me: &NodeFacts, others: &[AnnulPeer]) -> bool {
+    let here = gone.name == me.name && gone.address == Some(me.address);
+    let lives = |other: &AnnulPeer| {
+        other.live && other.name == gone.name && other.address.is_some() && other.address == gone.address
+    };
+    here || others.iter().any(lives)
+}
+
+/// Who founded the cluster of this era, as far as this machine knows: by the certificate, or by its own vote.
+fn founder(record: &Record) -> Option<&NodeId> {
+    let voted = || record.register.accepted.as_ref().map(|accepted| &accepted.certificate);
+    record.certificate.as_ref().or_else(voted).map(|certificate| &certificate.founder)
+}
+
+/// Machines that the ledger remembers and gossip does not know: they may be anything.
+fn remembered(record: &Record, known: &BTreeSet<&NodeId>) -> Vec<AnnulPeer> {
+    let met = record.peers.iter().map(|(id, peer)| (id, peer.name.clone(), Some(peer.address.ip())));
+    let listed = record.certificate.as_ref().map(|certificate| certificate.first_servers.as_slice());
+    let listed = listed.unwrap_or_default().iter().filter(|id| !record.peers.contains_key(id));
+    let listed = listed.map(|id| (id, id.short().to_owned(), None));
+    met.chain(listed)
+        .filter(|(id, _, _)| !known.contains(id))
+        .map(|(id, name, address)| AnnulPeer {
+            id: id.clone(),
+            name,
+            address,
+            live: false,
+            holds: false,
+            begun: false,
+            may_join: true,
+            agent: false,
+        })
+        .collect()
+}
+
+/// Whether a claim is that of a machine that holds data of a cluster of this era, or of an earlier one.
+fn holds(claim: &Claim, era: u64) -> bool {
+    let says = claims_data(claim.role, claim.phase, claim.voter, claim.ready);
+    // The founder counts as holding data even before its k3s starts.
+    let founder = || claim.certificate.as_ref().is_some_and(|certificate| certificate.founder == claim.owner);
+    of_era(claim, era) && (says || claim.role == Role::Server && founder())
+}
+
+fn of_era(claim: &Claim, era: u64) -> bool {
+    claim.certificate.as_ref().is_some_and(|certificate| certificate.era <= era)
+}
+
+fn others(seen: &Observed, era: u64) -> Vec<AnnulPeer> {
+    let known = seen.peers.peers.keys().collect();
+    let heard = seen.peers.peers.values().map(|peer| AnnulPeer {
+        id: peer.claim.owner.clone(),
+        name: peer.claim.name.clone(),
+        address: Some(peer.claim.address),
+        live: peer.live,
+        holds: holds(&peer.claim, era),
+        begun: of_era(&peer.claim, era)
+            && claims_it_began(peer.claim.role, peer.claim.voter, peer.claim.ready),
+        may_join: peer.claim.era <= era && peer.claim.role != Role::Agent,
+        agent: peer.claim.role == Role::Agent,
+    });
+    heard.chain(remembered(&seen.record, &known)).collect()
+}
+
+/// The objectors to an annulment requested here now, with no machine declared destroyed.
+pub fn stands(seen: &Observed) -> Objectors {
+    against(seen, &others(seen, seen.record.era), &BTreeSet::new())
+}
+
+/// The annulment that this machine follows, or why it does not follow the one that was asked for or heard; none where there is none.
+pub(in crate::decide) fn judge(seen: &Observed, settings: &Settings) -> Option<Result<Annulment, Refused>> {
+    let record = &seen.record;
+    if let Some(request) = seen.annul.as_ref().filter(|request| request.era == record.era) {
+        let against = against(seen, &others(seen, record.era), &request.destroyed);
+        if !against.is_nobody() {
+            let next = if !against.has_no_holder() {
+                "nothing was changed: the cluster keeps running"
+            } else if against.silent.is_empty() {
+                "nothing was changed: the agents must leave first; the command says how"
+            } else {
+                "nothing was changed. Start them, or name the destroyed ones with --destroyed"
+            };
+            let detail = format!("era {} was not annulled: {against}", record.era);
+            return Some(Err(Refused { why: Why::new(Rule::AnnulmentRefused, detail, next), asked: true }));
+        }
+        return Some(Ok(Annulment {
+            era: request.era,
+            cluster_id: record.certificate.as_ref().map(|certificate| certificate.cluster_id.clone()),
+            by: seen.node.id.clone(),
+            reason: request.reason.clone(),
+        }));
+    }
+    if let Some((era, reason)) = restore::ends(seen, settings) {
+        return Some(Ok(Annulment { era, cluster_id: None, by: seen.node.id.clone(), reason }));
+    }
+    // No era follows the highest one. Accepting its end would rewrite the ledger on every tick.
+    let ends = |annulment: &&Annulment| (record.era..u64::MAX).contains(&annulment.era);
+    let said = seen.heard().filter_map(|claim| claim.annulment.as_ref());
+    let mut said: Vec<&Annulment> = said.filter(ends).collect();
+    said.sort_by_key(|annulment| std::cmp::Reverse(annulment.era));
+    // A forged annulment must not hide a real one.
+    let proven = said.iter().find(|annulment| trust::ends(seen, settings, annulment));
+    let annulment = *proven.or(said.first())?;
+    let against = heard(seen, settings, annulment.era);
+    if against.is_nobody() && proven.is_some() {
+        return Some(Ok(annulment.clone()));
+    }
+    let by = seen.peers.peers.get(&annulment.by).map_or(annulment.by.short(), |peer| &*peer.claim.name);
+    if against.is_nobody() {
+        let detail = format!(
+            "another machine reports that {by} annulled era {}, and no machine that was there before has \
+             followed",
+            annulment.era
+        );
+        let next = "nothing is changed here. Only if it is true, annul it on this machine, too: \
+                    docs/recovery.md#the-founder-is-gone";
+        return Some(Err(Refused { why: Why::new(Rule::AnnulmentUnproven, detail, next), asked: false }));
+    }
+    let detail = format!("{by} annulled era {}, and this machine does not follow: {against}", annulment.era);
+    let next = if let Some(later) = successor(seen) {
+        format!(
+            "nothing is changed here. {0} serves the cluster that came after it. To give up this machine's \
+             data and join that cluster: muster fold --into {0} --yes",
+            later.name
+        )
+    } else if is_over(seen, annulment.era) && seen.k3s.serves() {
+        "nothing is changed here, and there are two clusters now. Keep one: docs/recovery.md#two-clusters"
+            .to_owned()
+    } else if !against.has_no_holder() || !against.agents.is_empty() {
+        "nothing is changed here, and the cluster keeps running. Compare muster founding show on both \
+         machines"
+            .to_owned()
+    } else {
+        "start them. If they are destroyed, annul the cluster here, too: docs/recovery.md#the-founder-is-gone"
+            .to_owned()
+    };
+    Some(Err(Refused { why: Why::new(Rule::AnnulmentRefused, detail, next), asked: false }))
+}
+
+/// An agent whose servers are all gone moves to a restored cluster with the same CA. Its pods keep running,
+/// and it has no cluster data to lose.
+pub(in crate::decide) fn goes_on(seen: &Observed) -> Option<Plan> {
+    let record = &seen.record;
+    let Data::Member { role: Role::Agent, .. } = record.data else { return None };
+    let own = record.certificate.as_ref()?;
+    let later = successor(seen)?;
+    let theirs = later.certificate.as_ref()?;
+    if seen.live().any(|claim| claim.role == Role::Server && claim.is_of(&own.cluster_id)) {
+        return None;
+    }
+    let detail = format!(
+        "every server of this machine's cluster is gone, and {} serves the one that came after it",
+        later.name
+    );
+    if seen.checks.get(&later.address) != Some(&Known::Yes(theirs.ca_hash.clone())) {
+        let why = Why::new(Rule::ClusterRestored, detail, "it must show the certificate's CA");
+        return Some(acts(Phase::Degraded, why, vec![Act::Check { address: later.address }], SOON));
+    }
+    let mut next = Record::clone(record);
+    next.open_next_era(later.annulment.clone().unwrap_or_else(|| Annulment {
+        era: theirs.era - 1,
+        cluster_id: Some(own.cluster_id.clone()),
+        by: later.owner.clone(),
+        reason: "its cluster was restored".to_owned(),
+    }));
+    next.era = theirs.era;
+    next.served = record.served;
+    next.data = Data::Member { role: Role::Agent, cluster: theirs.cluster_id.clone() };
+    next.certificate = Some(theirs.clone());
+    Some(commits(
+        Phase::Degraded,
+        Why::new(Rule::ClusterRestored, detail, "this machine continues there"),
+        next,
+    ))
+}
+
+/// A server of this machine's cluster in a later era. A restored cluster keeps its CA.
+fn successor(seen: &Observed) -> Option<&Claim> {
+    let own = seen.record.certificate.as_ref()?;
+    let later = |claim: &&Claim| {
+        let theirs = claim.certificate.as_ref();
+        theirs.is_some_and(|theirs| theirs.era > own.era && theirs.ca_hash == own.ca_hash) && claim.serves()
+    };
+    seen.live().filter(later).min_by_key(|claim| &claim.name)
+}
+
+/// An annulment that is not followed.
+pub(in crate::decide) struct Refused {
+    pub(in crate::decide) why: Why,
+    /// Whether it was asked for on this machine.
+    pub(in crate::decide) asked: bool,
+}
+
+/// The objectors to an annulment that others announce. The operator has already ruled out silent machines
+/// that never claimed to hold data. Those that did must be ruled out on every machine, until the next cluster
+/// exists.
+fn heard(seen: &Observed, settings: &Settings, era: u64) -> Objectors {
+    let others = others(seen, era);
+    let mut against = against(seen, &others, &BTreeSet::new());
+    let claims = || seen.peers.peers.values();
+    let is_over = is_over(seen, era);
+    // A machine that began to join may be in the founder's member list, so an operator must confirm here.
+    against.own = in_use(seen, settings, &others) && !is_superseded(seen) || (began(seen) && !is_over);
+    let founder = claims()
+        .filter_map(|peer| peer.claim.certificate.as_ref())
+        .find(|certificate| certificate.era == era)
+        .map(|certificate| &certificate.founder)
+        .or(founder(&seen.record));
+    let said = |name: &String| {
+        others.iter().any(|other| other.name == *name && other.holds && Some(&other.id) != founder)
+    };
+    against.silent.retain(|name| !is_over && said(name));
+    // An operator who restores a cluster declares its servers lost, and agents have no data. Only a live
+    // server objects.
+    if seen.is_restored(era) {
+        let server =
+            |name: &String| claims().any(|peer| peer.claim.name == *name && peer.claim.role == Role::Server);
+        against.silent.clear();
+        against.agents.clear();
+        against.live.retain(server);
+    }
+    against
+}
+
+/// Whether a live machine knows of a cluster that came after this era.
+fn is_over(seen: &Observed, era: u64) -> bool {
+    seen.live().any(|claim| claim.certificate.as_ref().is_some_and(|certificate| certificate.era > era))
+}
+
+/// Whether this server has lost its data, and a new cluster has followed its own. That cluster must have
+/// another CA: then the gate refuses the old data, should it come back.
+fn is_superseded(seen: &Observed) -> bool {
+    let (Data::Member { role: Role::Server, .. }, Some(own)) = (&seen.record.data, &seen.record.certificate)
+    else {
+        return false;
+    };
+    let is_new = |theirs: &Certificate| theirs.era > own.era && theirs.ca_hash != own.ca_hash;
+    seen.lacks_server_data()
+        && !seen.k3s.votes()
+        && seen.live().any(|claim| claim.serves() && claim.certificate.as_deref().is_some_and(is_new))
+}
+
+/// Whether this machine would lose data in use if it followed an annulment: those of a cluster that it joined, or founded with others in
+/// it. A founder that is alone gives its cluster up, as long as it was to have more servers and nobody can have joined it.
+fn in_use(seen: &Observed, settings: &Settings, others: &[AnnulPeer]) -> bool {
+    let record = &seen.record;
+    let Data::Member { .. } = &record.data else {
+        return against(seen, &[], &BTreeSet::new()).own;
+    };
+    let whole = settings.founders < 2 || settings.servers < 2 || record.recovery.is_some();
+    if whole || founder(record) != Some(&seen.node.id) || others.iter().any(|other| other.holds) {
+        return true;
+    }
+    // No member list shows an agent, and it may have joined since its last claim.
+    let is_joining = |claim: &Claim| claim.role == Role::Agent && of_era(claim, record.era);
+    if seen.live().any(is_joining) && !is_over(seen, record.era) {
+        return true;
+    }
+    // A founder gives up a cluster that has served only if the member list shows it alone; an unknown list is
+    // not enough. Its own claim does not matter, because another member may have joined before it noticed
+    // that it serves.
+    match seen.k3s.members.yes().map(Vec::len) {
+        // A machine that began to join and is no longer in the cluster has none of its data.
+        Some(members) => members > 1,
+        None => record.served || others.iter().any(|other| other.begun),
+    }
+}
+
+/// Reasons whose advice is to annul. They come only from claims, which do not show who else may have joined.
+const LEAD_HERE: [Rule; 3] = [Rule::VotedFounderSilent, Rule::VotedParametersDiffer, Rule::BallotsUsedUp];
+
+/// Takes the advice to annul out of a plan while somebody may hold data of the cluster that may have been chosen.
+pub(in crate::decide) fn temper(seen: &Observed, plan: &mut Plan) {
+    let mut leads = plan.why.iter_mut().filter(|why| why.is_any(&LEAD_HERE)).peekable();
+    if leads.peek().is_none() {
+        return;
+    }
+    let against = stands(seen);
+    if against.is_nobody() {
+        return;
+    }
+    let next = match against.command(&BTreeSet::new()) {
+        Some(command) => format!(
+            "no other cluster is created meanwhile: {against}. Start them. Only if their disks are \
+             destroyed: {command}"
+        ),
+        None => format!("no other cluster is created meanwhile: {against}. Run muster why there"),
+    };
+    for why in leads {
+        why.next = next.clone().into();
+    }
+}
+
+/// What an annulment does here.
+pub(in crate::decide) fn follow(seen: &Observed, settings: &Settings, annulment: &Annulment) -> Plan {
+    let mut next = Record::clone(&seen.record);
+    next.open_next_era(annulment.clone());
+    next.restores = restore::backup_after(seen, settings, annulment.era);
+    if next.data != Data::None {
+        next.data =
+            Data::Discarding { reason: format!("era {} was annulled: {}", annulment.era, annulment.reason) };
+    }
+    let detail = format!("{} annulled era {}: {}", annulment.by.short(), annulment.era, annulment.reason);
+    commits(Phase::Seeking, Why::new(Rule::EraAnnulled, detail, "the next era begins"), next)
+}
+
+/// An annulled cluster that still runs blocks a new one. A machine that has not voted since returns to it.
+pub(in crate::decide) fn annulled_but_live(seen: &Observed) -> Option<Plan> {
+    let record = &seen.record;
+    let annulment = record.annulment.as_ref().filter(|_| record.certificate.is_none())?;
+    let restored = seen.is_restored(annulment.era);
+    let lives = |claim: &&Claim| holds(claim, annulment.era) && (!restored || claim.role == Role::Server);
+    let live = seen.live();
+    let holder = live.filter(lives).max_by_key(|claim| (claim.voter, &claim.owner))?;
+    let cluster: &std::sync::Arc<Certificate> = holder.certificate.as_ref()?;
+    let detail = format!(
+        "era {} was annulled, and its cluster {} is in use on {}",
+        annulment.era,
+        cluster.cluster_id.short(),
+        holder.name
+    );
+    let blank =
+        record.register == Register::default() && record.proposal.is_none() && record.data == Data::None;
+    if !blank {
+        let next =
+            "no other cluster is created next to it. To join it, make this machine a new node: muster reset";
+        return Some(waits(Phase::Seeking, Why::new(Rule::AnnulledClusterLives, detail, next), WAITING));
+    }
+    if seen.age(seen.watch.settled_since) < SETTLED {
+        let next = "waits until that cluster gives up its data or continues; then this machine joins";
+        return Some(waits(Phase::Seeking, Why::new(Rule::AnnulledClusterLives, detail, next), WAITING));
+    }
+    let mut next = Record::clone(record);
+    next.era = cluster.era;
+    next.certificate = Some(cluster.clone());
+    next.ever_certified = true;
+    next.annulment = None;
+    Some(commits(Phase::Joining, Why::new(Rule::AnnulmentUndone, detail, "this machine joins it"), next))
+}
+
+/// The final check on every plan that discards k3s's data. A server's data in use may go only if another
+/// server was seen serving the same cluster, or if there is nothing to lose.
+///
+/// # Errors
+/// With the reason, where nobody else is known to have them.
+pub(in crate::decide) fn gives_up(seen: &Observed, settings: &Settings, next: &Record) -> Result<(), Why> {
+    let record = &seen.record;
+    let kept = match &record.data {
+        Data::Member { role: Role::Server, .. } | Data::Recovering { .. } => record.certificate.as_ref(),
+        Data::Member { .. }
+        | Data::None
+        | Data::Provisional { .. }
+        | Data::Joining { .. }
+        | Data::Discarding { .. } => None,
+    };
+    let Some(certificate) = kept.filter(|_| matches!(next.data, Data::Discarding { .. })) else {
+        return Ok(());
+    };
+    let nothing =
+        seen.lacks_server_data() || seen.k3s.disk_ca.yes().is_some_and(|ca| *ca != certificate.ca_hash);
+    let served = seen.live().any(|claim| claim.is_of(&certificate.cluster_id) && claim.serves());
+    let survives = next.recovery.as_ref().filter(|_| next.recovery != record.recovery);
+    let survives = survives.is_some_and(|recovery| recovery.survivor != seen.node.id);
+    let later = next.era > record.era;
+    let annulled = later && !in_use(seen, settings, &others(seen, record.era));
+    // This happens only on an operator's request, and only into a cluster that serves.
+    let folded = later && next.certificate.is_some() && seen.heal.requests.fold.is_some();
+    if nothing || served || survives || annulled || folded {
+        return Ok(());
+    }
+    let reason = match &next.data {
+        Data::Discarding { reason } => reason.as_str(),
+        _ => "",
+    };
+    let detail =
+        format!("this may be the only copy of the cluster's data, and it was to be moved aside: {reason}");
+    Err(Why::new(Rule::DataInUse, detail, "the data stays where it is. Continues when another server serves"))
+}
+
+#[cfg(test)]
+#[path = "annul_tests.rs"]
+mod tests;

@@ -1,0 +1,390 @@
+//! May k3s start here, now? Asked before every start, by `ExecCondition=`, from local facts alone.
+//!
+//! Left to itself, k3s creates a cluster, joins one or silently runs alone, depending on what is on disk. So
+//! an empty data directory needs the ledger's permission, and existing data must belong to this cluster. A
+//! member with its data may always start, even without network or peers.
+//!
+//! A file that cannot be read counts as either of its possible states, and the start is allowed only if it would be under
+//! both. That keeps a member of a running cluster alive when only Muster's own ledger is damaged.
+
+use std::path::Path;
+
+use std::borrow::Cow;
+
+use crate::core::{CaHash, Datastore, Known, Rule, Unread, Why};
+use crate::k3s::facts::ForeignKind;
+use crate::k3s::gate::{GateFacts, GateLedger};
+use crate::k3s::{ConfigFile, K3sRole, TokenFile, TokenForm};
+
+const PARKED: &str = "nothing starts until a person has looked; see `muster why`";
+const UNRECORDED: &str = "if this machine is a member that ran without Muster, let it: systemctl edit k3s, with the lines [Service] and \
+                          ExecCondition=, then systemctl start k3s. Never do so on a copy of another machine's disk";
+const MUSTER_WRITES: &str = "Muster writes it and starts k3s when this machine's role is known";
+
+/// The rule.
+pub fn may_start(role: K3sRole, facts: &GateFacts, data_dir: &Path) -> Result<(), Why> {
+    let config = match &facts.config {
+        Known::Yes(config) => config,
+        Known::Absent => return refuse(Rule::GateNoConfig, "there is no config.yaml", MUSTER_WRITES),
+        Known::Unknown(unread) => {
+            return refuse(Rule::GateConfigUnreadable, unread.to_string(), MUSTER_WRITES);
+        }
+    };
+    check_config(config, data_dir)?;
+    match (role, config.datastore) {
+        (K3sRole::Agent, _) => agent(config, facts),
+        (K3sRole::Server, Datastore::Database) => on_a_database(config, facts),
+        (K3sRole::Server, Datastore::Etcd) => {
+            // An unknown fact may be either, so both values must allow the start.
+            for wal in possible(&facts.disk.wal) {
+                for tombstone in possible(&facts.disk.tombstone) {
+                    server(config, facts, wal, tombstone)?;
+                }
+            }
+            Ok(())
+        }
+    }
+}
+
+/// The values a fact may have: one when it is known, both when it is not.
+fn possible(fact: &Known<()>) -> Vec<bool> {
+    match fact {
+        Known::Yes(()) => vec![true],
+        Known::Absent => vec![false],
+        Known::Unknown(_) => vec![true, false],
+    }
+}
+
+fn refuse(rule: Rule, detail: impl Into<Cow<'static, str>>, next: &'static str) -> Result<(), Why> {
+    Err(Why::new(rule, detail, next))
+}
+
+/// Refuses keys that Muster never writes, whatever the role and the data.
+fn check_config(config: &ConfigFile, data_dir: &Path) -> Result<(), Why> {
+    if config.cluster_reset {
+        let detail = "config.yaml asks for a cluster-reset";
+        return refuse(
+            Rule::GateClusterReset,
+            detail,
+            "remove cluster-reset from it; after a lost quorum: muster recover",
+        );
+    }
+    if let Some(argument) = &config.argument {
+        let detail = format!("config.yaml has the argument {argument}");
+        return refuse(Rule::GateArgument, detail, MUSTER_WRITES);
+    }
+    if config.inline_token {
+        return refuse(Rule::GateTokenInConfig, "config.yaml holds a token itself", MUSTER_WRITES);
+    }
+    let default = Path::new("/var/lib/rancher/k3s");
+    let named = config.data_dir.as_deref().unwrap_or(default);
+    if named != data_dir {
+        let detail = format!(
+            "config.yaml says data-dir {}, muster's configuration says {}",
+            named.display(),
+            data_dir.display()
+        );
+        return refuse(Rule::GateDataDir, detail, MUSTER_WRITES);
+    }
+    Ok(())
+}
+
+/// Whether a key of a drop-in moves the data or is laid over them at every start.
+fn overrides_data(key: &str) -> bool {
+    ["cluster-reset", "etcd-arg:", "kube-apiserver-arg:"].iter().any(|begin| key.starts_with(begin))
+        || ["data-dir", "d", "rootless"].contains(&key)
+}
+
+/// Drop-ins can say anything that config.yaml does not. Where data decide, only the keys that override data matter.
+fn check_foreign(facts: &GateFacts, has_data: bool) -> Result<(), Why> {
+    let foreign = match &facts.foreign {
+        Known::Yes(foreign) => foreign.as_slice(),
+        Known::Absent => &[],
+        Known::Unknown(_) if has_data => &[],
+        Known::Unknown(unread) => return refuse(Rule::GateForeignConfig, unread.to_string(), PARKED),
+    };
+    for file in foreign.iter().filter(|file| file.kind == ForeignKind::ConfigDropIn) {
+        let harmful = |key: &&String| !has_data || overrides_data(key);
+        if let Some(key) = file.keys.iter().find(harmful) {
+            let detail = format!("{} sets {key}", file.path.display());
+            return refuse(Rule::GateForeignConfig, detail, "remove that key: muster alone decides it");
+        }
+    }
+    Ok(())
+}
+
+fn server(config: &ConfigFile, facts: &GateFacts, wal: bool, tombstone: bool) -> Result<(), Why> {
+    check_foreign(facts, wal)?;
+    check_token(facts, wal)?;
+    if tombstone {
+        // Even with `server:` set: if that peer does not answer at this very restart, k3s has moved its database away and
+        // may continue alone.
+        let detail = "the cluster has removed this member, and its etcd left a tombstone";
+        return refuse(
+            Rule::GateTombstone,
+            detail,
+            "nothing: the machine joins again as a new node when a server answers",
+        );
+    }
+    let ledger = match &facts.ledger {
+        Known::Yes(ledger) => ledger,
+        Known::Absent if wal => {
+            let detail = "there is k3s data here, and Muster has no record of its cluster";
+            return refuse(Rule::GateDataWithoutCertificate, detail, UNRECORDED);
+        }
+        Known::Absent => {
+            return refuse(Rule::GateNoWord, "Muster has no record of a cluster", MUSTER_WRITES);
+        }
+        Known::Unknown(unread) => return unreadable_ledger(facts, config, wal, unread),
+    };
+    if let Some(cause) = &ledger.fenced {
+        return refuse(
+            Rule::GateFenced,
+            cause.clone(),
+            "Muster starts k3s when that is done; see `muster why`",
+        );
+    }
+    if ledger.role == Some(K3sRole::Agent) {
+        return refuse(Rule::GateOtherRole, "the ledger says that this node is an agent", MUSTER_WRITES);
+    }
+    if ledger.annulled {
+        let detail = "the certificate of this cluster was annulled";
+        return refuse(
+            Rule::GateAnnulled,
+            detail,
+            "Muster moves the data aside and takes part in creating the next cluster",
+        );
+    }
+    if ledger.certificate.is_some() && ledger.role.is_none() {
+        // A copied disk under an identity of its own, or data that is being moved aside: the certificate
+        // alone permits nothing.
+        let detail = "the ledger records no role in the cluster";
+        return refuse(Rule::GateNoWord, detail, MUSTER_WRITES);
+    }
+    match (&ledger.certificate, wal) {
+        (Some(ca), true) => member(ca, ledger, facts),
+        (Some(ca), false) => joining(ca, config, facts),
+        (None, true) if ledger.provisional_armed => Ok(()),
+        (None, true) => {
+            let detail = "there is k3s data, and Muster has no record of its cluster";
+            refuse(Rule::GateDataWithoutCertificate, detail, PARKED)
+        }
+        (None, false) if ledger.provisional_armed => founding(config, facts),
+        (None, false) => refuse(
+            Rule::GateNoWord,
+            "Muster has not decided yet whether this machine creates or joins a \
+                                      cluster",
+            MUSTER_WRITES,
+        ),
+    }
+}
+
+/// A server with an external database starts only with the agent's permit. Leftover etcd data would silently
+/// take precedence over the database.
+fn on_a_database(config: &ConfigFile, facts: &GateFacts) -> Result<(), Why> {
+    check_foreign(facts, false)?;
+    check_token(facts, false)?;
+    if !facts.disk.wal.is_absent() || !facts.disk.sqlite.is_absent() {
+        let detail = "config.yaml names a database, and there is data of another datastore on the disk, which k3s would use instead";
+        return refuse(Rule::GateDatastore, detail, PARKED);
+    }
+    if config.cluster_init || config.server.is_some() {
+        let detail = "config.yaml names a database, and also a server to join or cluster-init";
+        return refuse(Rule::GateDatastore, detail, MUSTER_WRITES);
+    }
+    let ledger = match &facts.ledger {
+        Known::Yes(ledger) => ledger,
+        Known::Absent => {
+            return refuse(Rule::GateNoWord, "Muster has no record of a cluster", MUSTER_WRITES);
+        }
+        Known::Unknown(unread) => {
+            let next = "no cluster is created or joined while the ledger cannot be read";
+            return refuse(Rule::GateLedgerUnreadable, unread.to_string(), next);
+        }
+    };
+    if ledger.role != Some(K3sRole::Server) {
+        return refuse(
+            Rule::GateOtherRole,
+            "the ledger does not say that this node is a server",
+            MUSTER_WRITES,
+        );
+    }
+    match (&ledger.certificate, &facts.disk.ca) {
+        (Some(ca), Known::Yes(found)) if found != ca => other_cluster(ca, found)?,
+        (None, _) if !ledger.provisional_armed => {
+            return refuse(
+                Rule::GateNoWord,
+                "Muster has not decided yet whether this machine creates or joins a cluster",
+                MUSTER_WRITES,
+            );
+        }
+        _ => {}
+    }
+    if !facts.database_is_right {
+        let detail = "Muster has not seen in this boot that the database is the right one";
+        return refuse(Rule::GateDatastoreUnseen, detail, "Muster checks it and starts k3s");
+    }
+    Ok(())
+}
+
+/// Data of a member and a configuration that cannot create a cluster: k3s starts the same member again and
+/// can do nothing else, so a ledger that cannot be read does not keep it down. Muster writes `server:`, and a
+/// token that pins a CA, only with a certificate in hand.
+fn unreadable_ledger(facts: &GateFacts, config: &ConfigFile, wal: bool, unread: &Unread) -> Result<(), Why> {
+    let pinned = match (&facts.token, &facts.disk.ca) {
+        (Known::Yes(TokenFile { form: TokenForm::Full { ca, user }, .. }), Known::Yes(found)) => {
+            ca == found && user == "server"
+        }
+        _ => false,
+    };
+    if wal && !config.cluster_init && (config.server.is_some() || pinned) {
+        return Ok(());
+    }
+    refuse(
+        Rule::GateLedgerUnreadable,
+        unread.to_string(),
+        "no cluster is created or joined while the ledger cannot be read",
+    )
+}
+
+fn member(ca: &CaHash, ledger: &GateLedger, facts: &GateFacts) -> Result<(), Why> {
+    match &facts.disk.ca {
+        Known::Yes(found) if found == ca => Ok(()),
+        Known::Yes(found) => other_cluster(ca, found),
+        // k3s writes the CA again from its own datastore. Before this node was ever seen as a member, the data may be a
+        // provisional cluster's.
+        Known::Absent | Known::Unknown(_) if ledger.member => Ok(()),
+        Known::Absent => {
+            let detail = "there is k3s data without a CA, and this node was never seen as a member";
+            refuse(Rule::GateDataOfUnknownCluster, detail, "Muster moves the data aside and joins")
+        }
+        Known::Unknown(unread) => refuse(Rule::GateDataOfUnknownCluster, unread.to_string(), PARKED),
+    }
+}
+
+fn other_cluster(ca: &CaHash, found: &CaHash) -> Result<(), Why> {
+    let detail =
+        format!("the data directory holds the CA {}, the certificate names {}", found.short(), ca.short());
+    refuse(Rule::GateOtherCluster, detail, "Muster moves the data aside and joins")
+}
+
+fn joining(ca: &CaHash, config: &ConfigFile, facts: &GateFacts) -> Result<(), Why> {
+    if config.cluster_init {
+        let detail = "a certificate exists, and config.yaml still says cluster-init with no data on disk";
+        return refuse(Rule::GateArmedAfterFounding, detail, MUSTER_WRITES);
+    }
+    if config.server.is_none() {
+        let detail = "there is no data on disk, and config.yaml names no server to join: k3s would run alone";
+        return refuse(Rule::GateNoServer, detail, MUSTER_WRITES);
+    }
+    check_pinned(ca, facts, "server")?;
+    if !facts.disk.sqlite.is_absent() {
+        let detail =
+            "the data directory holds a single-server (sqlite) database, or Muster cannot check that";
+        return refuse(Rule::GateSqlite, detail, PARKED);
+    }
+    match &facts.disk.ca {
+        // k3s takes a CA left on disk instead of the one it downloads.
+        Known::Yes(found) if found != ca => other_cluster(ca, found),
+        Known::Unknown(unread) => refuse(Rule::GateDataOfUnknownCluster, unread.to_string(), PARKED),
+        Known::Yes(_) | Known::Absent => Ok(()),
+    }
+}
+
+fn founding(config: &ConfigFile, facts: &GateFacts) -> Result<(), Why> {
+    if !config.cluster_init || config.server.is_some() {
+        let detail = "this machine creates the cluster, and config.yaml does not say cluster-init alone";
+        return refuse(Rule::GateNotArmed, detail, MUSTER_WRITES);
+    }
+    if !facts.disk.sqlite.is_absent() {
+        let detail =
+            "the data directory holds a single-server (sqlite) database, which cluster-init would take over";
+        return refuse(Rule::GateSqlite, detail, PARKED);
+    }
+    Ok(())
+}
+
+fn check_token(facts: &GateFacts, has_data: bool) -> Result<(), Why> {
+    let empty = "k3s treats an empty token as no token, and may then run alone";
+    match &facts.token {
+        Known::Yes(token) if token.form == TokenForm::Empty => {
+            refuse(Rule::GateTokenMissing, empty, MUSTER_WRITES)
+        }
+        Known::Yes(token) if token.form == TokenForm::Broken => refuse(
+            Rule::GateTokenMissing,
+            "the token file does not hold a token that k3s can read",
+            MUSTER_WRITES,
+        ),
+        Known::Absent => refuse(
+            Rule::GateTokenMissing,
+            "config.yaml names no token file, or it is not there",
+            MUSTER_WRITES,
+        ),
+        Known::Unknown(unread) if !has_data => {
+            refuse(Rule::GateTokenMissing, unread.to_string(), MUSTER_WRITES)
+        }
+        Known::Yes(_) | Known::Unknown(_) => Ok(()),
+    }
+}
+
+/// A first join pins the CA: a bare password joins whatever cluster answers.
+fn check_pinned(ca: &CaHash, facts: &GateFacts, user: &str) -> Result<(), Why> {
+    match &facts.token {
+        Known::Yes(TokenFile { form: TokenForm::Full { ca: pinned, user: named }, .. })
+            if pinned == ca && named == user =>
+        {
+            Ok(())
+        }
+        Known::Yes(TokenFile { form: TokenForm::Full { ca: pinned, user: named }, .. }) => {
+            let detail = format!(
+                "the token is {named}'s for the CA {}, wanted {user}'s for {}",
+                pinned.short(),
+                ca.short()
+            );
+            refuse(Rule::GateTokenNotPinned, detail, MUSTER_WRITES)
+        }
+        _ => refuse(Rule::GateTokenNotPinned, "the token does not pin the cluster's CA", MUSTER_WRITES),
+    }
+}
+
+/// An agent makes no cluster; what must not happen is that it joins another one.
+fn agent(config: &ConfigFile, facts: &GateFacts) -> Result<(), Why> {
+    check_foreign(facts, false)?;
+    if config.cluster_init || config.server.is_none() {
+        return refuse(
+            Rule::GateNoServer,
+            "config.yaml is not an agent's: it names no server, or says cluster-init",
+            MUSTER_WRITES,
+        );
+    }
+    check_token(facts, false)?;
+    let ledger = match &facts.ledger {
+        Known::Yes(ledger) => ledger,
+        // The pinned token came from a certificate, and k3s checks it against what answers.
+        Known::Unknown(_) if pins_something(facts) => return Ok(()),
+        Known::Unknown(unread) => return refuse(Rule::GateLedgerUnreadable, unread.to_string(), PARKED),
+        Known::Absent => {
+            return refuse(Rule::GateNoWord, "Muster has no record of a cluster", MUSTER_WRITES);
+        }
+    };
+    if ledger.role == Some(K3sRole::Server) {
+        return refuse(Rule::GateOtherRole, "the ledger says that this node is a server", MUSTER_WRITES);
+    }
+    if ledger.role.is_none() {
+        let detail = "the ledger records no role in the cluster";
+        return refuse(Rule::GateNoWord, detail, MUSTER_WRITES);
+    }
+    match &ledger.certificate {
+        Some(_) if ledger.annulled => refuse(
+            Rule::GateAnnulled,
+            "the certificate of this cluster was annulled",
+            "Muster takes part in creating the next cluster",
+        ),
+        Some(ca) => check_pinned(ca, facts, "node"),
+        None => refuse(Rule::GateNoWord, "Muster has no record of a cluster", MUSTER_WRITES),
+    }
+}
+
+fn pins_something(facts: &GateFacts) -> bool {
+    matches!(&facts.token, Known::Yes(TokenFile { form: TokenForm::Full { user, .. }, .. }) if user == "node")
+}

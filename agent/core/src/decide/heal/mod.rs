@@ -1,0 +1,61 @@
+//! Self-healing membership: the evidence on each server, which changes are safe, and which remedy to apply.
+//!
+//! ```text
+//!  survey [edge]: Lease, Nodes, direct questions ─┐
+//!  gossip, member list, discovery ────────────────┴─> verdict (per server, with an age) ─> remedy (one) ─> quorum (may it?)
+//! ```
+//!
+//! Once a cluster exists, coordination is Kubernetes' own: one server holds the Lease `kube-system/muster` and alone removes,
+//! promotes and demotes, one change at a time. Everything here is a function from values to values; the effects are in
+//! `engine/real`.
+
+mod choose;
+mod due;
+pub mod guard;
+mod healer;
+mod hold;
+mod nodeless;
+pub mod notice;
+mod own;
+pub mod quorum;
+mod quorum_lost;
+mod reboot;
+mod remedy;
+mod restart;
+#[cfg(test)]
+mod restart_tests;
+mod secrets;
+mod seen;
+mod self_upgrade;
+mod shape;
+mod upgrade;
+mod verdict;
+mod volumes;
+
+pub use choose::REMOVING;
+pub(super) use choose::heals;
+pub(super) use healer::{keeps_place, on_their_way};
+pub use hold::{Hold, Off};
+pub(super) use nodeless::{NODELESS_ALONE, registers};
+#[cfg(test)]
+pub(super) use own::tests as own_tests;
+#[cfg(test)]
+pub(super) use own::tests;
+pub(super) use own::{frees, is_one_server_too_many, marks, split, voters_changed, was_promoted};
+pub(super) use quorum_lost::{quorum_lost, servers_lost};
+pub use reboot::{RebootOrder, asks_for_reboot};
+pub use remedy::Remedy;
+pub use restart::{RENEW_BEFORE, is_due, wants_turn};
+pub(super) use restart::{RENEW_NOW, in_turn};
+pub(super) use secrets::keys_are_behind;
+pub use secrets::{KeysRequest, KeysSeen, keys_are_rotated, keys_claim};
+pub use seen::{
+    HealSeen, Held, Holder, LeaveRequest, NodeSeen, Order, OwnSeen, Reach, ReleaseSeen, Requests,
+    RestartSeen, TokenChange, TokenSeen,
+};
+pub(super) use self_upgrade::fetches_muster;
+pub use self_upgrade::{Installed, after_fetching};
+pub use shape::VACANT;
+pub(super) use upgrade::{gives_up_release, goes_back, is_back, is_tried, learns};
+pub use verdict::{Evidence, Judged, OwnServer, SPLIT, Seat, Verdict, judge, strangers};
+pub use volumes::{ended, hold_volumes};

@@ -1,0 +1,127 @@
+//! A new Muster on every machine. All servers fetch it, then they try it one at a time, and the agents follow. The first failure stops
+//! the others. `cli/trial.rs` has the trial and the rollback.
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use super::due::{Due, Patience, outside_its_slot};
+use crate::core::{MusterProgress, MusterRelease, MusterStage, Rule, Why};
+use crate::decide::observed::Observed;
+use crate::decide::plan::{Act, Plan};
+use crate::gossip::{Claim, Role};
+
+/// A server is silent while it restarts for its trial. After this time it no longer holds the agents up.
+const GONE: Duration = Duration::from_secs(600);
+
+/// How far another machine is with this release.
+fn stage(claim: &Claim, release: &MusterRelease) -> Option<MusterStage> {
+    let progress = claim.restart.muster.as_ref()?;
+    // Agents leave the checksums out of their claims.
+    let same = progress.release == *release
+        || claim.role == Role::Agent && progress.release.number == release.number;
+    same.then_some(progress.stage)
+}
+
+/// The release that this machine should take up. A server accepts it from a voter. An agent cannot tell voters, and accepts what all
+/// servers have finished.
+fn offered(seen: &Observed, role: Role) -> Option<&MusterRelease> {
+    let offers =
+        seen.other_servers().filter_map(|claim| Some((claim, &claim.restart.muster.as_ref()?.release)));
+    let finished = |release| {
+        let is_over = |claim| matches!(stage(claim, release), Some(MusterStage::Done | MusterStage::Skipped));
+        let is_gone =
+            |claim: &Claim| seen.heal.since.silent.get(&claim.owner).is_some_and(|at| seen.age(*at) >= GONE);
+        seen.heard().filter(|claim| claim.role == Role::Server && !is_gone(claim)).all(is_over)
+    };
+    let trusted = offers.filter(|&(claim, release)| match role {
+        Role::Server => seen.is_voter(&claim.owner) == Some(true),
+        _ => finished(release),
+    });
+    trusted.map(|(_, release)| release).max()
+}
+
+/// Fetches the newest release, and reports one that is not installed here.
+pub(in crate::decide) fn fetches_muster(seen: &Observed, role: Role, plan: &mut Plan) {
+    let own = seen.heal.restart.muster.as_ref();
+    let is_at = |stage| own.filter(|own| own.stage == stage);
+    let newer = offered(seen, role).filter(|release| Some(*release) > own.map(|own| &own.release));
+    let wanted = newer.or(is_at(MusterStage::Fetching).map(|own| &own.release));
+    if let Some(release) = wanted.filter(|_| is_at(MusterStage::Trial).is_none()) {
+        let has_it =
+            |claim: &&Claim| stage(claim, release).is_some_and(|stage| stage != MusterStage::Fetching);
+        let from = seen.other_servers().filter(has_it).map(|claim| claim.address).collect();
+        plan.acts.push(Act::FetchMuster { release: Box::new(release.clone()), from });
+    }
+    plan.why.extend(own.and_then(report));
+}
+
+/// How the running program got onto this machine, or why that does not matter for a release.
+#[derive(Clone, Copy)]
+pub enum Installed {
+    OtherProcessor,
+    Already,
+    ByPackage,
+    ReadOnly,
+    ByHand,
+    ByUp,
+}
+
+/// Muster replaces only a program that `muster up` installed, and never by an older one.
+pub fn after_fetching(release: MusterRelease, installed: Installed, failure: Option<&str>) -> MusterProgress {
+    let (stage, cause) = match installed {
+        _ if release.compared_to_own().is_lt() => (MusterStage::Done, ""),
+        Installed::Already => (MusterStage::Done, ""),
+        Installed::OtherProcessor => (MusterStage::Skipped, "the command named no file for this processor"),
+        Installed::ByPackage => (MusterStage::Skipped, "a package owns the program"),
+        Installed::ReadOnly => (MusterStage::Skipped, "the program is in a read-only image"),
+        Installed::ByHand => (MusterStage::Skipped, "muster up did not install the program"),
+        Installed::ByUp => failure.map_or((MusterStage::Ready, ""), |cause| (MusterStage::Fetching, cause)),
+    };
+    release.at(stage, cause)
+}
+
+fn report(own: &MusterProgress) -> Option<Why> {
+    let (rule, next) = match own.stage {
+        MusterStage::Fetching => {
+            (Rule::MusterUpgrade, "it comes from the servers, over the TCP port of gossip")
+        }
+        MusterStage::Trial => (Rule::MusterUpgrade, "it is installed when it has served for a while"),
+        MusterStage::Failed => (
+            Rule::MusterUpgradeHalted,
+            "the old program runs again. Find the cause: journalctl -u muster. Then, on a server: muster upgrade muster FILE",
+        ),
+        MusterStage::Skipped => (Rule::MusterUpgradeSkipped, "upgrade this machine as you installed it"),
+        MusterStage::Ready | MusterStage::Done | MusterStage::Unknown => return None,
+    };
+    Some(Why::new(rule, format!("Muster {own}"), next))
+}
+
+pub(super) fn other_muster(seen: &Observed, role: Role) -> Option<Due> {
+    let own = seen.heal.restart.muster.as_ref().filter(|own| own.stage == MusterStage::Ready)?;
+    Some(Due {
+        rule: Rule::MusterUpgrade,
+        detail: format!("Muster {own}"),
+        cure: "Muster restarts with it; k3s keeps running",
+        hold: waits_for_others(seen, role, &own.release).or_else(|| outside_its_slot(seen, role)),
+        patience: Patience::All,
+        act: Some(Act::TryMuster),
+    })
+}
+
+fn waits_for_others(seen: &Observed, role: Role, release: &MusterRelease) -> Option<Cow<'static, str>> {
+    // A worker must not be able to hold the servers up.
+    let mut others = seen.live().filter(|claim| claim.role == Role::Server || claim.role == role);
+    if let Some(claim) = others.find(|claim| stage(claim, release) == Some(MusterStage::Failed)) {
+        return Some(format!("stopped, because it failed on {}. See muster why there", claim.name).into());
+    }
+    let text = seen.other_servers().find_map(|claim| match stage(claim, release) {
+        Some(MusterStage::Trial) => Some(format!("waits while {} tries it", claim.name)),
+        Some(MusterStage::Fetching) => Some(format!("waits until {} has fetched it", claim.name)),
+        None => Some(format!(
+            "waits until {} knows it. If that server has Muster 0.1.0, upgrade it by hand",
+            claim.name
+        )),
+        Some(_) => None,
+    });
+    text.map(Cow::Owned)
+}

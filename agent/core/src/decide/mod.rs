@@ -1,0 +1,191 @@
+//! The decision of one tick: [`Observed`] and settings in, [`Plan`] out. Pure.
+//!
+//! [`decide`] is where it begins. What follows is a list of short rules, too: `founding/fenced.rs` before there is a cluster,
+//! `join/joining.rs` on the way into one, `member.rs` and `leaves.rs` in it. Every rule asks `view.rs` about the world, and no rule asks
+//! another one.
+
+pub mod address;
+pub mod backups;
+mod database;
+mod drill;
+mod firewall;
+pub mod founding;
+pub mod gate;
+mod gossip_mode;
+pub mod guard;
+pub mod heal;
+mod join;
+mod leaves;
+mod member;
+mod observed;
+mod parked;
+mod plan;
+mod ready;
+pub mod recover;
+pub mod release;
+mod report;
+pub mod requests;
+mod retired;
+mod rules;
+mod settled;
+mod since;
+pub mod tasks;
+#[cfg(test)]
+pub(crate) mod tests;
+pub mod token;
+mod view;
+
+use std::collections::BTreeMap;
+
+pub use database::bar;
+pub use database::{cluster_of, complete as complete_by_database};
+pub(crate) use founding::{permission_claim, requested_backup};
+pub use gossip_mode::{gossips_at_start, should_gossip};
+pub use observed::{
+    AddressSeen, AnnulRequest, Binary, DiscoverySeen, HostSeen, K3sSeen, NodeFacts, Observed, SourceSeen,
+    UnitSeen, Watch,
+};
+pub use plan::{Act, K3sWanted, Plan, TokenStep};
+pub use report::{Outcome, Report};
+pub use since::{Since, Watcher};
+pub use view::says_removed;
+
+use founding::{annul, trust};
+use plan::{WAITING, waits};
+use rules::{Says, first};
+
+use crate::config::Settings;
+use crate::core::{NodeId, Phase};
+use crate::founding::Annulment;
+use crate::gossip::{Peer, Role, WantedRole};
+use crate::ledger::{Data, Record, Remembered};
+
+/// A rule for every machine, with the annulment that it follows.
+type First = fn(&Observed, &Settings, Option<&Annulment>) -> Option<Says>;
+
+/// What decides before anything else. The first plan counts.
+const FIRST: &[First] = &[
+    // Before parking: a parked machine must not keep serving an abandoned cluster.
+    |seen, settings, _| recover::decide(seen, settings),
+    |seen, settings, _| parked::decide(seen, settings),
+    // Data of a cluster that is over goes before any other cluster is considered.
+    |seen, _, _| settled::moves_data_aside(seen),
+    |seen, _, _| annul::goes_on(seen).map(Says::Plan),
+    |seen, settings, annulment| Says::plan(annul::follow(seen, settings, annulment?)),
+    |seen, _, _| annul::annulled_but_live(seen).map(Says::Plan),
+    // Others have created the cluster.
+    |seen, settings, _| trust::certificate(seen, settings).map(Says::Plan),
+    |seen, settings, _| settled::two_clusters(seen, settings),
+    |seen, settings, _| Says::plan(join::decide(seen, settings, seen.record.certificate.as_ref()?)),
+];
+
+/// Decides what to do about what was seen.
+#[must_use]
+pub fn decide(seen: &Observed, settings: &Settings) -> Plan {
+    let annulment = annul::judge(seen, settings);
+    let followed = annulment.as_ref().and_then(|said| said.as_ref().ok());
+    let (plan, refused) = first(FIRST.iter().map(|rule| rule(seen, settings, followed)));
+    // Without a certificate, find peers, vote, and create the cluster.
+    let mut plan = plan.unwrap_or_else(|| founding::decide(seen, settings));
+    // A refused request is reported first. Everything else continues.
+    plan.why.splice(0..0, refused);
+    annul::temper(seen, &mut plan);
+    if let Some(Err(refused)) = annulment {
+        // What others announce is not this machine's own reason.
+        let at = if refused.asked { 0 } else { plan.why.len() };
+        plan.why.insert(at, refused.why);
+    }
+    if let Some(next) = &plan.commit
+        && let Err(why) = annul::gives_up(seen, settings, next)
+    {
+        plan = waits(Phase::Degraded, why, WAITING);
+    }
+    plan.why.extend(retired::named(seen));
+    let firewall = firewall::named(seen, &plan);
+    plan.why.extend(firewall);
+    remember(seen, &mut plan);
+    plan.role = role_of(&seen.record);
+    plan.eligible =
+        plan.phase != Phase::Parked && may_vote(seen, settings) && join::give_up::gave_up(seen).is_none();
+    // The host and the binary are prepared while the peers are still being looked for.
+    let begins = plan.commit.is_none() && plan.phase != Phase::Parked;
+    if seen.host.due || begins && !seen.host.prepared {
+        plan.acts.insert(0, Act::PrepareHost);
+    }
+    if begins {
+        let runs_none = settings.balances && seen.record.data == Data::None;
+        if matches!(seen.k3s.binary, Binary::Wanted | Binary::Failed { is_due: true, .. }) && !runs_none {
+            plan.acts.push(Act::FetchK3s);
+        }
+    }
+    plan.acts.splice(0..0, address::hold(seen, settings).into_iter().chain(token::change(seen, settings)));
+    plan
+}
+
+/// Most peers kept for a cold start.
+const REMEMBERED: usize = 64;
+
+/// Saves live peers and voters in the ledger, along with any other write and once this node serves. A cold
+/// start then works without seeds, and a recovery can be checked against the voters.
+fn remember(seen: &Observed, plan: &mut Plan) {
+    if plan.commit.is_none() && plan.phase != Phase::Serving {
+        return;
+    }
+    let known = &seen.record.peers;
+    let votes = |id: &NodeId| {
+        let kept = || known.get(id).is_some_and(|kept| kept.voter);
+        seen.is_voter(id).unwrap_or_else(kept)
+    };
+    let live = || seen.peers.peers.values().filter(|peer| peer.live && !peer.quiet);
+    let is_known = |peer: &Peer| {
+        let kept = known.get(&peer.claim.owner);
+        kept.is_some_and(|kept| kept.name == peer.claim.name && kept.address == peer.gossip_address)
+    };
+    let stands = |(id, kept): (&NodeId, &Remembered)| kept.voter == votes(id);
+    if live().take(REMEMBERED).all(is_known) && known.iter().all(stands) {
+        return;
+    }
+    let one = |peer: &Peer| {
+        let claim = &peer.claim;
+        let voter = votes(&claim.owner);
+        (claim.owner.clone(), Remembered { name: claim.name.clone(), address: peer.gossip_address, voter })
+    };
+    let mut peers: BTreeMap<NodeId, Remembered> = live().take(REMEMBERED).map(one).collect();
+    for (id, peer) in known {
+        // A peer that came back under another identity has the same address: only the newer one is kept.
+        let superseded = peers.values().any(|newer| newer.address == peer.address);
+        let voter = votes(id);
+        if voter || (!superseded && peers.len() < REMEMBERED) {
+            peers.entry(id.clone()).or_insert_with(|| Remembered { voter, ..peer.clone() });
+        }
+    }
+    if peers == *known {
+        return;
+    }
+    match &mut plan.commit {
+        Some(record) => record.peers = peers,
+        None if plan.phase == Phase::Serving => {
+            plan.commit = Some(Box::new(Record { peers, ..Record::clone(&seen.record) }));
+        }
+        None => {}
+    }
+}
+
+/// Whether configuration and host allow this node to vote and to create the cluster.
+///
+/// Once there is a certificate, this says whether it may become a server: then nobody needs to be listed.
+fn may_vote(seen: &Observed, settings: &Settings) -> bool {
+    settings.role != WantedRole::Agent
+        && (seen.record.certificate.is_some() || settings.gives_vote(seen.node.address))
+        && seen.host.prepared
+        && seen.host.blocks_all.is_empty()
+        && seen.host.blocks_server.is_empty()
+}
+
+fn role_of(record: &Record) -> Role {
+    match &record.data {
+        Data::Provisional { .. } | Data::Recovering { .. } => Role::Server,
+        Data::Joining { role, .. } | Data::Member { role, .. } => *role,
+        Data::None | Data::Discarding { .. } => Role::Undecided,
+    }
+}

@@ -1,0 +1,303 @@
+//! Accepts a recovery decision, and carries it out on the surviving server in steps that resume after a
+//! crash.
+//!
+//! ```text
+//!  request --> ledger: decision, Recovering(Fencing) --> every live server gave its data up --> Resetting --> Starting --> Member
+//!  claims with a higher number --> ledger: decision; servers of the time before: Discarding --> join as new nodes
+//! ```
+
+mod fold;
+mod heard;
+pub mod lost;
+mod survivor;
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use super::heal::quorum::majority;
+use super::observed::Observed;
+use super::parked;
+use super::plan::{Act, Plan, SOON, WAITING, acts, commits, waits};
+use super::rules::Says;
+use super::view::{claims_data, claims_it_began};
+pub use lost::{FoldRequest, Outlook, RecoverRequest, ResetSeen};
+use lost::{Lost, NotLost, Witness, lost, moved, newest};
+
+use crate::config::Settings;
+use crate::core::recovery::{REASON, number};
+use crate::core::{Known, Phase, Recovery, Rule, Why};
+use crate::founding::Certificate;
+use crate::gossip::{Claim, NoVote, Role};
+use crate::ledger::{Data, Record, RecoveryStep};
+
+/// How long the agent must listen before it considers a machine silent.
+const HEARD: Duration = Duration::from_secs(15);
+
+const EXPIRES: &str = "nothing was changed; the request expires after 5 minutes";
+
+type RecoveryRule = fn(&Observed, &Certificate) -> Option<Says>;
+
+/// These apply on a parked machine, too: it must not keep serving an abandoned cluster. The first answer counts.
+const URGENT: &[RecoveryRule] = &[
+    // An operator's choice between two clusters comes before what others announce.
+    |seen, certificate| fold::decide(seen, certificate).filter(Says::is_plan),
+    was_asked_to_keep,
+    |seen, certificate| heard::judge(seen, certificate).filter(Says::is_plan),
+    // Only its refusal is left.
+    fold::decide,
+];
+
+/// The rest, unless the machine is parked. A recovery that has begun is finished before another one begins.
+const RECOVERING: &[RecoveryRule] = &[
+    survivor::survives,
+    was_asked_to_recover,
+    moved_alone,
+    // Only notes are left.
+    heard::judge,
+    heard::disputed,
+    |seen, _| seen.heal.requests.unread.clone().map(Says::Note),
+];
+
+pub(super) fn decide(seen: &Observed, settings: &Settings) -> Option<Says> {
+    let certificate = seen.record.certificate.as_ref()?;
+    if seen.record.cluster != settings.cluster || matches!(seen.record.data, Data::Discarding { .. }) {
+        return None;
+    }
+    let first = |rules: &[RecoveryRule]| rules.iter().find_map(|rule| rule(seen, certificate));
+    first(URGENT).or_else(|| first(RECOVERING).filter(|_| parked::decide(seen, settings).is_none()))
+}
+
+fn request(seen: &Observed) -> Option<&RecoverRequest> {
+    let known = number(seen.record.recovery.as_ref());
+    seen.heal.requests.recover.as_ref().filter(|request| request.after == known)
+}
+
+/// What a recovery by this server would mean now; none on a machine that is no server of the cluster.
+pub fn outlook(seen: &Observed) -> Option<Outlook> {
+    let certificate = seen.record.certificate.as_ref().filter(|certificate| is_member(seen, certificate))?;
+    if seen.k3s.votes() {
+        return Some(Outlook { against: Some(NotLost::OwnVotes), ..Outlook::default() });
+    }
+    Some(Outlook::of(&this(seen), &seen.record.voters, &witnesses(seen, certificate)))
+}
+
+fn is_member(seen: &Observed, certificate: &Certificate) -> bool {
+    matches!(&seen.record.data, Data::Member { role: Role::Server, cluster } if *cluster == certificate.cluster_id)
+}
+
+fn refused(cause: String) -> Option<Says> {
+    Says::note(Why::new(Rule::RecoveryRefused, cause, EXPIRES))
+}
+
+fn names_another(seen: &Observed, request: &RecoverRequest) -> Option<Says> {
+    let named = Some(&request.survivor).filter(|named| **named != seen.node.name)?;
+    refused(format!("--survivor names {named}, and this machine is {}", seen.node.name))
+}
+
+fn decision(seen: &Observed, certificate: &Certificate, reason: &str) -> Recovery {
+    Recovery {
+        number: heard::highest(seen, certificate).saturating_add(1),
+        cluster: certificate.cluster_id.clone(),
+        survivor: seen.node.id.clone(),
+        name: seen.node.name.clone(),
+        reason: reason.chars().take(REASON).collect(),
+        keeps: false,
+        restores: None,
+        // The ledger signs it as it is written.
+        signature: String::new(),
+    }
+}
+
+/// The cluster that serves here stays, and what was decided elsewhere is void: nobody gives data up for that.
+fn was_asked_to_keep(seen: &Observed, certificate: &Certificate) -> Option<Says> {
+    let request = request(seen).filter(|_| is_member(seen, certificate) && seen.k3s.votes())?;
+    let against = heard::against(seen, certificate)?;
+    if let Some(refusal) = names_another(seen, request) {
+        return Some(refusal);
+    }
+    let recovery = Recovery { keeps: true, ..decision(seen, certificate, &request.reason) };
+    let detail = format!(
+        "recovery {} of {} is void: the cluster that serves here stays",
+        against.number, against.name
+    );
+    let next = format!("on every machine of the other cluster: muster fold --into {} --yes", seen.node.name);
+    let record = Record { recovery: Some(recovery), ..Record::clone(&seen.record) };
+    Says::plan(commits(Phase::Serving, Why::new(Rule::ClusterKept, detail, next), record))
+}
+
+/// Whether another server holds data of this cluster, or has begun to join it: a disk that was copied before that lists its own member
+/// alone.
+fn is_shared(seen: &Observed, certificate: &Certificate) -> bool {
+    let shares = |claim: &Claim| {
+        let Claim { role, phase, voter, ready, .. } = *claim;
+        role == Role::Server
+            && (claims_data(role, phase, voter, ready) || claims_it_began(role, voter, ready))
+    };
+    seen.of_cluster(certificate).any(|(claim, _)| shares(claim))
+}
+
+/// A machine with a new address may be a copy: the one that it was copied from then serves at the old address. Nothing is decided before
+/// that address was asked. Another machine of the cluster may have it now.
+pub(super) fn may_be_a_copy(
+    seen: &Observed,
+    certificate: &Certificate,
+    was: IpAddr,
+    rule: Rule,
+    detail: &str,
+) -> Option<Plan> {
+    if seen.live().any(|claim| claim.address == was) {
+        return None;
+    }
+    match seen.checks.get(&was) {
+        None => {
+            let why =
+                Why::new(rule, detail.to_owned(), "asks the old address first: this disk may be a copy");
+            Some(acts(Phase::Degraded, why, vec![Act::Check { address: was }], SOON))
+        }
+        Some(Known::Yes(ca)) if *ca == certificate.ca_hash => {
+            let now = seen.node.address;
+            let detail = format!(
+                "this cluster serves at {was}, and this machine, at {now}, has its data, too: one of them is a copy"
+            );
+            let next = "if this machine is the copy, make it a new node: muster reset. If the other one is, \
+                        switch it off, and this one continues by itself";
+            Some(waits(Phase::Parked, Why::new(Rule::IdentityCloned, detail, next), WAITING))
+        }
+        Some(_) => None,
+    }
+}
+
+/// The only voter of a cluster has another address: its etcd must be told, and there is nobody whose data could be lost.
+fn moved_alone(seen: &Observed, certificate: &Certificate) -> Option<Says> {
+    let voters = &seen.record.voters;
+    let alone = voters.len() == 1 && is_member(seen, certificate) && seen.k3s.server_data.yes().is_some();
+    let listened = seen.age(seen.watch.started) >= HEARD;
+    if !alone || !listened || !seen.is_out() || is_shared(seen, certificate) {
+        return None;
+    }
+    let (own, others) = (this(seen), witnesses(seen, certificate));
+    let (was, now) = *moved(&own, voters, &others).get(own.name.as_str())?;
+    lost(&own, voters, &others, &Default::default(), false).ok()?;
+    let reason = format!("its address was {was} and is {now}");
+    let detail = format!("the address of the only server was {was} and is {now}");
+    let copied = may_be_a_copy(seen, certificate, was, Rule::RecoveryWaitsForGossip, &detail);
+    Says::plan(
+        copied.unwrap_or_else(|| begins(seen, certificate, decision(seen, certificate, &reason), detail)),
+    )
+}
+
+fn was_asked_to_recover(seen: &Observed, certificate: &Certificate) -> Option<Says> {
+    let request = request(seen)?;
+    if let Some(refusal) = names_another(seen, request) {
+        return Some(refusal);
+    }
+    if !is_member(seen, certificate) || seen.k3s.server_data.yes().is_none() {
+        return refused("this machine holds no data of a server that was a member".to_owned());
+    }
+    if let Some(backup) = &request.restores {
+        let recovery =
+            Recovery { restores: Some(backup.clone()), ..decision(seen, certificate, &request.reason) };
+        let detail =
+            format!("recovery {}: the cluster goes back to backup {backup}, on this server", recovery.number);
+        return Says::plan(begins(seen, certificate, recovery, detail));
+    }
+    let (own, others) = (this(seen), witnesses(seen, certificate));
+    let Lost { silent, living } =
+        match lost(&own, &seen.record.voters, &others, &request.destroyed, request.may_return) {
+            Ok(lost) => lost,
+            Err(reason) => return refused(reason.to_string()),
+        };
+    if seen.age(seen.watch.started) < HEARD {
+        let next = format!("continues when the agent has listened for {} s", HEARD.as_secs());
+        let detail = "it is not known yet which servers are silent";
+        return Says::note(Why::new(Rule::RecoveryWaitsForGossip, detail, next));
+    }
+    let recovery = decision(seen, certificate, &request.reason);
+    let given_up: Vec<String> = silent.into_iter().chain(living).collect();
+    let detail = format!(
+        "recovery {}: this server survives, {} given up",
+        recovery.number,
+        if given_up.is_empty() { "the others are".to_owned() } else { given_up.join(", ") }
+    );
+    Says::plan(begins(seen, certificate, recovery, detail))
+}
+
+fn begins(seen: &Observed, certificate: &Certificate, recovery: Recovery, detail: String) -> Plan {
+    let mut next = Record::clone(&seen.record);
+    next.data = Data::Recovering {
+        cluster: certificate.cluster_id.clone(),
+        number: recovery.number,
+        attempt: 1,
+        step: RecoveryStep::Fencing,
+    };
+    next.recovery = Some(recovery);
+    let then = "k3s stops here. Every other live server first moves its data aside";
+    commits(Phase::Degraded, Why::new(Rule::Recovering, detail, then), next)
+}
+
+/// This server, as a witness.
+fn this(seen: &Observed) -> Witness {
+    Witness {
+        name: seen.node.name.clone(),
+        address: seen.node.address,
+        live: true,
+        server: !seen.has_tombstone(),
+        out: seen.has_tombstone(),
+        votes: seen.k3s.votes(),
+        log: seen.heal.own.log,
+    }
+}
+
+fn witnesses(seen: &Observed, certificate: &Certificate) -> Vec<Witness> {
+    seen.of_cluster(certificate)
+        .map(|(claim, live)| Witness {
+            name: claim.name.clone(),
+            address: claim.address,
+            live,
+            server: claim.could_vote(),
+            out: claim.role == Role::Agent || claim.no_vote == Some(NoVote::Removed),
+            votes: claim.voter == Some(true),
+            log: claim.log,
+        })
+        .collect()
+}
+
+/// Reports that too many servers changed their address for etcd to find a majority, and what to do.
+pub(super) fn renumbered(seen: &Observed, certificate: &Certificate) -> Option<Why> {
+    let (own, voters) = (this(seen), &seen.record.voters);
+    let others = witnesses(seen, certificate);
+    let moved = moved(&own, voters, &others);
+    // One that votes may hear the others by the connections that it opens itself.
+    let serves = others.iter().any(|other| other.live && other.votes) || own.votes;
+    if voters.len() < 2 || serves || voters.len() - moved.len() >= majority(voters.len()) {
+        return None;
+    }
+    let list: Vec<String> =
+        moved.iter().map(|(name, (was, now))| format!("{name} was {was} and is {now}")).collect();
+    let who = if moved.len() == voters.len() {
+        "All servers have new addresses".to_owned()
+    } else {
+        format!("{} of {} servers have new addresses", moved.len(), voters.len())
+    };
+    let detail = format!("{who}, and etcd looks for them at the old ones: {}", list.join(", "));
+    let silent: Vec<&str> = voters
+        .keys()
+        .filter(|name| {
+            **name != own.name && !others.iter().any(|one| one.live && one.server && one.name == **name)
+        })
+        .map(String::as_str)
+        .collect();
+    let back = "give them their old addresses back, or keep the new ones";
+    let next = if !silent.is_empty() {
+        let them = silent.join(", ");
+        format!(
+            "{back}: start {them} first; if that is impossible, muster recover shows what is lost without them"
+        )
+    } else if let Some(best) = newest(&own, voters, &others) {
+        let place = if best.name == own.name { "here".to_owned() } else { format!("on {}", best.name) };
+        format!("{back}: {place}, where the newest data is, muster recover --survivor {} --yes", best.name)
+    } else {
+        format!("{back}: muster recover shows on each server how new its data is; then run it on the newest")
+    };
+    Some(Why::new(Rule::ServersRenumbered, detail, next))
+}

@@ -1,0 +1,125 @@
+//! How long an operator's request counts. One that is over is deleted, so that it cannot take effect later, when
+//! nobody expects it.
+
+use std::time::Duration;
+
+use super::AnnulRequest;
+use super::heal::KeysRequest;
+use super::recover::{FoldRequest, RecoverRequest};
+use crate::core::recovery::number;
+use crate::core::{MusterProgress, Upgrade};
+use crate::founding::OpenRequest;
+use crate::ledger::Record;
+
+/// How long a request to give data up is valid, in seconds.
+const LASTS: u64 = 300;
+
+/// The moment at which a request is read.
+#[derive(Debug, Clone, Copy)]
+pub struct ReadAt {
+    pub since_boot: Duration,
+    pub unix: i64,
+    /// When the request's file was written, if that is known.
+    pub written_unix: Option<i64>,
+}
+
+impl ReadAt {
+    /// A clock that was set back does not make a request last longer.
+    fn is_recent(&self, unix: i64) -> bool {
+        self.unix.abs_diff(unix) <= LASTS
+    }
+}
+
+pub trait Expires {
+    fn counts(&self, record: &Record, at: ReadAt) -> bool;
+}
+
+impl Expires for AnnulRequest {
+    fn counts(&self, record: &Record, at: ReadAt) -> bool {
+        self.era >= record.era && at.written_unix.is_some_and(|unix| at.is_recent(unix))
+    }
+}
+
+impl Expires for OpenRequest {
+    fn counts(&self, record: &Record, at: ReadAt) -> bool {
+        let is_open = self.era > record.era || self.era == record.era && record.certificate.is_none();
+        is_open && at.since_boot < Duration::from_millis(self.until_ms)
+    }
+}
+
+impl Expires for RecoverRequest {
+    fn counts(&self, record: &Record, at: ReadAt) -> bool {
+        self.after == number(record.recovery.as_ref()) && at.is_recent(self.asked_unix)
+    }
+}
+
+impl Expires for FoldRequest {
+    /// Another server may be named while the first one does not serve.
+    fn counts(&self, record: &Record, at: ReadAt) -> bool {
+        record.fold.as_ref().is_none_or(|fold| !fold.is(&self.into)) && at.is_recent(self.asked_unix)
+    }
+}
+
+impl Expires for Upgrade {
+    /// Until it is in the ledger, or a later one is.
+    fn counts(&self, record: &Record, _: ReadAt) -> bool {
+        Some(self) > record.wanted()
+    }
+}
+
+impl Expires for MusterProgress {
+    fn counts(&self, record: &Record, _: ReadAt) -> bool {
+        record.certificate.as_ref().is_none_or(|ours| ours.cluster_id == self.release.cluster)
+    }
+}
+
+impl Expires for KeysRequest {
+    fn counts(&self, record: &Record, _: ReadAt) -> bool {
+        record.is_member_server()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::founding::testing::certificate;
+    use crate::ledger::Fold;
+
+    const NOW: ReadAt =
+        ReadAt { since_boot: Duration::from_secs(60), unix: 1_000, written_unix: Some(1_000) };
+
+    #[test]
+    fn a_request_to_give_data_up_lasts_five_minutes_whichever_way_the_clock_goes() {
+        let record = Record::new("lab");
+        for (unix, counts) in [(700, true), (699, false), (1_300, true), (1_301, false), (i64::MIN, false)] {
+            let fold = FoldRequest { into: "node2".into(), asked_unix: unix };
+            assert_eq!(fold.counts(&record, NOW), counts, "{unix}");
+            let annul = AnnulRequest { era: 1, ..AnnulRequest::default() };
+            assert_eq!(annul.counts(&record, ReadAt { written_unix: Some(unix), ..NOW }), counts, "{unix}");
+        }
+    }
+
+    #[test]
+    fn a_request_is_over_once_the_ledger_has_moved_on() {
+        let new = Record::new("lab");
+        let certified = Record { certificate: Some(certificate(1)), ..new.clone() };
+        let open = |era, until_ms| OpenRequest {
+            era,
+            until_ms,
+            reason: String::new(),
+            restores: None,
+            replaces: None,
+        };
+        assert!(open(1, 60_001).counts(&new, NOW) && !open(1, 60_000).counts(&new, NOW));
+        assert!(!open(1, 60_001).counts(&certified, NOW));
+        assert!(open(2, 60_001).counts(&certified, NOW), "a restore opens the next era");
+        assert!(
+            !AnnulRequest { era: 1, ..AnnulRequest::default() }
+                .counts(&Record { era: 2, ..new.clone() }, NOW)
+        );
+        let folding =
+            Record { fold: Some(Fold { name: "node2".into(), address: [10, 0, 0, 2].into() }), ..new };
+        let fold = |into: &str| FoldRequest { into: into.into(), asked_unix: 1_000 }.counts(&folding, NOW);
+        assert_eq!([fold("node2"), fold("10.0.0.2"), fold("node3")], [false, false, true]);
+    }
+}

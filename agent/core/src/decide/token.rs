@@ -1,0 +1,175 @@
+//! Changes the token without downtime, after `muster token rotate` on one server.
+//!
+//! ```text
+//! known: every member understands both tokens and sends with the old one
+//! used:  every member sends with the new one
+//! done:  the old one is retired
+//! ```
+//!
+//! A machine takes a step once every live member reports the previous one, so no machine sends with a token
+//! that another cannot read. A stale view only makes it wait. Each step is saved before it is taken.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use super::heal::{TokenChange, TokenSeen};
+use super::observed::Observed;
+use super::plan::{Act, TokenStep};
+use super::view::is_server;
+use crate::config::{Settings, Stage};
+use crate::core::{NodeId, Rule, Why};
+use crate::gossip::{Claim, Role};
+use crate::ledger::{Data, Record};
+
+/// Agents restart one at a time, so that one of them always holds the API's address.
+const APART: Duration = Duration::from_secs(15);
+
+type TokenRule = fn(&Observed, &Settings, &TokenSeen) -> Option<TokenStep>;
+
+/// The first rule that answers decides. A token is listed before it advances, so that it waits for the right machines.
+const CHANGING: [TokenRule; 5] = [accepts, lists_members, advances, restarts, asks];
+
+pub(super) fn change(seen: &Observed, settings: &Settings) -> Option<Act> {
+    let own = seen.heal.token.as_ref().filter(|_| seen.record.certificate.is_some())?;
+    CHANGING.iter().find_map(|rule| rule(seen, settings, own)).map(|step| Act::ChangeToken { step })
+}
+
+/// Accepts a token from another machine, unless the local one is newer or at a later stage.
+fn accepts(_: &Observed, _: &Settings, own: &TokenSeen) -> Option<TokenStep> {
+    let (given, succeeds) = own.received.as_ref()?;
+    let better = match &own.next {
+        None => true,
+        Some(own) if own.id == given.id => (given.stage, given.leaked) > (own.stage, own.leaked),
+        // Of two tokens that were created concurrently, the higher one wins everywhere.
+        Some(own) => *succeeds || own.stage == Stage::Known && given.id > own.id,
+    };
+    better.then_some(TokenStep::Accept)
+}
+
+fn lists_members(seen: &Observed, _: &Settings, own: &TokenSeen) -> Option<TokenStep> {
+    let next = own.next.as_ref().filter(|next| next.members.is_empty())?;
+    // Include machines that are off: they ask when they return.
+    let heard = seen.of_cluster(seen.record.certificate.as_ref()?).map(|(claim, _)| &claim.owner);
+    let is_live = |id: &&NodeId| seen.peers.peers.get(*id).is_some_and(|peer| peer.live);
+    let known = heard.chain(seen.record.peers.keys()).filter(|id| !next.leaked || is_live(id));
+    Some(TokenStep::List(known.chain([&seen.node.id]).cloned().collect()))
+}
+
+fn advances(seen: &Observed, settings: &Settings, own: &TokenSeen) -> Option<TokenStep> {
+    let next = own.next.as_ref()?;
+    let whole = match is_server(&seen.record) {
+        true => is_used_by_most(seen, settings),
+        false => seen.live().any(|claim| claim.role == Role::Server),
+    };
+    let stage = after(next.stage, &next.id, &RotationView { whole, members: awaited(seen, next) });
+    (stage != next.stage).then_some(TokenStep::Reach(stage))
+}
+
+fn restarts(seen: &Observed, _: &Settings, own: &TokenSeen) -> Option<TokenStep> {
+    let next = own.next.as_ref().filter(|next| next.stage == Stage::Done && next.id != own.began)?;
+    let place = awaited(seen, next).iter().filter(|claim| claim.owner < seen.node.id).count();
+    let wait = APART * (1 + u32::try_from(place.min(9)).unwrap_or_default());
+    (!own.restarts).then_some(TokenStep::RestartAfter(wait))
+}
+
+/// Asks for a token that others have and this machine has not.
+fn asks(seen: &Observed, settings: &Settings, own: &TokenSeen) -> Option<TokenStep> {
+    let is_newer = |id: &String| match &own.next {
+        Some(next) if next.stage == Stage::Known => *id > next.id,
+        Some(next) => *id != next.id,
+        None => *id != own.began,
+    };
+    let offers =
+        |claim: &&Claim| claim.role == Role::Server && claim.token.knows.as_ref().is_some_and(is_newer);
+    let offered =
+        holders(seen).filter(offers).map(|claim| SocketAddr::new(claim.address, settings.gossip_port));
+    let remembered = seen.record.peers.values().filter(|_| seen.peers.retired).map(|peer| peer.address);
+    let at: Vec<SocketAddr> = offered.chain(remembered).collect();
+    (own.may_ask && !at.is_empty()).then_some(TokenStep::Ask(at))
+}
+
+/// Names the machines that a change waits for.
+pub fn progress(seen: &Observed) -> Option<Why> {
+    let next = seen.heal.token.as_ref()?.next.as_ref().filter(|next| next.stage != Stage::Done)?;
+    let missing = behind(next.stage, &next.id, &RotationView { whole: true, members: awaited(seen, next) });
+    let waits = if missing.is_empty() {
+        "every machine that answers has it".to_owned()
+    } else {
+        format!("these machines do not have it yet: {}", missing.join(", "))
+    };
+    let does = if next.stage == Stage::Known { "distributed" } else { "put to use" };
+    let after =
+        "continues by itself. If a machine is listed for minutes, upgrade Muster there or switch it off";
+    Some(Why::new(Rule::TokenChanging, format!("the new token is being {does}; {waits}"), after))
+}
+
+/// Whether most servers use this server's token. A single machine that got another token by mistake retires nothing.
+pub fn is_used_by_most(seen: &Observed, settings: &Settings) -> bool {
+    let live =
+        seen.peers.peers.values().filter(|peer| peer.live && !peer.quiet && peer.claim.role == Role::Server);
+    let speaking: BTreeSet<&str> = live.map(|peer| &*peer.claim.name).chain([&*seen.node.name]).collect();
+    let voters = &seen.record.voters;
+    // An external database has no list of voters.
+    let most = match voters.len() {
+        0 => speaking.len() * 2 > settings.servers,
+        all => voters.keys().filter(|name| speaking.contains(name.as_str())).count() * 2 > all,
+    };
+    seen.serves() && most
+}
+
+/// The live machines of the cluster that have a cluster token.
+fn holders(seen: &Observed) -> impl Iterator<Item = &Claim> {
+    let ours = seen.record.certificate.iter().flat_map(|certificate| seen.of_cluster(certificate));
+    ours.filter(|(claim, live)| *live && !claim.token.worker).map(|(claim, _)| claim)
+}
+
+fn awaited<'a>(seen: &'a Observed, next: &TokenChange) -> Vec<&'a Claim> {
+    holders(seen).filter(|claim| is_awaited(claim, next, &seen.record)).collect()
+}
+
+/// The facts that decide the next step.
+struct RotationView<'a> {
+    /// Whether this machine sees enough of the cluster to judge all of it.
+    whole: bool,
+    members: Vec<&'a Claim>,
+}
+
+/// The stage after this one, or the same.
+fn after(stage: Stage, id: &str, group: &RotationView<'_>) -> Stage {
+    let is = |said: &Option<String>| said.as_deref() == Some(id);
+    let uses = |claim: &&Claim| is(&claim.token.uses);
+    let knows = |claim: &&Claim| is(&claim.token.knows) || uses(claim);
+    match stage {
+        Stage::Known if group.whole && group.members.iter().all(knows) => Stage::Used,
+        Stage::Used if group.whole && group.members.iter().all(uses) => Stage::Done,
+        _ => stage,
+    }
+}
+
+/// Names of the members that have not taken the step which the next one waits for.
+fn behind(stage: Stage, id: &str, group: &RotationView<'_>) -> Vec<String> {
+    let late = group
+        .members
+        .iter()
+        .filter(|claim| after(stage, id, &RotationView { whole: true, members: vec![claim] }) == stage);
+    if stage == Stage::Done { Vec::new() } else { late.map(|claim| claim.name.clone()).collect() }
+}
+
+/// The machines from which this one takes a token: those that it knew as servers. An agent keeps no list of voters.
+pub fn trusted(record: &Record) -> BTreeSet<NodeId> {
+    let agent = matches!(record.data, Data::Member { role: Role::Agent, .. });
+    let known = record.peers.iter().filter(|(_, peer)| agent || peer.voter).map(|(id, _)| id);
+    let first = record.certificate.iter().flat_map(|born| &born.first_servers);
+    known.chain(first).cloned().collect()
+}
+
+/// After a leak, a thief's machine must not hold the change up. Agents that fall behind hear that their token is retired, and ask for the new one.
+fn is_awaited(claim: &Claim, next: &TokenChange, record: &Record) -> bool {
+    next.members.contains(&claim.owner)
+        && (!next.leaked || claim.role == Role::Server && trusted(record).contains(&claim.owner))
+}
+
+#[cfg(test)]
+#[path = "token_tests.rs"]
+mod tests;

@@ -1,0 +1,309 @@
+//! Questions about the observation, each answered in one place. Rules call them; they never call a rule.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use super::heal::quorum::{self, has_vote, voters};
+use super::observed::{K3sSeen, Observed, UnitSeen};
+use crate::config::Settings;
+use crate::core::recovery::number;
+use crate::core::{Datastore, Known, MemberSeen, NodeId, Phase, Rule, Why};
+use crate::founding::Certificate;
+use crate::gossip::{Claim, NoVote, Role};
+use crate::ledger::{Data, Record};
+
+/// What k3s says when the cluster has removed this member, or never took it in.
+const REMOVED: [Rule; 6] = [
+    Rule::GateTombstone,
+    Rule::K3sRemoved,
+    Rule::K3sTombstoneNoServer,
+    Rule::K3sNotAMember,
+    Rule::K3sMembersDiffer,
+    Rule::K3sLearnerStalled,
+];
+
+/// How long a member must run without a vote before the others are asked whether it is one: longer than a start takes.
+const VOTELESS: Duration = Duration::from_secs(30);
+
+/// The others.
+impl Observed {
+    /// Every peer's latest claim, and whether the peer is live.
+    pub(super) fn claims(&self) -> impl Iterator<Item = (&Claim, bool)> {
+        self.peers.peers.values().map(|peer| (&*peer.claim, peer.live))
+    }
+
+    /// Every peer's latest claim.
+    pub(super) fn heard(&self) -> impl Iterator<Item = &Claim> {
+        self.claims().map(|(claim, _)| claim)
+    }
+
+    /// The claims of live peers.
+    pub(super) fn live(&self) -> impl Iterator<Item = &Claim> {
+        self.peers.live()
+    }
+
+    /// Machines of a cluster, and whether they are live.
+    pub(super) fn of_cluster<'a>(
+        &'a self,
+        certificate: &'a Certificate,
+    ) -> impl Iterator<Item = (&'a Claim, bool)> {
+        self.claims().filter(|(claim, _)| claim.is_of(&certificate.cluster_id))
+    }
+
+    pub(super) fn live_in<'a>(&'a self, certificate: &'a Certificate) -> impl Iterator<Item = &'a Claim> {
+        self.peers.live_in(&certificate.cluster_id)
+    }
+
+    /// Whether a peer knows the same recovery as this machine. A peer that knows a later one counts only if
+    /// this machine has no server data to lose; otherwise the recovery rules must first decide which cluster
+    /// is right.
+    pub(super) fn is_current(&self, claim: &Claim) -> bool {
+        let (own, theirs) = (self.record.recovery.as_ref(), claim.recovery.as_ref());
+        if number(own) == number(theirs) {
+            return own.zip(theirs).is_none_or(|(own, theirs)| own.is(theirs));
+        }
+        number(theirs) > number(own) && !self.holds_data()
+    }
+
+    /// A machine that was told to fold into a server joins only through that server, unless that server is
+    /// itself joining.
+    pub(super) fn may_join_through(&self, claim: &Claim) -> bool {
+        let Some(fold) = &self.record.fold else { return true };
+        let left = |one: &Claim| one.role == Role::Agent || one.phase == Phase::Joining;
+        fold.address == claim.address || self.live().any(|one| one.address == fold.address && left(one))
+    }
+
+    /// A server of the cluster that can take a newcomer in, the founder first.
+    pub(super) fn target<'a>(&'a self, certificate: &Certificate) -> Option<&'a Claim> {
+        self.live()
+            .filter(|claim| claim.serves() && claim.is_of(&certificate.cluster_id) && self.is_current(claim))
+            .filter(|claim| self.may_join_through(claim))
+            .max_by_key(|claim| (claim.owner == certificate.founder, Reverse(&claim.owner)))
+    }
+
+    /// Names of the cluster's servers that live, this one among them when it votes.
+    pub(super) fn alive(&self, certificate: &Certificate) -> BTreeSet<String> {
+        let others = self.live_in(certificate).filter(|claim| claim.votes()).map(|claim| &claim.name);
+        others.chain(self.k3s.votes().then_some(&self.node.name)).cloned().collect()
+    }
+
+    /// Whether the other live voters keep the quorum of these members while this server is away.
+    pub(super) fn others_keep_quorum(&self, certificate: &Certificate, members: &[MemberSeen]) -> bool {
+        let others = self.alive(certificate).iter().filter(|name| **name != self.node.name).count();
+        others >= quorum::needed(members, voters(members).count())
+    }
+
+    /// Whether a machine is a live server that could vote if the others returned. A machine of the same name
+    /// without server data does not count.
+    pub(super) fn could_vote(&self, name: &str) -> bool {
+        self.live().any(|claim| claim.name == name && claim.could_vote())
+    }
+
+    /// Why this server would not vote even if the others returned.
+    pub(crate) fn no_vote(&self, record: &Record) -> Option<NoVote> {
+        if self.k3s.votes() || self.datastore() == Datastore::Database {
+            return None;
+        }
+        match record.data {
+            Data::Joining { role: Role::Server, .. } => Some(NoVote::Joining),
+            _ if !record.is_member_server() => None,
+            _ if self.has_tombstone() => Some(NoVote::Removed),
+            _ => self.lacks_server_data().then_some(NoVote::DataMissing),
+        }
+    }
+
+    /// Whether this server's etcd has learned that it was removed.
+    pub(super) fn has_tombstone(&self) -> bool {
+        self.heal.own.tombstone.yes().is_some()
+    }
+
+    /// The members that the local etcd lists; none while it lists none.
+    pub fn own_members(&self) -> &[MemberSeen] {
+        self.k3s.members.yes().map_or(&[], Vec::as_slice)
+    }
+
+    /// The other live servers of this machine's cluster.
+    pub(super) fn other_servers(&self) -> impl Iterator<Item = &Claim> {
+        let is_ours = |claim: &Claim| {
+            self.record.certificate.as_ref().is_some_and(|ours| claim.is_of(&ours.cluster_id))
+        };
+        self.live()
+            .filter(move |claim| claim.role == Role::Server && is_ours(claim) && self.is_current(claim))
+    }
+
+    /// Addresses of the cluster's live servers.
+    pub fn servers(&self) -> BTreeSet<IpAddr> {
+        let Some(certificate) = &self.record.certificate else { return BTreeSet::new() };
+        self.live_in(certificate)
+            .filter(|claim| claim.role == Role::Server)
+            .map(|claim| claim.address)
+            .collect()
+    }
+
+    /// Whether the cluster lists this machine as a voter; `None` if that is unknown.
+    pub(super) fn is_voter(&self, id: &NodeId) -> Option<bool> {
+        let members = self.k3s.members.yes().filter(|_| self.k3s.votes())?;
+        let nodes = self.heal.nodes.yes()?;
+        let votes = |name: &str| has_vote(members, name);
+        Some(nodes.iter().any(|node| node.identity.as_deref() == Some(id.as_str()) && votes(&node.name)))
+    }
+
+    /// Where an operator allowed this founding, if one did: here, or on a live peer.
+    pub(super) fn opened(&self) -> Option<&str> {
+        let era = self.record.era;
+        if self.permission.opened.as_ref().is_some_and(|request| request.era == era) {
+            return Some(&self.node.name);
+        }
+        self.live().find(|claim| claim.opens(era)).map(|claim| &*claim.name)
+    }
+
+    /// Whether an operator is restoring this era's cluster, here or on a live peer.
+    pub(super) fn is_restored(&self, era: u64) -> bool {
+        self.record.restores.is_some() || self.live().any(|claim| claim.era > era && claim.restores.is_some())
+    }
+}
+
+/// This machine.
+impl Observed {
+    /// The failure domain, from the configuration or a cloud's metadata. Empty if it is unknown or not a
+    /// valid label value.
+    pub fn zone<'a>(&'a self, settings: &'a Settings) -> &'a str {
+        let found = || self.discovery.zone.as_deref().filter(|zone| crate::core::labels::zone(zone).is_ok());
+        settings.zone.as_deref().or_else(found).unwrap_or_default()
+    }
+
+    /// How long ago something began; zero if it has not.
+    pub(super) fn age(&self, since: impl Into<Option<Duration>>) -> Duration {
+        since.into().map_or(Duration::ZERO, |since| self.now.saturating_sub(since))
+    }
+
+    /// Whether k3s is known not to run in a role.
+    pub(super) fn is_stopped(&self, role: Role) -> bool {
+        matches!(self.unit_of(role), Known::Yes(UnitSeen::Inactive | UnitSeen::Failed))
+    }
+
+    fn unit_of(&self, role: Role) -> &Known<UnitSeen> {
+        if role == Role::Server { &self.k3s.server_unit } else { &self.k3s.agent_unit }
+    }
+
+    /// Whether k3s runs in a role, or is on its way up.
+    pub(super) fn runs(&self, role: Role) -> bool {
+        matches!(self.unit_of(role), Known::Yes(UnitSeen::Active | UnitSeen::Starting))
+    }
+
+    /// Whether it has joined: its own member votes and is healthy, the API is ready, and the Node is Ready; for an agent the last alone.
+    pub(super) fn is_ready(&self, role: Role) -> bool {
+        let ready = self.k3s.ready == Known::Yes(true);
+        match role {
+            Role::Server => self.k3s.serves() && ready,
+            Role::Agent => ready,
+            Role::Undecided | Role::Unknown => false,
+        }
+    }
+
+    /// Whether it is a server that serves: its own member votes, and its API is ready.
+    #[must_use]
+    pub fn serves(&self) -> bool {
+        self.record.is_member_server() && self.k3s.serves()
+    }
+
+    /// Whether it has a server's data to lose: one that has not joined yet has none.
+    pub(super) fn holds_data(&self) -> bool {
+        let joins = matches!(self.record.data, Data::Joining { .. });
+        is_server(&self.record) && !(joins && self.k3s.server_data.is_absent())
+    }
+
+    /// Whether a server's data is missing on the disk. Without etcd's log it is, whatever other files k3s has
+    /// recreated.
+    pub(super) fn lacks_server_data(&self) -> bool {
+        self.k3s.server_data.is_absent() || self.heal.own.wal.is_absent()
+    }
+
+    /// Whether it has no cluster's data. A machine that only began to join before the servers were lost has
+    /// none.
+    pub(super) fn is_bare(&self) -> bool {
+        match self.record.data {
+            Data::None => true,
+            Data::Joining { .. } => self.k3s.server_data.is_absent(),
+            _ => false,
+        }
+    }
+
+    /// Whether a member is this machine. A member without a name yet is matched by address.
+    pub(super) fn is_this(&self, member: &MemberSeen) -> bool {
+        member.node == self.node.name || (member.node.is_empty() && member.address == Some(self.node.address))
+    }
+
+    /// Whether it has run as a member without a vote for a long time. k3s does not always log a removal: an
+    /// etcd that learns of it during its start may exit silently, and k3s then waits forever.
+    pub(super) fn is_voteless(&self) -> bool {
+        // This applies while joining, too: its etcd has run, so it was added and may have been removed since.
+        let member = matches!(
+            self.record.data,
+            Data::Member { role: Role::Server, .. } | Data::Joining { role: Role::Server, .. }
+        );
+        member && self.age(self.watch.voteless_since) >= VOTELESS
+    }
+
+    /// Whether this member cannot take part: k3s says so, or it has run for long without a vote.
+    pub(super) fn is_out(&self) -> bool {
+        says_removed(&self.k3s.trouble) || self.is_voteless()
+    }
+}
+
+impl K3sSeen {
+    /// Whether the local etcd member is known to vote.
+    pub fn votes(&self) -> bool {
+        self.voter == Known::Yes(true)
+    }
+
+    /// Whether it votes, and the API is ready.
+    pub(super) fn serves(&self) -> bool {
+        self.votes() && self.api == Known::Yes(true)
+    }
+}
+
+/// Whether a ledger is that of a server, or of a machine on its way to be one.
+pub(super) fn is_server(record: &Record) -> bool {
+    matches!(
+        record.data,
+        Data::Provisional { .. }
+            | Data::Recovering { .. }
+            | Data::Member { role: Role::Server, .. }
+            | Data::Joining { role: Role::Server, .. }
+    )
+}
+
+/// Whether a peer is a server, or a first server that has not taken its role yet.
+pub(super) fn is_to_be_a_server(claim: &Claim, certificate: &Certificate) -> bool {
+    claim.role == Role::Server
+        || (claim.role == Role::Undecided && certificate.first_servers.contains(&claim.owner))
+}
+
+/// Whether k3s says that its cluster has removed this member, or never took it in.
+pub fn says_removed(trouble: &[Why]) -> bool {
+    removal_notice(trouble).is_some()
+}
+
+/// k3s's message about its removal.
+pub(super) fn removal_notice(trouble: &[Why]) -> Option<&Why> {
+    trouble.iter().find(|why| why.is_any(&REMOVED))
+}
+
+/// Whether a claim shows that the machine has started k3s to join.
+pub(super) fn claims_it_began(role: Role, voter: Option<bool>, ready: Option<bool>) -> bool {
+    role != Role::Undecided && (voter.is_some() || ready.is_some())
+}
+
+/// Whether a claim shows data in use. In doubt, it does.
+pub(super) fn claims_data(role: Role, phase: Phase, voter: Option<bool>, ready: Option<bool>) -> bool {
+    let by_phase = match phase {
+        Phase::Serving | Phase::Degraded => true,
+        // A booting or parked member reports only its role.
+        Phase::Preparing | Phase::Parked | Phase::Unknown => role != Role::Undecided,
+        Phase::Seeking | Phase::Electing | Phase::Founding | Phase::Joining => false,
+    };
+    by_phase || voter == Some(true) || ready == Some(true)
+}

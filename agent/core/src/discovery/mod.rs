@@ -1,0 +1,3 @@
+//! The timing of discovery.
+
+pub mod pace;

@@ -1,0 +1,134 @@
+//! The only loop: observe, decide, write the ledger, publish, act, report. It wakes on a change or at the
+//! plan's deadline.
+//!
+//! Safety depends on writing before publishing: a claim is built from the record that [`World::commit`]
+//! returned, never from the one that was planned.
+
+mod claim;
+mod remedy;
+
+use std::time::Duration;
+
+pub use crate::decide::{Outcome, Report, Watcher};
+pub use claim::ClaimInput;
+pub use remedy::{ClusterOps, EtcdMember, NodeChange, carry_out};
+
+use crate::config::Settings;
+use crate::core::{Rule, Why};
+use crate::decide::guard::{self, GuardFacts, Question};
+use crate::decide::{Act, Observed, decide};
+use crate::ledger::Record;
+
+/// The engine's only access to the outside. The agent and the simulator each implement it.
+#[expect(async_fn_in_trait, reason = "both implementations are ours and run on one task")]
+pub trait World {
+    /// Reads everything that a decision needs. It writes nothing, and starts no task.
+    async fn observe(&mut self) -> Observed;
+    /// Saves the facts that the gate of k3s and the next start need, deletes requests that are over, and steers the
+    /// background tasks. The next tick retries what fails.
+    fn keep_up(&mut self, _seen: &Observed) {}
+
+    /// Answers a guard's questions just before its step. An unknown answer makes the guard refuse.
+    async fn answer(&mut self, questions: &[Question], seen: &Observed) -> GuardFacts;
+    /// Writes and syncs the ledger, and returns what was written: counters may be higher, and this node's own
+    /// decision is signed.
+    async fn commit(&mut self, record: Record) -> Result<Record, Why>;
+    /// Whether the last write failed. The new content may still have reached the disk, where the gate reads
+    /// it.
+    fn is_ledger_in_doubt(&self) -> bool;
+    /// Publishes this node's claim, built from the record on disk.
+    async fn publish(&mut self, input: ClaimInput);
+    /// Does one step.
+    async fn perform(&mut self, act: Act) -> Outcome;
+    async fn report(&mut self, seen: &Observed, report: &Report);
+    /// Waits until something changed or the time is over.
+    async fn wait(&mut self, at_most: Duration);
+    /// Whether the agent must restart because its settings are out of date.
+    fn is_outdated(&self) -> bool {
+        false
+    }
+}
+
+/// One turn of the loop, without the wait at its end.
+pub async fn tick<W: World>(world: &mut W, settings: &Settings) -> Report {
+    let seen = world.observe().await;
+    let mut plan = decide(&seen, settings);
+    world.keep_up(&seen);
+    let mut done = Vec::new();
+    if plan.commit.is_none() && world.is_ledger_in_doubt() {
+        plan.commit = Some(Box::new(Record::clone(&seen.record)));
+    }
+    if let Some(next) = plan.commit.take() {
+        match world.commit(*next).await {
+            Ok(written) => plan.commit = Some(Box::new(written)),
+            Err(why) => {
+                plan.why.insert(0, why);
+                // Giving something up needs no ledger.
+                plan.acts.retain(|act| *act == Act::HoldAddress { may: false });
+                plan.wake = Duration::from_secs(1);
+            }
+        }
+    }
+    let record = plan.commit.as_deref().unwrap_or(&seen.record);
+    let input = ClaimInput::new(&seen, settings, &plan, record);
+    world.publish(input).await;
+    for act in std::mem::take(&mut plan.acts) {
+        let facts = world.answer(&guard::asks(&act), &seen).await;
+        let record = plan.commit.as_deref().unwrap_or(&seen.record);
+        let outcome = match guard::holds(&act, record, &facts) {
+            Ok(()) => world.perform(act.clone()).await,
+            Err(refusal) => Outcome::Refused(refusal.to_string()),
+        };
+        if let Outcome::Refused(cause) | Outcome::Failed(cause) = &outcome {
+            plan.why.insert(0, Why::new(rule_of(&act), cause.clone(), "tried again"));
+            done.push((act, outcome));
+            // Later steps depend on earlier ones: k3s must not start without its configuration.
+            break;
+        }
+        done.push((act, outcome));
+    }
+    let report = Report { plan, done };
+    world.report(&seen, &report).await;
+    report
+}
+
+/// Runs until the future is dropped or the settings must be read again.
+pub async fn run<W: World>(world: &mut W, settings: &Settings) {
+    loop {
+        let report = tick(world, settings).await;
+        if world.is_outdated() {
+            return;
+        }
+        let wake = report.plan.wake;
+        world.wait(wake).await;
+    }
+}
+
+/// The rule name under which a failed step is reported.
+fn rule_of(act: &Act) -> Rule {
+    match act {
+        Act::PrepareHost => Rule::HostPreparationFailed,
+        Act::HoldAddress { .. } => Rule::FloatingAddressFailed,
+        Act::FetchK3s => Rule::K3sUnavailable,
+        Act::Check { .. } => Rule::FounderUnproven,
+        Act::AskMembers { .. } => Rule::MembersUnknown,
+        Act::Configure { .. } => Rule::K3sConfigurationFailed,
+        Act::Start { .. } | Act::Stop { .. } | Act::Enable { .. } => Rule::K3sStartFailed,
+        Act::ResetEtcd { .. } => Rule::RecoveryResetFailed,
+        Act::Restore { .. } | Act::Seal { .. } => Rule::RestoreFailed,
+        Act::Discard { .. } => Rule::DiscardFailed,
+        Act::RemoveNode { .. } => Rule::NodeRemovalRefused,
+        Act::Retire { .. } => Rule::ChangingRole,
+        Act::Restart { .. } => Rule::K3sRestartWaits,
+        Act::Reboot { .. } => Rule::RebootDue,
+        Act::ChangeKeys { .. } => Rule::SecretsKeyChanging,
+        Act::FetchMuster { .. } | Act::TryMuster => Rule::MusterUpgrade,
+        Act::ChangeToken { .. } => Rule::TokenChanging,
+        Act::Pause { .. } => Rule::DrillRefused,
+        Act::HoldDatabase { .. } | Act::FreeDatabase => Rule::DatastoreFounder,
+        Act::Halt => Rule::DatastoreReplaced,
+        Act::RaiseDatabase => Rule::DatastoreRestored,
+        Act::Mark => Rule::MarkFailed,
+        Act::Heal { .. } => Rule::RemedyFailed,
+    }
+}

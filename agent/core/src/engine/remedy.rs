@@ -1,0 +1,289 @@
+//! Carries out a remedy, over a small trait: the same steps for a real cluster and for the simulated one.
+//!
+//! The guard of [`crate::decide::Act::Heal`] has just allowed it. Here the Node and the members are read once
+//! more, so that nothing is done to another one of the same name.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use super::Outcome;
+use crate::core::{Known, MemberSeen};
+use crate::decide::heal::{NodeSeen, Order, Remedy};
+
+/// A member of etcd, with the number by which it is removed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EtcdMember {
+    /// etcd's own number for it.
+    pub id: u64,
+    pub seen: MemberSeen,
+}
+
+/// What is changed on a Node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NodeChange<'a> {
+    Order(Order),
+    /// Removes Muster's order and cordon.
+    Settle,
+    /// These labels are set.
+    Labels(&'a BTreeMap<String, String>),
+    /// Whether Kubernetes is told that its machine is permanently gone.
+    Gone(bool),
+}
+
+/// What a remedy does to a cluster, one call each.
+#[expect(async_fn_in_trait, reason = "both implementations are ours and run on one task")]
+pub trait ClusterOps {
+    async fn node(&mut self, name: &str) -> Known<NodeSeen>;
+    async fn members(&mut self) -> Known<Vec<EtcdMember>>;
+    /// Tells etcd to remove a member.
+    async fn remove(&mut self, member: &EtcdMember) -> Outcome;
+    /// Deletes a Node, if it still is this one.
+    async fn delete_node(&mut self, node: &NodeSeen) -> Outcome;
+    /// Changes a Node, if it still is this one.
+    async fn change_node(&mut self, node: &NodeSeen, change: NodeChange<'_>) -> Outcome;
+    /// Begins to move a machine's pods away, in the background. A machine that `returns` keeps its pods
+    /// without a controller.
+    async fn drain(&mut self, node: &NodeSeen, returns: bool) -> Outcome;
+    /// Whether this agent has moved a machine's pods away.
+    fn is_drained(&self, name: &str) -> bool;
+}
+
+/// Does one remedy, or its next step.
+pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
+    let name = remedy.subject().0;
+    let node = match ops.node(name).await {
+        Known::Yes(node) => Some(node),
+        Known::Absent => None,
+        Known::Unknown(unread) => return Outcome::Failed(unread.to_string()),
+    };
+    if let Remedy::RemoveMember { address, .. } = remedy {
+        // A Node that is stuck in deletion no longer represents a machine.
+        return match node {
+            Some(node) if !node.deleting && (node.is_ready() || !node.held.volumes) => {
+                Outcome::Refused(format!("there is a Node named {name}"))
+            }
+            _ => remove_member(ops, name, Some(*address)).await,
+        };
+    }
+    let Some(node) = node else {
+        return match remedy {
+            // Its Node was deleted, but lacked k3s's label, so the member remained.
+            Remedy::Demote { .. } => remove_member(ops, name, None).await,
+            _ => Outcome::AlreadySo,
+        };
+    };
+    if let Remedy::Remove { uid, .. } | Remedy::Demote { uid, .. } | Remedy::Free { uid, .. } = remedy
+        && !uid.is_empty()
+        && node.uid != *uid
+    {
+        return Outcome::Refused(format!("another Node has the name {name} now"));
+    }
+    let drained = ops.is_drained(name);
+    match remedy {
+        Remedy::Demote { stuck: true, .. } if node.deleting => remove_member(ops, name, None).await,
+        Remedy::Remove { .. } | Remedy::Demote { .. } if node.deleting => Outcome::AlreadySo,
+        Remedy::Remove { .. } if node.is_ready() => Outcome::Refused(format!("node {name} is Ready")),
+        Remedy::Remove { .. } => ops.delete_node(&node).await,
+        Remedy::Demote { .. } if drained => ops.delete_node(&node).await,
+        Remedy::Promote { .. } if drained => ops.change_node(&node, NodeChange::Order(Order::Server)).await,
+        // An order on a Node without the cordon would never be listed, and never be lifted.
+        Remedy::Reboot { .. } if drained && node.cordoned => {
+            ops.change_node(&node, NodeChange::Order(Order::Reboot)).await
+        }
+        Remedy::Reboot { .. } => ops.drain(&node, true).await,
+        Remedy::Demote { .. } | Remedy::Promote { .. } | Remedy::DrainSelf { .. } => {
+            ops.drain(&node, false).await
+        }
+        Remedy::Label { labels, .. } => ops.change_node(&node, NodeChange::Labels(labels)).await,
+        Remedy::Withdraw { .. } | Remedy::Settle { .. } => ops.change_node(&node, NodeChange::Settle).await,
+        Remedy::Free { .. } if node.is_ready() => Outcome::Refused(format!("node {name} is Ready")),
+        Remedy::Free { .. } => ops.change_node(&node, NodeChange::Gone(true)).await,
+        Remedy::Readmit { .. } => ops.change_node(&node, NodeChange::Gone(false)).await,
+        Remedy::RemoveMember { .. } => Outcome::Refused(format!("there is a Node named {name}")),
+    }
+}
+
+/// Removes a member that has no Node. It is identified by name, and by address if known.
+async fn remove_member<H: ClusterOps>(ops: &mut H, name: &str, address: Option<IpAddr>) -> Outcome {
+    let members = match ops.members().await {
+        Known::Yes(members) => members,
+        Known::Absent => return Outcome::Failed("etcd lists no members".to_owned()),
+        Known::Unknown(unread) => return Outcome::Failed(unread.to_string()),
+    };
+    let mut named = members.iter().filter(|member| member.seen.node == name).peekable();
+    if named.peek().is_none() {
+        return Outcome::AlreadySo;
+    }
+    let mut found = named.filter(|member| address.is_none() || member.seen.address == address);
+    let (Some(member), None) = (found.next(), found.next()) else {
+        let at = address.map_or_else(String::new, |address| format!(" at {address}"));
+        return Outcome::Refused(format!("etcd does not list exactly one member named {name}{at}"));
+    };
+    ops.remove(member).await
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::task::{Context, Poll, Waker};
+
+    use super::*;
+    use crate::core::{Datastore, NodeReady};
+    use crate::decide::heal::Held;
+
+    /// A cluster in which every step is written down.
+    struct Written {
+        node: Known<NodeSeen>,
+        members: Known<Vec<EtcdMember>>,
+        drained: bool,
+        done: Vec<String>,
+    }
+
+    impl Written {
+        fn does(&mut self, step: String) -> Outcome {
+            self.done.push(step);
+            Outcome::Done
+        }
+    }
+
+    impl ClusterOps for Written {
+        async fn node(&mut self, _name: &str) -> Known<NodeSeen> {
+            self.node.clone()
+        }
+        async fn members(&mut self) -> Known<Vec<EtcdMember>> {
+            self.members.clone()
+        }
+        async fn remove(&mut self, member: &EtcdMember) -> Outcome {
+            self.does(format!("remove {}", member.id))
+        }
+        async fn delete_node(&mut self, node: &NodeSeen) -> Outcome {
+            self.does(format!("delete {}", node.uid))
+        }
+        async fn change_node(&mut self, _node: &NodeSeen, change: NodeChange<'_>) -> Outcome {
+            self.does(format!("{change:?}"))
+        }
+        async fn drain(&mut self, _node: &NodeSeen, _: bool) -> Outcome {
+            self.does("drain".to_owned())
+        }
+        fn is_drained(&self, _name: &str) -> bool {
+            self.drained
+        }
+    }
+
+    /// [`Written`] never waits, so one poll is enough.
+    fn carried_out(world: &mut Written, remedy: &Remedy) -> Outcome {
+        match pin!(carry_out(world, remedy)).poll(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(outcome) => outcome,
+            Poll::Pending => panic!("the remedy waits"),
+        }
+    }
+
+    fn at(n: u8) -> IpAddr {
+        [10, 0, 0, n].into()
+    }
+
+    fn node(ready: bool, deleting: bool) -> Known<NodeSeen> {
+        Known::Yes(NodeSeen {
+            keys: None,
+            name: "c".into(),
+            uid: "u1".into(),
+            ready: Known::Yes(if ready { NodeReady::Ready } else { NodeReady::NotReady }),
+            identity: None,
+            order: None,
+            cordoned: false,
+            server: true,
+            deleting,
+            addresses: vec![at(3)],
+            held: Held::default(),
+        })
+    }
+
+    fn member(id: u64, name: &str, n: u8) -> EtcdMember {
+        EtcdMember {
+            id,
+            seen: MemberSeen {
+                node: name.into(),
+                learner: false,
+                address: Some(at(n)),
+                datastore: Datastore::Etcd,
+            },
+        }
+    }
+
+    #[test]
+    fn each_remedy_does_its_step_and_nothing_to_another_of_the_same_name() {
+        let name = || "c".to_owned();
+        let remove = |uid: &str| Remedy::Remove {
+            name: name(),
+            uid: uid.into(),
+            address: Some(at(3)),
+            evidence: Vec::new(),
+        };
+        let member_of = |n| Remedy::RemoveMember { name: name(), address: at(n), evidence: Vec::new() };
+        let demote = |uid: &str| Remedy::Demote { name: name(), uid: uid.into(), stuck: false };
+        let stuck = || Remedy::Demote { name: name(), uid: String::new(), stuck: true };
+        let (promote, settle) = (Remedy::Promote { name: name() }, Remedy::Settle { name: name() });
+        let free =
+            |uid: &str| Remedy::Free { name: name(), uid: uid.into(), address: None, by: "aws".into() };
+        let unread = || Known::unknown("the Node", "no answer");
+        // Remedy, its Node, whether it was drained, what is done.
+        let cases: &[(Remedy, Known<NodeSeen>, bool, &[&str])] = &[
+            (remove("u1"), node(false, false), false, &["delete u1"]),
+            (remove("u1"), node(true, false), false, &[]),
+            (remove("u0"), node(false, false), false, &[]),
+            (remove("u1"), Known::Absent, false, &[]),
+            (remove("u1"), unread(), false, &[]),
+            (member_of(3), Known::Absent, false, &["remove 33"]),
+            (member_of(3), node(false, true), false, &["remove 33"]),
+            (member_of(3), node(false, false), false, &[]),
+            (member_of(4), Known::Absent, false, &[]),
+            (member_of(3), unread(), false, &[]),
+            (demote("u1"), node(true, false), false, &["drain"]),
+            (demote("u1"), node(true, false), true, &["delete u1"]),
+            (demote("u0"), node(true, false), true, &[]),
+            (demote(""), Known::Absent, false, &["remove 33"]),
+            (demote(""), node(true, true), true, &[]),
+            (stuck(), node(true, true), true, &["remove 33"]),
+            (stuck(), node(true, false), true, &["delete u1"]),
+            (promote.clone(), node(true, false), false, &["drain"]),
+            (promote.clone(), node(true, false), true, &["Order(Server)"]),
+            (promote, Known::Absent, true, &[]),
+            (settle.clone(), node(true, false), true, &["Settle"]),
+            (settle, unread(), true, &[]),
+            (Remedy::DrainSelf { name: name() }, node(true, false), false, &["drain"]),
+            (free("u1"), node(false, false), false, &["Gone(true)"]),
+            (free("u1"), node(true, false), false, &[]),
+            (free("u0"), node(false, false), false, &[]),
+            (Remedy::Readmit { name: name() }, node(true, false), false, &["Gone(false)"]),
+        ];
+        for (remedy, node, drained, wanted) in cases {
+            let members = vec![member(11, "a", 1), member(22, "b", 2), member(33, "c", 3)];
+            let mut world = Written {
+                node: node.clone(),
+                members: Known::Yes(members),
+                drained: *drained,
+                done: Vec::new(),
+            };
+            carried_out(&mut world, remedy);
+            assert_eq!(world.done, *wanted, "{remedy:?} {node:?} {drained}");
+        }
+    }
+
+    #[test]
+    fn a_member_that_cannot_be_told_from_another_stays() {
+        let demote = Remedy::Demote { name: "c".into(), uid: String::new(), stuck: false };
+        let twins = Known::Yes(vec![member(33, "c", 3), member(34, "c", 4)]);
+        for (members, wanted) in [
+            (twins, Outcome::Refused("etcd does not list exactly one member named c".into())),
+            (Known::Yes(vec![member(11, "a", 1)]), Outcome::AlreadySo),
+            (
+                Known::unknown("the members", "no answer"),
+                Outcome::Failed("cannot read the members: no answer".into()),
+            ),
+        ] {
+            let mut world = Written { node: Known::Absent, members, drained: true, done: Vec::new() };
+            assert_eq!(carried_out(&mut world, &demote), wanted);
+            assert!(world.done.is_empty());
+        }
+    }
+}

@@ -1,0 +1,15 @@
+//! The records of a founding: what travels, what is stored, and the arithmetic of quorums.
+//!
+//! A cluster exists when its birth certificate has been chosen by single-decree Paxos with `founders` votes. `decide/founding` has the
+//! rules.
+
+mod ballot;
+mod permission;
+pub mod quorum;
+#[doc(hidden)]
+pub mod testing;
+
+pub use ballot::{
+    Accepted, Annulment, Ballot, Certificate, HashedParameters, Parameters, Proposal, Register,
+};
+pub use permission::{FoundingDays, NewestBackup, OpenRequest, Permission, PermissionClaim, PermissionSeen};

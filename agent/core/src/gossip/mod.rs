@@ -1,0 +1,15 @@
+//! What gossip carries and shows: claims, their signatures, and the view of the peers. `muster-gossip` sends them.
+
+mod claim;
+pub mod recovery_signature;
+pub mod signed;
+#[doc(hidden)]
+pub mod testing;
+mod view;
+
+pub use claim::{
+    Ask, BackupClaim, Claim, Fitness, KeysClaim, NoVote, RestartClaim, Role, TokenClaim, WantedRole,
+    role_or_unknown,
+};
+pub use signed::Signer;
+pub use view::{Echo, GossipCounters, MOST_MEMBERS, Peer, PeerView, SPARES};

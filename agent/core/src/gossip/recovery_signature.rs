@@ -1,0 +1,97 @@
+//! The survivor's signature on a recovery decision: it counts wherever it is heard, and years later, when its survivor is gone.
+
+use ring::signature::Ed25519KeyPair;
+
+use super::signed::{Signer, open};
+use crate::core::Recovery;
+use crate::identity::NodeKey;
+
+/// The signature's context. It differs from gossip's keys, so a claim cannot pass for a decision.
+const KEY: &str = "recovery";
+
+/// Signs this node's own decision that has no signature yet: a new one, or one of an agent that did not sign.
+pub fn sign(recovery: &mut Recovery, cluster: &str, key: &NodeKey) {
+    if recovery.survivor != *key.id() || !recovery.signature.is_empty() {
+        return;
+    }
+    // The bytes were a key when the ledger was opened.
+    let Ok(pair) = Ed25519KeyPair::from_pkcs8(key.pkcs8()) else { return };
+    sign_with(recovery, cluster, &Signer::new(pair));
+}
+
+/// Signs a decision with this key, whoever it names.
+pub fn sign_with(recovery: &mut Recovery, cluster: &str, signer: &Signer) {
+    let text = recovery.statement();
+    let mut value = signer.sign(cluster, KEY, &text);
+    value.truncate(value.len() - text.len() - 1);
+    recovery.signature = value;
+}
+
+/// Whether the survivor itself signed it, for this cluster and as it stands.
+#[must_use]
+pub fn is_signed(recovery: &Recovery, cluster: &str) -> bool {
+    if recovery.signature.is_empty() {
+        return false;
+    }
+    let value = format!("{}.{}", recovery.signature, recovery.statement());
+    open(cluster, KEY, &value).is_ok_and(|(owner, _)| owner == recovery.survivor)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::ClusterId;
+
+    fn decision(key: &NodeKey) -> Recovery {
+        Recovery {
+            number: 1,
+            cluster: ClusterId::from_digest(&[7; 32]),
+            survivor: key.id().clone(),
+            name: "node1".into(),
+            reason: "rack burnt".into(),
+            keeps: false,
+            restores: None,
+            signature: String::new(),
+        }
+    }
+
+    #[test]
+    fn only_the_survivor_signs_and_every_change_is_noticed() {
+        let (key, thief) = (NodeKey::for_tests(), NodeKey::for_tests());
+        let mut signed = decision(&key);
+        assert!(!is_signed(&signed, "lab"));
+        sign(&mut signed, "lab", &thief);
+        assert_eq!(signed, decision(&key), "somebody else's decision is not signed");
+        sign(&mut signed, "lab", &key);
+        assert!(is_signed(&signed, "lab") && !is_signed(&signed, "prod"));
+        let changes: [fn(&mut Recovery); 5] = [
+            |one| one.number = 2,
+            |one| one.cluster = ClusterId::from_digest(&[8; 32]),
+            |one| one.name = "node2".into(),
+            |one| one.reason.push('!'),
+            |one| one.keeps = true,
+        ];
+        for change in changes {
+            let mut changed = signed.clone();
+            change(&mut changed);
+            assert!(!is_signed(&changed, "lab"), "{changed:?}");
+        }
+        // A thief signs with a key of its own, and names the server whose data it wants gone.
+        let mut forged = decision(&key);
+        let pair = Ed25519KeyPair::from_pkcs8(thief.pkcs8()).unwrap();
+        sign_with(&mut forged, "lab", &Signer::new(pair));
+        assert!(!is_signed(&forged, "lab"));
+    }
+
+    /// Made once, kept forever: another text or another key in the signature locks old decisions out.
+    #[test]
+    fn the_signed_text_is_part_of_the_format() {
+        let pair = Ed25519KeyPair::from_seed_unchecked(&[1; 32]).unwrap();
+        let signer = Signer::new(pair);
+        let mut one = Recovery { survivor: signer.node_id().clone(), ..decision(&NodeKey::for_tests()) };
+        assert_eq!(one.statement(), format!("1 {} {} resets 5 node1 rack burnt", one.cluster, one.survivor));
+        sign_with(&mut one, "lab", &signer);
+        assert_eq!(one.signature.len(), 43 + 1 + 86);
+        assert!(is_signed(&one, "lab"));
+    }
+}

@@ -1,0 +1,94 @@
+//! Facts about k3s's files on this machine, as the gate judges them.
+
+use std::path::PathBuf;
+
+use ring::digest::{SHA256, digest};
+
+use crate::core::{CaHash, Datastore, Known};
+
+/// Where a key or variable that is not ours was found.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ForeignKind {
+    /// A file in `config.yaml.d`: k3s reads it after config.yaml.
+    ConfigDropIn,
+    /// An environment file of k3s's own installer. Our units read it, without the variables that contradict Muster.
+    Environment,
+    /// A drop-in of our unit.
+    UnitDropIn,
+}
+
+/// A file that is not Muster's and says something about which cluster k3s is in.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Foreign {
+    pub kind: ForeignKind,
+    pub path: PathBuf,
+    /// The keys or variables, without their values.
+    pub keys: Vec<String>,
+}
+
+/// The contents of k3s's data directory.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DiskFacts {
+    /// `server/db/etcd/member/wal`: with it k3s starts as an existing member, whatever the configuration says.
+    pub wal: Known<()>,
+    /// `server/db/state.db`: a single-server database.
+    pub sqlite: Known<()>,
+    /// `server/db/etcd/tombstone`: this member was removed.
+    pub tombstone: Known<()>,
+    /// `server/db/reset-flag`: a cluster-reset was begun. Present does not mean it worked.
+    pub reset_flag: Known<()>,
+    /// Hash of `server/tls/server-ca.crt`.
+    pub ca: Known<CaHash>,
+    /// `server/db/etcd/name`: this member's name.
+    pub etcd_name: Known<String>,
+    /// `agent/client-kubelet.crt`: the node has registered once.
+    pub kubelet_certificate: Known<()>,
+    /// `/etc/rancher/node/password`.
+    pub node_password: Known<()>,
+}
+
+/// The few keys of a configuration file that matter here, and a digest of the text. The text itself is not kept: an
+/// operator's own keys may be secrets.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct ConfigFile {
+    /// SHA-256 of the text.
+    pub digest: String,
+    /// Muster wrote it.
+    pub by_muster: bool,
+    /// `cluster-init` is set to something other than false.
+    pub cluster_init: bool,
+    /// `server`, when it is not empty.
+    pub server: Option<String>,
+    /// `token-file`, when it is not empty.
+    pub token_file: Option<PathBuf>,
+    /// `agent-token-file`, when it is not empty.
+    pub agent_token_file: Option<PathBuf>,
+    /// A token is in the file itself. Muster never writes that.
+    pub inline_token: bool,
+    /// A `cluster-reset` key is set.
+    pub cluster_reset: bool,
+    /// An argument for etcd or the API that decides which cluster the node is in, with its key.
+    pub argument: Option<String>,
+    /// Where the cluster is: with a `datastore-endpoint` in an external database.
+    pub datastore: Datastore,
+    /// `data-dir`.
+    pub data_dir: Option<PathBuf>,
+    /// `node-name`.
+    pub node_name: Option<String>,
+    /// `node-ip`, one or two addresses as text.
+    pub node_ip: Vec<String>,
+    /// All keys, plain and sorted.
+    pub keys: Vec<String>,
+}
+
+impl ConfigFile {
+    /// Whether the file on disk is this text, byte for byte.
+    #[must_use]
+    pub fn is(&self, text: &str) -> bool {
+        self.digest == digest_of(text)
+    }
+}
+
+pub fn digest_of(text: &str) -> String {
+    hex::encode(digest(&SHA256, text.as_bytes()))
+}

@@ -1,0 +1,13 @@
+//! What the rules know about k3s: roles, releases, tokens, Leases, and the facts for the gate.
+
+pub mod balancer;
+pub mod facts;
+pub mod gate;
+pub mod lease;
+mod role;
+pub mod step;
+pub mod token;
+
+pub use facts::ConfigFile;
+pub use role::K3sRole;
+pub use token::{TokenFile, TokenForm};

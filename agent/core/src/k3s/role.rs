@@ -1,0 +1,50 @@
+//! The two roles of k3s.
+
+use std::fmt;
+
+use crate::gossip::Role;
+
+/// What k3s runs as on a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum K3sRole {
+    /// `k3s server`.
+    Server,
+    /// `k3s agent`.
+    Agent,
+}
+
+impl K3sRole {
+    /// For a machine's role in the cluster; none while that is undecided.
+    #[must_use]
+    pub fn of(role: Role) -> Option<Self> {
+        match role {
+            Role::Server => Some(K3sRole::Server),
+            Role::Agent => Some(K3sRole::Agent),
+            Role::Undecided | Role::Unknown => None,
+        }
+    }
+
+    /// Name of its service, without suffix.
+    #[must_use]
+    pub fn service(self) -> &'static str {
+        match self {
+            K3sRole::Server => "k3s",
+            K3sRole::Agent => "k3s-agent",
+        }
+    }
+
+    /// Its subcommand, and the word that `muster gate` takes.
+    #[must_use]
+    pub fn word(self) -> &'static str {
+        match self {
+            K3sRole::Server => "server",
+            K3sRole::Agent => "agent",
+        }
+    }
+}
+
+impl fmt::Display for K3sRole {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.word())
+    }
+}

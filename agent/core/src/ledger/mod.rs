@@ -1,0 +1,5 @@
+//! The content of the ledger. The program stores it.
+
+mod record;
+
+pub use record::{Data, Fold, Record, RecoveryStep, Remembered};

@@ -1,0 +1,31 @@
+//! The decisions of Muster: types, identities, the founding protocol, the rules, and the loop that applies them.
+//!
+//! One tick of the agent:
+//!
+//! ```text
+//! probe the world --> Observed --> decide (pure) --> Plan --> perform --> Report --> status, log
+//!       ^                                                       |
+//!       +------------------- world changed, or a deadline ------+
+//! ```
+//!
+//! Deciding touches no socket, file, clock or dice. The truth is on disk and in other nodes; memory is a cache. Unknown is
+//! never taken for absent. A crash between any two lines is an ordinary event.
+//!
+//! This crate may use only libraries that compute. Its `clippy.toml` forbids files, sockets, processes and clocks. The
+//! program, the simulator and the model each put their own world behind [`engine::World`].
+
+#![forbid(unsafe_code)]
+#![cfg_attr(not(test), forbid(clippy::disallowed_methods, clippy::disallowed_types))]
+
+pub mod backup;
+pub mod config;
+pub mod core;
+pub mod database;
+pub mod decide;
+pub mod discovery;
+pub mod engine;
+pub mod founding;
+pub mod gossip;
+pub mod identity;
+pub mod k3s;
+pub mod ledger;

@@ -1,0 +1,106 @@
+//! When a group is idle, and which members each one then watches. No socket, no clock.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::seal::ping::Incarnation;
+
+/// Intervals without news after which a group is idle.
+const IDLE_AFTER: u32 = 10;
+/// The number of members that watch each one.
+const WATCHERS: usize = 2;
+/// Unanswered pings after which the alarm is raised and the group stops being idle.
+const ALARM: u8 = 5;
+/// Intervals after an idle period in which heartbeats may still be stale.
+const RECENT: u32 = 10;
+
+/// Whether this member is idle.
+pub(super) struct Idle {
+    interval: Duration,
+    disturbed: Instant,
+    rested: Option<Instant>,
+}
+
+impl Idle {
+    pub(super) fn new(now: Instant, interval: Duration) -> Self {
+        Self { interval, disturbed: now, rested: None }
+    }
+
+    /// There is news, or somebody does not answer.
+    pub(super) fn disturb(&mut self, now: Instant) {
+        self.disturbed = now;
+    }
+
+    /// Whether this member is idle from now on, if its group supports that.
+    pub(super) fn is_idle(&mut self, now: Instant, group_can: bool) -> bool {
+        let is_idle = group_can && now.duration_since(self.disturbed) >= self.interval * IDLE_AFTER;
+        if is_idle {
+            self.rested = Some(now);
+        }
+        is_idle
+    }
+
+    /// Whether it was idle a moment ago.
+    pub(super) fn was_idle_recently(&self, now: Instant) -> bool {
+        self.rested.is_some_and(|rested| now.duration_since(rested) <= self.interval * RECENT)
+    }
+
+    /// Records unanswered pings, and returns whether to raise the alarm.
+    pub(super) fn unanswered(&mut self, now: Instant, times: u8) -> bool {
+        if times >= ALARM {
+            self.disturb(now);
+        }
+        // Raise it twice, in case the first is lost.
+        times == ALARM || times == ALARM + 2
+    }
+}
+
+/// The members that this one watches: its successors in the ring of live members. So each has a watcher,
+/// whichever others fail.
+pub(super) fn followers(own: Incarnation, live: &BTreeSet<Incarnation>) -> BTreeSet<Incarnation> {
+    let after = live.range(own..).chain(live.range(..own));
+    after.filter(|mark| **mark != own).take(WATCHERS).copied().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    #[test]
+    fn a_group_rests_ten_intervals_after_the_last_news() {
+        let start = Instant::now();
+        let mut idle = Idle::new(start, SECOND);
+        assert!(!idle.is_idle(start + 9 * SECOND, true));
+        assert!(!idle.is_idle(start + 10 * SECOND, false), "somebody cannot");
+        assert!(idle.is_idle(start + 10 * SECOND, true));
+        idle.disturb(start + 11 * SECOND);
+        assert!(!idle.is_idle(start + 12 * SECOND, true));
+        assert!(idle.was_idle_recently(start + 20 * SECOND) && !idle.was_idle_recently(start + 21 * SECOND));
+    }
+
+    #[test]
+    fn the_others_are_told_twice_of_who_does_not_answer() {
+        let start = Instant::now();
+        let mut idle = Idle::new(start, SECOND);
+        let later = start + 10 * SECOND;
+        assert!(idle.is_idle(later, true));
+        let told: Vec<u8> = (1..20).filter(|times| idle.unanswered(later, *times)).collect();
+        assert_eq!(told, [5, 7]);
+        assert!(!idle.is_idle(later + SECOND, true));
+    }
+
+    #[test]
+    fn two_members_look_out_for_each_one() {
+        for count in 2..12_u8 {
+            let all: BTreeSet<Incarnation> = (0..count).map(|n| [n.wrapping_mul(37); 16]).collect();
+            for one in &all {
+                let watchers = all.iter().filter(|own| followers(**own, &all).contains(one)).count();
+                assert_eq!(watchers, WATCHERS.min(usize::from(count) - 1), "{count}");
+            }
+        }
+    }
+}

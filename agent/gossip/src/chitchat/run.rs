@@ -1,0 +1,519 @@
+//! One run of chitchat: from the spawn of its task to its end.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use chitchat::{Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, spawn_chitchat};
+use tokio::sync::{Mutex, mpsc};
+use tokio::time::{Instant, MissedTickBehavior};
+
+use super::failure_detector::FailureDetector;
+use super::idle::{Idle, followers};
+use super::transport::{PollMessage, SealedTransport, add, sleep_until};
+use crate::knowledge::{CLAIM, OfferResult, PARAMETERS};
+use crate::network::Wire;
+use crate::pace::{Dice, FANOUT, QUESTIONS, Renewal, Rounds, successor, worth_greeting};
+use crate::quiet::messages::PollReply;
+use crate::seal::ping::{Incarnation, mark};
+use crate::system;
+use crate::task::{GossipCommand, GossipState};
+use crate::{GossipCounters, MOST_MEMBERS};
+use muster_core::core::NodeId;
+
+/// The same for everybody: clusters are told apart by their keys, not by this.
+const CLUSTER_ID: &str = "muster";
+/// How long chitchat remembers the dead. Every remembered member makes every message longer, and too many end it.
+const DEAD_GRACE: Duration = Duration::from_secs(15 * 60);
+/// Mean intervals without a heartbeat after which chitchat takes a member for dead: its own default. It only
+/// decides whom chitchat's rounds choose; [`FailureDetector`] decides who is live.
+const PHI: f64 = 8.0;
+/// Longest time between two heartbeats that chitchat learns from, in intervals, and what it expects at first:
+/// in an idle group news of a heartbeat takes a while.
+const SLOWEST: u32 = 300;
+const USUAL: u32 = 5;
+/// Samples of the detector for each peer, instead of 1,000: 8 KB less each.
+const SAMPLES: usize = 30;
+/// How long news from others is collected before it is passed on, in milliseconds, at most.
+const FORWARD_MS: u64 = 8;
+/// Time between two greetings of members just heard of.
+const ACQUAINT: Duration = Duration::from_millis(20);
+/// Ticks between two greetings of a member that chitchat has forgotten: a partition may outlast its memory.
+const REMIND_TICKS: u64 = 10;
+/// Time between two log lines about dropped datagrams.
+const LOG_EVERY: Duration = Duration::from_secs(60);
+/// Pings to a suspect before it gets a full greeting. A greeting also works between new sessions, and with
+/// agents that know no pings.
+const PINGS_BEFORE_GREETING: u8 = 4;
+/// Versions above this leave no room to count on: only a hostile member writes them.
+const POISONED: u64 = u64::MAX / 2;
+
+pub(crate) struct Run {
+    pub(crate) shared: Arc<GossipState>,
+    pub(crate) listen: SocketAddr,
+    pub(crate) advertise: SocketAddr,
+    pub(crate) generation: u64,
+    pub(crate) dice: u64,
+}
+
+/// Why a run ended.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Ended {
+    #[error("chitchat did not start: {0:#}")]
+    NotStarted(anyhow::Error),
+    #[error("chitchat ended: {0:#}")]
+    Chitchat(anyhow::Error),
+    #[error("chitchat ended")]
+    Silently,
+    #[error("it was asked to end")]
+    Asked,
+    #[error("it switches between gossiping and polling")]
+    Turned,
+    #[error("a member has exhausted this node's version counter")]
+    Poisoned,
+}
+
+/// A copy of what changed in chitchat's state.
+#[derive(Default)]
+struct ChitchatSnapshot {
+    heartbeats: Vec<(ChitchatId, u64)>,
+    values: Vec<(Arc<str>, &'static str, String)>,
+    poisoned: bool,
+}
+
+struct Driver {
+    run: Run,
+    chitchat: Arc<Mutex<Chitchat>>,
+    handle: ChitchatHandle,
+    own: ChitchatId,
+    rounds: Rounds,
+    detector: FailureDetector,
+    idle: Idle,
+    /// The failure detector's next deadline.
+    silence: Option<Instant>,
+    /// When the next batch of suspects is pinged.
+    asks: Instant,
+    looked: Instant,
+    dice: Dice,
+    /// Version of each value that was looked at.
+    read: HashMap<ChitchatId, [u64; 2]>,
+    known: HashSet<ChitchatId>,
+    live: HashSet<SocketAddr>,
+    ticks: u64,
+    /// Times that remembered nodes were greeted.
+    reminded: u64,
+    renewal: Renewal,
+    logged: (Instant, GossipCounters),
+}
+
+/// Runs chitchat until it ends.
+pub(crate) async fn run(
+    run: Run,
+    wire: Arc<dyn Wire>,
+    commands: Arc<Mutex<mpsc::UnboundedReceiver<GossipCommand>>>,
+) -> Ended {
+    let mut commands = commands.lock().await;
+    let shared = Arc::clone(&run.shared);
+    let mut post = shared.post.lock().await;
+    let mut speaks = shared.speaks.subscribe();
+    let transport = SealedTransport { link: Arc::clone(&shared.link), wire };
+    let config = config(&run);
+    let own = config.chitchat_id.clone();
+    let values = shared.published().map(|published| published.values.map(|(k, v)| (k.to_owned(), v)));
+    let handle = match spawn_chitchat(config, values.into_iter().flatten().collect(), &transport).await {
+        Ok(handle) => handle,
+        Err(error) => return Ended::NotStarted(error),
+    };
+    drop(transport);
+    shared.link.sealer().set_mark(named(&own));
+    let now = Instant::now();
+    let mut driver = Driver {
+        chitchat: handle.chitchat(),
+        rounds: Rounds::new(now, shared.interval),
+        detector: FailureDetector::new(shared.interval),
+        idle: Idle::new(now, shared.interval),
+        silence: None,
+        asks: now,
+        looked: now,
+        dice: Dice(run.dice),
+        run,
+        handle,
+        own,
+        read: HashMap::new(),
+        known: HashSet::new(),
+        live: HashSet::new(),
+        ticks: 0,
+        reminded: 0,
+        renewal: Renewal::new(system::since_boot(), system::wall_milliseconds()),
+        logged: (now, shared.link.counters.snapshot()),
+    };
+    let ended = driver.handle.termination_watcher();
+    tokio::pin!(ended);
+    let mut interval = tokio::time::interval(shared.interval);
+    interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    driver.greet_remembered(FANOUT);
+    loop {
+        if !*speaks.borrow_and_update() {
+            let _ = driver.handle.shutdown().await;
+            return Ended::Turned;
+        }
+        let (due, silence) = (driver.rounds.due(), driver.silence);
+        let outcome = tokio::select! {
+            result = &mut ended => return result.map_or_else(Ended::Chitchat, |()| Ended::Silently),
+            () = shared.republished.notified() => driver.say().await,
+            () = shared.link.processed.notified() => driver.refresh().await,
+            () = sleep_until(due) => {
+                driver.round();
+                Ok(())
+            }
+            () = sleep_until(silence) => driver.ask().await,
+            _ = speaks.changed() => Ok(()),
+            Some(poll_message) = post.recv() => {
+                if let Some(answer) = shared.serve(&poll_message, true).await {
+                    driver.hear(&poll_message, &answer);
+                }
+                Ok(())
+            }
+            command = commands.recv() => match command {
+                Some(GossipCommand::Meet(address)) => {
+                    driver.greet(address);
+                    Ok(())
+                }
+                // chitchat's task owns the socket: it is waited for.
+                Some(GossipCommand::Shutdown) | None => {
+                    let _ = driver.handle.shutdown().await;
+                    return Ended::Asked;
+                }
+            },
+            _ = interval.tick() => driver.tick().await,
+        };
+        if let Err(cause) = outcome {
+            return cause;
+        }
+    }
+}
+
+fn named(id: &ChitchatId) -> Incarnation {
+    mark(&id.node_id, id.generation_id, id.gossip_advertise_addr)
+}
+
+fn config(run: &Run) -> ChitchatConfig {
+    let interval = run.shared.interval;
+    ChitchatConfig {
+        chitchat_id: ChitchatId::new(run.shared.node.as_str(), run.generation, run.advertise),
+        cluster_id: CLUSTER_ID.to_owned(),
+        gossip_interval: interval,
+        listen_addr: run.listen,
+        // Discovery handles seeds, because chitchat drops those that do not resolve at first.
+        seed_nodes: Vec::new(),
+        failure_detector_config: FailureDetectorConfig::new(
+            PHI,
+            SAMPLES,
+            interval * SLOWEST,
+            interval * USUAL,
+            DEAD_GRACE,
+        ),
+        marked_for_deletion_grace_period: DEAD_GRACE,
+        catchup_callback: None,
+        extra_liveness_predicate: None,
+    }
+}
+
+impl Driver {
+    /// Writes this node's values into its gossip state, and sends changes at once.
+    async fn say(&mut self) -> Result<(), Ended> {
+        let Some(published) = self.run.shared.published() else { return Ok(()) };
+        let mut chitchat = self.chitchat.lock().await;
+        let state = chitchat.self_node_state();
+        if state.max_version() > POISONED {
+            return Err(Ended::Poisoned);
+        }
+        let before = state.max_version();
+        for (key, value) in published.values {
+            state.set(key, value);
+        }
+        let changed = state.max_version() != before;
+        drop(chitchat);
+        if changed {
+            let now = Instant::now();
+            self.idle.disturb(now);
+            self.rounds.want(now, Duration::ZERO);
+        }
+        Ok(())
+    }
+
+    /// Verifies new values, updates liveness, and forwards news.
+    async fn refresh(&mut self) -> Result<(), Ended> {
+        let now = Instant::now();
+        let last = std::mem::replace(&mut self.looked, now);
+        if now.duration_since(last) > self.run.shared.interval * 2 {
+            self.detector.resume(last, now);
+        }
+        let look = self.peek().await;
+        if look.poisoned {
+            return Err(Ended::Poisoned);
+        }
+        let shared = Arc::clone(&self.run.shared);
+        let mut knowledge = shared.knowledge();
+        let mut news = false;
+        for (node, key, value) in &look.values {
+            match knowledge.offer(node, key, value) {
+                OfferResult::New => news = true,
+                OfferResult::Known => {}
+                OfferResult::Ignored => add(&shared.link.counters.ignored_claims, 1),
+            }
+        }
+        let may_be_old = self.is_small() && self.idle.was_idle_recently(now);
+        for (id, heartbeat) in &look.heartbeats {
+            // Agents of version 0.1.0 answer no ping.
+            let may_be_old = may_be_old && knowledge.can_idle(&id.node_id);
+            self.detector.beat(now, id, *heartbeat, may_be_old);
+        }
+        let living = shared.link.take_pongs();
+        if !living.is_empty() {
+            self.detector.answered(now, |id| living.contains(&named(id)));
+        }
+        if shared.link.take_alarm() && self.is_small() {
+            self.detector.alarm(now);
+            // If only one member's path to a peer is broken, it still hears of that peer through the others.
+            self.idle.disturb(now);
+        }
+        self.silence = self.detector.due(now).map(|due| due.max(self.asks));
+        let (live, addresses) = self.judge(now, &look);
+        let changed = knowledge.set_live(&live, &addresses);
+        drop(knowledge);
+        if news {
+            self.rounds.want(now, Duration::from_millis(1 + self.dice.roll() % FORWARD_MS));
+        }
+        if self.detector.has_strangers() {
+            self.rounds.want(now, ACQUAINT);
+        }
+        let retired = shared.link.is_retired() && !shared.view.borrow().retired;
+        if news || changed || retired {
+            self.idle.disturb(now);
+            shared.show();
+        }
+        Ok(())
+    }
+
+    /// Whether all members can be pinged at once. A larger group is never idle.
+    fn is_small(&self) -> bool {
+        self.live.len() <= QUESTIONS
+    }
+
+    /// In an idle group, this member watches only a few others.
+    fn rest(&mut self) {
+        let now = Instant::now();
+        let live = self.known.iter().filter(|id| self.detector.is_beating(now, id));
+        let live: BTreeSet<Incarnation> = live.map(named).collect();
+        let group_can = !live.is_empty()
+            && self.is_small()
+            && !self.detector.has_strangers()
+            && self.run.shared.knowledge().all_can_idle();
+        let is_idle = self.idle.is_idle(now, group_can);
+        let own = followers(named(&self.own), &live);
+        self.detector.leave(now, |id| is_idle && !own.contains(&named(id)));
+        self.run.shared.link.set_idle(is_idle);
+    }
+
+    /// Copies what changed out of chitchat's state: its lock is held for as short as possible.
+    async fn peek(&mut self) -> ChitchatSnapshot {
+        let chitchat = self.chitchat.lock().await;
+        let mut look = ChitchatSnapshot::default();
+        let states = chitchat.node_states();
+        if self.known.len() != states.len() || !states.keys().all(|id| self.known.contains(id)) {
+            self.known = states.keys().cloned().collect();
+            self.detector.retain(&self.known);
+            self.read.retain(|id, _| self.known.contains(id));
+        }
+        for (id, state) in states {
+            if *id == self.own {
+                look.poisoned = state.max_version() > POISONED;
+            } else {
+                look.heartbeats.push((id.clone(), state.heartbeat().into()));
+            }
+            let read = self.read.entry(id.clone()).or_insert([0; 2]);
+            for (seen, key) in read.iter_mut().zip([CLAIM, PARAMETERS]) {
+                let Some(value) = state.get_versioned(key) else { continue };
+                if value.version != *seen && !value.is_deleted() {
+                    *seen = value.version;
+                    look.values.push((Arc::clone(&id.node_id), key, value.value.clone()));
+                }
+            }
+        }
+        look
+    }
+
+    /// Who is live, and where each node is: at the address of its latest live incarnation, else of its latest.
+    fn judge(
+        &mut self,
+        now: Instant,
+        look: &ChitchatSnapshot,
+    ) -> (HashSet<NodeId>, BTreeMap<NodeId, SocketAddr>) {
+        let mut best: BTreeMap<&str, (bool, u64, SocketAddr)> = BTreeMap::new();
+        let mut live_addresses = HashSet::new();
+        for (id, _) in &look.heartbeats {
+            let is_live = self.detector.is_beating(now, id);
+            let is_own = *id.node_id == *self.own.node_id;
+            if is_live && id.gossip_advertise_addr != self.own.gossip_advertise_addr {
+                live_addresses.insert(id.gossip_advertise_addr);
+            }
+            let candidate = (is_live, id.generation_id, id.gossip_advertise_addr);
+            let place = best.entry(&id.node_id).or_insert(candidate);
+            if !is_own && candidate > *place {
+                *place = candidate;
+            }
+        }
+        if live_addresses != self.live {
+            self.run.shared.link.set_live(live_addresses.clone());
+            self.live = live_addresses;
+        }
+        let (mut live, mut addresses) = (HashSet::new(), BTreeMap::new());
+        for (node, (is_live, _, address)) in best {
+            let Ok(node) = node.parse::<NodeId>() else { continue };
+            if is_live {
+                live.insert(node.clone());
+            }
+            addresses.insert(node, address);
+        }
+        (live, addresses)
+    }
+
+    /// Greets some members now: first those just heard of, who are not live before their heartbeat was seen to advance, then
+    /// live ones, who get what is new. The next live one is always among them: chance alone leaves somebody out once in
+    /// a hundred times.
+    fn round(&mut self) {
+        if !self.rounds.take(Instant::now()) {
+            return;
+        }
+        let strangers = self.dice.choose(self.detector.strangers(), FANOUT);
+        let mut targets: HashSet<SocketAddr> = strangers.iter().map(|id| id.gossip_advertise_addr).collect();
+        for stranger in &strangers {
+            self.detector.greeted(stranger);
+        }
+        targets.extend(successor(self.own.gossip_advertise_addr, &self.live));
+        let others = self.live.difference(&targets).copied().collect();
+        targets.extend(self.dice.choose(others, FANOUT.saturating_sub(targets.len())));
+        for target in targets {
+            self.greet(target);
+        }
+        if self.detector.has_strangers() {
+            self.rounds.want(Instant::now(), ACQUAINT);
+        }
+    }
+
+    /// Pings up to [`QUESTIONS`] suspects.
+    async fn ask(&mut self) -> Result<(), Ended> {
+        let now = Instant::now();
+        // In a busy group one suspect gets a full greeting, which also brings late news of the others.
+        let (mut greeted, busy) = (0, !(self.is_small() && self.idle.was_idle_recently(now)));
+        let mut alarm = false;
+        let suspects = self.detector.suspects(now);
+        if suspects.len() > QUESTIONS {
+            self.asks = now + self.run.shared.interval / 8;
+        }
+        for suspect in self.dice.choose(suspects, QUESTIONS) {
+            let address = suspect.gossip_advertise_addr;
+            let times = self.detector.count_ping(now, &suspect);
+            alarm |= self.detector.is_beating(now, &suspect) && self.idle.unanswered(now, times);
+            let light = times <= PINGS_BEFORE_GREETING || !busy && times.is_multiple_of(2);
+            if light && (greeted > 0 || !busy) {
+                // A ping that cannot be sent is retried shortly.
+                let _ = self.run.shared.link.ping(address, named(&suspect)).await;
+            } else if greeted < FANOUT {
+                greeted += 1;
+                self.greet(address);
+            }
+        }
+        // Idle members rely on the alarm even if this one is not idle. They may see a slightly smaller group.
+        if alarm && self.live.len() <= 2 * QUESTIONS && self.run.shared.knowledge().all_can_idle() {
+            for address in &self.live {
+                // The alarm goes out twice, and from a second watcher, too.
+                let _ = self.run.shared.link.alarm(*address).await;
+            }
+        }
+        self.refresh().await
+    }
+
+    /// Takes the answer of a machine that does not gossip.
+    fn hear(&self, poll_message: &PollMessage, answer: &PollReply) {
+        let shared = &self.run.shared;
+        if answer.quiet
+            && let Some((_, claim)) = answer.values.first()
+            && shared.clients().hear_answer(&shared.cluster, Instant::now(), poll_message, claim)
+        {
+            shared.show();
+        }
+        for one in answer.list.iter().filter(|one| !one.quiet && !self.live.contains(&one.at)) {
+            self.greet(one.at);
+        }
+    }
+
+    fn greet(&self, address: SocketAddr) {
+        if address == self.own.gossip_advertise_addr {
+            return;
+        }
+        self.run.shared.link.ask(address);
+        // An error means that chitchat has ended, which its watcher tells.
+        let _ = self.handle.gossip(address);
+    }
+
+    /// Greets some remembered nodes: chitchat may have forgotten them, or be new.
+    fn greet_remembered(&mut self, wanted: usize) {
+        let mut forgotten = self.run.shared.knowledge().addresses();
+        forgotten.retain(|(_, address)| !self.known.iter().any(|id| id.gossip_advertise_addr == *address));
+        self.reminded += 1;
+        for address in self.dice.choose(worth_greeting(forgotten, self.reminded), wanted) {
+            self.greet(address);
+        }
+    }
+
+    async fn tick(&mut self) -> Result<(), Ended> {
+        self.ticks += 1;
+        if self.renewal.is_due(system::since_boot(), system::wall_milliseconds()) {
+            self.run.shared.link.renew();
+            if self.is_small() {
+                // A peer accepts no answer from an unknown session.
+                self.live.iter().for_each(|address| self.greet(*address));
+            }
+        }
+        if self.run.shared.clients().settle(Instant::now()) {
+            self.run.shared.show();
+        }
+        // A member may have overwritten this node's state: its own disk is right, not gossip.
+        self.say().await?;
+        self.refresh().await?;
+        self.rest();
+        if self.live.is_empty() {
+            self.greet_remembered(FANOUT);
+        } else if self.ticks.is_multiple_of(REMIND_TICKS) {
+            self.greet_remembered(1);
+        }
+        self.log_drops();
+        Ok(())
+    }
+
+    /// One line per minute about what was dropped, however much it was.
+    fn log_drops(&mut self) {
+        let (at, before) = self.logged;
+        if at.elapsed() < LOG_EVERY {
+            return;
+        }
+        let now = self.run.shared.link.counters.snapshot();
+        self.logged = (Instant::now(), now);
+        let unopened = now.dropped_unopened - before.dropped_unopened;
+        let replayed = now.dropped_replayed - before.dropped_replayed;
+        let undecoded = now.dropped_undecoded - before.dropped_undecoded;
+        let ignored = now.ignored_claims - before.ignored_claims;
+        if now.dropped_crowded > before.dropped_crowded {
+            tracing::warn!(
+                most = MOST_MEMBERS,
+                "this group has more machines than gossip carries, so they do not hear each other: make smaller groups"
+            );
+        }
+        if unopened + replayed + undecoded + ignored > 0 {
+            tracing::info!(unopened, replayed, undecoded, ignored, "gossip dropped in the last minute");
+        }
+    }
+}

@@ -1,0 +1,326 @@
+//! What is known of other nodes: the latest claim that each owner signed, whatever state the gossip holds. No socket, no
+//! clock: values in, verdicts and a [`PeerView`] out.
+
+use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use ring::digest::{SHA256, digest};
+
+use super::Claim;
+use super::quiet::messages::{Listed, name_of};
+use super::signed;
+use super::{Echo, MOST_MEMBERS, Peer, PeerView};
+use muster_core::core::NodeId;
+use muster_core::founding::Parameters;
+
+/// Key of the claim in a node's gossip state.
+pub(super) const CLAIM: &str = "c";
+/// Key of the parameters.
+pub(super) const PARAMETERS: &str = "p";
+/// Version of the claim's format.
+const VERSION: u8 = 1;
+/// Largest signed value published or read, in bytes.
+pub const MAX_VALUE: usize = 16 * 1024;
+/// Nodes remembered.
+const MAX_PEERS: usize = 5_000;
+/// Silent nodes to remember. This is the largest group size, so no node is forgotten while gossip still
+/// mentions it.
+const MAX_SILENT: usize = MOST_MEMBERS as usize;
+/// Parameters of one node that wait for the claim with their hash.
+const MAX_CANDIDATES: usize = 3;
+/// Own claims remembered, to tell an echo from a twin.
+const MAX_SAID: usize = 256;
+
+/// What became of a value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum OfferResult {
+    /// It says something new.
+    New,
+    /// It was known.
+    Known,
+    /// Unsigned, foreign, malformed or older: it does not count.
+    Ignored,
+}
+
+/// A live member, or a machine that members listed, with the claim as its owner signed it.
+pub(super) struct SignedMember {
+    pub(super) claim: Arc<Claim>,
+    pub(super) value: Arc<str>,
+    pub(super) at: SocketAddr,
+    pub(super) quiet: bool,
+}
+
+impl SignedMember {
+    /// Whether it is a server: those take part in healing.
+    pub(super) fn serves(&self) -> bool {
+        self.claim.role == super::Role::Server
+    }
+}
+
+#[derive(Default)]
+struct KnownPeer {
+    claim: Option<Arc<Claim>>,
+    value: Arc<str>,
+    quiet: bool,
+    text: [u8; 32],
+    candidates: VecDeque<Parameters>,
+    live: bool,
+    address: Option<SocketAddr>,
+    /// The order in which it fell silent. The earliest are forgotten first.
+    silent: u64,
+}
+
+pub(super) struct Knowledge {
+    cluster: String,
+    own: NodeId,
+    entries: BTreeMap<NodeId, KnownPeer>,
+    echo: Option<Echo>,
+    twin: bool,
+    said: BTreeMap<(u64, u64), [u8; 32]>,
+    silenced: u64,
+}
+
+impl Knowledge {
+    pub(super) fn new(cluster: &str, own: NodeId) -> Self {
+        Self {
+            cluster: cluster.to_owned(),
+            own,
+            entries: BTreeMap::new(),
+            echo: None,
+            twin: false,
+            said: BTreeMap::new(),
+            silenced: 0,
+        }
+    }
+
+    /// Remembers a claim of this node's own, before it is published.
+    pub(super) fn say(&mut self, claim: &Claim, text: &str) {
+        self.said.insert((claim.generation, claim.counter), hash(text));
+        while self.said.len() > MAX_SAID {
+            self.said.pop_first();
+        }
+    }
+
+    /// Looks at a value found in the gossip state of `node`.
+    pub(super) fn offer(&mut self, node: &str, key: &str, value: &str) -> OfferResult {
+        if value.len() > MAX_VALUE {
+            return OfferResult::Ignored;
+        }
+        let Ok((owner, text)) = signed::open(&self.cluster, key, value) else { return OfferResult::Ignored };
+        if owner.as_str() != node {
+            return OfferResult::Ignored;
+        }
+        self.offer_signed(owner, key, text, value)
+    }
+
+    fn offer_signed(&mut self, owner: NodeId, key: &str, text: &str, value: &str) -> OfferResult {
+        if owner != self.own && !self.has_room_for(&owner) {
+            return OfferResult::Ignored;
+        }
+        match key {
+            CLAIM => self.offer_claim(owner, text, value),
+            PARAMETERS => self.offer_parameters(owner, text),
+            _ => OfferResult::Ignored,
+        }
+    }
+
+    /// Accepts a value that a member forwarded, and returns whether it is new.
+    pub(super) fn take(&mut self, key: &str, value: &str) -> bool {
+        if value.len() > MAX_VALUE {
+            return false;
+        }
+        let Ok((owner, text)) = signed::open(&self.cluster, key, value) else { return false };
+        self.offer_signed(owner, key, text, value) == OfferResult::New
+    }
+
+    /// Adopts a member's list of live machines, and returns whether anything changed.
+    pub(super) fn list(&mut self, listed: &[Listed]) -> bool {
+        let mut changed = false;
+        for entry in self.entries.values_mut() {
+            let said = name_of(&entry.value);
+            let found = listed.iter().find(|one| one.said == said);
+            let (live, quiet) = (found.is_some(), found.map_or(entry.quiet, |one| one.quiet));
+            let address = found.map(|one| one.at).or(entry.address);
+            changed |= (entry.live, entry.quiet, entry.address) != (live, quiet, address);
+            if entry.live && !live {
+                self.silenced += 1;
+                entry.silent = self.silenced;
+            }
+            (entry.live, entry.quiet, entry.address) = (live, quiet, address);
+        }
+        changed | self.forget()
+    }
+
+    pub(super) fn members(&self) -> Vec<SignedMember> {
+        let live = self.entries.values().filter(|entry| entry.live);
+        let member = |entry: &KnownPeer| {
+            let (claim, value) = (Arc::clone(entry.claim.as_ref()?), Arc::clone(&entry.value));
+            Some(SignedMember { claim, value, at: entry.address?, quiet: entry.quiet })
+        };
+        live.filter_map(member).collect()
+    }
+
+    /// Whether all live peers support idle mode. Version 0.1.0 does not.
+    pub(super) fn all_can_idle(&self) -> bool {
+        let mut live = self.entries.values().filter(|entry| entry.live);
+        live.all(|entry| entry.claim.as_ref().is_some_and(|claim| claim.answers))
+    }
+
+    /// Whether this peer supports idle mode.
+    pub(super) fn can_idle(&self, node: &str) -> bool {
+        let entry = node.parse::<NodeId>().ok().and_then(|id| self.entries.get(&id));
+        entry.and_then(|entry| entry.claim.as_ref()).is_some_and(|claim| claim.answers)
+    }
+
+    /// The digests of the live peers' claims.
+    pub(super) fn names(&self) -> Vec<u64> {
+        self.entries.values().filter(|entry| entry.live).map(|entry| name_of(&entry.value)).collect()
+    }
+
+    fn offer_claim(&mut self, owner: NodeId, text: &str, value: &str) -> OfferResult {
+        let Ok(claim) = serde_json::from_str::<Claim>(text) else { return OfferResult::Ignored };
+        if claim.v != VERSION || claim.owner != owner {
+            return OfferResult::Ignored;
+        }
+        if owner == self.own {
+            return self.hear_own(&claim, text);
+        }
+        let entry = self.entries.entry(owner).or_default();
+        if let Some(known) = &entry.claim {
+            let order = (claim.generation, claim.counter).cmp(&(known.generation, known.counter));
+            if order.is_eq() && entry.text == hash(text) {
+                return OfferResult::Known;
+            }
+            if order.is_le() {
+                return OfferResult::Ignored;
+            }
+        }
+        entry.text = hash(text);
+        entry.value = value.into();
+        entry.claim = Some(Arc::new(claim));
+        OfferResult::New
+    }
+
+    fn hear_own(&mut self, claim: &Claim, text: &str) -> OfferResult {
+        if self.said.get(&(claim.generation, claim.counter)) == Some(&hash(text)) {
+            return OfferResult::Known;
+        }
+        let mut verdict = OfferResult::Known;
+        let echo = Echo { generation: claim.generation, counter: claim.counter };
+        if self.echo.is_none_or(|known| echo > known) {
+            self.echo = Some(echo);
+            verdict = OfferResult::New;
+        }
+        // A claim older than all remembered ones may also have come from this process.
+        let is_remembered = self.said.first_key_value().is_some_and(|((generation, counter), _)| {
+            *generation == claim.generation && *counter <= claim.counter
+        });
+        if is_remembered && !self.twin {
+            self.twin = true;
+            verdict = OfferResult::New;
+        }
+        verdict
+    }
+
+    fn offer_parameters(&mut self, owner: NodeId, text: &str) -> OfferResult {
+        let Ok(parameters) = serde_json::from_str::<Parameters>(text) else { return OfferResult::Ignored };
+        if owner == self.own {
+            return OfferResult::Known;
+        }
+        let entry = self.entries.entry(owner).or_default();
+        if entry.candidates.contains(&parameters) {
+            return OfferResult::Known;
+        }
+        entry.candidates.push_front(parameters);
+        entry.candidates.truncate(MAX_CANDIDATES);
+        OfferResult::New
+    }
+
+    fn has_room_for(&mut self, owner: &NodeId) -> bool {
+        if self.entries.len() < MAX_PEERS || self.entries.contains_key(owner) {
+            return true;
+        }
+        let gone = self.entries.iter().find(|(_, entry)| !entry.live).map(|(id, _)| id.clone());
+        gone.is_some_and(|id| self.entries.remove(&id).is_some())
+    }
+
+    /// Updates which nodes are live and their last addresses. Returns whether anything changed.
+    pub(super) fn set_live(
+        &mut self,
+        live: &HashSet<NodeId>,
+        addresses: &BTreeMap<NodeId, SocketAddr>,
+    ) -> bool {
+        let mut changed = false;
+        for (id, entry) in &mut self.entries {
+            let is_live = live.contains(id);
+            let address = addresses.get(id).copied().or(entry.address);
+            changed |= entry.live != is_live || entry.address != address;
+            if entry.live && !is_live {
+                self.silenced += 1;
+                entry.silent = self.silenced;
+            }
+            entry.live = is_live;
+            entry.quiet = false;
+            entry.address = address;
+        }
+        changed | self.forget()
+    }
+
+    /// Forgets those that have been silent for longest, when there are too many. A server that voted is kept
+    /// until another machine has its name: without a quorum the last known voters are needed.
+    fn forget(&mut self) -> bool {
+        let silent = self.entries.values().filter(|entry| !entry.live).count();
+        let Some(surplus) = silent.checked_sub(MAX_SILENT).filter(|surplus| *surplus > 0) else {
+            return false;
+        };
+        let named = |entry: &KnownPeer| entry.claim.as_ref().map(|claim| claim.name.clone());
+        let live: HashSet<String> =
+            self.entries.values().filter(|entry| entry.live).filter_map(named).collect();
+        let counts = |entry: &KnownPeer| {
+            entry.claim.as_ref().is_some_and(|claim| claim.votes() && !live.contains(&claim.name))
+        };
+        let going = self.entries.iter().filter(|(_, entry)| !entry.live && !counts(entry));
+        let mut going: Vec<(u64, NodeId)> = going.map(|(id, entry)| (entry.silent, id.clone())).collect();
+        going.sort();
+        going.truncate(surplus);
+        for (_, id) in &going {
+            self.entries.remove(id);
+        }
+        !going.is_empty()
+    }
+
+    /// The remembered nodes' addresses, with the order in which they fell silent. The latest has the highest
+    /// number.
+    pub(super) fn addresses(&self) -> Vec<(u64, SocketAddr)> {
+        self.entries.values().filter_map(|entry| Some((entry.silent, entry.address?))).collect()
+    }
+
+    /// The view, without counters.
+    pub(super) fn view(&self) -> PeerView {
+        let mut view = PeerView { echo: self.echo, twin: self.twin, ..PeerView::default() };
+        for (id, entry) in &self.entries {
+            let (Some(claim), Some(address)) = (&entry.claim, entry.address) else { continue };
+            let matching = entry.candidates.iter().find(|candidate| candidate.hash() == claim.parameters);
+            let peer = Peer {
+                claim: Arc::clone(claim),
+                parameters: matching.cloned(),
+                live: entry.live,
+                gossip_address: address,
+                quiet: entry.quiet,
+            };
+            view.peers.insert(id.clone(), peer);
+        }
+        view
+    }
+}
+
+fn hash(text: &str) -> [u8; 32] {
+    let mut bytes = [0; 32];
+    bytes.copy_from_slice(digest(&SHA256, text.as_bytes()).as_ref());
+    bytes
+}
+
+#[cfg(test)]
+#[path = "knowledge_tests.rs"]
+mod tests;

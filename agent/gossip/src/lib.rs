@@ -1,0 +1,40 @@
+//! Gossip between server-eligible nodes: claims in, a [`PeerView`] out, over datagrams sealed with a key from the token.
+//!
+//! ```text
+//! Gossip (handle) -> supervisor -> run: chitchat + driver
+//!                                   chitchat <-> transport (sealed datagrams) <-> network (UDP, or memory)
+//!                                   driver: values -> knowledge (signatures, order) -> PeerView
+//! ```
+//!
+//! This crate may use `muster-core`, tokio, UDP sockets and the clocks of [`system`]. It reads no file and knows nothing of k3s.
+
+mod chitchat;
+mod envelope;
+#[cfg(any(test, feature = "fuzz"))]
+#[doc(hidden)]
+pub mod fuzz;
+mod keys;
+mod knowledge;
+pub mod network;
+pub mod note;
+mod pace;
+pub mod past;
+mod pending;
+mod prober;
+pub mod quiet;
+mod rate_limit;
+mod reassembly;
+pub mod seal;
+pub mod system;
+mod task;
+#[doc(hidden)]
+pub mod testing;
+mod window;
+
+pub use keys::GossipKeys;
+pub use muster_core::gossip::*;
+pub use network::{GroupNetwork, MemoryNetwork, Network, UdpNetwork};
+pub use prober::Prober;
+pub use quiet::DirectoryKeys;
+pub use task::{Gossip, GossipConfig, NextGeneration, PublishError, StartError};
+pub use window::SessionId;

@@ -1,0 +1,379 @@
+//! The machines that do not gossip, as a member knows them. No socket, no clock.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::super::chitchat::transport::{Lane, PollMessage};
+use super::super::signed;
+use super::super::{Claim, Role, WantedRole};
+use super::super::{Peer, PeerView};
+use super::messages::{PollRequest, name_of};
+use muster_core::core::NodeId;
+use muster_core::founding::{Certificate, PermissionClaim};
+
+/// Machines remembered.
+const MOST: usize = 10_000;
+/// Silent ones remembered.
+const MOST_SILENT: usize = 500;
+/// How long a poll may be overdue before the machine counts as silent.
+const GRACE: Duration = Duration::from_secs(15);
+
+struct Client {
+    /// With only the workers' key, the fields reserved for members are removed.
+    claim: Arc<Claim>,
+    value: Arc<str>,
+    said: u64,
+    at: SocketAddr,
+    until: Instant,
+    live: bool,
+    /// It has the cluster token, so its claim counts as in gossip.
+    trusted: bool,
+}
+
+/// How a poll relates to what this member knows.
+#[derive(Debug, PartialEq, Eq)]
+pub(in super::super) enum Recognition {
+    /// Its claim is known.
+    Known,
+    /// It must send its claim.
+    Unknown,
+    /// Another claim of its identity is known, a later one or one of the same number: it was copied, or its disk was rolled back.
+    Other(Arc<str>),
+}
+
+#[derive(Default)]
+pub(in super::super) struct Clients {
+    list: BTreeMap<NodeId, Client>,
+    /// The cluster's, which thousands of claims name: they share this one.
+    certificate: Option<Arc<Certificate>>,
+    changed: bool,
+}
+
+impl Clients {
+    /// Records what a poll says about its sender.
+    pub(in super::super) fn hear(
+        &mut self,
+        cluster: &str,
+        now: Instant,
+        (owner, from, lane): (&NodeId, SocketAddr, Lane),
+        question: &PollRequest,
+    ) -> Recognition {
+        // A message under the workers' key cannot speak for a machine that has the group's key.
+        if lane == Lane::Workers
+            && let Some(known) = self.list.get(owner).filter(|known| known.trusted && known.live)
+            && !has_changed_its_token(cluster, owner, question, known)
+        {
+            let news = question.claim.is_none() && question.said != known.said;
+            return if news { Recognition::Unknown } else { Recognition::Known };
+        }
+        let until = now + Duration::from_secs(question.again.into()) + GRACE;
+        if let Some(value) = &question.claim
+            && let Some(mut claim) = read(cluster, owner, value)
+        {
+            let number = |claim: &Claim| (claim.generation, claim.counter);
+            if !self.list.contains_key(owner) && !self.has_room() {
+                return Recognition::Known;
+            }
+            match self.list.get(owner) {
+                Some(known) if number(&known.claim) >= number(&claim) && &*known.value != value.as_str() => {
+                    return Recognition::Other(Arc::clone(&known.value));
+                }
+                Some(known) => self.changed |= !known.live || &*known.value != value.as_str(),
+                None => self.changed = true,
+            }
+            let said = name_of(value);
+            let trusted = lane == Lane::Group;
+            if !trusted {
+                restrict_to_worker(&mut claim);
+            }
+            if claim.certificate == self.certificate {
+                claim.certificate.clone_from(&self.certificate);
+            } else if claim.certificate.is_some() && (trusted || self.certificate.is_none()) {
+                self.certificate.clone_from(&claim.certificate);
+            }
+            let value = value.as_str().into();
+            let client = Client { claim: Arc::new(claim), value, said, at: from, until, live: true, trusted };
+            self.list.insert(owner.clone(), client);
+            return Recognition::Known;
+        }
+        match self.list.get_mut(owner) {
+            Some(client) if client.said == question.said => {
+                self.changed |= !client.live || client.at != from;
+                (client.until, client.live, client.at) = (until, true, from);
+                Recognition::Known
+            }
+            _ => Recognition::Unknown,
+        }
+    }
+
+    /// Records the claim in a reply, and returns whether it is new. A member polls under the group's key, so
+    /// a reply under the workers' key is a replay.
+    pub(in super::super) fn hear_answer(
+        &mut self,
+        cluster: &str,
+        now: Instant,
+        poll_message: &PollMessage,
+        value: &str,
+    ) -> bool {
+        let Ok((owner, _)) = signed::open(cluster, super::super::knowledge::CLAIM, value) else {
+            return false;
+        };
+        if poll_message.2 == Lane::Workers {
+            return false;
+        }
+        let question = PollRequest { claim: Some(value.to_owned()), again: 120, ..PollRequest::default() };
+        let before = std::mem::take(&mut self.changed);
+        self.hear(cluster, now, (&owner, poll_message.0, poll_message.2), &question);
+        let news = self.changed;
+        self.changed |= before;
+        news
+    }
+
+    fn has_room(&mut self) -> bool {
+        if self.list.len() < MOST {
+            return true;
+        }
+        let silent = self.list.iter().find(|(_, client)| !client.live).map(|(id, _)| id.clone());
+        silent.is_some_and(|id| self.list.remove(&id).is_some())
+    }
+
+    /// Marks overdue machines as silent, and returns whether anything changed since the last call.
+    pub(in super::super) fn settle(&mut self, now: Instant) -> bool {
+        for client in self.list.values_mut().filter(|client| client.live && client.until < now) {
+            client.live = false;
+            self.changed = true;
+        }
+        let mut silent: Vec<(Instant, NodeId)> = self
+            .list
+            .iter()
+            .filter(|(_, client)| !client.live)
+            .map(|(id, client)| (client.until, id.clone()))
+            .collect();
+        if silent.len() > MOST_SILENT {
+            silent.sort();
+            for (_, id) in &silent[..silent.len() - MOST_SILENT] {
+                self.list.remove(id);
+            }
+        }
+        std::mem::take(&mut self.changed)
+    }
+
+    /// The claims of others that share a name, an address or an identity hash with this one: they reveal
+    /// copies.
+    pub(in super::super) fn like(&self, owner: &NodeId) -> Vec<(Arc<str>, SocketAddr)> {
+        let Some(own) = self.list.get(owner).map(|client| &client.claim) else { return Vec::new() };
+        let alike = |claim: &Claim| {
+            claim.name == own.name
+                || claim.address == own.address
+                || !claim.identity_hashes.shared([("", &own.identity_hashes)]).is_empty()
+        };
+        let others =
+            self.list.iter().filter(|(id, client)| *id != owner && client.live && alike(&client.claim));
+        others.take(4).map(|(_, client)| (Arc::clone(&client.value), client.at)).collect()
+    }
+
+    /// What one said of itself.
+    pub(in super::super) fn claim(&self, owner: &NodeId) -> Option<Arc<Claim>> {
+        self.list.get(owner).map(|client| Arc::clone(&client.claim))
+    }
+
+    /// Adds the clients to the view. A machine's gossip takes precedence if it is current or newer than its
+    /// poll.
+    pub(in super::super) fn join(&self, view: &mut PeerView, own: &NodeId, known: &[Arc<Claim>]) {
+        for (id, client) in &self.list {
+            let number = |claim: &Claim| (claim.generation, claim.counter);
+            let speaks =
+                |peer: &Peer| peer.live || !client.live || number(&peer.claim) > number(&client.claim);
+            if id == own || view.peers.get(id).is_some_and(speaks) {
+                continue;
+            }
+            let peer = Peer {
+                claim: if client.trusted {
+                    Arc::clone(&client.claim)
+                } else {
+                    confirmed(&client.claim, known)
+                },
+                parameters: None,
+                live: client.live,
+                gossip_address: client.at,
+                quiet: true,
+            };
+            view.peers.insert(id.clone(), peer);
+        }
+    }
+}
+
+/// Whether a machine that had the group's key asks under the workers': it was given a worker token, and has
+/// started again.
+///
+/// The machine signed the poll, and its claim is later than the known one, so this is no replay. A holder of
+/// the workers' key cannot read polls under the group's key, and polls from before that key have earlier
+/// claims.
+fn has_changed_its_token(cluster: &str, owner: &NodeId, question: &PollRequest, known: &Client) -> bool {
+    let number = |claim: &Claim| (claim.generation, claim.counter);
+    let claim = question.claim.as_deref().and_then(|value| read(cluster, owner, value));
+    claim.is_some_and(|claim| number(&claim) > number(&known.claim))
+}
+
+fn read(cluster: &str, owner: &NodeId, value: &str) -> Option<Claim> {
+    let (by, text) = signed::open(cluster, super::super::knowledge::CLAIM, value).ok()?;
+    let claim = serde_json::from_str::<Claim>(text).ok()?;
+    (by == *owner && claim.owner == *owner && claim.v == 1).then_some(claim)
+}
+
+/// Removes the fields reserved for members. The workers' key carries no decision and no vote.
+fn restrict_to_worker(claim: &mut Claim) {
+    (claim.register, claim.proposal, claim.annulment, claim.log, claim.restores) =
+        (None, None, None, None, None);
+    (claim.voter, claim.api, claim.door, claim.backup) = (None, None, PermissionClaim::default(), None);
+    // A worker reserves no server's place, and counts as no copy of a backup.
+    (claim.eligible, claim.wants) = (false, WantedRole::Agent);
+    if claim.role == Role::Server {
+        claim.role = Role::Undecided;
+    }
+}
+
+/// The claim without any cluster or recovery that no member confirms.
+fn confirmed(claim: &Arc<Claim>, known: &[Arc<Claim>]) -> Arc<Claim> {
+    let certified =
+        claim.certificate.is_none() || known.iter().any(|member| member.certificate == claim.certificate);
+    let recovered = claim.recovery.is_none() || known.iter().any(|member| member.recovery == claim.recovery);
+    if certified && recovered {
+        return Arc::clone(claim);
+    }
+    let mut less = Claim::clone(claim);
+    less.certificate = less.certificate.filter(|_| certified);
+    less.recovery = less.recovery.filter(|_| recovered);
+    Arc::new(less)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::super::testing::{claim, signer};
+    use super::*;
+
+    fn at(host: u8) -> SocketAddr {
+        ([10, 0, 0, host], 7846).into()
+    }
+
+    fn asks(seed: u8, claim: &Claim) -> PollRequest {
+        let value = signer(seed).sign("lab", "c", &serde_json::to_string(claim).unwrap());
+        PollRequest { n: 1, said: name_of(&value), claim: Some(value), have: vec![], again: 60 }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_machine_is_live_for_as_long_as_it_said_and_silent_after_that() {
+        let (mut clients, id) = (Clients::default(), signer(1).node_id().clone());
+        let question = asks(1, &claim(&id, 1, 1));
+        let short = PollRequest { claim: None, ..question.clone() };
+        let who = (&id, at(1), Lane::Workers);
+        assert_eq!(clients.hear("lab", Instant::now(), who, &short), Recognition::Unknown);
+        assert_eq!(clients.hear("lab", Instant::now(), who, &question), Recognition::Known);
+        assert!(clients.settle(Instant::now()));
+        tokio::time::advance(Duration::from_secs(60)).await;
+        assert_eq!(clients.hear("lab", Instant::now(), who, &short), Recognition::Known);
+        assert!(!clients.settle(Instant::now()), "nothing new");
+        let shown = |clients: &Clients| {
+            let mut view = PeerView::default();
+            clients.join(&mut view, signer(9).node_id(), &[]);
+            (view.peers[&id].live, view.peers[&id].quiet)
+        };
+        assert_eq!(shown(&clients), (true, true));
+        tokio::time::advance(Duration::from_secs(80)).await;
+        assert!(clients.settle(Instant::now()));
+        assert_eq!(shown(&clients), (false, true));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_copied_disk_hears_of_the_claim_that_it_did_not_make() {
+        let (mut clients, id) = (Clients::default(), signer(1).node_id().clone());
+        let later = asks(1, &claim(&id, 2, 5));
+        assert_eq!(
+            clients.hear("lab", Instant::now(), (&id, at(1), Lane::Workers), &later),
+            Recognition::Known
+        );
+        let earlier = asks(1, &claim(&id, 2, 4));
+        let known = later.claim.as_deref().unwrap().into();
+        assert_eq!(
+            clients.hear("lab", Instant::now(), (&id, at(2), Lane::Workers), &earlier),
+            Recognition::Other(known)
+        );
+        // Nobody speaks for another one.
+        let other = signer(2).node_id().clone();
+        assert_eq!(
+            clients.hear("lab", Instant::now(), (&other, at(2), Lane::Workers), &later),
+            Recognition::Unknown
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_worker_cannot_speak_for_a_machine_with_the_cluster_token() {
+        let (mut clients, id) = (Clients::default(), signer(1).node_id().clone());
+        let certified =
+            Claim { certificate: Some(muster_core::founding::testing::certificate(1)), ..claim(&id, 1, 1) };
+        let question = asks(1, &certified);
+        clients.hear("lab", Instant::now(), (&id, at(1), Lane::Group), &question);
+        // What it said is recorded, and said again under the workers' key from elsewhere.
+        clients.hear("lab", Instant::now(), (&id, at(2), Lane::Workers), &question);
+        let mut view = PeerView::default();
+        clients.join(&mut view, signer(9).node_id(), &[]);
+        let peer = &view.peers[&id];
+        assert_eq!((peer.gossip_address, &*peer.claim), (at(1), &certified), "its cluster is still heard of");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_machine_with_a_worker_token_in_place_of_the_cluster_token_is_heard_at_once() {
+        let (mut clients, id, now) = (Clients::default(), signer(1).node_id().clone(), Instant::now());
+        let (group, workers) = ((&id, at(1), Lane::Group), (&id, at(2), Lane::Workers));
+        let [earlier, known, later] = [1, 2, 3].map(|generation| asks(1, &claim(&id, generation, 1)));
+        let shown = |clients: &Clients| {
+            let client = &clients.list[&id];
+            (client.claim.generation, client.at, client.trusted)
+        };
+        assert_eq!(clients.hear("lab", now, group, &known), Recognition::Known);
+        // It was a worker before, and somebody recorded what it asked then. Its latest claim is known to all workers, in answers.
+        clients.hear("lab", now, workers, &earlier);
+        clients.hear("lab", now, workers, &PollRequest { claim: None, ..earlier });
+        let answer = (at(2), Vec::new(), Lane::Workers);
+        assert!(!clients.hear_answer("lab", now, &answer, later.claim.as_deref().unwrap()));
+        assert_eq!(shown(&clients), (2, at(1), true));
+        // It says its claim when it is asked for it.
+        let short = PollRequest { claim: None, ..later.clone() };
+        assert_eq!(clients.hear("lab", now, workers, &short), Recognition::Unknown);
+        assert_eq!(clients.hear("lab", now, workers, &later), Recognition::Known);
+        assert_eq!(shown(&clients), (3, at(2), false));
+        assert_eq!(clients.hear("lab", now, workers, &short), Recognition::Known);
+    }
+
+    #[test]
+    fn a_worker_brings_no_cluster_no_vote_and_no_decision() {
+        let id = signer(1).node_id().clone();
+        let certificate = muster_core::founding::testing::certificate(1);
+        let bold = Claim {
+            certificate: Some(certificate),
+            role: Role::Server,
+            voter: Some(true),
+            api: Some(true),
+            register: Some(muster_core::founding::Register::default()),
+            door: PermissionClaim { closed: false, opened: true },
+            ..claim(&id, 1, 1)
+        };
+        let mut humble = bold.clone();
+        restrict_to_worker(&mut humble);
+        let heard = confirmed(&Arc::new(humble), &[]);
+        let works = |claim: Claim| Claim { eligible: false, wants: WantedRole::Agent, ..claim };
+        assert_eq!(*heard, works(Claim { role: Role::Undecided, ..claim(&id, 1, 1) }));
+        // What a member says, too, is nothing new.
+        let member =
+            Arc::new(Claim { certificate: bold.certificate.clone(), ..claim(signer(2).node_id(), 1, 1) });
+        let worker = Claim { role: Role::Agent, certificate: bold.certificate, ..claim(&id, 1, 1) };
+        let worker = Arc::new(works(worker));
+        let mut humble = Claim::clone(&worker);
+        restrict_to_worker(&mut humble);
+        assert_eq!(confirmed(&Arc::new(humble), &[member]), worker);
+    }
+}

@@ -1,0 +1,155 @@
+//! The polls of machines that do not gossip, and the members' replies.
+//!
+//! ```text
+//! question: "muster?1" | signed by the asker under `q`          answer: "muster!1" | signed with the group's directory key under `a`
+//! ```
+//!
+//! They travel under the group's key, or under the workers' key where one side has no other. Every worker knows that one. So an answer counts only with the signature of the directory key, which no
+//! worker has, and repeats the number that was drawn for the question.
+
+use std::net::SocketAddr;
+
+use ring::digest::{SHA256, digest};
+use serde::{Deserialize, Serialize};
+
+use super::super::signed::{self, Signer};
+use muster_core::core::NodeId;
+
+const ASKS: &[u8] = b"muster?1";
+const ANSWERS: &[u8] = b"muster!1";
+const QUESTION: &str = "q";
+const ANSWER: &str = "a";
+
+/// A short digest of a signed value. A signer gains nothing from a collision.
+pub(in super::super) fn name_of(value: &str) -> u64 {
+    let sum = digest(&SHA256, value.as_bytes());
+    let first = sum.as_ref().first_chunk::<4>().copied().unwrap_or_default();
+    u64::from(u32::from_be_bytes(first))
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(in super::super) struct PollRequest {
+    /// A random number that the reply repeats.
+    pub(in super::super) n: u64,
+    /// The digest of the sender's claim.
+    pub(in super::super) said: u64,
+    /// The claim, where the member may not know it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(in super::super) claim: Option<String>,
+    /// The sorted digests of the members' claims that the sender has.
+    #[serde(default)]
+    pub(in super::super) have: Vec<u64>,
+    /// The most seconds until its next poll.
+    pub(in super::super) again: u32,
+}
+
+/// A machine in an answer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(in super::super) struct Listed {
+    /// The digest of its claim.
+    #[serde(rename = "s")]
+    pub(in super::super) said: u64,
+    /// Where it is asked.
+    #[serde(rename = "a")]
+    pub(in super::super) at: SocketAddr,
+    /// Whether it does not gossip either, and is listed as a possible copy of the sender.
+    #[serde(rename = "q", default, skip_serializing_if = "std::ops::Not::not")]
+    pub(in super::super) quiet: bool,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(in super::super) struct PollReply {
+    /// The question's number.
+    pub(in super::super) n: u64,
+    /// Nothing differs from what the asker holds: no list follows.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(in super::super) same: bool,
+    /// The live members, and possible copies of the polling machine.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(in super::super) list: Vec<Listed>,
+    /// Signed values that the asker does not hold, each under its key.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(in super::super) values: Vec<(String, String)>,
+    /// The responder does not gossip either. Its own claim is the first value, and the rest is second-hand.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(in super::super) quiet: bool,
+    /// There are more values: ask again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(in super::super) more: bool,
+    /// The member does not know the asker's claim.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(in super::super) tell: bool,
+    /// The members invite the polling machine to gossip.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(in super::super) come: bool,
+}
+
+/// Whether a message is one of these, and not gossip.
+pub(in super::super) fn is_poll_message(bytes: &[u8]) -> bool {
+    bytes.starts_with(ASKS) || bytes.starts_with(ANSWERS)
+}
+
+/// A message that was read.
+#[derive(Debug, PartialEq, Eq)]
+pub(in super::super) enum Heard {
+    /// A question and who asks.
+    Asked(NodeId, PollRequest),
+    /// An answer of a member.
+    Answered(PollReply),
+}
+
+impl PollRequest {
+    pub(in super::super) fn signed(&self, cluster: &str, signer: &Signer) -> Option<Vec<u8>> {
+        let text = serde_json::to_string(self).ok()?;
+        Some([ASKS, signer.sign(cluster, QUESTION, &text).as_bytes()].concat())
+    }
+}
+
+impl PollReply {
+    pub(in super::super) fn signed(&self, cluster: &str, directory: &Signer) -> Option<Vec<u8>> {
+        let text = serde_json::to_string(self).ok()?;
+        Some([ANSWERS, directory.sign(cluster, ANSWER, &text).as_bytes()].concat())
+    }
+}
+
+/// Reads a message; none for what does not count.
+pub(in super::super) fn read(cluster: &str, directory: &NodeId, bytes: &[u8]) -> Option<Heard> {
+    let (kind, value) = bytes.split_at_checked(ASKS.len())?;
+    let value = std::str::from_utf8(value).ok()?;
+    if kind == ASKS {
+        let (owner, text) = signed::open(cluster, QUESTION, value).ok()?;
+        return Some(Heard::Asked(owner, serde_json::from_str(text).ok()?));
+    }
+    if kind != ANSWERS {
+        return None;
+    }
+    let (by, text) = signed::open(cluster, ANSWER, value).ok()?;
+    (by == *directory).then(|| serde_json::from_str(text).ok().map(Heard::Answered)).flatten()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::super::testing::signer;
+    use super::*;
+
+    #[test]
+    fn an_answer_counts_only_with_the_signature_of_the_directory_key() {
+        let (worker, directory) = (signer(1), signer(9));
+        let answer = PollReply { n: 7, come: true, ..PollReply::default() };
+        let good = answer.signed("lab", &directory).unwrap();
+        assert_eq!(read("lab", directory.node_id(), &good), Some(Heard::Answered(answer.clone())));
+        assert_eq!(read("other", directory.node_id(), &good), None, "of another cluster");
+        let forged = answer.signed("lab", &worker).unwrap();
+        assert_eq!(read("lab", directory.node_id(), &forged), None, "another worker made it");
+        let question = PollRequest { n: 7, ..PollRequest::default() }.signed("lab", &worker).unwrap();
+        assert!(
+            matches!(read("lab", directory.node_id(), &question), Some(Heard::Asked(who, _)) if who == *worker.node_id())
+        );
+        // What was signed as a question is no answer, whatever stands before it.
+        let turned = [ANSWERS, &question[8..]].concat();
+        assert_eq!(read("lab", worker.node_id(), &turned), None);
+        for cut in [0, 7, 8, good.len() - 1] {
+            assert_eq!(read("lab", directory.node_id(), &good[..cut]), None);
+        }
+    }
+}

@@ -1,0 +1,46 @@
+//! Machines that do not gossip. They poll a member periodically, and members keep a list of them. The cost of
+//! each does not grow with their number.
+//!
+//! ```text
+//! quiet machine: asker  --question: who I am, what I hold-->  member: responder -> Clients -> PeerView
+//!                       <--answer: members' signed claims---
+//! ```
+
+pub(super) mod clients;
+pub(super) mod messages;
+pub(super) mod poller;
+pub(super) mod responder;
+#[cfg(test)]
+mod tests;
+
+use ring::signature::Ed25519KeyPair;
+
+use super::keys::GossipKeys;
+use super::signed::Signer;
+use crate::SPARES;
+use muster_core::core::NodeId;
+
+/// The keys for polls and their replies.
+pub struct DirectoryKeys {
+    /// The keys shared with machines that have only a worker token.
+    pub seal: Option<GossipKeys>,
+    /// The identity that must sign replies.
+    pub id: NodeId,
+    /// Signs answers; none on a machine that has only a worker token.
+    pub signer: Option<Signer>,
+}
+
+impl DirectoryKeys {
+    /// Those of a machine with the cluster token.
+    #[must_use]
+    pub fn of_member(seal: GossipKeys, seed: &[u8; 32]) -> Option<Self> {
+        let signer = Signer::new(Ed25519KeyPair::from_seed_unchecked(seed).ok()?);
+        Some(Self { seal: Some(seal), id: signer.node_id().clone(), signer: Some(signer) })
+    }
+
+    /// Those of a machine with a worker token, which names the directory key.
+    #[must_use]
+    pub fn of_worker(id: NodeId) -> Self {
+        Self { seal: None, id, signer: None }
+    }
+}

@@ -1,0 +1,300 @@
+//! The loop of a machine that does not gossip: which member it polls, when, and how it uses the replies.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{Mutex, mpsc};
+use tokio::time::Instant;
+
+use super::super::chitchat::run::{Ended, Run};
+use super::super::chitchat::transport::{Lane, SealedTransport, sleep_until};
+use super::super::network::Wire;
+use super::super::pace::{Dice, Renewal};
+use super::super::task::{GossipCommand, GossipState};
+use super::messages::{PollReply, PollRequest, name_of};
+use crate::system;
+
+/// The interval between polls once the machine serves.
+const IDLE_INTERVAL: Duration = Duration::from_secs(60);
+/// The same while it is on its way into the cluster.
+const BUSY_INTERVAL: Duration = Duration::from_secs(2);
+/// How long an answer is waited for.
+const REPLY_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// The longest back-off after a round without replies. While no member is known, greeting a candidate also
+/// polls it.
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
+/// How long a machine that has just started asks before it gossips, if nobody answers: members of the first release do not.
+const NOBODY: Duration = Duration::from_secs(5);
+/// The same after it has had a reply. The first machines to gossip then answer the others.
+const SILENCE: Duration = Duration::from_secs(60);
+/// The most addresses from discovery to remember.
+const MET: usize = 64;
+/// Servers that hear of a new claim at once.
+const NEWS: usize = 5;
+/// Most servers that are asked in turn.
+const MAX_SERVERS: usize = 12;
+
+struct MemberPoller {
+    shared: Arc<GossipState>,
+    dice: Dice,
+    met: VecDeque<SocketAddr>,
+    /// Questions that wait for their answer, by number.
+    open: BTreeMap<u64, (SocketAddr, Instant)>,
+    next: Instant,
+    turn: usize,
+    /// Questions in a row that nobody answered.
+    failed: u32,
+    /// Whether the last answer brought nothing new: where something changes, more may follow.
+    steady: bool,
+    /// When it gossips because no member answers.
+    alone: Instant,
+}
+
+/// Polls until it must stop or start gossiping.
+pub(in super::super) async fn run(
+    run: Run,
+    wire: Arc<dyn Wire>,
+    commands: Arc<Mutex<mpsc::UnboundedReceiver<GossipCommand>>>,
+) -> Ended {
+    let (mut commands, shared) = (commands.lock().await, Arc::clone(&run.shared));
+    let mut post = shared.post.lock().await;
+    let mut speaks = shared.speaks.subscribe();
+    shared.link.sealer().forget_mark();
+    let transport = SealedTransport { link: Arc::clone(&shared.link), wire };
+    let mut socket = match chitchat::transport::Transport::open(&transport, run.listen).await {
+        Ok(socket) => socket,
+        Err(error) => return Ended::NotStarted(error),
+    };
+    drop(transport);
+    let mut renewal = Renewal::new(system::since_boot(), system::wall_milliseconds());
+    let mut asker = MemberPoller {
+        shared: Arc::clone(&shared),
+        dice: Dice(run.dice),
+        met: VecDeque::new(),
+        open: BTreeMap::new(),
+        next: Instant::now(),
+        turn: 0,
+        failed: 0,
+        steady: false,
+        alone: Instant::now(),
+    };
+    asker.alone = Instant::now() + asker.jittered(NOBODY);
+    // Servers that knew this machine as a member would miss it until its turn comes.
+    asker.tell_news().await;
+    loop {
+        if *speaks.borrow_and_update() {
+            return Ended::Turned;
+        }
+        if renewal.is_due(system::since_boot(), system::wall_milliseconds()) {
+            shared.link.renew();
+        }
+        let due = asker.due();
+        tokio::select! {
+            received = socket.recv() => match received {
+                Ok((from, _)) => asker.redirect(from).await,
+                Err(error) => return Ended::Chitchat(error),
+            },
+            Some(poll_message) = post.recv() => {
+                if let Some(answer) = shared.serve(&poll_message, false).await {
+                    asker.take(poll_message.0, &answer).await;
+                }
+            }
+            () = shared.republished.notified() => asker.tell_news().await,
+            () = shared.link.processed.notified() => shared.show(),
+            _ = speaks.changed() => {}
+            command = commands.recv() => match command {
+                Some(GossipCommand::Meet(address)) => asker.meet(address).await,
+                Some(GossipCommand::Shutdown) | None => return Ended::Asked,
+            },
+            () = sleep_until(Some(due)) => asker.poll_due().await,
+        }
+    }
+}
+
+impl MemberPoller {
+    fn due(&self) -> Instant {
+        let late = self.open.values().map(|(_, at)| *at + REPLY_TIMEOUT).min();
+        late.map_or(self.next, |late| late.min(self.next))
+    }
+
+    fn servers(&self) -> Vec<SocketAddr> {
+        let knowledge = self.shared.knowledge();
+        knowledge.members().iter().filter(|one| !one.quiet && one.serves()).map(|one| one.at).collect()
+    }
+
+    /// The addresses to poll: live servers, or else live members, or else any known machine.
+    fn targets(&self) -> Vec<SocketAddr> {
+        let servers = self.servers();
+        if !servers.is_empty() {
+            return servers;
+        }
+        let knowledge = self.shared.knowledge();
+        let all: Vec<_> = knowledge.members().iter().filter(|one| !one.quiet).map(|one| one.at).collect();
+        if !all.is_empty() {
+            return all;
+        }
+        let mut known: Vec<SocketAddr> =
+            knowledge.addresses().into_iter().map(|(_, address)| address).collect();
+        known.extend(self.met.iter().copied().filter(|address| !known.contains(address)).collect::<Vec<_>>());
+        known.retain(|address| *address != self.shared.address);
+        known
+    }
+
+    async fn meet(&mut self, address: SocketAddr) {
+        if address == self.shared.address {
+            return;
+        }
+        if !self.met.contains(&address) {
+            self.met.truncate(MET - 1);
+            self.met.push_front(address);
+        }
+        // Poll a known address again, because its machine may have booted since.
+        if self.shared.knowledge().members().is_empty() {
+            self.ask(address, true).await;
+        }
+    }
+
+    /// Does what is due. An unanswered poll is retried elsewhere.
+    async fn poll_due(&mut self) {
+        let now = Instant::now();
+        let late: Vec<u64> =
+            self.open.iter().filter(|(_, (_, at))| *at + REPLY_TIMEOUT <= now).map(|(n, _)| *n).collect();
+        self.open.retain(|number, _| !late.contains(number));
+        if self.alone <= now && self.shared.set_unanswered(true) {
+            tracing::info!("no member has answered this machine for a while");
+            self.shared.show();
+        }
+        let targets = self.targets();
+        if !late.is_empty() && self.open.is_empty() {
+            self.failed = self.failed.saturating_add(1);
+            let all = u32::try_from(targets.len()).unwrap_or(u32::MAX);
+            if self.failed >= all && self.shared.knowledge().list(&[]) {
+                self.shared.show();
+            }
+            // Poll all in turn, then back off. A member that returns answers in the next round.
+            let (rounds, within) = ((self.failed / all.max(1)).min(8), self.failed % all.max(1));
+            let wait = if within == 0 {
+                (BUSY_INTERVAL * 2_u32.pow(rounds) / 4).min(MAX_BACKOFF)
+            } else {
+                Duration::ZERO
+            };
+            self.next = now + self.jittered(wait);
+        }
+        if self.next > now {
+            return;
+        }
+        self.next = now + self.jittered(self.pace());
+        if !targets.is_empty() {
+            self.turn = self.turn.wrapping_add(1);
+            let tells = self.failed > 0;
+            self.ask(targets[self.turn % targets.len()], tells).await;
+        }
+    }
+
+    fn pace(&self) -> Duration {
+        let is_idle = self.steady && self.shared.published().is_some_and(|published| published.is_idle());
+        if is_idle { IDLE_INTERVAL } else { BUSY_INTERVAL }
+    }
+
+    /// Up to a fifth more or less: machines that booted together do not ask together forever.
+    fn jittered(&mut self, wait: Duration) -> Duration {
+        let part = u32::try_from(self.dice.roll() % 400).unwrap_or_default();
+        wait * (800 + part) / 1_000
+    }
+
+    async fn ask(&mut self, at: SocketAddr, tells: bool) {
+        let Some(published) = self.shared.published() else { return };
+        let claim = &published.values[0].1;
+        let servers = u32::try_from(self.targets().len()).unwrap_or(1).clamp(1, MAX_SERVERS as u32);
+        // The reply may slow the polls down, and the member must not count that as silence.
+        let longest = if published.is_idle() { IDLE_INTERVAL } else { BUSY_INTERVAL };
+        let again = longest * servers * 3 / 2;
+        let question = PollRequest {
+            n: self.dice.roll() >> 12,
+            said: name_of(claim),
+            claim: tells.then(|| claim.clone()),
+            have: self.shared.knowledge().names(),
+            again: u32::try_from(again.as_secs()).unwrap_or(u32::MAX).max(10),
+        };
+        self.open.insert(question.n, (at, Instant::now()));
+        if let Some(bytes) = question.signed(&self.shared.cluster, &self.shared.signer) {
+            // A poll that cannot be sent times out and is retried elsewhere.
+            let _ = self.shared.link.write(at, &bytes, Lane::Group).await;
+        }
+    }
+
+    /// Servers hear at once of what changed here.
+    async fn tell_news(&mut self) {
+        let targets = self.targets();
+        for at in self.dice.choose(targets, NEWS) {
+            self.ask(at, true).await;
+        }
+    }
+
+    async fn take(&mut self, from: SocketAddr, answer: &PollReply) {
+        if self.open.remove(&answer.n).is_none() {
+            return;
+        }
+        if answer.quiet {
+            // The responder is not a member, but knows where members were.
+            self.hear_of(answer);
+            return;
+        }
+        let known = self.servers();
+        let (mut changed, lacks) = self.learn(answer);
+        let servers = self.servers();
+        if servers.iter().any(|at| *at != from && !known.contains(at)) {
+            // A new server hears of this machine at once: it would seem to be silent there until its turn comes. With more servers the
+            // turn of the others comes later, too.
+            for at in servers.into_iter().take(MAX_SERVERS) {
+                self.ask(at, !known.contains(&at)).await;
+            }
+        }
+        (self.failed, self.steady) = (0, !changed && !answer.tell);
+        self.alone = Instant::now() + IDLE_INTERVAL + self.jittered(SILENCE);
+        changed |= self.shared.set_invited(answer.come) | self.shared.set_unanswered(false);
+        if changed {
+            self.shared.show();
+        }
+        if answer.tell || answer.more || lacks && !answer.values.is_empty() {
+            self.ask(from, answer.tell).await;
+        }
+        self.next = Instant::now() + self.jittered(self.pace());
+    }
+
+    /// Applies a reply. Returns whether it had news, and whether a listed claim is still missing.
+    fn learn(&self, answer: &PollReply) -> (bool, bool) {
+        let mut knowledge = self.shared.knowledge();
+        let mut changed = false;
+        for (key, value) in &answer.values {
+            changed |= knowledge.take(key, value);
+        }
+        if answer.same {
+            return (changed, false);
+        }
+        changed |= knowledge.list(&answer.list);
+        let names = knowledge.names();
+        (changed, answer.list.iter().any(|one| !names.contains(&one.said)))
+    }
+
+    /// Answers an unknown machine's greeting with the known members and cluster.
+    async fn redirect(&self, from: SocketAddr) {
+        let known = self.shared.knowledge().members().iter().any(|one| one.at == from);
+        if !known && let Some(answer) = self.shared.pointer(from) {
+            // It greets again.
+            let _ = self.shared.link.write(from, &answer, Lane::Group).await;
+        }
+    }
+
+    /// Addresses of members that another quiet machine knows.
+    fn hear_of(&mut self, answer: &PollReply) {
+        for one in answer.list.iter().filter(|one| !one.quiet) {
+            if !self.met.contains(&one.at) {
+                self.met.truncate(MET - 1);
+                self.met.push_front(one.at);
+            }
+        }
+    }
+}

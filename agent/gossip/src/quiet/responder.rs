@@ -1,0 +1,171 @@
+//! How a machine answers those that do not gossip.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::super::chitchat::transport::{Lane, PollMessage};
+use super::super::knowledge::{CLAIM, PARAMETERS};
+use super::super::task::GossipState;
+use super::super::{Claim, Role, WantedRole};
+use super::SPARES;
+use super::clients::Recognition;
+use super::messages::{Heard, Listed, PollReply, PollRequest, name_of, read};
+use muster_core::core::NodeId;
+
+/// Members listed at most, servers first.
+const LISTED: usize = 12;
+/// Bytes of values in one answer.
+const BYTES: usize = 40_000;
+/// How long an invitation stands for a machine that is on its way.
+const INVITED: Duration = Duration::from_secs(20);
+
+/// Members that were invited recently.
+#[derive(Default)]
+pub(in super::super) struct Invited(Vec<(NodeId, Instant)>);
+
+impl Invited {
+    /// Whether to invite this machine to gossip, given the current spares.
+    fn wants(&mut self, now: Instant, who: &NodeId, spares: usize) -> bool {
+        self.0.retain(|(_, at)| now.duration_since(*at) < INVITED);
+        let known = self.0.iter().any(|(id, _)| id == who);
+        if !known && spares + self.0.len() >= SPARES {
+            return false;
+        }
+        if !known {
+            self.0.push((who.clone(), now));
+        }
+        true
+    }
+}
+
+impl GossipState {
+    /// Answers a poll, or returns a reply to the caller.
+    pub(in super::super) async fn serve(
+        &self,
+        poll_message: &PollMessage,
+        gossips: bool,
+    ) -> Option<PollReply> {
+        let (from, bytes, lane) = poll_message;
+        match read(&self.cluster, &self.directory.as_ref()?.id, bytes)? {
+            Heard::Answered(answer) => Some(answer),
+            Heard::Asked(owner, question) => {
+                if let Some(reply) = self.reply((&owner, *from, *lane), &question, gossips) {
+                    // An answer that is lost is asked for again.
+                    let _ = self.link.write(*from, &reply, *lane).await;
+                }
+                None
+            }
+        }
+    }
+
+    /// What a machine that does not gossip says to one that greets it.
+    pub(in super::super) fn pointer(&self, to: SocketAddr) -> Option<Vec<u8>> {
+        self.reply((&self.node, to, Lane::Group), &PollRequest::default(), false)
+    }
+
+    fn reply(
+        &self,
+        client: (&NodeId, SocketAddr, Lane),
+        question: &PollRequest,
+        gossips: bool,
+    ) -> Option<Vec<u8>> {
+        let owner = client.0;
+        let signer = self.directory.as_ref()?.signer.as_ref()?;
+        let now = Instant::now();
+        let mut answer = PollReply { n: question.n, quiet: !gossips, ..PollReply::default() };
+        let mut values: Vec<(&str, String)> = Vec::new();
+        let mut list = Vec::new();
+        let known = self.knowledge().members();
+        let mut clients = self.clients();
+        match clients.hear(&self.cluster, now, client, question) {
+            Recognition::Known => {}
+            Recognition::Unknown => answer.tell = true,
+            Recognition::Other(value) => values.push((CLAIM, value.to_string())),
+        }
+        let client = clients.claim(owner);
+        // Another machine gossips under the asker's identity, or did so later.
+        let number = |claim: &Claim| (claim.generation, claim.counter);
+        let twin = known.iter().find(|one| one.claim.owner == *owner && name_of(&one.value) != question.said);
+        if let (Some(twin), Some(claim)) = (twin, &client)
+            && number(&twin.claim) >= number(claim)
+        {
+            values.push((CLAIM, twin.value.to_string()));
+        }
+        let like = clients.like(owner);
+        drop(clients);
+        if let Some(published) = self.published() {
+            let [(_, claim), (_, parameters)] = published.values;
+            list.push(Listed { said: name_of(&claim), at: self.address, quiet: !gossips });
+            if !question.have.contains(&name_of(&claim)) {
+                values.insert(0, (CLAIM, claim));
+                values.push((PARAMETERS, parameters));
+            }
+            let may = |claim: &Claim| {
+                claim.eligible && matches!(claim.wants, WantedRole::Auto | WantedRole::Server)
+            };
+            let is_spare = |claim: &Claim| claim.role != Role::Server;
+            let own = published.claim;
+            let spares = known.iter().filter(|one| !one.quiet && is_spare(&one.claim)).count()
+                + usize::from(is_spare(&own));
+            // A zone without any spare gets one, as long as that takes none from another.
+            let zones: BTreeSet<&str> = known
+                .iter()
+                .filter(|one| !one.quiet && is_spare(&one.claim))
+                .map(|one| one.claim.zone.as_str())
+                .collect();
+            let bare = |claim: &Claim| !claim.zone.is_empty() && !zones.contains(claim.zone.as_str());
+            let bare = zones.len() < SPARES && client.as_deref().is_some_and(bare);
+            let spares = if bare { spares.min(SPARES - 1) } else { spares };
+            answer.come = gossips
+                && own.certificate.is_some()
+                && client.is_some_and(|claim| may(&claim))
+                && self.invited().wants(now, owner, spares);
+        }
+        let mut members: Vec<_> =
+            known.into_iter().filter(|one| !one.quiet && one.claim.owner != *owner).collect();
+        members.sort_by_key(|one| (one.claim.role != Role::Server, one.claim.certificate.is_none()));
+        members.truncate(LISTED);
+        let members = members.into_iter().map(|one| (one.value, one.at, false));
+        for (value, at, quiet) in members.chain(like.into_iter().map(|(value, at)| (value, at, true))) {
+            let said = name_of(&value);
+            list.push(Listed { said, at, quiet });
+            if question.have.contains(&said) {
+                continue;
+            }
+            if values.iter().map(|(_, value)| value.len()).sum::<usize>() + value.len() > BYTES {
+                answer.more = true;
+                break;
+            }
+            values.push((CLAIM, value.to_string()));
+        }
+        let told: BTreeSet<u64> = list.iter().map(|one| one.said).collect();
+        answer.same = values.is_empty() && told == question.have.iter().copied().collect();
+        if !answer.same {
+            answer.list = list;
+        }
+        answer.values = values.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
+        answer.signed(&self.cluster, signer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::super::testing::signer;
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn no_more_are_invited_than_places_are_free() {
+        let mut invited = Invited::default();
+        let ids: Vec<NodeId> = (1..=12).map(|n| signer(n).node_id().clone()).collect();
+        let wanted = |invited: &mut Invited, spares| {
+            ids.iter().filter(|id| invited.wants(Instant::now(), id, spares)).count()
+        };
+        assert_eq!(wanted(&mut invited, 2), SPARES - 2);
+        assert_eq!(wanted(&mut invited, 2), SPARES - 2, "the same ones, asked again");
+        tokio::time::advance(INVITED).await;
+        assert_eq!(wanted(&mut invited, SPARES), 0);
+    }
+}

@@ -1,0 +1,141 @@
+//! The answer to a machine that still has a token from before the last change: that its token is retired, and nothing else.
+//!
+//! ```text
+//! greeting: any message or probe, sealed under the retired key
+//! refusal:  kind | session of the greeting, 16      sealed under the same key
+//! ```
+//!
+//! A retired key only opens greetings and seals refusals. No such greeting is delivered, so a thief of the
+//! old token can inject nothing. A refusal counts only under its receiver's current key, so the thief cannot
+//! forge one for a member either. A refusal is never answered, and is no larger than a greeting.
+
+use super::{
+    Datagram, Duration, HEADER, KIND_FRAGMENT, KIND_PROBE, KIND_RETIRED, KIND_WHOLE, Opened, Sealer,
+    SocketAddr, Unsealed, read_header, read_plain, seal_under, unseal,
+};
+
+impl Sealer {
+    /// Answers a greeting under a retired key.
+    pub(super) fn refuse(
+        &mut self,
+        now: Duration,
+        from: SocketAddr,
+        datagram: &[u8],
+        out: &mut Vec<Datagram>,
+    ) -> Opened {
+        let Some((known, counter)) = read_header(datagram) else { return Opened::Unopened };
+        let Some(retired) = self.ring.retired(&known.0) else { return Opened::Unopened };
+        let Some(theirs) = retired.session(&self.cluster, &known.1) else { return Opened::Unopened };
+        let mut sealed = datagram[HEADER..].to_vec();
+        let plain = unseal(&theirs, counter, &datagram[..HEADER], &mut sealed);
+        let greets = plain.and_then(|plain| read_plain(known, counter, plain)).is_some_and(|sealed| {
+            // One refusal for all the fragments of a message.
+            let first = sealed.kind != KIND_FRAGMENT || sealed.body.get(4) == Some(&0);
+            matches!(sealed.kind, KIND_WHOLE | KIND_FRAGMENT | KIND_PROBE) && first
+        });
+        if !greets {
+            return Opened::Unopened;
+        }
+        let Some(key) = retired.session(&self.cluster, &self.session) else { return Opened::Unopened };
+        // Replayed greetings must not use up the challenges for new machines.
+        if !self.refusals.take(now, from.ip(), false) {
+            return Opened::Refused;
+        }
+        let mut plain = vec![KIND_RETIRED];
+        plain.extend_from_slice(&known.1);
+        let sealed =
+            self.spend().and_then(|own| seal_under((&known.0, &key), &self.session, own, &mut plain));
+        out.extend(sealed.ok().map(|bytes| Datagram { to: from, bytes }));
+        Opened::Refused
+    }
+
+    /// Accepts a refusal only for this session and under the current key.
+    pub(super) fn read_refusal(&self, sealed: &Unsealed<'_>) -> Opened {
+        let own = [Some(&self.session), self.former.as_ref()];
+        let meant = own.into_iter().flatten().any(|session| session[..] == *sealed.body);
+        if meant && sealed.known.0 == self.ring.sealing().id { Opened::Retired } else { Opened::Replayed }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::keys::GossipKeys;
+
+    const NOW: Duration = Duration::from_secs(100);
+    const OLD: [u8; 32] = [1; 32];
+    const NEW: [u8; 32] = [2; 32];
+
+    fn at(host: u8) -> SocketAddr {
+        SocketAddr::from(([10, 0, 0, host], 7846))
+    }
+
+    fn node(host: u8, seal: [u8; 32], open: &[[u8; 32]], retired: &[[u8; 32]]) -> Sealer {
+        let keys = GossipKeys { seal, open: open.to_vec(), retired: retired.to_vec() };
+        let mut sealer = Sealer::new(&keys, "lab", [host; 16], [host; 32]);
+        sealer.set_address(at(host));
+        sealer
+    }
+
+    fn open(node: &mut Sealer, from: SocketAddr, bytes: &[u8]) -> (Opened, Vec<Datagram>) {
+        let mut out = Vec::new();
+        let opened = node.open(NOW, from, bytes, &mut out);
+        (opened, out)
+    }
+
+    fn greeting(of: &mut Sealer, to: SocketAddr) -> Vec<u8> {
+        let mut out = Vec::new();
+        of.seal(NOW, to, b"no greeting is shorter than this one", &mut out).unwrap();
+        out.remove(0).bytes
+    }
+
+    #[test]
+    fn an_old_token_hears_that_it_is_retired_and_nothing_else() {
+        let (mut old, mut member) = (node(1, OLD, &[], &[]), node(2, NEW, &[], &[OLD]));
+        let probe = old.probe(NOW, at(1).ip(), at(2)).unwrap().bytes;
+        for greeting in [greeting(&mut old, at(2)), probe] {
+            let (opened, mut out) = open(&mut member, at(1), &greeting);
+            assert_eq!((opened, out.len(), out[0].to), (Opened::Refused, 1, at(1)));
+            let refusal = out.remove(0).bytes;
+            assert!(refusal.len() <= greeting.len(), "{} bytes", refusal.len());
+            assert_eq!(open(&mut old, at(2), &refusal), (Opened::Retired, vec![]));
+        }
+        assert_eq!(member.sessions() + old.sessions(), 0, "nobody has met");
+    }
+
+    #[test]
+    fn no_old_token_makes_a_machine_with_the_present_one_believe_anything() {
+        // The thief knows which session the member has, and seals for it what a member would.
+        let (mut thief, mut member) = (node(3, [9; 32], &[], &[OLD]), node(2, NEW, &[], &[]));
+        let mut victim = node(2, OLD, &[], &[]);
+        let forged = open(&mut thief, at(2), &greeting(&mut victim, at(3))).1.remove(0).bytes;
+        assert_eq!(open(&mut member, at(3), &forged).0, Opened::Unopened);
+        // Nor where both tokens open, while they are being changed.
+        let mut between = node(2, NEW, &[OLD], &[]);
+        assert_eq!(open(&mut between, at(3), &forged).0, Opened::Replayed);
+        // Whoever still seals with the old one is told the truth.
+        assert_eq!(open(&mut victim, at(3), &forged).0, Opened::Retired);
+        // It was said to that run alone.
+        let mut next = node(4, OLD, &[], &[]);
+        assert_eq!(open(&mut next, at(3), &forged).0, Opened::Replayed);
+    }
+
+    #[test]
+    fn a_refusal_is_not_answered_and_only_greetings_are() {
+        let (mut one, mut other) = (node(1, NEW, &[], &[OLD]), node(2, NEW, &[], &[OLD]));
+        let mut old = node(3, OLD, &[], &[]);
+        let refusal = open(&mut one, at(3), &greeting(&mut old, at(1))).1.remove(0).bytes;
+        assert_eq!(open(&mut other, at(1), &refusal), (Opened::Unopened, vec![]));
+        let alarm = old.alarm(at(1)).unwrap().bytes;
+        assert_eq!(open(&mut one, at(3), &alarm), (Opened::Unopened, vec![]));
+        let mut torn = greeting(&mut old, at(1));
+        *torn.last_mut().unwrap() ^= 1;
+        assert_eq!(open(&mut one, at(3), &torn), (Opened::Unopened, vec![]));
+    }
+
+    #[test]
+    fn a_key_in_use_is_never_retired() {
+        let (mut old, mut member) = (node(1, OLD, &[], &[]), node(2, NEW, &[OLD], &[OLD, NEW]));
+        assert_eq!(open(&mut member, at(1), &greeting(&mut old, at(2))).0, Opened::Challenged);
+    }
+}

@@ -1,0 +1,481 @@
+//! The handle on a running gossip, and the task that keeps it running.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::task::{JoinHandle, JoinSet};
+use tokio::time::Instant;
+
+use super::Claim;
+use super::chitchat::run::{self, Ended, Run};
+use super::chitchat::transport::{PollMessage, TransportState, add};
+use super::keys::GossipKeys;
+use super::knowledge::{CLAIM, Knowledge, MAX_VALUE, PARAMETERS};
+use super::network::{Network, Wire};
+use super::prober::Prober;
+use super::quiet::clients::Clients;
+use super::quiet::responder::Invited;
+use super::quiet::{DirectoryKeys, poller};
+use super::seal::Sealer;
+use super::signed::Signer;
+use super::{GossipCounters, PeerView};
+use crate::system;
+use crate::system::spawn;
+use muster_core::core::{NodeId, Phase, lock};
+use muster_core::founding::Parameters;
+
+/// The first and the longest back-off between restarts.
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
+/// A run longer than this counts as healthy: the next restart waits the short time again.
+const HEALTHY: Duration = Duration::from_secs(60);
+
+/// Questions and answers that wait; more are dropped, as a network would.
+const POLL_QUEUE: usize = 1_024;
+
+/// How long a shutdown may take.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Gives the next generation from the durable counter: incremented and synced before it returns. Called from a thread
+/// that may block.
+pub type NextGeneration = dyn Fn() -> Result<u64, Box<dyn std::error::Error + Send + Sync>> + Send + Sync;
+
+pub struct GossipConfig {
+    /// Name of the cluster: part of every key and every signature.
+    pub cluster: String,
+    /// Generation of this start, from the durable counter.
+    pub generation: u64,
+    /// Gives the generation of each restart of the gossip within this process.
+    pub next_generation: Arc<NextGeneration>,
+    /// Where to listen; port 0 takes a free one.
+    pub listen: SocketAddr,
+    /// Where others reach this node; port 0 stands for the port that was bound.
+    pub advertise: SocketAddr,
+    /// Keys of the datagrams.
+    pub keys: GossipKeys,
+    /// The keys for polls and their replies.
+    pub directory: Option<DirectoryKeys>,
+    /// Whether it gossips from the start.
+    pub speaks: bool,
+    /// Key of the claims; its node id is this node's.
+    pub signer: Signer,
+    /// Time between rounds when nothing happens.
+    pub interval: Duration,
+    /// The host's UDP, or a network in memory.
+    pub network: Arc<dyn Network>,
+}
+
+/// The gossip could not be started; nothing runs.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// The address is taken, or not of this host.
+    #[error("cannot listen for gossip on UDP {address}")]
+    Bind {
+        address: SocketAddr,
+        #[source]
+        source: std::io::Error,
+    },
+    /// The kernel gave no random bytes for the session.
+    #[error("cannot draw a gossip session")]
+    Random(#[source] std::io::Error),
+}
+
+/// A claim that was not published; what was published before stays.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum PublishError {
+    /// It is not this node's claim: others would ignore it.
+    #[error("the claim's owner {0} is not this node")]
+    Foreign(NodeId),
+    /// It is not later than the last one, and differs from it: others would ignore it.
+    #[error("claim {generation}.{counter} is not later than the published one")]
+    NotLater {
+        /// Generation of the refused claim.
+        generation: u64,
+        /// Counter of the refused claim.
+        counter: u64,
+    },
+    /// It is too large for gossip.
+    #[error("{what} of {bytes} bytes exceeds the limit of {MAX_VALUE}")]
+    TooLarge {
+        /// The claim, or the parameters.
+        what: &'static str,
+        /// Its size, signed.
+        bytes: usize,
+    },
+    /// It has no text form.
+    #[error("{0} cannot be written as JSON")]
+    Text(&'static str),
+}
+
+/// What this node says: signed values by key.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct Published {
+    number: (u64, u64),
+    pub(super) claim: Arc<Claim>,
+    pub(super) values: [(&'static str, String); 2],
+}
+
+impl Published {
+    /// Whether no change is expected soon.
+    pub(super) fn is_idle(&self) -> bool {
+        self.claim.phase == Phase::Serving && self.claim.asks().is_none()
+    }
+}
+
+pub(super) enum GossipCommand {
+    Meet(SocketAddr),
+    Shutdown,
+}
+
+/// What handle, supervisor and runs share.
+pub(super) struct GossipState {
+    pub(super) cluster: String,
+    pub(super) node: NodeId,
+    pub(super) interval: Duration,
+    pub(super) signer: Signer,
+    pub(super) link: Arc<TransportState>,
+    pub(super) view: watch::Sender<Arc<PeerView>>,
+    pub(super) republished: Notify,
+    pub(super) directory: Option<DirectoryKeys>,
+    pub(super) address: SocketAddr,
+    /// Whether this node gossips; else it asks members.
+    pub(super) speaks: watch::Sender<bool>,
+    pub(super) post: tokio::sync::Mutex<mpsc::Receiver<PollMessage>>,
+    clients: Mutex<Clients>,
+    invited: Mutex<Invited>,
+    /// Whether members invite this node, or do not answer it.
+    told: Mutex<Told>,
+    knowledge: Mutex<Knowledge>,
+    published: Mutex<Option<Published>>,
+}
+
+impl GossipState {
+    pub(super) fn knowledge(&self) -> MutexGuard<'_, Knowledge> {
+        lock(&self.knowledge)
+    }
+
+    pub(super) fn published(&self) -> Option<Published> {
+        lock(&self.published).clone()
+    }
+
+    pub(super) fn clients(&self) -> MutexGuard<'_, Clients> {
+        lock(&self.clients)
+    }
+
+    pub(super) fn invited(&self) -> MutexGuard<'_, Invited> {
+        lock(&self.invited)
+    }
+
+    /// Records whether members invite this node, and returns whether that changed.
+    pub(super) fn set_invited(&self, invited: bool) -> bool {
+        std::mem::replace(&mut lock(&self.told).invited, invited) != invited
+    }
+
+    /// Records whether polls go unanswered, as with members of the first release. Returns whether that
+    /// changed.
+    pub(super) fn set_unanswered(&self, unanswered: bool) -> bool {
+        std::mem::replace(&mut lock(&self.told).unanswered, unanswered) != unanswered
+    }
+
+    /// Shows the present knowledge to readers, if it differs from what they see.
+    pub(super) fn show(&self) {
+        // Take one lock at a time, because `publish` takes them in the other order.
+        let own = self.published().map(|own| own.claim);
+        let (mut view, members) = {
+            let knowledge = self.knowledge();
+            (knowledge.view(), knowledge.members())
+        };
+        let members: Vec<Arc<Claim>> = members.into_iter().map(|member| member.claim).chain(own).collect();
+        self.clients().join(&mut view, &self.node, &members);
+        let told = *lock(&self.told);
+        (view.invited, view.unanswered) = (told.invited, told.unanswered);
+        view.asks = !*self.speaks.borrow();
+        view.retired = self.link.is_retired();
+        self.view.send_if_modified(|shown| {
+            view.counters = shown.counters;
+            let same = **shown == view;
+            if !same {
+                view.counters = self.link.counters.snapshot();
+                *shown = Arc::new(std::mem::take(&mut view));
+            }
+            !same
+        });
+    }
+}
+
+#[derive(Clone, Copy, Default)]
+struct Told {
+    invited: bool,
+    unanswered: bool,
+}
+
+/// A running gossip. Dropping it ends it.
+pub struct Gossip {
+    shared: Arc<GossipState>,
+    commands: mpsc::UnboundedSender<GossipCommand>,
+    address: SocketAddr,
+    supervisor: JoinHandle<()>,
+}
+
+impl Gossip {
+    /// Binds the socket and starts gossiping. Nobody is greeted before [`Gossip::meet`].
+    pub async fn start(config: GossipConfig) -> Result<Self, StartError> {
+        let address = config.listen;
+        let bound = config.network.bind(address).await;
+        let bound = bound.and_then(|wire| wire.local_addr().map(|local| (wire, local)));
+        let (wire, local) = bound.map_err(|source| StartError::Bind { address, source })?;
+        let mut advertise = config.advertise;
+        if advertise.port() == 0 {
+            advertise.set_port(local.port());
+        }
+        let session = system::random().map_err(StartError::Random)?;
+        let secret = system::random().map_err(StartError::Random)?;
+        let dice = u64::from_be_bytes(system::random().map_err(StartError::Random)?);
+        let mut sealer = Sealer::new(&config.keys, &config.cluster, session, secret);
+        sealer.set_address(advertise);
+        let clients = match config.directory.as_ref().and_then(|directory| directory.seal.as_ref()) {
+            Some(keys) => {
+                let session = system::random().map_err(StartError::Random)?;
+                let secret = system::random().map_err(StartError::Random)?;
+                let mut clients = Sealer::new(keys, &config.cluster, session, secret);
+                clients.set_address(advertise);
+                Some(clients)
+            }
+            None => None,
+        };
+        let (sender, post) = mpsc::channel(POLL_QUEUE);
+        let node = config.signer.node_id().clone();
+        let shared = Arc::new(GossipState {
+            knowledge: Mutex::new(Knowledge::new(&config.cluster, node.clone())),
+            cluster: config.cluster,
+            node,
+            interval: config.interval,
+            signer: config.signer,
+            link: Arc::new(TransportState::new(sealer, clients, sender, config.interval)),
+            directory: config.directory,
+            address: advertise,
+            speaks: watch::Sender::new(config.speaks),
+            post: tokio::sync::Mutex::new(post),
+            clients: Mutex::default(),
+            invited: Mutex::default(),
+            told: Mutex::default(),
+            view: watch::Sender::new(Arc::new(PeerView::default())),
+            republished: Notify::new(),
+            published: Mutex::new(None),
+        });
+        let (commands, receiver) = mpsc::unbounded_channel();
+        let supervisor = Supervisor {
+            shared: Arc::clone(&shared),
+            commands: Arc::new(tokio::sync::Mutex::new(receiver)),
+            network: config.network,
+            listen: SocketAddr::new(config.listen.ip(), local.port()),
+            advertise,
+            next_generation: config.next_generation,
+            dice,
+        };
+        let supervisor = spawn(supervisor.keep_running(config.generation, wire));
+        Ok(Self { shared, commands, address: advertise, supervisor })
+    }
+
+    /// Where others reach this node.
+    #[must_use]
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    #[must_use]
+    pub fn node_id(&self) -> &NodeId {
+        &self.shared.node
+    }
+
+    /// Signs and publishes what this node says. A claim that changed goes out at once. Publishing the same
+    /// again does nothing. Whatever is in the claim must be on the disk by now.
+    ///
+    /// # Errors
+    /// When others would ignore it, or it is too large; nothing is published then.
+    pub fn publish(&self, claim: &Claim, parameters: &Parameters) -> Result<(), PublishError> {
+        let shared = &self.shared;
+        if claim.owner != shared.node {
+            return Err(PublishError::Foreign(claim.owner.clone()));
+        }
+        let text = serde_json::to_string(claim).map_err(|_| PublishError::Text("the claim"))?;
+        let other = serde_json::to_string(parameters).map_err(|_| PublishError::Text("the parameters"))?;
+        let number = (claim.generation, claim.counter);
+        let values = [
+            (CLAIM, shared.signer.sign(&shared.cluster, CLAIM, &text)),
+            (PARAMETERS, shared.signer.sign(&shared.cluster, PARAMETERS, &other)),
+        ];
+        for (what, (_, value)) in ["the claim", "the parameters"].into_iter().zip(&values) {
+            if value.len() > MAX_VALUE {
+                return Err(PublishError::TooLarge { what, bytes: value.len() });
+            }
+        }
+        let next = Published { number, claim: Arc::new(claim.clone()), values };
+        let mut published = lock(&shared.published);
+        if published.as_ref() == Some(&next) {
+            return Ok(());
+        }
+        let claim_differs = |last: &Published| last.values[0] != next.values[0];
+        if published.as_ref().is_some_and(|last| number <= last.number && claim_differs(last)) {
+            let (generation, counter) = number;
+            return Err(PublishError::NotLater { generation, counter });
+        }
+        shared.knowledge().say(claim, &text);
+        *published = Some(next);
+        drop(published);
+        shared.republished.notify_one();
+        Ok(())
+    }
+
+    /// Switches between gossiping and polling. A switch takes a new generation.
+    pub fn speak(&self, speaks: bool) {
+        if self.shared.speaks.send_if_modified(|now| std::mem::replace(now, speaks) != speaks) {
+            *lock(&self.shared.told) = Told::default();
+            self.shared.show();
+        }
+    }
+
+    /// What is known of the others. It changes when a claim, liveness or an address does, not with every datagram.
+    #[must_use]
+    pub fn view(&self) -> watch::Receiver<Arc<PeerView>> {
+        self.shared.view.subscribe()
+    }
+
+    #[must_use]
+    pub fn counters(&self) -> GossipCounters {
+        self.shared.link.counters.snapshot()
+    }
+
+    /// Addresses from which members have spoken in the last half minute: each has answered a challenge there.
+    #[must_use]
+    pub fn speakers(&self) -> BTreeSet<IpAddr> {
+        self.shared.link.speakers()
+    }
+
+    /// Greets an address now. Its own address is skipped.
+    pub fn meet(&self, address: SocketAddr) {
+        // The supervisor lives as long as this handle.
+        let _ = self.commands.send(GossipCommand::Meet(address));
+    }
+
+    /// [`Gossip::meet`] for a task of its own.
+    pub fn greeter(&self) -> impl Fn(SocketAddr) + Send + Sync + 'static {
+        let commands = self.commands.clone();
+        move |address| {
+            let _ = commands.send(GossipCommand::Meet(address));
+        }
+    }
+
+    /// A prober that uses the gossip socket.
+    #[must_use]
+    pub fn prober(&self) -> Prober {
+        Prober::of(Arc::clone(&self.shared.link))
+    }
+
+    /// Takes another key ring, without a restart.
+    pub fn rotate(&self, keys: &GossipKeys) {
+        self.shared.link.rotate(keys);
+    }
+
+    /// Ends it and waits until its socket is closed; a gossip that does not end within two seconds is cut off.
+    pub async fn shutdown(mut self) {
+        let _ = self.commands.send(GossipCommand::Shutdown);
+        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, &mut self.supervisor).await;
+    }
+}
+
+impl Drop for Gossip {
+    fn drop(&mut self) {
+        self.supervisor.abort();
+    }
+}
+
+struct Supervisor {
+    shared: Arc<GossipState>,
+    commands: Arc<tokio::sync::Mutex<mpsc::UnboundedReceiver<GossipCommand>>>,
+    network: Arc<dyn Network>,
+    listen: SocketAddr,
+    advertise: SocketAddr,
+    next_generation: Arc<NextGeneration>,
+    dice: u64,
+}
+
+impl Supervisor {
+    /// Runs the gossip, and again under a new generation whenever it ended or panicked.
+    async fn keep_running(mut self, mut generation: u64, wire: Arc<dyn Wire>) {
+        let mut wire = Some(wire);
+        let mut backoff = BACKOFF.0;
+        let mut turned = false;
+        loop {
+            let started = Instant::now();
+            let bound = match wire.take() {
+                Some(wire) => Ok(wire),
+                None => self.network.bind(self.listen).await,
+            };
+            let cause = match bound {
+                Ok(wire) => match self.run_once(generation, wire).await {
+                    Some(Ended::Asked) => return,
+                    Some(Ended::Turned) => {
+                        turned = true;
+                        String::new()
+                    }
+                    Some(ended) => ended.to_string(),
+                    None => "it panicked".to_owned(),
+                },
+                Err(error) => format!("cannot listen on UDP {}: {error}", self.listen),
+            };
+            if started.elapsed() > HEALTHY {
+                backoff = BACKOFF.0;
+            }
+            let mut turns = std::mem::take(&mut turned);
+            if turns && !*self.shared.speaks.borrow() {
+                continue;
+            }
+            if !turns {
+                tracing::warn!(cause, generation, wait = ?backoff, "gossip ended and starts again");
+                add(&self.shared.link.counters.restarts, 1);
+            }
+            loop {
+                if !std::mem::take(&mut turns) {
+                    tokio::time::sleep(backoff).await;
+                    backoff = (backoff * 2).min(BACKOFF.1);
+                }
+                let next = Arc::clone(&self.next_generation);
+                match tokio::task::spawn_blocking(move || next()).await {
+                    Ok(Ok(next)) if next > generation => {
+                        generation = next;
+                        break;
+                    }
+                    Ok(Ok(next)) => tracing::warn!(next, generation, "no later generation: gossip waits"),
+                    Ok(Err(error)) => tracing::warn!(error, "no generation: gossip waits"),
+                    Err(error) => tracing::warn!(%error, "no generation: gossip waits"),
+                }
+            }
+        }
+    }
+
+    /// One run in a task of its own, so that a panic in it is an ending like any other. Gives why it ended; none when it
+    /// panicked.
+    async fn run_once(&mut self, generation: u64, wire: Arc<dyn Wire>) -> Option<Ended> {
+        self.dice = self.dice.wrapping_add(generation).rotate_left(17);
+        let run = Run {
+            shared: Arc::clone(&self.shared),
+            listen: self.listen,
+            advertise: self.advertise,
+            generation,
+            dice: self.dice,
+        };
+        let mut tasks = JoinSet::new();
+        let commands = Arc::clone(&self.commands);
+        if *self.shared.speaks.borrow() {
+            tasks.spawn(run::run(run, wire, commands));
+        } else {
+            tasks.spawn(poller::run(run, wire, commands));
+        }
+        let ended = tasks.join_next().await;
+        self.shared.link.forget_asked();
+        ended.and_then(Result::ok)
+    }
+}

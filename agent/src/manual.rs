@@ -1,0 +1,72 @@
+//! Checks of the manual against the code: its generated tables, and the rules that it explains.
+
+use std::collections::BTreeSet;
+use std::fmt::Write;
+use std::path::{Path, PathBuf};
+
+use crate::core::SECTIONS;
+use crate::edge::fs;
+
+/// Checks that the page has this text between the marks of this name. With `MUSTER_BLESS` set it is written there.
+pub(crate) fn stands(page: &str, name: &str, wanted: &str) {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs").join(page);
+    let text = fs::read_text(&path).unwrap().unwrap_or_default();
+    let open = format!("<!-- {name}: begin (generated) -->\n");
+    let begin = text.find(&open).unwrap_or_else(|| panic!("{name} has no beginning")) + open.len();
+    let end = text.find(&format!("<!-- {name}: end -->\n")).expect("the table's end");
+    if std::env::var_os("MUSTER_BLESS").is_some() {
+        let new = format!("{}{wanted}{}", &text[..begin], &text[end..]);
+        fs::write_volatile(&path, new.as_bytes(), 0o644).unwrap();
+        return;
+    }
+    assert!(
+        text[begin..end] == *wanted,
+        "{name} of docs/{page} is not generated; run the test with MUSTER_BLESS=1"
+    );
+}
+
+/// The sections that decide over a cluster or its data. The page has those of their rules that need a person.
+const ON_THE_PAGE: [&str; 5] =
+    ["Creating the cluster", "Eras and two clusters", "Joining", "Healing", "Recovery and two clusters"];
+
+#[test]
+fn the_page_holds_the_generated_tables() {
+    for title in ON_THE_PAGE {
+        let section = SECTIONS.iter().find(|section| section.title == title).expect(title);
+        let mut text = String::from("| rule | what happened | what you do |\n|---|---|---|\n");
+        for rule in section.rules {
+            if let (Some(happened), Some(advice)) = (rule.texts().first(), rule.advice()) {
+                let _ = writeln!(text, "| `{rule}` | {happened} | {advice} |");
+            }
+        }
+        stands("troubleshooting.md", title, &text);
+    }
+}
+
+fn sources(directory: &Path, into: &mut Vec<PathBuf>) {
+    for entry in std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()) {
+        if entry.is_dir() {
+            sources(&entry, into);
+        } else if entry.extension().is_some_and(|end| end == "rs") && !entry.ends_with("rule/table.rs") {
+            into.push(entry);
+        }
+    }
+}
+
+#[test]
+fn the_code_says_each_rule() {
+    let mut files = Vec::new();
+    for package in ["src", "core/src", "gossip/src"] {
+        sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join(package), &mut files);
+    }
+    let code: String = files.iter().filter_map(|file| fs::read_text(file).unwrap()).collect();
+    let said: BTreeSet<&str> = code.split(|c: char| !c.is_alphanumeric()).collect();
+    for rule in SECTIONS.iter().flat_map(|section| section.rules) {
+        let is_row =
+            rule.name().strip_prefix("host.").is_some_and(|row| code.contains(&format!("\"{row}\"")));
+        assert!(
+            is_row || said.contains(&*format!("{rule:?}")),
+            "nothing says {rule}: take it out of the table"
+        );
+    }
+}
