@@ -112,7 +112,7 @@ pub fn render_reports(reports: &[StepReport]) -> String {
     text
 }
 
-/// The table of `docs/development/host.md`, made from [`ROWS`].
+/// The table of `docs/host-rows.md`, made from [`ROWS`].
 #[must_use]
 pub fn document_table() -> String {
     let mut text = String::from(

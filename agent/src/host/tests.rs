@@ -523,7 +523,7 @@ fn a_sysctl_of_this_kernel_is_set_and_restored_in_a_namespace_of_its_own() {
 
 #[test]
 fn the_document_holds_the_generated_tables() {
-    crate::manual::stands("development/host.md", "rows", &document_table());
+    crate::manual::stands("host-rows.md", "rows", &document_table());
     crate::manual::stands("host.md", "ports", &document_ports());
 }
 

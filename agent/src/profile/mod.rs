@@ -326,7 +326,7 @@ impl Check {
     fn probed(self) -> String {
         match self {
             Check::OtherK3s => "`/proc/*/comm`, while the ledger knows of no data of k3s".into(),
-            Check::NodeAddress => "doctor: [how it is chosen](../host.md#the-nodes-address)".into(),
+            Check::NodeAddress => "doctor: [how it is chosen](host.md#the-nodes-address)".into(),
             Check::FloatingAddress => "doctor: the network is asked who has it; a k3s may".into(),
             Check::Executable => "`/proc/self/mountinfo`: no `noexec` over `k3s.data-dir`".into(),
             Check::Programs => "`/usr/local/bin` is not read-only; else `/opt/bin` is taken".into(),
