@@ -4,6 +4,7 @@ systemd_runs() { [ -d /run/systemd/system ]; }
 
 # A muster that was installed by hand, or by `muster up`, stands before the package's on the path, and its unit hides the package's.
 # Both are kept beside, and said. A link stays at the old place in one step: k3s's units, written by the old one, ask there.
+# shellcheck disable=SC2034 # the script that includes this part reads took_over
 take_over() {
   took_over=""
   if [ -f /usr/local/bin/muster ] && [ ! -L /usr/local/bin/muster ]; then
@@ -74,6 +75,7 @@ left_behind() {
 left_by_a_purge() {
   for file in /etc/sysctl.d/90-muster.conf /etc/modules-load.d/muster.conf /etc/NetworkManager/conf.d/90-muster.conf /etc/systemd/logind.conf.d/zz-muster.conf /etc/firewalld/policies/muster*.xml; do
     [ -f "$file" ] || continue
+    # shellcheck disable=SC2016 # the backquotes are text
     sed -i 's/`muster plan` says why, `muster revert` takes it back/muster was purged; to take this back, delete the file and reboot/' "$file"
     echo "muster: left: $file (to undo: delete it and reboot)"
   done
