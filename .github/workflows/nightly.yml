@@ -1,0 +1,21 @@
+name: nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  stages:
+    strategy:
+      fail-fast: false
+      matrix:
+        stages: [lab-long, sim-fresh, "deny,store", "lab,deliver", "qemu,pxe"]
+    uses: ./.github/workflows/stages.yml
+    with:
+      arguments: --only packages,${{ matrix.stages }}
+      nightly: true
+      released: ${{ contains(matrix.stages, 'lab') }}
