@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use super::*;
 use crate::core::Secret;
 use crate::founding::FoundingDays;
+use crate::founding::quorum::votes_of_list;
 use crate::gossip::WantedRole;
 use crate::identity::GroupToken;
 use crate::identity::birth::Birth;
@@ -36,7 +37,7 @@ pub fn settings(variables: &[(&str, &str)]) -> Settings {
             ("MUSTER_FOUNDERS", _) if value.contains('.') => {
                 settings.listed_founders = addresses().collect();
                 settings.seeds.extend(settings.listed_founders.iter().copied().map(seed));
-                founders = Some(settings.listed_founders.len() / 2 + 1);
+                founders = Some(votes_of_list(settings.listed_founders.len()));
             }
             ("MUSTER_FOUNDERS", _) => founders = Some(value.parse().expect("a number")),
             ("MUSTER_ROLE", "auto") | ("MUSTER_FOUNDING", "auto") => {}
