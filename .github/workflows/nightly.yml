@@ -13,9 +13,10 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stages: [lab-long, sim-fresh, "deny,store", "lab,deliver", "qemu,pxe"]
+        stages: [real, lab-long, sim-fresh, "deny,store", "lab,deliver", "qemu,pxe"]
     uses: ./.github/workflows/stages.yml
     with:
       arguments: --only packages,${{ matrix.stages }}
       nightly: true
-      released: ${{ contains(matrix.stages, 'lab') }}
+      released: ${{ contains(matrix.stages, 'lab') || matrix.stages == 'real' }}
+      official-k3s: ${{ matrix.stages == 'real' }}

@@ -16,6 +16,10 @@ on:
         description: Whether the stages need the released programs, for the mixed-version scenarios
         type: boolean
         default: false
+      official-k3s:
+        description: Whether the stage `real` gets k3s from its official releases
+        type: boolean
+        default: false
 
 permissions:
   contents: read
@@ -58,6 +62,29 @@ jobs:
       - name: Build the released programs
         if: inputs.released
         run: tests/scripts/build-released target/released
+      - name: Choose the releases of k3s
+        if: inputs.official-k3s
+        env:
+          RELEASES: https://github.com/k3s-io/k3s/releases/download
+          CHANNELS: https://update.k3s.io/v1-release/channels
+        run: |
+          # The lab downloads Muster's default release itself, and checks it against the built-in checksum.
+          echo "MUSTER_LAB_K3S=$RELEASES" >>"$GITHUB_ENV"
+          # Upgrades go to the next minor release. Its channel redirects to the newest patch.
+          minor=$(sed -n 's/^| .k3s\.version. | ."v1\.\([0-9]*\)\..*/\1/p' docs/configuration.md)
+          channel=v1.$((${minor:?} + 1))
+          page=$(curl -sSL --retry 3 -o /dev/null -w '%{url_effective}' "$CHANNELS/$channel")
+          next=${page##*/}
+          if [[ $next != "$channel".* ]]; then
+            echo "::warning::k3s has no release in the channel $channel, so upgrades are not tested."
+            exit 0
+          fi
+          mkdir -p target/next-k3s
+          cd target/next-k3s
+          curl -fsSL --retry 3 -O "$RELEASES/$next/k3s" -O "$RELEASES/$next/sha256sum-amd64.txt"
+          sha256sum --check --ignore-missing sha256sum-amd64.txt
+          chmod +x k3s
+          echo "MUSTER_LAB_NEXT_K3S=$PWD/k3s" >>"$GITHUB_ENV"
       - name: Run the stages
         env:
           ARGUMENTS: ${{ inputs.arguments }}
