@@ -7,17 +7,6 @@
 
 use crate::core::{Rule, Why, plain};
 
-/// Who may act on a hazard.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Actor {
-    /// It passes by itself, or k3s or Muster deals with it.
-    ByItself,
-    /// Something destructive may help, and needs a proof from outside this node first.
-    Guarded,
-    /// A person decides.
-    Person,
-}
-
 /// A row of the table.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Hazard {
@@ -27,8 +16,6 @@ pub struct Hazard {
     pub rule: Rule,
     /// The fragments: any one of these, each with all of its parts, in one line.
     pub fragments: &'static [&'static [&'static str]],
-    /// Who may act.
-    pub act: Actor,
 }
 
 /// A line of the journal with the hazard it shows.
@@ -52,75 +39,74 @@ impl JournalFinding {
 }
 
 macro_rules! hazards {
-    ($($number:literal $rule:ident $act:ident $([$($part:literal)&+]),+;)+) => {
+    ($($number:literal $rule:ident $([$($part:literal)&+]),+;)+) => {
         &[$(Hazard {
             number: $number,
             rule: Rule::$rule,
             fragments: &[$(&[$($part),+]),+],
-            act: Actor::$act,
         }),+]
     };
 }
 
 #[rustfmt::skip]
 pub const HAZARDS: &[Hazard] = hazards![
-    63 K3sProxy Person ["failed to do connect handshake"];
-    13 K3sOtherCa Person ["token CA hash does not match the Cluster CA certificate hash"], ["CA cert validation failed" & "signed by unknown authority"];
-    23 K3sNodePassword Guarded ["Node password rejected"], ["unable to verify password for node"], ["NodePasswordValidationFailed"];
-    14 K3sOtherToken Guarded ["bootstrap data already found and encrypted with different token"];
-    17 K3sTwoBootstrapKeys Person ["found multiple bootstrap keys in storage"];
+    63 K3sProxy ["failed to do connect handshake"];
+    13 K3sOtherCa ["token CA hash does not match the Cluster CA certificate hash"], ["CA cert validation failed" & "signed by unknown authority"];
+    23 K3sNodePassword ["Node password rejected"], ["unable to verify password for node"], ["NodePasswordValidationFailed"];
+    14 K3sOtherToken ["bootstrap data already found and encrypted with different token"];
+    17 K3sTwoBootstrapKeys ["found multiple bootstrap keys in storage"];
     // k3s adds "check server token value". With another token it finds the data and says row 14.
-    16 K3sNoBootstrapData Guarded ["no bootstrap data found in datastore"];
-    42 K3sAgentFlag Person ["flag provided but not defined"];
-    52 K3sUnknownFlag Person ["Unknown flag" & "found in config.yaml, skipping"];
-    41 K3sNodeLabel Person ["labels specified with --node-labels"];
-    18 K3sConfigDiffers Person ["critical configuration value mismatch between servers"], ["critical configuration mismatched:"];
-    50 K3sAgentNewer Person ["incompatible down-level server detected"];
-    51 K3sNotHttps Person ["only https:// URLs are supported"];
-    27 K3sClockUnset ByItself ["server time isn't set properly"];
-    26 K3sCertificateTime ByItself ["x509: certificate has expired or is not yet valid"];
-    28 K3sNameNotInCertificate Person ["CA cert validation failed" & "tls: "], ["x509: certificate is valid for" & ", not "];
-    15 K3sPasswordRefused Person ["not authorized"], ["401 Unauthorized"], ["invalid username/password combination"];
-    22 K3sTombstoneNoServer Guarded ["tombstone file has been detected but --server is empty"];
-    21 K3sRemoved Guarded ["This node has been removed from the cluster"], ["the member has been permanently removed from the cluster"];
-    6 K3sDuplicateName Guarded ["duplicate node name found, please use a unique name for this node"];
-    8 K3sDuplicateAddress Guarded ["etcdserver: Peer URLs already exists"];
-    9 K3sMembersDiffer Guarded ["error validating peerURLs"], ["member count is unequal"];
-    25 K3sNotAMember Guarded ["not a member of the etcd cluster"];
-    1 K3sAnotherLearner ByItself ["too many learner members in cluster"];
-    2 K3sEtcdUnhealthy ByItself ["etcdserver: unhealthy cluster"];
-    4 K3sLearnerBehind ByItself ["can only promote a learner member which is in sync with leader"];
-    5 K3sLearnerStalled Guarded ["stalled at RaftAppliedIndex"], ["Removed learner"];
-    3 K3sNotYetVoter ByItself ["this server has not yet been promoted from learner to voting member"];
-    10 K3sMemberAddTimeout ByItself ["MemberAdd request timed out"];
-    30 K3sNotEtcd Person ["etcd datastore disabled"];
-    11 K3sNoMemberList ByItself ["failed to get MemberList from server"], ["Waiting to retrieve etcd cluster member list"];
-    19 K3sFilesNewer Guarded ["newer than datastore and could cause a cluster outage"];
-    33 K3sResetWithServer Person ["cannot perform cluster-reset while server URL is set"];
-    34 K3sResetAgain Person ["Managed etcd cluster membership was previously reset"];
-    36 K3sRestoreWithoutToken Person ["token does not exist, please pass --token"];
-    37 K3sSnapshotMissing Person ["etcd: snapshot path does not exist"];
-    31 K3sApiLate ByItself ["ailed to wait for API server to become ready"];
-    43 K3sCgroups Person ["pids cgroup controller not found"], ["ailed to find memory cgroup"], ["cgroup (v2)"], ["not run on a host using cgroup v1"];
-    44 K3sNoRoute Person ["no default route"], ["no default routes found"], ["failed to find interface"], ["nable to find default"], ["nable to find a default route"];
-    45 K3sEtcdAlarm Guarded ["alarm must be disarmed manually"], ["etcdserver: mvcc: database space exceeded"], ["alarm:NOSPACE"], ["alarm:CORRUPT"];
-    46 K3sSlowDisk Person ["slow fdatasync"];
-    56 K3sPortTaken Person ["bind: address already in use"];
-    57 K3sDiskFull Person ["no space left on device"];
-    47 K3sBootstrapLocked ByItself ["Bootstrap key already locked"];
-    55 K3sOtherK3sUnits Person ["Additional k3s services installed, skipping uninstall of k3s"];
-    20 K3sReconcileSkipped ByItself ["Unable to reconcile with remote datastore"];
-    39 K3sClusterUnreachable ByItself ["Failed to validate connection to cluster at"];
-    12 K3sJoinServerDown ByItself ["failed to get CA certs:"], ["CA cert validation failed"];
-    60 K3sSnapshotter Person ["snapshotter cannot be enabled for"];
-    40 K3sServerNotReady ByItself ["Waiting to retrieve agent configuration; server is not ready"];
+    16 K3sNoBootstrapData ["no bootstrap data found in datastore"];
+    42 K3sAgentFlag ["flag provided but not defined"];
+    52 K3sUnknownFlag ["Unknown flag" & "found in config.yaml, skipping"];
+    41 K3sNodeLabel ["labels specified with --node-labels"];
+    18 K3sConfigDiffers ["critical configuration value mismatch between servers"], ["critical configuration mismatched:"];
+    50 K3sAgentNewer ["incompatible down-level server detected"];
+    51 K3sNotHttps ["only https:// URLs are supported"];
+    27 K3sClockUnset ["server time isn't set properly"];
+    26 K3sCertificateTime ["x509: certificate has expired or is not yet valid"];
+    28 K3sNameNotInCertificate ["CA cert validation failed" & "tls: "], ["x509: certificate is valid for" & ", not "];
+    15 K3sPasswordRefused ["not authorized"], ["401 Unauthorized"], ["invalid username/password combination"];
+    22 K3sTombstoneNoServer ["tombstone file has been detected but --server is empty"];
+    21 K3sRemoved ["This node has been removed from the cluster"], ["the member has been permanently removed from the cluster"];
+    6 K3sDuplicateName ["duplicate node name found, please use a unique name for this node"];
+    8 K3sDuplicateAddress ["etcdserver: Peer URLs already exists"];
+    9 K3sMembersDiffer ["error validating peerURLs"], ["member count is unequal"];
+    25 K3sNotAMember ["not a member of the etcd cluster"];
+    1 K3sAnotherLearner ["too many learner members in cluster"];
+    2 K3sEtcdUnhealthy ["etcdserver: unhealthy cluster"];
+    4 K3sLearnerBehind ["can only promote a learner member which is in sync with leader"];
+    5 K3sLearnerStalled ["stalled at RaftAppliedIndex"], ["Removed learner"];
+    3 K3sNotYetVoter ["this server has not yet been promoted from learner to voting member"];
+    10 K3sMemberAddTimeout ["MemberAdd request timed out"];
+    30 K3sNotEtcd ["etcd datastore disabled"];
+    11 K3sNoMemberList ["failed to get MemberList from server"], ["Waiting to retrieve etcd cluster member list"];
+    19 K3sFilesNewer ["newer than datastore and could cause a cluster outage"];
+    33 K3sResetWithServer ["cannot perform cluster-reset while server URL is set"];
+    34 K3sResetAgain ["Managed etcd cluster membership was previously reset"];
+    36 K3sRestoreWithoutToken ["token does not exist, please pass --token"];
+    37 K3sSnapshotMissing ["etcd: snapshot path does not exist"];
+    31 K3sApiLate ["ailed to wait for API server to become ready"];
+    43 K3sCgroups ["pids cgroup controller not found"], ["ailed to find memory cgroup"], ["cgroup (v2)"], ["not run on a host using cgroup v1"];
+    44 K3sNoRoute ["no default route"], ["no default routes found"], ["failed to find interface"], ["nable to find default"], ["nable to find a default route"];
+    45 K3sEtcdAlarm ["alarm must be disarmed manually"], ["etcdserver: mvcc: database space exceeded"], ["alarm:NOSPACE"], ["alarm:CORRUPT"];
+    46 K3sSlowDisk ["slow fdatasync"];
+    56 K3sPortTaken ["bind: address already in use"];
+    57 K3sDiskFull ["no space left on device"];
+    47 K3sBootstrapLocked ["Bootstrap key already locked"];
+    55 K3sOtherK3sUnits ["Additional k3s services installed, skipping uninstall of k3s"];
+    20 K3sReconcileSkipped ["Unable to reconcile with remote datastore"];
+    39 K3sClusterUnreachable ["Failed to validate connection to cluster at"];
+    12 K3sJoinServerDown ["failed to get CA certs:"], ["CA cert validation failed"];
+    60 K3sSnapshotter ["snapshotter cannot be enabled for"];
+    40 K3sServerNotReady ["Waiting to retrieve agent configuration; server is not ready"];
     // No rows of that table.
-    58 K3sComponentArgument Person ["exited: unknown flag: "], ["exited: invalid argument "], ["failed to parse kubelet flag"];
-    59 K3sNoexec Person ["k3s-server" & "executable file not found in $PATH"], ["k3s-agent" & "executable file not found in $PATH"], ["k3s/data/" & "permission denied"];
-    61 K3sBootstrapDataTaken ByItself ["no bootstrap data found"];
-    62 K3sKmsg Person ["open /dev/kmsg"];
+    58 K3sComponentArgument ["exited: unknown flag: "], ["exited: invalid argument "], ["failed to parse kubelet flag"];
+    59 K3sNoexec ["k3s-server" & "executable file not found in $PATH"], ["k3s-agent" & "executable file not found in $PATH"], ["k3s/data/" & "permission denied"];
+    61 K3sBootstrapDataTaken ["no bootstrap data found"];
+    62 K3sKmsg ["open /dev/kmsg"];
     // Whatever else ends k3s must not look like a slow start. Since October 2025 most ends are errors with exit code 0.
-    90 K3sFatal Person ["level=fatal msg="], ["Shutdown request received: "];
+    90 K3sFatal ["level=fatal msg="], ["Shutdown request received: "];
 ];
 
 /// Hazards that k3s logs once per start and that hold until the next. The whole run's log is searched for

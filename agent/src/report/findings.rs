@@ -6,11 +6,9 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::headline::{Cluster, Silent};
-use super::metrics::FROZEN;
 use super::{Status, span, vitals};
-use crate::core::{Phase, Rule, Why};
+use crate::core::{Phase, ResolvedBy, Rule, Why};
 use crate::gossip::Role;
-use crate::k3s::logtext::{Actor, HAZARDS};
 use crate::profile::{Blocks, row};
 
 /// After how many intervals a missing backup is a finding. After the first one, another server makes it.
@@ -98,8 +96,7 @@ pub(super) fn finding(fixed_by: FixedBy, since_seconds: Option<u64>, why: Why) -
 
 /// Whether a machine with this reason waits for a person.
 fn needs_person(rule: &str) -> bool {
-    let by_hand = HAZARDS.iter().filter(|hazard| hazard.act == Actor::Person).map(|hazard| hazard.rule);
-    [Rule::QuorumLost, DATABASE_AWAY].into_iter().chain(FROZEN).chain(by_hand).any(|one| *rule == one)
+    ResolvedBy::of(rule) == ResolvedBy::Person
 }
 
 /// Findings about this machine.

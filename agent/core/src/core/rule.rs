@@ -13,12 +13,23 @@ pub struct Section {
     pub rules: &'static [Rule],
 }
 
+/// Who ends the state that a rule reports.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ResolvedBy {
+    /// Muster, k3s or time.
+    Muster,
+    /// It may pass by itself. The rule's advice helps if it does not.
+    Either,
+    /// It lasts until a person acts.
+    Person,
+}
+
 const STEPS: &[&str] = &["what happened", "what Muster does", "what you do"];
 const REFUSAL: &[&str] = &["why k3s must not start"];
 const ERROR: &[&str] = &["what it means", "what to do"];
 
 macro_rules! rules {
-    ($($title:literal $columns:ident { $($rule:ident $name:literal: $($text:literal)|+;)+ })+) => {
+    ($($title:literal $columns:ident { $($rule:ident $name:literal $by:ident: $($text:literal)|+;)+ })+) => {
         /// A rule. Those of the host's rows, `host.<row>`, are made of the row's name; a few of them stand here, too.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Rule {
@@ -30,6 +41,10 @@ macro_rules! rules {
             #[must_use]
             pub const fn name(self) -> &'static str {
                 match self { $($(Self::$rule => $name,)+)+ }
+            }
+
+            pub const fn resolved_by(self) -> ResolvedBy {
+                match self { $($(Self::$rule => ResolvedBy::$by,)+)+ }
             }
 
             /// What is said about it: a text for each column of its section.
@@ -64,10 +79,14 @@ impl Rule {
     /// What a person must do about it; none where Muster, k3s or time see to it.
     #[must_use]
     pub fn advice(self) -> Option<&'static str> {
-        let advice = self.texts().get(1..)?.last()?;
-        let nobody =
-            advice.is_empty() || ["nothing", "if it lasts"].iter().any(|word| advice.starts_with(word));
-        (!nobody).then_some(advice)
+        self.texts().get(1..)?.last().copied().filter(|_| self.resolved_by() != ResolvedBy::Muster)
+    }
+}
+
+impl ResolvedBy {
+    /// For the rule of this name. A name of another version, or of a host's row, may need a person.
+    pub fn of(name: &str) -> Self {
+        Rule::named(name).map_or(Self::Either, |(rule, _)| rule.resolved_by())
     }
 }
 
@@ -119,6 +138,14 @@ mod tests {
             (Rule::GateNoServer, false),
         ] {
             assert_eq!(rule.advice().is_some(), needs, "{rule}");
+        }
+    }
+
+    #[test]
+    fn a_rule_that_may_need_a_person_has_advice() {
+        let rules = SECTIONS.iter().flat_map(|section| section.rules);
+        for rule in rules.filter(|rule| rule.resolved_by() != ResolvedBy::Muster) {
+            assert!(rule.advice().is_some_and(|advice| !advice.is_empty()), "{rule}");
         }
     }
 

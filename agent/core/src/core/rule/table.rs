@@ -1,1257 +1,1257 @@
 //! The table of every rule: its name, and what `muster why --explain`, muster-rules(7) and `docs/troubleshooting.md` say about it. The texts
-//! are Markdown with links as from a page in docs.
+//! are Markdown with links as from a page in docs. The word after the name is a [`ResolvedBy`].
 
-use super::{ERROR, REFUSAL, STEPS, Section};
+use super::{ERROR, REFUSAL, ResolvedBy, STEPS, Section};
 
 rules! {
     "Before anything runs" STEPS {
-        BootUrlUnfetched "boot-url-unfetched":
+        BootUrlUnfetched "boot-url-unfetched" Either:
             "the kernel's command line names an address in `muster.config-url` or `muster.token-url`, and no configuration or token comes from there"
             | "tries again after 1 to 30 seconds; needs it once per boot"
             | "make the boot server answer. To test it, `curl` the address from this machine";
-        ConfigurationRefused "configuration-refused":
+        ConfigurationRefused "configuration-refused" Either:
             "the configuration has an error, or there is no usable token. `muster why` names each file and line"
             | "reads the files again when they change"
             | "correct the lines that are named";
-        ConfigurationChanged "configuration-changed":
+        ConfigurationChanged "configuration-changed" Either:
             "the settings were changed after the agent started, or now have an error. The agent still uses the old ones"
             | "checks again every few seconds"
             | "`systemctl restart muster`; k3s keeps running. Settings that a cluster keeps for life, such as its name and networks, must be put back";
-        ClusterKeeps "cluster-keeps":
+        ClusterKeeps "cluster-keeps" Either:
             "the settings, or a file that k3s reads, have other networks, another domain or another datastore than the running cluster. A cluster keeps these for life"
             | "keeps running with what the cluster has"
             | "put back the values that `muster why` names";
-        ConfigurationDoubtful "configuration-doubtful":
+        ConfigurationDoubtful "configuration-doubtful" Either:
             "a setting is probably a mistake. This machine cannot create a cluster, so it accepts the setting"
             | "nothing, because the cluster may depend on it"
             | "run `muster config check`, and read each line before you change anything";
-        ConfigurationUnprotected "configuration-unprotected":
+        ConfigurationUnprotected "configuration-unprotected" Either:
             "users other than root can change a file or directory of the settings. New machines refuse such files; this one has run before"
             | "keeps running"
             | "run the commands that `muster why` names";
-        HostName "host-name":
+        HostName "host-name" Either:
             "Kubernetes does not accept the host name: it is empty, `localhost`, too long, or has a character such as `_`"
             | "looks again"
             | "set `node-name`, or give the host another name";
-        NoDefaultRoute "no-default-route":
+        NoDefaultRoute "no-default-route" Either:
             "the machine has no default route, and neither `node-ip` nor `interface` is set"
             | "looks again"
             | "add a route. One to a [dummy interface](host.md#the-nodes-address) is enough";
-        NoNodeAddress "no-node-address":
+        NoNodeAddress "no-node-address" Either:
             "this machine has no address that fits: `node-ip` or `interface` names one that is not here, the interface is not up yet, or pods have IPv4 and IPv6 and the interface has only one of them"
             | "looks again"
             | "correct `node-ip` or `interface`, or give the interface the address that `muster why` names";
-        NoInitSystem "no-init-system":
+        NoInitSystem "no-init-system" Either:
             "neither systemd nor OpenRC runs here"
             | "looks again"
             | "use a system with one of them: k3s runs as a service";
-        GossipPortTaken "gossip-port-taken":
+        GossipPortTaken "gossip-port-taken" Either:
             "another program uses the gossip port"
             | "tries again"
             | "`ss -lunp` names the program: move it to another port. Or set `gossip-port` to another number on every machine";
-        AlreadyRunning "already-running":
+        AlreadyRunning "already-running" Either:
             "another `muster run` already runs on this machine"
             | "tries again"
             | "stop the one that you started by hand, not the service";
-        LedgerUnreadable "ledger-unreadable":
+        LedgerUnreadable "ledger-unreadable" Either:
             "the ledger, the file with this machine's identity and votes, is damaged or was edited"
             | "changes nothing; k3s keeps running"
             | "undo the change if somebody edited it. Do not put an old copy back: later votes are missing there. Otherwise make this machine a new node: `muster reset`";
-        LedgerNewer "ledger-newer":
+        LedgerNewer "ledger-newer" Either:
             "a newer version of Muster wrote the ledger"
             | "changes nothing; k3s keeps running"
             | "install the newer version again. Do not move the state directory away: it holds this machine's votes";
-        LedgerUnwritable "ledger-unwritable":
+        LedgerUnwritable "ledger-unwritable" Either:
             "the state directory is read-only, or the disk is full"
             | "changes nothing, and tries again"
             | "make room, or make the directory writable; then `systemctl restart muster`";
     }
     "The host" STEPS {
-        PreparingHost "preparing-host":
+        PreparingHost "preparing-host" Muster:
             "Muster sets up swap, kernel modules and sysctls"
             | "nothing else until that is done"
             | "";
-        HostPreparationFailed "host-preparation-failed":
+        HostPreparationFailed "host-preparation-failed" Either:
             "the host could not be prepared, or the record of the changes is damaged"
             | "tries again"
             | "fix the cause that `muster why` names. If the record is damaged, move it away; `muster revert` can then undo nothing";
-        HostOtherK3s "host.other-k3s":
+        HostOtherK3s "host.other-k3s" Either:
             "k3s runs here, and Muster has no record of it: a cluster may depend on it"
             | "changes nothing on this machine, and parks"
             | "do not stop that k3s. To leave the machine to its cluster: `systemctl disable --now muster`. If Muster installed that k3s and lost its state directory, put the directory back as it was last";
-        HostDefaultRoute "host.default-route":
+        HostDefaultRoute "host.default-route" Either:
             "the machine has no default route, so it reaches no Kubernetes service"
             | "parks, unless `node-ip` or `interface` is set"
             | "[add a route](host.md#the-nodes-address)";
-        HostHostName "host.host-name":
+        HostHostName "host.host-name" Either:
             "Kubernetes does not accept the host name"
             | "parks"
             | "set `node-name`, or give the host another name";
-        HostClock "host.clock":
+        HostClock "host.clock" Either:
             "the clock shows a day before 1980; k3s would not start"
             | "parks"
             | "set the clock";
-        HostCgroupControllers "host.cgroup.controllers":
+        HostCgroupControllers "host.cgroup.controllers" Either:
             "the kernel does not give k3s a cgroup controller that it needs"
             | "parks"
             | "add `cgroup_memory=1 cgroup_enable=memory` to the kernel's command line, then reboot";
-        HostCgroupVersion "host.cgroup.version":
+        HostCgroupVersion "host.cgroup.version" Either:
             "the machine boots with cgroup version 1, and k3s refuses that since 1.35"
             | "parks"
             | r#"boot with version 2; or write `kubelet-arg = ["fail-cgroupv1=false"]` under `[k3s.server-config]` and `[k3s.agent-config]`"#;
-        HostPort6444 "host.port.6444":
+        HostPort6444 "host.port.6444" Either:
             "another program uses TCP port 6444"
             | "parks"
             | "`muster doctor` names the program. If it is a k3s, do not stop it: a cluster may depend on it. Move any other program to another port";
-        HostPort10250 "host.port.10250":
+        HostPort10250 "host.port.10250" Either:
             "another program uses TCP port 10250"
             | "parks"
             | "`muster doctor` names the program. If it is a k3s, do not stop it: a cluster may depend on it. Move any other program to another port";
-        HostPort6443 "host.port.6443":
+        HostPort6443 "host.port.6443" Either:
             "another program uses TCP port 6443"
             | "the machine can become an agent, not a server"
             | "`muster doctor` names the program. If it is a k3s, do not stop it: a cluster may depend on it. Move any other program to another port";
-        HostPort2379 "host.port.2379":
+        HostPort2379 "host.port.2379" Either:
             "another program uses TCP port 2379, often an etcd of the distribution"
             | "the machine can become an agent, not a server"
             | "`muster doctor` names the program. If a cluster uses it, leave it alone: this machine can still be an agent. Only if nothing uses that etcd: `systemctl disable --now etcd`";
-        HostPort2380 "host.port.2380":
+        HostPort2380 "host.port.2380" Either:
             "another program uses TCP port 2380"
             | "the machine can become an agent, not a server"
             | "`muster doctor` names the program. If a cluster uses it, leave it alone: this machine can still be an agent. Only if nothing uses that etcd: `systemctl disable --now etcd`";
-        HostDiskExec "host.disk.exec":
+        HostDiskExec "host.disk.exec" Either:
             "k3s's data directory is on a file system that is mounted with `noexec`, and k3s runs its programs from there"
             | "parks"
             | "mount it without `noexec`. Only on a machine that was never in a cluster: set `k3s.data-dir` to another file system";
-        HostSysctlNetIpv4IpForward "host.sysctl.net.ipv4.ip_forward":
+        HostSysctlNetIpv4IpForward "host.sysctl.net.ipv4.ip_forward" Either:
             "another program switched IP forwarding off while k3s runs. The same rule watches the other [needed sysctls, and swap](host.md#while-k3s-runs)"
             | "switches it on again, and reports it for an hour"
             | "find the program that changes it, or name the row in `host.skip`";
-        HostMemoryServer "host.memory.server":
+        HostMemoryServer "host.memory.server" Either:
             "the machine has too little memory for a server"
             | "the machine can become an agent"
             | r#"add memory, or set `role = "agent"`"#;
-        HostSkip "host.skip":
+        HostSkip "host.skip" Either:
             "`host.skip` names a row that does not exist"
             | "keeps running"
             | "correct the name";
-        HostUnfitForServer "host-unfit-for-server":
+        HostUnfitForServer "host-unfit-for-server" Muster:
             "one of the rows above forbids a server here"
             | "the machine joins as an agent"
             | "";
     }
     "The k3s binary" STEPS {
-        K3sWanted "k3s-wanted":
+        K3sWanted "k3s-wanted" Muster:
             "k3s is not installed yet"
             | "downloads it"
             | "";
-        FetchingK3s "fetching-k3s":
+        FetchingK3s "fetching-k3s" Muster:
             "k3s is being downloaded"
             | "continues"
             | "";
-        K3sUnavailable "k3s-unavailable":
+        K3sUnavailable "k3s-unavailable" Either:
             "no source has the right k3s: the file is missing, its checksum is wrong, or it is for another version or architecture. `muster why` names the failure of each source"
             | "tries all sources again"
             | "set `k3s.version` to the release that `muster why` names. Or put the right file and its checksum file there, or correct `k3s.sources`";
-        K3sUpgrade "k3s-upgrade":
+        K3sUpgrade "k3s-upgrade" Either:
             "a different release of k3s is downloaded, and is not running yet"
             | "restarts k3s with it: one server at a time, then the agents"
             | "with one or two servers: the command that `muster why` names";
-        K3sUpgradeHalted "k3s-upgrade-halted":
+        K3sUpgradeHalted "k3s-upgrade-halted" Either:
             "a server did not become ready with another release of k3s"
             | "puts the previous release back on that server, where etcd allows it. No other server begins"
             | "find the cause there: `journalctl -u k3s`. Then `muster upgrade k3s` with the same release, or another one";
-        K3sVersionOverruled "k3s-version-overruled":
+        K3sVersionOverruled "k3s-version-overruled" Muster:
             "`k3s.version` on this machine differs from the release of its cluster"
             | "uses the release of the cluster"
             | "nothing. To change the cluster: `muster upgrade k3s`";
-        K3sRestartWaits "k3s-restart-waits":
+        K3sRestartWaits "k3s-restart-waits" Muster:
             "another server stopped voting just before k3s was due to restart here"
             | "tries again"
             | "";
-        K3sUpgradeRefused "k3s-upgrade-refused":
+        K3sUpgradeRefused "k3s-upgrade-refused" Either:
             "this k3s cannot follow the one that runs: it is of an older minor release, it skips one, it was built earlier and lacks fixes, or the two releases of etcd do not work together"
             | "keeps the old k3s"
             | "upgrade first to the release that `muster why` names";
-        K3sUpgradeWaits "k3s-upgrade-waits":
+        K3sUpgradeWaits "k3s-upgrade-waits" Either:
             "this agent would get a newer k3s than a server has, or a server has not reported its release"
             | "keeps the old k3s until all servers have the new one"
             | "upgrade the servers, Muster before k3s, and start the one that is named";
     }
     "Peers" STEPS {
-        NoPeerAnswers "no-peer-answers":
+        NoPeerAnswers "no-peer-answers" Either:
             "no other machine answers. `muster why` counts messages that could not be opened, which come from machines with another token or cluster name, and gives the state of every source"
             | "asks every source again and again"
             | "run `muster discover`. Compare the token and `cluster` on the machines, and open the gossip port for UDP both ways";
-        ParametersDiffer "parameters-differ":
+        ParametersDiffer "parameters-differ" Either:
             "another machine has a different value of a setting that must be the same everywhere. `muster why` names both values"
             | "neither machine votes"
             | "give all machines the same value, and restart `muster` there";
-        DuplicateName "duplicate-name":
+        DuplicateName "duplicate-name" Either:
             "another live machine has this machine's name"
             | "parks, unless this machine holds data"
             | "give this machine a host name of its own, or set `node-name`";
-        IdentityCloned "identity-cloned":
+        IdentityCloned "identity-cloned" Either:
             "this machine's disk is a copy of another machine's disk, or an old snapshot of its own"
             | "parks the copy, or both machines; k3s of the original keeps running"
             | "on the copy: `muster reset`, or switch it off. Then restart `muster` on the original, again while it still reports this";
-        MachineIdShared "machine-id-shared":
+        MachineIdShared "machine-id-shared" Either:
             "another live machine has the same `/etc/machine-id`: both were copied from one image"
             | "keeps running"
             | "empty `/etc/machine-id` in the image. Do not change it on machines that are in a cluster: they would lose their place there";
-        ProductUuidShared "product-uuid-shared":
+        ProductUuidShared "product-uuid-shared" Either:
             "another live machine has the same hardware UUID"
             | "keeps running"
             | "give the copied virtual machine a UUID of its own";
-        HardwareAddressShared "hardware-address-shared":
+        HardwareAddressShared "hardware-address-shared" Either:
             "another live machine has the same hardware (MAC) address"
             | "keeps running"
             | "give each machine an address of its own";
-        AddressShared "address-shared":
+        AddressShared "address-shared" Either:
             "another live machine reports this machine's address. Virtual machines behind a NAT often have the same one"
             | "a machine without data waits; a member keeps running"
             | "set `interface` on every machine to the network card by which the machines reach each other";
-        TokenChanging "token-changing":
+        TokenChanging "token-changing" Muster:
             "somebody ran `muster token rotate`, and not all machines use the new token yet"
             | "gives it to every member. No machine sends with the new token until the others accept it"
             | "if it lasts, upgrade Muster on the machines that `muster why` names, or switch them off";
-        ClusterRenamed "cluster-renamed":
+        ClusterRenamed "cluster-renamed" Either:
             "`cluster` in the configuration is not the name with which this machine joined its cluster"
             | "parks"
             | "put the old name back, and restart `muster`: a cluster keeps its name for life. Only to move this machine to another cluster: `muster reset`";
     }
     "Creating the cluster" STEPS {
-        WaitingForFounders "waiting-for-founders":
+        WaitingForFounders "waiting-for-founders" Either:
             "too few machines are up to create the cluster. They must have the same settings"
             | "waits"
             | "start the missing machines";
-        VotersHeard "voters-heard":
+        VotersHeard "voters-heard" Muster:
             "a new machine answered"
             | "notes it before it votes"
             | "";
-        TooManyFounders "too-many-founders":
+        TooManyFounders "too-many-founders" Either:
             "more machines have booted than `founders` is safe for: two groups of them could each create a cluster"
             | "parks"
             | "copy the line that `muster why` shows into the configuration of every machine, and restart `muster` there. It [names the founders](create.md#which-machines-create-the-cluster)";
-        NotAFounder "not-a-founder":
+        NotAFounder "not-a-founder" Either:
             "`founders` names other machines, and not this one"
             | "waits for them, and joins the cluster"
             | "start the machines that are named. If this machine should be one of them, write its address into `founders` on every machine";
-        OneFounderManyMachines "one-founder-many-machines":
+        OneFounderManyMachines "one-founder-many-machines" Either:
             "with `founders = 1`, every machine that has this configuration could create a cluster of its own"
             | "parks"
             | "copy the line that `muster why` shows into the configuration of every machine. It names the one machine that creates the cluster";
-        GroupExceedsFounders "group-exceeds-founders":
+        GroupExceedsFounders "group-exceeds-founders" Either:
             "the cloud says that this group can have more machines than `founders` is safe for"
             | "keeps running; reports `too-many-founders` if that happens"
             | r#"set `founders` on every machine to the number that `muster why` names, or limit the size of the group. Machines that will only be workers can have `role = "agent"`"#;
-        ViewSettling "view-settling":
+        ViewSettling "view-settling" Muster:
             "enough machines are up, and their number has just changed"
             | "waits until it is stable, for `timing.settle-ms`"
             | "";
-        FoundingElsewhere "founding-elsewhere":
+        FoundingElsewhere "founding-elsewhere" Muster:
             "another machine is creating the cluster"
             | "votes for it when it has proved itself"
             | "";
-        Nominating "nominating":
+        Nominating "nominating" Muster:
             "it is this machine's turn to create the cluster"
             | "asks the others for promises"
             | "";
-        Promising "promising":
+        Promising "promising" Muster:
             "another machine asked for a promise"
             | "writes it to disk, and promises"
             | "";
-        WaitingForPromises "waiting-for-promises":
+        WaitingForPromises "waiting-for-promises" Muster:
             "too few machines have promised to let this one create the cluster"
             | "waits"
             | "";
-        StartingProvisional "starting-provisional":
+        StartingProvisional "starting-provisional" Muster:
             "enough machines have promised"
             | "starts a provisional cluster that nobody can join yet"
             | "";
-        ProvisionalStarting "provisional-starting":
+        ProvisionalStarting "provisional-starting" Muster:
             "the provisional cluster is starting"
             | "proposes it when its API is ready"
             | "";
-        Proposing "proposing":
+        Proposing "proposing" Muster:
             "the provisional cluster is up"
             | "proposes it to the others"
             | "";
-        CarryingOn "carrying-on":
+        CarryingOn "carrying-on" Muster:
             "this machine voted before for another one, which may have finished"
             | "asks that machine, and proposes the same cluster again if it answers"
             | "";
-        FounderUnproven "founder-unproven":
+        FounderUnproven "founder-unproven" Muster:
             "the machine that is creating the cluster has not proved itself yet: its API does not answer here, or shows another CA"
             | "does not vote; asks again"
             | "if it lasts, open TCP 6443 of that machine from here";
-        Voting "voting":
+        Voting "voting" Muster:
             "the machine that is creating the cluster has proved itself"
             | "writes its vote to disk, and votes"
             | "";
-        WaitingForVotes "waiting-for-votes":
+        WaitingForVotes "waiting-for-votes" Muster:
             "this machine proposed its cluster, and too few others have voted"
             | "waits"
             | "";
-        Overtaken "overtaken":
+        Overtaken "overtaken" Muster:
             "another machine's turn began"
             | "withdraws its own proposal"
             | "";
-        BallotPause "ballot-pause":
+        BallotPause "ballot-pause" Muster:
             "another machine was faster"
             | "tries again after a random pause"
             | "";
-        CertificateRefused "certificate-refused":
+        CertificateRefused "certificate-refused" Either:
             "a machine proposed a cluster with other settings"
             | "does not vote for it"
             | "compare the settings; see `parameters-differ`";
-        VotedFounderSilent "voted-founder-silent":
+        VotedFounderSilent "voted-founder-silent" Either:
             "the machine that was creating the cluster does not answer. It may have finished"
             | "waits for it, or for another machine that has not voted"
             | "start that machine. Only if it is destroyed: [annul its \
                cluster](recovery.md#the-founder-is-gone)";
-        VotedParametersDiffer "voted-parameters-differ":
+        VotedParametersDiffer "voted-parameters-differ" Either:
             "the settings of this machine changed after it had voted for a cluster"
             | "waits"
             | "put the settings back that `muster why` names";
-        BallotsUsedUp "ballots-used-up":
+        BallotsUsedUp "ballots-used-up" Either:
             "a machine sent the highest ballot number that exists. No correct agent does that"
             | "parks"
             | "find out which machine holds the token and is not yours; then [annul the \
                cluster](recovery.md#the-founder-is-gone)";
-        Founding "founding":
+        Founding "founding" Muster:
             "the cluster is being created"
             | "continues"
             | "";
-        CertificateChosen "certificate-chosen":
+        CertificateChosen "certificate-chosen" Muster:
             "enough machines voted for the same cluster"
             | "stores its birth certificate"
             | "";
-        CertificateStored "certificate-stored":
+        CertificateStored "certificate-stored" Muster:
             "this machine knows the cluster"
             | "never creates another one"
             | "";
-        Founded "founded":
+        Founded "founded" Muster:
             "this machine's provisional cluster was chosen"
             | "changes k3s's configuration, so that k3s can only join from now on"
             | "";
-        FoundingNever "founding-never":
+        FoundingNever "founding-never" Either:
             r#"this machine may not create a cluster (`founding = "never"`), and no machine that answers knows one"#
             | "waits for one"
             | r#"only if there is no cluster: set `founding = "auto"`"#;
-        BackupsFound "backups-found":
+        BackupsFound "backups-found" Either:
             "no machine that answers knows a cluster, and the [store](backups.md#after-the-loss-of-every-machine) has backups of one with this name and token"
             | "creates no new cluster; joins as soon as a machine of the old one answers"
             | "switch a machine of that cluster on. Only if all of them are destroyed: `muster recover --from latest`";
-        BackupsUnknown "backups-unknown":
+        BackupsUnknown "backups-unknown" Either:
             "Muster cannot tell whether the store has backups of a lost cluster; `muster why` names the cause"
             | "creates no cluster, and asks again every 20 seconds"
             | "fix the cause. Only if you want a new, empty cluster: `muster founding open`";
-        ClusterRestored "cluster-restored":
+        ClusterRestored "cluster-restored" Muster:
             "all servers of this agent's cluster are gone, and other machines restored it [from a backup](backups.md#after-the-loss-of-every-machine)"
             | "joins the restored cluster; its pods keep running"
             | "";
-        RestoringBackup "restoring-backup":
+        RestoringBackup "restoring-backup" Muster:
             "this machine restores a lost cluster from a backup"
             | "continues"
             | "";
-        RestoreFailed "restore-failed":
+        RestoreFailed "restore-failed" Either:
             "this machine could not restore the backup; `muster why` names the cause"
             | "tries again every 30 seconds. After four minutes another machine tries"
             | "fix the cause";
-        RestoredElsewhere "restored-elsewhere":
+        RestoredElsewhere "restored-elsewhere" Either:
             "another machine restores this cluster, or has restored it"
             | "waits, and joins when that machine answers"
             | "fix the network between them. Only if that machine is destroyed: `muster recover --from latest`";
-        TokenRetired "token-retired":
+        TokenRetired "token-retired" Either:
             "the cluster's token was changed, and this machine still has the old one. New machines get it from an old image or launch template"
             | "creates no cluster and joins none, also after a reboot. A member keeps running"
             | "write the new token into this machine's token file, and into the image or template. On a server, `muster token show` prints it. Only if that cluster is destroyed, create the next one with another token: `muster token new`";
-        FoundingClosed "founding-closed":
+        FoundingClosed "founding-closed" Either:
             "the token is too old to create a cluster, and no machine that answers knows one"
             | "creates no cluster; joins as soon as a machine of the cluster answers"
             | "switch a machine of the cluster on. Only if the cluster is destroyed: `muster founding open`, see [how long a token counts](create.md#how-long-a-token-creates-clusters)";
-        FoundingDateUnknown "founding-date-unknown":
+        FoundingDateUnknown "founding-date-unknown" Either:
             "this machine's clock shows a day before the token or this version of Muster was made"
             | "creates no cluster until the clock is right"
             | "set the clock";
-        FoundingOpened "founding-opened":
+        FoundingOpened "founding-opened" Muster:
             "somebody allowed one new cluster with `muster founding open`"
             | "takes part"
             | "";
-        WaitingForCertificate "waiting-for-certificate":
+        WaitingForCertificate "waiting-for-certificate" Muster:
             r#"this machine has `role = "agent"`, and there is no cluster yet"#
             | "joins when the servers have created it"
             | "";
-        ApiAnswers "api-answers":
+        ApiAnswers "api-answers" Either:
             "a cluster answers at an address in `api.addresses`, and no machine of it answers in gossip"
             | "creates no cluster; joins when a machine of that cluster answers"
             | "if that cluster is yours: compare the token and `cluster` with its machines. If not: take the address out of `api.addresses`";
-        ApiUnknown "api-unknown":
+        ApiUnknown "api-unknown" Either:
             "an address in `api.addresses` answers neither yes nor no: a load balancer without servers, a name that does not resolve, a firewall that drops packets"
             | "asks again every few seconds. When all machines that `founders` lists are up and know no cluster, they create one without that answer"
             | "start the listed machines. Where `founders` lists none, and only if there is no cluster yet: write the line that `muster why` shows on every machine";
-        CertificateLost "certificate-lost":
+        CertificateLost "certificate-lost" Either:
             "this machine was in a cluster, and its ledger has no record of it any more"
             | "parks"
             | "put the state directory back as it was last, not an older copy. Otherwise make this machine a new node: `muster reset`";
-        ForeignK3s "foreign-k3s":
+        ForeignK3s "foreign-k3s" Either:
             "k3s was installed here without Muster, and it has data: a cluster may depend on it"
             | "parks, and changes none of it"
             | "leave this machine out of the group. Or move its workloads away first, and then remove that k3s with `k3s-uninstall.sh`";
-        UnclaimedData "unclaimed-data":
+        UnclaimedData "unclaimed-data" Either:
             "this machine has k3s server data, and Muster has no record of its cluster"
             | "parks, and changes none of it"
             | "a cluster may depend on the data: put the state directory back as it was last. Only if nobody needs the data any more: `muster reset`";
-        DataNotEmpty "data-not-empty":
+        DataNotEmpty "data-not-empty" Muster:
             "this machine could create the cluster, and it has data of another one"
             | "lets another machine create it"
             | "nothing. Only if nobody needs the data any more: `muster reset`";
-        DataUnknown "data-unknown":
+        DataUnknown "data-unknown" Either:
             "Muster cannot tell whether this machine has k3s data"
             | "creates and joins no cluster"
             | "fix the cause that `muster why` names, such as permissions or a broken disk";
     }
     "An external database" STEPS {
-        DatastoreSilent "datastore-silent":
+        DatastoreSilent "datastore-silent" Person:
             "the external database does not answer, or refuses this machine; `muster why` quotes it"
             | "waits, and changes nothing"
             | "start the database, or correct `k3s.datastore` or the password file. Muster reads the file again by itself";
-        DatastoreFounder "datastore-founder":
+        DatastoreFounder "datastore-founder" Either:
             "only one machine can create the cluster in an external database, and another one is doing so"
             | "continues when that machine's cluster serves, or when it gives up"
             | "start that machine. Only if it is destroyed: `muster founding open --yes`";
-        DatastoreReplaced "datastore-replaced":
+        DatastoreReplaced "datastore-replaced" Either:
             "the external database does not hold this machine's cluster: it was emptied, replaced, or restored from another cluster's backup"
             | "stops k3s on every server, so that no second cluster starts"
             | "put the right database back; the servers then start by themselves";
-        DatastoreRestored "datastore-restored":
+        DatastoreRestored "datastore-restored" Either:
             "the external database was restored to an earlier state of this cluster, and k3s still has the later one in memory"
             | "raises the database's revision and restarts k3s on every server, so that no machine misses a change"
             | "wait";
-        DatastoreOtherToken "datastore-other-token":
+        DatastoreOtherToken "datastore-other-token" Either:
             "the external database holds a cluster with another token"
             | "creates no cluster there"
             | "compare `k3s.datastore` and the token with the other machines. A new cluster needs an empty database";
-        DatastoreUnfit "datastore-unfit":
+        DatastoreUnfit "datastore-unfit" Either:
             "k3s cannot use this external database; `muster why` says why"
             | "creates no cluster there; an existing cluster keeps running"
             | "change the database as `muster why` says; see [databases](databases.md#what-k3s-cannot-do-with-it)";
     }
     "Eras and two clusters" STEPS {
-        EraAnnulled "era-annulled":
+        EraAnnulled "era-annulled" Muster:
             "somebody annulled the creation of a cluster"
             | "moves that cluster's data aside, and takes part in a new one"
             | "";
-        AnnulmentRefused "annulment-refused":
+        AnnulmentRefused "annulment-refused" Person:
             "somebody annulled a cluster that is still in use"
             | "changes nothing"
             | "run `muster founding show` on the machines and compare the clusters";
-        AnnulledClusterLives "annulled-cluster-lives":
+        AnnulledClusterLives "annulled-cluster-lives" Either:
             "somebody annulled the creation of a cluster, and another machine still uses that cluster"
             | "creates no cluster. A machine that never voted joins the old one"
             | "to join the old cluster with this machine: `muster reset`";
-        AnnulmentUndone "annulment-undone":
+        AnnulmentUndone "annulment-undone" Muster:
             "an annulled cluster turned out to be in use"
             | "this machine, which holds no data, joins it"
             | "";
-        DataInUse "data-in-use":
+        DataInUse "data-in-use" Either:
             "this may be the only copy of the cluster's data"
             | "keeps it, until another server of the cluster serves"
             | "start the other servers";
-        AnnulmentUnproven "annulment-unproven":
+        AnnulmentUnproven "annulment-unproven" Either:
             "another machine reports that the cluster's creation was annulled, and this machine cannot check that"
             | "changes nothing"
             | "only if it is true: [annul it](recovery.md#the-founder-is-gone) here as well";
-        CertificateUnproven "certificate-unproven":
+        CertificateUnproven "certificate-unproven" Muster:
             "other machines report a cluster, and this one has not confirmed it yet. A new machine listens for 3 s. One that has voted waits until `founders` machines report the same cluster"
             | "creates no cluster meanwhile"
             | "if it lasts, start the other machines of that cluster. Or make this machine a new node: `muster reset`";
-        CertificateDisputed "certificate-disputed":
+        CertificateDisputed "certificate-disputed" Person:
             "this machine is in no cluster, and the others report two different ones"
             | "joins neither, and creates none"
             | "run `muster founding show` on the other machines and decide which cluster stays. On each machine of the other cluster: `muster reset`";
-        TwoClusters "two-clusters":
+        TwoClusters "two-clusters" Person:
             "two clusters exist under this name and token"
             | "changes nothing, in either"
             | "run `muster founding show` on the machines and decide which cluster stays. On each machine of the other cluster: `muster reset`";
-        ProvisionalDiscarded "provisional-discarded":
+        ProvisionalDiscarded "provisional-discarded" Muster:
             "the provisional cluster of this machine was not chosen"
             | "joins the chosen one"
             | "";
-        Discarding "discarding":
+        Discarding "discarding" Muster:
             "k3s is being stopped, and its data is moved aside, not deleted"
             | "continues, also after a crash"
             | "nothing. `muster discarded` lists the data";
-        DiscardFailed "discard-failed":
+        DiscardFailed "discard-failed" Either:
             "data could not be moved aside"
             | "retries, with a back-off of up to 2 minutes"
             | "fix the cause that `muster why` names: the disk is not mounted, is read-only, or the agent has no access";
     }
     "Joining" STEPS {
-        FounderSilent "founder-silent":
+        FounderSilent "founder-silent" Either:
             "the machine that created the cluster does not answer, and no other server is up"
             | "waits"
             | "start it. Only if it was destroyed before another machine joined: `muster founding annul`";
-        FounderStarting "founder-starting":
+        FounderStarting "founder-starting" Muster:
             "the machine that created the cluster is starting"
             | "waits"
             | "";
-        NoServerLive "no-server-live":
+        NoServerLive "no-server-live" Either:
             "no server of the cluster serves now"
             | "waits for one"
             | "start a server. Only if all are destroyed: [go back to a backup](backups.md#after-the-loss-of-every-machine); with an [external database](databases.md), start a new machine";
-        ForeignData "foreign-data":
+        ForeignData "foreign-data" Either:
             "k3s data of a cluster that Muster has no record of"
             | "parks, and changes none of it"
             | "a cluster may depend on this data: `kubectl get nodes` on its servers shows this machine's name. Only if nobody needs the data any more: `muster reset`";
-        AskingMembers "asking-members":
+        AskingMembers "asking-members" Muster:
             "this machine asks a server who the other servers are, to choose its role"
             | "continues"
             | "";
-        MembersUnknown "members-unknown":
+        MembersUnknown "members-unknown" Muster:
             "no server could tell who the other servers are"
             | "asks again"
             | "";
-        RoleAgent "role-agent":
+        RoleAgent "role-agent" Muster:
             r#"`role = "agent"` is set"#
             | "the machine joins as an agent"
             | "";
-        FirstServer "first-server":
+        FirstServer "first-server" Muster:
             "this machine was chosen as one of the first servers"
             | "it joins as a server"
             | "";
-        ServerVacancy "server-vacancy":
+        ServerVacancy "server-vacancy" Muster:
             "the cluster has fewer servers than `servers`"
             | "the machine joins as a server"
             | "";
-        ServersFull "servers-full":
+        ServersFull "servers-full" Muster:
             "the cluster has as many servers as `servers`"
             | r#"the machine joins as an agent, even with `role = "server"`"#
             | "";
-        MembersCall "members-call":
+        MembersCall "members-call" Muster:
             "a server is missing, and this machine may take its place"
             | "starts to [gossip](create.md#large-groups), and becomes a server if it is the best candidate"
             | "";
-        PlaceKept "place-kept":
+        PlaceKept "place-kept" Muster:
             "a server is silent and may come back, so its place is kept"
             | "waits. With an [external database](databases.md) it joins as an agent for now"
             | "";
-        NameHeld "name-held":
+        NameHeld "name-held" Either:
             "the cluster still has a Node or a member with this machine's name"
             | "a server deletes the old Node, or the password that k3s kept for the name, once the old machine is known to be gone"
             | "if both machines exist, give this one another name. If the old one is gone and this lasts: `kubectl delete node NAME`";
-        JoinsSerialised "joins-serialised":
+        JoinsSerialised "joins-serialised" Muster:
             "another server is joining, and etcd takes one at a time"
             | "waits"
             | "";
-        ServerUnproven "server-unproven":
+        ServerUnproven "server-unproven" Muster:
             "the server to join has not proved yet that it belongs to the cluster"
             | "asks again"
             | "";
-        WrongCa "wrong-ca":
+        WrongCa "wrong-ca" Either:
             "the server that this machine should join belongs to another cluster"
             | "does not join it"
             | "run `muster founding show` on that server and here";
-        K3sStarting "k3s-starting":
+        K3sStarting "k3s-starting" Muster:
             "k3s is starting; `muster why` names the one thing that is missing"
             | "waits; k3s tries again every few seconds"
             | "if it lasts: `journalctl -u k3s`, on an agent `-u k3s-agent`";
-        NetworkPluginMissing "network-plugin-missing":
+        NetworkPluginMissing "network-plugin-missing" Either:
             "k3s runs with `k3s.flannel-backend = \"none\"`, and no other network plug-in is installed yet"
             | "waits for it"
             | "install your network plug-in now; `kubectl` works on the servers";
-        Joined "joined":
+        Joined "joined" Muster:
             "this machine has joined, and is healthy"
             | "serves"
             | "";
-        Serving "serving":
+        Serving "serving" Muster:
             "nothing is wrong"
             | ""
             | "";
     }
     "Healing" STEPS {
-        ServerSilent "server-silent":
+        ServerSilent "server-silent" Muster:
             "a server does not answer, or its cloud ended it seconds ago"
             | "waits for `healing.grace-s`, then replaces it"
             | "nothing; or start it";
-        ServerRemoved "server-removed":
+        ServerRemoved "server-removed" Muster:
             "a server has not answered for `healing.grace-s`, or its machine is gone for good"
             | "deletes its Node; k3s removes its etcd member"
             | "";
-        VolumesFreed "volumes-freed":
+        VolumesFreed "volumes-freed" Muster:
             "a machine is gone for good, and Kubernetes keeps its pods and volumes"
             | "frees them, so that its programs start on other machines"
             | "";
-        Removing "removing":
+        Removing "removing" Muster:
             "a server's Node is being deleted"
             | "waits for k3s; a minute after the grace period it removes the etcd member itself"
             | "if it lasts: `kubectl get node NAME -o yaml` shows the finalizers that block it";
-        NoSpare "no-spare":
+        NoSpare "no-spare" Either:
             "a server is dead, and no machine can take its place"
             | "keeps it as a member"
             | "start a machine: it joins by itself";
-        RemovalRefused "removal-refused":
+        RemovalRefused "removal-refused" Either:
             "a dead server cannot be removed: too few live servers would be left"
             | "waits"
             | "start one of the missing servers";
-        MemberWithoutNode "member-without-node":
+        MemberWithoutNode "member-without-node" Muster:
             "etcd lists a dead member that has no Node"
             | "removes it, if the other members allow it"
             | "nothing; if etcd has no address for it, [remove it by hand](recovery.md#a-dead-member-that-etcd-cannot-name)";
-        NodeOfOldName "node-of-old-name":
+        NodeOfOldName "node-of-old-name" Either:
             "a machine was renamed, and Kubernetes still has the Node of its old name"
             | "keeps that Node: volumes may be bound to it"
             | "if no volume is bound to it: `kubectl delete node NAME`";
-        ServersMissing "servers-missing":
+        ServersMissing "servers-missing" Either:
             "the cluster has fewer servers than `servers`, and no agent can become one"
             | "waits"
             | "start a machine";
-        ServerJoining "server-joining":
+        ServerJoining "server-joining" Muster:
             "a new server is on its way"
             | "waits for it, at most `healing.patience-s`"
             | "";
-        SparePromoted "spare-promoted":
+        SparePromoted "spare-promoted" Muster:
             "the cluster has fewer servers than `servers`, and an agent can become one"
             | "moves the agent's pods away, and makes it a server"
             | "";
-        Promoting "promoting":
+        Promoting "promoting" Muster:
             "an agent is becoming a server"
             | "changes nothing else meanwhile"
             | "";
-        Promoted "promoted":
+        Promoted "promoted" Muster:
             "this agent was told to become a server"
             | "joins again as a server"
             | "";
-        JoiningAgain "joining-again":
+        JoiningAgain "joining-again" Muster:
             "this agent's k3s data is gone from its disk"
             | "joins again"
             | "";
-        ChangingRole "changing-role":
+        ChangingRole "changing-role" Muster:
             "this agent is becoming a server, and k3s still runs as an agent"
             | "stops k3s first; the containers keep running"
             | "";
-        OrderDone "order-done":
+        OrderDone "order-done" Muster:
             "a promoted machine is now a healthy server"
             | "lets pods run there again"
             | "";
-        CordonLeft "cordon-left":
+        CordonLeft "cordon-left" Muster:
             "a machine was left unschedulable when a server died"
             | "lets pods run there again"
             | "";
-        SpareFailed "spare-failed":
+        SpareFailed "spare-failed" Either:
             "a promoted machine did not become a server in time"
             | "tries another machine"
             | "run `muster why` on that machine";
-        ServerStartFailed "server-start-failed":
+        ServerStartFailed "server-start-failed" Either:
             "this machine could not become a server in time"
             | "joins as an agent, and is not promoted for ten minutes"
             | "`muster log` has the cause";
-        LabelsSet "labels-set":
+        LabelsSet "labels-set" Muster:
             "a Node lacks a label from `labels.on-servers` or `labels.on-agents`"
             | "sets it"
             | "";
-        CertificateRenewal "certificate-renewal":
+        CertificateRenewal "certificate-renewal" Muster:
             "k3s's certificates on this machine expire within 30 days"
             | "restarts k3s, which renews them; one server at a time"
             | "";
-        K3sSettingsChanged "k3s-settings-changed":
+        K3sSettingsChanged "k3s-settings-changed" Either:
             "k3s runs with older values of some settings: yours in Muster's configuration, `registries.yaml`, or your own files for k3s"
             | "restarts k3s, which applies them: one server at a time, then the agents. With one or two servers it leaves that to you"
             | "with one or two servers: `systemctl restart k3s`. The API is down for a few seconds";
-        RebootDue "reboot-due":
+        RebootDue "reboot-due" Either:
             "the system needs a reboot, and `host.reboots` is `in-turn`"
             | "waits until all servers are healthy and no other machine reboots"
             | "with one or two servers: reboot the servers yourself";
-        Rebooting "rebooting":
+        Rebooting "rebooting" Muster:
             "a machine has its turn to reboot"
             | "moves its pods away, and lets pods run there again when it is back. No other machine reboots meanwhile"
             | "if it lasts, start that machine";
-        SecretsKeyChanging "secrets-key-changing":
+        SecretsKeyChanging "secrets-key-changing" Muster:
             "somebody ran `muster secrets rotate`"
             | "takes k3s's three steps, and restarts one server after another after each step"
             | "if it lasts, look at the server that `muster why` names";
-        MusterUpgrade "muster-upgrade":
+        MusterUpgrade "muster-upgrade" Muster:
             "somebody ran `muster upgrade muster`"
             | "fetches the new program and tries it: one server at a time, then the agents"
             | "if it lasts, look at the machine that `muster why` names";
-        MusterUpgradeHalted "muster-upgrade-halted":
+        MusterUpgradeHalted "muster-upgrade-halted" Either:
             "the new Muster ended, or did not serve within three minutes"
             | "runs the old one again. No other machine begins"
             | "find the cause: `journalctl -u muster`. Then `muster upgrade muster FILE` on a server";
-        MusterUpgradeSkipped "muster-upgrade-skipped":
+        MusterUpgradeSkipped "muster-upgrade-skipped" Either:
             "a package or a read-only image owns Muster here, or no file was named for this processor"
             | "leaves the program as it is"
             | "upgrade this machine as you installed it";
-        Draining "draining":
+        Draining "draining" Muster:
             "pods are moved away from a machine that changes its role"
             | "waits, at most `healing.drain-s`"
             | "";
-        HealWaitsForLearner "heal-waits-for-learner":
+        HealWaitsForLearner "heal-waits-for-learner" Muster:
             "a new server is copying the database"
             | "changes nothing else meanwhile"
             | "if it lasts for ten minutes, run `muster why` on that machine";
-        ServersSurplus "servers-surplus":
+        ServersSurplus "servers-surplus" Muster:
             "the cluster has more servers than `servers`"
             | "waits until all are healthy for 30 s"
             | "";
-        SurplusDemoted "surplus-demoted":
+        SurplusDemoted "surplus-demoted" Muster:
             "the cluster has had more servers than `servers` for 30 s"
             | "makes the least fit server an agent"
             | "";
-        MembersDiffer "members-differ":
+        MembersDiffer "members-differ" Muster:
             "a live server is missing in this server's member list"
             | "looks again"
             | "";
-        MembersSplit "members-split":
+        MembersSplit "members-split" Person:
             "a live server has voted for 30 s without being in this server's member list: there may be two clusters under one certificate"
             | "reports `degraded`; removes, promotes and restarts nothing"
             | "run `muster status` on both sides and choose the one that stays. On each machine of the other side: `muster fold --into NODE`, which first shows what would be lost";
-        MembersSplitTold "members-split-told":
+        MembersSplitTold "members-split-told" Person:
             "another server reports `members-split`"
             | "reports `degraded`; removes, promotes and restarts nothing"
             | "as for `members-split`";
-        ServerGone "server-gone":
+        ServerGone "server-gone" Muster:
             "the server that this agent uses is gone"
             | "after 60 s uses another server; pods keep running"
             | "nothing";
-        DataMissing "data-missing":
+        DataMissing "data-missing" Either:
             "this server's data is not on its disk, and no other server serves"
             | "waits for the data, or for a server"
             | "mount the disk, or start another server";
-        Rejoining "rejoining":
+        Rejoining "rejoining" Muster:
             "the cluster removed this machine while it was offline, or its address changed"
             | "moves its data aside, and joins as a new node"
             | "";
-        RemovalUnverified "removal-unverified":
+        RemovalUnverified "removal-unverified" Either:
             "the cluster may have removed this machine while it was offline, and no server can be asked"
             | "waits for a server that serves"
             | "start another server";
-        QuorumLost "quorum-lost":
+        QuorumLost "quorum-lost" Person:
             "too few servers are alive, so nothing can be changed in the cluster. The missing ones are named"
             | "changes nothing; running pods keep running"
             | "start the missing servers. Only if they are destroyed: `muster recover` on a remaining server";
-        Leaving "leaving":
+        Leaving "leaving" Muster:
             "this machine was told to leave the cluster"
             | "moves its pods away, leaves, then stops k3s. An agent that reaches no server skips the first step after 30 s"
             | "";
-        LeavingWaits "leaving-waits":
+        LeavingWaits "leaving-waits" Muster:
             "this machine will leave, and must wait: another server is leaving, its own k3s is starting, or a cloud's notice is less than 12 s old"
             | "waits"
             | "";
-        NoticesDoubted "notices-doubted":
+        NoticesDoubted "notices-doubted" Either:
             "the cloud says that more than half of the machines will end, which may be a false alarm"
             | "no machine leaves because of that notice"
             | "if it is true: `muster leave --yes` on the machines that will end";
-        NodeDeleted "node-deleted":
+        NodeDeleted "node-deleted" Muster:
             "somebody deleted this machine's Node while k3s runs"
             | "restarts k3s after a minute, which creates the Node again; pods keep running"
             | "nothing. To remove the machine: `muster leave`";
-        RequestUnreadable "request-unreadable":
+        RequestUnreadable "request-unreadable" Either:
             "a request of `muster leave`, `founding annul`, `recover` or `fold` is damaged, or a newer version wrote it"
             | "a member keeps running; a machine that has left stays out"
             | "run the command again";
-        LeaveRefused "leave-refused":
+        LeaveRefused "leave-refused" Either:
             "the cluster would lose its quorum if this machine left"
             | "stays"
             | "start another server first, or take it back with `muster leave --cancel`";
-        LeftCluster "left-cluster":
+        LeftCluster "left-cluster" Muster:
             "this machine has left the cluster"
             | "stays out, also after a reboot"
             | "nothing. To join again: `muster leave --cancel`";
-        Drilling "drilling":
+        Drilling "drilling" Muster:
             "k3s on this server is stopped for a [drill](operations.md#try-a-failure)"
             | "starts it when the drill ends"
             | "nothing. To end it sooner: `systemctl restart muster`";
-        DrillRefused "drill-refused":
+        DrillRefused "drill-refused" Either:
             "a drill would have stopped k3s here, and the other servers could not do without it"
             | "k3s keeps running"
             | "run `muster health --all`, fix what it names, then try again";
-        MarkFailed "mark-failed":
+        MarkFailed "mark-failed" Muster:
             "this server could not write its identity on its Node"
             | "tries again"
             | "";
-        RemedyFailed "remedy-failed":
+        RemedyFailed "remedy-failed" Muster:
             "a repair failed, or is no longer safe"
             | "looks again"
             | "";
     }
     "Steps that failed" STEPS {
-        K3sConfigurationFailed "k3s-configuration-failed":
+        K3sConfigurationFailed "k3s-configuration-failed" Either:
             "k3s's files or its unit could not be written"
             | "tries again"
             | "fix the cause that `muster why` names: a full or read-only disk, or a key in `k3s.server-config` that is not allowed";
-        K3sStartFailed "k3s-start-failed":
+        K3sStartFailed "k3s-start-failed" Either:
             "systemd or OpenRC refused to start k3s"
             | "tries again"
             | "fix the cause that `muster why` names";
-        NodeRemovalRefused "node-removal-refused":
+        NodeRemovalRefused "node-removal-refused" Muster:
             "an old Node could not be deleted safely"
             | "asks again"
             | "";
-        ForeignK3sConfig "foreign-k3s-config":
+        ForeignK3sConfig "foreign-k3s-config" Either:
             "a file in `config.yaml.d` sets a key that Muster manages"
             | "keeps running, and may refuse to start k3s"
             | "remove the key from that file";
-        K3sConfigIgnored "k3s-config-ignored":
+        K3sConfigIgnored "k3s-config-ignored" Either:
             "your own `config.yaml` for k3s has a key that Muster manages ([configuration](install.md#what-k3ss-own-documentation-names))"
             | "ignores the key"
             | "remove it from `/etc/rancher/k3s/config.user.yaml`, or use the setting that `muster why` names";
-        PodsOfOtherFamily "pods-of-other-family":
+        PodsOfOtherFamily "pods-of-other-family" Either:
             "this machine has an IPv6 address and the pods' network is IPv4, or the other way round. k3s does not start like that"
             | "creates no cluster"
             | "write the line that `muster why` names into Muster's settings, on every machine";
-        K3sConfigUnsettled "k3s-config-unsettled":
+        K3sConfigUnsettled "k3s-config-unsettled" Either:
             "your own files for k3s set networks, a datastore or something else that the whole cluster shares, and Muster's settings differ"
             | "creates no cluster; joins an existing one"
             | "write the line that `muster why` names into Muster's settings, on every machine";
-        K3sTokenRotated "k3s-token-rotated":
+        K3sTokenRotated "k3s-token-rotated" Either:
             "`k3s token rotate` changed the servers' token, and Muster has the old one. k3s runs until its next start, and then fails"
             | "keeps running"
             | "do not restart k3s or a server. Follow the steps that `muster why` shows";
-        K3sCaReplaced "k3s-ca-replaced":
+        K3sCaReplaced "k3s-ca-replaced" Either:
             "`k3s certificate rotate-ca` installed a CA that the cluster's old CA has not signed. k3s runs until its next start, and then fails"
             | "keeps running. A CA that the old one has signed needs no action"
             | "do not restart k3s or a server. Put the old CA back, as `muster why` says";
-        PodsByOtherInterface "pods-by-other-interface":
+        PodsByOtherInterface "pods-by-other-interface" Muster:
             "pods reach each other over another network card than the one with the node's address. Clusters that began with the first version do that"
             | "keeps running; new machines do the same"
             | "nothing, unless you want to [change it](operations.md#upgrade-muster)";
-        K3sVariableIgnored "k3s-variable-ignored":
+        K3sVariableIgnored "k3s-variable-ignored" Either:
             "`/etc/default/k3s`, or another file that k3s's unit reads, sets a variable that Muster manages"
             | "ignores it"
             | "remove the line";
     }
     "Recovery and two clusters" STEPS {
-        RecoveryRefused "recovery-refused":
+        RecoveryRefused "recovery-refused" Either:
             "`muster recover` was not carried out: the cluster still has a quorum, another server has newer data, or silent servers are not accounted for"
             | "changes nothing; the request expires after 5 minutes"
             | "`muster why` names the cause";
-        RecoveryWaitsForGossip "recovery-waits-for-gossip":
+        RecoveryWaitsForGossip "recovery-waits-for-gossip" Muster:
             "the agent has just started, and does not know yet who is silent"
             | "continues after 15 s"
             | "";
-        Recovering "recovering":
+        Recovering "recovering" Muster:
             "this server recovers the cluster; `muster why` names the step"
             | "continues, also after a crash or a reboot"
             | "";
-        RecoveryWaitsForFence "recovery-waits-for-fence":
+        RecoveryWaitsForFence "recovery-waits-for-fence" Either:
             "a live machine may still run a server of the cluster as it was before the recovery"
             | "waits until that machine has moved its data aside, or is off"
             | "run `muster why` on that machine. If it keeps its old data, switch it off";
-        RecoveryResetFailed "recovery-reset-failed":
+        RecoveryResetFailed "recovery-reset-failed" Muster:
             "k3s could not make this server the only member; `muster why` quotes it"
             | "tries again every 30 s"
             | "if it lasts, read `recovery-N-M.log` in `/var/lib/muster`";
-        RecoveryNotAlone "recovery-not-alone":
+        RecoveryNotAlone "recovery-not-alone" Muster:
             "etcd still lists other servers after the reset"
             | "tries again, at most three times"
             | "if it lasts, read `recovery-N-M.log` in `/var/lib/muster`. No data was deleted";
-        Recovered "recovered":
+        Recovered "recovered" Muster:
             "this server is the only member, and serves"
             | "the other machines join one at a time"
             | "nothing. Delete the Nodes of machines that never return: `kubectl delete node NAME`";
-        RecoveryHeard "recovery-heard":
+        RecoveryHeard "recovery-heard" Muster:
             "another server recovered the cluster"
             | "a server of the old cluster moves its data aside, and joins as a new node"
             | "";
-        RecoveryUnproven "recovery-unproven":
+        RecoveryUnproven "recovery-unproven" Either:
             "another machine reports a recovery that this machine cannot verify"
             | "keeps its data, and ignores the recovery"
             | "`muster why` names both clusters, and the command that keeps one";
-        RecoveryAgainstQuorum "recovery-against-quorum":
+        RecoveryAgainstQuorum "recovery-against-quorum" Either:
             "another server was recovered, and this one still has a quorum: there are two clusters"
             | "parks, and changes nothing"
             | "choose one. `muster why` has the command for each";
-        RecoveryDisputed "recovery-disputed":
+        RecoveryDisputed "recovery-disputed" Either:
             "this server was recovered, and others still run the old cluster: there are two clusters"
             | "keeps serving, and changes nothing"
             | "choose one. `muster why` has the command for each";
-        ClusterKept "cluster-kept":
+        ClusterKept "cluster-kept" Either:
             "somebody decided that this cluster stays, and not the recovered one"
             | "ignores that recovery"
             | "run `muster fold --into NODE` on the machines of the other cluster, with a server of this one";
-        ServersRenumbered "servers-renumbered":
+        ServersRenumbered "servers-renumbered" Either:
             "most servers have new addresses, and etcd looks for them at the old ones"
             | "waits"
             | "give them their old addresses back. Or run the `muster recover` that `muster why` names, on the server with the newest data";
-        RecoveryRolledBack "recovery-rolled-back":
+        RecoveryRolledBack "recovery-rolled-back" Either:
             "this server recovered the cluster once, and its disk is older than that"
             | "parks"
             | "`muster reset`";
-        TwoRecoveries "two-recoveries":
+        TwoRecoveries "two-recoveries" Person:
             "two servers recovered the cluster separately, and both serve"
             | "parks"
             | "choose one, and run `muster fold --into NODE` on the machines of the other";
-        FoldAsks "fold-asks":
+        FoldAsks "fold-asks" Muster:
             "this machine was told to move to another cluster, and asks a server there"
             | "continues"
             | "";
-        Folding "folding":
+        Folding "folding" Either:
             "this machine moves to the other cluster"
             | "moves its data aside, and joins through the server that was named"
             | "if that server does not serve, start it, or name another one with `muster fold --into`";
-        FoldRefused "fold-refused":
+        FoldRefused "fold-refused" Either:
             "`muster fold` was not carried out: the other server does not answer or serve, has another certificate, or is already in the same cluster"
             | "changes nothing; the request expires after 5 minutes"
             | "`muster why` names the cause";
     }
     "The gate" REFUSAL {
-        GateRefused "gate-refused":
+        GateRefused "gate-refused" Muster:
             "k3s was not allowed to start before, and the cause is gone; k3s starts again";
-        GateNoConfig "gate-no-config":
+        GateNoConfig "gate-no-config" Muster:
             "k3s has no `config.yaml`";
-        GateConfigUnreadable "gate-config-unreadable":
+        GateConfigUnreadable "gate-config-unreadable" Muster:
             "k3s's `config.yaml` cannot be read";
-        GateDataDir "gate-data-dir":
+        GateDataDir "gate-data-dir" Muster:
             "k3s's `config.yaml` and Muster's configuration name different data directories";
-        GateClusterReset "gate-cluster-reset":
+        GateClusterReset "gate-cluster-reset" Muster:
             "k3s's `config.yaml` asks for a cluster-reset. Remove that. After a lost quorum use `muster recover`";
-        GateArgument "gate-argument":
+        GateArgument "gate-argument" Muster:
             "k3s's `config.yaml` has an argument for etcd or the API server that decides which cluster this is, such as `force-new-cluster`. Muster writes the file again before it starts k3s";
-        GateDatastore "gate-datastore":
+        GateDatastore "gate-datastore" Muster:
             "k3s's `config.yaml` names an external database, and also a server to join, or the disk has data of another kind of database";
-        GateDatastoreUnseen "gate-datastore-unseen":
+        GateDatastoreUnseen "gate-datastore-unseen" Muster:
             "Muster has not checked the external database since this boot";
-        GateTokenInConfig "gate-token-in-config":
+        GateTokenInConfig "gate-token-in-config" Muster:
             "k3s's `config.yaml` contains a token";
-        GateForeignConfig "gate-foreign-config":
+        GateForeignConfig "gate-foreign-config" Muster:
             "a file in `config.yaml.d` sets something that decides which cluster this is. Remove it";
-        GateTokenMissing "gate-token-missing":
+        GateTokenMissing "gate-token-missing" Muster:
             "k3s's token is missing or cannot be read, and k3s might run alone";
-        GateTokenNotPinned "gate-token-not-pinned":
+        GateTokenNotPinned "gate-token-not-pinned" Muster:
             "k3s's token does not name the cluster's CA, or names another";
-        GateNoWord "gate-no-word":
+        GateNoWord "gate-no-word" Muster:
             "Muster has not decided yet whether this machine creates or joins a cluster. Or the disk is a copy, or its data is being moved aside";
-        GateLedgerUnreadable "gate-ledger-unreadable":
+        GateLedgerUnreadable "gate-ledger-unreadable" Muster:
             "the ledger cannot be read, and nothing else shows that this data belongs to the cluster";
-        GateFenced "gate-fenced":
+        GateFenced "gate-fenced" Muster:
             "the cluster was recovered without this server, or this server is still recovering it";
-        GateOtherRole "gate-other-role":
+        GateOtherRole "gate-other-role" Muster:
             "the ledger gives this machine the other role: server or agent";
-        GateAnnulled "gate-annulled":
+        GateAnnulled "gate-annulled" Muster:
             "somebody annulled the creation of this cluster";
-        GateDataWithoutCertificate "gate-data-without-certificate":
+        GateDataWithoutCertificate "gate-data-without-certificate" Muster:
             "Muster has no record of the cluster of this data. If k3s ran here without Muster, let it start: `systemctl edit k3s`, and write `[Service]` and `ExecCondition=`. Never do that on a copy of another machine's disk";
-        GateDataOfUnknownCluster "gate-data-of-unknown-cluster":
+        GateDataOfUnknownCluster "gate-data-of-unknown-cluster" Muster:
             "Muster cannot tell which cluster this data belongs to";
-        GateOtherCluster "gate-other-cluster":
+        GateOtherCluster "gate-other-cluster" Muster:
             "the data belongs to another cluster";
-        GateArmedAfterFounding "gate-armed-after-founding":
+        GateArmedAfterFounding "gate-armed-after-founding" Muster:
             "the cluster exists, this machine has no data, and k3s's `config.yaml` would create another one";
-        GateNoServer "gate-no-server":
+        GateNoServer "gate-no-server" Muster:
             "this machine has no data and no server to join: k3s would run alone";
-        GateNotArmed "gate-not-armed":
+        GateNotArmed "gate-not-armed" Muster:
             "this machine should create the cluster, and k3s's `config.yaml` does not say so";
-        GateSqlite "gate-sqlite":
+        GateSqlite "gate-sqlite" Muster:
             "k3s has a single-server database (SQLite) here";
-        GateTombstone "gate-tombstone":
+        GateTombstone "gate-tombstone" Muster:
             "the cluster has removed this server. It [joins again by itself](recovery.md) when a server answers";
     }
     "What k3s says" ERROR {
-        K3sAnotherLearner "k3s-another-learner":
+        K3sAnotherLearner "k3s-another-learner" Muster:
             "another server is joining, and etcd takes one at a time"
             | "nothing: k3s tries again by itself";
-        K3sEtcdUnhealthy "k3s-etcd-unhealthy":
+        K3sEtcdUnhealthy "k3s-etcd-unhealthy" Muster:
             "a server was just added to etcd, or one is down"
             | "nothing: k3s tries again by itself. If it lasts, look for a dead server in `kubectl get nodes`";
-        K3sNotYetVoter "k3s-not-yet-voter":
+        K3sNotYetVoter "k3s-not-yet-voter" Muster:
             "the new server is copying the database"
             | "nothing; if it lasts for five minutes, look at the disk";
-        K3sLearnerBehind "k3s-learner-behind":
+        K3sLearnerBehind "k3s-learner-behind" Muster:
             "the new server is still copying the database"
             | "nothing: it becomes a voter when it has caught up";
-        K3sLearnerStalled "k3s-learner-stalled":
+        K3sLearnerStalled "k3s-learner-stalled" Either:
             "a new server copied nothing for five minutes and was removed"
             | "open TCP 2379 and 2380 both ways, and check the clock and the disk. Then `muster reset`";
-        K3sDuplicateName "k3s-duplicate-name":
+        K3sDuplicateName "k3s-duplicate-name" Either:
             "etcd still has a member with this machine's name: the machine was reinstalled, or two machines have one name"
             | "two machines: give each a name of its own. A reinstalled one: nothing, its old Node is deleted once the old machine is known to be gone";
-        K3sNodePassword "k3s-node-password":
+        K3sNodePassword "k3s-node-password" Either:
             "the cluster knows a node of this name with another password: the machine was replaced or copied, or two machines have one name"
             | "two machines: give each a name of its own. A replaced one: nothing, its old Node is deleted once the old machine is known to be gone";
-        K3sDuplicateAddress "k3s-duplicate-address":
+        K3sDuplicateAddress "k3s-duplicate-address" Either:
             "etcd has a member with this machine's address under another name"
             | "check that no two machines have this address. If the other machine is gone: `kubectl delete node NAME`, with its name";
-        K3sMembersDiffer "k3s-members-differ":
+        K3sMembersDiffer "k3s-members-differ" Either:
             "this server's database and the cluster disagree on who the members are"
             | "only while the other servers have a quorum without this one: `muster reset`";
-        K3sMemberAddTimeout "k3s-member-add-timeout":
+        K3sMemberAddTimeout "k3s-member-add-timeout" Muster:
             "etcd's leader is slow, or only just enough servers are alive"
             | "nothing: k3s tries again by itself";
-        K3sNoMemberList "k3s-no-member-list":
+        K3sNoMemberList "k3s-no-member-list" Muster:
             "etcd does not run yet on the server that was asked"
             | "nothing: k3s tries again by itself";
-        K3sJoinServerDown "k3s-join-server-down":
+        K3sJoinServerDown "k3s-join-server-down" Muster:
             "the server to join does not answer"
             | "nothing: k3s tries again every five seconds, and Muster names another server if this one stays down";
-        K3sClusterUnreachable "k3s-cluster-unreachable":
+        K3sClusterUnreachable "k3s-cluster-unreachable" Muster:
             "the server to join does not answer this agent"
             | "nothing: k3s tries again every two seconds, and Muster names another server if this one stays down";
-        K3sServerNotReady "k3s-server-not-ready":
+        K3sServerNotReady "k3s-server-not-ready" Muster:
             "the server to join is still starting"
             | "nothing: k3s tries again by itself";
-        K3sFatal "k3s-fatal":
+        K3sFatal "k3s-fatal" Person:
             "k3s ended with an error"
             | "read `journalctl -u k3s`, on an agent `-u k3s-agent`. systemd starts k3s again every five seconds";
-        K3sOtherCa "k3s-other-ca":
+        K3sOtherCa "k3s-other-ca" Person:
             "the server that was asked belongs to another cluster, or its CA was changed"
             | "after `k3s certificate rotate-ca`: restart k3s on the servers that have not been restarted since, one after the other. Muster accepts the new CA if the old one has signed it. If this stays, run `muster why` on the servers";
-        K3sOtherToken "k3s-other-token":
+        K3sOtherToken "k3s-other-token" Either:
             "the cluster's database was made with another token"
             | "do not restart the servers that still run. If somebody ran `k3s token rotate`: write the new token into a file on every server, set `k3s.token-file` to it, and run `systemctl restart muster`. Else put the old token back";
-        K3sPasswordRefused "k3s-password-refused":
+        K3sPasswordRefused "k3s-password-refused" Person:
             "the server does not accept this machine's token"
             | "compare the token and `cluster` on the machines";
-        K3sNoBootstrapData "k3s-no-bootstrap-data":
+        K3sNoBootstrapData "k3s-no-bootstrap-data" Either:
             "this server's database lacks the keys that all servers share. In most cases k3s was stopped during its first start here, for example by a power cut. The token is not the cause"
             | "start another server: k3s takes the keys from it. If there is none and this cluster had been in use: `muster recover --from latest`, which first shows what would be lost. Only if it was created just now: `muster reset`";
-        K3sBootstrapDataTaken "k3s-bootstrap-data-taken":
+        K3sBootstrapDataTaken "k3s-bootstrap-data-taken" Muster:
             "another server was faster to create the cluster in the external database"
             | "nothing: k3s starts again by itself";
-        K3sTwoBootstrapKeys "k3s-two-bootstrap-keys":
+        K3sTwoBootstrapKeys "k3s-two-bootstrap-keys" Person:
             "somebody ran `k3s token rotate`, and it was interrupted"
             | "run the same `k3s token rotate` again";
-        K3sConfigDiffers "k3s-config-differs":
+        K3sConfigDiffers "k3s-config-differs" Person:
             "a setting that must be the same on all servers is not the same here"
             | "give this machine the same settings as the other servers";
-        K3sFilesNewer "k3s-files-newer":
+        K3sFilesNewer "k3s-files-newer" Either:
             "certificates or keys on this server are newer than those in the cluster's database"
             | "compare `sha256sum /var/lib/rancher/k3s/server/tls/server-ca.crt` on all servers. If the others agree, move the files that k3s names away here, such as `mv FILE FILE.old`: k3s writes them again from the database";
-        K3sReconcileSkipped "k3s-reconcile-skipped":
+        K3sReconcileSkipped "k3s-reconcile-skipped" Muster:
             "the other server is down, and this one starts from its own data"
             | "nothing";
-        K3sRemoved "k3s-removed":
+        K3sRemoved "k3s-removed" Muster:
             "the cluster has removed this server"
             | "nothing: it joins again as a new node when a server answers";
-        K3sTombstoneNoServer "k3s-tombstone-no-server":
+        K3sTombstoneNoServer "k3s-tombstone-no-server" Muster:
             "the cluster has removed this server, and its configuration names no other server"
             | "nothing: it joins again as a new node when a server answers";
-        K3sNotAMember "k3s-not-a-member":
+        K3sNotAMember "k3s-not-a-member" Either:
             "this server's address changed, or the cluster removed it"
             | "give it its old address back; otherwise it joins again as a new node when a server answers";
-        K3sCertificateTime "k3s-certificate-time":
+        K3sCertificateTime "k3s-certificate-time" Either:
             "the clock is more than an hour off, or a certificate of k3s has expired"
             | "set the clock. An expired certificate: `systemctl restart k3s`, on an agent `k3s-agent`, renews it";
-        K3sClockUnset "k3s-clock-unset":
+        K3sClockUnset "k3s-clock-unset" Either:
             "the clock shows a day before 1980"
             | "set the clock: k3s starts by itself then";
-        K3sNameNotInCertificate "k3s-name-not-in-certificate":
+        K3sNameNotInCertificate "k3s-name-not-in-certificate" Person:
             "the server's certificate does not have the address that was used"
             | "add the address to `k3s.tls-san` on all servers, and restart `muster` there, one server after the other";
-        K3sNotEtcd "k3s-not-etcd":
+        K3sNotEtcd "k3s-not-etcd" Person:
             "the server that was asked does not run etcd"
             | "leave that server as it is: it may hold the only copy of its data. Compare `k3s.datastore` on both machines";
-        K3sApiLate "k3s-api-late":
+        K3sApiLate "k3s-api-late" Muster:
             "the API did not start within 15 minutes: too few servers are up, or the disk is slow"
             | "nothing: k3s starts again, which is normal while other servers are off. Otherwise check TCP 2380 and 6443 to the other servers";
-        K3sResetWithServer "k3s-reset-with-server":
+        K3sResetWithServer "k3s-reset-with-server" Person:
             "somebody started `k3s server --cluster-reset` with a server in the configuration"
             | "after a lost quorum use `muster recover`";
-        K3sResetAgain "k3s-reset-again":
+        K3sResetAgain "k3s-reset-again" Person:
             "`k3s server --cluster-reset` ran before, and k3s has not been started normally since"
             | "`systemctl start k3s`, then check with `muster status` that there is one server";
-        K3sRestoreWithoutToken "k3s-restore-without-token":
+        K3sRestoreWithoutToken "k3s-restore-without-token" Person:
             "a snapshot is restored on a new machine, and the cluster's token is missing"
             | "give k3s the token of the cluster that the snapshot is from";
-        K3sSnapshotMissing "k3s-snapshot-missing":
+        K3sSnapshotMissing "k3s-snapshot-missing" Person:
             "k3s does not find the snapshot"
             | "use an absolute path and an unpacked snapshot";
-        K3sNodeLabel "k3s-node-label":
+        K3sNodeLabel "k3s-node-label" Person:
             "k3s refuses a label in the configuration: Kubernetes reserves its name"
             | "remove it from the configuration, and set it with `kubectl label node`";
-        K3sAgentFlag "k3s-agent-flag":
+        K3sAgentFlag "k3s-agent-flag" Person:
             "k3s does not start: `k3s.agent-config` has a key that only servers know"
             | "remove the key";
-        K3sComponentArgument "k3s-component-argument":
+        K3sComponentArgument "k3s-component-argument" Person:
             "a part of k3s refuses an argument from the configuration"
             | "correct the argument under `k3s.server-config` or `k3s.agent-config`; k3s then starts by itself";
-        K3sNoexec "k3s-noexec":
+        K3sNoexec "k3s-noexec" Person:
             "k3s cannot run the programs in its data directory: the file system is probably mounted with `noexec`"
             | "mount it without `noexec`. Only on a machine that was never in a cluster: set `k3s.data-dir` to another file system";
-        K3sUnknownFlag "k3s-unknown-flag":
+        K3sUnknownFlag "k3s-unknown-flag" Person:
             "this release of k3s ignores a key that it does not know"
             | "correct the key in `k3s.server-config`";
-        K3sSnapshotter "k3s-snapshotter":
+        K3sSnapshotter "k3s-snapshotter" Person:
             "containerd cannot use the file system that holds k3s's data"
             | r#"set `snapshotter = "native"` in `k3s.server-config` and `k3s.agent-config`. Or, only on a machine that was never in a cluster, set `k3s.data-dir` to a directory on ext4 or xfs"#;
-        K3sKmsg "k3s-kmsg":
+        K3sKmsg "k3s-kmsg" Person:
             "this container has no `/dev/kmsg`, and the kubelet ends without it"
             | "give it to the container, and start the container again. For LXC, as in Proxmox, in the container's configuration on its host: `lxc.mount.entry: /dev/kmsg dev/kmsg none bind,create=file`";
-        K3sProxy "k3s-proxy":
+        K3sProxy "k3s-proxy" Person:
             "k3s reaches the etcd of the other servers by a proxy, which refuses that"
             | "on every machine, add the network of the nodes, such as `10.0.0.0/24`, to `NO_PROXY` where `HTTPS_PROXY` is set: in `/etc/default/k3s`, or in the environment of all services. Then run `systemctl restart k3s` there";
-        K3sCgroups "k3s-cgroups":
+        K3sCgroups "k3s-cgroups" Person:
             "the kernel does not give k3s a cgroup controller that it needs"
             | "add `cgroup_memory=1 cgroup_enable=memory` to the kernel's command line, then reboot. `muster doctor` says more";
-        K3sNoRoute "k3s-no-route":
+        K3sNoRoute "k3s-no-route" Person:
             "the network plug-in found no interface to use"
             | "add a default route, or set `interface`";
-        K3sEtcdAlarm "k3s-etcd-alarm":
+        K3sEtcdAlarm "k3s-etcd-alarm" Either:
             "etcd raised an alarm: its database is full, or data is damaged"
             | "run `muster health --all`: it says which of the two, names the server, and says what to do";
-        K3sSlowDisk "k3s-slow-disk":
+        K3sSlowDisk "k3s-slow-disk" Person:
             "the disk is too slow for etcd"
             | "move `/var/lib/rancher` to a faster disk";
-        K3sBootstrapLocked "k3s-bootstrap-locked":
+        K3sBootstrapLocked "k3s-bootstrap-locked" Muster:
             "another server is creating the cluster in the external database"
             | "nothing: k3s waits for that server";
-        K3sAgentNewer "k3s-agent-newer":
+        K3sAgentNewer "k3s-agent-newer" Person:
             "this agent has a newer k3s than the servers"
             | "upgrade the servers first";
-        K3sNotHttps "k3s-not-https":
+        K3sNotHttps "k3s-not-https" Person:
             "the server's address in k3s's configuration does not begin with `https://`"
             | "correct `server` there";
-        K3sOtherK3sUnits "k3s-other-k3s-units":
+        K3sOtherK3sUnits "k3s-other-k3s-units" Person:
             "another service of k3s is installed here, which Muster did not install"
             | "do not remove it until you know who uses it: a cluster may depend on it. `systemctl cat k3s k3s-agent` shows both";
-        K3sPortTaken "k3s-port-taken":
+        K3sPortTaken "k3s-port-taken" Person:
             "another program uses a port that k3s needs"
             | "`ss -ltnp` names the program. If it is a k3s, do not stop it: a cluster may depend on it. Move any other program to another port; k3s then starts by itself";
-        K3sDiskFull "k3s-disk-full":
+        K3sDiskFull "k3s-disk-full" Person:
             "a file system is full"
             | "free some space; k3s then continues by itself";
     }
     "The cluster's health" STEPS {
-        AgentSilent "agent-silent":
+        AgentSilent "agent-silent" Either:
             "an agent does not answer"
             | "keeps its Node, and reports this for a day"
             | "start it. Only if it is destroyed: `muster recover --destroyed NAME --yes` on a server, which [lets its programs start elsewhere](recovery.md#programs-of-a-dead-machine)";
-        VolumesHeld "volumes-held":
+        VolumesHeld "volumes-held" Either:
             "a silent server was replaced, and volumes are still attached to it"
             | "keeps its Node, because the machine may still write to them"
             | "start it. Only if it is destroyed: `muster recover --destroyed NAME --yes` on a server";
-        NodeNotReady "node-not-ready":
+        NodeNotReady "node-not-ready" Either:
             "a machine answers, and Kubernetes reports that it is not Ready"
             | "restarts k3s where that helps"
             | "run `muster why` on that machine, and `kubectl describe node NAME`";
-        ApiNotReady "api-not-ready":
+        ApiNotReady "api-not-ready" Muster:
             "a server's API takes no requests: k3s is starting or stopping"
             | "sends connections to the other servers"
             | "if it lasts, run `muster why` on that machine";
-        MachineWaits "machine-waits":
+        MachineWaits "machine-waits" Either:
             "another machine does not serve; its rule is named"
             | "what that rule says"
             | "run `muster why` on that machine";
-        FloatingAddressFree "floating-address-free":
+        FloatingAddressFree "floating-address-free" Muster:
             "no server holds the [address of the API](api-address.md)"
             | "a server takes it within seconds"
             | "if it lasts, run `muster why` on the servers";
-        ServersEven "servers-even":
+        ServersEven "servers-even" Either:
             "`servers` is an even number, which survives no more failures than one server less"
             | "nothing"
             | "set an odd number in `servers` on every machine";
-        ServersInOneZone "servers-in-one-zone":
+        ServersInOneZone "servers-in-one-zone" Either:
             "all servers are in one zone, and other zones have machines"
             | "spreads the servers when one is replaced"
             | "run `muster leave --yes` on one server. When a machine in another zone has replaced it: `muster leave --cancel` there";
-        BackupMissing "backup-missing":
+        BackupMissing "backup-missing" Either:
             "there is no [backup](backups.md)"
             | "tries again every 5 minutes"
             | "run `muster backup now` on a server: it names the cause";
-        BackupLate "backup-late":
+        BackupLate "backup-late" Either:
             "the newest backup is older than three times `backup.every-min`"
             | "tries again every 5 minutes"
             | "run `muster backup now` on a server: it names the cause";
-        BackupOnOneMachine "backup-on-one-machine":
+        BackupOnOneMachine "backup-on-one-machine" Either:
             "only one machine has the newest backup"
             | "tries again every 5 minutes"
             | "open TCP 7846 between the machines, or set `backup.bucket`";
-        BackupUntried "backup-untried":
+        BackupUntried "backup-untried" Either:
             "no backup has been [tested](backups.md#drills) for 15 days"
             | "tests one every week"
             | "`muster backup drill latest`";
-        DatastoreBackupOld "datastore-backup-old":
+        DatastoreBackupOld "datastore-backup-old" Either:
             "nobody has reported a recent [backup of the external database](databases.md#backups)"
             | "nothing: only the database's own tools can make one"
             | "back the database up, and end that job with `muster backup note`. If its provider makes backups: set `k3s.datastore.backup-within-h = 0`";
-        EtcdFull "etcd-full":
+        EtcdFull "etcd-full" Either:
             "the database of etcd has reached its limit, 2 GiB by default: nothing can be changed in the cluster"
             | "keeps everything as it is"
             | "[give it more room](#a-full-database)";
-        EtcdNearlyFull "etcd-nearly-full":
+        EtcdNearlyFull "etcd-nearly-full" Either:
             "the database of etcd has reached 80 % of its limit"
             | "reports it"
             | "[give it more room](#a-full-database), or delete what fills it";
-        EtcdDamaged "etcd-damaged":
+        EtcdDamaged "etcd-damaged" Either:
             "etcd reports damaged data on one server"
             | "keeps everything as it is"
             | "while all other servers are healthy, go to the server that is named, and to no other, and run `muster reset`";
-        EtcdDiskSlow "etcd-disk-slow":
+        EtcdDiskSlow "etcd-disk-slow" Either:
             "one in 100 writes of etcd takes longer than `host.max-fsync-ms`"
             | "reports it"
             | "move `/var/lib/rancher` to a faster disk";
-        CertificateEnds "certificate-ends":
+        CertificateEnds "certificate-ends" Either:
             "a certificate of k3s expires within 15 days, or has expired"
             | "renews certificates 30 days before they expire, one server at a time"
             | "`systemctl restart k3s`, on an agent `k3s-agent`";
-        SystemPodsMissing "system-pods-missing":
+        SystemPodsMissing "system-pods-missing" Either:
             "a Deployment or DaemonSet in `kube-system` has lacked pods for 5 minutes"
             | "nothing: Kubernetes starts them"
             | "`kubectl -n kube-system describe`, with the name that `muster health --all` gives";
-        KubernetesIdle "kubernetes-idle":
+        KubernetesIdle "kubernetes-idle" Either:
             "the scheduler or the controllers of Kubernetes have stopped working"
             | "nothing"
             | "`kubectl -n kube-system delete lease NAME`, with the name that `muster why` gives. That is safe: a server that works takes the lease again. If none does, restart k3s on the servers, one after the other";
-        K3sVersionsApart "k3s-versions-apart":
+        K3sVersionsApart "k3s-versions-apart" Either:
             "two machines have releases of k3s that do not work together"
             | "nothing"
             | "set the same `k3s.version` on every machine, and upgrade the servers first";
     }
     "What stops nothing" STEPS {
-        DecisionLogUnwritable "decision-log-unwritable":
+        DecisionLogUnwritable "decision-log-unwritable" Either:
             "a decision could not be written to the [decision log](monitoring.md#the-decision-log)"
             | "keeps running, and notes the gap later"
             | "make room on the disk, or make it writable; then `systemctl restart muster`";
-        UnitOfAnotherVersion "unit-of-another-version":
+        UnitOfAnotherVersion "unit-of-another-version" Either:
             "`/etc/systemd/system/muster.service` is from another version of Muster"
             | "keeps running"
             | "`muster up`. If a package brought its own unit: delete this one, and restart `muster`";
-        DiscardedData "discarded-data":
+        DiscardedData "discarded-data" Either:
             "data that was moved aside takes more than 1 GiB, and more than the database in use"
             | "keeps running"
             | "`muster discarded` lists the data. `muster discarded --remove --yes` deletes all but the newest";
-        FloatingAddressTaken "floating-address-taken":
+        FloatingAddressTaken "floating-address-taken" Either:
             "another machine has the [address of the API](api-address.md); `muster why` names its hardware address"
             | "asks again every half second, and takes the address when it is free"
             | "take the address from that machine, or set another one on all machines";
-        FloatingAddressFailed "floating-address-failed":
+        FloatingAddressFailed "floating-address-failed" Either:
             "this server cannot take the [address of the API](api-address.md); `muster why` names the cause"
             | "keeps running; another server may hold the address"
             | "use an address in the network of the nodes. If the unit is from another version: `muster up`";
-        BalancerPortTaken "balancer-port-taken":
+        BalancerPortTaken "balancer-port-taken" Either:
             "another program uses TCP 6443 on a [balancer](api-address.md)"
             | "tries again every second. Until then this machine does not forward to the API"
             | "`ss -ltnp` names the program. If it is a k3s, do not stop it: a cluster may depend on it. Move any other program to another port";
-        BalancerFileKept "balancer-file-kept":
+        BalancerFileKept "balancer-file-kept" Either:
             "the configuration of HAProxy or Keepalived on a [balancer](api-address.md) was written by somebody else and serves something"
             | "leaves it alone"
             | r#"move what it serves to another machine, and remove the file. Or set `balancer.engine = "muster"`, and stop that program"#;
-        BalancerProgramFailed "balancer-program-failed":
+        BalancerProgramFailed "balancer-program-failed" Either:
             "HAProxy or Keepalived is not installed, or does not start; `muster why` names the cause"
             | "tries again every 10 seconds"
             | "fix the cause. `journalctl -u haproxy` and `-u keepalived` say more";
-        BalancerRunsK3s "balancer-runs-k3s":
+        BalancerRunsK3s "balancer-runs-k3s" Either:
             r#"`role = "balancer"` was set on a machine that runs k3s"#
             | "keeps running k3s"
             | "`muster leave --yes`. When the machine has left: `muster leave --cancel`, and it returns as a balancer";
-        BackupFailed "backup-failed":
+        BackupFailed "backup-failed" Either:
             "this machine could not make or copy a [backup](backups.md); `muster why` names the cause"
             | "tries again every 5 minutes; another server makes one meanwhile"
             | "make room on the disk, and open TCP 7846 between the machines";
-        BackupNotStored "backup-not-stored":
+        BackupNotStored "backup-not-stored" Either:
             "the newest backup is not in the [store](backups.md#a-store); `muster why` quotes the store's answer"
             | "tries again every 5 minutes; other machines have copies"
             | "fix the cause: the clock, the credentials or the region";
-        DrillFailed "drill-failed":
+        DrillFailed "drill-failed" Either:
             "a backup could not be restored in a [test](backups.md#drills)"
             | "tries another one tomorrow"
             | "`muster backup now`, then `muster backup drill latest`. If that fails, too: `journalctl -u muster-drill`";
-        BackupNotShared "backup-not-shared":
+        BackupNotShared "backup-not-shared" Either:
             "another program, or k3s itself, uses the port on which backups are copied"
             | "tries again every 10 seconds"
             | "set `gossip-port` to another number on all machines within a few minutes. Where another program has TCP 7846, stop that one instead; never stop k3s for it";
-        MetricsNotServed "metrics-not-served":
+        MetricsNotServed "metrics-not-served" Either:
             "the address of the [metrics](monitoring.md#metrics) cannot be used"
             | "tries again every 10 seconds"
             | "free the port, or set `metrics-listen`";
