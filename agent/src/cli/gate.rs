@@ -9,6 +9,7 @@ use crate::config::Flags;
 use crate::core::Known;
 use crate::decide::gate::may_start;
 use crate::k3s::gate::GateLedger;
+use crate::k3s::logtext::GATE_OPENED;
 use crate::k3s::started::Started;
 use crate::k3s::{K3sRole, Paths, probe};
 use crate::ledger;
@@ -39,6 +40,7 @@ pub(super) fn gate(flags: &Flags, role: GateRole, data_dir: Option<PathBuf>) -> 
             // At a terminal somebody only asks, and k3s does not start.
             if !std::io::stdin().is_terminal() {
                 Started::note(&paths);
+                eprintln!("{GATE_OPENED}");
             }
             Ok(DONE)
         }

@@ -116,16 +116,24 @@ const PERSISTENT: [u8; 4] = [18, 26, 42, 52];
 const RECENT: usize = 50;
 /// The start of k3s's first log line, in both roles.
 const BEGIN: &str = "Starting k3s ";
+/// The line that the gate logs when it allows a start. k3s's own first line may follow many seconds later.
+pub const GATE_OPENED: &str = "muster gate: k3s may start";
+
+/// The first line of the last run: the gate's, or k3s's own where no gate preceded it.
+fn last_start(lines: &[&str]) -> usize {
+    let is_mark = |line: &&str| line.contains(BEGIN) || line.contains(GATE_OPENED);
+    let Some(last) = lines.iter().rposition(is_mark) else { return 0 };
+    let gate = lines[..last].iter().rposition(is_mark).filter(|at| lines[*at].contains(GATE_OPENED));
+    gate.filter(|_| lines[last].contains(BEGIN)).unwrap_or(last)
+}
 
 /// The hazards in the end of a journal that holds a whole start of k3s or more; the newest is the last. `restarted` says that the init
 /// system has started k3s again by itself: what ended it the last time holds until it has come further than then.
 #[must_use]
 pub fn read_runs(tail: &str, restarted: bool) -> Vec<JournalFinding> {
     let lines: Vec<&str> = tail.lines().collect();
-    let begins = |line: &&str| line.contains(BEGIN);
-    let begin = lines.iter().rposition(begins).unwrap_or(0);
-    let (before, run) = lines.split_at(begin);
-    let last = &before[before.iter().rposition(begins).unwrap_or(0)..];
+    let (before, run) = lines.split_at(last_start(&lines));
+    let last = &before[last_start(before)..];
     let ended = restarted && run.len() <= last.len();
     let end = last.iter().filter(|line| ended && ends(line));
     let recent = run.len().saturating_sub(RECENT);
@@ -282,6 +290,20 @@ mod tests {
         );
         // A tail that begins in the middle of a run.
         assert_eq!(names(&one[one.len() / 2..], false), ["k3s-component-argument"]);
+    }
+
+    #[test]
+    fn the_log_of_an_earlier_run_does_not_count_while_k3s_unpacks_itself() {
+        let removed = format!("{GATE_OPENED}\n{BEGIN}v1\nThis node has been removed from the cluster\n");
+        assert_eq!(read_runs(&removed, false)[0].hazard.rule, Rule::K3sRemoved);
+        assert_eq!(read_runs(&format!("{removed}{GATE_OPENED}\nPreparing data dir\n"), false), []);
+    }
+
+    #[test]
+    fn the_gate_and_k3s_mark_one_run_together() {
+        let start = format!("{GATE_OPENED}\n{BEGIN}v1\n");
+        let tail = format!("{start}level=fatal msg=\"out of luck\"\n{start}");
+        assert_eq!(read_runs(&tail, true)[0].hazard.rule, Rule::K3sFatal);
     }
 
     /// k3s says much else while it waits for a clock.

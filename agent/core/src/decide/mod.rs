@@ -18,6 +18,8 @@ mod join;
 mod leaves;
 mod member;
 mod observed;
+#[cfg(test)]
+mod operator_tests;
 mod parked;
 mod plan;
 mod ready;
@@ -48,7 +50,6 @@ pub use observed::{
 pub use plan::{Act, K3sWanted, Plan, TokenStep};
 pub use report::{Outcome, Report};
 pub use since::{Since, Watcher};
-pub use view::says_removed;
 
 use founding::{annul, trust};
 use plan::{WAITING, waits};

@@ -249,7 +249,7 @@ impl Observed {
 
     /// Whether this member cannot take part: k3s says so, or it has run for long without a vote.
     pub(super) fn is_out(&self) -> bool {
-        says_removed(&self.k3s.trouble) || self.is_voteless()
+        self.k3s.removal_notice().is_some() || self.is_voteless()
     }
 }
 
@@ -257,6 +257,14 @@ impl K3sSeen {
     /// Whether the local etcd member is known to vote.
     pub fn votes(&self) -> bool {
         self.voter == Known::Yes(true)
+    }
+
+    /// k3s's message that the cluster has removed this member, or never took it in. Where k3s does not run
+    /// and there is no data, the message is about data that was moved aside.
+    pub(super) fn removal_notice(&self) -> Option<&Why> {
+        let stopped = matches!(self.server_unit, Known::Yes(UnitSeen::Inactive | UnitSeen::Failed));
+        let outdated = stopped && self.server_data.is_absent();
+        self.trouble.iter().find(|why| why.is_any(&REMOVED)).filter(|_| !outdated)
     }
 
     /// Whether it votes, and the API is ready.
@@ -280,16 +288,6 @@ pub(super) fn is_server(record: &Record) -> bool {
 pub(super) fn is_to_be_a_server(claim: &Claim, certificate: &Certificate) -> bool {
     claim.role == Role::Server
         || (claim.role == Role::Undecided && certificate.first_servers.contains(&claim.owner))
-}
-
-/// Whether k3s says that its cluster has removed this member, or never took it in.
-pub fn says_removed(trouble: &[Why]) -> bool {
-    removal_notice(trouble).is_some()
-}
-
-/// k3s's message about its removal.
-pub(super) fn removal_notice(trouble: &[Why]) -> Option<&Why> {
-    trouble.iter().find(|why| why.is_any(&REMOVED))
 }
 
 /// Whether a claim shows that the machine has started k3s to join.

@@ -9,7 +9,6 @@ use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, WAITING, acts, ask_members, discards, waits};
 use crate::decide::recover;
 use crate::decide::rules::{Case, Says};
-use crate::decide::view::removal_notice;
 use crate::founding::Certificate;
 use crate::gossip::{Claim, Role};
 
@@ -44,7 +43,7 @@ pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<Says> {
         let start = stands.then_some(Act::Start { role: Role::Server });
         return Says::plan(acts(Phase::Degraded, why, start.into_iter().collect(), WAITING));
     }
-    let says = removal_notice(&seen.k3s.trouble);
+    let says = seen.k3s.removal_notice();
     let tombstone = seen.has_tombstone();
     let moved = seen.record.voters.get(&seen.node.name).is_some_and(|address| *address != seen.node.address);
     // A member whose address changed may vote by the connections that it opens itself; its API never serves.

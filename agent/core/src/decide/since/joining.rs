@@ -6,7 +6,6 @@ use std::time::Duration;
 use super::lasts;
 use crate::core::{Known, NodeId};
 use crate::decide::observed::{K3sSeen, UnitSeen, Watch};
-use crate::decide::view::says_removed;
 use crate::founding::Ballot;
 use crate::gossip::{PeerView, Role};
 use crate::ledger::{Data, Record};
@@ -39,7 +38,7 @@ impl Watcher {
         wal: &Known<()>,
         dice: u64,
     ) -> Watch {
-        lasts(&mut self.watch.out_since, now, says_removed(&k3s.trouble));
+        lasts(&mut self.watch.out_since, now, k3s.removal_notice().is_some());
         let running = matches!(k3s.server_unit, Known::Yes(UnitSeen::Active | UnitSeen::Starting));
         // From etcd's first start on: before it, k3s may wait for long to be added, and a list of that time proves nothing.
         let voteless = running && wal.yes().is_some() && !k3s.votes();

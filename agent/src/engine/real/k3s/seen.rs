@@ -202,7 +202,9 @@ fn trouble(facts: &K3sFacts) -> Vec<Why> {
         Datastore::Etcd => true,
         Datastore::Database => finding.hazard.rule != Rule::K3sNotEtcd,
     };
-    let said = facts.findings.yes().into_iter().flatten().filter(meant).rev().map(reason);
+    // The configuration is moved aside with the data, so without one the log is about a k3s that is gone.
+    let findings = facts.findings.yes().filter(|_| !facts.config.is_absent());
+    let said = findings.into_iter().flatten().filter(meant).rev().map(reason);
     let next = "remove these keys: Muster sets them";
     let foreign = facts.foreign.yes().into_iter().flatten();
     let foreign = foreign.filter(|file| !file.keys.is_empty() && file.kind != ForeignKind::Environment);

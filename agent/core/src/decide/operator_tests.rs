@@ -1,0 +1,55 @@
+//! Ordinary events on a running cluster must cost no data, and must not repeat without end.
+
+use std::time::Duration;
+
+use super::tests::{address, certified, hears, record, rule, server, settings};
+use super::*;
+use crate::core::{Datastore, Known, MemberSeen, Rule, Why};
+
+/// Node 1, a server that has served, with its data. Its k3s does not run, and node 2 serves.
+fn stopped_server(ours: &Settings) -> Observed {
+    let (mut seen, born) = certified(ours);
+    record(&mut seen).data = Data::Member { role: Role::Server, cluster: born.cluster_id.clone() };
+    record(&mut seen).served = true;
+    (seen.k3s.server_data, seen.k3s.disk_ca) = (Known::Yes(()), Known::Yes(born.ca_hash.clone()));
+    std::sync::Arc::make_mut(&mut seen.heal).own.wal = Known::Yes(());
+    seen
+}
+
+fn discards(plan: &Plan) -> bool {
+    plan.commit.as_ref().is_some_and(|next| matches!(next.data, Data::Discarding { .. }))
+}
+
+fn starts(plan: &Plan) -> bool {
+    plan.acts.iter().any(|act| matches!(act, Act::Start { .. }))
+}
+
+/// The same server, after the cluster removed it a minute ago.
+fn removed_server(ours: &Settings) -> Observed {
+    let mut seen = stopped_server(ours);
+    seen.k3s.server_unit = Known::Yes(UnitSeen::Failed);
+    seen.k3s.trouble = vec![Why::new(Rule::K3sRemoved, "This node has been removed from the cluster", "")];
+    seen.watch.out_since = Some(Duration::from_secs(40));
+    let (node, datastore) = ("node2".to_owned(), Datastore::Etcd);
+    seen.members =
+        Known::Yes(vec![MemberSeen { node, learner: false, address: Some(address(2)), datastore }]);
+    seen
+}
+
+#[test]
+fn a_removed_server_moves_its_data_aside() {
+    let ours = settings(&[]);
+    assert!(discards(&decide(&removed_server(&ours), &ours)));
+}
+
+#[test]
+fn the_removal_of_earlier_data_does_not_keep_an_empty_machine_from_joining() {
+    let ours = settings(&[]);
+    let mut seen = removed_server(&ours);
+    let born = seen.record.certificate.clone().unwrap();
+    record(&mut seen).data = Data::Joining { role: Role::Server, cluster: born.cluster_id.clone() };
+    (seen.k3s.server_data, seen.k3s.disk_ca) = (Known::Absent, Known::Absent);
+    seen.checks.insert(address(2), Known::Yes(born.ca_hash.clone()));
+    let plan = decide(&seen, &ours);
+    assert!(starts(&plan) && !discards(&plan), "{plan:?}");
+}
