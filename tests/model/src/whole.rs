@@ -349,6 +349,9 @@ impl State {
             peers: Arc::new(peers),
             shared: Arc::clone(shared),
             watch: Watch {
+                stalled_since: None,
+                failed_joins: 0,
+                discarded_at: Duration::ZERO,
                 settled_since: long_ago,
                 nominee_since: long_ago,
                 retry_at: long_ago,

@@ -143,6 +143,7 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::Drilling, Outside("there are no drills in the simulator")),
     (Rule::DrillRefused, Outside("there are no drills in the simulator")),
     (Rule::DataMissing, Restores),
+    (Rule::NoProgress, Looks),
     (Rule::RemovalUnverified, Restores),
     (Rule::QuorumLost, Runs),
     (Rule::LeaveRefused, Runs),

@@ -22,6 +22,7 @@ mod observed;
 mod operator_tests;
 mod parked;
 mod plan;
+mod progress;
 mod ready;
 pub mod recover;
 pub mod release;
@@ -101,6 +102,8 @@ pub fn decide(seen: &Observed, settings: &Settings) -> Plan {
     {
         plan = waits(Phase::Degraded, why, WAITING);
     }
+    let stalled = progress::stalled(seen, &plan);
+    plan.why.splice(0..0, stalled);
     plan.why.extend(retired::named(seen));
     let firewall = firewall::named(seen, &plan);
     plan.why.extend(firewall);

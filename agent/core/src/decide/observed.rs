@@ -195,6 +195,12 @@ pub struct Watch {
     pub trying_for: Duration,
     /// When it gave that up.
     pub gave_up: Option<Duration>,
+    /// Since when this machine has come no closer to being Ready, although nothing known held it back.
+    pub stalled_since: Option<Duration>,
+    /// How often it has moved its data aside since it was last Ready.
+    pub failed_joins: u32,
+    /// When it last moved its data aside.
+    pub discarded_at: Duration,
 }
 
 /// The k3s binary.

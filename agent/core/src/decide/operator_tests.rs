@@ -53,3 +53,31 @@ fn the_removal_of_earlier_data_does_not_keep_an_empty_machine_from_joining() {
     let plan = decide(&seen, &ours);
     assert!(starts(&plan) && !discards(&plan), "{plan:?}");
 }
+
+#[test]
+fn joining_pauses_longer_after_each_failure_and_never_for_good() {
+    let ours = settings(&[]);
+    let (mut seen, _) = certified(&ours);
+    for (failed_joins, seconds_since, pauses) in
+        [(2, 0, false), (3, 14, true), (3, 15, false), (5, 59, true), (900, 599, true), (900, 600, false)]
+    {
+        seen.now = Duration::from_secs(1_000 + seconds_since);
+        seen.watch = Watch { failed_joins, discarded_at: Duration::from_secs(1_000), ..seen.watch };
+        let plan = decide(&seen, &ours);
+        let paused = rule(&plan) == "no-progress" && plan.commit.is_none() && plan.acts.is_empty();
+        assert_eq!(paused, pauses, "{failed_joins} {seconds_since}: {plan:?}");
+    }
+}
+
+#[test]
+fn a_start_that_never_ends_asks_for_a_person_and_keeps_trying() {
+    let ours = settings(&[]);
+    let mut seen = stopped_server(&ours);
+    seen.watch.stalled_since = Some(seen.now);
+    seen.now += Duration::from_secs(599);
+    assert_eq!(rule(&decide(&seen, &ours)), "k3s-starting");
+    seen.now += Duration::from_secs(1);
+    let plan = decide(&seen, &ours);
+    assert_eq!(rule(&plan), "no-progress");
+    assert!(plan.why[0].detail.contains("k3s is not running") && starts(&plan), "{plan:?}");
+}

@@ -715,6 +715,10 @@ rules! {
             "the server that this agent uses is gone"
             | "after 60 s uses another server; pods keep running"
             | "nothing";
+        NoProgress "no-progress" Person:
+            "a wait that should end by itself has lasted for 10 minutes, or the machine has moved its data aside three times without becoming Ready"
+            | "keeps trying; between attempts to join it pauses for up to 10 minutes"
+            | "fix the cause that `muster why` quotes. `muster log` and `journalctl -u k3s` have more";
         DataMissing "data-missing" Either:
             "this server's data is not on its disk, and no other server serves"
             | "waits for the data, or for a server"

@@ -10,7 +10,7 @@ use super::observed::Observed;
 use super::plan::{Plan, SOON, STEADY, WAITING, acts, ask_members, commits, discards, waits};
 use super::ready::waits_to_run;
 use super::rules::Case;
-use super::{database, member};
+use super::{database, member, progress};
 use roles::Choice;
 
 use crate::config::Settings;
@@ -124,7 +124,7 @@ fn newcomer(seen: &Observed, settings: &Settings, certificate: &Certificate) -> 
         let detail = format!("balancer of cluster {}", settings.cluster);
         return waits(Phase::Serving, Why::new(Rule::Serving, detail, "nothing to do"), STEADY);
     }
-    if let Some(plan) = waits_to_run(seen) {
+    if let Some(plan) = waits_to_run(seen).or_else(|| progress::backs_off(seen)) {
         return plan;
     }
     match roles::choose(seen, settings, certificate) {

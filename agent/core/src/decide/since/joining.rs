@@ -18,6 +18,7 @@ pub struct Watcher {
     nominee: Option<Ballot>,
     own: Option<Ballot>,
     last: Duration,
+    progress: super::progress::Progress,
 }
 
 impl Watcher {
@@ -45,6 +46,7 @@ impl Watcher {
         lasts(&mut self.watch.voteless_since, now, voteless);
         self.watch.voted = k3s.voter.yes().copied().unwrap_or(self.watch.voted);
         self.tries(now, view, record, k3s);
+        self.progress.update(&mut self.watch, now, view, record, k3s);
         let live =
             || view.peers.iter().filter(|(_, peer)| peer.live && peer.claim.eligible).map(|(owner, _)| owner);
         if !live().eq(&self.live) {

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod joining;
+mod progress;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

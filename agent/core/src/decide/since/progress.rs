@@ -1,0 +1,73 @@
+//! Measures whether this machine comes closer to being Ready.
+
+use std::mem::{Discriminant, discriminant};
+use std::time::Duration;
+
+use super::lasts;
+use crate::core::Known;
+use crate::decide::observed::{Binary, K3sSeen, Watch};
+use crate::gossip::PeerView;
+use crate::ledger::{Data, Record};
+
+/// The facts of the previous tick.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Progress {
+    discarded: Option<u64>,
+    /// The state of the data, and whether another server serves. A change of either begins a new wait.
+    stage: Option<(Discriminant<Data>, bool)>,
+}
+
+impl Progress {
+    pub(super) fn update(
+        &mut self,
+        watch: &mut Watch,
+        now: Duration,
+        view: &PeerView,
+        record: &Record,
+        k3s: &K3sSeen,
+    ) {
+        if self.discarded.replace(record.discarded).is_some_and(|before| before < record.discarded) {
+            watch.failed_joins += 1;
+            watch.discarded_at = now;
+        }
+        let ready = k3s.ready == Known::Yes(true) && k3s.voter != Known::Yes(false);
+        let joins = record.certificate.is_some() && !ready;
+        if !joins {
+            watch.failed_joins = 0;
+        }
+        let stage = (discriminant(&record.data), view.live().any(|claim| claim.serves()));
+        let same_stage = self.stage.replace(stage) == Some(stage);
+        let held = matches!(k3s.binary, Binary::Fetching { .. });
+        lasts(&mut watch.stalled_since, now, joins && same_stage && !held);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::decide::tests::quiet;
+    use crate::founding::testing::certificate;
+
+    /// Feeds one tick a second. Each has the number of discards so far, and whether the Node is Ready.
+    fn watched(ticks: &[(u64, bool)]) -> Watch {
+        let (mut progress, mut watch) = (Progress::default(), Watch::default());
+        for (second, &(discarded, ready)) in (0..).zip(ticks) {
+            let record = Record { certificate: Some(certificate(2)), discarded, ..Record::new("lab") };
+            let k3s = K3sSeen { ready: Known::Yes(ready), ..quiet() };
+            progress.update(&mut watch, Duration::from_secs(second), &PeerView::default(), &record, &k3s);
+        }
+        watch
+    }
+
+    #[test]
+    fn only_discards_since_the_agent_started_count() {
+        let watch = watched(&[(7, false), (8, false), (9, false), (9, false)]);
+        assert_eq!((watch.failed_joins, watch.discarded_at), (2, Duration::from_secs(2)));
+    }
+
+    #[test]
+    fn being_ready_is_progress() {
+        let watch = watched(&[(0, false), (1, false), (1, true), (1, false), (1, false)]);
+        assert_eq!((watch.failed_joins, watch.stalled_since), (0, Some(Duration::from_secs(3))));
+    }
+}
