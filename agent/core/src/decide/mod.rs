@@ -107,6 +107,7 @@ pub fn decide(seen: &Observed, settings: &Settings) -> Plan {
     plan.why.extend(retired::named(seen));
     let firewall = firewall::named(seen, &plan);
     plan.why.extend(firewall);
+    keep_node_name(seen, &mut plan);
     remember(seen, &mut plan);
     plan.role = role_of(&seen.record);
     plan.eligible =
@@ -124,6 +125,14 @@ pub fn decide(seen: &Observed, settings: &Settings) -> Plan {
     }
     plan.acts.splice(0..0, address::hold(seen, settings).into_iter().chain(token::change(seen, settings)));
     plan
+}
+
+/// Saves the node name in the write that ends a membership. Until then k3s's configuration holds it.
+fn keep_node_name(seen: &Observed, plan: &mut Plan) {
+    let is_member = |record: &Record| matches!(record.data, Data::Member { .. } | Data::Recovering { .. });
+    if let Some(next) = plan.commit.as_mut().filter(|next| is_member(&seen.record) && !is_member(next)) {
+        next.node_name = Some(seen.node.name.clone());
+    }
 }
 
 /// Most peers kept for a cold start.

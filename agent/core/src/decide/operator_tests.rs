@@ -81,3 +81,21 @@ fn a_start_that_never_ends_asks_for_a_person_and_keeps_trying() {
     assert_eq!(rule(&plan), "no-progress");
     assert!(plan.why[0].detail.contains("k3s is not running") && starts(&plan), "{plan:?}");
 }
+
+#[test]
+fn a_member_that_moves_its_data_aside_saves_its_node_name() {
+    let ours = settings(&[]);
+    let plan = decide(&removed_server(&ours), &ours);
+    assert_eq!(plan.commit.unwrap().node_name.as_deref(), Some("node1"));
+}
+
+#[test]
+fn a_saved_node_name_is_released_when_another_machine_uses_it() {
+    let ours = settings(&[]);
+    let (mut seen, born) = certified(&ours);
+    record(&mut seen).node_name = Some("node1".to_owned());
+    hears(&mut seen, crate::gossip::Claim { name: "node1".to_owned(), ..server(3, &born, &ours) }, &ours);
+    let plan = decide(&seen, &ours);
+    assert_eq!(rule(&plan), "duplicate-name");
+    assert_eq!(plan.commit.unwrap().node_name, None);
+}

@@ -8,7 +8,7 @@ use super::retired;
 use super::rules::{Check, Says};
 use crate::config::Settings;
 use crate::core::{Phase, Rule, Why};
-use crate::ledger::Data;
+use crate::ledger::{Data, Record};
 
 /// The first rule that answers decides. Each of them stops everything, so the order only chooses what people read.
 const PARKED: &[Check] = &[
@@ -76,7 +76,11 @@ fn name_is_taken(seen: &Observed, _: &Settings) -> Option<Says> {
     let other = seen.live().find(|c| c.name == seen.node.name && c.address != seen.node.address)?;
     let detail = format!("{} at {} has the same name as this node", other.name, other.address);
     let next = "give every machine a host name of its own, or set node-name; continues by itself";
-    parks(Why::new(Rule::DuplicateName, detail, next), WAITING)
+    let mut plan = waits(Phase::Parked, Why::new(Rule::DuplicateName, detail, next), WAITING);
+    // A name from an earlier membership would overrule the new host name.
+    let released = || Box::new(Record { node_name: None, ..Record::clone(&seen.record) });
+    plan.commit = seen.record.node_name.is_some().then(released);
+    Says::plan(plan)
 }
 
 /// If two machines have one address, nobody can prove which of them serves a founder's CA.

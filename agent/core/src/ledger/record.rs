@@ -160,6 +160,10 @@ pub struct Record {
     /// The public id of this machine's token, where a member of its cluster has said that it is retired: no cluster is ever created with it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retired_token: Option<String>,
+    /// The name of this machine's Node when it last stopped being a member. It rejoins under that name, because
+    /// volumes are bound to it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node_name: Option<String>,
     /// Peers met.
     pub peers: BTreeMap<NodeId, Remembered>,
 }

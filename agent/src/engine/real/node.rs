@@ -42,7 +42,7 @@ impl Real {
 
     /// Takes the host's new name while there is no data of k3s: a person may have fixed a duplicate name.
     pub(super) fn take_new_name(&mut self, record: &Record) {
-        if self.settings.node_name.is_some() || record.data != Data::None {
+        if self.settings.node_name.is_some() || record.node_name.is_some() || record.data != Data::None {
             return;
         }
         if let Ok(name) = super::start::node_name(&self.settings)

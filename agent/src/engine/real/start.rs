@@ -213,14 +213,17 @@ fn for_k3s(settings: &Settings) -> Option<ConfigFile> {
 }
 
 /// The name with which k3s is set up on this machine. A member keeps it when its host gets another one: its
-/// Node, and the volumes that are bound to it, have that name. A machine that is still joining may have been
-/// renamed because the name was taken.
+/// Node, and the volumes that are bound to it, have that name. It also keeps it when its data is moved aside.
+/// A machine that has never joined may have been renamed because the name was taken.
 pub(crate) fn kept_name(settings: &Settings) -> Option<String> {
     let member = |data: &Data| {
         matches!(data, Data::Provisional { .. } | Data::Member { .. } | Data::Recovering { .. })
     };
-    let file = if settings.node_name.is_none() { kept_file(settings, member) } else { None };
-    file?.node_name
+    if settings.node_name.is_some() {
+        return None;
+    }
+    let of_last_membership = || crate::ledger::peek(&settings.state_dir).ok()??.node_name;
+    kept_file(settings, member).and_then(|file| file.node_name).or_else(of_last_membership)
 }
 
 /// k3s's configuration as Muster wrote it, where the ledger has such data.
