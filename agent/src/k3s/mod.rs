@@ -25,6 +25,7 @@ mod gate_tests;
 pub mod kept;
 pub mod kube;
 pub mod kube_heal;
+pub mod last_run;
 pub mod logtext;
 pub mod own;
 mod parts;

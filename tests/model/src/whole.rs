@@ -432,6 +432,8 @@ impl State {
         };
         K3sSeen {
             binary: Binary::Ready,
+            stopped_by_hand: false,
+            data_replaced: false,
             server_unit: Known::Yes(unit),
             agent_unit: Known::Yes(UnitSeen::Inactive),
             server_data: there(machine.data.is_some()),

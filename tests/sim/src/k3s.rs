@@ -372,6 +372,8 @@ impl World {
                 _ => Known::Absent,
             },
             trouble: self.k3s_says(machine),
+            stopped_by_hand: false,
+            data_replaced: false,
         };
         let unit = |working: bool| match machine.k3s.as_ref().map(|k3s| k3s.lies) {
             Some(Some(Lie::Ready)) => UnitSeen::Active,

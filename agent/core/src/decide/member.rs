@@ -6,7 +6,7 @@ use super::join::{give_up, removed, roles, server};
 use super::plan::{Act, K3sWanted, Plan, SOON, STEADY, WAITING, acts, commits, discards, waits};
 use super::ready::{starting, waits_to_run};
 use super::rules::{Case, Says, Step, first};
-use super::{database, drill, leaves};
+use super::{by_hand, database, drill, leaves};
 use crate::config::Settings;
 use crate::core::{Phase, Rule, Why};
 use crate::gossip::{Role, WantedRole};
@@ -14,6 +14,7 @@ use crate::ledger::{Data, Record};
 
 /// What ends or interrupts a membership. The first plan decides; where there is none, the member serves, or is on its way back.
 const MEMBER: &[Step] = &[
+    by_hand::stays_stopped,
     waits_for_host_and_k3s,
     // The later rules need a machine with data.
     has_lost_a_servers_data,
@@ -93,7 +94,7 @@ fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
         let why = Why::new(Rule::Joined, "this machine is in the cluster and Ready", "it serves");
         return commits(Phase::Joining, why, next);
     }
-    if let Some(why) = split(case) {
+    if let Some(why) = split(case).or_else(|| by_hand::data_replaced(seen)) {
         // Not `serving`, so that operators and other machines notice.
         let mut plan = waits(Phase::Degraded, why, STEADY);
         plan.why.push(serving(settings, role));

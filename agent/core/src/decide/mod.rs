@@ -6,6 +6,7 @@
 
 pub mod address;
 pub mod backups;
+mod by_hand;
 mod database;
 mod drill;
 mod firewall;
@@ -104,6 +105,7 @@ pub fn decide(seen: &Observed, settings: &Settings) -> Plan {
     }
     let stalled = progress::stalled(seen, &plan);
     plan.why.splice(0..0, stalled);
+    plan.why.extend(by_hand::stopped_elsewhere(seen));
     plan.why.extend(retired::named(seen));
     let firewall = firewall::named(seen, &plan);
     plan.why.extend(firewall);

@@ -267,4 +267,8 @@ pub struct K3sSeen {
     pub configured_server: Known<IpAddr>,
     /// The problems that block k3s, read from its log, its configuration directory and its ports.
     pub trouble: Vec<Why>,
+    /// Whether k3s ran in this boot, and somebody other than Muster stopped it.
+    pub stopped_by_hand: bool,
+    /// Whether the running etcd has another log open than the one in the data directory.
+    pub data_replaced: bool,
 }

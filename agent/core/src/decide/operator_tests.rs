@@ -99,3 +99,39 @@ fn a_saved_node_name_is_released_when_another_machine_uses_it() {
     assert_eq!(rule(&plan), "duplicate-name");
     assert_eq!(plan.commit.unwrap().node_name, None);
 }
+
+#[test]
+fn k3s_that_was_stopped_by_hand_is_left_alone_even_while_its_data_is_away() {
+    let ours = settings(&[]);
+    let mut seen = stopped_server(&ours);
+    assert!(starts(&decide(&seen, &ours)));
+    seen.k3s.stopped_by_hand = true;
+    for data in [Known::Yes(()), Known::Absent] {
+        seen.k3s.server_data = data;
+        let plan = decide(&seen, &ours);
+        assert_eq!((plan.phase, rule(&plan)), (Phase::Degraded, "k3s-stopped"));
+        assert!(plan.acts.is_empty() && !discards(&plan), "{plan:?}");
+    }
+}
+
+#[test]
+fn every_machine_reports_where_k3s_was_stopped_by_hand() {
+    let ours = settings(&[]);
+    let (mut seen, born) = certified(&ours);
+    let stopped = crate::gossip::Claim { why: Rule::K3sStopped.into(), ..server(3, &born, &ours) };
+    hears(&mut seen, stopped, &ours);
+    let plan = decide(&seen, &ours);
+    assert!(plan.why.iter().any(|why| why.detail == "k3s was stopped by hand on node3"), "{plan:?}");
+}
+
+#[test]
+fn a_server_that_writes_to_deleted_files_is_not_called_well() {
+    let ours = settings(&[]);
+    let mut seen = stopped_server(&ours);
+    seen.k3s.server_unit = Known::Yes(UnitSeen::Active);
+    (seen.k3s.voter, seen.k3s.api, seen.k3s.ready) = (Known::Yes(true), Known::Yes(true), Known::Yes(true));
+    assert_eq!(decide(&seen, &ours).phase, Phase::Serving);
+    seen.k3s.data_replaced = true;
+    let plan = decide(&seen, &ours);
+    assert_eq!((plan.phase, rule(&plan), plan.acts.len()), (Phase::Degraded, "data-replaced", 0));
+}

@@ -102,6 +102,7 @@ pub struct Real {
 impl Real {
     /// Stops the background tasks. k3s keeps running: the cluster outlives the agent.
     pub async fn shut_down(mut self) {
+        self.k3s.last_run.stop_watching();
         self.end_drill().await;
         drop(self.discovery);
         self.floating.stop().await;

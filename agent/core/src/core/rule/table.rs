@@ -719,6 +719,14 @@ rules! {
             "a wait that should end by itself has lasted for 10 minutes, or the machine has moved its data aside three times without becoming Ready"
             | "keeps trying; between attempts to join it pauses for up to 10 minutes"
             | "fix the cause that `muster why` quotes. `muster log` and `journalctl -u k3s` have more";
+        K3sStopped "k3s-stopped" Person:
+            "somebody stopped k3s on this machine, or on the one that is named"
+            | "leaves it stopped until it is started or the machine reboots. No server is replaced for this"
+            | "when you are done: `systemctl start k3s`, on an agent `k3s-agent`";
+        DataReplaced "data-replaced" Person:
+            "k3s's data directory was replaced or deleted while k3s ran. k3s writes to files that are gone at its next start"
+            | "plans no restart and no reboot here"
+            | "do not restart k3s. Run `muster backup now`, then [save the data](operations.md#stop-k3s-for-maintenance)";
         DataMissing "data-missing" Either:
             "this server's data is not on its disk, and no other server serves"
             | "waits for the data, or for a server"
@@ -1112,6 +1120,9 @@ rules! {
         K3sPortTaken "k3s-port-taken" Person:
             "another program uses a port that k3s needs"
             | "`ss -ltnp` names the program. If it is a k3s, do not stop it: a cluster may depend on it. Move any other program to another port; k3s then starts by itself";
+        K3sEtcdLogBehind "k3s-etcd-log-behind" Person:
+            "this server's etcd log lacks entries that it has confirmed: its data was put back to an earlier state"
+            | "while the other servers serve, run `muster reset` here: the machine rejoins with an empty database";
         K3sDiskFull "k3s-disk-full" Person:
             "a file system is full"
             | "free some space; k3s then continues by itself";

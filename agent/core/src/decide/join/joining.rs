@@ -7,12 +7,13 @@ use crate::core::{Datastore, Known, Phase, Rule, Why};
 use crate::decide::plan::{Act, K3sWanted, Plan, SOON, WAITING, acts, ask_members, commits, discards, waits};
 use crate::decide::ready::{starting, waits_to_run};
 use crate::decide::rules::{Case, Says, Step, first};
-use crate::decide::{database, heal};
+use crate::decide::{by_hand, database, heal};
 use crate::gossip::Role;
 use crate::ledger::{Data, Record};
 
 /// The first rule that answers decides. Their order makes it safe.
 const JOINING: &[Step] = &[
+    by_hand::stays_stopped,
     waits_for_host_and_k3s,
     stops_its_old_role,
     votes_by_its_own_log,

@@ -37,7 +37,7 @@ impl Progress {
         }
         let stage = (discriminant(&record.data), view.live().any(|claim| claim.serves()));
         let same_stage = self.stage.replace(stage) == Some(stage);
-        let held = matches!(k3s.binary, Binary::Fetching { .. });
+        let held = matches!(k3s.binary, Binary::Fetching { .. }) || k3s.stopped_by_hand;
         lasts(&mut watch.stalled_since, now, joins && same_stage && !held);
     }
 }

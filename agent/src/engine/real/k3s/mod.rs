@@ -26,12 +26,13 @@ use crate::k3s::balancer::listed;
 use crate::k3s::discard::Discarder;
 use crate::k3s::facts::K3sFacts;
 use crate::k3s::fetch::RunBinary;
+use crate::k3s::last_run::{LastRun, Reading, log_identity};
 use crate::k3s::permanent::Permanent;
 use crate::k3s::probe::Probe;
 use crate::k3s::spec::Passwords;
 use crate::k3s::started::Started;
 use crate::k3s::step::Release;
-use crate::k3s::{Paths, own, unsettled};
+use crate::k3s::{K3sRole, Paths, own, unsettled};
 use crate::ledger::{Data, Record};
 
 pub(super) use seen::member;
@@ -71,6 +72,7 @@ pub(super) struct K3s {
     pub(super) on_disk: (Option<Started>, Duration),
     /// The binary of the last probe and its release, until that is saved.
     probed_binary: Option<(Started, String)>,
+    pub(super) last_run: LastRun,
     aside: Discarder,
     permanent: Option<Permanent>,
     /// Whether `permanent` is newer than its file.
@@ -110,6 +112,7 @@ impl K3s {
             key_step: None,
             on_disk: (None, Duration::ZERO),
             probed_binary: None,
+            last_run: LastRun::load(&settings.run_dir),
             aside: Discarder::default(),
             permanent: None,
             unsaved: false,
@@ -147,6 +150,12 @@ impl K3s {
         if facts.binary.is_absent() {
             self.fetch.gone();
         }
+        let role = match &record.data {
+            Data::Joining { role, .. } | Data::Member { role, .. } => K3sRole::of(*role),
+            _ => None,
+        };
+        let (votes, log) = (facts.voter() == Known::Yes(true), log_identity(&self.paths.data_dir));
+        self.last_run.update(now, role.map(|role| Reading { role, unit: facts.unit(role), votes, log }));
         // Count the pause from the end of the probe, so that slow probes do not run back to back.
         self.facts = Some((clock::since_boot(), facts));
         let on_disk = Started::now(&self.paths);

@@ -79,12 +79,14 @@ impl K3s {
         }
         self.ordered = Some(now);
         self.forget();
+        self.last_run.forget();
         done([self.init.start(role.service()).await])
     }
 
     pub(crate) async fn stop(&mut self, role: K3sRole) -> Outcome {
         self.ordered = None;
         self.forget();
+        self.last_run.forget();
         done([self.init.stop(role.service(), STOP).await])
     }
 
@@ -92,6 +94,7 @@ impl K3s {
     pub(crate) async fn retire(&mut self, role: K3sRole) -> Outcome {
         self.ordered = None;
         self.forget();
+        self.last_run.forget();
         done([self.init.disable(role.service()).await, self.init.stop(role.service(), STOP).await])
     }
 
@@ -113,6 +116,7 @@ impl K3s {
             }
         }
         self.forget();
+        self.last_run.forget();
         done([self.init.stop(role.service(), STOP).await, self.init.start(role.service()).await])
     }
 

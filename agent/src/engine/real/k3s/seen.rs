@@ -20,6 +20,8 @@ impl K3s {
         let binary = self.fetch.binary(now);
         let Some(facts) = self.facts() else { return unseen(binary) };
         let mut seen = seen(facts, binary);
+        seen.stopped_by_hand = self.last_run.is_stopped_by_hand();
+        seen.data_replaced = self.last_run.is_data_replaced();
         if let Some(kept) = self.permanent() {
             seen.disk_ca = seen.disk_ca.map(|ca| kept.certified(ca));
             seen.served_ca = seen.served_ca.map(|ca| kept.certified(ca));
@@ -136,6 +138,8 @@ fn seen(facts: &K3sFacts, binary: Binary) -> K3sSeen {
             Known::Unknown(unread) => Known::Unknown(unread.clone()),
         },
         trouble: trouble(facts),
+        stopped_by_hand: false,
+        data_replaced: false,
     }
 }
 
@@ -156,6 +160,8 @@ fn unseen(binary: Binary) -> K3sSeen {
         configuration: Known::unknown("k3s", "not looked at yet"),
         configured_server: Known::unknown("k3s", "not looked at yet"),
         trouble: Vec::new(),
+        stopped_by_hand: false,
+        data_replaced: false,
     }
 }
 
