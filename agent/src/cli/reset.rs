@@ -23,9 +23,9 @@ use crate::engine::requests;
 use crate::gossip::{Role, WantedRole};
 use crate::k3s::discard::{self, Rename};
 use crate::k3s::facts::ListedMember;
-use crate::k3s::spec::server_url;
+use crate::k3s::spec::{Passwords, server_url};
 use crate::k3s::supervisor::SupervisorApi;
-use crate::k3s::{K3sRole, Paths, TokenFile, TokenForm, own, probe};
+use crate::k3s::{K3sRole, Paths, TokenFile, TokenForm, data_mounts, own, probe};
 use crate::ledger::{self, Record};
 
 /// How long a service may take to stop; k3s's own unit allows 90 s.
@@ -157,7 +157,7 @@ fn moves(paths: &Paths, mounts: &Mounts) -> anyhow::Result<Vec<Rename>> {
     };
     let number = (1..).find(|number| !names.contains(&format!("before-reset-{number}"))).unwrap_or(1);
     let aside = paths.state_dir.join(format!("before-reset-{number}"));
-    for name in [IDENTITY]
+    for name in [IDENTITY, data_mounts::FILE]
         .into_iter()
         .chain(requests::FILES.iter().copied())
         .filter(|name| names.iter().any(|one| one == name))
@@ -199,6 +199,8 @@ async fn resets(flags: &Flags, args: ResetArgs) -> anyhow::Result<u8> {
     let look_again = async || {
         let (mut seen, mut whom, password) = read_facts(&paths, record.as_ref());
         whom.extend(&heard);
+        // k3s's token file is gone once its configuration was moved aside.
+        let password = password.or_else(|| Some(Passwords::of(settings).server));
         ask(&mut seen, whom, password.as_ref()).await;
         seen
     };

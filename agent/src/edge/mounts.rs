@@ -48,6 +48,10 @@ impl Mounts {
         other || self.0.contains(directory)
     }
 
+    pub fn into_points(self) -> BTreeSet<PathBuf> {
+        self.0
+    }
+
     /// Whether something is mounted beneath a directory.
     #[must_use]
     pub fn beneath(&self, directory: &Path) -> bool {

@@ -2,7 +2,7 @@
 //!
 //! Every fact is three-valued. Nothing here reads anything: texts come in from `probe`.
 
-pub use muster_core::k3s::facts::{DiskFacts, Foreign, ForeignKind};
+pub use muster_core::k3s::facts::{DiskFacts, Foreign, ForeignKind, MissingMount};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 

@@ -70,6 +70,7 @@ fn joiner() -> GateFacts {
         disk: empty_disk(),
         foreign: Known::Absent,
         database_is_right: false,
+        missing_mount: None,
     }
 }
 
@@ -341,6 +342,7 @@ fn not_knowing_never_opens_the_gate() {
                                     ..empty_disk()
                                 },
                                 database_is_right: false,
+                                missing_mount: None,
                                 foreign: Known::Absent,
                             });
                         }
@@ -417,4 +419,12 @@ fn on_a_database_nothing_starts_without_the_agents_word() {
     ] {
         assert_eq!(word(&facts), wanted, "{what}");
     }
+}
+
+#[test]
+fn k3s_does_not_start_below_the_mount_point_of_its_disk() {
+    let recorded_in = Some("/var/lib/muster/data-mounts.json".into());
+    let missing_mount = Some(super::facts::MissingMount { path: "/mnt/ssd".into(), recorded_in });
+    let refused = may_start(K3sRole::Server, &GateFacts { missing_mount, ..member() }, data_dir());
+    assert_eq!(refused.unwrap_err().rule, "mount-missing");
 }

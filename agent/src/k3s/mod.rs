@@ -13,6 +13,7 @@
 pub mod authorities;
 mod ca;
 mod config_file;
+pub mod data_mounts;
 pub mod discard;
 pub mod encryption;
 pub mod etcd;

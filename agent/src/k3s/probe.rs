@@ -22,7 +22,7 @@ use super::permanent::Permanent;
 use super::permit;
 use super::render::is_musters_service;
 use super::supervisor::{DEADLINE, SupervisorApi};
-use super::{ConfigFile, K3sRole, Paths, TokenFile, discard};
+use super::{ConfigFile, K3sRole, Paths, TokenFile, data_mounts, discard};
 use crate::core::{Datastore, Known, Secret, lock, server_url};
 use crate::edge::http::{Credentials, Http, HttpError, HttpRequest, Trust};
 use crate::edge::systemd::{Init, UnitState};
@@ -546,6 +546,7 @@ pub fn gate_facts(paths: &Paths, ledger: Known<GateLedger>) -> GateFacts {
         disk,
         foreign: foreign(paths),
         database_is_right: permit::stands(paths),
+        missing_mount: data_mounts::missing(paths),
     }
 }
 

@@ -432,6 +432,7 @@ impl State {
         };
         K3sSeen {
             binary: Binary::Ready,
+            missing_mount: None,
             stopped_by_hand: false,
             data_replaced: false,
             server_unit: Known::Yes(unit),
@@ -505,6 +506,7 @@ impl State {
             }
         };
         let facts = GateFacts {
+            missing_mount: None,
             database_is_right: false,
             ledger: Known::Yes(GateLedger::of(&machine.record)),
             config: Known::Yes(ConfigFile {

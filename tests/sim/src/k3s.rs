@@ -110,7 +110,15 @@ impl World {
         } else {
             Known::Yes(GateLedger::of(&machine.disk.record))
         };
-        GateFacts { ledger, config, token, disk, foreign: Known::Yes(Vec::new()), database_is_right: false }
+        GateFacts {
+            ledger,
+            config,
+            token,
+            disk,
+            foreign: Known::Yes(Vec::new()),
+            database_is_right: false,
+            missing_mount: None,
+        }
     }
 
     /// Whether a member of an etcd cluster runs and has had its time to start.
@@ -372,6 +380,7 @@ impl World {
                 _ => Known::Absent,
             },
             trouble: self.k3s_says(machine),
+            missing_mount: None,
             stopped_by_hand: false,
             data_replaced: false,
         };

@@ -23,6 +23,11 @@ const MUSTER_WRITES: &str = "Muster writes it and starts k3s when this machine's
 
 /// The rule.
 pub fn may_start(role: K3sRole, facts: &GateFacts, data_dir: &Path) -> Result<(), Why> {
+    let is_member = facts.ledger.yes().is_some_and(|ledger| ledger.member);
+    let has_data = !facts.disk.ca.is_absent() || !facts.disk.kubelet_certificate.is_absent();
+    if let Some(mount) = facts.missing_mount.as_ref().filter(|mount| mount.hides_data(is_member, has_data)) {
+        return Err(mount.why());
+    }
     let config = match &facts.config {
         Known::Yes(config) => config,
         Known::Absent => return refuse(Rule::GateNoConfig, "there is no config.yaml", MUSTER_WRITES),

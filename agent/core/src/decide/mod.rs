@@ -16,6 +16,7 @@ mod gossip_mode;
 pub mod guard;
 pub mod heal;
 mod join;
+mod late_disk;
 mod leaves;
 mod member;
 mod observed;
@@ -68,6 +69,8 @@ type First = fn(&Observed, &Settings, Option<&Annulment>) -> Option<Says>;
 
 /// What decides before anything else. The first plan counts.
 const FIRST: &[First] = &[
+    // Every later rule would take the data for lost.
+    |seen, _, _| late_disk::waits_for_mount(seen),
     // Before parking: a parked machine must not keep serving an abandoned cluster.
     |seen, settings, _| recover::decide(seen, settings),
     |seen, settings, _| parked::decide(seen, settings),

@@ -10,6 +10,7 @@ use crate::core::{CaHash, ClusterId, Datastore, Known, MemberSeen, NodeId, Why};
 use crate::database::DatabaseSeen;
 use crate::founding::{HashedParameters, PermissionSeen};
 use crate::gossip::PeerView;
+use crate::k3s::facts::MissingMount;
 use crate::ledger::Record;
 
 /// One observation of the world.
@@ -267,6 +268,8 @@ pub struct K3sSeen {
     pub configured_server: Known<IpAddr>,
     /// The problems that block k3s, read from its log, its configuration directory and its ports.
     pub trouble: Vec<Why>,
+    /// A file system for k3s's data that is not mounted, while k3s does not run.
+    pub missing_mount: Option<MissingMount>,
     /// Whether k3s ran in this boot, and somebody other than Muster stopped it.
     pub stopped_by_hand: bool,
     /// Whether the running etcd has another log open than the one in the data directory.

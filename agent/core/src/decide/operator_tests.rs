@@ -135,3 +135,58 @@ fn a_server_that_writes_to_deleted_files_is_not_called_well() {
     let plan = decide(&seen, &ours);
     assert_eq!((plan.phase, rule(&plan), plan.acts.len()), (Phase::Degraded, "data-replaced", 0));
 }
+
+fn unmounted(held_data: bool) -> Option<crate::k3s::facts::MissingMount> {
+    let recorded_in = held_data.then(|| "/var/lib/muster/data-mounts.json".into());
+    Some(crate::k3s::facts::MissingMount { path: "/mnt/ssd".into(), recorded_in })
+}
+
+#[test]
+fn a_server_waits_for_its_disk_however_long_it_takes() {
+    let ours = settings(&[]);
+    let mut seen = stopped_server(&ours);
+    seen.now += Duration::from_secs(86_400);
+    seen.k3s.server_data = Known::Absent;
+    assert!(discards(&decide(&seen, &ours)), "on a mounted disk the data is lost");
+    for held_data in [true, false] {
+        seen.k3s.missing_mount = unmounted(held_data);
+        let plan = decide(&seen, &ours);
+        assert!(plan.commit.is_none() && plan.acts.is_empty(), "{plan:?}");
+        assert!(rule(&plan) == "mount-missing" && plan.why[0].detail.contains("/mnt/ssd"), "{plan:?}");
+    }
+}
+
+#[test]
+fn data_below_a_missing_mount_is_used_only_if_it_was_never_on_that_mount() {
+    let ours = settings(&[]);
+    let mut seen = stopped_server(&ours);
+    for held_data in [true, false] {
+        seen.k3s.missing_mount = unmounted(held_data);
+        assert_eq!(starts(&decide(&seen, &ours)), !held_data);
+    }
+}
+
+#[test]
+fn a_new_machine_waits_two_minutes_for_a_configured_disk() {
+    let ours = settings(&[]);
+    let (mut seen, _) = certified(&ours);
+    seen.k3s.missing_mount = unmounted(false);
+    for (seconds, waits) in [(119, true), (120, false)] {
+        seen.now = seen.watch.started + Duration::from_secs(seconds);
+        assert_eq!(rule(&decide(&seen, &ours)) == "mount-missing", waits);
+    }
+}
+
+#[test]
+fn returning_data_is_moved_aside_only_if_it_is_of_this_cluster_and_a_server_serves() {
+    let ours = settings(&[]);
+    let mut returned = stopped_server(&ours);
+    (record(&mut returned).data, record(&mut returned).discarded) = (Data::None, 1);
+    assert!(discards(&decide(&returned, &ours)));
+    let (mut foreign, mut alone) = (returned.clone(), returned);
+    foreign.k3s.disk_ca = Known::Yes(crate::core::CaHash::from_digest(&[77; 32]));
+    alone.peers = Default::default();
+    for seen in [foreign, alone] {
+        assert_eq!(rule(&decide(&seen, &ours)), "foreign-data");
+    }
+}

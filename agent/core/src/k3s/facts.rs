@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use ring::digest::{SHA256, digest};
 
-use crate::core::{CaHash, Datastore, Known};
+use crate::core::{CaHash, Datastore, Known, Rule, Why};
 
 /// Where a key or variable that is not ours was found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,6 +45,32 @@ pub struct DiskFacts {
     pub kubelet_certificate: Known<()>,
     /// `/etc/rancher/node/password`.
     pub node_password: Known<()>,
+}
+
+/// A file system for k3s's data that is not mounted.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MissingMount {
+    /// The mount point, or a link that leads nowhere.
+    pub path: PathBuf,
+    /// The file that records that the data was there; `None` if the mount is only configured.
+    pub recorded_in: Option<PathBuf>,
+}
+
+impl MissingMount {
+    /// Whether the machine's data is, or may be, on it. Data that is visible meanwhile may be an old copy.
+    pub fn hides_data(&self, is_member: bool, has_data: bool) -> bool {
+        self.recorded_in.is_some() || is_member && !has_data
+    }
+
+    pub fn why(&self) -> Why {
+        let detail = format!("k3s's data belongs on {}, which is not mounted", self.path.display());
+        let record = self.recorded_in.as_ref().map(|file| format!(", and delete {}", file.display()));
+        let next = format!(
+            "k3s starts when it is mounted. Only if that disk is gone for good: remove its mount or link{}",
+            record.unwrap_or_default()
+        );
+        Why::new(Rule::MountMissing, detail, next)
+    }
 }
 
 /// The few keys of a configuration file that matter here, and a digest of the text. The text itself is not kept: an

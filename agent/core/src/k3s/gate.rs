@@ -1,6 +1,6 @@
 //! The local facts by which the gate decides whether k3s may start. The rule is in `decide/gate.rs`.
 
-use super::facts::{DiskFacts, Foreign};
+use super::facts::{DiskFacts, Foreign, MissingMount};
 use super::{ConfigFile, K3sRole, TokenFile};
 use crate::core::{CaHash, Known};
 use crate::ledger::{Data, Record, RecoveryStep};
@@ -71,4 +71,5 @@ pub struct GateFacts {
     pub foreign: Known<Vec<Foreign>>,
     /// The agent permits it: the external database is the right one.
     pub database_is_right: bool,
+    pub missing_mount: Option<MissingMount>,
 }

@@ -12,6 +12,7 @@ impl Real {
     pub(super) fn save_facts(&mut self, seen: &Observed) {
         self.k3s.save_permanent();
         self.k3s.save_release();
+        self.k3s.save_mounts();
         self.k3s.last_run.save();
         if self.database.is_used()
             && let Err(error) = permit::give(&self.k3s.paths, bar(seen).is_none())

@@ -727,6 +727,10 @@ rules! {
             "k3s's data directory was replaced or deleted while k3s ran. k3s writes to files that are gone at its next start"
             | "plans no restart and no reboot here"
             | "do not restart k3s. Run `muster backup now`, then [save the data](operations.md#stop-k3s-for-maintenance)";
+        MountMissing "mount-missing" Either:
+            "k3s's data belongs on a file system that is not mounted"
+            | "waits, and starts k3s when it is there. For a disk that has never held the data, it waits for two minutes"
+            | "mount it. If it is gone for good, see [a disk that mounts late](operations.md#a-disk-that-mounts-late)";
         DataMissing "data-missing" Either:
             "this server's data is not on its disk, and no other server serves"
             | "waits for the data, or for a server"

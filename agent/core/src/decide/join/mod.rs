@@ -10,7 +10,7 @@ use super::observed::Observed;
 use super::plan::{Plan, SOON, STEADY, WAITING, acts, ask_members, commits, discards, waits};
 use super::ready::waits_to_run;
 use super::rules::Case;
-use super::{database, member, progress};
+use super::{database, late_disk, member, progress};
 use roles::Choice;
 
 use crate::config::Settings;
@@ -25,7 +25,8 @@ pub(super) fn decide(seen: &Observed, settings: &Settings, certificate: &Certifi
     }
     match &seen.record.data {
         Data::Provisional { .. } => provisional(seen, certificate),
-        Data::None => newcomer(seen, settings, certificate),
+        Data::None => late_disk::moves_returned_data_aside(seen, certificate)
+            .unwrap_or_else(|| newcomer(seen, settings, certificate)),
         Data::Joining { cluster, .. } | Data::Member { cluster, .. }
             if *cluster != certificate.cluster_id =>
         {

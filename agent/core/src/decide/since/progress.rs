@@ -37,7 +37,9 @@ impl Progress {
         }
         let stage = (discriminant(&record.data), view.live().any(|claim| claim.serves()));
         let same_stage = self.stage.replace(stage) == Some(stage);
-        let held = matches!(k3s.binary, Binary::Fetching { .. }) || k3s.stopped_by_hand;
+        let held = matches!(k3s.binary, Binary::Fetching { .. })
+            || k3s.stopped_by_hand
+            || k3s.missing_mount.is_some();
         lasts(&mut watch.stalled_since, now, joins && same_stage && !held);
     }
 }

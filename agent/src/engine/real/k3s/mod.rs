@@ -24,7 +24,7 @@ use crate::gossip::PeerView;
 use crate::host::CertificateSeen;
 use crate::k3s::balancer::listed;
 use crate::k3s::discard::Discarder;
-use crate::k3s::facts::K3sFacts;
+use crate::k3s::facts::{K3sFacts, MissingMount};
 use crate::k3s::fetch::RunBinary;
 use crate::k3s::last_run::{LastRun, Reading, log_identity};
 use crate::k3s::permanent::Permanent;
@@ -32,7 +32,7 @@ use crate::k3s::probe::Probe;
 use crate::k3s::spec::Passwords;
 use crate::k3s::started::Started;
 use crate::k3s::step::Release;
-use crate::k3s::{K3sRole, Paths, own, unsettled};
+use crate::k3s::{K3sRole, Paths, data_mounts, own, unsettled};
 use crate::ledger::{Data, Record};
 
 pub(super) use seen::member;
@@ -73,6 +73,9 @@ pub(super) struct K3s {
     /// The binary of the last probe and its release, until that is saved.
     probed_binary: Option<(Started, String)>,
     pub(super) last_run: LastRun,
+    missing_mount: Option<MissingMount>,
+    /// Whether k3s was Ready at the last probe, and its mounts were not recorded since.
+    mounts_unrecorded: bool,
     aside: Discarder,
     permanent: Option<Permanent>,
     /// Whether `permanent` is newer than its file.
@@ -113,6 +116,8 @@ impl K3s {
             on_disk: (None, Duration::ZERO),
             probed_binary: None,
             last_run: LastRun::load(&settings.run_dir),
+            missing_mount: None,
+            mounts_unrecorded: false,
             aside: Discarder::default(),
             permanent: None,
             unsaved: false,
@@ -146,7 +151,11 @@ impl K3s {
             return;
         }
         let before = Started::now(&self.paths);
+        // Before the data is read: a disk that arrives in between must not look mounted and empty.
+        let missing_mount = data_mounts::missing(&self.paths);
         let facts = self.probe_now().await;
+        self.missing_mount = missing_mount.filter(|_| facts.running().yes().is_none());
+        self.mounts_unrecorded = facts.node_ready() == Known::Yes(true);
         if facts.binary.is_absent() {
             self.fetch.gone();
         }
@@ -170,6 +179,12 @@ impl K3s {
             on_disk: self.on_disk.0.as_ref().and_then(Started::keys),
             at_start: Started::read(&self.paths).as_ref().and_then(Started::keys),
         };
+    }
+
+    pub(super) fn save_mounts(&mut self) {
+        if std::mem::take(&mut self.mounts_unrecorded) {
+            data_mounts::record(&self.paths);
+        }
     }
 
     pub(super) fn save_release(&mut self) {

@@ -21,6 +21,7 @@ impl K3s {
         let Some(facts) = self.facts() else { return unseen(binary) };
         let mut seen = seen(facts, binary);
         seen.stopped_by_hand = self.last_run.is_stopped_by_hand();
+        seen.missing_mount = self.missing_mount.clone();
         seen.data_replaced = self.last_run.is_data_replaced();
         if let Some(kept) = self.permanent() {
             seen.disk_ca = seen.disk_ca.map(|ca| kept.certified(ca));
@@ -138,6 +139,7 @@ fn seen(facts: &K3sFacts, binary: Binary) -> K3sSeen {
             Known::Unknown(unread) => Known::Unknown(unread.clone()),
         },
         trouble: trouble(facts),
+        missing_mount: None,
         stopped_by_hand: false,
         data_replaced: false,
     }
@@ -160,6 +162,7 @@ fn unseen(binary: Binary) -> K3sSeen {
         configuration: Known::unknown("k3s", "not looked at yet"),
         configured_server: Known::unknown("k3s", "not looked at yet"),
         trouble: Vec::new(),
+        missing_mount: None,
         stopped_by_hand: false,
         data_replaced: false,
     }

@@ -1,0 +1,40 @@
+//! Late is not gone: data on a disk that is not mounted yet is unknown, and data that returns is recognised.
+
+use std::time::Duration;
+
+use super::observed::Observed;
+use super::plan::{Plan, WAITING, discards, waits};
+use super::rules::Says;
+use crate::core::{Phase, Rule};
+use crate::founding::Certificate;
+use crate::gossip::Role;
+use crate::ledger::Data;
+
+/// The wait for a disk that has never held k3s's data. systemd gives a device 90 s to appear.
+const NEW_DISK_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Decides nothing while the data may be out of sight. A new machine also waits a while, because a late mount
+/// would hide what k3s has written.
+pub(super) fn waits_for_mount(seen: &Observed) -> Option<Says> {
+    let mount = seen.k3s.missing_mount.as_ref()?;
+    let is_member = matches!(seen.record.data, Data::Member { .. } | Data::Recovering { .. });
+    let has_data = !seen.k3s.server_data.is_absent() || !seen.k3s.agent_data.is_absent();
+    let may_come = !has_data && seen.age(seen.watch.started) < NEW_DISK_TIMEOUT;
+    if !mount.hides_data(is_member, has_data) && !may_come {
+        return None;
+    }
+    let phase = if is_member { Phase::Degraded } else { Phase::Preparing };
+    Says::plan(waits(phase, mount.why(), WAITING))
+}
+
+/// Moves aside a server's data of this very cluster that appears after the machine has given it up as lost. A
+/// server that serves has a quorum without this one, and so has all the data.
+pub(super) fn moves_returned_data_aside(seen: &Observed, certificate: &Certificate) -> Option<Plan> {
+    let returned = seen.record.discarded > 0 && seen.k3s.disk_ca.yes() == Some(&certificate.ca_hash);
+    if !returned || seen.k3s.server_data.yes().is_none() || !seen.is_stopped(Role::Server) {
+        return None;
+    }
+    let reason =
+        format!("its old data has returned, and {} has the current data", seen.target(certificate)?.name);
+    Some(discards(&seen.record, Rule::Discarding, reason, "the old data is moved aside, not deleted"))
+}
