@@ -18,6 +18,7 @@ const AGAIN: Duration = Duration::from_secs(2);
 
 pub(super) fn run(flags: &Flags) -> anyhow::Result<u8> {
     crate::report::log::begin();
+    real::record_panics();
     super::runtime()?.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;

@@ -49,6 +49,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
 pub use start::{StartFailure, begin};
+pub(crate) use tasks::record_panics;
 
 use super::{ClaimInput, Outcome, Report, Watcher, World};
 use crate::balance::Ready;

@@ -194,6 +194,7 @@ impl Real {
             aside_why(&discarded),
             self.floating.why(),
             self.backups.why(),
+            super::tasks::last_panic(now),
         ];
         let settings = reporter.settings.as_mut().map_or_else(Vec::new, |watch| watch.why(now));
         let name = |id: &str| {

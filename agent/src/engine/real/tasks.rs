@@ -1,11 +1,40 @@
 //! Background work that the loop never waits for: periodic tasks, and jobs with a result. Both stop when
 //! their owner is dropped.
 
-use crate::edge::task::spawn;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinHandle;
+
+use crate::core::{Rule, Why, lock};
+use crate::edge::clock;
+use crate::edge::task::spawn;
+
+const RESTART_DELAY: Duration = Duration::from_secs(5);
+/// How long a panic is reported.
+const REPORT_PERIOD: Duration = Duration::from_secs(86_400);
+
+/// When and where any task last panicked. The message is left out, because it may quote a secret.
+static LAST_PANIC: Mutex<Option<(Duration, String)>> = Mutex::new(None);
+
+/// Makes [`last_panic`] report the panics of this process.
+pub(crate) fn record_panics() {
+    let print = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        let place = panic.location().map_or_else(String::new, ToString::to_string);
+        *lock(&LAST_PANIC) = Some((clock::since_boot(), place));
+        print(panic);
+    }));
+}
+
+pub(super) fn last_panic(now: Duration) -> Option<Why> {
+    let (_, place) = lock(&LAST_PANIC).clone().filter(|(at, _)| now.saturating_sub(*at) < REPORT_PERIOD)?;
+    let detail = format!("a background task of Muster failed at {place}");
+    let next =
+        "this is a bug: please report it, with journalctl -u muster. Then run systemctl restart muster";
+    Some(Why::new(Rule::TaskFailed, detail, next))
+}
 
 struct Task(JoinHandle<()>);
 
@@ -20,11 +49,20 @@ impl Drop for Task {
 pub(super) struct Periodic(Option<Task>);
 
 impl Periodic {
-    /// Starts or stops the task. Returns true if this call stopped it, which makes its results stale.
+    /// Starts, restarts or stops the task. Returns true if its results are stale, because it has ended.
     pub(super) fn keep<F>(&mut self, wanted: bool, looks: impl FnOnce() -> F) -> bool
     where
         F: Future<Output = ()> + Send + 'static,
     {
+        // A task ends only when it panics. The pause keeps one that panics at once from spinning.
+        if let Some(ended) = self.0.as_mut().filter(|task| wanted && task.0.is_finished()) {
+            let again = looks();
+            *ended = Task(spawn(async move {
+                tokio::time::sleep(RESTART_DELAY).await;
+                again.await;
+            }));
+            return true;
+        }
         if wanted && self.0.is_none() {
             self.0 = Some(Task(spawn(looks())));
         }
@@ -104,6 +142,18 @@ mod tests {
         assert!(job.runs(), "its result is still to be taken");
         assert_eq!((job.poll(), job.poll(), job.runs()), (Some(1), None, false));
         assert!(job.begin(&wake, async { 3 }));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_task_that_panics_is_reported_and_started_again() {
+        record_panics();
+        let mut periodic = Periodic::default();
+        periodic.keep(true, || async { panic!("on purpose") });
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert!(last_panic(clock::since_boot()).is_some_and(|why| why.rule == Rule::TaskFailed));
+        let (ran, has_run) = oneshot::channel();
+        assert!(periodic.keep(true, || async { ran.send(()).unwrap() }), "its results are stale");
+        has_run.await.unwrap();
     }
 
     #[tokio::test]

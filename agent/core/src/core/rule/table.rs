@@ -1218,6 +1218,10 @@ rules! {
             | "set the same `k3s.version` on every machine, and upgrade the servers first";
     }
     "What stops nothing" STEPS {
+        TaskFailed "task-failed" Person:
+            "a background task of Muster ended with an error in the program"
+            | "starts healing, backups and gossip again, and reports it for a day"
+            | "report the bug, with `journalctl -u muster`. Then run `systemctl restart muster`";
         DecisionLogUnwritable "decision-log-unwritable" Either:
             "a decision could not be written to the [decision log](monitoring.md#the-decision-log)"
             | "keeps running, and notes the gap later"
