@@ -167,6 +167,12 @@ fn trouble(world: &mut World, script: Script, dice: &mut Dice) {
         }
         return;
     }
+    // By the seed and not by the dice, so that all other seeds keep their histories.
+    match script.seed % 16 {
+        6 => world.play(Scene::StoppedByHand, false),
+        14 => world.play(Scene::DiskLate, false),
+        _ => {}
+    }
     let reckless = dice.chance(120);
     let mut next = world.now;
     let mut left = 1 + dice.below(5);

@@ -117,7 +117,7 @@ impl World {
             disk,
             foreign: Known::Yes(Vec::new()),
             database_is_right: false,
-            missing_mount: None,
+            missing_mount: self.missing_mount(machine),
         }
     }
 
@@ -231,6 +231,7 @@ impl World {
         if !self.gate(number, role) {
             return;
         }
+        self.machine(number).routine.stale_removal = false;
         let ready = self.now + Duration::from_millis(300 + self.dice.below(3_000));
         let fresh = CaHash::from_digest(&self.dice.bytes());
         let machine = self.machine(number);
@@ -448,6 +449,7 @@ impl World {
         if self.heals.is_some() && seen.ready == Known::Yes(true) {
             seen.ready = self.own_node_ready(number);
         }
+        self.add_routine(machine, &mut seen);
         seen
     }
 

@@ -144,6 +144,7 @@ pub struct Machine {
     pub k3s_again: Option<Duration>,
     /// When k3s dies by itself.
     pub k3s_dies: Option<Duration>,
+    pub routine: crate::routine::Routine,
 
     /// The agent's memory: the ledger as it wrote it.
     pub record: Arc<Record>,

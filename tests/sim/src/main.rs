@@ -33,6 +33,7 @@ mod recovery;
 mod release;
 mod removal;
 mod report;
+mod routine;
 mod run;
 mod scene;
 mod store;

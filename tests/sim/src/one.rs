@@ -248,6 +248,7 @@ impl Door for One<'_> {
         }
         self.world.check_decision(number, &record);
         self.world.check_last_copy(number, &record);
+        self.world.check_routine_commit(number, &record);
         let machine = self.world.machine(number);
         record.generation = record.generation.max(machine.record.generation);
         record.ballot_counter = record.ballot_counter.max(machine.record.ballot_counter);
@@ -336,6 +337,7 @@ impl Door for One<'_> {
         if matches!(act, Act::Stop { .. } | Act::Retire { .. } | Act::Restart { .. } | Act::Discard { .. }) {
             self.world.hold_address(number, false);
         }
+        self.world.check_routine_act(number, &act);
         let outcome = match act {
             Act::PrepareHost | Act::FetchK3s => Outcome::Done,
             Act::HoldAddress { may } => {

@@ -240,6 +240,7 @@ impl World {
             if away != Some(number) && self.machine(number).back <= now {
                 self.start(number);
             }
+            self.end_maintenance(number);
             let machine = self.machine(number);
             machine.writes = crate::machine::Writes::Succeed;
             machine.wrong_date = false;

@@ -92,6 +92,8 @@ impl World {
             machine.k3s = None;
             machine.k3s_again = None;
             machine.k3s_dies = None;
+            machine.routine.stopped_until = None;
+            machine.routine.stale_removal = false;
             machine.healer.floating = Default::default();
             self.say(number, || "loses power".to_owned());
         } else {
@@ -130,6 +132,7 @@ impl World {
         machine.copy = false;
         machine.record = Arc::clone(&machine.disk.record);
         machine.words = Words::default();
+        machine.routine = Default::default();
         machine.restoring = Default::default();
         machine.healer.leave = None;
         self.say(number, || "is reimaged".to_owned());

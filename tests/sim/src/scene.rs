@@ -102,6 +102,10 @@ pub enum Scene {
     Weather,
     /// Whoever heals next crashes in it.
     HealerCrashes,
+    /// A person stops a server's k3s for a while.
+    StoppedByHand,
+    /// A server reboots, and its data disk is mounted late.
+    DiskLate,
 }
 
 impl Scene {
@@ -182,6 +186,8 @@ impl Scene {
             Scene::Joins => "machine-comes",
             Scene::Weather => "weather",
             Scene::HealerCrashes => "healer-crash-planned",
+            Scene::StoppedByHand => "k3s-stopped-by-hand",
+            Scene::DiskLate => "disk-mounts-late",
         }
     }
 }
@@ -332,6 +338,8 @@ impl World {
                 self.prompt = Some(Duration::from_secs(5));
                 self.leave(number);
             }
+            Scene::StoppedByHand => self.stop_by_hand(number),
+            Scene::DiskLate => self.reboot_with_late_disk(number),
             Scene::Resized => self.resize(),
             Scene::Parted => {
                 let side = self.dice.next() as u32;

@@ -168,6 +168,7 @@ impl World {
             k3s: None,
             k3s_again: None,
             k3s_dies: None,
+            routine: Default::default(),
             ears: Ears::default(),
             counter: 0,
             checks: Vec::new(),

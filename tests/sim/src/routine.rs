@@ -1,0 +1,123 @@
+//! Ordinary events on a real machine, and the checks that they cost nothing: a person stops k3s, a disk mounts
+//! late, and the last line of an earlier k3s stays in the log.
+
+use std::time::Duration;
+
+use muster::core::{Known, Rule, Why};
+use muster::decide::{Act, K3sSeen};
+use muster::k3s::facts::MissingMount;
+use muster::ledger::{Data as Kept, Record};
+
+use crate::machine::{Crash, Machine};
+use crate::world::World;
+
+/// More discards than this within [`REPEAT_WINDOW`] are a loop.
+const MAX_DISCARDS: u32 = 6;
+const REPEAT_WINDOW: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Default)]
+pub struct Routine {
+    /// When the person who stopped k3s starts it again.
+    pub stopped_until: Option<Duration>,
+    /// When the disk with k3s's data is mounted.
+    pub mounted_at: Duration,
+    /// Whether k3s's log still ends with the removal of a member whose data is gone.
+    pub stale_removal: bool,
+    /// The start of the current window, and the discards in it.
+    discards: (Duration, u32),
+}
+
+impl World {
+    /// Stops k3s by hand, for longer than the grace.
+    pub fn stop_by_hand(&mut self, number: u8) {
+        let until = self.now + Duration::from_secs(100 + self.dice.below(100));
+        let machine = self.machine(number);
+        (machine.k3s, machine.k3s_again, machine.routine.stopped_until) = (None, None, Some(until));
+        // A reading from before the stop would show k3s as running.
+        machine.healer.k3s = None;
+    }
+
+    pub fn reboot_with_late_disk(&mut self, number: u8) {
+        self.stop(number, Crash::Power);
+        let (now, late) = (self.now, Duration::from_secs(20 + self.dice.below(100)));
+        let machine = self.machine(number);
+        (machine.back, machine.routine.mounted_at) = (now, now + late);
+        self.start(number);
+    }
+
+    /// The person starts k3s again when the work is done.
+    pub fn end_maintenance(&mut self, number: u8) {
+        let now = self.now;
+        if self.machine(number).routine.stopped_until.take_if(|until| *until <= now).is_some() {
+            self.start_k3s(number);
+        }
+    }
+
+    pub fn missing_mount(&self, machine: &Machine) -> Option<MissingMount> {
+        let mount =
+            || MissingMount { path: "/mnt/data".into(), recorded_in: Some("data-mounts.json".into()) };
+        (self.now < machine.routine.mounted_at).then(mount)
+    }
+
+    /// Adds these events to what the agent sees of k3s.
+    pub fn add_routine(&self, machine: &Machine, seen: &mut K3sSeen) {
+        seen.stopped_by_hand = machine.routine.stopped_until.is_some();
+        seen.missing_mount = self.missing_mount(machine);
+        if seen.missing_mount.is_some() {
+            (seen.server_data, seen.agent_data, seen.disk_ca) = (Known::Absent, Known::Absent, Known::Absent);
+        }
+        if machine.routine.stale_removal {
+            seen.trouble.push(Why::new(Rule::K3sRemoved, "This node has been removed from the cluster", ""));
+        }
+    }
+
+    pub fn check_routine_act(&mut self, number: u8, act: &Act) {
+        let machine = self.machine(number);
+        match act {
+            Act::Discard { .. } => {
+                machine.routine.stopped_until = None;
+                machine.routine.stale_removal |= machine.disk.tombstone;
+            }
+            Act::Start { .. } if machine.routine.stopped_until.is_some() => {
+                self.broken(|| format!("node{number} starts a k3s that was stopped by hand"));
+            }
+            _ => {}
+        }
+    }
+
+    pub fn check_routine_commit(&mut self, number: u8, next: &Record) {
+        let now = self.now;
+        let machine = self.machine(number);
+        let begins = |record: &Record| matches!(record.data, Kept::Discarding { .. });
+        if !begins(next) || begins(&machine.record) {
+            return;
+        }
+        let (since, count) = machine.routine.discards;
+        machine.routine.discards = if now < since + REPEAT_WINDOW { (since, count + 1) } else { (now, 1) };
+        if now < machine.routine.mounted_at {
+            self.broken(|| format!("node{number} gives up its data before its disk is mounted"));
+        } else if machine.routine.discards.1 > MAX_DISCARDS {
+            self.broken(|| format!("node{number} moves its data aside again and again"));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::history::{Kind, Script, run};
+    use crate::scene::Scene;
+
+    #[test]
+    fn neither_a_stop_by_hand_nor_a_late_disk_costs_a_server() {
+        for (scene, rule) in [(Scene::StoppedByHand, "k3s-stopped"), (Scene::DiskLate, "mount-missing")] {
+            for seed in 1..=6 {
+                let script =
+                    Script { kind: Kind::Healing, scene: Some(scene), tell: true, ..Script::of(seed) };
+                let history = run(script);
+                assert!(history.violation.is_none() && !history.stuck, "{seed}: {:#?}", history.story);
+                assert!(history.story.iter().any(|line| line.contains(rule)), "{seed}: {:#?}", history.story);
+                assert!(!history.coverage.remedies().contains_key("remove"), "{seed}: {:#?}", history.story);
+            }
+        }
+    }
+}
