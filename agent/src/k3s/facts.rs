@@ -176,6 +176,8 @@ pub struct K3sFacts {
     pub agent_unit: Known<UnitState>,
     /// Services of k3s that somebody else installed, by the text of their files.
     pub strangers: Vec<K3sRole>,
+    /// One of them that is in use next to Muster's own service. Its unit counts as absent here.
+    pub intruder: Option<K3sRole>,
     /// A certificate that k3s made with its CA. Without one the CA is an operator's own, put there before the first start.
     pub issued: Known<()>,
     /// config.yaml.

@@ -111,6 +111,7 @@ fn serving() -> K3sFacts {
         token: Known::Absent,
         foreign: Known::Absent,
         strangers: Vec::new(),
+        intruder: None,
         issued: Known::Yes(()),
         disk: DiskFacts {
             wal: Known::Yes(()),

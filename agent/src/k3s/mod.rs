@@ -19,6 +19,7 @@ pub mod encryption;
 pub mod etcd;
 pub mod facts;
 pub mod fetch;
+pub mod foreign_service;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
 #[cfg(test)]

@@ -22,7 +22,7 @@ use super::permanent::Permanent;
 use super::permit;
 use super::render::is_musters_service;
 use super::supervisor::{DEADLINE, SupervisorApi};
-use super::{ConfigFile, K3sRole, Paths, TokenFile, data_mounts, discard};
+use super::{ConfigFile, K3sRole, Paths, TokenFile, data_mounts, discard, foreign_service};
 use crate::core::{Datastore, Known, Secret, lock, server_url};
 use crate::edge::http::{Credentials, Http, HttpError, HttpRequest, Trust};
 use crate::edge::systemd::{Init, UnitState};
@@ -117,7 +117,13 @@ impl Probe {
                 .next()
                 .unwrap_or_else(|| Known::unknown("a unit", "the init system did not report its state"))
         };
-        let (server_unit, agent_unit) = (unit(), unit());
+        let (mut server_unit, mut agent_unit, strangers) = (unit(), unit(), strangers(&self.paths));
+        let intruder = foreign_service::beside_ours(&strangers, &server_unit, &agent_unit);
+        match intruder {
+            Some(K3sRole::Server) => server_unit = Known::Absent,
+            Some(K3sRole::Agent) => agent_unit = Known::Absent,
+            None => {}
+        }
         let config = config(&self.paths);
         let mut facts = K3sFacts {
             node_name: self.node_name.clone(),
@@ -128,7 +134,8 @@ impl Probe {
             disk: disk(&self.paths),
             server_unit,
             agent_unit,
-            strangers: strangers(&self.paths),
+            strangers,
+            intruder,
             issued: there(&self.paths.data_dir.join("server/tls/client-admin.crt")),
             live: Known::Absent,
             findings: Known::Absent,

@@ -222,7 +222,7 @@ impl Real {
                     .map_or(0, |backups| backups.every.as_secs()),
             },
             wall_seconds: clock::wall_seconds(),
-            notes: notes.into_iter().flatten().chain(settings).collect(),
+            notes: notes.into_iter().flatten().chain(settings).chain(self.k3s.foreign_services()).collect(),
             decisions: self.decisions.status(),
             discarded,
         }

@@ -833,6 +833,10 @@ rules! {
             "pods reach each other over another network card than the one with the node's address. Clusters that began with the first version do that"
             | "keeps running; new machines do the same"
             | "nothing, unless you want to [change it](operations.md#upgrade-muster)";
+        K3sServiceForeign "k3s-service-foreign" Person:
+            "another tool, such as k3s's installer, has put a k3s service on this member. It is either of the other role, or it replaced Muster's and had flags"
+            | "leaves a service of the other role alone and ignores it; writes its own service again and keeps a copy of the other"
+            | "run the command that `muster why` names. To upgrade k3s: `muster upgrade k3s`";
         K3sVariableIgnored "k3s-variable-ignored" Either:
             "`/etc/default/k3s`, or another file that k3s's unit reads, sets a variable that Muster manages"
             | "ignores it"

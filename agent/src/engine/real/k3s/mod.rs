@@ -32,7 +32,7 @@ use crate::k3s::probe::Probe;
 use crate::k3s::spec::Passwords;
 use crate::k3s::started::Started;
 use crate::k3s::step::Release;
-use crate::k3s::{K3sRole, Paths, data_mounts, own, unsettled};
+use crate::k3s::{K3sRole, Paths, data_mounts, foreign_service, own, unsettled};
 use crate::ledger::{Data, Record};
 
 pub(super) use seen::member;
@@ -281,6 +281,12 @@ impl K3s {
         short.extend(self.overruled());
         short.extend(self.changed_by_k3s());
         short
+    }
+
+    /// What other tools have done to k3s's services.
+    pub(super) fn foreign_services(&self) -> impl Iterator<Item = Why> + use<> {
+        let beside = self.facts().and_then(|facts| facts.intruder).map(foreign_service::why_beside);
+        beside.into_iter().chain(foreign_service::why_replaced(&self.paths))
     }
 
     /// Warns that the configured release is ignored, if it is.

@@ -10,7 +10,7 @@ use crate::edge::{clock, fs};
 use crate::engine::Outcome;
 use crate::k3s::encryption::EncryptionApi;
 use crate::k3s::spec::K3sSpec;
-use crate::k3s::{K3sRole, kept, loopback, own, place, render};
+use crate::k3s::{K3sRole, foreign_service, kept, loopback, own, place, render};
 use crate::profile::LOGIND_FILE;
 
 /// How long k3s may take to stop; its own unit allows 90 s.
@@ -29,6 +29,9 @@ impl K3s {
         let mut files = render::files(spec, &self.paths);
         let unit = render::service_file(self.init.kind(), spec.role, &self.paths);
         let unit_path = unit.path.clone();
+        if let Err(error) = foreign_service::keep_copy(&self.paths, &unit) {
+            return Outcome::Failed(chain(&error));
+        }
         // The unit comes last: while it is missing nothing can start on a half-written configuration.
         files.push(unit);
         let written = match place::put(&files) {
