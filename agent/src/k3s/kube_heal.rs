@@ -198,7 +198,8 @@ impl KubeApi<'_> {
         self.edit_node(name, uid, uncordoned).await
     }
 
-    async fn edit_node(
+    /// Patches a Node according to its present content.
+    pub async fn edit_node(
         &self,
         name: &str,
         uid: &str,

@@ -41,6 +41,7 @@ pub mod reset;
 pub mod spec;
 pub mod started;
 pub mod supervisor;
+pub mod taints;
 #[cfg(test)]
 pub(crate) mod testing;
 mod transfer;

@@ -14,8 +14,8 @@ use crate::decide::heal::{NodeSeen, Reach, Remedy};
 use crate::edge::clock;
 use crate::engine::{ClusterOps, EtcdMember, NodeChange, Outcome, carry_out};
 use crate::gossip::Role;
-use crate::k3s::K3sRole;
 use crate::k3s::etcd::EtcdApi;
+use crate::k3s::{K3sRole, own, taints};
 use crate::ledger::Data;
 
 impl Real {
@@ -105,11 +105,21 @@ impl Real {
         if !lock(&self.ledger).record().is_member_server() {
             return Outcome::Refused("this node is not a server".to_owned());
         }
-        let fields = json!({ "metadata": { "annotations": { IDENTITY: self.node.id.as_str() } } });
+        let (k3s, _) = own::with_users_keys(&self.settings.k3s, &self.k3s.paths);
+        // One write for both: the identity shows that the taints are done, too.
+        let fields = |node: &serde_json::Value| {
+            let mut patch = taints::for_a_server(node, &k3s);
+            patch["metadata"]["annotations"] = json!({ IDENTITY: self.node.id.as_str() });
+            patch
+        };
         let outcome = match self.surveyor().kube() {
-            Known::Yes(api) => match api.merge_node(&self.node.name, fields, None).await {
-                Ok(()) => Outcome::Done,
-                Err(error) => Outcome::Failed(chain(&error)),
+            Known::Yes(api) => match api.node(&self.node.name).await {
+                Known::Yes(node) => match api.edit_node(&node.name, &node.uid, fields).await {
+                    Ok(()) => Outcome::Done,
+                    Err(error) => Outcome::Failed(chain(&error)),
+                },
+                Known::Absent => Outcome::Failed("this server has no Node yet".to_owned()),
+                Known::Unknown(unread) => Outcome::Failed(unread.to_string()),
             },
             Known::Absent => return Outcome::Failed("this server has no admin certificate yet".to_owned()),
             Known::Unknown(unread) => return Outcome::Failed(unread.to_string()),
