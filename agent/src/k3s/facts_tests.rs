@@ -85,7 +85,7 @@ fn node(ready: Known<NodeReady>) -> Known<NodeInfo> {
         etcd_name: None,
         deleting: false,
         version: String::new(),
-        lacks_plugin: false,
+        not_ready: None,
         pods: Vec::new(),
         labels: std::collections::BTreeMap::new(),
         annotations: std::collections::BTreeMap::new(),

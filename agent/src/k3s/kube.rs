@@ -76,8 +76,8 @@ pub struct NodeInfo {
     pub deleting: bool,
     /// Version of its kubelet.
     pub version: String,
-    /// Whether its pods wait for a network plug-in.
-    pub lacks_plugin: bool,
+    /// The kubelet's own reason, if it reports that the Node is not Ready.
+    pub not_ready: Option<String>,
     /// The networks that it has for pods.
     pub pods: Vec<String>,
     pub labels: BTreeMap<String, String>,
@@ -189,11 +189,10 @@ impl From<NodeObject> for NodeInfo {
                 _ => NodeReady::Unheard(brief(&condition.reason).into()),
             }),
         };
-        let lacks_plugin = node.status.conditions.iter().any(|condition| {
-            condition.kind == "Ready"
-                && condition.status == "False"
-                && condition.message.contains("cni plugin not initialized")
-        });
+        let not_ready =
+            node.status.conditions.iter().find(|one| one.kind == "Ready" && one.status == "False");
+        let not_ready =
+            not_ready.map(|one| one.message.chars().filter(|c| !c.is_control()).take(300).collect());
         let annotations = node.metadata.annotations;
         let labels = node.metadata.labels;
         let kept = |key: &str| {
@@ -217,7 +216,7 @@ impl From<NodeObject> for NodeInfo {
             etcd_name: annotations.get(ETCD_NAME).cloned(),
             deleting: node.metadata.deletion_timestamp.is_some(),
             version: node.status.node_info.kubelet_version,
-            lacks_plugin,
+            not_ready,
             pods: node.spec.pods,
             taints: node.spec.taints.into_iter().map(|taint| taint.key).collect(),
             volumes: !node.status.volumes_attached.is_empty(),

@@ -105,6 +105,7 @@ pub const HAZARDS: &[Hazard] = hazards![
     59 K3sNoexec ["k3s-server" & "executable file not found in $PATH"], ["k3s-agent" & "executable file not found in $PATH"], ["k3s/data/" & "permission denied"];
     61 K3sBootstrapDataTaken ["no bootstrap data found"];
     64 K3sEtcdLogBehind ["tocommit(" & "is out of range"];
+    65 K3sContainerdTemplate ["template: compiled_template"];
     62 K3sKmsg ["open /dev/kmsg"];
     // Whatever else ends k3s must not look like a slow start. Since October 2025 most ends are errors with exit code 0.
     90 K3sFatal ["level=fatal msg="], ["Shutdown request received: "];

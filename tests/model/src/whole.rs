@@ -432,6 +432,7 @@ impl State {
         };
         K3sSeen {
             binary: Binary::Ready,
+            not_ready: None,
             missing_mount: None,
             stopped_by_hand: false,
             data_replaced: false,

@@ -381,6 +381,7 @@ impl World {
                 _ => Known::Absent,
             },
             trouble: self.k3s_says(machine),
+            not_ready: None,
             missing_mount: None,
             stopped_by_hand: false,
             data_replaced: false,

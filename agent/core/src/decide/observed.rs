@@ -268,6 +268,8 @@ pub struct K3sSeen {
     pub configured_server: Known<IpAddr>,
     /// The problems that block k3s, read from its log, its configuration directory and its ports.
     pub trouble: Vec<Why>,
+    /// The kubelet's own reason, if it reports that the Node is not Ready.
+    pub not_ready: Option<String>,
     /// A file system for k3s's data that is not mounted, while k3s does not run.
     pub missing_mount: Option<MissingMount>,
     /// Whether k3s ran in this boot, and somebody other than Muster stopped it.

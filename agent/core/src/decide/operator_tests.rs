@@ -190,3 +190,23 @@ fn returning_data_is_moved_aside_only_if_it_is_of_this_cluster_and_a_server_serv
         assert_eq!(rule(&decide(&seen, &ours)), "foreign-data");
     }
 }
+
+#[test]
+fn a_node_that_is_not_ready_is_reported_with_the_kubelets_reason() {
+    let ours = settings(&[]);
+    let mut seen = stopped_server(&ours);
+    seen.k3s.server_unit = Known::Yes(UnitSeen::Active);
+    (seen.k3s.voter, seen.k3s.api) = (Known::Yes(true), Known::Yes(true));
+    seen.k3s.not_ready = Some("container runtime is down".to_owned());
+    let plan = decide(&seen, &ours);
+    assert!(plan.why[0].detail.contains("container runtime is down"), "{plan:?}");
+}
+
+#[test]
+fn nothing_continues_by_itself_next_to_a_fatal_error() {
+    let ours = settings(&[]);
+    let mut seen = stopped_server(&ours);
+    seen.k3s.trouble = vec![Why::new(Rule::K3sContainerdTemplate, "", "")];
+    let plan = decide(&seen, &ours);
+    assert!(plan.why.iter().all(|why| !why.next.contains("by itself")), "{plan:?}");
+}

@@ -1,8 +1,10 @@
 //! What k3s still lacks on this machine: what must be in place before it can run, and what it has not shown yet.
 
+use std::borrow::Cow;
+
 use super::observed::{Binary, Observed};
 use super::plan::{Plan, SOON, WAITING, waits};
-use crate::core::{Datastore, Known, Phase, Rule, Why};
+use crate::core::{Datastore, Known, Phase, ResolvedBy, Rule, Why};
 use crate::gossip::{Claim, Role};
 
 /// Why the host is not ready, if so.
@@ -34,7 +36,12 @@ pub(super) fn waits_to_run(seen: &Observed) -> Option<Plan> {
 /// Names the one fact that k3s has not shown yet.
 pub(super) fn starting(seen: &Observed, role: Role) -> Why {
     let k3s = &seen.k3s;
-    let next = "continues by itself; k3s tries again every few seconds";
+    let blocked = k3s.trouble.iter().any(|why| ResolvedBy::of(&why.rule) == ResolvedBy::Person);
+    let next = if blocked {
+        "k3s tries again every few seconds"
+    } else {
+        "continues by itself; k3s tries again every few seconds"
+    };
     if !seen.runs(role) {
         return Why::new(Rule::K3sStarting, "k3s is not running yet", next);
     }
@@ -52,5 +59,9 @@ pub(super) fn starting(seen: &Observed, role: Role) -> Why {
     };
     let nobody_votes = seen.record.served && seen.is_voteless() && !seen.other_servers().any(Claim::votes);
     let advice = "no other server votes either. If it lasts: docs/recovery.md#enough-servers-and-no-quorum";
-    Why::new(Rule::K3sStarting, missing, if nobody_votes { advice } else { next })
+    let detail = match k3s.not_ready.as_deref().filter(|reason| !reason.is_empty()) {
+        Some(reason) => Cow::Owned(format!("{missing} (the kubelet reports: {reason})")),
+        None => Cow::Borrowed(missing),
+    };
+    Why::new(Rule::K3sStarting, detail, if nobody_votes { advice } else { next })
 }

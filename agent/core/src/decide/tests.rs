@@ -30,6 +30,7 @@ pub(crate) fn quiet() -> K3sSeen {
         configuration: Known::Absent,
         configured_server: Known::Absent,
         trouble: Vec::new(),
+        not_ready: None,
         missing_mount: None,
         stopped_by_hand: false,
         data_replaced: false,

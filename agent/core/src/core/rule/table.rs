@@ -1131,6 +1131,9 @@ rules! {
         K3sEtcdLogBehind "k3s-etcd-log-behind" Person:
             "this server's etcd log lacks entries that it has confirmed: its data was put back to an earlier state"
             | "while the other servers serve, run `muster reset` here: the machine rejoins with an empty database";
+        K3sContainerdTemplate "k3s-containerd-template" Person:
+            "the template for containerd's configuration does not fit this release of k3s"
+            | "move `config.toml.tmpl` or `config-v3.toml.tmpl` out of `agent/etc/containerd` in k3s's data directory, `/var/lib/rancher/k3s` by default. k3s then starts by itself";
         K3sDiskFull "k3s-disk-full" Person:
             "a file system is full"
             | "free some space; k3s then continues by itself";

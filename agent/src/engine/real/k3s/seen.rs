@@ -32,6 +32,7 @@ impl K3s {
             seen.server_data = facts.left_by_a_server();
         }
         let node = facts.live.yes().and_then(|live| live.node.yes());
+        seen.not_ready = node.and_then(|node| node.not_ready.clone());
         seen.trouble.splice(0..0, node.and_then(|node| plugin_missing(&self.settings.flannel_backend, node)));
         let refused = gated(facts, record, &self.paths);
         seen.trouble.splice(0..0, refused);
@@ -50,7 +51,9 @@ impl K3s {
 fn plugin_missing(backend: &str, node: &NodeInfo) -> Option<Why> {
     let detail = "k3s runs, and its network plug-in is missing: k3s.flannel-backend is \"none\"";
     let next = "install your network plug-in now, such as Cilium or Calico: kubectl works on every server. The rest happens by itself";
-    (backend == "none" && node.lacks_plugin).then(|| Why::new(Rule::NetworkPluginMissing, detail, next))
+    let lacks_plugin =
+        node.not_ready.as_ref().is_some_and(|reason| reason.contains("cni plugin not initialized"));
+    (backend == "none" && lacks_plugin).then(|| Why::new(Rule::NetworkPluginMissing, detail, next))
 }
 
 pub(crate) fn member(member: &ListedMember) -> MemberSeen {
@@ -139,6 +142,7 @@ fn seen(facts: &K3sFacts, binary: Binary) -> K3sSeen {
             Known::Unknown(unread) => Known::Unknown(unread.clone()),
         },
         trouble: trouble(facts),
+        not_ready: None,
         missing_mount: None,
         stopped_by_hand: false,
         data_replaced: false,
@@ -162,6 +166,7 @@ fn unseen(binary: Binary) -> K3sSeen {
         configuration: Known::unknown("k3s", "not looked at yet"),
         configured_server: Known::unknown("k3s", "not looked at yet"),
         trouble: Vec::new(),
+        not_ready: None,
         missing_mount: None,
         stopped_by_hand: false,
         data_replaced: false,
@@ -253,7 +258,7 @@ mod tests {
             etcd_name: None,
             deleting: false,
             version: String::new(),
-            lacks_plugin: false,
+            not_ready: None,
             pods: Vec::new(),
             labels: std::collections::BTreeMap::new(),
             annotations: std::collections::BTreeMap::new(),
@@ -264,7 +269,10 @@ mod tests {
 
     #[test]
     fn who_brings_a_network_plug_in_is_told_when_to_install_it() {
-        let waits = NodeInfo { lacks_plugin: true, ..node("10.0.0.3") };
+        let waits = NodeInfo {
+            not_ready: Some("network not ready: cni plugin not initialized".into()),
+            ..node("10.0.0.3")
+        };
         let why = plugin_missing("none", &waits).unwrap();
         assert!(why.rule == Rule::NetworkPluginMissing && why.next.contains("kubectl works"), "{why:?}");
         assert_eq!(plugin_missing("vxlan", &waits), None, "flannel is on its way");
