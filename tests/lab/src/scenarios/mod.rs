@@ -36,6 +36,7 @@ mod outside;
 mod packages;
 mod page;
 mod recover;
+mod routine;
 pub mod runner;
 mod surroundings;
 mod token;
@@ -127,6 +128,7 @@ const FILES: &[&[Scenario]] = &[
     maintenance::SCENARIOS,
     upgrade::SCENARIOS,
     database::SCENARIOS,
+    routine::SCENARIOS,
     heal::SCENARIOS,
     heal_shape::SCENARIOS,
     heal_long::SCENARIOS,

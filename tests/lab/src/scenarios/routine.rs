@@ -1,0 +1,148 @@
+//! Ordinary things that operators and their other tools do to a running cluster.
+
+use std::time::Instant;
+
+use anyhow::{Result, ensure};
+use serde_json::Value;
+
+use super::Scenario;
+use super::context::Context;
+use crate::host::Host;
+
+pub(super) const SCENARIOS: &[Scenario] = &[
+    Scenario::new("routine-move-data", "k3s is stopped by hand, its data moves to a disk that mounts late, and the server loses nothing", move_data),
+    Scenario::new("routine-data-replaced", "the data is replaced under a running k3s: Muster reports it, and the manual's way out loses no write", data_replaced).long(),
+    Scenario::new("routine-restore-name", "a renamed host keeps its Node through a restore", restore_name).long(),
+    Scenario::new("routine-installer", "k3s's installer leaves a server unit on a worker: it is named, and the worker serves", installer).long(),
+    Scenario::new("routine-taints", "a promoted worker gets the taints of a server", taints).long(),
+];
+
+/// Moves the data to a disk that is mounted only by [`MOUNT`].
+const LATE_DISK: &str = "mkdir -p /srv/usb && mv /var/lib/rancher/k3s /srv/usb/
+printf '[Unit]\\nDefaultDependencies=no\\n[Mount]\\nWhat=/srv/usb\\nWhere=/var/lib/rancher\\nType=none\\nOptions=bind\\n' \\
+  >/etc/systemd/system/var-lib-rancher.mount";
+const MOUNT: &str = "systemctl daemon-reload && systemctl start var-lib-rancher.mount";
+
+fn serves(ctx: &Context, host: &Host) -> Result<()> {
+    ctx.until(&format!("{} serves", host.name), 180, || {
+        Ok(host.status().filter(|status| status.phase == "serving").map(drop))
+    })
+}
+
+fn write(host: &Host, name: &str) -> Result<()> {
+    let object = format!(
+        r#"{{"apiVersion":"v1","kind":"ConfigMap","metadata":{{"name":"{name}","namespace":"default"}}}}"#
+    );
+    host.write("/root/object.json", object)?;
+    host.shell("kubectl create -f /root/object.json").map(drop)
+}
+
+fn has(host: &Host, name: &str) -> bool {
+    host.shell(&format!("kubectl get --raw /api/v1/namespaces/default/configmaps/{name}")).is_ok()
+}
+
+fn nodes(host: &Host) -> Result<Vec<Value>> {
+    let list: Value = serde_json::from_str(&host.shell("kubectl get --raw /api/v1/nodes")?)?;
+    Ok(list["items"].as_array().cloned().unwrap_or_default())
+}
+
+/// Returns when the server has been stopped for the restore, and serves again.
+fn restore(ctx: &Context, server: &Host) -> Result<()> {
+    let pid = || server.shell("systemctl show --property MainPID --value k3s");
+    let before = pid()?;
+    server.shell("muster recover --from latest --yes")?;
+    ctx.until("the restore begins", 120, || Ok((pid()? != before).then_some(())))?;
+    ctx.until("the API answers", 180, || Ok(nodes(server).ok().map(drop)))?;
+    serves(ctx, server)
+}
+
+fn move_data(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().servers(3).up()?;
+    let (other, one) = (&lab.hosts[0], &lab.hosts[2]);
+    let member = || one.shell("cat /var/lib/rancher/k3s/server/db/etcd/name");
+    let before = member()?;
+
+    one.shell("systemctl stop k3s")?;
+    let stopped = Instant::now();
+    ctx.says(one, "k3s-stopped", 30)?;
+    one.shell(LATE_DISK)?;
+    let why = ctx.says(other, "k3s-stopped", 30)?;
+    ensure!(why.detail.contains(&one.name), "{}", why.detail);
+    ensure!(other.shell("muster health --all").is_err(), "the cluster is called well without a server");
+    write(other, "while-it-is-stopped")?;
+    ctx.until("Muster has had time to start k3s", 30, || {
+        Ok((stopped.elapsed().as_secs() >= 8).then_some(()))
+    })?;
+    ensure!(one.shell("systemctl is-active k3s").is_err(), "k3s was started again");
+    one.shell(&format!("{MOUNT} && systemctl start --no-block k3s"))?;
+    serves(ctx, one)?;
+
+    one.reboot()?;
+    let why = ctx.says(one, "mount-missing", 60)?;
+    ensure!(why.detail.contains("/var/lib/rancher"), "{}", why.detail);
+    ensure!(one.shell("test -e /var/lib/rancher/k3s/server").is_err(), "k3s ran below the mount point");
+    one.shell(MOUNT)?;
+    serves(ctx, one)?;
+    ensure!(member()? == before, "the server joined as a new member");
+    ensure!(has(one, "while-it-is-stopped"), "a write is missing");
+    Ok(())
+}
+
+fn data_replaced(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().servers(1).unwatched().up()?;
+    let one = &lab.hosts[0];
+    one.shell("cd /var/lib/rancher/k3s/server && cp -a db /srv/db && rm -r db && ln -s /srv/db db")?;
+    write(one, "after-the-move")?;
+    ctx.says(one, "data-replaced", 30)?;
+    ensure!(one.shell("muster health --all").is_err(), "the server is called well");
+    one.shell("muster backup now")?;
+    restore(ctx, one)?;
+    ensure!(has(one, "after-the-move"), "the write after the move is lost");
+    Ok(())
+}
+
+fn restore_name(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().servers(3).unwatched().up()?;
+    let (first, renamed) = (&lab.hosts[0], &lab.hosts[1]);
+    renamed.shell("echo rack-2 >/etc/hostname && hostname rack-2")?;
+    first.shell("muster backup now")?;
+    restore(ctx, first)?;
+    ctx.until("the renamed host has moved its data aside", 120, || {
+        Ok(renamed.shell("grep -q node_name /var/lib/muster/ledger.json").ok())
+    })?;
+    renamed.shell("systemctl restart muster")?;
+    ctx.formed(&lab, &lab.hosts, 3, 300)?;
+    let names: Vec<Value> = nodes(first)?.iter().map(|node| node["metadata"]["name"].clone()).collect();
+    ensure!(names == ["node1", "node2", "node3"], "the Nodes are {names:?}");
+    Ok(())
+}
+
+fn installer(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().servers(1).agents(1).unwatched().up()?;
+    let is_worker = |host: &&Host| host.shell("systemctl is-active k3s-agent").is_ok();
+    let worker = lab.hosts.iter().find(is_worker).ok_or_else(|| anyhow::anyhow!("there is no worker"))?;
+    let unit = "[Service]\nType=notify\nExecStart=/usr/local/bin/k3s server\nRestart=always\nRestartSec=5s\n\
+                [Install]\nWantedBy=multi-user.target\n";
+    worker.write("/etc/systemd/system/k3s.service", unit)?;
+    worker.shell("systemctl daemon-reload && systemctl enable k3s && systemctl restart --no-block k3s")?;
+    let is_named = || Ok::<_, anyhow::Error>(worker.shell("muster why; true")?.contains("disable --now k3s"));
+    ctx.until("the unit is named", 30, || Ok(is_named()?.then_some(())))?;
+    serves(ctx, worker)?;
+    worker.shell("systemctl disable --now k3s")?;
+    ctx.until("the advice has helped", 30, || Ok((!is_named()?).then_some(())))
+}
+
+fn taints(ctx: &mut Context) -> Result<()> {
+    let tainted = "[k3s.server-config]\nnode-taint = [\"dedicated=servers:NoSchedule\"]\n";
+    let lab = ctx.cluster().servers(3).agents(1).file("/etc/muster/conf.d/90-taint.toml", tainted).up()?;
+    let (servers, worker): (Vec<&Host>, Vec<&Host>) =
+        lab.hosts.iter().partition(|host| host.shell("systemctl is-active k3s").is_ok());
+    servers[2].shell("muster leave --yes")?;
+    ctx.until("the promoted worker has the servers' taint", 300, || {
+        let is_tainted = |node: &Value| {
+            let mut taints = node["spec"]["taints"].as_array().into_iter().flatten();
+            node["metadata"]["name"] == *worker[0].name && taints.any(|taint| taint["key"] == "dedicated")
+        };
+        Ok(nodes(servers[0]).unwrap_or_default().iter().any(is_tainted).then_some(()))
+    })
+}
