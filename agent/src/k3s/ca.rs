@@ -4,6 +4,8 @@
 //! that the first certificate chains to, so that a renewed intermediate keeps the hash; if no chain closes, over the bytes.
 //! This follows `hashCA` in k3s's `pkg/clientaccess/token.go`, except for the clock: validity times are not looked at here.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use ring::digest::{SHA256, digest};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::ParsedExtension;
@@ -43,6 +45,8 @@ pub enum CaError {
 pub struct CaBundle {
     pem: Vec<u8>,
     hash: CaHash,
+    /// The DER of the root, where the hash covers nothing else.
+    root: Option<Vec<u8>>,
 }
 
 impl std::fmt::Debug for CaBundle {
@@ -54,44 +58,48 @@ impl std::fmt::Debug for CaBundle {
 impl CaBundle {
     /// Reads a bundle and computes its hash.
     pub fn from_pem(pem: Vec<u8>) -> Result<Self, CaError> {
-        let hash = hash(&pem)?;
-        Ok(Self { pem, hash })
+        let root = root(&pem)?;
+        let hash = CaHash::from_digest(digest(&SHA256, root.as_ref().unwrap_or(&pem)).as_ref());
+        Ok(Self { pem, hash, root })
     }
 
+    /// The bundle as it came. To verify another machine, use [`CaBundle::pinned`].
     #[must_use]
     pub fn pem(&self) -> &[u8] {
         &self.pem
     }
 
-    /// The hashes of the certificates that have signed the first one, directly or through others, each as `K10<hash>::` named it while it
-    /// was the cluster's only CA or its root. `k3s certificate rotate-ca` wants the old CA among them.
+    /// The certificates that the hash proves, as PEM: the root and the CAs below it, or all of a bundle
+    /// that is hashed byte for byte. Anyone can add a CA next to a root without changing the hash.
+    #[must_use]
+    pub fn pinned(&self) -> Vec<u8> {
+        let Some(root) = &self.root else { return self.pem.clone() };
+        let blocks = blocks(&self.pem);
+        let below = follow(&blocks, |der, _| der == root, |issuer, other| (issuer, other));
+        let text = |(_, der): &Block<'_>| {
+            format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", STANDARD.encode(der))
+        };
+        below.into_iter().map(text).collect::<String>().into_bytes()
+    }
+
+    /// The hashes of the CAs that have signed the root's key, directly or through others, and of the root
+    /// itself. Each is given as `K10<hash>::` named it while it was the cluster's only CA or its root.
+    /// `k3s certificate rotate-ca` wants the old CA among them.
+    ///
+    /// A signature on the first certificate is not enough: anyone can give that one a second chain, to a
+    /// root of their own.
     #[must_use]
     pub fn signers(&self) -> Vec<CaHash> {
-        let all = blocks(&self.pem);
-        let certificates: Vec<X509Certificate<'_>> = all
-            .iter()
-            .map_while(|(_, der)| X509Certificate::from_der(der).ok())
-            .map(|(_, one)| one)
-            .collect();
-        let (mut reached, mut checks) = (vec![0], MOST_CHECKS);
-        let mut at = 0;
-        while let Some(child) = reached.get(at).and_then(|at| certificates.get(*at)) {
-            for (index, other) in certificates.iter().enumerate() {
-                if reached.contains(&index) || !may_have_signed(other, child) || checks == 0 {
-                    continue;
-                }
-                checks -= 1;
-                if child.verify_signature(Some(other.public_key())).is_ok() {
-                    reached.push(index);
-                }
-            }
-            at += 1;
-        }
-        let hashes = |index: &usize| {
-            let (text, der) = &all[*index];
+        let Some(Ok((_, root))) = self.root.as_deref().map(X509Certificate::from_der) else {
+            return Vec::new();
+        };
+        let blocks = blocks(&self.pem);
+        let has_its_key =
+            |_: &[u8], other: &X509Certificate<'_>| other.public_key().raw == root.public_key().raw;
+        let hashes = |(text, der): &Block<'_>| {
             [*text, der.as_slice()].map(|bytes| CaHash::from_digest(digest(&SHA256, bytes).as_ref()))
         };
-        reached[1..].iter().flat_map(hashes).collect()
+        follow(&blocks, has_its_key, |child, other| (other, child)).into_iter().flat_map(hashes).collect()
     }
 
     /// What `K10<hash>::` carries for this cluster.
@@ -101,8 +109,10 @@ impl CaBundle {
     }
 }
 
-/// The certificates of a bundle, each with the text that it would have as a file of its own.
-fn blocks(pem: &[u8]) -> Vec<(&[u8], Vec<u8>)> {
+/// A certificate of a bundle: the text that it would have as a file of its own, and its DER.
+type Block<'a> = (&'a [u8], Vec<u8>);
+
+fn blocks(pem: &[u8]) -> Vec<Block<'_>> {
     const BEGIN: &[u8] = b"-----BEGIN CERTIFICATE-----";
     let begins: Vec<usize> = (0..pem.len()).filter(|at| pem[*at..].starts_with(BEGIN)).collect();
     let ends = begins.iter().skip(1).copied().chain([pem.len()]);
@@ -110,7 +120,36 @@ fn blocks(pem: &[u8]) -> Vec<(&[u8], Vec<u8>)> {
     texts.filter_map(|text| Some((text, Pem::iter_from_buffer(text).next()?.ok()?.contents))).collect()
 }
 
-fn hash(pem: &[u8]) -> Result<CaHash, CaError> {
+/// Follows signatures from the CAs that `is_start` selects, and returns every CA that it reaches.
+/// `issuer_first` gives the direction: it orders the index of a reached CA and that of another one.
+fn follow<'a, 'b>(
+    blocks: &'b [Block<'a>],
+    is_start: impl Fn(&[u8], &X509Certificate<'_>) -> bool,
+    issuer_first: fn(usize, usize) -> (usize, usize),
+) -> Vec<&'b Block<'a>> {
+    let parsed = blocks.iter().filter_map(|block| Some((block, X509Certificate::from_der(&block.1).ok()?.1)));
+    let cas: Vec<_> = parsed.filter(|(_, certificate)| certificate.is_ca()).collect();
+    let mut reached: Vec<usize> = (0..cas.len()).filter(|at| is_start(&cas[*at].0.1, &cas[*at].1)).collect();
+    let (mut at, mut checks) = (0, MOST_CHECKS);
+    while let Some(from) = reached.get(at).copied().filter(|_| checks > 0) {
+        for other in 0..cas.len() {
+            let (issuer, child) = issuer_first(from, other);
+            let (issuer, child) = (&cas[issuer].1, &cas[child].1);
+            if checks == 0 || !may_have_signed(issuer, child) || reached.contains(&other) {
+                continue;
+            }
+            checks -= 1;
+            if child.verify_signature(Some(issuer.public_key())).is_ok() {
+                reached.push(other);
+            }
+        }
+        at += 1;
+    }
+    reached.into_iter().map(|at| cas[at].0).collect()
+}
+
+/// The DER of the root by which k3s hashes this bundle; `None` where it hashes the bytes.
+fn root(pem: &[u8]) -> Result<Option<Vec<u8>>, CaError> {
     let mut ders = Vec::new();
     for block in Pem::iter_from_buffer(pem) {
         let block =
@@ -125,12 +164,8 @@ fn hash(pem: &[u8]) -> Result<CaHash, CaError> {
             .map_err(|error| CaError::Broken { index: index + 1, cause: error.to_string() })?;
         certificates.push((der.as_slice(), certificate));
     }
-    let hashed: &[u8] = match certificates.split_first() {
-        None => return Err(CaError::Empty { length: pem.len() }),
-        Some((_, [])) => pem,
-        Some((first, others)) => root_of(first, others, LONGEST_CHAIN, &mut { MOST_CHECKS }).unwrap_or(pem),
-    };
-    Ok(CaHash::from_digest(digest(&SHA256, hashed).as_ref()))
+    let (first, others) = certificates.split_first().ok_or(CaError::Empty { length: pem.len() })?;
+    Ok(root_of(first, others, LONGEST_CHAIN, &mut { MOST_CHECKS }).map(<[u8]>::to_vec))
 }
 
 type CaCertificate<'a> = (&'a [u8], X509Certificate<'a>);
@@ -283,6 +318,50 @@ pub(super) mod tests {
         assert!(new.hash() != old.hash() && new.signers().contains(old.hash()));
         let (old, forged) = rotation(Some(&root("k3s-server-ca@1750000000")));
         assert!(!forged.signers().contains(old.hash()), "its name and its presence prove nothing");
+    }
+
+    fn bundle(certificates: &[&str]) -> CaBundle {
+        CaBundle::from_pem(certificates.concat().into_bytes()).unwrap()
+    }
+
+    fn pinned(bundle: &CaBundle) -> Vec<Vec<u8>> {
+        blocks(&bundle.pinned()).into_iter().map(|(_, der)| der).collect()
+    }
+
+    #[test]
+    fn a_root_pins_only_the_cas_below_it() {
+        let anchor = root("root");
+        let (ca, stranger) = (under("ca", &anchor), root("root"));
+        // Every agent holds such a certificate, with its key.
+        let kubelet = CertificateParams::default().signed_by(&KeyPair::generate().unwrap(), &ca).unwrap();
+        let shown = bundle(&[&ca.pem(), &anchor.pem(), &stranger.pem(), &kubelet.pem()]);
+        assert_eq!(shown.hash(), bundle(&[&ca.pem(), &anchor.pem()]).hash());
+        assert_eq!(pinned(&shown), [anchor.der().to_vec(), ca.der().to_vec()]);
+    }
+
+    #[test]
+    fn a_bundle_that_is_hashed_byte_for_byte_is_pinned_whole() {
+        let shown = bundle(&[&root("new").pem(), &root("old").pem()]);
+        assert_eq!(shown.pinned(), shown.pem());
+    }
+
+    #[test]
+    fn a_second_chain_for_a_public_certificate_makes_no_successor() {
+        let (anchor, stranger) = (root("root"), root("stranger"));
+        let ca = under("ca", &anchor);
+        let serving = CertificateParams::default().signed_by(&KeyPair::generate().unwrap(), &ca).unwrap();
+        // Signing it takes only the public half of the CA's key.
+        let crossed = params("ca").signed_by(ca.key(), &stranger).unwrap();
+        let shown = bundle(&[&serving.pem(), &crossed.pem(), &stranger.pem(), &ca.pem(), &anchor.pem()]);
+        assert_eq!(shown.hash().to_string(), sha(stranger.der()));
+        assert!(!shown.signers().contains(bundle(&[&ca.pem(), &anchor.pem()]).hash()));
+    }
+
+    #[test]
+    fn a_ca_directly_below_the_old_one_names_it() {
+        let old = root("old");
+        let new = bundle(&[&under("new", &old).pem(), &old.pem()]);
+        assert!(new.signers().contains(bundle(&[&old.pem()]).hash()));
     }
 
     #[test]

@@ -10,7 +10,6 @@
 //!
 //! k3s is never a child of the agent: units run it, and each start asks `muster gate` first.
 
-pub mod authorities;
 mod ca;
 mod config_file;
 pub mod data_mounts;

@@ -49,7 +49,7 @@ impl<'a> SupervisorApi<'a> {
     }
 
     /// The CA that the server at this address serves and holds a certificate of: fetched without verification, then again
-    /// verified against what came, as k3s itself does, so that somebody else's CA cannot be shown. Absent when nothing
+    /// verified against what its hash pins, so that somebody else's CA cannot be shown. Absent when nothing
     /// listens there.
     pub async fn cacerts(&self, base: &str) -> Known<CaBundle> {
         let url = format!("{base}/cacerts");
@@ -68,7 +68,7 @@ impl<'a> SupervisorApi<'a> {
             Ok(bundle) => bundle,
             Err(known) => return known,
         };
-        match fetch(&Trust::Only(first.pem().to_vec())).await {
+        match fetch(&Trust::Only(first.pinned())).await {
             Ok(second) if second == first => Known::Yes(first),
             Ok(_) => Known::unknown(url.clone(), "two answers in a row differ"),
             Err(known) => known,
@@ -93,7 +93,7 @@ impl<'a> SupervisorApi<'a> {
             Some(password) => Credentials::Password { user: "server", password },
             None => Credentials::Nothing,
         };
-        let trust = Trust::Only(ca.pem().to_vec());
+        let trust = Trust::Only(ca.pinned());
         let mut answer = self.get(&url, &trust, credentials).await;
         // etcd refuses what it is asked while its leader changes. That says nothing of its members.
         for _ in 0..3 {
@@ -111,6 +111,34 @@ impl<'a> SupervisorApi<'a> {
             Ok(answer) => Known::unknown(url, format!("{}: {}", answer.status, answer.excerpt())),
             Err(HttpError::Refused { .. }) => Known::Absent,
             Err(error) => Known::unknown(url, error.to_string()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::k3s::testing::{Authority, Server, reply};
+
+    #[tokio::test]
+    async fn a_ca_appended_to_the_pinned_root_gets_no_password() {
+        let (ours, other) = (Authority::new("root"), Authority::new("other"));
+        let bundle = |pem: String| CaBundle::from_pem(pem.into_bytes()).unwrap();
+        let shown = ours.pem().repeat(2) + &other.pem();
+        let appended = bundle(shown.clone());
+        assert_eq!(appended.hash(), bundle(ours.pem().repeat(2)).hash());
+
+        let (http, password) = (Http::new(), Secret::new("0123456789abcdef".into()));
+        let api = SupervisorApi::new(&http);
+        for (signer, trusted) in [(&other, false), (&ours, true)] {
+            let shown = shown.clone();
+            let tls = signer.server(&["127.0.0.1"], None);
+            let server = Server::start(Some(tls), move |_| reply(200, shown.clone())).await;
+            let base = format!("https://{}", server.at);
+            assert_eq!(api.cacerts(&base).await.yes().is_some(), trusted);
+            api.members(&base, &appended, Some(&password)).await;
+            let seen = server.seen.lock().unwrap();
+            assert_eq!(seen.iter().any(|seen| seen.header("authorization").is_some()), trusted);
         }
     }
 }

@@ -3,11 +3,11 @@
 use super::{Real, pods};
 use crate::core::{CaHash, Known, chain, lock, url_host};
 use crate::decide::{Act, K3sWanted, token};
-use crate::edge::{clock, netif};
+use crate::edge::netif;
 use crate::engine::Outcome;
 use crate::gossip::Role;
+use crate::k3s::K3sRole;
 use crate::k3s::spec::{K3sSpec, NodeNames, SpecError};
-use crate::k3s::{K3sRole, authorities};
 use crate::ledger::Data;
 
 impl Real {
@@ -141,13 +141,6 @@ impl Real {
                 Ok(place) => spec.with_database(&place),
                 Err(cause) => return Outcome::Failed(cause),
             };
-        } else if *wanted == K3sWanted::Provisional {
-            // Before the configuration: from then on k3s may start.
-            match authorities::make(&self.k3s.paths, clock::wall_seconds()) {
-                Ok(true) => tracing::info!("the new cluster's CAs were made, each below a root"),
-                Ok(false) => {}
-                Err(cause) => tracing::warn!(cause, "k3s makes CAs without a root"),
-            }
         }
         self.k3s.configure(&spec).await
     }
