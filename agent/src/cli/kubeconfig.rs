@@ -13,10 +13,14 @@ use clap::Args;
 use rcgen::{
     CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair, KeyUsagePurpose,
 };
+use rustls::client::verify_server_name;
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::server::ParsedCertificate;
 use x509_parser::pem::Pem;
 
 use super::{DONE, settings, status};
 use crate::config::Flags;
+use crate::core::url_host;
 use crate::edge::{clock, fs};
 
 /// The group that Kubernetes lets do everything.
@@ -24,6 +28,7 @@ const MASTERS: &str = "system:masters";
 const DAY: i64 = 86_400;
 /// Clocks of other machines may be behind.
 const BACKDATE: i64 = 3_600;
+const NAMED_LATER: &str = "It gets the addresses in api.addresses when k3s restarts: see muster why";
 
 #[derive(Args)]
 pub(super) struct KubeconfigArgs {
@@ -36,7 +41,7 @@ pub(super) struct KubeconfigArgs {
     /// For how many days it is valid. It cannot be revoked earlier.
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u16).range(1..=3650))]
     days: u16,
-    /// The API's address. Without it: the first of api.addresses, else this server.
+    /// The API's address. Without it: the first of api.addresses that the API's certificate names, else this server.
     #[arg(long, value_name = "URL")]
     server: Option<String>,
 }
@@ -44,16 +49,23 @@ pub(super) struct KubeconfigArgs {
 pub(super) fn kubeconfig(flags: &Flags, args: &KubeconfigArgs) -> anyhow::Result<u8> {
     let loaded = settings(flags)?;
     let tls = loaded.settings.k3s.data_dir.join("server/tls");
+    let own = status::read(flags).ok().and_then(|status| status.node.address).map(url_of);
+    let serving = fs::known_text(&tls.join("dynamic-cert.json"));
+    let serving = serving.yes().and_then(|text| serving_certificate(text));
+    let is_named = |url: &str| serving.as_deref().is_none_or(|serving| names(serving, url));
+    let configured = &loaded.settings.api_addresses;
+    let server = args.server.as_ref().or_else(|| address(configured, own.as_ref(), is_named));
     let server =
-        match (&args.server, loaded.settings.api_addresses.first()) {
-            (Some(url), _) | (None, Some(url)) => url.clone(),
-            (None, None) => {
-                let address = status::read(flags).ok().and_then(|status| status.node.address);
-                url_of(address.context(
-                    "this server's address is not known yet; name one: --server https://ADDRESS:6443",
-                )?)
-            }
-        };
+        server.context("this server's address is not known yet; name one: --server https://ADDRESS:6443")?;
+    if !is_named(server) {
+        eprintln!(
+            "muster: the API's certificate does not name {server}, so kubectl will refuse it. {NAMED_LATER}"
+        );
+    } else if let Some(first) = configured.first().filter(|first| args.server.is_none() && *first != server) {
+        eprintln!(
+            "muster: the API's certificate does not name {first} yet, so this file uses {server}. {NAMED_LATER}"
+        );
+    }
     let (user, group) = match &args.user {
         Some(user) => (user.as_str(), args.group.as_deref()),
         None => ("muster-admin", Some(MASTERS)),
@@ -64,7 +76,7 @@ pub(super) fn kubeconfig(flags: &Flags, args: &KubeconfigArgs) -> anyhow::Result
         server: read(&tls.join("server-ca.crt"))?,
     };
     let client = authority.sign(user, group, clock::wall_seconds(), i64::from(args.days))?;
-    print!("{}", render(&loaded.settings.cluster, user, &server, &authority.server, &client));
+    print!("{}", render(&loaded.settings.cluster, user, server, &authority.server, &client));
     if args.user.is_some() && group.is_none() {
         eprintln!(
             "muster: {user} may do nothing until you give it rights, such as: \
@@ -72,6 +84,32 @@ pub(super) fn kubeconfig(flags: &Flags, args: &KubeconfigArgs) -> anyhow::Result
         );
     }
     Ok(DONE)
+}
+
+/// The first address that works with the API's certificate, or else the first one.
+fn address<'a>(
+    configured: &'a [String],
+    own: Option<&'a String>,
+    is_named: impl Fn(&str) -> bool,
+) -> Option<&'a String> {
+    let all = || configured.iter().chain(own);
+    all().find(|url| is_named(url)).or_else(|| all().next())
+}
+
+/// The DER of the certificate that k3s shows on port 6443. k3s keeps it as a Secret in a JSON file.
+fn serving_certificate(secret: &str) -> Option<Vec<u8>> {
+    let secret: serde_json::Value = serde_json::from_str(secret).ok()?;
+    let chain = STANDARD.decode(secret["data"]["tls.crt"].as_str()?).ok()?;
+    Some(Pem::iter_from_buffer(&chain).next()?.ok()?.contents)
+}
+
+/// Whether a client accepts this certificate for the host of a URL. What cannot be read is no objection.
+fn names(certificate: &[u8], url: &str) -> bool {
+    let der = CertificateDer::from(certificate);
+    match (ParsedCertificate::try_from(&der), ServerName::try_from(url_host(url))) {
+        (Ok(certificate), Ok(name)) => verify_server_name(&certificate, &name).is_ok(),
+        _ => true,
+    }
 }
 
 fn read(path: &Path) -> anyhow::Result<String> {
@@ -94,7 +132,7 @@ struct CaFiles {
     server: String,
 }
 
-/// A certificate and its key, both PEM.
+/// A certificate with its chain, and its key, both PEM.
 struct UserCertificate {
     certificate: String,
     key: String,
@@ -134,7 +172,8 @@ impl CaFiles {
         wanted.use_authority_key_identifier_extension = true;
         let key = KeyPair::generate().context("no key can be made")?;
         let signed = wanted.signed_by(&key, &issuer).context("the certificate cannot be signed")?;
-        Ok(UserCertificate { certificate: signed.pem(), key: key.serialize_pem() })
+        // After `k3s certificate rotate-ca` the servers may know only the root above this CA.
+        Ok(UserCertificate { certificate: signed.pem() + &self.certificate, key: key.serialize_pem() })
     }
 }
 
@@ -290,5 +329,28 @@ mod tests {
             assert_eq!((start + found, found), (der.len(), length));
         }
         assert!(content(&[0x30]).is_err() && content(&[0x30, 0x85, 1, 1, 1, 1, 1]).is_err());
+    }
+
+    #[test]
+    fn the_certificate_carries_its_chain() {
+        let authority = authority(10, true);
+        let client = authority.sign("jane", None, NOW, 1).unwrap();
+        let chain: Vec<_> = Pem::iter_from_buffer(client.certificate.as_bytes()).flatten().collect();
+        assert_eq!(chain.len(), 2);
+        assert_eq!(chain[1].contents, pem(&authority.certificate).unwrap().contents);
+    }
+
+    #[test]
+    fn an_address_that_the_apis_certificate_lacks_is_passed_over() {
+        let sans = ["10.0.0.1", "fd00::9", "api.example"].map(str::to_owned);
+        let made = CertificateParams::new(sans).unwrap().self_signed(&KeyPair::generate().unwrap()).unwrap();
+        let secret = serde_json::json!({ "data": { "tls.crt": STANDARD.encode(made.pem()) } });
+        let serving = serving_certificate(&secret.to_string()).unwrap();
+        let [own, floating, v6, name] =
+            ["10.0.0.1", "10.0.0.100", "[fd00::9]", "api.example"].map(|host| format!("https://{host}:6443"));
+        for (second, wanted) in [(&floating, &own), (&v6, &v6), (&name, &name)] {
+            let configured = [floating.clone(), second.clone()];
+            assert_eq!(address(&configured, Some(&own), |url| names(&serving, url)), Some(wanted));
+        }
     }
 }

@@ -1,14 +1,17 @@
 //! `muster upgrade`: the release of k3s for the whole cluster.
 
+use std::collections::BTreeMap;
+
 use anyhow::bail;
 use serde::Serialize;
 
 use super::rollout::ServingServer;
 use super::{DONE, print_json, self_upgrade, status};
-use crate::config::{Flags, k3s_version};
+use crate::config::{Flags, K3sSettings, k3s_version};
 use crate::core::{MusterProgress, Rule, Upgrade, Why, columns};
 use crate::engine::requests;
 use crate::gossip::Role;
+use crate::k3s::release::{Arch, Sha256, self_verified};
 use crate::k3s::step::{Release, upgrades};
 use crate::report::Status;
 
@@ -28,6 +31,9 @@ pub(super) enum UpgradeCommand {
         /// With one or two servers: do it, although the API is down for a few seconds.
         #[arg(long)]
         yes: bool,
+        /// The SHA-256 of the release's binary, in place of any checksum file. For another processor than this one: arm64=SUM.
+        #[arg(long, value_name = "SUM", value_parser = sum)]
+        sha256: Vec<(String, String)>,
     },
     /// Upgrade Muster on every machine: the servers one at a time, then the agents. Run it on a server, as root.
     ///
@@ -48,9 +54,22 @@ fn release(text: &str) -> Result<String, String> {
     k3s_version(&if text.contains('+') { text.to_owned() } else { format!("{text}+k3s1") })
 }
 
+/// Reads `SUM` or `ARCH=SUM`.
+fn sum(text: &str) -> Result<(String, String), String> {
+    let here = Arch::here().map(|arch| arch.to_string()).unwrap_or_default();
+    let (arch, sum) = text.split_once('=').unwrap_or((&here, text));
+    if ![Arch::Amd64, Arch::Arm64, Arch::Arm].iter().any(|known| known.to_string() == arch) {
+        return Err("the processor before = must be amd64, arm64 or arm".to_owned());
+    }
+    let sum = Sha256::parse(sum).ok_or("a SHA-256 has 64 hexadecimal digits")?;
+    Ok((arch.to_owned(), sum.to_string()))
+}
+
 pub(super) fn upgrade(flags: &Flags, command: Option<UpgradeCommand>, json: bool) -> anyhow::Result<u8> {
     match command {
-        Some(UpgradeCommand::K3s { release, yes }) => k3s(flags, release, yes),
+        Some(UpgradeCommand::K3s { release, yes, sha256 }) => {
+            k3s(flags, &release, yes, sha256.into_iter().collect())
+        }
         Some(UpgradeCommand::Muster { files }) => self_upgrade::begin(flags, &files),
         None => show(&status::read(flags)?, json),
     }
@@ -137,11 +156,11 @@ fn show(status: &Status, json: bool) -> anyhow::Result<u8> {
     Ok(DONE)
 }
 
-fn k3s(flags: &Flags, release: String, yes: bool) -> anyhow::Result<u8> {
+fn k3s(flags: &Flags, release: &str, yes: bool, sums: BTreeMap<String, String>) -> anyhow::Result<u8> {
     let here = ServingServer::here(flags, "muster upgrade k3s")?;
     let ServingServer { settings, record, status, .. } = &here;
     let named = &settings.k3s.version;
-    if settings.k3s.version_named && Release::parse(named) > Release::parse(&release) {
+    if settings.k3s.version_named && Release::parse(named) > Release::parse(release) {
         bail!(
             "k3s.version names {named} on this machine, and the newest counts. Change it on all servers first. Nothing was changed"
         );
@@ -149,17 +168,31 @@ fn k3s(flags: &Flags, release: String, yes: bool) -> anyhow::Result<u8> {
     let machines = machines(status);
     let servers: Vec<&UpgradeRow> = machines.iter().filter(|one| one.role == Role::Server).collect();
     for server in &servers {
-        if let Some(reason) = server.runs.and_then(|runs| upgrades(runs, &release).err()) {
+        if let Some(reason) = server.runs.and_then(|runs| upgrades(runs, release).err()) {
             bail!("{reason}. Nothing was changed");
         }
     }
-    if !here.may_restart(yes, &format!("muster upgrade k3s {release}")) {
+    let unpinned = K3sSettings { version: release.to_owned(), sha256: None, ..settings.k3s.clone() };
+    if let Some(mirror) = self_verified(&unpinned).first()
+        && settings.k3s.sha256.is_some()
+        && named != release
+        && sums.is_empty()
+    {
+        bail!(
+            "k3s.sha256 is the checksum of {named}, so {mirror} would verify {release} by itself. Add --sha256 SUM. Nothing was changed"
+        );
+    }
+    let given: Vec<String> = sums.iter().map(|(arch, sum)| format!(" --sha256 {arch}={sum}")).collect();
+    if !here.may_restart(yes, &format!("muster upgrade k3s {release}{}", given.concat())) {
         return Ok(DONE);
     }
     here.back_up()?;
     let number = record.wanted().map_or(0, |wanted| wanted.number) + 1;
     let (cluster, outage) = (here.cluster.clone(), here.restart_stops_api());
-    requests::leave(&settings.state_dir, &Upgrade { number, release: release.clone(), cluster, outage })?;
+    requests::leave(
+        &settings.state_dir,
+        &Upgrade { number, release: release.to_owned(), cluster, outage, sums },
+    )?;
     println!("Every server gets {release} now. Then they restart one at a time, and the agents follow.");
     println!("To see the progress: muster upgrade");
     Ok(DONE)
@@ -174,5 +207,13 @@ mod tests {
         assert_eq!(release("v1.37.1").as_deref(), Ok("v1.37.1+k3s1"));
         assert_eq!(release("v1.37.1+k3s2").as_deref(), Ok("v1.37.1+k3s2"));
         assert!(release("stable").is_err());
+    }
+
+    #[test]
+    fn a_sum_is_for_this_processor_unless_it_names_another() {
+        let digits = "ab".repeat(32);
+        assert_eq!(sum(&digits), Ok((Arch::here().unwrap().to_string(), digits.clone())));
+        assert_eq!(sum(&format!("arm={digits}")), Ok(("arm".to_owned(), digits.clone())));
+        assert!(sum("abc").is_err() && sum(&format!("x86={digits}")).is_err());
     }
 }

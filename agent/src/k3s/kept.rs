@@ -141,4 +141,22 @@ mod tests {
         keep(&target, &data_dir, "v1.37.1+k3s1").unwrap();
         assert!(!put_back(&target, &data_dir, "v1.36.3+k3s1").unwrap());
     }
+
+    #[test]
+    fn a_release_that_was_taken_back_gets_its_links_again_at_the_next_try() {
+        let root = tempfile::tempdir().unwrap();
+        let (target, data) = (root.path().join("k3s"), root.path().join("data"));
+        let (old, new) = ("v1.36.3+k3s1", "v1.37.1+k3s1");
+        let go = |from, to| assert!(exchange(&target, root.path(), Some(from), to).unwrap());
+        let unpack = |hash: &str| fs::link_atomic(&data.join(hash), &data.join("current")).unwrap();
+        fs::create_directory(&data, 0o755).unwrap();
+        fs::write_atomic(&target, b"old", 0o755).unwrap();
+        fs::write_atomic(&path(&target, new), b"new one", 0o755).unwrap();
+        unpack("old");
+        go(old, new);
+        unpack("new");
+        go(new, old);
+        go(old, new);
+        assert_eq!(std::fs::read_link(data.join("current")).unwrap(), data.join("new"));
+    }
 }

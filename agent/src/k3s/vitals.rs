@@ -25,6 +25,8 @@ pub struct EtcdMetrics {
     pub in_use: Option<u64>,
     /// What the database may grow to.
     pub quota: Option<u64>,
+    /// The minor version of the cluster, which is that of its oldest member.
+    pub cluster_version: Option<u32>,
     /// Writes to the log so far, by how long they took at most, in seconds.
     pub writes: Vec<(f64, u64)>,
 }
@@ -34,6 +36,7 @@ impl EtcdMetrics {
     #[must_use]
     pub fn parse(text: &str) -> Self {
         const WRITE: &str = "etcd_disk_wal_fsync_duration_seconds_bucket{le=\"";
+        const VERSION: &str = "etcd_cluster_version{cluster_version=\"3.";
         let mut seen = Self::default();
         for line in text.lines().filter(|line| line.starts_with("etcd_")) {
             let Some((name, value)) = line.rsplit_once(' ') else { continue };
@@ -43,6 +46,10 @@ impl EtcdMetrics {
                 "etcd_mvcc_db_total_size_in_bytes" => seen.bytes = number,
                 "etcd_mvcc_db_total_size_in_use_in_bytes" => seen.in_use = number,
                 "etcd_server_quota_backend_bytes" => seen.quota = number,
+                // Earlier versions stay in the list, with the value 0.
+                _ if name.starts_with(VERSION) && number == Some(1) => {
+                    seen.cluster_version = name[VERSION.len()..].trim_end_matches("\"}").parse().ok();
+                }
                 _ => {
                     let at_most = name.strip_prefix(WRITE).and_then(|rest| rest.strip_suffix("\"}"));
                     let at_most = at_most.and_then(|text| text.parse::<f64>().ok());
@@ -208,6 +215,8 @@ etcd_disk_wal_fsync_duration_seconds_sum 1.2
 etcd_mvcc_db_total_size_in_bytes 1.6777216e+07
 etcd_mvcc_db_total_size_in_use_in_bytes 4096
 etcd_server_quota_backend_bytes 2.147483648e+09
+etcd_cluster_version{cluster_version=\"3.6\"} 1
+etcd_cluster_version{cluster_version=\"3.0\"} 0
 go_goroutines 99
 ";
 
@@ -215,7 +224,7 @@ go_goroutines 99
     fn etcds_metrics_are_read_as_go_prints_them() {
         let seen = EtcdMetrics::parse(METRICS);
         assert_eq!((seen.bytes, seen.in_use, seen.quota), (Some(16 << 20), Some(4096), Some(2 << 30)));
-        assert_eq!(seen.writes.len(), 4);
+        assert_eq!((seen.writes.len(), seen.cluster_version), (4, Some(6)));
         assert_eq!(EtcdMetrics::parse("<html>"), EtcdMetrics::default());
     }
 

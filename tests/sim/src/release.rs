@@ -207,12 +207,7 @@ impl World {
         let record = self.machine(number).record.clone();
         let Some(certificate) = &record.certificate else { return };
         let next = record.wanted().map_or(0, |wanted| wanted.number) + 1;
-        let word = Upgrade {
-            number: next,
-            release: release.to_owned(),
-            cluster: certificate.cluster_id.clone(),
-            outage,
-        };
+        let word = Upgrade { outage, ..Upgrade::new(next, release, certificate.cluster_id.clone()) };
         if let Some(releases) = &mut self.releases {
             releases.of(number).word = Some(word);
         }

@@ -20,6 +20,16 @@ pub struct Upgrade {
     /// Whether the API may go down during the upgrade, as it does with one or two servers.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub outage: bool,
+    /// The SHA-256 of the binary by architecture, where the operator gave it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub sums: BTreeMap<String, String>,
+}
+
+impl Upgrade {
+    #[must_use]
+    pub fn new(number: u64, release: &str, cluster: ClusterId) -> Self {
+        Self { number, release: release.to_owned(), cluster, outage: false, sums: BTreeMap::new() }
+    }
 }
 
 /// What `muster upgrade muster` asked for. The highest number counts, and each machine installs it only once.

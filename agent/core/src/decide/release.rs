@@ -5,7 +5,7 @@
 
 use std::net::IpAddr;
 
-use crate::core::{Rule, Why};
+use crate::core::{Rule, Upgrade, Why};
 use crate::gossip::{PeerView, Role};
 use crate::k3s::step::{Release, may_go_back, step, upgrades};
 use crate::ledger::{Data, Record};
@@ -116,7 +116,8 @@ pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Aim {
     let number = record.wanted().map_or(0, |wanted| wanted.number);
     let own = record.halted().map(|halted| {
         let others = || servers.iter().flatten().cloned();
-        let back = record.ran.as_deref().filter(|ran| may_go_back(ran, &halted.release, others()));
+        let etcd = live().filter_map(|claim| claim.restart.etcd).max();
+        let back = record.ran.as_deref().filter(|ran| may_go_back(ran, &halted.release, others(), etcd));
         Halted { on: here.node, release: &halted.release, back }
     });
     let told = || {
@@ -156,6 +157,17 @@ pub fn aim(scene: &ReleaseFacts<'_>) -> Aim {
         (DataRole::Follows, Some(kept)) => follows(scene, kept),
         (DataRole::Server, Some(kept)) => server(scene, kept),
     }
+}
+
+/// The operator's latest request. Only servers keep it, so other machines take it from their claims.
+#[must_use]
+pub fn requested<'a>(record: &'a Record, peers: &'a PeerView) -> Option<&'a Upgrade> {
+    if record.is_member_server() {
+        return record.wanted();
+    }
+    let servers =
+        peers.live_in(&record.certificate.as_ref()?.cluster_id).filter(|claim| claim.role == Role::Server);
+    servers.filter_map(|claim| claim.restart.wanted.as_ref()).chain(record.wanted()).max()
 }
 
 /// The newest release that an operator names.

@@ -98,6 +98,7 @@ fn restart_claim(seen: &Observed, record: &Record, role: Option<Role>) -> Restar
         next: seen.heal.restart.release.next.clone(),
         wanted: record.wanted().cloned().filter(|_| server),
         halted: record.halted().cloned().filter(|_| server),
+        etcd: heal::etcd_claim(seen),
         reboot: heal::asks_for_reboot(seen),
         keys: heal::keys_claim(seen),
         muster: seen.heal.restart.muster.clone().map(|mut own| {

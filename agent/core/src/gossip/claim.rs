@@ -142,6 +142,9 @@ pub struct RestartClaim {
     /// The release that failed there. No other server starts it before an operator's next request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub halted: Option<Upgrade>,
+    /// The minor version of etcd's cluster as this server reads it, while another server is not ready.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub etcd: Option<u32>,
     /// Whether it asks for its turn to reboot.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reboot: bool,

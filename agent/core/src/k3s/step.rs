@@ -11,6 +11,8 @@
 const LAST_WITH_ETCD_35: &str = "v1.33.10+k3s1";
 /// The first one of the same minor release with etcd 3.6.
 const FIRST_WITH_ETCD_36: &str = "v1.33.11+k3s1";
+/// The first release of v1.36 with etcd 3.6.11 or later, which etcd wants on all members before 3.7.
+const FIRST_BEFORE_ETCD_37: &str = "v1.36.2+k3s1";
 
 /// A release of k3s, in the order in which they may follow each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -107,6 +109,12 @@ pub fn step(from: &str, to: &str) -> Result<(), String> {
 pub fn upgrades(from: &str, to: &str) -> Result<(), String> {
     step(from, to)?;
     let (Some(old), Some(new)) = (Release::parse(from), Release::parse(to)) else { return Ok(()) };
+    if new.minor > 36 && Some(old) < Release::parse(FIRST_BEFORE_ETCD_37) {
+        return Err(format!(
+            "{to} has etcd 3.7, which must not follow the etcd of {from}; upgrade to {FIRST_BEFORE_ETCD_37} or a later v1.36 first, and \
+             continue when all servers run it"
+        ));
+    }
     if new.minor > old.minor && new.patch < old.as_late() {
         let (minor, patch) = (new.minor, old.as_late());
         return Err(format!(
@@ -116,13 +124,19 @@ pub fn upgrades(from: &str, to: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether a server may start k3s `from` again after `to` has opened its data. etcd refuses an older minor release of its own as soon as every
-/// member has run the newer one (`server/etcdserver/version/monitor.go`); `others` are the releases of the other servers.
+/// Whether a server may start k3s `from` again after it has tried `to`. etcd refuses an older minor release of its own once the cluster's
+/// version has risen, which it does when every member has run the newer one (`server/etcdserver/version/monitor.go`). `others` are the
+/// releases of the other servers, and `cluster` is the highest minor version of etcd's cluster that they report.
 #[must_use]
-pub fn may_go_back(from: &str, to: &str, mut others: impl Iterator<Item = String>) -> bool {
+pub fn may_go_back(
+    from: &str,
+    to: &str,
+    mut others: impl Iterator<Item = String>,
+    cluster: Option<u32>,
+) -> bool {
     let etcd = |version: &str| Release::parse(version).and_then(Release::etcd);
-    let same = etcd(from).is_some() && etcd(from) == etcd(to);
-    same || others.any(|other| Release::parse(&other) <= Release::parse(from))
+    let opens = etcd(from).is_some() && (etcd(from) == etcd(to) || etcd(from) == cluster);
+    opens || others.any(|other| Release::parse(&other) <= Release::parse(from))
 }
 
 /// Whether new machines with this release can restore a backup.
@@ -158,6 +172,8 @@ mod tests {
             ("dev", "v1.36.3+k3s1", ""),
             ("v1.33.12+k3s1", "v1.34.2+k3s1", "v1.34.8+k3s1 or later"),
             ("v1.34.9+k3s1", "v1.35.5+k3s1", "v1.35.6+k3s1 or later"),
+            ("v1.36.1+k3s1", "v1.37.1+k3s1", "v1.36.2+k3s1 or a later v1.36 first"),
+            ("v1.36.2+k3s1", "v1.37.1+k3s1", ""),
             ("v1.36.5+k3s1", "v1.37.1+k3s1", ""),
             ("v1.36.6+k3s1", "v1.37.1+k3s1", "v1.37.2+k3s1 or later"),
         ];
@@ -179,7 +195,14 @@ mod tests {
             ("v1.38.0+k3s1", "v1.38.1+k3s1", &["v1.38.1+k3s1"], false),
         ] {
             let others = others.iter().map(|text| (*text).to_owned());
-            assert_eq!(may_go_back(from, to, others), may, "{from} {to}");
+            assert_eq!(may_go_back(from, to, others, None), may, "{from} {to}");
         }
+    }
+
+    #[test]
+    fn the_last_server_goes_back_while_its_new_etcd_has_never_run() {
+        let (old, new) = ("v1.36.4+k3s1", "v1.37.1+k3s1");
+        let may = |cluster| may_go_back(old, new, std::iter::once(new.to_owned()), Some(cluster));
+        assert!(may(6) && !may(7));
     }
 }

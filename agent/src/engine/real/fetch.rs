@@ -7,7 +7,7 @@ use tokio::sync::{Notify, watch};
 
 use super::tasks::Job;
 use crate::config::{BinarySource, K3sSettings};
-use crate::core::{Why, chain};
+use crate::core::{Upgrade, Why, chain};
 use crate::decide::Binary;
 use crate::decide::release::Aim;
 use crate::edge::clock;
@@ -15,7 +15,7 @@ use crate::edge::fs::{self, FsError};
 use crate::k3s::Paths;
 use crate::k3s::fetch::{self, AskVersion, Progress, RunBinary, WantedBinary};
 use crate::k3s::kept;
-use crate::k3s::release::Arch;
+use crate::k3s::release::{Arch, self_verified};
 
 /// The first and the longest back-off after a failed fetch. Local sources are cheap to retry; mirrors are
 /// not.
@@ -31,6 +31,8 @@ pub(super) struct Fetch {
     version: String,
     /// The release that this machine should have; `None` before the first observation.
     aim: Option<Aim>,
+    /// The operator's latest request, which may have the release's checksum.
+    requested: Option<Upgrade>,
     failures: u32,
     /// Why the last of them failed.
     cause: String,
@@ -46,6 +48,7 @@ impl Fetch {
             binary: Binary::Wanted,
             version: String::new(),
             aim: None,
+            requested: None,
             failures: 0,
             cause: String::new(),
             again: Duration::ZERO,
@@ -70,6 +73,20 @@ impl Fetch {
             (self.binary, self.failures) = (Binary::Wanted, 0);
         }
         self.aim = Some(aim);
+    }
+
+    pub(super) fn note_request(&mut self, requested: Option<&Upgrade>) {
+        self.requested = requested.cloned();
+    }
+
+    /// The settings for fetching a release. `k3s.sha256` belongs to `k3s.version`; another release has the sum
+    /// of its request.
+    pub(super) fn settings_for(&self, settings: &K3sSettings, release: &str) -> K3sSettings {
+        let requested = self.requested.as_ref().filter(|requested| requested.release == release);
+        let sum =
+            requested.zip(Arch::here()).and_then(|(requested, arch)| requested.sums.get(&arch.to_string()));
+        let sha256 = settings.sha256.as_ref().filter(|_| settings.version == release).or(sum).cloned();
+        K3sSettings { version: release.to_owned(), sha256, ..settings.clone() }
     }
 
     /// The release that k3s starts with next, given the installed one. `None` while it is unknown: a local
@@ -153,18 +170,16 @@ impl Fetch {
         if matches!(self.binary, Binary::Fetching { .. } | Binary::Ready) {
             return;
         }
-        let mut k3s = settings.clone();
         let any_here = matches!(self.aim, Some(Aim::First(_)));
-        match &self.aim {
+        let k3s = match &self.aim {
             Some(Aim::Have(version) | Aim::Prepare(version) | Aim::First(version)) => {
-                k3s.version.clone_from(version);
+                self.settings_for(settings, version)
             }
             Some(Aim::Keep(_)) => return,
-            None => {}
-        }
-        if k3s.version != settings.version {
-            // It is that of another release.
-            k3s.sha256 = None;
+            None => settings.clone(),
+        };
+        if settings.sha256.is_some() && !self_verified(&k3s).is_empty() {
+            tracing::warn!(version = %k3s.version, "k3s.sha256 is that of another release, so a mirror provides this one's checksum");
         }
         self.version.clone_from(&k3s.version);
         self.binary = Binary::Fetching { progress: "looking at the sources".to_owned() };
@@ -179,11 +194,11 @@ impl Fetch {
             if staged {
                 return Ok(fs::known_there(&binary).yes().is_some());
             }
-            if kept::put_back(&binary, &data_dir, &wanted)? {
+            let runs = runs.filter(|runs| *runs != wanted);
+            if kept::exchange(&binary, &data_dir, runs.as_deref(), &wanted)? {
                 return Ok(true);
             }
-            runs.filter(|runs| *runs != wanted)
-                .map_or(Ok(()), |runs| kept::keep(&binary, &data_dir, &runs))?;
+            runs.map_or(Ok(()), |runs| kept::keep(&binary, &data_dir, &runs))?;
             Ok::<bool, FsError>(false)
         };
         self.job.begin(&self.wake, async move {
@@ -280,5 +295,18 @@ mod tests {
         let why = || Why::new(Rule::K3sUpgradeRefused, "it skips a minor release", "");
         fetch.aim(Aim::Keep(Some(why())));
         assert_eq!((fetch.binary(Duration::ZERO), fetch.kept()), (Binary::Ready, Some(why())));
+    }
+
+    #[test]
+    fn another_release_is_verified_by_the_sum_of_its_request() {
+        let ours = K3sSettings { sha256: Some("configured".into()), ..crate::k3s::testing::settings() };
+        let mut fetch = Fetch::new(Arc::default());
+        let mut request = Upgrade::new(1, "v1.34.1+k3s1", crate::core::ClusterId::from_digest(&[1; 32]));
+        request.sums.insert(Arch::here().unwrap().to_string(), "requested".into());
+        fetch.note_request(Some(&request));
+        let sum = |release: &str| fetch.settings_for(&ours, release).sha256;
+        assert_eq!(sum(&ours.version).as_deref(), Some("configured"));
+        assert_eq!(sum(&request.release).as_deref(), Some("requested"));
+        assert_eq!(sum("v1.34.2+k3s1"), None);
     }
 }

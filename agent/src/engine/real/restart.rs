@@ -26,6 +26,7 @@ impl Real {
             leaf_ends: self.k3s.leaf_ends(),
             restarted: self.k3s.restarted,
             leads: leader.as_ref() == Some(&self.node.name),
+            etcd: self.vitals.etcd_version(),
             release: self.k3s.running.clone(),
             changed: self.k3s.changed.clone(),
             ready_since: Some(self.k3s.on_disk.1),

@@ -127,6 +127,11 @@ impl Vitals {
         lock(&self.seen).status(now, members)
     }
 
+    /// The minor version of etcd's cluster.
+    pub(super) fn etcd_version(&self) -> Option<u32> {
+        lock(&self.seen).metrics.back()?.cluster_version
+    }
+
     pub(super) fn stop(&mut self) {
         self.periodic.stop();
     }

@@ -56,6 +56,7 @@ pub use seen::{
 pub(super) use self_upgrade::fetches_muster;
 pub use self_upgrade::{Installed, after_fetching};
 pub use shape::VACANT;
+pub use upgrade::etcd_claim;
 pub(super) use upgrade::{gives_up_release, goes_back, is_back, is_tried, learns};
 pub use verdict::{Evidence, Judged, OwnServer, SPLIT, Seat, Verdict, judge, strangers};
 pub use volumes::{ended, hold_volumes};

@@ -186,6 +186,8 @@ pub struct RestartSeen {
     pub restarted: Option<Duration>,
     /// Whether this server leads etcd.
     pub leads: bool,
+    /// The minor version of etcd's cluster. It rises when every member has run a newer etcd.
+    pub etcd: Option<u32>,
     pub release: ReleaseSeen,
     /// The settings that have changed since k3s started.
     pub changed: Vec<String>,

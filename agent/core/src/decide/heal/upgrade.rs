@@ -18,7 +18,7 @@ use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan, commits};
 use crate::decide::rules::{Case, Says};
 use crate::founding::Certificate;
-use crate::gossip::Role;
+use crate::gossip::{Claim, Role};
 use crate::ledger::Record;
 
 /// How long a server may take to become ready with another release.
@@ -32,6 +32,13 @@ pub(in crate::decide) fn learns(seen: &Observed, certificate: &Certificate) -> O
     let all = told.filter_map(|claim| claim.restart.wanted.as_ref()).chain(&seen.heal.requests.upgrade);
     let newest = all.filter(|wanted| wanted.cluster == *cluster).max()?;
     (Some(newest) > seen.record.wanted()).then(|| newest.clone())
+}
+
+/// The version of etcd's cluster, for a server whose own etcd does not start and that may have to go back.
+#[must_use]
+pub fn etcd_claim(seen: &Observed) -> Option<u32> {
+    let is_not_ready = |claim: &Claim| claim.ready != Some(true);
+    seen.heal.restart.etcd.filter(|_| seen.other_servers().any(is_not_ready))
 }
 
 /// The staged release differs from the running one.
@@ -106,7 +113,7 @@ pub(in crate::decide) fn gives_up_release(case: &Case<'_>) -> Option<Says> {
     }
     let number = seen.record.wanted().map_or(0, |wanted| wanted.number);
     let cluster = certificate.cluster_id.clone();
-    let halted = Some(Upgrade { number, release: release.clone(), cluster, outage: false });
+    let halted = Some(Upgrade::new(number, release, cluster));
     let next = Record { halted, ..Record::clone(&seen.record) };
     let detail = format!("k3s did not become ready with {release} within {limit} s");
     let why = Why::new(Rule::K3sUpgradeHalted, detail, format!("{from} is put back where etcd allows it"));

@@ -36,7 +36,7 @@ fn restarts(seen: &Observed, ours: &Settings) -> bool {
 
 fn wanted(seen: &Observed, number: u64, outage: bool) -> Upgrade {
     let cluster = seen.record.certificate.as_ref().unwrap().cluster_id.clone();
-    Upgrade { number, release: NEW.into(), cluster, outage }
+    Upgrade { outage, ..Upgrade::new(number, NEW, cluster) }
 }
 
 #[test]

@@ -15,7 +15,7 @@ use super::pods;
 use crate::config::{K3sSettings, Settings};
 use crate::core::{Known, Rule, Why};
 use crate::decide::heal::{KeysSeen, RENEW_BEFORE, ReleaseSeen};
-use crate::decide::release::{OwnRelease, choose};
+use crate::decide::release::{OwnRelease, choose, requested};
 use crate::edge::http::Http;
 use crate::edge::systemd::Init;
 use crate::edge::{clock, fs, netif};
@@ -211,6 +211,7 @@ impl K3s {
         };
         let aim = choose(&here, record, peers);
         self.fetch.aim(aim);
+        self.fetch.note_request(requested(record, peers));
     }
 
     /// The servers that k3s on this agent knows.

@@ -9,6 +9,7 @@ use crate::edge::systemd::InitError;
 use crate::edge::{clock, fs};
 use crate::engine::Outcome;
 use crate::k3s::encryption::EncryptionApi;
+use crate::k3s::fetch::{AskVersion, RunBinary};
 use crate::k3s::spec::K3sSpec;
 use crate::k3s::{K3sRole, foreign_service, kept, loopback, own, place, render};
 use crate::profile::LOGIND_FILE;
@@ -109,7 +110,8 @@ impl K3s {
             // If the binary was replaced earlier, the running release is already kept.
             let runs = self.running.runs.as_deref().filter(|_| !self.running.replaced);
             match kept::exchange(&self.paths.binary, &self.paths.data_dir, runs, next) {
-                Ok(true) => {}
+                // SELinux labels k3s by its name, and a staged release has another one.
+                Ok(true) => RunBinary.relabel(&self.paths.binary).await,
                 Ok(false) => {
                     let cause = format!("k3s {next} is gone from the disk, and is fetched again");
                     self.fetch.gone();
