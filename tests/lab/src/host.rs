@@ -17,9 +17,10 @@ use crate::paths;
 use crate::process::{self, Process};
 use crate::run::Run;
 
-/// Puts the shell into the cgroups that are named before `--`, then becomes nspawn in a session of its own.
-const ENTER: &str =
-    r#"while [ "$1" != -- ]; do echo $$ > "$1" || exit 90; shift; done; shift; exec setsid "$@""#;
+/// The script that runs next to each host.
+const POWER_SUPPLY: &str = include_str!("power.sh");
+/// How long a host may take to shut down.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(100);
 
 /// Directories of a host with a real k3s that lie beside its overlay: containerd's own overlays cannot lie on one.
 const BESIDE: [(&str, &str); 3] =
@@ -48,8 +49,9 @@ pub struct Host {
 /// A host that runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Running {
-    /// The supervising nspawn.
-    pub nspawn: Process,
+    /// The process that boots it, also after a reboot. It ends when the host is off.
+    #[serde(alias = "nspawn")]
+    pub supply: Process,
     /// The host's systemd.
     pub leader: Process,
 }
@@ -75,6 +77,10 @@ impl Host {
         paths::run_dir(&self.lab).join(format!("h{}.json", self.index))
     }
 
+    fn stays_off_file(&self) -> PathBuf {
+        self.running_file().with_extension("stays-off")
+    }
+
     /// The host's console, from all its boots.
     #[must_use]
     pub fn console(&self) -> PathBuf {
@@ -91,12 +97,50 @@ impl Host {
         Net::new(&paths::prefix(&self.lab))
     }
 
-    /// The running host, if it runs.
+    /// The running host, if it runs. Between two boots it does not.
     #[must_use]
     pub fn running(&self) -> Option<Running> {
-        let text = fs::read(self.running_file()).ok()?;
-        let running: Running = serde_json::from_slice(&text).ok()?;
-        running.leader.alive().then_some(running)
+        let last = read_running(&self.running_file())?;
+        if last.leader.alive() {
+            return Some(last);
+        }
+        // It may have rebooted itself.
+        let running = Running { leader: self.leader_below(last.supply)?, ..last };
+        drop(self.record(running));
+        Some(running)
+    }
+
+    fn record(&self, running: Running) -> Result<()> {
+        // In one step: other threads and commands read it at any time.
+        let mut part = tempfile::NamedTempFile::new_in(paths::run_dir(&self.lab))?;
+        serde_json::to_writer(&mut part, &running)?;
+        part.persist(self.running_file()).with_context(|| format!("record that {} runs", self.name))?;
+        Ok(())
+    }
+
+    /// The power supply, while the host runs or reboots.
+    fn supply(&self) -> Option<Process> {
+        read_running(&self.running_file()).map(|last| last.supply).filter(|supply| supply.alive())
+    }
+
+    /// The host's systemd: the child of the supply's nspawn.
+    fn leader_below(&self, supply: Process) -> Option<Process> {
+        let is_leader = |pid: &i32| {
+            let systemd = process::stat(*pid).filter(|stat| stat.comm == "systemd");
+            systemd
+                .and_then(|stat| process::stat(stat.parent))
+                .is_some_and(|nspawn| nspawn.parent == supply.pid)
+        };
+        let processes = supply.alive().then(|| self.cgroup().processes())?;
+        processes.into_iter().filter(is_leader).find_map(Process::of)
+    }
+
+    /// Makes the running host stay off after its next reboot, until [`Host::start`]: a machine whose firmware takes long.
+    ///
+    /// # Errors
+    /// The mark cannot be written.
+    pub fn stay_off_after_reboot(&self) -> Result<()> {
+        fs::write(self.stays_off_file(), "").with_context(|| format!("mark {}", self.name))
     }
 
     /// Makes the host's disk: an empty layer over the common ones, with a host name and nothing else.
@@ -147,6 +191,10 @@ impl Host {
         if self.running().is_some() {
             bail!("{} already runs", self.name);
         }
+        if let Some(supply) = self.supply() {
+            supply.gone(Duration::from_secs(20)).with_context(|| format!("{} is rebooting", self.name))?;
+        }
+        drop(fs::remove_file(self.stays_off_file()));
         self.mount()?;
         let console = self.console();
         let log = fs::OpenOptions::new()
@@ -155,8 +203,14 @@ impl Host {
             .open(&console)
             .with_context(|| format!("open {}", console.display()))?;
         let before = log.metadata().map(|m| m.len()).unwrap_or_default();
-        let mut command = Command::new("sh");
-        command.args(["-c", ENTER, "sh"]).args(self.cgroup().create()?).arg("--").arg("systemd-nspawn");
+        let mut command = Command::new("setsid");
+        command.env("SWITCH_NAMESPACE", self.net().switch()).env("PORT", Net::port(self.index));
+        command
+            .env("HOST_NAMESPACE", self.net().host(self.index))
+            .env("STAYS_OFF_FILE", self.stays_off_file());
+        command.env("CLEARS_NETWORK", if self.real { "yes" } else { "" });
+        command.args(["sh", "-c", POWER_SUPPLY, "sh"]).args(self.cgroup().create()?);
+        command.args(["--", "systemd-nspawn"]);
         command.args(["--quiet", "--register=no", "--keep-unit", "--capability=all", "--resolv-conf=off"]);
         command.args(["--link-journal=no", "--timezone=off", "--boot"]);
         command.arg("-D").arg(self.root()).arg("-M").arg(format!("{}-{}", self.lab, self.index));
@@ -177,19 +231,17 @@ impl Host {
         command.stdin(Stdio::null()).stdout(log.try_clone().context("share the console")?).stderr(log);
         let mut child = command.spawn().context("start systemd-nspawn")?;
         let pid = i32::try_from(child.id()).context("process id")?;
-        let nspawn = Process::of(pid).context("systemd-nspawn ended at once")?;
+        let supply = Process::of(pid).context("systemd-nspawn ended at once")?;
         // Reaps it, should it end while this program still runs.
         std::thread::spawn(move || drop(child.wait()));
-        let leader = self.await_leader(nspawn).with_context(|| {
+        let leader = self.await_leader(supply).with_context(|| {
             let text = fs::read(&console).unwrap_or_default();
             let new = text.get(usize::try_from(before).unwrap_or_default()..).unwrap_or_default();
             let said = crate::run::last_lines(&String::from_utf8_lossy(new), 4);
             format!("power {} on; its console says: {said}", self.name)
         })?;
-        let running = Running { nspawn, leader };
-        let file = self.running_file();
-        fs::write(&file, serde_json::to_vec(&running)?)
-            .with_context(|| format!("write {}", file.display()))?;
+        let running = Running { supply, leader };
+        self.record(running)?;
         Ok(running)
     }
 
@@ -198,25 +250,28 @@ impl Host {
         if text.trim().is_empty() { self.name.clone() } else { text.trim().to_owned() }
     }
 
-    fn await_leader(&self, nspawn: Process) -> Result<Process> {
+    fn await_leader(&self, supply: Process) -> Result<Process> {
         let deadline = Instant::now() + Duration::from_secs(15);
         loop {
-            for pid in self.cgroup().processes() {
-                if process::stat(pid).is_some_and(|stat| stat.parent == nspawn.pid && stat.comm == "systemd")
-                    && let Some(leader) = Process::of(pid)
-                {
-                    return Ok(leader);
-                }
+            if let Some(leader) = self.leader_below(supply) {
+                return Ok(leader);
             }
-            if !nspawn.alive() {
+            if !supply.alive() {
                 bail!("systemd-nspawn ended");
             }
             if Instant::now() > deadline {
-                nspawn.kill();
+                self.kill_all(supply)?;
                 bail!("no systemd in it after 15 s");
             }
             std::thread::sleep(Duration::from_millis(20));
         }
+    }
+
+    /// Ends a host that has no systemd to kill.
+    fn kill_all(&self, supply: Process) -> Result<()> {
+        supply.kill();
+        self.cgroup().processes().into_iter().filter_map(Process::of).for_each(Process::kill);
+        self.net().unplug(self.index)
     }
 
     /// Waits until systemd has done its boot: `running`, or `degraded` when some unit failed.
@@ -245,6 +300,11 @@ impl Host {
     /// The host is down, or something of it is left after 20 seconds.
     pub fn power_cut(&self) -> Result<()> {
         let running = self.need_running()?;
+        // The kernel resets the connections of killed processes, and a machine without power cannot. With the
+        // stand-in the resets get through, which saves every scenario the timeouts.
+        if self.real {
+            self.net().unplug(self.index)?;
+        }
         // A frozen process takes no signal.
         drop(self.cgroup().freeze(false));
         running.leader.kill();
@@ -259,7 +319,7 @@ impl Host {
         let running = self.need_running()?;
         // SIGRTMIN+4 asks systemd to power off.
         Run::new("kill").args(["-38", &running.leader.pid.to_string()]).ok()?;
-        self.ended(running, Duration::from_secs(100))
+        self.ended(running, SHUTDOWN_TIMEOUT)
     }
 
     /// Shuts the host down in good order and powers it on again.
@@ -270,20 +330,24 @@ impl Host {
         let running = self.need_running()?;
         // systemctl's own exit code tells nothing: the host may be gone before it can answer.
         drop(self.inside(&["systemctl", "reboot"], Duration::from_secs(20)));
-        self.ended(running, Duration::from_secs(100))?;
-        self.start().map(drop)
+        running.leader.gone(SHUTDOWN_TIMEOUT).with_context(|| format!("{} does not end", self.name))?;
+        self.await_leader(running.supply).map(drop).with_context(|| format!("boot {} again", self.name))
     }
 
+    /// The running host. One that is rebooting is waited for.
     fn need_running(&self) -> Result<Running> {
+        if let (None, Some(supply)) = (self.running(), self.supply()) {
+            drop(self.await_leader(supply));
+        }
         self.running().with_context(|| format!("{} does not run", self.name))
     }
 
     fn ended(&self, running: Running, within: Duration) -> Result<()> {
         running.leader.gone(within).with_context(|| format!("{} does not end", self.name))?;
         running
-            .nspawn
+            .supply
             .gone(within)
-            .with_context(|| format!("the supervisor of {} does not end", self.name))?;
+            .with_context(|| format!("the power supply of {} does not end", self.name))?;
         drop(fs::remove_file(self.running_file()));
         Ok(())
     }
@@ -312,7 +376,7 @@ impl Host {
     /// # Errors
     /// The old disk cannot be removed or the new one made.
     pub fn wipe(&self) -> Result<()> {
-        if self.running().is_some() {
+        if self.need_running().is_ok() {
             self.power_cut()?;
         }
         self.unmount()?;
@@ -373,7 +437,7 @@ impl Host {
     /// # Errors
     /// Something of it cannot be removed.
     pub fn remove(&self) -> Result<()> {
-        if self.running().is_some() {
+        if self.need_running().is_ok() {
             self.power_cut()?;
         }
         self.unmount()?;
@@ -381,6 +445,17 @@ impl Host {
         let dir = self.dir();
         fs::remove_dir_all(&dir).with_context(|| format!("remove {}", dir.display()))
     }
+}
+
+fn read_running(file: &Path) -> Option<Running> {
+    serde_json::from_slice(&fs::read(file).ok()?).ok()
+}
+
+/// The power supplies of a lab's hosts. Some may have ended.
+#[must_use]
+pub fn power_supplies(lab: &str) -> Vec<Process> {
+    let files = fs::read_dir(paths::run_dir(lab)).into_iter().flatten().flatten();
+    files.filter_map(|file| read_running(&file.path())).map(|running| running.supply).collect()
 }
 
 /// Whether another file system is mounted at exactly this place.

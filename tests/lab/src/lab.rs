@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::conf::Conf;
 use crate::faults::{self, Fault};
 use crate::host::Host;
+use crate::kernel::Kernel;
 use crate::net::{self, Net};
 use crate::process::Process;
 use crate::run::Run;
@@ -123,6 +124,9 @@ impl Lab {
             fs::create_dir_all(&dir).with_context(|| format!("make {}", dir.display()))?;
         }
         disk_for(&paths::work_dir(&spec.name))?;
+        if binaries.real {
+            Kernel::here().lend_to(&spec.name)?;
+        }
         let layer = Layer {
             lab: &spec.name,
             binaries,
@@ -195,6 +199,7 @@ impl Lab {
             volatile: self.volatile,
         };
         self.net().add_host(index)?;
+        self.net().unplug(index)?;
         host.create_disk()?;
         self.hosts.push(host.clone());
         self.save()?;

@@ -94,6 +94,14 @@ impl Net {
         self.default_route(index, true)
     }
 
+    /// Takes the switch's port towards a host down: the host is silent until it is powered on.
+    ///
+    /// # Errors
+    /// `ip` fails.
+    pub fn unplug(&self, index: u8) -> Result<()> {
+        batch(&self.switch(), &format!("link set {} down\n", Self::port(index)))
+    }
+
     /// Gives a host another address, as a lease that ran out would.
     ///
     /// # Errors

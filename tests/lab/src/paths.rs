@@ -10,7 +10,9 @@ pub const MARK: &str = "muster-";
 pub const RUN: &str = "/run/muster-lab";
 /// Disks of all labs: one directory each.
 pub const WORK: &str = "/var/lib/muster-lab";
-/// Root file systems, shared by all labs.
+/// What the kernel's settings were before the first lab with a real k3s.
+pub const KERNEL_RECORD: &str = "/run/muster-lab-kernel.json";
+/// Root file systems and releases of k3s, shared by all labs.
 pub const CACHE: &str = "/var/cache/muster-lab";
 
 /// The running state of one lab.

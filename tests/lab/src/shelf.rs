@@ -43,7 +43,14 @@ impl Shelf {
     /// # Errors
     /// As [`Shelf::open`], or the port is taken.
     pub fn open_at(net: &Net, at: SocketAddrV4, files: Files) -> Result<Self> {
-        let listener = on_switch(net, || Ok(TcpListener::bind(at)?))?;
+        Self::serve(on_switch(net, || Ok(TcpListener::bind(at)?))?, files)
+    }
+
+    /// Serves on a socket of the caller.
+    ///
+    /// # Errors
+    /// The socket cannot be used.
+    pub fn serve(listener: TcpListener, files: Files) -> Result<Self> {
         let url = format!("http://{}", listener.local_addr().context("the shelf's address")?);
         listener.set_nonblocking(true).context("not to wait for callers")?;
         let mut shelf = Self { url, asked: Arc::default(), stop: Arc::default(), thread: None };

@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 
 use crate::cgroup::Cgroup;
+use crate::kernel::Kernel;
 use crate::process::Process;
 use crate::run::Run;
 use crate::{host, net, paths};
@@ -27,6 +28,7 @@ pub fn labs() -> Vec<String> {
 }
 
 /// Removes one lab: processes (each by its id, out of the lab's own cgroups), mounts, namespaces, cgroups, files.
+/// It also restores the kernel's settings.
 ///
 /// # Errors
 /// Something is left; the rest is removed all the same.
@@ -38,6 +40,10 @@ pub fn remove(lab: &str) -> Result<()> {
             left.push(format!("{what}: {error:#}"));
         }
     };
+    // First, or a host that is rebooting starts again.
+    for supply in host::power_supplies(lab) {
+        supply.kill();
+    }
     let cgroups: Vec<Cgroup> = Cgroup::named(&prefix).iter().map(|name| Cgroup::new(name)).collect();
     for cgroup in &cgroups {
         drop(cgroup.freeze(false));
@@ -65,6 +71,7 @@ pub fn remove(lab: &str) -> Result<()> {
     } else {
         note("files", remove_dir(&work));
     }
+    note("kernel settings", Kernel::here().take_back_from(lab));
     note("files", remove_dir(&run));
     if !left.is_empty() {
         bail!("lab `{lab}` is not gone: {}", left.join("; "));

@@ -3,15 +3,15 @@
 mod bench;
 mod rehearse;
 mod scenario;
+mod source;
 mod up;
 
-use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Result, anyhow};
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use anyhow::Result;
+use clap::{Parser, Subcommand, ValueEnum};
 
-use crate::setup::binaries::{self, Binaries, Profile};
+use self::source::{Source, prepare};
 use crate::setup::{self, packages, rootfs};
 use crate::wait;
 
@@ -35,23 +35,9 @@ enum Output {
     Json,
 }
 
-/// What goes into the hosts.
-#[derive(Debug, Clone, Args)]
-struct Source {
-    /// A k3s binary instead of the stand-in.
-    #[arg(long, value_name = "PATH")]
-    k3s: Option<PathBuf>,
-    /// A `muster` binary instead of the one that is built here.
-    #[arg(long, value_name = "PATH")]
-    muster: Option<PathBuf>,
-    /// How `muster` is built.
-    #[arg(long, value_enum, default_value = "lab")]
-    profile: Profile,
-}
-
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Start identical hosts and show how they form one cluster.
+    /// Start identical hosts and show how they form one cluster, with a web service in it.
     Up(up::Up),
     /// Install the lab's packages and build the hosts' root file system ahead of time, and print its path.
     Prepare,
@@ -216,15 +202,4 @@ fn run(cli: Cli) -> Result<ExitCode> {
 fn root_and_interrupts() -> Result<()> {
     setup::need_root()?;
     wait::catch_interrupts()
-}
-
-/// Prepares this machine: packages, then binaries and the root file system at once.
-fn prepare(source: &Source, tell: setup::Tell) -> Result<(Binaries, PathBuf)> {
-    packages::ensure(tell)?;
-    std::thread::scope(|scope| {
-        let rootfs = scope.spawn(|| rootfs::ensure(tell));
-        let binaries = binaries::build(source.profile, source.muster.clone(), source.k3s.clone(), tell);
-        let rootfs = rootfs.join().map_err(|_| anyhow!("the thread of the root file system panicked"))?;
-        Ok((binaries?, rootfs?))
-    })
 }

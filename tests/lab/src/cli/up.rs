@@ -1,5 +1,6 @@
 //! `cargo lab up`: from nothing to a cluster, with progress.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -9,15 +10,18 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use serde_json::{Map, Value, json};
 
-use super::{Output, Source, prepare};
+use super::Output;
+use super::source::{K3s, Source};
 use crate::lab::{Lab, Spec};
-use crate::picture;
 use crate::progress::Progress;
+use crate::setup::binaries::Release;
 use crate::view::{self, Row};
 use crate::wait;
+use crate::{picture, pods};
 
 /// Seconds that a formation may take with the stand-in; a real k3s gets four times as many.
 const LIMIT: u64 = 120;
+const STAND_IN_NOTICE: &str = "This lab uses a stand-in for k3s, which runs no pods.";
 
 #[derive(Debug, Args)]
 pub(super) struct Up {
@@ -52,7 +56,13 @@ impl Up {
                 println!("==> {text}");
             }
         };
-        let (binaries, rootfs) = prepare(&self.source, &tell)?;
+        let k3s = self.source.real_k3s(&tell)?;
+        match &k3s {
+            K3s::Program(program) if Release::of(program.clone())?.real => {}
+            K3s::Program(_) | K3s::StandIn => tell(STAND_IN_NOTICE),
+            K3s::Unavailable(why) => tell(&format!("{STAND_IN_NOTICE} k3s could not be downloaded: {why}")),
+        }
+        let (binaries, rootfs) = self.source.prepare_with(k3s.program(), &tell)?;
         let lab = Lab::create(&Spec::new(name, self.hosts, self.servers, &binaries), &binaries, &rootfs)?;
         let kind = if binaries.real { "k3s" } else { "the stand-in for k3s" };
         tell(&format!(
@@ -63,9 +73,17 @@ impl Up {
         lab.start(&lab.hosts).inspect_err(|_| drop(lab.destroy()))?;
         progress.say(&format!("{} hosts powered on", self.hosts));
         let limit = self.limit.unwrap_or(if binaries.real { 4 * LIMIT } else { LIMIT });
-        let formed = formed(&lab, &mut progress, Duration::from_secs(limit));
-        let rows = match formed {
-            Ok(rows) => rows,
+        let limit = Duration::from_secs(limit);
+        let formed = formed(&lab, &mut progress, limit).and_then(|rows| {
+            let servers = rows.iter().filter(|row| row.role == "server").count();
+            progress
+                .say(&format!("one cluster: {servers} voters, {} agents, all Ready", rows.len() - servers));
+            let seconds = progress.seconds();
+            let web = if lab.real { serve_web(&lab, &rows, &mut progress, limit)? } else { BTreeSet::new() };
+            Ok((rows, seconds, web))
+        });
+        let (rows, seconds, web) = match formed {
+            Ok(formed) => formed,
             Err(_) if wait::stopping() => {
                 lab.destroy()?;
                 bail!("stopped by hand; the lab is removed");
@@ -78,16 +96,22 @@ impl Up {
                 return Err(error);
             }
         };
-        let servers = rows.iter().filter(|row| row.role == "server").count();
-        progress.say(&format!("one cluster: {servers} voters, {} agents, all Ready", rows.len() - servers));
         if let Some(file) = &self.picture {
             let picture = picture::svg("cargo lab up", &progress.events, &view::to_table(&rows));
             fs::write(file, picture).with_context(|| format!("write {}", file.display()))?;
         }
         if json {
-            println!("{}", self.report(&lab, &rows, progress.seconds()));
+            let mut report = self.report(&lab, &rows, seconds);
+            report["stand_in"] = json!(!lab.real);
+            report["web_hosts"] = json!(web);
+            println!("{report}");
         } else {
             self.show(&lab, &rows);
+        }
+        if !lab.real {
+            tell(&format!(
+                "{STAND_IN_NOTICE} For a real cluster: cargo lab down, then cargo lab up --k3s PATH"
+            ));
         }
         Ok(ExitCode::SUCCESS)
     }
@@ -111,11 +135,44 @@ impl Up {
             print!("\nBirth certificate\n{}", view::certificate_text(certificate));
         }
         print!("\nSeconds in each phase\n{}", phases_table(lab));
-        println!(
-            "\nNext: cargo lab status | why HOST | logs HOST | shell HOST | kubectl get nodes | \
-             kill HOST | partition '1,2|3,4,5' | down"
-        );
+        print!("\nNext\n{}", next_commands(&lab.name, lab.real, rows));
     }
+}
+
+/// Starts the web service, and waits until its pods on all hosts have answered through one host.
+fn serve_web(lab: &Lab, rows: &[Row], progress: &mut Progress, within: Duration) -> Result<BTreeSet<String>> {
+    let server = lab.host(&rows.iter().find(|row| row.role == "server").context("no server")?.name)?;
+    pods::start_web(lab, server)?;
+    let hosts = pods::web_answers(lab, server, lab.hosts.len(), within)?;
+    progress.say(&format!("a web service answers from pods on {}", Vec::from_iter(hosts.clone()).join(", ")));
+    Ok(hosts)
+}
+
+/// Commands to paste: use the cluster, kill a server, and watch it heal.
+fn next_commands(name: &str, real: bool, rows: &[Row]) -> String {
+    let lab = if name == "lab" { "cargo lab".to_owned() } else { format!("cargo lab --name {name}") };
+    let mut lines = Vec::new();
+    let mut add =
+        |command: &str, purpose: &str| lines.push([format!("  {lab} {command}"), format!("# {purpose}")]);
+    let servers: Vec<&Row> = rows.iter().filter(|row| row.role == "server").collect();
+    if let Some(first) = servers.first().filter(|_| real) {
+        let curl = format!("shell {} curl -s {}:{}", first.name, first.address, pods::WEB_NODE_PORT);
+        add(&curl, "ask the web service; its pods take turns");
+        add("kubectl get pods -o wide", "see where they run");
+    }
+    add("status", "show every host");
+    if let [_, _, .., victim] = servers.as_slice() {
+        add(&format!("kill {}", victim.name), "cut the power of a server");
+        if rows.len() > servers.len() {
+            add("watch", "an agent takes its place after Muster's grace");
+        } else {
+            add("add", "add a host that can take its place");
+            add("watch", "it does so after Muster's grace");
+        }
+    }
+    add("--help", "more: why, logs, shell, partition, wipe");
+    add("down", "remove the hosts");
+    view::table(&lines)
 }
 
 /// Follows a lab until its hosts are one cluster, by the nodes' word and by that of k3s itself.

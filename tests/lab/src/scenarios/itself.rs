@@ -13,7 +13,7 @@ use crate::lab::Lab;
 /// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "lab-itself",
-    "partitions, loss, freezing, power cuts, clones and wipes do what they say; no Muster in it",
+    "partitions, loss, freezing, power cuts, reboots, clones and wipes do what they say; no Muster in it",
     itself,
 )];
 
@@ -25,15 +25,33 @@ pub(super) fn itself(ctx: &mut Context) -> Result<()> {
     lab.booted(&lab.hosts, Duration::from_secs(60))?;
     network(ctx, &lab)?;
     processes(ctx, &lab.hosts[1])?;
+    power(ctx, &lab)?;
     disks(&lab)
+}
+
+fn reaches(from: &Host, to: &Host) -> Result<bool> {
+    let ping = ["ping", "-n", "-c1", "-W1", &to.address()];
+    Ok(from.inside(&ping, Duration::from_secs(5))?.success())
+}
+
+/// A host comes back from a reboot of its own, and is silent after it has powered itself off.
+fn power(ctx: &Context, lab: &Lab) -> Result<()> {
+    let (one, two) = (&lab.hosts[0], &lab.hosts[1]);
+    let before = two.running();
+    drop(two.shell("systemctl reboot"));
+    ctx.until("a host that rebooted itself runs", 30, || {
+        Ok(two.running().filter(|now| Some(*now) != before))
+    })?;
+    two.booted(Duration::from_secs(30))?;
+    ctx.until("a host that rebooted answers", 10, || Ok(reaches(one, two)?.then_some(())))?;
+    drop(two.shell("systemctl poweroff"));
+    ctx.until("a host that is off is silent", 30, || Ok((!reaches(one, two)?).then_some(())))?;
+    ensure!(two.running().is_none(), "a host that powered itself off runs");
+    Ok(())
 }
 
 fn network(ctx: &Context, lab: &Lab) -> Result<()> {
     let (one, two, three) = (&lab.hosts[0], &lab.hosts[1], &lab.hosts[2]);
-    let reaches = |from: &Host, to: &Host| -> Result<bool> {
-        let ping = ["ping", "-n", "-c1", "-W1", &to.address()];
-        Ok(from.inside(&ping, Duration::from_secs(5))?.success())
-    };
     ensure!(reaches(one, two)? && reaches(two, three)?, "hosts on one switch do not reach each other");
     lab.set_faults(&faults::partition(&[vec![1], vec![2, 3]]))?;
     ensure!(!reaches(one, two)? && !reaches(three, one)?, "a partition lets frames through");

@@ -53,6 +53,7 @@ fn reboots(ctx: &mut Context) -> Result<()> {
     patch(&server, &format!("nodes/{}", server.name), &json!({ "spec": { "unschedulable": true } }))?;
     let client = Writer::start(&lab.net(), &server, SocketAddr::new(ADDRESS.parse()?, 6443))?;
     let (began, mut rebooted) = (Instant::now(), Vec::new());
+    lab.hosts.iter().try_for_each(Host::stay_off_after_reboot)?;
     lab.hosts.iter().try_for_each(|host| host.shell("touch /run/reboot-required").map(drop))?;
     for _ in &lab.hosts {
         let host = ctx.until("the next machine goes down", 120, || {

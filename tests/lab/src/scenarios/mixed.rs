@@ -20,6 +20,8 @@ use crate::lab::Lab;
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("mixed-upgrade", "a cluster of the released program is upgraded machine by machine while a client uses its API; then one is put back", upgrade),
     Scenario::new("mixed-formation", "machines of the released program and of this one found one cluster; a later machine of each joins", formation),
+    Scenario::new("mixed-upgrade-second", "as mixed-upgrade, from the second release", |ctx| upgrades(ctx, &SECOND)).long(),
+    Scenario::new("mixed-form-second", "as mixed-formation, with machines of the second release", |ctx| founds(ctx, &SECOND)).long(),
     Scenario::new("mixed-upgrade-first", "as mixed-upgrade, from the first release", upgrade_of_first).long(),
     Scenario::new("mixed-form-first", "as mixed-formation, with machines of the first release", formation_with_first).long(),
     Scenario::new("mixed-heal-released", "the healer runs the released program, the dead server and its spare this one; a server of each leaves", healed_by_old).long(),
@@ -36,7 +38,10 @@ struct Release {
 }
 
 /// The latest one, with which groups are mixed.
-const LATEST: Release = Release {
+const LATEST: Release =
+    Release { commit: "3784cd8", unit: include_str!("../../released/3784cd8/muster.service") };
+/// The second one.
+const SECOND: Release = Release {
     commit: "659c1a1",
     unit: include_str!("../../../../agent/testdata/released/659c1a1/muster.service"),
 };

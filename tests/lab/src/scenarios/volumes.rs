@@ -9,7 +9,6 @@ use super::Scenario;
 use super::context::Context;
 use super::heal::{FILLED, NOTICED, role};
 use crate::host::Host;
-use crate::net::Net;
 
 /// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[
@@ -71,11 +70,7 @@ fn dead_agent(ctx: &mut Context) -> Result<()> {
     let say = format!("muster recover --destroyed {} --yes", agent.name);
     ensure!(server.shell(&say).is_err(), "a machine that lives is called destroyed");
 
-    // A host of the lab keeps its network when it is off, and refuses connections: a real machine says nothing.
-    let net = lab.net();
-    let cable = |state: &str| net.on_switch("ip").args(["link", "set", &Net::port(agent.index), state]).ok();
     agent.power_cut()?;
-    cable("down")?;
     ctx.until("the silent agent is named with the command", 60, || {
         Ok(server.shell("muster why")?.contains(&format!("recover --destroyed {}", agent.name)).then_some(()))
     })?;
@@ -95,7 +90,6 @@ fn dead_agent(ctx: &mut Context) -> Result<()> {
     ctx.until("its pod and its volume are free", 60, || {
         Ok((holds(server, agent)? == (false, false, true)).then_some(()))
     })?;
-    cable("up")?;
     agent.start()?;
     ctx.until("it is back, and takes pods again", 120, || Ok((!holds(server, agent)?.2).then_some(())))?;
     ctx.formed(&lab, &lab.hosts, 3, 90)?;

@@ -21,6 +21,33 @@ pub struct Binaries {
     pub version: String,
     /// Whether it is a real k3s.
     pub real: bool,
+    /// A later release of a real k3s, to upgrade to.
+    pub next: Option<Release>,
+}
+
+/// A program of k3s, or its stand-in.
+#[derive(Debug, Clone)]
+pub struct Release {
+    /// Its file.
+    pub program: PathBuf,
+    /// Its version, as in `v1.33.1+k3s1`.
+    pub version: String,
+    /// Whether it is a real k3s.
+    pub real: bool,
+}
+
+impl Release {
+    /// Asks a program which release it is.
+    ///
+    /// # Errors
+    /// It is missing, or is no k3s.
+    pub fn of(program: PathBuf) -> Result<Self> {
+        let program = existing(program)?;
+        let name = program.display().to_string();
+        let said = Run::new(&name).arg("--version").ok().context("ask k3s for its version")?;
+        let (version, real) = parse_version(&said).context(name)?;
+        Ok(Self { program, version, real })
+    }
 }
 
 /// The cargo profile that `muster` is built with.
@@ -76,10 +103,8 @@ pub fn build(
             [muster, k3s]
         }
     };
-    let said =
-        Run::new(&k3s.display().to_string()).arg("--version").ok().context("ask k3s for its version")?;
-    let (version, real) = parse_version(&said).with_context(|| k3s.display().to_string())?;
-    Ok(Binaries { muster, k3s, version, real })
+    let Release { program: k3s, version, real } = Release::of(k3s)?;
+    Ok(Binaries { muster, k3s, version, real, next: None })
 }
 
 /// Builds `muster` alone.
@@ -95,10 +120,10 @@ fn existing(path: PathBuf) -> Result<PathBuf> {
 }
 
 fn parse_version(said: &str) -> Result<(String, bool)> {
-    let first = said.lines().next().unwrap_or_default();
-    let Some(version) = first.strip_prefix("k3s version ").and_then(|rest| rest.split_whitespace().next())
+    // The line begins with the name of the program's file.
+    let Some(version) = muster::k3s::facts::parse_version(said).filter(|version| version.contains("k3s"))
     else {
-        bail!("it says `{first}`, not `k3s version ...`");
+        bail!("it says `{}`, not `k3s version ...`", said.lines().next().unwrap_or_default());
     };
     Ok((version.to_owned(), !said.contains("stand-in")))
 }
@@ -146,6 +171,13 @@ mod tests {
         let stand_in = "k3s version v1.33.1+k3s1 (stand-in)\n";
         assert_eq!(parse_version(stand_in).unwrap(), ("v1.33.1+k3s1".to_owned(), false));
         assert!(parse_version("busybox 1.36").is_err());
+    }
+
+    #[test]
+    fn a_k3s_may_have_any_file_name() {
+        let said = "k3s-arm64.new version v1.33.1+k3s1 (99d91538)\n";
+        assert_eq!(parse_version(said).unwrap(), ("v1.33.1+k3s1".to_owned(), true));
+        assert!(parse_version("helm version v3.1.0").is_err());
     }
 
     #[test]

@@ -90,7 +90,9 @@ impl Layer<'_> {
                 "[Manager]\nDefaultEnvironment=K3S_STANDIN_LEARNER_SECONDS=2 K3S_STANDIN_LEASE_SECONDS=25\n";
             put("etc/systemd/system.conf.d/50-lab.conf", 0o644, text.as_bytes())?;
         }
-        if !self.binaries.real {
+        if self.binaries.real {
+            super::images::add_to_layer(&root, rootfs)?;
+        } else {
             lighten_boot(&root, rootfs)?;
         }
         put("etc/hosts", 0o644, hosts_file().as_bytes())?;
@@ -165,7 +167,7 @@ fn target(root: &Path, path: &str) -> Result<PathBuf> {
     Ok(to)
 }
 
-fn put(root: &Path, path: &str, mode: u32, content: &[u8]) -> Result<()> {
+pub(super) fn put(root: &Path, path: &str, mode: u32, content: &[u8]) -> Result<()> {
     let to = target(root, path)?;
     fs::write(&to, content).with_context(|| format!("write {}", to.display()))?;
     fs::set_permissions(&to, fs::Permissions::from_mode(mode)).context("set its mode")

@@ -1,6 +1,8 @@
 //! Everything a lab needs on a fresh machine: packages, binaries, a root file system, the layer common to all hosts.
 
 pub mod binaries;
+pub mod download;
+pub mod images;
 pub mod layer;
 pub mod packages;
 pub mod rootfs;

@@ -14,8 +14,8 @@ use crate::run::Run;
 /// The Debian release inside the hosts.
 const SUITE: &str = "bookworm";
 /// What a host needs: systemd, what a person reaches for when something is wrong, what k3s and its stand-in call, cloud-init,
-/// which does nothing in hosts that are not told to run it, rpm, to try the other kind of package with, and what balancers run.
-const PACKAGES: [&str; 20] = [
+/// which does nothing in hosts that are not told to run it, rpm, to try the other kind of package with, what balancers run, and busybox for the images of pods.
+const PACKAGES: [&str; 21] = [
     "systemd",
     "systemd-sysv",
     "dbus",
@@ -36,6 +36,7 @@ const PACKAGES: [&str; 20] = [
     "rpm",
     "haproxy",
     "keepalived",
+    "busybox-static",
 ];
 /// Units that run where Muster starts them, and nowhere else.
 const DISABLED: [&str; 2] = ["haproxy.service", "keepalived.service"];

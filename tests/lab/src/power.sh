@@ -1,0 +1,25 @@
+# The power supply of one host: it boots the host again after a reboot, and keeps it silent while it is off.
+# Arguments: the host's cgroup.procs files, `--`, and the command that boots it.
+#
+# This shell stays outside the host's cgroup, so it survives a freeze.
+
+# The exit code of systemd-nspawn --keep-unit after a reboot.
+REBOOT=133
+
+boot() {
+  sh -c 'while [ "$1" != -- ]; do echo $$ > "$1" || exit 90; shift; done; shift; exec "$@"' sh "$@"
+}
+
+# The network namespace outlives the host. A machine's kernel keeps no rule, lease or pod network over a boot.
+clear_network() {
+  ip netns exec "$HOST_NAMESPACE" sh -c \
+    'nft flush ruleset; ip -4 address flush dev host0 dynamic; ip link delete cni0; ip link delete flannel.1' 2>/dev/null
+}
+
+while ip -n "$SWITCH_NAMESPACE" link set "$PORT" up; do
+  if [ -n "$CLEARS_NETWORK" ]; then clear_network; fi
+  boot "$@"
+  code=$?
+  ip -n "$SWITCH_NAMESPACE" link set "$PORT" down
+  if [ "$code" != "$REBOOT" ] || [ -e "$STAYS_OFF_FILE" ]; then exit "$code"; fi
+done
