@@ -31,6 +31,8 @@ pub const CONFIG_FILE: &str = "/etc/muster/muster.toml";
 pub const DROP_IN: &str = "/etc/muster/conf.d/50-scenario.toml";
 /// Where a host finds k3s and its checksums.
 pub const K3S_SOURCE: &str = "/opt/muster/k3s";
+/// Where a host has the later release of a real k3s, if the lab has one.
+pub const NEXT_K3S_SOURCE: &str = "/opt/muster/k3s-next";
 
 impl Conf {
     /// The file's text.

@@ -88,13 +88,16 @@ pub fn nodes(host: &Host) -> Result<BTreeMap<String, bool>> {
     Ok(parse_nodes(&answer))
 }
 
+/// Whether a Node object is Ready.
+#[must_use]
+pub fn is_ready(node: &Value) -> bool {
+    let conditions = node["status"]["conditions"].as_array();
+    conditions.into_iter().flatten().any(|c| c["type"] == "Ready" && c["status"] == "True")
+}
+
 fn parse_nodes(answer: &Value) -> BTreeMap<String, bool> {
-    let ready = |node: &Value| {
-        let conditions = node["status"]["conditions"].as_array();
-        conditions.into_iter().flatten().any(|c| c["type"] == "Ready" && c["status"] == "True")
-    };
     let items = answer["items"].as_array().into_iter().flatten();
-    items.filter_map(|node| Some((node["metadata"]["name"].as_str()?.to_owned(), ready(node)))).collect()
+    items.filter_map(|node| Some((node["metadata"]["name"].as_str()?.to_owned(), is_ready(node)))).collect()
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! The command line of `cargo lab`.
 
 mod bench;
+mod life;
 mod rehearse;
 mod scenario;
 mod source;
@@ -119,6 +120,8 @@ enum Command {
     Heal,
     /// Run the acceptance tests, each on hosts of its own.
     Scenario(scenario::ScenarioArgs),
+    /// Play a random schedule of what happens to a cluster over years, on a real k3s.
+    Life(life::LifeArgs),
     /// Measure how long a cluster takes to form, and what Muster costs.
     Bench(bench::BenchArgs),
     /// Carry connections to others, as the server with the floating address does: for `bench address`.
@@ -154,6 +157,7 @@ fn run(cli: Cli) -> Result<ExitCode> {
     let name = cli.name.as_str();
     match &cli.command {
         Command::Scenario(scenario) => return scenario.run(),
+        Command::Life(life) => return life.run(),
         Command::Bench(bench) => return bench.run(),
         Command::Carry { listen, to } => {
             crate::bench::carry::carry(*listen, to)?;
@@ -167,7 +171,11 @@ fn run(cli: Cli) -> Result<ExitCode> {
         _ => setup::need_root()?,
     }
     match cli.command {
-        Command::Up(_) | Command::Scenario(_) | Command::Bench(_) | Command::Carry { .. } => {}
+        Command::Up(_)
+        | Command::Scenario(_)
+        | Command::Life(_)
+        | Command::Bench(_)
+        | Command::Carry { .. } => {}
         Command::Prepare => {
             let tell = |text: &str| eprintln!("==> {text}");
             packages::ensure(&tell)?;

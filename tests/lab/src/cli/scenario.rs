@@ -7,13 +7,17 @@ use anyhow::Result;
 use clap::Args;
 
 use super::{Output, Source, prepare};
-use crate::scenarios::{self, runner};
+use crate::scenarios::{self, Scenario, runner};
 use crate::view;
 
 #[derive(Debug, Args)]
 pub(super) struct ScenarioArgs {
     /// `list`, `list-long`, `list-nightly`, `all`, `long`, `nightly`, a name, or the beginning of names and a `*`.
+    /// Commas join several.
     which: String,
+    /// List these scenarios instead of running them.
+    #[arg(long)]
+    list: bool,
     #[command(flatten)]
     source: Source,
     /// Seed of the scenarios' dice; without it one is thrown, and told.
@@ -32,23 +36,35 @@ impl ScenarioArgs {
             "list" => Some("all"),
             "list-long" => Some("long"),
             "list-nightly" => Some("nightly"),
-            _ => None,
+            which => self.list.then_some(which),
         };
         if let Some(listed) = listed {
             let listed = scenarios::select(listed)?;
-            let lines: Vec<[String; 2]> =
-                listed.iter().map(|s| [s.name.to_owned(), s.about.to_owned()]).collect();
+            let about = |s: &Scenario| match s.needs_stand_in {
+                Some(reason) => format!("{} (stand-in only: {reason})", s.about),
+                None => s.about.to_owned(),
+            };
+            let lines: Vec<[String; 2]> = listed.iter().map(|s| [s.name.to_owned(), about(s)]).collect();
             print!("{}", view::table(&lines));
             return Ok(ExitCode::SUCCESS);
         }
         super::root_and_interrupts()?;
-        let chosen = scenarios::select(&self.which)?;
+        let mut chosen = scenarios::select(&self.which)?;
         let (binaries, rootfs) = prepare(&self.source, &|text| eprintln!("==> {text}"))?;
+        let json = self.output == Output::Json;
+        chosen.retain(|scenario| {
+            let Some(why) = scenario.obstacle(&binaries) else { return true };
+            if json {
+                println!("{}", serde_json::json!({ "name": scenario.name, "skipped": why }));
+            } else {
+                println!("skip {:<27} {why}", scenario.name);
+            }
+            false
+        });
         let seed = self.seed.unwrap_or_else(|| u64::from(rand::random::<u32>()));
         let kind = if binaries.real { "k3s" } else { "the stand-in for k3s" };
         eprintln!("==> {} scenarios with {kind} {}, --seed {seed}", chosen.len(), binaries.version);
         let began = Instant::now();
-        let json = self.output == Output::Json;
         // With a real k3s one lab fills the machine.
         let jobs = if binaries.real { 1 } else { self.jobs.min(chosen.len()) };
         let reports = runner::run(&chosen, &binaries, &rootfs, seed, jobs, |report| {

@@ -22,13 +22,17 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "cloud-init-baked",
         "an image that was made of a used server and not sealed, booted with user-data: it serves nothing, and says why",
         baked,
-    ),
+    )
+    .stand_in_only(DATA_APART),
     Scenario::new(
         "golden-image",
         "a used machine's disk is refused as an image, sealed, and three machines made of it are three nodes",
         golden_image,
-    ),
+    )
+    .stand_in_only(DATA_APART),
 ];
+
+const DATA_APART: &str = "the lab keeps the data of a real k3s outside the host's image";
 
 /// A machine that is a cluster of its own, so that its disk holds all that an image must not hold.
 const ALONE: &str = "servers = 1\nfounders = 1\nseeds = []\n";
@@ -48,11 +52,6 @@ const OWN: [&str; 8] = [
 ];
 
 pub(super) fn golden_image(ctx: &mut Context) -> Result<()> {
-    if ctx.binaries.real {
-        // Its data lie beside the host's tree on this machine, out of sight of what seals the tree.
-        ctx.fact("not_run", "with a real k3s a host's tree is not whole");
-        return Ok(());
-    }
     let mut lab = ctx.cluster().servers(3).default_waits().off()?;
     // The machine that the image is made of is not watched: it is another cluster's, on purpose.
     let model = lab.add_host(4, "node4")?;
@@ -143,10 +142,6 @@ pub(super) fn golden_image(ctx: &mut Context) -> Result<()> {
 
 /// A used server's disk, captured without sealing and booted on another machine, with user-data of another cluster.
 pub(super) fn baked(ctx: &mut Context) -> Result<()> {
-    if ctx.binaries.real {
-        ctx.fact("not_run", "with a real k3s a host's disk is not whole");
-        return Ok(());
-    }
     let lab = ctx.cluster().agents(1).default_waits().without_muster().unwatched().off()?;
     let [model, copy] = lab.hosts.as_slice() else { anyhow::bail!("two hosts expected") };
     model.write(conf::DROP_IN, ALONE)?;

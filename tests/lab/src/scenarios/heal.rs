@@ -6,6 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use super::Scenario;
 use super::context::{Context, founder, without};
+use super::workload::{pods_on, start_pod};
 use crate::conf;
 use crate::host::Host;
 use crate::lab::Lab;
@@ -235,19 +236,10 @@ pub(super) fn leave(ctx: &mut Context) -> Result<()> {
 /// An agent moves its pods away by its own kubelet's certificate, and may be used again when that is taken back.
 pub(super) fn agent_leaves(ctx: &Context, rest: &[Host], agent: &Host) -> Result<()> {
     let server = rest.iter().find(|host| role(host) == "server").context("no server")?;
-    let pod = serde_json::json!({
-        "apiVersion": "v1", "kind": "Pod", "metadata": { "name": "moved" },
-        "spec": { "nodeName": agent.name, "containers": [{ "name": "none", "image": "none.invalid/none" }] }
-    });
-    server.write("/root/pod.json", pod.to_string())?;
-    let ask = "T=/var/lib/rancher/k3s/server/tls; curl -sf -m 10 -o /dev/null --cacert $T/server-ca.crt --cert $T/client-admin.crt \
-               --key $T/client-admin.key -H 'Content-Type: application/json'";
-    let pods = "https://127.0.0.1:6443/api/v1/namespaces/default/pods";
-    server.shell(&format!("{ask} --data @/root/pod.json {pods}"))?;
-    server.shell(&format!("{ask} {pods}/moved"))?;
+    start_pod(ctx, server, "moved", agent)?;
     agent.shell("muster leave --reason workshop --yes")?;
     ctx.says(agent, "left-cluster", 60)?;
-    ensure!(server.shell(&format!("{ask} {pods}/moved")).is_err(), "the pod of an agent that left is there");
+    ensure!(pods_on(server, agent)?.is_empty(), "the pod of an agent that left is there");
     agent.shell("muster leave --cancel")?;
     ctx.until("the agent that came back takes pods again", 60, || {
         let node = server.shell(&format!("kubectl get node {} -o json", agent.name))?;
@@ -300,11 +292,14 @@ pub(super) fn power_off(ctx: &mut Context) -> Result<()> {
     ctx.until("its unit stands again", 60, || {
         Ok(one.shell("systemctl is-active muster-leave.service").ok().map(drop))
     })?;
+    let other = rest.iter().find(|host| role(host) == "server").context("no other server")?;
+    start_pod(ctx, other, "shut-down", &one)?;
     let began = Instant::now();
     one.shell("systemctl poweroff")?;
     let gone = |names: &[String]| !names.contains(&one.name);
     voters(ctx, &rest, &gone, "its member is out", 60)?;
     ctx.fact_seconds("left_seconds", began);
+    ctx.until("its pod is gone", 10, || Ok(pods_on(other, &one).ok().filter(Vec::is_empty)))?;
     let full = |names: &[String]| names.len() == 3 && !names.contains(&one.name);
     voters(ctx, &rest, &full, "a spare votes in its place", FILLED)?;
     ctx.fact_seconds("replaced_seconds", began);

@@ -12,7 +12,7 @@ use crate::{conf, net, rules};
 /// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("large-listed", "eight hosts from one file that lists three founders: those become the servers of one cluster, the others agents", listed),
-    Scenario::new("large-advised", "twelve hosts with nothing said of founders wait; the line that muster why shows makes them one cluster", advised).long(),
+    Scenario::new("large-advised", "twelve hosts with nothing said of founders wait; the line that muster why shows makes them one cluster", advised).long().stand_in_only(super::large::TOO_MANY_HOSTS),
 ];
 
 /// The machines that found.

@@ -12,7 +12,9 @@ use super::context::Context;
 use super::heal::role;
 use super::heal_shape::kubectl;
 use super::volumes::{patch, post};
+use super::workload::pods_on;
 use crate::host::Host;
+use crate::pods;
 use crate::writer::Writer;
 
 pub(super) const SCENARIOS: &[Scenario] = &[
@@ -51,6 +53,10 @@ fn reboots(ctx: &mut Context) -> Result<()> {
         .up()?;
     let server = address::holder(ctx, &lab, "a server has the address", 30, None)?;
     patch(&server, &format!("nodes/{}", server.name), &json!({ "spec": { "unschedulable": true } }))?;
+    if lab.real {
+        pods::start_web(&lab, &server)?;
+        pods::web_answers(&lab, &server, lab.hosts.len() - 1, ctx.limit(30))?;
+    }
     let client = Writer::start(&lab.net(), &server, SocketAddr::new(ADDRESS.parse()?, 6443))?;
     let (began, mut rebooted) = (Instant::now(), Vec::new());
     lab.hosts.iter().try_for_each(Host::stay_off_after_reboot)?;
@@ -74,6 +80,11 @@ fn reboots(ctx: &mut Context) -> Result<()> {
         let other = lab.hosts.iter().find(|other| other.name != host.name).context("another machine")?;
         let status = other.inside(&["muster", "status"], Duration::from_secs(20))?.stdout;
         ensure!(!status.contains("--destroyed"), "a reboot is taken for a failure: {status}");
+        if lab.real {
+            let asked = lab.hosts.iter().find(|other| role(other) == "server").context("a server")?;
+            let left = pods_on(asked, host)?;
+            ensure!(left.is_empty(), "{} rebooted with the pods {left:?}", host.name);
+        }
         rebooted.push(host.name.clone());
         host.start()?;
     }

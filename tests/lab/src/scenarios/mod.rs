@@ -29,6 +29,7 @@ mod itself;
 mod large;
 mod large_founding;
 mod liar;
+pub mod life;
 mod maintenance;
 mod manual;
 mod mixed;
@@ -43,6 +44,7 @@ mod token;
 mod unit;
 mod upgrade;
 mod volumes;
+mod workload;
 
 pub use context::Context;
 pub(crate) use heal::quick;
@@ -50,6 +52,8 @@ pub(crate) use heal::quick;
 use std::iter::successors;
 
 use anyhow::Result;
+
+use crate::setup::binaries::Binaries;
 
 /// One scenario. Each file lists its own in `SCENARIOS`; nothing else needs to know of a new one.
 #[derive(Clone, Copy)]
@@ -62,6 +66,10 @@ pub struct Scenario {
     pub when: When,
     /// The scenario whose cluster it takes over, if both are run.
     after: Option<&'static str>,
+    /// Why it cannot run on a real k3s.
+    pub needs_stand_in: Option<&'static str>,
+    /// Whether it upgrades k3s, so that a real one needs a second release.
+    upgrades: bool,
     run: fn(&mut Context) -> Result<()>,
 }
 
@@ -79,7 +87,24 @@ pub enum When {
 impl Scenario {
     /// One that `tests/run` runs.
     const fn new(name: &'static str, about: &'static str, run: fn(&mut Context) -> Result<()>) -> Self {
-        Self { name, about, when: When::Always, after: None, run }
+        Self { name, about, when: When::Always, after: None, needs_stand_in: None, upgrades: false, run }
+    }
+
+    const fn stand_in_only(self, reason: &'static str) -> Self {
+        Self { needs_stand_in: Some(reason), ..self }
+    }
+
+    const fn with_next_release(self) -> Self {
+        Self { upgrades: true, ..self }
+    }
+
+    /// Why it cannot run with these programs.
+    #[must_use]
+    pub fn obstacle(&self, binaries: &Binaries) -> Option<String> {
+        let lacks_release = self.upgrades && binaries.next.is_none();
+        let release = || lacks_release.then(|| "it needs a second release: --next-k3s PATH".to_owned());
+        let stand_in = self.needs_stand_in.map(|reason| format!("it needs the stand-in: {reason}"));
+        stand_in.or_else(release).filter(|_| binaries.real)
     }
 
     /// Saves a formation. The other scenario must ask for the same cluster, and leave it whole.
@@ -162,23 +187,21 @@ pub fn every() -> impl Iterator<Item = Scenario> {
     FILES.iter().flat_map(|file| file.iter().copied())
 }
 
-/// The scenarios that a word on the command line means: `all`, `long`, `nightly`, a name, or the beginning of names and a `*`.
+/// The scenarios that words with commas between them mean. A word is `all`, `long`, `nightly`, a name, or the beginning of names and a `*`.
 ///
 /// # Errors
-/// It means none.
-pub fn select(word: &str) -> Result<Vec<Scenario>> {
-    let start = word.strip_suffix('*');
-    let meant = |s: &Scenario| match word {
+/// A word means none.
+pub fn select(words: &str) -> Result<Vec<Scenario>> {
+    let means = |word: &str, s: &Scenario| match word {
         "all" => s.when == When::Always,
         "long" => s.when == When::Long,
         "nightly" => s.when == When::Nightly,
-        _ => s.name == word || start.is_some_and(|start| s.name.starts_with(start)),
+        _ => s.name == word || word.strip_suffix('*').is_some_and(|start| s.name.starts_with(start)),
     };
-    let chosen: Vec<Scenario> = every().filter(meant).collect();
-    if chosen.is_empty() {
+    if let Some(word) = words.split(',').find(|word| !every().any(|s| means(word, &s))) {
         anyhow::bail!("there is no scenario `{word}`: see `cargo lab scenario list`");
     }
-    Ok(chosen)
+    Ok(every().filter(|s| words.split(',').any(|word| means(word, s))).collect())
 }
 
 /// Groups the scenarios that share a cluster, each in its order. A group stands where the first of its members stood.
@@ -235,5 +258,23 @@ mod tests {
         assert!(packages.iter().any(|s| s.when == When::Nightly), "names of every run");
         assert!(select("bad-*").unwrap().len() > 5);
         assert!(select("nonsense").is_err());
+    }
+
+    #[test]
+    fn each_of_several_words_must_mean_a_scenario() {
+        assert_eq!(select("formation,upgrade,formation").unwrap().len(), 2);
+        assert!(select("formation,nonsense").is_err());
+    }
+
+    #[test]
+    fn only_a_real_k3s_has_obstacles() {
+        let (path, version) = (std::path::PathBuf::new, String::new());
+        let stand_in = Binaries { muster: path(), k3s: path(), version, real: false, next: None };
+        assert!(every().all(|scenario| scenario.obstacle(&stand_in).is_none()));
+        let real = Binaries { real: true, ..stand_in };
+        let obstacle = |name: &str| select(name).unwrap()[0].obstacle(&real);
+        assert_eq!(obstacle("formation"), None);
+        assert!(obstacle("upgrade").unwrap().contains("--next-k3s"));
+        assert!(obstacle("upgrade-halted").unwrap().contains("stand-in"));
     }
 }

@@ -95,7 +95,7 @@ pub fn run(
                 if let Some(lab) = left.take() {
                     (ctx.name, ctx.lab, ctx.inherited) = (lab.name.clone(), Some(lab), true);
                 }
-                let report = one(scenario, &mut ctx, at + 1 < group.len());
+                let report = play(scenario.name, &mut ctx, at + 1 < group.len(), scenario.run);
                 left = ctx.lab;
                 if !report.passed && jobs > 1 && !wait::stopping() {
                     eprintln!(
@@ -120,7 +120,7 @@ pub fn run(
     });
     let mut reports = std::mem::take(&mut *lock(&reports));
     for (scenario, why) in lock(&again).drain(..) {
-        let mut report = one(scenario, &mut fresh(scenario), false);
+        let mut report = play(scenario.name, &mut fresh(scenario), false, scenario.run);
         if report.passed {
             report.facts.insert("failed_beside_others".to_owned(), why.into());
         }
@@ -131,13 +131,18 @@ pub fn run(
 }
 
 /// Runs a scenario and removes its lab. If it passes and `is_followed`, the lab stays in `ctx` instead.
-fn one(scenario: Scenario, ctx: &mut Context, is_followed: bool) -> Report {
+pub fn play(
+    name: &str,
+    ctx: &mut Context,
+    is_followed: bool,
+    run: impl FnOnce(&mut Context) -> Result<()>,
+) -> Report {
     let used = |ctx: &Context| -> f64 {
         let hosts = ctx.lab.iter().flat_map(|lab| &lab.hosts);
         hosts.filter_map(|host| host.cgroup().used()).map(|time| time.as_secs_f64()).sum()
     };
     let (began, used_before) = (Instant::now(), used(ctx));
-    let mut result = (scenario.run)(ctx);
+    let mut result = run(ctx);
     if let Some(checker) = ctx.checker.take() {
         let (looks, violations) = checker.finish();
         ctx.fact("looks", looks);
@@ -149,7 +154,7 @@ fn one(scenario: Scenario, ctx: &mut Context, is_followed: bool) -> Report {
     let processor = used(ctx) - used_before;
     if let Some(lab) = ctx.lab.take_if(|_| !is_followed || !why.is_empty()) {
         if !why.is_empty() {
-            match keep_logs(&lab, scenario.name) {
+            match keep_logs(&lab, name) {
                 Ok(dir) => why = format!("{why} [logs: {}]", dir.display()),
                 Err(error) => why = format!("{why} [logs could not be kept: {error:#}]"),
             }
@@ -159,7 +164,7 @@ fn one(scenario: Scenario, ctx: &mut Context, is_followed: bool) -> Report {
         }
     }
     Report {
-        name: scenario.name.to_owned(),
+        name: name.to_owned(),
         passed: why.is_empty(),
         seconds: began.elapsed().as_secs_f64(),
         processor,
@@ -191,6 +196,9 @@ fn keep_logs(lab: &Lab, scenario: &str) -> Result<PathBuf> {
         put(format!("{name}.console"), &fs::read(host.console()).unwrap_or_default())?;
         if let Some(text) = host.status_text() {
             put(format!("{name}.status.json"), text.as_bytes())?;
+        }
+        if let Some(text) = host.read("/var/lib/muster/decisions.jsonl") {
+            put(format!("{name}.decisions.jsonl"), &text)?;
         }
         if let Some(text) = host.k3s_config() {
             put(format!("{name}.config.yaml"), text.as_bytes())?;

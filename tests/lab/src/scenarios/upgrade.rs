@@ -10,7 +10,7 @@ use super::Scenario;
 use super::address::{self, ADDRESS};
 use super::context::Context;
 use super::heal_shape::kubectl;
-use crate::conf::K3S_SOURCE;
+use crate::conf::{K3S_SOURCE, NEXT_K3S_SOURCE};
 use crate::host::Host;
 use crate::lab::Lab;
 use crate::setup::layer::k3s_names;
@@ -22,22 +22,43 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "upgrade",
         "muster upgrade k3s: three servers restart one after the other, then the agent, while a client writes",
         rolls,
-    ),
+    )
+    .with_next_release(),
     Scenario::new(
         "upgrade-halted",
         "a release that never gets ready: one server tries it and goes back, and the next command goes on",
         halts,
     )
-    .long(), Scenario::new("upgrade-interrupted", "an upgrade waits for a server that is off, survives a power cut of all, and a machine from an old image joins with the new release", interrupted).long(),
+    .long()
+    .stand_in_only("no real release fails to get ready"),
+    Scenario::new("upgrade-interrupted", "an upgrade waits for a server that is off, survives a power cut of all, and a machine from an old image joins with the new release", interrupted).long().with_next_release(),
 ];
 
 const GOOD: &str = "v1.37.1+k3s1";
 const BAD: &str = "v1.37.2+k3s1 never-ready";
 
-/// Puts another release of the stand-in on a host, where Muster finds it.
+/// The release to upgrade to.
+fn good(ctx: &Context) -> String {
+    ctx.binaries.next.as_ref().map_or(GOOD, |next| &next.version).to_owned()
+}
+
+/// A release as people type it.
+fn short(release: &str) -> &str {
+    release.strip_suffix("+k3s1").unwrap_or(release)
+}
+
+/// The directory in which Muster looks for a release.
+fn source(release: &str) -> String {
+    format!("{K3S_SOURCE}-{}", release.split('+').next().unwrap_or_default())
+}
+
+/// Puts another release on a host, where Muster finds it.
 fn put(host: &Host, release: &str) -> Result<()> {
     let (name, sums) = k3s_names();
-    let to = format!("{K3S_SOURCE}-{}", release.split('+').next().unwrap_or_default());
+    let to = source(release);
+    if host.real {
+        return host.shell(&format!("ln -s {NEXT_K3S_SOURCE} {to}")).map(drop);
+    }
     host.shell(&format!(
         "mkdir -p {to} && cp {K3S_SOURCE}/{name} {to}/{name} && printf '\\nk3s-standin release {release}\\n' >>{to}/{name} \
          && cd {to} && sha256sum {name} >{sums}"
@@ -46,8 +67,7 @@ fn put(host: &Host, release: &str) -> Result<()> {
 }
 
 fn up(ctx: &mut Context) -> Result<Lab> {
-    let sources = [K3S_SOURCE.to_owned(), format!("{K3S_SOURCE}-v1.37.1"), format!("{K3S_SOURCE}-v1.37.2")];
-    let sources = serde_json::json!(sources);
+    let sources = serde_json::json!([K3S_SOURCE, source(&good(ctx)), source(BAD)]);
     ctx.cluster()
         .servers(3)
         .agents(1)
@@ -76,16 +96,16 @@ fn reaches(ctx: &Context, lab: &Lab, release: &str, seconds: u64) -> Result<usiz
 }
 
 fn rolls(ctx: &mut Context) -> Result<()> {
-    let lab = up(ctx)?;
-    lab.hosts.iter().try_for_each(|host| put(host, GOOD))?;
+    let (lab, good) = (up(ctx)?, &good(ctx));
+    lab.hosts.iter().try_for_each(|host| put(host, good))?;
     let server = address::holder(ctx, &lab, "a server has the address", 30, None)?;
     let client = Writer::start(&lab.net(), &server, SocketAddr::new(ADDRESS.parse()?, 6443))?;
     std::thread::sleep(Duration::from_secs(2));
     let before = releases(&lab)?;
-    ensure!(before.iter().all(|runs| !runs.starts_with(GOOD)), "it runs already: {before:?}");
+    ensure!(before.iter().all(|runs| !runs.starts_with(good)), "it runs already: {before:?}");
     let began = Instant::now();
-    server.shell("muster upgrade k3s v1.37.1")?;
-    let least = reaches(ctx, &lab, GOOD, 400)?;
+    server.shell(&format!("muster upgrade k3s {}", short(good)))?;
+    let least = reaches(ctx, &lab, good, 400)?;
     ctx.fact_seconds("upgraded_seconds", began);
     ctx.fact("least_voters", least);
     ensure!(least >= 2, "only {least} voted at a time");
@@ -124,14 +144,16 @@ fn halts(ctx: &mut Context) -> Result<()> {
 
 fn interrupted(ctx: &mut Context) -> Result<()> {
     const SOURCES: &str = "/etc/muster/conf.d/70-sources.toml";
-    let sources = format!("[k3s]\nsources = [\"{K3S_SOURCE}\", \"{K3S_SOURCE}-v1.37.1\"]\n");
+    let good = &good(ctx);
+    let sources = format!("[k3s]\nsources = {}\n", serde_json::json!([K3S_SOURCE, source(good)]));
+    let command = format!("muster upgrade k3s {} --yes", short(good));
     let mut lab = ctx.cluster().servers(3).default_waits().file(SOURCES, sources.clone()).up()?;
-    lab.hosts.iter().try_for_each(|host| put(host, GOOD))?;
+    lab.hosts.iter().try_for_each(|host| put(host, good))?;
     let upgraded =
-        |lab: &Lab| releases(lab).map(|all| all.iter().filter(|runs| runs.starts_with(GOOD)).count());
+        |lab: &Lab| releases(lab).map(|all| all.iter().filter(|runs| runs.starts_with(good)).count());
     let (server, off) = (lab.hosts[0].clone(), lab.hosts[2].clone());
     off.power_off()?;
-    ctx.until("the command is accepted", 60, || Ok(server.shell("muster upgrade k3s v1.37.1 --yes").ok()))?;
+    ctx.until("the command is accepted", 60, || Ok(server.shell(&command).ok()))?;
     ctx.until("it names the server that is off", 60, || {
         Ok(server.shell("muster upgrade")?.contains(&format!("waits until {}", off.name)).then_some(()))
     })?;
@@ -141,13 +163,13 @@ fn interrupted(ctx: &mut Context) -> Result<()> {
     ctx.until("the first server runs it", 180, || Ok(upgraded(&lab).ok().filter(|count| *count > 0)))?;
     lab.hosts.iter().try_for_each(Host::power_cut)?;
     lab.start(&lab.hosts)?;
-    reaches(ctx, &lab, GOOD, 400)?;
+    reaches(ctx, &lab, good, 400)?;
 
     let old_image = ctx.add_host(&mut lab, 4, "node4")?;
     old_image.write(SOURCES, sources)?;
     old_image.start()?;
     ctx.says(&old_image, "k3s-unavailable", 60)?;
-    put(&old_image, GOOD)?;
-    reaches(ctx, &lab, GOOD, 180)?;
+    put(&old_image, good)?;
+    reaches(ctx, &lab, good, 180)?;
     ctx.formed(&lab, &lab.hosts, 3, 60).map(drop)
 }

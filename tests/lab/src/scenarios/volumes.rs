@@ -3,11 +3,12 @@
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::Scenario;
 use super::context::Context;
 use super::heal::{FILLED, NOTICED, role};
+use super::workload::{attach_volume, start_pod};
 use crate::host::Host;
 
 /// The scenarios of this file.
@@ -42,11 +43,6 @@ pub(super) fn patch(server: &Host, path: &str, body: &Value) -> Result<()> {
     send(server, "-X PATCH -H 'Content-Type: application/merge-patch+json'", path, body)
 }
 
-fn attach_volume(server: &Host, to: &Host) -> Result<()> {
-    let volume = json!({ "status": { "volumesAttached": [{ "name": "disk", "devicePath": "" }] } });
-    patch(server, &format!("nodes/{}/status", to.name), &volume)
-}
-
 /// Whether its pod and its volume are there, and whether its Node is tainted.
 fn holds(server: &Host, agent: &Host) -> Result<(bool, bool, bool)> {
     let node: Value =
@@ -62,11 +58,8 @@ fn dead_agent(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().servers(3).agents(1).up()?;
     let (servers, agents): (Vec<_>, Vec<_>) = lab.hosts.iter().partition(|host| role(host) == "server");
     let (server, agent) = (servers[0], agents[0]);
-    let pod = json!({
-        "apiVersion": "v1", "kind": "Pod", "metadata": { "name": "database" },
-        "spec": { "nodeName": agent.name, "containers": [{ "name": "none", "image": "none.invalid/none" }] }
-    });
-    post(server, "namespaces/default/pods", &pod)?;
+    start_pod(ctx, server, "database", agent)?;
+    attach_volume(ctx, server, agent)?;
     let say = format!("muster recover --destroyed {} --yes", agent.name);
     ensure!(server.shell(&say).is_err(), "a machine that lives is called destroyed");
 
@@ -78,7 +71,6 @@ fn dead_agent(ctx: &mut Context) -> Result<()> {
         let node = server.shell(&format!("kubectl get node {} -o json", agent.name))?;
         Ok(node.contains("NodeStatusUnknown").then_some(()))
     })?;
-    attach_volume(server, agent)?;
     // Many turns of the loop: silence is no reason.
     let (began, mut taken) = (Instant::now(), None);
     ctx.until("the agents have looked at the silent one for long", 60, || {
@@ -100,7 +92,7 @@ fn silent_server(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().servers(3).agents(1).up()?;
     let servers: Vec<_> = lab.hosts.iter().filter(|host| role(host) == "server").collect();
     let (server, silent) = (servers[0], servers[2]);
-    attach_volume(server, silent)?;
+    attach_volume(ctx, server, silent)?;
     silent.power_off()?;
     ctx.until("the agent votes in its place", NOTICED + FILLED, || {
         let voters = crate::probe::members(server).map(|members| members.voting_nodes()).unwrap_or_default();

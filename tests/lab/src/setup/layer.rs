@@ -75,13 +75,11 @@ impl Layer<'_> {
             enable(&root, "muster.service")?;
         }
         let (name, sums) = k3s_names();
-        let k3s = format!("{}/{name}", conf::K3S_SOURCE);
-        copy(&k3s, &self.binaries.k3s)?;
-        put(
-            &format!("{}/{sums}", conf::K3S_SOURCE),
-            0o644,
-            format!("{}  {name}\n", sha256(&self.binaries.k3s)?).as_bytes(),
-        )?;
+        let next = self.binaries.next.iter().map(|next| (conf::NEXT_K3S_SOURCE, &next.program));
+        for (source, program) in next.chain([(conf::K3S_SOURCE, &self.binaries.k3s)]) {
+            copy(&format!("{source}/{name}"), program)?;
+            put(&format!("{source}/{sums}"), 0o644, format!("{}  {name}\n", sha256(program)?).as_bytes())?;
+        }
         if self.bare_k3s {
             copy("usr/local/bin/k3s", &self.binaries.k3s)?;
         }

@@ -1,0 +1,59 @@
+//! `cargo lab life`: years of a cluster in minutes.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Result, bail, ensure};
+use clap::Args;
+
+use super::source::{K3s, Source};
+use crate::scenarios::life::schedule::{Kind, Schedule};
+use crate::scenarios::{Context, life, runner};
+use crate::setup::packages;
+
+#[derive(Debug, Args)]
+pub(super) struct LifeArgs {
+    /// Decides the schedule. Without it a random one is used, and printed.
+    #[arg(long)]
+    seed: Option<u64>,
+    /// How long new steps begin. The formation before them and the end of the last step add to it.
+    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=10_000))]
+    minutes: u64,
+    /// Play only these kinds of steps, as in `--only power-cut,restore`.
+    #[arg(long, value_enum, value_delimiter = ',', value_name = "KINDS")]
+    only: Vec<Kind>,
+    #[command(flatten)]
+    source: Source,
+}
+
+impl LifeArgs {
+    pub(super) fn run(&self) -> Result<ExitCode> {
+        super::root_and_interrupts()?;
+        let tell = |text: &str| eprintln!("==> {text}");
+        let program = match self.source.real_k3s(&tell)? {
+            K3s::Program(program) => program,
+            K3s::StandIn => bail!(NEEDS_PODS),
+            K3s::Unavailable(why) => bail!("{NEEDS_PODS}. The download failed: {why}"),
+        };
+        let (binaries, rootfs) = self.source.prepare_with(Some(program), &tell)?;
+        ensure!(binaries.real, NEEDS_PODS);
+        let can_upgrade = binaries.next.is_some();
+        ensure!(can_upgrade || !self.only.contains(&Kind::Upgrade), "an upgrade needs --next-k3s PATH");
+        packages::also(&[("e2fsprogs", "mkfs.ext4")], &tell)?;
+        let seed = self.seed.unwrap_or_else(|| rand::random::<u32>().into());
+        let upgrade = binaries.next.as_ref().map_or("none, without --next-k3s", |next| &next.version);
+        tell(&format!(
+            "{} minutes on k3s {}, --seed {seed}; upgrade: {upgrade}",
+            self.minutes, binaries.version
+        ));
+        let (schedule, time) =
+            (Schedule::new(seed, &self.only, can_upgrade), Duration::from_secs(self.minutes * 60));
+        let mut ctx = Context::new(&binaries, &rootfs, format!("s{}-life", std::process::id()), seed);
+        let report =
+            runner::play(&format!("life-{seed}"), &mut ctx, false, |ctx| life::run(ctx, schedule, time));
+        println!("{}", report.to_line());
+        Ok(if report.passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    }
+}
+
+const NEEDS_PODS: &str = "a life needs pods, and the stand-in runs none. Name a real k3s with --k3s PATH";

@@ -1,0 +1,171 @@
+//! A cluster's whole life on a real k3s: a random schedule of what operators do and what goes wrong, judged by outcome.
+
+mod advice;
+mod client;
+mod disk;
+pub mod schedule;
+mod steps;
+mod verdict;
+mod watch;
+
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, anyhow};
+use muster::core::lock;
+use serde_json::json;
+
+use self::client::Client;
+use self::schedule::{FIRST_MACHINES, GRACE_SECONDS, SERVERS, Schedule};
+use self::verdict::{Honesty, Writes};
+use self::watch::{Look, Shared};
+use super::Context;
+use super::address::ADDRESS;
+use super::heal::role;
+use crate::conf::{self, K3S_SOURCE, NEXT_K3S_SOURCE};
+use crate::host::Host;
+use crate::lab::Lab;
+use crate::pods;
+
+/// Muster's `healing.drain-s`.
+const DRAIN_SECONDS: u64 = 45;
+
+/// What the operator puts on a new machine today.
+struct Image {
+    kubelet_args: Vec<String>,
+    /// The setting that changes. Nodes show it.
+    max_pods: u32,
+    /// The cluster token, once it differs from the lab's.
+    token: Option<String>,
+}
+
+impl Image {
+    fn install(&self, host: &Host, machines: &[Host]) -> Result<()> {
+        disk::attach(host)?;
+        if let Some(token) = &self.token {
+            host.write_mode(conf::TOKEN_FILE, token, 0o600)?;
+        }
+        self.configure(host, machines)
+    }
+
+    fn configure(&self, host: &Host, machines: &[Host]) -> Result<()> {
+        // By default a kubelet takes no pods for five minutes after its disk was full.
+        let own =
+            [format!("max-pods={}", self.max_pods), "eviction-pressure-transition-period=10s".to_owned()];
+        let kubelet = json!([self.kubelet_args.as_slice(), &own].concat());
+        let seeds = json!(Vec::from_iter(machines.iter().map(Host::address)));
+        let text = format!(
+            "seeds = {seeds}\n[api]\nfloating-address = \"{ADDRESS}\"\n\
+             [healing]\ngrace-s = {GRACE_SECONDS}\ndrain-s = {DRAIN_SECONDS}\n[host]\nreboots = \"in-turn\"\n\
+             [k3s]\nsources = [\"{K3S_SOURCE}\", \"{NEXT_K3S_SOURCE}\"]\n\
+             [k3s.server-config]\nsecrets-encryption = true\nkubelet-arg = {kubelet}\n\
+             [k3s.agent-config]\nkubelet-arg = {kubelet}\n"
+        );
+        host.write(conf::DROP_IN, text)
+    }
+}
+
+struct Life<'a> {
+    ctx: &'a mut Context,
+    /// Every host that there ever was. `shared` has those that belong to the cluster.
+    lab: Lab,
+    image: Image,
+    client: &'a Client,
+    shared: &'a Shared,
+    /// The identity of the first cluster.
+    cluster: String,
+    /// During a restore: the writes that must survive it.
+    backed_up: Option<Writes>,
+    honesty: Honesty,
+    last: Look,
+    began: Instant,
+    /// The steps so far, as they were printed.
+    played: Vec<String>,
+}
+
+impl Life<'_> {
+    fn machines(&self) -> Vec<Host> {
+        lock(&self.shared.machines).clone()
+    }
+
+    fn servers(&self) -> Vec<Host> {
+        lock(&self.shared.servers).clone()
+    }
+
+    fn say(&self, text: &str) {
+        eprintln!("{:>6.0}s  {text}", self.began.elapsed().as_secs_f64());
+    }
+
+    fn announce(&mut self, step: String) {
+        let line = format!("{}. {step}", self.played.len() + 1);
+        self.say(&line);
+        self.played.push(line);
+    }
+
+    fn live(&mut self, schedule: Schedule, time: Duration) -> Result<()> {
+        self.recover()?;
+        self.say("the cluster and its pods run");
+        let first_step = Instant::now();
+        for step in schedule.take_while(|_| first_step.elapsed() < time) {
+            self.play(step)?;
+            self.say("  all checks pass");
+        }
+        Ok(())
+    }
+}
+
+/// Creates a cluster and plays the schedule. No step begins after `time`.
+///
+/// # Errors
+/// A check fails for good, the cluster does not recover from a step, or Muster hides a failure. The error lists the steps.
+pub fn run(ctx: &mut Context, schedule: Schedule, time: Duration) -> Result<()> {
+    let began = Instant::now();
+    let image = Image { kubelet_args: ctx.conf().kubelet_args, max_pods: 100, token: None };
+    let lab = ctx.cluster().servers(SERVERS).agents(FIRST_MACHINES - SERVERS).default_waits().off()?;
+    lab.hosts.iter().try_for_each(|host| image.install(host, &lab.hosts))?;
+    lab.start(&lab.hosts)?;
+    ctx.formed(&lab, &lab.hosts, SERVERS.into(), 90)?;
+    let servers: Vec<Host> = lab.hosts.iter().filter(|host| role(host) == "server").cloned().collect();
+    pods::apply(&servers[0], &client::workload())?;
+    let client = Client::new(lab.net(), &servers[0])?;
+    let cluster = client.cluster(&servers[0])?;
+    let shared = Shared { machines: lab.hosts.clone().into(), servers: servers.into(), ..Shared::default() };
+    let mut life = Life {
+        ctx,
+        lab,
+        image,
+        client: &client,
+        shared: &shared,
+        cluster,
+        backed_up: None,
+        honesty: Honesty::default(),
+        last: Look::default(),
+        began,
+        played: Vec::new(),
+    };
+    let result = std::thread::scope(|scope| {
+        scope.spawn(|| watch::keep_writing(&client, &shared));
+        scope.spawn(|| watch::keep_counting_pods(&client, &shared));
+        let _end = EndOfLife(&shared);
+        life.live(schedule, time)
+    });
+    let writes = lock(&client.acknowledged).clone();
+    life.ctx.fact("steps", life.played.len());
+    life.ctx.fact("writes", writes.config_maps.len() + writes.secrets.len());
+    result.map_err(|error| {
+        anyhow!(
+            "{error:#}\n  last look:{}\n  schedule:\n    {}\n ",
+            life.summary(),
+            life.played.join("\n    ")
+        )
+    })
+}
+
+/// Stops the threads, also after a panic.
+struct EndOfLife<'a>(&'a Shared);
+
+impl Drop for EndOfLife<'_> {
+    fn drop(&mut self) {
+        self.0.is_over.store(true, Ordering::Relaxed);
+    }
+}

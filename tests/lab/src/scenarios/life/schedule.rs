@@ -1,0 +1,223 @@
+//! What happens to a cluster, and in which order. The seed alone decides it.
+
+use std::fmt;
+
+use clap::ValueEnum;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use rand::{Rng, SeedableRng};
+
+/// The number of servers, and the fewest machines.
+pub const SERVERS: u8 = 3;
+/// The number of machines at the start.
+pub const FIRST_MACHINES: u8 = 4;
+const MOST_MACHINES: u8 = 5;
+/// Muster's `healing.grace-s`. Outages are either well below or well above it.
+pub const GRACE_SECONDS: u64 = 90;
+
+/// A kind of event.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
+pub enum Kind {
+    /// Add a machine.
+    Add,
+    /// Remove a machine with `muster leave`.
+    Remove,
+    /// Change a setting of the kubelet on all machines.
+    Setting,
+    /// Upgrade k3s.
+    Upgrade,
+    /// Change the cluster token.
+    Token,
+    /// Change the key for Secrets.
+    SecretsKey,
+    /// Ask for a reboot of all machines.
+    Reboots,
+    /// Ask for the reboot of a machine whose pod a disruption budget holds.
+    HeldReboot,
+    /// Go back to a backup.
+    Restore,
+    /// Stop k3s on a machine for maintenance.
+    Maintenance,
+    /// Cut the power of a machine.
+    PowerCut,
+    /// Cut the power of all machines.
+    Blackout,
+    /// Cut a machine off the network.
+    Partition,
+    /// Give a machine a new image.
+    Reimage,
+    /// Fill the data disk of a machine.
+    FullDisk,
+    /// Reboot a machine, and mount its data disk late.
+    LateDisk,
+}
+
+impl Kind {
+    /// Whether an operator plans it, so that disruption budgets must hold.
+    #[must_use]
+    pub fn keeps_budgets(self) -> bool {
+        use Kind::*;
+        matches!(
+            self,
+            Add | Remove | Setting | Upgrade | Token | SecretsKey | Reboots | HeldReboot | Maintenance
+        )
+    }
+
+    fn durations(self) -> &'static [u64] {
+        match self {
+            Self::PowerCut | Self::Partition => &[5, 30, GRACE_SECONDS + 60],
+            Self::Maintenance | Self::FullDisk => &[20, 60],
+            Self::Blackout | Self::LateDisk => &[10, 30],
+            _ => &[0],
+        }
+    }
+}
+
+/// One event.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Step {
+    /// What happens.
+    pub kind: Kind,
+    /// How long it lasts; 0 if it ends by itself.
+    pub seconds: u64,
+    /// Whether it happens to a server. Muster chooses the roles, so a step cannot name a machine.
+    prefers_server: bool,
+    position: usize,
+}
+
+impl Step {
+    /// The one of these machines that it happens to. There is at least one server.
+    #[must_use]
+    pub fn choose<'a, T>(&self, servers: &'a [T], agents: &'a [T]) -> &'a T {
+        let group = if self.prefers_server || agents.is_empty() { servers } else { agents };
+        &group[self.position % group.len()]
+    }
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.kind.to_possible_value().ok_or(fmt::Error)?.get_name())?;
+        if self.seconds > 0 { write!(f, " for {} s", self.seconds) } else { Ok(()) }
+    }
+}
+
+/// The steps of one life. It ends only if none of its kinds is possible any more.
+#[derive(Debug, Clone)]
+pub struct Schedule {
+    dice: StdRng,
+    kinds: Vec<Kind>,
+    machines: u8,
+    can_upgrade: bool,
+    /// The kinds since the last time that all possible ones had occurred.
+    played: Vec<Kind>,
+}
+
+impl Schedule {
+    /// The schedule of a seed. If `only` is not empty, other kinds are left out.
+    #[must_use]
+    pub fn new(seed: u64, only: &[Kind], can_upgrade: bool) -> Self {
+        let kinds = if only.is_empty() { Kind::value_variants() } else { only }.to_vec();
+        Self {
+            dice: StdRng::seed_from_u64(seed),
+            kinds,
+            machines: FIRST_MACHINES,
+            can_upgrade,
+            played: Vec::new(),
+        }
+    }
+
+    fn is_possible(&self, kind: Kind) -> bool {
+        match kind {
+            Kind::Add => self.machines < MOST_MACHINES,
+            Kind::Remove => self.machines > SERVERS,
+            Kind::Upgrade => self.can_upgrade,
+            _ => true,
+        }
+    }
+}
+
+impl Iterator for Schedule {
+    type Item = Step;
+
+    fn next(&mut self) -> Option<Step> {
+        // Steps take minutes, so no kind repeats before the others have had their turn.
+        let possible: Vec<Kind> = self.kinds.iter().copied().filter(|kind| self.is_possible(*kind)).collect();
+        if possible.iter().all(|kind| self.played.contains(kind)) {
+            self.played.clear();
+        }
+        let due: Vec<Kind> = possible.into_iter().filter(|kind| !self.played.contains(kind)).collect();
+        let kind = *due.choose(&mut self.dice)?;
+        self.played.push(kind);
+        match kind {
+            Kind::Add => self.machines += 1,
+            Kind::Remove => self.machines -= 1,
+            Kind::Upgrade => self.can_upgrade = false,
+            _ => {}
+        }
+        Some(Step {
+            kind,
+            seconds: *kind.durations().choose(&mut self.dice)?,
+            prefers_server: self.dice.random_ratio(3, 4),
+            position: self.dice.random::<u8>().into(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    fn steps(seed: u64, only: &[Kind], can_upgrade: bool) -> Vec<Step> {
+        Schedule::new(seed, only, can_upgrade).take(200).collect()
+    }
+
+    #[test]
+    fn the_seed_decides_the_steps() {
+        assert_eq!(steps(1, &[], true), steps(1, &[], true));
+        assert_ne!(steps(1, &[], true), steps(2, &[], true));
+    }
+
+    #[test]
+    fn every_kind_occurs_before_one_repeats() {
+        let all = Kind::value_variants().len();
+        for seed in 0..50 {
+            let first: BTreeSet<Kind> = steps(seed, &[], true)[..all].iter().map(|step| step.kind).collect();
+            assert_eq!(first.len(), all, "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn the_number_of_machines_stays_within_its_bounds() {
+        assert_eq!(steps(1, &[Kind::Remove], true).len(), usize::from(FIRST_MACHINES - SERVERS));
+        assert_eq!(steps(1, &[Kind::Add], true).len(), usize::from(MOST_MACHINES - FIRST_MACHINES));
+    }
+
+    #[test]
+    fn k3s_is_upgraded_once_and_only_with_a_next_release() {
+        let upgrades = |can| steps(3, &[], can).iter().filter(|step| step.kind == Kind::Upgrade).count();
+        assert_eq!((upgrades(true), upgrades(false)), (1, 0));
+    }
+
+    #[test]
+    fn outages_are_shorter_and_longer_than_the_grace() {
+        let cuts = steps(4, &[Kind::PowerCut], false);
+        assert!(cuts.iter().any(|step| step.seconds < GRACE_SECONDS));
+        assert!(cuts.iter().any(|step| step.seconds > GRACE_SECONDS));
+    }
+
+    #[test]
+    fn steps_reach_every_machine_and_need_no_agent() {
+        let cuts = steps(5, &[Kind::PowerCut], false);
+        let hit = |agents: &[u8]| -> Vec<u8> {
+            cuts.iter()
+                .map(|step| *step.choose(&[1, 2, 3], agents))
+                .collect::<BTreeSet<_>>()
+                .into_iter()
+                .collect()
+        };
+        assert_eq!(hit(&[4, 5]), [1, 2, 3, 4, 5]);
+        assert_eq!(hit(&[]), [1, 2, 3]);
+    }
+}

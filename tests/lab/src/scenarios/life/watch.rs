@@ -1,0 +1,202 @@
+//! Watches a life: it applies the checks, compares them with Muster's health, and obeys Muster's advice.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, bail};
+use muster::core::lock;
+use serde::Deserialize;
+
+use super::client::{Client, in_parallel};
+use super::verdict::{self, Failure};
+use super::{Life, advice};
+use crate::host::Host;
+use crate::scenarios::address::ADDRESS;
+use crate::wait;
+
+const LOOK_INTERVAL: Duration = Duration::from_secs(4);
+const WRITE_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the cluster may take to pass all checks after a step.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long Muster must ask for a person before one comes.
+const OPERATOR_DELAY: Duration = Duration::from_secs(45);
+/// In how many looks in a row too few web pods must answer. One request may time out on a busy machine.
+const BUDGET_LOOKS: usize = 3;
+
+/// What the threads next to the steps share with them.
+#[derive(Default)]
+pub(super) struct Shared {
+    pub machines: Mutex<Vec<Host>>,
+    /// The machines that last answered as servers.
+    pub servers: Mutex<Vec<Host>>,
+    /// How many web pods must answer; 0 during a failure, which no budget covers.
+    pub min_available: AtomicUsize,
+    pub broken_budget: Mutex<Option<String>>,
+    pub is_over: AtomicBool,
+}
+
+/// The answer of `muster health --all` on one machine.
+#[derive(Debug, Deserialize)]
+struct Health {
+    code: u8,
+    findings: Vec<Finding>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Finding {
+    rule: String,
+    detail: String,
+    next: String,
+    fixed_by: String,
+}
+
+/// The result of one look.
+#[derive(Debug, Default)]
+pub(super) struct Look {
+    failures: Vec<Failure>,
+    health: BTreeMap<String, Health>,
+}
+
+/// Writes through every server and the floating address in turn.
+pub(super) fn keep_writing(client: &Client, shared: &Shared) {
+    for number in (0_u64..).take_while(|_| !shared.is_over.load(Ordering::Relaxed)) {
+        let mut addresses: Vec<String> = lock(&shared.servers).iter().map(Host::address).collect();
+        addresses.push(ADDRESS.to_owned());
+        client.write(&addresses[number as usize % addresses.len()], number);
+        std::thread::sleep(WRITE_INTERVAL);
+    }
+}
+
+/// Counts the web pods that answer while their budget applies.
+pub(super) fn keep_counting_pods(client: &Client, shared: &Shared) {
+    let mut looks_below = 0;
+    while !shared.is_over.load(Ordering::Relaxed) {
+        std::thread::sleep(WRITE_INTERVAL);
+        let (servers, machines) = (lock(&shared.servers).clone(), lock(&shared.machines).clone());
+        let least = || shared.min_available.load(Ordering::Relaxed);
+        match (least() > 0).then(|| client.answering_web_pods(&servers, &machines)).flatten() {
+            Some(answering) if answering < least() => {
+                looks_below += 1;
+                if looks_below >= BUDGET_LOOKS {
+                    let text =
+                        format!("the disruption budget wants {} web pods, and {answering} answered", least());
+                    lock(&shared.broken_budget).get_or_insert(text);
+                }
+            }
+            _ => looks_below = 0,
+        }
+    }
+}
+
+fn health(host: &Host) -> Option<(String, Health)> {
+    let done =
+        host.inside(&["muster", "health", "--all", "--output", "json"], Duration::from_secs(20)).ok()?;
+    Some((host.name.clone(), serde_json::from_str(&done.stdout).ok()?))
+}
+
+impl Life<'_> {
+    /// Applies all checks once. Fails if one of them can never pass again, or if Muster hides a failure.
+    fn look(&mut self) -> Result<()> {
+        self.ctx.unbroken()?;
+        if let Some(text) = lock(&self.shared.broken_budget).take() {
+            bail!(text);
+        }
+        let machines = self.machines();
+        let acknowledged = self.backed_up.clone().unwrap_or_else(|| lock(&self.client.acknowledged).clone());
+        let seen = self.client.observe(&machines, acknowledged);
+        let is_server = |host: &&Host| seen.servers.iter().any(|server| server.name == host.name);
+        if !seen.servers.is_empty() {
+            *lock(&self.shared.servers) = machines.iter().filter(is_server).cloned().collect();
+        }
+        let failures = verdict::failures(&seen, &self.cluster);
+        self.last = Look { failures, health: in_parallel(&machines, health).into_iter().collect() };
+        if let Some(failure) = self.last.failures.iter().find(|failure| failure.is_final()) {
+            bail!("{}", failure.text);
+        }
+        let content = self.last.health.iter().filter(|(_, health)| health.code == 0);
+        let content: Vec<String> = content.map(|(name, _)| name.clone()).collect();
+        match self.honesty.observe(self.began.elapsed(), &self.last.failures, &content) {
+            Some(false_claim) => bail!(false_claim),
+            None => Ok(()),
+        }
+    }
+
+    /// What failed at the last look, and what Muster said.
+    pub(super) fn summary(&self) -> String {
+        let mut lines: Vec<String> =
+            self.last.failures.iter().map(|failure| format!("check: {}", failure.text)).collect();
+        for host in self.machines() {
+            let Some(health) = self.last.health.get(&host.name) else {
+                lines.push(format!("{}: muster health does not answer", host.name));
+                continue;
+            };
+            let problems = health.findings.iter().filter(|finding| finding.fixed_by != "nobody");
+            lines.extend(problems.map(|Finding { rule, detail, next, fixed_by }| {
+                format!("{}: {rule}: {detail}; {fixed_by}: {next}", host.name)
+            }));
+        }
+        lines.iter().map(|line| format!("\n    {line}")).collect()
+    }
+
+    /// Keeps looking for this time. Nobody obeys advice, because the step undoes its own fault.
+    pub(super) fn hold(&mut self, seconds: u64, mut check: impl FnMut() -> Result<()>) -> Result<()> {
+        let (began, time) = (Instant::now(), Duration::from_secs(seconds));
+        wait::until("the end of the step", time * 2, LOOK_INTERVAL, || {
+            self.look()?;
+            check()?;
+            Ok((began.elapsed() >= time).then_some(()))
+        })
+    }
+
+    /// Keeps looking, and obeys advice, until `is_done`.
+    pub(super) fn until(
+        &mut self,
+        what: &str,
+        within: Duration,
+        mut is_done: impl FnMut(&Self) -> bool,
+    ) -> Result<()> {
+        let mut asked_since = BTreeMap::new();
+        wait::until(what, within, LOOK_INTERVAL, || {
+            self.look()?;
+            if is_done(self) {
+                return Ok(Some(()));
+            }
+            self.obey(&mut asked_since).map(|()| None)
+        })
+    }
+
+    /// Waits until all checks pass and every machine says that nothing is wrong.
+    pub(super) fn recover(&mut self) -> Result<()> {
+        self.until("all checks pass, and Muster reports no problem", RECOVERY_TIMEOUT, |life| {
+            let is_content =
+                |host: &Host| life.last.health.get(&host.name).is_some_and(|health| health.code == 0);
+            life.last.failures.is_empty() && life.machines().iter().all(is_content)
+        })
+    }
+
+    /// Runs one command that Muster has asked for long enough. `asked_since` has the time for each machine and command.
+    fn obey(&self, asked_since: &mut BTreeMap<(String, String), Instant>) -> Result<()> {
+        let (before, machines) = (std::mem::take(asked_since), self.machines());
+        for (name, health) in &self.last.health {
+            for finding in health.findings.iter().filter(|finding| finding.fixed_by == "you") {
+                let Some(advice) = advice::read(&finding.next) else { continue };
+                let text = format!("{} {}", finding.next, finding.detail);
+                let mut words = text.split(|c: char| !c.is_ascii_alphanumeric());
+                let named = words.find(|word| machines.iter().any(|host| host.name == *word));
+                let machine = named.filter(|_| advice.is_for_another_machine).unwrap_or(name);
+                let key = (machine.to_owned(), advice.command);
+                asked_since.insert(key.clone(), before.get(&key).copied().unwrap_or_else(Instant::now));
+            }
+        }
+        let due = asked_since.iter().find(|(_, since)| since.elapsed() > OPERATOR_DELAY);
+        let Some((machine, command)) = due.map(|(key, _)| key.clone()) else { return Ok(()) };
+        asked_since.clear();
+        let host = machines.iter().find(|host| host.name == machine).context("the advised machine")?;
+        let words: Vec<&str> = command.split(' ').collect();
+        let done = host.inside(&words, Duration::from_secs(120))?;
+        self.say(&format!("  as advised, on {machine}: {command} ({}){}", done.status, self.summary()));
+        Ok(())
+    }
+}
