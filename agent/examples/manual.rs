@@ -1,7 +1,7 @@
 //! Writes the manual pages and the shells' completions, made from the command line itself, into a directory: for packages.
 //!
 //! `cargo run --package muster --example manual -- DIR` makes `DIR/man/*.1`, `DIR/man/muster-rules.7` and
-//! `DIR/completions/{bash,zsh,fish}`. An example and not a command, so that the program on the machines carries none of it.
+//! `DIR/completions/{bash,zsh,fish}`. It is an example, so that the program does not carry the generator of the pages.
 
 use std::fmt::Write;
 use std::path::PathBuf;

@@ -7,10 +7,12 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use super::address::AddressCommand;
 use super::backup::BackupCommand;
 use super::drill::DrillCommand;
+use super::follow::Wait;
 use super::metrics::MetricsCommand;
+use super::screen::Detail;
 use super::secrets::SecretsCommand;
 use super::upgrade::UpgradeCommand;
-use super::{discarded, kubeconfig, log, reset};
+use super::{discarded, kubeconfig, log, reset, status};
 use crate::config::Flags;
 
 /// Turns a group of machines into one highly available k3s cluster, and keeps it running.
@@ -19,13 +21,11 @@ use crate::config::Flags;
     name = "muster",
     version,
     after_help = "Examples:\n  \
-                  muster up --servers 1            make this machine a cluster of its own\n  \
-                  muster status                    is the cluster healthy?\n  \
-                  muster why                       what this machine waits for, and what to do\n  \
-                  muster log --since 2h            what this machine decided lately\n  \
-                  muster config show               every setting, and who set it\n\n\
-                  Exit codes: 0 done, 1 failed, 2 wrong command line, 3 waiting, 4 a person must act.\n\
-                  Some commands have more: see their own help."
+                  muster up --servers 1                  make this machine a cluster\n  \
+                  muster invite | ssh root@ADDRESS sh    add a machine\n  \
+                  muster status                          is the cluster healthy?\n\n\
+                  Exit codes: 0 done, 1 failed, 2 wrong command line, 3 waiting,\n\
+                  4 a person must act. Some commands have more: see their own help."
 )]
 pub(super) struct Cli {
     #[command(flatten)]
@@ -48,7 +48,7 @@ pub(super) enum OutputKind {
 
 #[derive(Subcommand)]
 pub(super) enum Command {
-    /// Run the agent in the foreground. The service runs this. To start Muster, use muster up.
+    /// Run Muster in the foreground. The service runs this. To start Muster, use muster up.
     Run,
     /// Create or join a cluster: install Muster as a service on this machine, start it, and show what happens until k3s serves.
     ///
@@ -58,7 +58,7 @@ pub(super) enum Command {
                       muster up --founders 10.0.0.11,10.0.0.12,10.0.0.13 --token-file /etc/muster/token\n\n\
                       Exit codes: 0 it serves, 1 failed, 3 it waits, 4 a person must act."
     )]
-    Up,
+    Up(Detail),
     /// Show what muster apply would change on this host. Changes nothing.
     #[command(after_help = "Example:\n  muster plan")]
     Plan(HostArgs),
@@ -87,12 +87,14 @@ pub(super) enum Command {
         peers: Vec<crate::host::ProbeTarget>,
     },
     /// Show the state of the cluster and of this machine.
-    #[command(after_help = "Examples:\n  muster status\n  muster status --output json")]
-    Status,
+    #[command(
+        after_help = "Examples:\n  muster status\n  muster status --watch\n  muster status --output json"
+    )]
+    Status(status::StatusArgs),
     /// Show what this machine waits for, what Muster does about it, and what you can do.
     #[command(
         after_help = "Examples:\n  muster why\n  muster why --explain founder-silent\n  muster why --explain                  every rule that needs a person\n\n\
-                      Exit codes: 0 it serves, 1 the agent does not run, 3 it waits, 4 a person must act."
+                      Exit codes: 0 it serves, 1 Muster does not run, 3 it waits, 4 a person must act."
     )]
     Why {
         /// Explain a rule: the word before the colon. Without a name: list all rules that need a person.
@@ -118,10 +120,12 @@ pub(super) enum Command {
         /// For muster-leave.service: leave if the machine is being powered off, and do nothing if it reboots.
         #[arg(long, hide = true, conflicts_with_all = ["yes", "cancel"])]
         on_poweroff: bool,
+        #[command(flatten)]
+        wait: Wait,
     },
     /// Show what this machine decided, and when. Needs root.
     ///
-    /// For the messages of the agent itself: journalctl -u muster
+    /// For the messages of the service: journalctl -u muster
     #[command(
         after_help = "Examples:\n  muster log --since 2h\n  muster log --kind remedy,refusal\n  muster log --verify"
     )]
@@ -129,14 +133,14 @@ pub(super) enum Command {
     /// List data that was moved aside on this machine, and delete it when you say so.
     #[command(after_help = "Examples:\n  muster discarded\n  muster discarded --remove --yes")]
     Discarded(discarded::DiscardedArgs),
-    /// Show which other machines answer, and how they are found. It works without a running agent, and changes nothing.
+    /// Show which other machines answer, and how they are found. It works without the service, and changes nothing.
     #[command(
         after_help = "Exit codes: 0 some were found, 3 none.\n\nExample:\n  muster discover --output json"
     )]
     Discover,
     /// Check this machine, or with --all the whole cluster. The result is the exit code, for load balancers and scripts.
     #[command(
-        after_help = "Exit codes: 0 healthy; 1 the agent does not run, or hangs; 3 with --ready: it waits, or something is missing;\n\
+        after_help = "Exit codes: 0 healthy; 1 Muster does not run, or hangs; 3 with --ready: it waits, or something is missing;\n\
                       4 a person must act. With --all: 3 Muster fixes what is wrong; 4 a person must.\n\n\
                       Examples:\n  muster health --ready --wait 600\n  muster health --all"
     )]
@@ -155,7 +159,7 @@ pub(super) enum Command {
     ///
     /// Data that only the lost servers had is gone. Refused if it is enough to start the missing servers.
     ///
-    /// While the cluster has its quorum, --destroyed alone lets the programs of dead machines start elsewhere, with their volumes.
+    /// While the cluster has its quorum, --destroyed alone lets the pods of dead machines start elsewhere, with their volumes.
     #[command(
         after_help = "Examples:\n  muster recover\n  muster recover --destroyed node2,node3 --survivor node1 --reason \"rack burnt\" --yes\n  \
                       muster recover --destroyed node4 --yes"
@@ -180,6 +184,8 @@ pub(super) enum Command {
         /// Do it. Without --yes the command only says what it would do.
         #[arg(long)]
         yes: bool,
+        #[command(flatten)]
+        wait: Wait,
     },
     /// Repair a split cluster: move this machine into the other half. Data that only this half has is lost.
     #[command(after_help = "Example:\n  muster fold --into node2 --yes")]
@@ -198,7 +204,12 @@ pub(super) enum Command {
     #[command(
         after_help = "Examples:\n  muster reset          shows what would happen\n  muster reset --yes"
     )]
-    Reset(reset::ResetArgs),
+    Reset {
+        #[command(flatten)]
+        args: reset::ResetArgs,
+        #[command(flatten)]
+        wait: Wait,
+    },
     /// Make, list and check backups of the cluster. Muster makes one every hour.
     #[command(subcommand)]
     Backup(BackupCommand),
@@ -244,12 +255,18 @@ pub(super) enum Command {
         #[arg(long)]
         k3s_data_dir: Option<PathBuf>,
     },
-    /// Print how the kernel keeps the wall clock, as JSON: the agent asks by it from outside its sandbox.
+    /// Print how the kernel keeps the wall clock, as JSON: the service calls this to look outside its sandbox.
     #[command(hide = true)]
     Clock,
     /// Prepare or check a machine image before it is copied.
     #[command(subcommand)]
     Image(ImageCommand),
+    /// Print the completions of the commands and flags for a shell.
+    #[command(after_help = "Example:\n  muster completion bash > /etc/bash_completion.d/muster")]
+    Completion {
+        /// The shell.
+        shell: clap_complete::Shell,
+    },
     /// Print the version.
     Version,
 }
@@ -264,7 +281,7 @@ pub(super) enum ImageCommand {
     Seal {
         #[command(flatten)]
         image: ImageArgs,
-        /// With --root /: this machine becomes the image. Refused while k3s or the agent runs.
+        /// With --root /: this machine becomes the image. Refused while k3s or Muster runs.
         #[arg(long)]
         this_machine: bool,
     },
@@ -337,7 +354,7 @@ pub(super) enum ConfigCommand {
     Show,
     /// Check the settings and the token without starting anything.
     #[command(
-        after_help = "Example:\n  muster config check --config-dir ./conf\n\nExit codes: 0 the agent would take them, 1 it would not."
+        after_help = "Example:\n  muster config check --config-dir ./conf\n\nExit codes: 0 Muster would take them, 1 it would not."
     )]
     Check,
 }
@@ -356,7 +373,7 @@ pub(super) enum TokenCommand {
         #[arg(long, value_name = "DAYS", default_value = "3d", value_parser = crate::identity::birth::parse_days)]
         founds_for: u16,
     },
-    /// Give the cluster a new token, and print it. Run it on a server, as root.
+    /// Give the cluster a new token, and print it at once. Run it on a server, as root.
     ///
     /// Every machine gets the new token by itself, and k3s is not restarted. New machines need the new one. Machines that are off get it when
     /// they are back, for 30 days. k3s's own passwords and the worker token stay the same.
@@ -397,7 +414,7 @@ impl Command {
         match self {
             Self::Plan(_)
             | Self::Doctor { .. }
-            | Self::Status
+            | Self::Status(_)
             | Self::Why { .. }
             | Self::Log(_)
             | Self::Kubeconfig(_)
@@ -415,10 +432,11 @@ impl Command {
             | Self::Upgrade { command: None }
             | Self::Clock
             | Self::Image(ImageCommand::Verify { .. })
+            | Self::Completion { .. }
             | Self::Version => true,
             Self::Run
             | Self::Metrics(MetricsCommand::Show { to: Some(_) })
-            | Self::Up
+            | Self::Up(_)
             | Self::Apply(_)
             | Self::Drill(_)
             | Self::Upgrade { command: Some(_) }
@@ -430,7 +448,7 @@ impl Command {
             | Self::Image(ImageCommand::Seal { .. })
             | Self::Recover { .. }
             | Self::Fold { .. }
-            | Self::Reset(_)
+            | Self::Reset { .. }
             | Self::Backup(
                 BackupCommand::Now
                 | BackupCommand::Note
@@ -451,6 +469,7 @@ pub(super) struct RecoverArgs {
     pub(super) reason: String,
     pub(super) yes: bool,
     pub(super) from: Option<String>,
+    pub(super) wait: Wait,
 }
 
 #[cfg(test)]

@@ -99,12 +99,12 @@ pub(super) fn backup(flags: &Flags, command: BackupCommand, json: bool) -> anyho
             } else {
                 describe(&about, &manifest);
                 for (kind, count) in &manifest.objects {
-                    println!("{count:>8}  {kind}");
+                    println!("{count:>8}  {}", kind_name(kind));
                 }
             }
             Ok(DONE)
         }
-        BackupCommand::Verify { id } => verify(flags, &settings, &id),
+        BackupCommand::Verify { id } => verify(flags, &settings, &id, json),
         BackupCommand::Drill { id } => tried(flags, &settings, &id),
         BackupCommand::Count { .. } => Ok(FAILED),
         BackupCommand::Get { id, to } => {
@@ -196,7 +196,11 @@ fn now(flags: &Flags, settings: &Settings, json: bool) -> anyhow::Result<u8> {
 
 fn list(flags: &Flags, settings: &Settings, json: bool) -> anyhow::Result<u8> {
     let found = BackupDir::new(&settings.state_dir).list();
-    let found = found.yes().cloned().context("the directory of the backups cannot be read")?;
+    let found = match found {
+        Known::Yes(found) => found,
+        Known::Absent => Vec::new(),
+        Known::Unknown(unread) => bail!("{unread}"),
+    };
     let newest = status::read(flags).ok().and_then(|status| status.backup);
     let on =
         |id: &str| newest.as_ref().filter(|one| one.id == id).map(|one| one.on.clone()).unwrap_or_default();
@@ -241,6 +245,15 @@ fn list(flags: &Flags, settings: &Settings, json: bool) -> anyhow::Result<u8> {
         }
     }
     Ok(DONE)
+}
+
+/// etcd keeps some objects under historical names.
+fn kind_name(key: &str) -> &str {
+    match key {
+        "minions" => "nodes",
+        "masterleases" => "leases of API servers",
+        other => other,
+    }
 }
 
 fn counted(count: usize) -> String {
@@ -319,7 +332,7 @@ pub(super) fn bring_back(
     drilled.map_err(|cause| anyhow!("backup {id} cannot be tested on this machine: {cause}"))
 }
 
-fn verify(flags: &Flags, settings: &Settings, id: &str) -> anyhow::Result<u8> {
+fn verify(flags: &Flags, settings: &Settings, id: &str, json: bool) -> anyhow::Result<u8> {
     let found = LocalBackup::get(flags, settings, id)?;
     let room = found.backup_dir.scratch_dir()?;
     let checked = found.open(Some(room.path())).and_then(|(about, manifest)| {
@@ -334,6 +347,14 @@ fn verify(flags: &Flags, settings: &Settings, id: &str) -> anyhow::Result<u8> {
         Ok((about, manifest))
     });
     match checked {
+        Ok((about, manifest)) if json => {
+            print_json(&serde_json::json!({ "intact": true, "about": about, "manifest": manifest }))?;
+            Ok(DONE)
+        }
+        Err(error) if json => {
+            print_json(&serde_json::json!({ "intact": false, "problem": format!("{error:#}") }))?;
+            Ok(FAILED)
+        }
         Ok((about, manifest)) => {
             describe(&about, &manifest);
             println!("It is intact, and it opens with this machine's token.");

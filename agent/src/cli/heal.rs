@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 
+use super::follow::{Ending, Progress, Step, Wait, follow};
 use super::{DONE, FAILED, record, runtime, settings, state_dir};
 use crate::config::Flags;
 use crate::core::{Phase, Rule};
@@ -12,6 +13,7 @@ use crate::edge::{clock, exec};
 use crate::engine::requests;
 use crate::gossip::Role;
 use crate::ledger::Data;
+use crate::report::Status;
 
 /// The timeout of systemd's answer.
 const ASK: Duration = Duration::from_secs(10);
@@ -71,7 +73,7 @@ fn goes_down(jobs: &str) -> bool {
     starts("poweroff.target") || starts("halt.target")
 }
 
-pub(super) fn leave(flags: &Flags, reason: &str, yes: bool, cancel: bool) -> anyhow::Result<u8> {
+pub(super) fn leave(flags: &Flags, reason: &str, yes: bool, cancel: bool, wait: Wait) -> anyhow::Result<u8> {
     let state_dir = state_dir(flags);
     if cancel {
         if !requests::withdraw::<LeaveRequest>(&state_dir)? {
@@ -114,15 +116,53 @@ pub(super) fn leave(flags: &Flags, reason: &str, yes: bool, cancel: bool) -> any
         return Ok(FAILED);
     }
     requests::leave(&state_dir, &LeaveRequest { reason: reason.trim().to_owned() })?;
-    println!(
-        "The agent of this machine carries it out. To follow it: muster why. To take it back: muster leave --cancel"
-    );
-    Ok(DONE)
+    if !wait.is_wanted() {
+        println!("Muster carries it out. To follow it: muster why. To take it back: muster leave --cancel");
+        return Ok(DONE);
+    }
+    let code = follow(flags, leaving)?;
+    if code == DONE {
+        println!("This machine has left. To join again: muster leave --cancel");
+        if matches!(record.data, Data::Member { role: Role::Agent, .. }) {
+            println!(
+                "To delete its Node, on a server: muster remove {}",
+                super::status::read(flags)?.node.name
+            );
+        }
+    }
+    Ok(code)
+}
+
+/// How far this machine is on its way out.
+pub(super) fn leaving(status: &Status) -> Progress {
+    let says = |rules: &[Rule]| status.why.iter().find(|why| why.is_any(rules));
+    let is_out = says(&[Rule::LeftCluster]).is_some();
+    let ending = match says(&[Rule::LeaveRefused]) {
+        _ if is_out => Some(Ending::new(DONE, "")),
+        Some(why) => Some(Ending::because(FAILED, why)),
+        None => Ending::if_parked(status),
+    };
+    let note = says(&[Rule::Leaving, Rule::LeavingWaits]).map(|why| why.next.to_string());
+    let steps = vec![Step::new(is_out, "Leave the cluster", note.unwrap_or_default())];
+    Progress { steps, notes: Vec::new(), ending }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::core::Why;
+
+    #[test]
+    fn leaving_ends_with_its_result() {
+        let code = |phase, rule| {
+            let status =
+                Status { phase, why: vec![Why::new(rule, "", "")], ..crate::report::testing::cluster() };
+            leaving(&status).ending.map(|ending| ending.code)
+        };
+        assert_eq!(code(Phase::Degraded, Rule::Leaving), None);
+        assert_eq!(code(Phase::Parked, Rule::LeftCluster), Some(DONE));
+        assert_eq!(code(Phase::Serving, Rule::LeaveRefused), Some(FAILED));
+    }
 
     #[test]
     fn only_a_machine_that_does_not_start_again_leaves() {

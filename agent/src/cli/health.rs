@@ -99,7 +99,7 @@ fn read_status(path: &Path) -> StatusRead {
         Ok(Some(text)) => text,
         Ok(None) if path.parent().is_some_and(is_full) => {
             let line = "there is no space for the status file: free some. systemctl status muster says \
-                        whether the agent runs";
+                        whether Muster runs";
             return StatusRead::Full(format!("{}: {line}", path.display()));
         }
         Ok(None) => {
@@ -138,7 +138,7 @@ fn judge(seen: &StatusRead, ready: bool) -> Health {
     };
     // An agent that runs writes every few seconds, also after the clock was set back.
     if age.abs() > OLD {
-        let line = format!("{name}: the agent wrote its last status {age} s ago: it does not run, or hangs");
+        let line = format!("{name}: Muster wrote its last status {age} s ago: it does not run, or hangs");
         return Health { code: FAILED, line };
     }
     let code = if ready || phase == Phase::Parked { code(phase) } else { DONE };

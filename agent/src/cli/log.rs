@@ -71,7 +71,7 @@ pub(super) fn log(flags: &Flags, args: &LogArgs, json: bool) -> anyhow::Result<u
     let told: Option<Status> = told.and_then(|text| serde_json::from_str(&text).ok());
     let [older, newer] = read_files(&directory)?;
     if older.is_none() && newer.is_none() {
-        bail!("there is no decision log in {}: the agent has not run here", directory.display());
+        bail!("there is no decision log in {}: Muster has not run here", directory.display());
     }
     let older = older.as_deref().map(|bytes| ChainFile { name: files::OLDER, bytes });
     let newer = ChainFile { name: files::NEWER, bytes: newer.as_deref().unwrap_or_default() };
@@ -210,7 +210,7 @@ fn verify(
         if verdict.unfinished_bytes > 0 {
             let bytes = verdict.unfinished_bytes;
             println!(
-                "{bytes} bytes at the end are an incomplete line: a crash cut it off, or the agent is writing it"
+                "{bytes} bytes at the end are an incomplete line: a crash cut it off, or Muster is writing it"
             );
         }
     }

@@ -5,6 +5,7 @@ mod output;
 
 mod address;
 mod args;
+mod arrival;
 mod backup;
 mod boot;
 mod cluster;
@@ -14,10 +15,12 @@ mod discarded;
 mod discover;
 mod drill;
 mod explain;
+mod follow;
 mod founding;
 mod gate;
 mod heal;
 mod health;
+mod help;
 mod host;
 mod image;
 mod kept;
@@ -34,6 +37,7 @@ mod restore;
 mod rollout;
 mod rotate;
 mod run;
+mod screen;
 mod secrets;
 mod self_upgrade;
 mod status;
@@ -71,7 +75,17 @@ pub const NEITHER: u8 = 6;
 /// The whole command line, for the generator of manual pages and completions.
 #[must_use]
 pub fn command() -> clap::Command {
-    let command = with_texts(<Cli as clap::CommandFactory>::command());
+    // The text of the key shows the form for a file, which the flag does not take.
+    let founders = |arg: clap::Arg| {
+        match arg.get_long() {
+        Some("founders") => arg.hide_short_help(false).long_help(
+            "The machines that create the cluster, by their addresses, such as 10.0.0.11,10.0.0.12,10.0.0.13. All others join it. Or a \
+             number: how many machines must agree. Same on all machines.",
+        ),
+        _ => arg,
+    }
+    };
+    let command = help::grouped(with_texts(<Cli as clap::CommandFactory>::command()).mut_args(founders));
     let settings: Vec<clap::Arg> = command
         .get_arguments()
         .filter(|arg| arg.is_global_set() && arg.get_long() != Some("output"))
@@ -83,11 +97,7 @@ pub fn command() -> clap::Command {
 /// Every command takes the settings, and only muster up shows them: the help of the others would be three times as long.
 fn with_settings(command: clap::Command, settings: &[clap::Arg]) -> clap::Command {
     let shown = command.get_name() == "up";
-    let arg = |arg: &clap::Arg| match arg.get_long() {
-        Some("founders") => arg.clone().hide(!shown).hide_short_help(false),
-        _ => arg.clone().hide(!shown),
-    };
-    let command = command.args(settings.iter().map(arg));
+    let command = command.args(settings.iter().map(|arg| arg.clone().hide(!shown)));
     if shown || command.has_subcommands() || command.get_after_long_help().is_some() {
         return command;
     }
@@ -150,17 +160,17 @@ pub fn main() -> ExitCode {
     }
     let code = match cli.command {
         Command::Run => run::run(&flags),
-        Command::Up => up::up(&flags),
+        Command::Up(detail) => up::up(&flags, detail),
         Command::Plan(args) => host::plan(&flags, &args.root, json),
         Command::Apply(args) => host::apply(&flags, &args.root, json),
         Command::Revert { host: args, yes } => host::revert(&flags, &args.root, yes, json),
         Command::Doctor { peers } => host::doctor(&flags, &peers, json),
-        Command::Status => status::status(&flags, json),
+        Command::Status(args) => status::status(&flags, args, json),
         Command::Why { explain: Some(Some(rule)) } => explain::explain(&rule, json),
         Command::Why { explain: Some(None) } => explain::all(json),
         Command::Why { explain: None } => status::why(&flags, json),
         Command::Leave { on_poweroff: true, .. } => heal::leave_on_poweroff(&flags),
-        Command::Leave { reason, yes, cancel, .. } => heal::leave(&flags, &reason, yes, cancel),
+        Command::Leave { reason, yes, cancel, wait, .. } => heal::leave(&flags, &reason, yes, cancel, wait),
         Command::Log(args) => log::log(&flags, &args, json),
         Command::Discarded(args) => discarded::discarded(&flags, args, json),
         Command::Discover => discover::discover(&flags, json),
@@ -169,11 +179,19 @@ pub fn main() -> ExitCode {
             let wait = wait.map(std::time::Duration::from_secs);
             health::health(&flags, health::HealthQuery { ready, wait }, json)
         }
-        Command::Recover { survivor, destroyed, although_they_may_return, reason, from, yes } => {
+        Command::Recover { survivor, destroyed, although_they_may_return, reason, from, yes, wait } => {
             let may_return = although_they_may_return;
-            recover::recover(&flags, args::RecoverArgs { survivor, destroyed, may_return, reason, yes, from })
+            recover::recover(
+                &flags,
+                args::RecoverArgs { survivor, destroyed, may_return, reason, yes, from, wait },
+            )
         }
-        Command::Reset(args) => reset::reset(&flags, args),
+        Command::Reset { args, wait } => match reset::reset(&flags, args) {
+            Ok(DONE) if wait.is_wanted() && status::read(&flags).is_ok() => {
+                arrival::follow_until_ready(&flags)
+            }
+            other => other,
+        },
         Command::Backup(command) => backup::backup(&flags, command, json),
         Command::Drill(command) => drill::drill(&flags, command, json),
         Command::Upgrade { command } => upgrade::upgrade(&flags, command, json),
@@ -197,6 +215,7 @@ pub fn main() -> ExitCode {
         Command::Clock => host::clock(),
         Command::Image(ImageCommand::Seal { image, this_machine }) => image::seal(&image, this_machine, json),
         Command::Image(ImageCommand::Verify { image }) => image::verify(&image, json),
+        Command::Completion { shell } => help::completion(shell),
         Command::Version => version(json),
     };
     match code {
@@ -207,10 +226,19 @@ pub fn main() -> ExitCode {
         }
         Ok(code) => ExitCode::from(code),
         Err(error) => {
-            eprintln!("muster: {error:#}");
+            screen::error(&with_advice(format!("{error:#}"), nix::unistd::geteuid().is_root()));
             ExitCode::from(FAILED)
         }
     }
+}
+
+/// Tells an ordinary user what to do about a file that only root may read. Most errors have become text on their way here.
+fn with_advice(error: String, is_root: bool) -> String {
+    let denied = std::io::Error::from_raw_os_error(libc::EACCES).to_string();
+    if is_root || !error.contains(&denied) || error.contains("as root") {
+        return error;
+    }
+    format!("{}. Run this command as root", error.replace(&denied, "permission denied").trim_end_matches('.'))
 }
 
 fn version(json: bool) -> anyhow::Result<u8> {
@@ -267,4 +295,18 @@ fn runtime() -> anyhow::Result<Runtime> {
 fn print_json(value: &impl serde::Serialize) -> anyhow::Result<()> {
     println!("{}", serde_json::to_string(value)?);
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_ordinary_user_is_told_to_become_root() {
+        let error =
+            format!("cannot read /etc/muster/token: {}", std::io::Error::from_raw_os_error(libc::EACCES));
+        let advice = "cannot read /etc/muster/token: permission denied. Run this command as root";
+        assert_eq!(with_advice(error.clone(), false), advice);
+        assert_eq!(with_advice(error.clone(), true), error);
+    }
 }

@@ -9,12 +9,13 @@ use std::time::Duration;
 use anyhow::bail;
 
 use super::args::RecoverArgs;
+use super::follow::{Ending, Progress, Step, follow};
 use super::{
     DONE, FAILED, backup, destroyed, local_k3s, record, restore, runtime, settings, state_dir, status,
 };
 use crate::config::Flags;
 use crate::core::recovery::number;
-use crate::core::{Known, Rule};
+use crate::core::{Known, Phase, Rule};
 use crate::decide::heal::quorum::majority;
 use crate::decide::recover::{FoldRequest, Outlook, RecoverRequest};
 use crate::edge::http::Http;
@@ -25,7 +26,7 @@ use crate::k3s::kube::KubeApi;
 use crate::k3s::reset::wal;
 use crate::k3s::{K3sRole, Paths};
 use crate::ledger::{Data, Record};
-use crate::report::{Status, StatusPeer};
+use crate::report::{Status, StatusPeer, listed};
 
 /// How long `muster fold` waits for the machine that stays, and how often it looks.
 const HEARD_WITHIN: Duration = Duration::from_secs(30);
@@ -134,10 +135,49 @@ fn survive(flags: &Flags, args: &RecoverArgs, record: &Record, status: Status) -
         println!("\nNothing was changed: {}.", why.detail);
         return Ok(FAILED);
     }
-    println!(
-        "\nThe agent of this machine carries it out, and refuses if a server serves again. See muster why."
-    );
-    Ok(DONE)
+    println!("\nMuster carries it out, and refuses if a server serves again.");
+    follow_recovery(flags, args, request.after)
+}
+
+/// Follows the recovery after the one of this number, if the operator waits for it.
+pub(super) fn follow_recovery(flags: &Flags, args: &RecoverArgs, after: u64) -> anyhow::Result<u8> {
+    if !args.wait.is_wanted() {
+        println!("To follow it: muster why");
+        return Ok(DONE);
+    }
+    let state_dir = state_dir(flags);
+    follow(flags, |status| {
+        let record = record(&state_dir).ok().filter(|record| number(record.recovery.as_ref()) > after);
+        recovery_progress(status, record.map(|record| record.is_member_server()))
+    })
+}
+
+/// `is_member` is none until the recovery is in the ledger, and true when this server has its own cluster again.
+fn recovery_progress(status: &Status, is_member: Option<bool>) -> Progress {
+    const STEPS: [&str; 3] =
+        ["Inform the other machines", "Start the cluster on this server", "Let the others join"];
+    let says = |rules: &[Rule]| status.why.iter().find(|why| why.is_any(rules));
+    let machines = status.machines();
+    let is_late = |one: &&StatusPeer| one.live && !one.serves() && one.phase != Phase::Parked;
+    let late: Vec<&str> = machines.iter().filter(is_late).map(|one| &*one.name).collect();
+    let first = status.why.first().filter(|why| why.rule != Rule::Serving);
+    let detail = first.map(|why| why.detail.to_string()).unwrap_or_default();
+    let (step, note) = match is_member {
+        None => (0, String::new()),
+        Some(false) if says(&[Rule::RecoveryWaitsForFence]).is_some() => (0, detail),
+        Some(true) if status.phase == Phase::Serving && late.is_empty() => (STEPS.len(), String::new()),
+        Some(true) if status.phase == Phase::Serving => (2, format!("waiting for {}", listed(&late))),
+        Some(_) => (1, detail),
+    };
+    let ending = match says(&[Rule::RecoveryRefused, Rule::RecoveryResetFailed]) {
+        _ if step == STEPS.len() => {
+            Some(Ending::new(DONE, "Done: the cluster serves. To check it: muster status"))
+        }
+        Some(why) => Some(Ending::because(FAILED, why)),
+        None => Ending::if_parked(status),
+    };
+    let waits = says(&[Rule::RecoveryWaitsForFence, Rule::RecoveryNotAlone]).map(|why| why.next.to_string());
+    Progress { steps: Step::sequence(&STEPS, step, &note), notes: waits.into_iter().collect(), ending }
 }
 
 /// The advice for a machine that has nothing to recover.
@@ -228,7 +268,7 @@ fn evidence(record: &Record, status: &Status, paths: &Paths) {
                 Some(seconds) => format!("silent for {seconds} s"),
                 None => "silent".to_owned(),
             },
-            None => "not heard since this agent started".to_owned(),
+            None => "not heard since Muster started here".to_owned(),
         };
         println!("  {name:<20} {address:<16} {said}");
     }
@@ -334,7 +374,7 @@ pub(super) fn fold(flags: &Flags, into: &str, yes: bool) -> anyhow::Result<u8> {
     }
     let request = FoldRequest { into: peer.address.to_string(), asked_unix: clock::wall_seconds() };
     requests::leave(&state_dir, &request)?;
-    println!("The agent of this machine carries it out. To follow it: muster why");
+    println!("Muster carries it out. To follow it: muster why");
     Ok(DONE)
 }
 
@@ -388,6 +428,20 @@ mod tests {
     use super::*;
     use crate::report::file::{status_path, write_status};
     use crate::report::status::stuck;
+
+    #[test]
+    fn a_recovery_is_done_only_when_it_has_begun_and_the_others_are_back() {
+        let code = |status: &Status, is_member| {
+            recovery_progress(status, is_member).ending.map(|ending| ending.code)
+        };
+        let mut status = crate::report::testing::cluster();
+        assert_eq!(
+            [None, Some(false), Some(true)].map(|is_member| code(&status, is_member)),
+            [None, None, Some(DONE)]
+        );
+        status.peers[0].phase = Phase::Joining;
+        assert_eq!(code(&status, Some(true)), None);
+    }
 
     #[test]
     fn a_machine_that_is_not_heard_yet_is_waited_for() {

@@ -88,8 +88,8 @@ pub(super) fn living(
         asked_unix: clock::wall_seconds(),
     };
     requests::leave(&settings.state_dir, &request)?;
-    println!("\nThe agent of this machine carries it out. To follow it: muster why");
-    Ok(DONE)
+    println!("\nMuster carries it out.");
+    super::recover::follow_recovery(flags, args, request.after)
 }
 
 /// On a machine that knows no cluster: the group creates one from a backup in the store.
@@ -158,5 +158,5 @@ pub(super) fn all_lost(flags: &Flags, id: &str, args: &RecoverArgs, record: &Rec
         "\nAll machines that reach this one take part, for the next {} minutes. To follow it: muster why",
         HOLDS.as_secs() / 60
     );
-    Ok(DONE)
+    if args.wait.is_wanted() { super::arrival::follow_until_ready(flags) } else { Ok(DONE) }
 }

@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 
-use super::{backup, record, runtime, settings, status};
+use super::follow::{Ending, Progress, Step, follow};
+use super::{DONE, WAITING, backup, record, screen, settings, status};
 use crate::config::{Flags, Settings};
 use crate::core::{ClusterId, Phase, Rule};
 use crate::edge::clock;
 use crate::gossip::Role;
 use crate::ledger::{Data, Record};
-use crate::report::Status;
-
-const POLL: Duration = Duration::from_millis(250);
+use crate::report::status::FIRST_VERSION;
+use crate::report::{Status, StatusPeer, listed};
 
 pub(super) struct ServingServer<'a> {
     flags: &'a Flags,
@@ -50,8 +50,8 @@ impl<'a> ServingServer<'a> {
     pub(super) fn may_restart(&self, yes: bool, command: &str) -> bool {
         let may = yes || !self.restart_stops_api();
         if !may {
-            println!(
-                "With fewer than three servers, the API is down for some seconds while k3s restarts. Pods keep running."
+            screen::paragraph(
+                "With fewer than three servers, the API is down for some seconds while k3s restarts. Pods keep running.",
             );
             println!("Nothing was changed. To begin: {command} --yes");
         }
@@ -66,34 +66,93 @@ impl<'a> ServingServer<'a> {
         Ok(())
     }
 
-    /// Prints what the agent reports under a rule until the change is over. False when the patience ends first.
+    /// Follows a change that Muster reports under a rule, until it is over. False when the patience ends first.
     pub(super) fn follow(
         &self,
         rule: Rule,
         patience: Duration,
         is_over: impl Fn() -> bool,
     ) -> anyhow::Result<bool> {
-        let (until, runtime) = (clock::since_boot() + patience, runtime()?);
-        let (mut detail, mut next) = (String::new(), String::new());
-        while !is_over() {
-            if clock::since_boot() >= until {
-                return Ok(false);
-            }
-            runtime.block_on(async { tokio::time::sleep(POLL).await });
-            let Ok(status) = status::read(self.flags) else { continue };
-            let blocks = status.why.first().filter(|_| status.phase != Phase::Serving);
+        let name = if rule == Rule::TokenChanging { "Change the token" } else { "Change the key" };
+        let until = clock::since_boot() + patience;
+        let code = follow(self.flags, |status| {
             let own = status.why.iter().chain(&status.host).find(|why| why.rule == rule);
-            if let Some(why) = own.filter(|why| why.detail != detail) {
-                detail = why.detail.to_string();
-                eprintln!("{detail}");
+            let blocks = status.why.first().filter(|_| status.phase != Phase::Serving);
+            let note = own.map(|why| why.next.to_string());
+            let note = note.or_else(|| blocks.map(|why| format!("this server reports {}", why.rule)));
+            let done = is_over();
+            let detail = own.filter(|_| !done).map(|why| why.detail.to_string()).unwrap_or_default();
+            let code = if done { Some(DONE) } else { (clock::since_boot() >= until).then_some(WAITING) };
+            Progress {
+                steps: vec![Step::new(done, name, detail)],
+                notes: note.into_iter().collect(),
+                ending: code.map(|code| Ending::new(code, "")),
             }
-            let line = own.map(|why| why.next.to_string());
-            let line = line.or_else(|| blocks.map(|why| format!("this server reports {}", why.rule)));
-            if let Some(line) = line.filter(|line| *line != next) {
-                eprintln!("  {line}");
-                next = line;
-            }
-        }
-        Ok(true)
+        })?;
+        Ok(code == DONE)
+    }
+}
+
+/// Refuses a change that cannot be finished while one of the machines that `matter` has the first version of Muster.
+pub(super) fn refuse_old_machines(
+    status: &Status,
+    cannot: &str,
+    matter: impl Fn(&StatusPeer) -> bool,
+) -> anyhow::Result<()> {
+    let machines = status.machines();
+    let is_old = |one: &&StatusPeer| one.live && one.version.as_deref() == Some(FIRST_VERSION) && matter(one);
+    let old: Vec<&str> = machines.iter().filter(is_old).map(|one| &*one.name).collect();
+    if old.is_empty() {
+        return Ok(());
+    }
+    let unknown = machines.iter().filter(|one| one.live && one.version.is_none());
+    let unknown: Vec<&str> = unknown.map(|one| &*one.name).collect();
+    let perhaps = if unknown.is_empty() { String::new() } else { format!(" So may {}.", listed(&unknown)) };
+    bail!(
+        "{} {} Muster {FIRST_VERSION}, which cannot {cannot}.{perhaps} Nothing was changed. Copy the new program to each such machine, \
+         one at a time, and run there: ./muster up",
+        listed(&old),
+        if old.len() == 1 { "runs" } else { "run" }
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::report::testing::cluster;
+
+    fn refusal(status: &Status) -> Option<String> {
+        refuse_old_machines(status, "do it", |_| true).err().map(|error| error.to_string())
+    }
+
+    #[test]
+    fn old_machines_that_answer_are_named() {
+        let mut status = cluster();
+        assert_eq!(refusal(&status), None);
+        status.peers.iter_mut().for_each(|peer| peer.version = Some("0.1.0".to_owned()));
+        status.peers[1].live = false;
+        assert!(
+            refusal(&status)
+                .unwrap()
+                .starts_with("node2, node4 run Muster 0.1.0, which cannot do it. Nothing")
+        );
+    }
+
+    #[test]
+    fn the_status_of_an_old_service_is_enough() {
+        let status: Status =
+            serde_json::from_str(include_str!("../../testdata/released/cc5b38d/status.json")).unwrap();
+        let text = refusal(&status).unwrap();
+        assert!(
+            text.starts_with(&format!("{} runs Muster 0.1.0", status.node.name)) && text.contains("So may"),
+            "{text}"
+        );
+    }
+
+    #[test]
+    fn an_unknown_version_alone_refuses_nothing() {
+        let mut status = cluster();
+        status.peers[0].version = None;
+        assert_eq!(refusal(&status), None);
     }
 }

@@ -6,26 +6,70 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 
-use super::rollout::ServingServer;
-use super::{DONE, runtime};
+use super::follow::{Ending, Progress, Stage, Step, Wait, follow};
+use super::rollout::{ServingServer, refuse_old_machines};
+use super::upgrade::awaited_machines;
+use super::{DONE, FAILED, runtime, screen};
 use crate::config::Flags;
 use crate::core::{MusterRelease, MusterStage};
 use crate::edge::{exec, fs};
 use crate::engine::real::self_upgrade::{LARGEST, progress, store};
 use crate::engine::requests;
+use crate::gossip::Role;
 use crate::k3s::release::{Arch, check_elf};
+use crate::report::{Status, StatusPeer, listed};
 
-pub(super) fn begin(flags: &Flags, files: &[PathBuf]) -> anyhow::Result<u8> {
+pub(super) fn begin(flags: &Flags, files: &[PathBuf], wait: Wait) -> anyhow::Result<u8> {
     let server = ServingServer::here(flags, "muster upgrade muster")?;
+    refuse_old_machines(&server.status, "upgrade itself", StatusPeer::runs_k3s)?;
     let release =
         release(&server, files).map_err(|error| anyhow::anyhow!("{error:#}. Nothing was changed"))?;
-    let version = release.version.clone();
-    requests::leave(&server.settings.state_dir, &release.at(MusterStage::Fetching, ""))?;
-    println!(
-        "Every server gets Muster {version} now. They try it one at a time, and the agents follow. k3s keeps running."
-    );
+    requests::leave(&server.settings.state_dir, &release.clone().at(MusterStage::Fetching, ""))?;
+    screen::paragraph(&format!(
+        "Every server gets Muster {} now. They try it one at a time, and the agents follow. k3s keeps running.",
+        release.version
+    ));
+    if wait.is_wanted() {
+        return follow(flags, |status| cluster_progress(status, &release));
+    }
     println!("To see the progress: muster upgrade");
     Ok(DONE)
+}
+
+fn cluster_progress(status: &Status, release: &MusterRelease) -> Progress {
+    let machines = awaited_machines(status);
+    let of = |one: &StatusPeer| one.muster.clone().filter(|own| own.release.number >= release.number);
+    let stage = |one: &StatusPeer| of(one).map(|own| own.stage);
+    let step = |one: &StatusPeer| {
+        let note = match of(one) {
+            _ if !one.live => "does not answer".to_owned(),
+            Some(own) => own.to_string(),
+            None if one.role == Role::Agent => "waits for the servers".to_owned(),
+            None => "has not heard of it yet".to_owned(),
+        };
+        Step::new(matches!(stage(one), Some(MusterStage::Done | MusterStage::Skipped)), &one.name, note)
+    };
+    let steps: Vec<Step> = machines.iter().map(step).collect();
+    let at = |wanted| {
+        machines.iter().filter(|one| stage(one) == Some(wanted)).map(|one| &*one.name).collect::<Vec<_>>()
+    };
+    let (failed, skipped, version) = (at(MusterStage::Failed), at(MusterStage::Skipped), &release.version);
+    let ending = if !failed.is_empty() {
+        let text = format!(
+            "Muster {version} failed on {}. The old program runs there again, and the upgrade has stopped. To find the cause, run there: \
+             journalctl -u muster",
+            listed(&failed)
+        );
+        Some(Ending::new(FAILED, text))
+    } else if steps.iter().any(|step| step.stage != Stage::Done) {
+        None
+    } else if skipped.is_empty() {
+        Some(Ending::new(DONE, format!("Done: every machine that answers runs Muster {version}.")))
+    } else {
+        let text = format!("Done, except on {}. Upgrade Muster there as you installed it.", listed(&skipped));
+        Some(Ending::new(DONE, text))
+    };
+    Progress { steps, notes: Vec::new(), ending }
 }
 
 fn release(server: &ServingServer<'_>, files: &[PathBuf]) -> anyhow::Result<MusterRelease> {
@@ -85,4 +129,38 @@ fn version_of(file: &Path) -> anyhow::Result<String> {
     })?;
     let version = output.stdout.trim().strip_prefix("muster ").filter(|version| version.len() <= 40);
     version.map(str::to_owned).with_context(|| format!("{program} is not Muster"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::ClusterId;
+    use crate::report::testing::cluster;
+
+    /// The exit code when node1 to node4 are at these stages of request 2. `None` is a machine that has finished request 1.
+    fn code(stages: [Option<MusterStage>; 4]) -> Option<u8> {
+        let cluster_id = ClusterId::from_digest(&[1; 32]);
+        let release =
+            MusterRelease { number: 2, version: "9.0.0".into(), cluster: cluster_id, sums: BTreeMap::new() };
+        let at = |stage: Option<MusterStage>| {
+            let number = if stage.is_some() { 2 } else { 1 };
+            MusterRelease { number, ..release.clone() }.at(stage.unwrap_or(MusterStage::Done), "")
+        };
+        let mut status = cluster();
+        status.wanted.muster = Some(at(stages[0]));
+        status
+            .peers
+            .iter_mut()
+            .zip(&stages[1..])
+            .for_each(|(peer, stage)| peer.muster = Some(Box::new(at(*stage))));
+        cluster_progress(&status, &release).ending.map(|ending| ending.code)
+    }
+
+    #[test]
+    fn it_ends_when_every_machine_has_finished_this_request_or_one_has_failed() {
+        let (done, ready) = (Some(MusterStage::Done), Some(MusterStage::Ready));
+        assert_eq!(code([done, done, done, None]), None);
+        assert_eq!(code([done, done, done, Some(MusterStage::Skipped)]), Some(DONE));
+        assert_eq!(code([ready, Some(MusterStage::Failed), ready, None]), Some(FAILED));
+    }
 }

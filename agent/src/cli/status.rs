@@ -4,13 +4,15 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context;
+use console::Term;
 
+use super::screen::{self, Detail, Screen, without_counters};
 use super::{DONE, FAILED, PARKED, WAITING, explain, print_json, runtime, settings};
 use crate::config::Flags;
 use crate::core::{Phase, Rule, Why};
 use crate::edge::{clock, fs};
 use crate::report::status::StatusSummary;
-use crate::report::{Status, headline, span, status_table, why_text};
+use crate::report::{Status, headline, span, status_table, summary, why_text, wrap};
 
 pub(super) const NOT_RUNNING: &str = "Muster is not running here. To start it: muster up";
 
@@ -18,18 +20,73 @@ pub(super) const NOT_RUNNING: &str = "Muster is not running here. To start it: m
 pub(super) const OLD: i64 = 30;
 /// For how many seconds an answer is waited for.
 const ANSWERS: u32 = 10;
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) fn status(flags: &Flags, json: bool) -> anyhow::Result<u8> {
-    let status = read(flags)?;
-    if json {
-        print_json(&status)?;
-    } else {
-        if !warn_if_old(&status) {
-            println!("{}\n", headline(&status));
+#[derive(Debug, Clone, Copy, clap::Args)]
+pub(super) struct StatusArgs {
+    /// Show the status again whenever it changes, until Ctrl-C.
+    #[arg(short, long)]
+    watch: bool,
+    #[command(flatten)]
+    detail: Detail,
+}
+
+pub(super) fn status(flags: &Flags, args: StatusArgs, json: bool) -> anyhow::Result<u8> {
+    let path = path(flags);
+    let shown = || {
+        let status = read_at(&path)?;
+        Ok(if json {
+            serde_json::to_string(&status)? + "\n"
+        } else {
+            text(&status, args.detail.is_verbose())
+        })
+    };
+    if args.watch {
+        return watch(json, shown);
+    }
+    print!("{}", shown()?);
+    Ok(DONE)
+}
+
+pub(super) fn text(status: &Status, verbose: bool) -> String {
+    let warning = is_old(status).then(|| silent(status, age(status)));
+    let text = match warning {
+        None if verbose => format!("{}\n\n{}", headline(status), status_table(status)),
+        Some(warning) if verbose => format!("{warning}\n\n{}", status_table(status)),
+        None => summary(status, screen::width()),
+        Some(warning) => {
+            format!("{}\n{}", wrap(&warning, "", "", screen::width()), summary(status, screen::width()))
         }
-        print!("{}", status_table(&status));
+    };
+    explain::on_this_machine(&text)
+}
+
+/// Redraws a terminal. Elsewhere it prints each status that says something new.
+fn watch(json: bool, shown: impl Fn() -> anyhow::Result<String>) -> anyhow::Result<u8> {
+    let mut screen = Screen::of(Term::buffered_stdout()).filter(|_| !json);
+    let (runtime, mut last) = (runtime()?, String::new());
+    while super::output::lost().is_none() {
+        // Muster may be restarting. A program gets only statuses.
+        let text = shown().unwrap_or_else(|error| if json { last.clone() } else { format!("{error:#}\n") });
+        match &mut screen {
+            Some(screen) => screen.draw(&text),
+            None if json && text != last => print!("{text}"),
+            None if without_counters(&text) != without_counters(&last) => println!("{text}"),
+            None => {}
+        }
+        last = text;
+        runtime.block_on(async { tokio::time::sleep(WATCH_INTERVAL).await });
     }
     Ok(DONE)
+}
+
+fn age(status: &Status) -> i64 {
+    clock::wall_seconds().saturating_sub(status.written_unix)
+}
+
+/// Whether Muster has ended or hangs since it wrote this status.
+pub(super) fn is_old(status: &Status) -> bool {
+    age(status) > OLD
 }
 
 pub(super) fn why(flags: &Flags, json: bool) -> anyhow::Result<u8> {
@@ -57,8 +114,11 @@ pub(super) fn code(phase: Phase) -> u8 {
 }
 
 pub(super) fn read(flags: &Flags) -> anyhow::Result<Status> {
-    let path = path(flags);
-    let text = fs::read_text(&path)?.context(NOT_RUNNING)?;
+    read_at(&path(flags))
+}
+
+pub(super) fn read_at(path: &Path) -> anyhow::Result<Status> {
+    let text = fs::read_text(path)?.context(NOT_RUNNING)?;
     serde_json::from_str(&text).with_context(|| match StatusSummary::read(&text) {
         Some(summary) if summary.short => format!(
             "{}: {}. The status is incomplete, because there is no space in {}: free some",
@@ -67,7 +127,7 @@ pub(super) fn read(flags: &Flags) -> anyhow::Result<Status> {
             path.parent().unwrap_or(Path::new("/")).display()
         ),
         Some(summary) => format!(
-            "{}: {}. The agent is version {}, this program is {}, and cannot read the rest of {}: run the agent's version, or restart it",
+            "{}: {}. The service runs Muster {}. This program is {}, and cannot read the rest of {}: use the version of the service, or restart it",
             summary.name,
             summary.phase_name,
             summary.version,
@@ -141,6 +201,7 @@ mod tests {
             "id": format!("{number}{number}{number}"), "name": name, "address": format!("10.0.0.{number}"),
             "role": role, "phase": phase, "voter": (role == "server").then_some(phase == "serving"),
             "ready": phase == "serving", "live": silent.is_none(), "silent_seconds": silent, "why": "",
+            "k3s_version": "v1.36.3+k3s1", "version": "0.2.0",
         })
     }
 
@@ -150,10 +211,11 @@ mod tests {
         let serves = phase == "serving";
         value["node"]["address"] = "10.0.0.3".into();
         value["node"]["role"] = role.into();
+        value["version"] = "0.2.0".into();
+        value["k3s"]["version"] = "v1.36.3+k3s1".into();
         value["phase"] = phase.into();
         value["since_seconds"] = 754.2.into();
-        value["wanted"] =
-            serde_json::json!({ "servers": 3, "heals": true, "grace_seconds": 300, "spares": 1 });
+        value["wanted"] = serde_json::json!({ "servers": 3, "heals": true, "grace_seconds": 300, "spares": 1, "backup_seconds": 3_600 });
         value["k3s"]["ready"] = serves.into();
         if role == "server" {
             value["k3s"]["voter"] = serves.into();
@@ -171,7 +233,9 @@ mod tests {
     }
 
     fn cases() -> Vec<(&'static str, String)> {
-        let show = |status: &Status| format!("{}\n\n{}", headline(status), status_table(status));
+        let show = |status: &Status| {
+            format!("{}--- verbose\n{}\n\n{}", summary(status, 79), headline(status), status_table(status))
+        };
         let why = |rule: &'static str, detail: &'static str, next: &'static str| {
             vec![Why::named(rule, detail, next)]
         };
@@ -206,7 +270,7 @@ mod tests {
         (slow.wanted.servers, slow.peers[0].ready) = (1, Some(true));
         let mut worker = whole();
         worker[3] = peer("node5", "agent", "serving", Some(240));
-        let parked = crate::report::status::stuck(
+        let mut parked = crate::report::status::stuck(
             "muster",
             "node3",
             why(
@@ -216,6 +280,7 @@ mod tests {
             ),
             0,
         );
+        parked.version = "0.2.0".to_owned();
         let healthy = status("server", "serving", whole());
         vec![
             ("healthy", show(&healthy)),

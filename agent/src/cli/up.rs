@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 
-use super::{FAILED, explain, kept, run, runtime, status};
+use super::screen::Detail;
+use super::{FAILED, arrival, explain, kept, run, runtime, status};
 use crate::config::{Env, Flags, load_making_token};
 use crate::core::{Known, Phase};
 use crate::edge::systemd::{self, InitKind};
@@ -16,7 +17,7 @@ use crate::report::Status;
 /// The units, as the image builds ship them.
 const SYSTEMD_UNIT: &str = include_str!("../../../images/systemd/muster.service");
 const LEAVE_UNIT: &str = include_str!("../../../images/systemd/muster-leave.service");
-const METADATA_UNIT: &str = include_str!("../../../images/systemd/muster-metadata.service");
+pub(super) const METADATA_UNIT: &str = include_str!("../../../images/systemd/muster-metadata.service");
 const OPENRC_SCRIPT: &str = include_str!("../../../images/openrc/muster");
 /// Where the units look for the binary, as they are shipped.
 const BINARY: &str = "/usr/local/bin/muster";
@@ -25,7 +26,7 @@ const ADVICE: Duration = Duration::from_secs(10);
 /// Where the settings of the command line are kept for the service.
 const KEPT: &str = "/etc/muster/conf.d/50-up.toml";
 
-pub(super) fn up(flags: &Flags) -> anyhow::Result<u8> {
+pub(super) fn up(flags: &Flags, detail: Detail) -> anyhow::Result<u8> {
     if !nix::unistd::geteuid().is_root() {
         bail!("muster up installs a service. Run it as root");
     }
@@ -37,20 +38,23 @@ pub(super) fn up(flags: &Flags) -> anyhow::Result<u8> {
             "the service reads /etc/muster: copy the files of --config-dir there, and run muster up without it"
         );
     }
-    keep(flags)?;
-    install_binary()?;
+    let verbose = detail.is_verbose();
+    keep(flags, verbose)?;
+    install_binary(verbose)?;
     let status_file = run::status_file(&settings);
     // An old status must not be taken for the new agent's.
     fs::remove(&status_file)?;
-    runtime()?.block_on(async {
-        start_service().await?;
-        println!("Muster runs as a service. This shows what it does; Ctrl-C does not stop it");
-        follow(&status_file).await
-    })
+    let runtime = runtime()?;
+    runtime.block_on(start_service(verbose))?;
+    if !verbose {
+        return arrival::follow_until_ready(flags);
+    }
+    println!("Muster runs as a service. This shows what it does; Ctrl-C does not stop it");
+    runtime.block_on(print_reasons(&status_file))
 }
 
 /// Saves the flags for later boots, and keeps those saved earlier.
-fn keep(flags: &Flags) -> anyhow::Result<()> {
+fn keep(flags: &Flags, verbose: bool) -> anyhow::Result<()> {
     fs::create_directory(Path::new("/etc/muster/conf.d"), 0o755)?;
     let set = flags.settings();
     if set.is_empty() {
@@ -62,7 +66,9 @@ fn keep(flags: &Flags) -> anyhow::Result<()> {
     if new != old {
         fs::write_atomic(Path::new(KEPT), new.as_bytes(), 0o644)?;
     }
-    println!("saved these flags in {KEPT}");
+    if verbose {
+        println!("saved these flags in {KEPT}");
+    }
     let others = kept::others(&old, &set);
     if !others.is_empty() {
         println!("still in force from earlier calls: {}", others.join(", "));
@@ -70,7 +76,7 @@ fn keep(flags: &Flags) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn install_binary() -> anyhow::Result<()> {
+fn install_binary(verbose: bool) -> anyhow::Result<()> {
     // A package's binary stays where it is: its unit calls it there.
     if std::env::current_exe().is_ok_and(|program| program == Path::new(PACKAGED)) {
         return Ok(());
@@ -94,7 +100,9 @@ fn install_binary() -> anyhow::Result<()> {
         fs::create_directory(directory, 0o755)?;
     }
     fs::write_atomic(&target, &bytes, 0o755)?;
-    println!("installed {}", target.display());
+    if verbose {
+        println!("installed {}", target.display());
+    }
     Ok(())
 }
 
@@ -114,7 +122,7 @@ fn program_of(unit: &str) -> Option<&str> {
     line.split_whitespace().next()
 }
 
-async fn start_service() -> anyhow::Result<()> {
+async fn start_service(verbose: bool) -> anyhow::Result<()> {
     let init = match systemd::detect() {
         Known::Yes(init) => init,
         Known::Absent => {
@@ -138,7 +146,9 @@ async fn start_service() -> anyhow::Result<()> {
         let text = text.replace(BINARY, &binary);
         if !packaged && fs::read_text(Path::new(path))?.as_deref() != Some(&*text) {
             fs::write_atomic(Path::new(path), text.as_bytes(), *mode)?;
-            println!("installed {path}");
+            if verbose {
+                println!("installed {path}");
+            }
         }
     }
     init.reload().await?;
@@ -150,7 +160,7 @@ async fn start_service() -> anyhow::Result<()> {
 }
 
 /// Prints each phase and reason as it comes, until the node serves or is parked.
-async fn follow(path: &Path) -> anyhow::Result<u8> {
+async fn print_reasons(path: &Path) -> anyhow::Result<u8> {
     let started = clock::since_boot();
     let (mut last, mut since_line, mut advised) = (None, started, false);
     let mut parked_since = None;

@@ -215,14 +215,14 @@ pub(super) fn silent(status: &Status) -> Vec<Why> {
 /// What a person can do about a silent machine.
 fn destroyed(name: &str) -> String {
     format!(
-        "Its programs with a volume hang until it is back. Only if it is destroyed, on a server: muster recover --destroyed {name} --yes"
+        "Its pods with a volume hang until it is back. Only if it is destroyed, on a server: muster recover --destroyed {name} --yes"
     )
 }
 
 /// This machine cannot know whether the Node was deleted meanwhile. So after a long silence the machine
 /// counts as removed.
 fn away((name, seconds): Silent<'_>) -> Finding {
-    let next = format!("start it. {}. Reported for a day", destroyed(name));
+    let next = format!("start it. {}", destroyed(name));
     let lately = seconds.is_some_and(|seconds| seconds < GONE.as_secs());
     finding(
         if lately { FixedBy::You } else { FixedBy::Nobody },

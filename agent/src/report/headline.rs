@@ -29,9 +29,31 @@ pub fn headline(status: &Status) -> String {
                 _ => cluster.counts(),
             }
         }
-        _ if status.certificate.is_none() => format!("There is no cluster here yet: {detail}"),
+        _ if status.certificate.is_none() => {
+            format!("There is no cluster here yet: {}", awaited_founders(status).as_deref().unwrap_or(detail))
+        }
         _ => format!("{name} is on its way into the cluster: {detail}"),
     }
+}
+
+/// For how many seconds listed machines may be missing before that looks like a fault: a person starts them one after the other.
+const START_PATIENCE: f64 = 300.0;
+
+/// Names the listed founders that have probably just not been started yet.
+#[must_use]
+pub fn awaited_founders(status: &Status) -> Option<String> {
+    let waits = status.why.first()?.is_any(&[Rule::NoPeerAnswers, Rule::WaitingForFounders]);
+    // Messages that do not open come from a machine with another token.
+    if !waits || status.since_seconds >= START_PATIENCE || status.gossip.dropped_unopened > 0 {
+        return None;
+    }
+    let live = || status.peers.iter().filter(|peer| peer.live).map(|peer| peer.address);
+    let missing =
+        status.wanted.founders.iter().filter(|at| !live().chain(status.node.address).any(|up| up == **at));
+    let missing: Vec<String> = missing.map(ToString::to_string).collect();
+    let (last, others) = missing.split_last()?;
+    let and = if others.is_empty() { "" } else { " and " };
+    Some(format!("waiting for {}{and}{last}. Run the same command there", others.join(", ")))
 }
 
 /// The most nodes that a sentence names. It counts the others.
@@ -163,7 +185,8 @@ impl<'a> Cluster<'a> {
         }
         text.push_str(&match (&*self.not_ready, alone) {
             ([], true) => " and is Ready".to_owned(),
-            ([], false) => ", all Ready".to_owned(),
+            ([], false) if self.agents_away.is_empty() => ", all Ready".to_owned(),
+            ([], false) => String::new(),
             ([one], _) => format!("; {one} is not Ready"),
             (several, _) => format!("; not Ready: {}", listed(several)),
         });
@@ -218,7 +241,8 @@ fn have_not_answered(silent: &[Silent<'_>]) -> Option<String> {
 }
 
 /// `node1, node2`; of many the first, and how many more there are.
-fn listed(all: &[&str]) -> String {
+#[must_use]
+pub fn listed(all: &[&str]) -> String {
     let named = &all[..all.len().min(NAMED)];
     match all.len() - named.len() {
         0 => named.join(", "),

@@ -7,16 +7,25 @@ pub(crate) mod file;
 pub mod findings;
 mod headline;
 pub mod log;
+mod machines;
 pub mod metrics;
 pub mod page;
+mod refusal;
 pub mod status;
+mod summary;
 mod table;
+#[cfg(test)]
+pub(crate) mod testing;
 mod vitals;
+mod wrap;
 
-pub use headline::{headline, span};
+pub use headline::{awaited_founders, headline, listed, span};
+pub use refusal::refusal;
 pub use status::{
     PhaseTime, Status, StatusBackup, StatusDecisions, StatusFloating, StatusInputs, StatusK3s, StatusNode,
     StatusPeer, StatusWanted, Timeline,
 };
+pub use summary::summary;
 pub use table::{status_table, why_text};
 pub use vitals::{StatusDatastore, StatusEtcd, StatusLacking, StatusVitals};
+pub use wrap::wrap;

@@ -79,6 +79,7 @@ pub fn page(status: &Status, findings: &[Finding], decisions: &[Entry], now: i64
     if !findings.is_empty() {
         what_to_do(&mut html, findings);
     }
+    machines::section(&mut html, status);
     html.push_str("<div class=\"facts\">");
     voters(&mut html, status);
     match &status.vitals.datastore {
@@ -90,7 +91,6 @@ pub fn page(status: &Status, findings: &[Finding], decisions: &[Entry], now: i64
     changes(&mut html, status, decisions, now);
     backup(&mut html, status, now);
     html.push_str("</div>");
-    machines::section(&mut html, status);
     let _ = writeln!(
         html,
         "</main><footer><p>The same in a terminal: <code>muster health --all</code>, <code>muster status</code>, <code>muster why</code>, \

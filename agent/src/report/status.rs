@@ -14,12 +14,12 @@ use serde_json::{Value, json};
 
 use super::discarded::Discarded;
 use super::vitals::StatusVitals;
-use crate::core::{Known, LogEnd, MusterProgress, Phase, Upgrade, Why};
+use crate::core::{Known, LogEnd, MusterProgress, Phase, Upgrade, Why, brief};
 use crate::decide::founding::annul::{self, Objectors};
 use crate::decide::recover::{Outlook, outlook};
 use crate::decide::{Observed, Plan, SourceSeen, UnitSeen};
 use crate::founding::Certificate;
-use crate::gossip::{Claim, GossipCounters, Role, WantedRole, role_or_unknown};
+use crate::gossip::{Claim, GossipCounters, RefusalClaim, Role, WantedRole, role_or_unknown};
 use crate::ledger::{Data, Record};
 use crate::report::decisions::Kind;
 
@@ -62,6 +62,9 @@ pub struct Status {
     /// field.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
     pub against: Option<StatusObjections>,
+    /// Work that this machine refuses or cannot do.
+    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
+    pub refusal: Option<Box<RefusalClaim>>,
     /// Data that was moved aside and is still on this machine.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Discarded::is_empty")]
     pub discarded: Discarded,
@@ -243,6 +246,15 @@ pub struct StatusPeer {
     pub reboots: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub muster: Option<Box<MusterProgress>>,
+    /// Its version of Muster; none when an older Muster wrote this status.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<String>,
+    /// Whether its Muster is too old for `muster remove` on another machine.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ignores_remove: bool,
+    /// Work that it refuses or cannot do.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub refusal: Option<Box<RefusalClaim>>,
 }
 
 /// The wanted size of the cluster by the settings of this machine, and the number of spares.
@@ -264,6 +276,12 @@ pub struct StatusWanted {
     pub k3s: Option<Upgrade>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub muster: Option<MusterProgress>,
+    /// The URLs of the API that the settings name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub api: Vec<String>,
+    /// The machines that are listed to create the cluster; empty on a machine that only joins.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub founders: Vec<IpAddr>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -424,6 +442,9 @@ pub fn status(
                 k3s_next: peer.claim.restart.next.clone(),
                 reboots: peer.claim.restart.reboot,
                 muster: peer.claim.restart.muster.clone(),
+                version: Some(version_of(&peer.claim)),
+                ignores_remove: peer.claim.muster_version.is_none(),
+                refusal: peer.claim.refusal.clone(),
             })
             .collect(),
         wanted: StatusWanted {
@@ -446,10 +467,23 @@ pub fn status(
         vitals: fixed.vitals.clone(),
         backup: fixed.backup.clone(),
         against: Some(StatusObjections { annulment: annul::stands(seen), recovery: outlook(seen) }),
+        refusal: fixed.refusal.clone(),
         discarded: fixed.discarded,
         discovery: seen.discovery.sources.clone(),
         timeline: timeline.passed(seen.now),
         gossip: seen.peers.counters,
+    }
+}
+
+/// The version that can neither change the token nor upgrade itself.
+pub const FIRST_VERSION: &str = "0.1.0";
+
+/// A machine's version of Muster. Of the two versions that do not report it, only 0.2.0 reports its kind of token.
+fn version_of(claim: &Claim) -> String {
+    match &claim.muster_version {
+        Some(version) => brief(version),
+        None if claim.token.uses.is_some() || claim.token.worker => "0.2.0".to_owned(),
+        None => FIRST_VERSION.to_owned(),
     }
 }
 
@@ -467,6 +501,7 @@ pub struct StatusInputs {
     pub floating: Option<StatusFloating>,
     pub vitals: StatusVitals,
     pub backup: Option<StatusBackup>,
+    pub refusal: Option<Box<RefusalClaim>>,
     /// Whether this machine is to be a balancer.
     pub balances: bool,
     pub cluster: String,
@@ -524,6 +559,7 @@ pub fn stuck(cluster: &str, name: &str, why: Vec<Why>, wall_seconds: i64) -> Sta
         vitals: StatusVitals::default(),
         backup: None,
         against: None,
+        refusal: None,
         floating_address: None,
         discarded: Discarded::default(),
         discovery: Vec::new(),
@@ -567,6 +603,17 @@ mod tests {
         let status: Status = serde_json::from_value(told()).unwrap();
         let short = StatusSummary::read(&status.short().to_string()).unwrap();
         assert_eq!(short, StatusSummary { short: true, ..expected });
+    }
+
+    #[test]
+    fn the_version_of_a_machine_that_does_not_report_it_follows_from_its_claim() {
+        use crate::gossip::testing::{claim, signer};
+        let mut claim = claim(signer(1).node_id(), 1, 1);
+        assert_eq!(version_of(&claim), "0.1.0");
+        claim.token.uses = Some("a1".to_owned());
+        assert_eq!(version_of(&claim), "0.2.0");
+        claim.muster_version = Some("0.7.1".to_owned());
+        assert_eq!(version_of(&claim), "0.7.1");
     }
 
     #[test]

@@ -1,78 +1,63 @@
-//! The status for people.
+//! The long form of the status, and the reasons of this machine.
 
+use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use super::discarded::words;
+use super::findings::{self, FindingContext};
 use super::headline::live_names;
-use super::{Status, StatusPeer, findings, span};
-use crate::core::{Phase, columns};
+use super::{Status, StatusFloating, StatusPeer, listed, span};
+use crate::core::{Phase, Rule, Why, brief, columns};
 use crate::gossip::Role;
 
 /// With more machines than this, healthy agents are counted and not listed.
-const LISTED: usize = 24;
+pub(super) const LISTED: usize = 24;
 
-/// One row of the table of nodes.
-struct NodeRow {
-    cells: [String; 7],
-}
-
-/// The status without its first line: this node, its reasons, the table of all nodes, the certificate.
+/// The long status without its first line: this node, its reasons, the table of all nodes, the certificate. Scripts read it, so its
+/// columns stay.
 #[must_use]
 pub fn status_table(status: &Status) -> String {
     let mut text = String::new();
-    let node = &status.node;
     let _ = writeln!(
         text,
         "{} in cluster {}: {} for {}",
-        node.name,
+        status.node.name,
         status.cluster,
         status.phase,
         span(status.since_seconds.max(0.0) as u64)
     );
-    text.push_str(&why_text(status));
-    let head = ["NODE", "ADDRESS", "ROLE", "PHASE", "VOTER", "READY", "WHY"].map(str::to_owned);
-    let own = NodeRow {
-        cells: [
-            format!("{} (this)", node.name),
-            node.address.map_or_else(|| "-".to_owned(), |address| address.to_string()),
-            role(node.role, node.balances).to_owned(),
-            status.phase.word().to_owned(),
-            fact(status.k3s.voter).to_owned(),
-            fact(status.k3s.ready).to_owned(),
-            status
-                .why
-                .first()
-                .filter(|_| status.phase != Phase::Serving)
-                .map_or("", |why| &*why.rule)
-                .to_owned(),
-        ],
-    };
+    text.push_str(&merged_reasons(status));
+    let (own, live) = (status.own(), live_names(status));
     let many = status.peers.len() > LISTED;
-    let live = live_names(status);
-    let (counted, listed): (Vec<&StatusPeer>, Vec<&StatusPeer>) = status
+    let (counted, mut shown): (Vec<&StatusPeer>, Vec<&StatusPeer>) = status
         .peers
         .iter()
         .filter(|peer| peer.live || !live.contains(&*peer.name))
         .partition(|peer| many && is_well(peer));
-    let peers = listed.into_iter().map(|peer| NodeRow {
-        cells: [
-            peer.name.clone(),
-            peer.address.to_string(),
-            role(peer.role, peer.balances).to_owned(),
+    shown.sort_by_cached_key(|peer| peer.sort_key());
+    let row = |name: String, peer: &StatusPeer| {
+        [
+            name,
+            if peer.address.is_unspecified() { "-".to_owned() } else { peer.address.to_string() },
+            peer.role_word().to_owned(),
             if peer.live { peer.phase.word().to_owned() } else { silence(peer.silent_seconds) },
             // The last report of a silent node may be outdated.
             fact(peer.voter.filter(|_| peer.live)).to_owned(),
             fact(peer.ready.filter(|_| peer.live)).to_owned(),
             if peer.live { peer.why.clone() } else { String::new() },
-        ],
-    });
-    let rows: Vec<[String; 7]> =
-        std::iter::once(head).chain(std::iter::once(own).chain(peers).map(|row| row.cells)).collect();
+        ]
+    };
+    let head = ["NODE", "ADDRESS", "ROLE", "PHASE", "VOTER", "READY", "WHY"].map(str::to_owned);
+    let mut rows = vec![head, row(format!("{} (this)", own.name), &own)];
+    rows.extend(shown.into_iter().map(|peer| row(peer.name.clone(), peer)));
     text.push('\n');
     text.push_str(&columns(&rows));
     if !counted.is_empty() {
         let _ = writeln!(text, "and {} agents that serve: --output json lists them", counted.len());
     }
+    let machines = status.machines();
+    text.push_str(&versions("k3s", &machines, |one| one.k3s_version.as_deref().filter(|_| one.runs_k3s())));
+    text.push_str(&versions("Muster", &machines, |one| one.version.as_deref()));
     if let Some(certificate) = &status.certificate {
         let _ = writeln!(
             text,
@@ -89,34 +74,10 @@ pub fn status_table(status: &Status) -> String {
         let _ = writeln!(text, "voters, as last listed here: {}", voters.join(", "));
     }
     if let Some(floating) = &status.floating_address {
-        let holder = match (&floating.holder, floating.since_seconds) {
-            (Some(holder), Some(seconds)) => format!("held by {holder} for {}", span(seconds)),
-            _ => "nobody holds it".to_owned(),
-        };
-        let _ = writeln!(text, "address of the API: {}, {holder}", floating.address);
+        let _ = writeln!(text, "address of the API: {}, {}", floating.address, holder(floating));
     }
-    if let Some(datastore) = &status.vitals.datastore {
-        let state = match (datastore.answers, &datastore.release) {
-            (Some(false), _) => ", which does not answer".to_owned(),
-            (_, Some(release)) => format!(", {release}"),
-            _ => String::new(),
-        };
-        let backup = match datastore.backed_up_unix {
-            Some(at) => format!("backed up {} ago", ago(status, at)),
-            None => "back it up with its own tools".to_owned(),
-        };
-        let _ = writeln!(text, "datastore: {}{state}; {backup}", datastore.address);
-    }
-    if let Some(backup) = &status.backup {
-        let store = if backup.stored { ", and in the store" } else { "" };
-        let (what, drill) = match backup.drilled_unix {
-            // Only files, because the database has the cluster.
-            _ if status.vitals.datastore.is_some() => ("last backup of the configuration", String::new()),
-            Some(at) => ("last backup", format!("; tested {} ago", ago(status, at))),
-            None => ("last backup", "; not tested yet".to_owned()),
-        };
-        let age = ago(status, backup.taken_unix);
-        let _ = writeln!(text, "{what}: {age} ago, on {}{store}{drill}", backup.on.join(", "));
+    for line in datastore_line(status).into_iter().chain(backup_line(status)) {
+        let _ = writeln!(text, "{line}");
     }
     if !status.discarded.is_empty() {
         let aside = words(status.discarded.count, status.discarded.bytes);
@@ -125,13 +86,93 @@ pub fn status_table(status: &Status) -> String {
     text
 }
 
+/// One line with the versions of a program. It names the machines if they differ.
+fn versions(program: &str, machines: &[StatusPeer], of: fn(&StatusPeer) -> Option<&str>) -> String {
+    let mut names: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for machine in machines {
+        if let Some(version) = of(machine) {
+            names.entry(version).or_default().push(&machine.name);
+        }
+    }
+    let one = |(version, on): (&&str, &Vec<&str>)| match names.len() {
+        1 => brief(version),
+        _ => format!("{} on {}", brief(version), listed(on)),
+    };
+    let all: Vec<String> = names.iter().map(one).collect();
+    if all.is_empty() { String::new() } else { format!("version of {program}: {}\n", all.join("; ")) }
+}
+
+pub(super) fn holder(floating: &StatusFloating) -> String {
+    match (&floating.holder, floating.since_seconds) {
+        (Some(holder), Some(seconds)) => format!("held by {holder} for {}", span(seconds)),
+        _ => "nobody holds it".to_owned(),
+    }
+}
+
+pub(super) fn datastore_line(status: &Status) -> Option<String> {
+    let datastore = status.vitals.datastore.as_ref()?;
+    let state = match (datastore.answers, &datastore.release) {
+        (Some(false), _) => ", which does not answer".to_owned(),
+        (_, Some(release)) => format!(", {release}"),
+        _ => String::new(),
+    };
+    let backup = match datastore.backed_up_unix {
+        Some(at) => format!("backed up {} ago", ago(status, at)),
+        None => "back it up with its own tools".to_owned(),
+    };
+    Some(format!("datastore: {}{state}; {backup}", datastore.address))
+}
+
+pub(super) fn backup_line(status: &Status) -> Option<String> {
+    let backup = status.backup.as_ref()?;
+    let store = if backup.stored { ", and in the store" } else { "" };
+    let (what, drill) = match backup.drilled_unix {
+        // Only files, because the database has the cluster.
+        _ if status.vitals.datastore.is_some() => ("last backup of the configuration", String::new()),
+        Some(at) => ("last backup", format!("; tested {} ago", ago(status, at))),
+        None => ("last backup", "; not tested yet".to_owned()),
+    };
+    Some(format!("{what}: {} ago, on {}{store}{drill}", ago(status, backup.taken_unix), backup.on.join(", ")))
+}
+
 /// The reasons, one paragraph each, then the problems that block nothing.
 #[must_use]
 pub fn why_text(status: &Status) -> String {
-    let mut text = String::new();
+    reasons(status, &status.why.iter().collect::<Vec<_>>(), &findings::silent(status))
+}
+
+/// The same with one entry for each silent server. The healer's own entry counts from its verdict, and would be a second clock.
+fn merged_reasons(status: &Status) -> String {
+    let mut silent = findings::silent(status);
+    let found = findings::findings(status, &FindingContext::default());
+    let mut own = Vec::new();
     for why in &status.why {
+        match found.iter().find(|finding| is_about(why, &finding.why)) {
+            Some(same) if silent.contains(&same.why) => {}
+            Some(same) if same.since_seconds <= Some(status.wanted.grace_seconds) => {
+                silent.push(same.why.clone())
+            }
+            _ => own.push(why),
+        }
+    }
+    reasons(status, &own, &silent)
+}
+
+/// Whether a reason of the healer is about the server that a finding reports as silent.
+pub(super) fn is_about(healer: &Why, finding: &Why) -> bool {
+    healer.is_any(&[Rule::ServerSilent, Rule::NoSpare])
+        && finding.is_any(&[Rule::ServerSilent, Rule::Rebooting])
+        && healer.detail.split(' ').next() == finding.detail.split(' ').next()
+}
+
+fn reasons(status: &Status, own: &[&Why], silent: &[Why]) -> String {
+    let mut text = String::new();
+    let others: Vec<&Why> = silent.iter().chain(&status.host).chain(&status.notes).collect();
+    for why in own {
         let _ = writeln!(text, "  {}: {}", why.rule, why.detail);
-        if !why.next.is_empty() {
+        // "nothing to do" must not stand above a problem.
+        let misleads = why.rule == Rule::Serving && own.len() + others.len() > 1;
+        if !why.next.is_empty() && !misleads {
             let _ = writeln!(text, "      next: {}", why.next);
         }
     }
@@ -140,26 +181,15 @@ pub fn why_text(status: &Status) -> String {
             let _ = writeln!(text, "  source {}", source.words());
         }
     }
-    let silent = findings::silent(status);
-    for why in silent.iter().chain(&status.host).chain(&status.notes) {
+    for why in others {
         let _ = writeln!(text, "  {}: {}; {}", why.rule, why.detail, why.next);
     }
     text
 }
 
 /// Whether an agent is healthy.
-fn is_well(peer: &StatusPeer) -> bool {
-    let ready = peer.ready != Some(false);
-    peer.live && peer.role == Role::Agent && peer.phase == Phase::Serving && ready && peer.why.is_empty()
-}
-
-fn role(role: Role, balances: bool) -> &'static str {
-    match role {
-        _ if balances => "balancer",
-        Role::Undecided | Role::Unknown => "-",
-        Role::Server => "server",
-        Role::Agent => "agent",
-    }
+pub(super) fn is_well(peer: &StatusPeer) -> bool {
+    peer.serves() && peer.role == Role::Agent && peer.why.is_empty()
 }
 
 fn fact(fact: Option<bool>) -> &'static str {

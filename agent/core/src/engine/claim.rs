@@ -73,6 +73,8 @@ impl ClaimInput {
             // The publisher fills this in.
             identity_hashes: IdentityHashes::default(),
             k3s_version: None,
+            muster_version: None,
+            refusal: None,
             restart: restart_claim(seen, record, in_cluster.then_some(role)),
             // The publisher fills this in.
             token: TokenClaim { retired: !certified && says_retired(plan), ..TokenClaim::default() },

@@ -195,6 +195,16 @@ impl TokenClaim {
     }
 }
 
+/// Work that a machine refuses or cannot do, so that a command on another machine can show it. It is only for people.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RefusalClaim {
+    pub rule: String,
+    /// The machine that the work is about.
+    pub about: String,
+    pub detail: String,
+}
+
 /// Everything a node publishes about itself in one signed value.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Claim {
@@ -268,6 +278,11 @@ pub struct Claim {
     /// The release of k3s that it runs, or is to run, such as `v1.36.3+k3s1`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub k3s_version: Option<String>,
+    /// Its version of Muster. 0.1.0 and the first 0.2.0 do not report it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub muster_version: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub refusal: Option<Box<RefusalClaim>>,
     /// Its planned restarts.
     #[serde(default, skip_serializing_if = "RestartClaim::is_nothing")]
     pub restart: RestartClaim,
@@ -334,6 +349,8 @@ impl Claim {
             identity_hashes: IdentityHashes::default(),
             asks: None,
             k3s_version: None,
+            muster_version: None,
+            refusal: None,
             restart: RestartClaim::default(),
             token: TokenClaim::default(),
             pods_by_route: false,

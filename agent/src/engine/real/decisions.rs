@@ -104,8 +104,10 @@ impl Decisions {
         for one in judged {
             let before = last.get(&one.name).copied();
             if before != Some(one.verdict) && (before.is_some() || one.verdict != Verdict::Healthy) {
-                let was = before.map_or_else(|| "not judged".to_owned(), |verdict| verdict.to_string());
-                let detail = format!("{} was {was} and is {}", one.name, one.verdict);
+                // A member that has not started yet has no name.
+                let name = if one.name.is_empty() { "a new member of etcd" } else { &one.name };
+                let was = before.map(|verdict| format!(" (before: {verdict})")).unwrap_or_default();
+                let detail = format!("{name} counts as {}{was}", one.verdict);
                 let mut decision = Decision::new(Kind::Verdict, &one.name, "verdict", detail);
                 decision.evidence = one.evidence.lines();
                 self.note(&decision);

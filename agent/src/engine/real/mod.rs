@@ -166,6 +166,8 @@ impl World for Real {
         claim.generation = generation;
         claim.identity_hashes = self.duplicates.hashes;
         claim.k3s_version = Some(self.k3s.version());
+        claim.muster_version = Some(env!("CARGO_PKG_VERSION").to_owned());
+        claim.refusal.clone_from(&self.reporter.refusal);
         claim.pods_by_route = self.k3s.pods_by_route;
         claim.backup = self.backups.said();
         claim.token = TokenClaim {

@@ -9,11 +9,12 @@ use std::time::Duration;
 use super::Real;
 use super::decisions::Decisions;
 use super::metrics::Metrics;
-use crate::config::{ConfigWatcher, HealingMode};
+use crate::config::{ConfigWatcher, FoundingMode, HealingMode};
 use crate::core::{Phase, Rule, Why, lock};
 use crate::decide::Observed;
 use crate::edge::{clock, fs};
 use crate::engine::{Outcome, Report};
+use crate::gossip::RefusalClaim;
 use crate::ledger::Record;
 use crate::report::discarded::{self, Discarded};
 use crate::report::file::{status_path, write_status};
@@ -32,6 +33,8 @@ pub(super) struct Reporter {
     aside: DiscardedSize,
     metrics: Metrics,
     timeline: Timeline,
+    /// What the last tick refused.
+    pub(super) refusal: Option<Box<RefusalClaim>>,
 }
 
 impl Reporter {
@@ -50,6 +53,7 @@ impl Reporter {
             aside: DiscardedSize::default(),
             metrics: Metrics::default(),
             timeline: Timeline::new(started),
+            refusal: None,
         }
     }
 
@@ -177,6 +181,7 @@ impl Real {
         let now = clock::since_boot();
         let entered = self.reporter.timeline.note(now, report.plan.phase);
         self.decisions.after(now, &self.node.name, report);
+        self.reporter.refusal = crate::report::refusal(&self.node.name, report, &seen.host.short);
         let record = lock(&self.ledger).record().clone();
         let fixed = self.fixed(now, seen, &record);
         let status = status::status(seen, &report.plan, &record, &self.reporter.timeline, &fixed);
@@ -206,12 +211,18 @@ impl Real {
             floating: self.floating.status(now, name),
             vitals: self.vitals(now),
             backup: self.backups.status(),
+            refusal: self.reporter.refusal.clone(),
             balances: self.settings.balances,
             cluster: self.settings.cluster.clone(),
             zone: seen.zone(&self.settings).to_owned(),
             k3s_version: self.k3s.version(),
             wanted: StatusWanted {
                 muster: None,
+                api: self.settings.api_addresses.clone(),
+                founders: match self.settings.founding {
+                    FoundingMode::Auto => self.settings.listed_founders.iter().copied().collect(),
+                    FoundingMode::Never => Vec::new(),
+                },
                 servers: self.settings.servers,
                 heals: self.settings.healing.mode == HealingMode::Auto,
                 grace_seconds: self.settings.healing.grace.as_secs(),

@@ -84,15 +84,15 @@ fn it_answers_what_an_operator_asks_in_that_order() {
         &[
             "Well",
             "3 of 3 servers vote, 1 agent, all Ready",
+            "Machines 3 servers, 1 agent",
+            "Zone a",
+            "node3 server, votes serving",
             "Who votes 3 of 3",
             "Who leads node3 leads etcd",
             "The API’s address node2 holds 10.0.0.100, for 60 s",
             "This machine Serving for 2 h",
             "Changed in the last hour 03:31:50 node3 votes again",
             "Newest backup 10 min ago On node1, node3",
-            "Machines 3 servers, 1 agent",
-            "Zone a",
-            "node3 server, votes serving",
         ],
     );
     assert!(!text.contains("too long ago") && !text.contains("What is wrong"), "{text}");
@@ -110,9 +110,9 @@ fn what_is_wrong_comes_with_what_to_do() {
             "node2 has not answered for 75 s; it is replaced in 3 min 45 s",
             "What is wrong, and what to do",
             "Muster does it node2 does not answer for 75 s it is replaced in",
+            "node2 server silent for 75 s",
             "Who votes 2 of 3",
             "node2 silent",
-            "node2 server silent for 75 s",
         ],
     );
     // The loop of an agent may hang, and its page is still served.
@@ -142,10 +142,10 @@ fn a_database_outside_has_its_own_words_and_no_etcd() {
         &text,
         &[
             "Well 2 of 2 servers serve, 2 agents, all Ready",
+            "node1 server serving",
             "Who serves 2 of 2",
             "The database Answers Kind PostgreSQL 15.8 Host db.example.org:5432 Name k3s Backed up 2 h ago",
             "Newest backup of the configuration 10 min ago On node1, node3 In a store no",
-            "node1 server serving",
         ],
     );
     assert!(!text.contains("etcd") && !text.contains("vote"), "{text}");
@@ -177,6 +177,7 @@ fn what_is_not_known_is_shown_as_not_known() {
             "Needs you node1 waits until you act: a cause",
             "For you a cause",
             "do this",
+            "1 machine without a role",
             "Who votes Not known",
             "Who leads Not known",
             "The API’s address Not known",
@@ -184,7 +185,6 @@ fn what_is_not_known_is_shown_as_not_known() {
             "Node is Ready not known",
             "Changed in the last hour Not known",
             "Newest backup Not known",
-            "1 machine without a role",
         ],
     );
     let mut status = well(4);
@@ -192,10 +192,10 @@ fn what_is_not_known_is_shown_as_not_known() {
     says(
         &words(&shown(&status, &[])),
         &[
+            "node4 agent serving; whether it is Ready is not known",
             "Who votes 1 of 3, 2 not known",
             "node1 not known",
             "node2 not known",
-            "node4 agent serving; whether it is Ready is not known",
         ],
     );
 }

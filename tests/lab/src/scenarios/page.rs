@@ -129,11 +129,11 @@ pub(super) fn cluster(ctx: &mut Context) -> Result<()> {
         &[
             "Well",
             "3 of 3 servers vote",
+            "Machines 3 servers",
             "Who votes 3 of 3",
             "leads etcd",
             "This machine Serving for",
             "Changed in the last hour",
-            "Machines 3 servers",
         ],
         60,
     )?;

@@ -1,0 +1,133 @@
+//! The machines of the cluster as one sorted list, this one included.
+
+use super::headline::{Cluster, live_names};
+use super::{Status, StatusPeer};
+use crate::core::{Phase, Rule};
+use crate::gossip::Role;
+
+impl Status {
+    /// This machine, the live ones, and the silent ones that are missed: servers first, then by name.
+    #[must_use]
+    pub fn machines(&self) -> Vec<StatusPeer> {
+        let (cluster, live) = (Cluster::of(self), live_names(self));
+        let is_missed = |peer: &StatusPeer| match peer.phase {
+            _ if live.contains(&*peer.name) || peer.has_left() || peer.why == Rule::Leaving => false,
+            // Gossip still knows a server for a while after its replacement.
+            Phase::Serving | Phase::Degraded if peer.role == Role::Server => {
+                cluster.servers_away.iter().any(|(name, _)| *name == peer.name)
+            }
+            _ => true,
+        };
+        let others = self.peers.iter().filter(|peer| peer.live || is_missed(peer));
+        let mut all: Vec<StatusPeer> = others.cloned().chain([self.own()]).collect();
+        all.sort_by_cached_key(StatusPeer::sort_key);
+        all
+    }
+
+    /// This machine, as another one would list it.
+    pub(super) fn own(&self) -> StatusPeer {
+        let blocks = self.why.first().filter(|_| self.phase != Phase::Serving);
+        let known = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
+        StatusPeer {
+            id: self.node.id.clone(),
+            name: self.node.name.clone(),
+            address: self.node.address.unwrap_or([0, 0, 0, 0].into()),
+            role: self.node.role,
+            balances: self.node.balances,
+            phase: self.phase,
+            voter: self.k3s.voter,
+            ready: self.k3s.ready,
+            log: None,
+            live: true,
+            quiet: false,
+            silent_seconds: None,
+            why: blocks.map(|why| why.rule.to_string()).unwrap_or_default(),
+            zone: self.node.zone.clone(),
+            k3s_version: known(&self.k3s.version),
+            k3s_next: self.k3s.next.clone(),
+            reboots: false,
+            muster: self.wanted.muster.clone().map(Box::new),
+            version: known(&self.version),
+            ignores_remove: false,
+            refusal: self.refusal.clone(),
+        }
+    }
+}
+
+impl StatusPeer {
+    /// Whether it has left the cluster, by its last report.
+    #[must_use]
+    pub fn has_left(&self) -> bool {
+        self.why == Rule::LeftCluster
+    }
+
+    /// Whether it answers, serves, and is not known to be unready.
+    #[must_use]
+    pub fn serves(&self) -> bool {
+        self.live && self.phase == Phase::Serving && self.ready != Some(false)
+    }
+
+    #[must_use]
+    pub fn runs_k3s(&self) -> bool {
+        matches!(self.role, Role::Server | Role::Agent)
+    }
+
+    /// Its role in one word.
+    #[must_use]
+    pub fn role_word(&self) -> &'static str {
+        match self.role {
+            _ if self.balances => "balancer",
+            Role::Undecided | Role::Unknown => "-",
+            Role::Server => "server",
+            Role::Agent => "agent",
+        }
+    }
+
+    /// Its state in a word or two.
+    #[must_use]
+    pub fn state(&self) -> &'static str {
+        match (self.phase, self.ready) {
+            _ if !self.live => "silent",
+            _ if self.has_left() => "has left",
+            _ if self.why == Rule::Leaving => "leaving",
+            (Phase::Serving, Some(true)) => "Ready",
+            (Phase::Serving, Some(false)) => "not Ready",
+            (Phase::Seeking | Phase::Electing, _) => "waiting",
+            (Phase::Founding, _) => "starting",
+            (Phase::Parked, _) => "needs you",
+            (phase, _) => phase.word(),
+        }
+    }
+
+    /// Servers come first, and node2 comes before node10.
+    pub(super) fn sort_key(&self) -> (bool, String, usize, String) {
+        let stem = self.name.trim_end_matches(|c: char| c.is_ascii_digit());
+        (self.role != Role::Server, stem.to_owned(), self.name.len(), self.name.clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::report::testing::{cluster, peer};
+
+    fn names(status: &crate::report::Status) -> Vec<String> {
+        status.machines().into_iter().map(|machine| machine.name).collect()
+    }
+
+    #[test]
+    fn servers_come_first_and_numbers_are_in_order() {
+        let mut status = cluster();
+        status.peers.splice(0..0, [peer("node10", "agent"), peer("alpha", "agent")]);
+        assert_eq!(names(&status), ["node1", "node2", "node3", "alpha", "node4", "node10"]);
+    }
+
+    #[test]
+    fn a_silent_machine_is_listed_unless_it_left_or_was_replaced() {
+        let mut status = cluster();
+        status.peers.iter_mut().for_each(|peer| peer.live = false);
+        assert_eq!(names(&status), ["node1", "node2", "node3", "node4"]);
+        status.k3s.voters.remove("node2");
+        status.peers[2].why = "left-cluster".to_owned();
+        assert_eq!(names(&status), ["node1", "node3"]);
+    }
+}

@@ -1,0 +1,23 @@
+//! Chooses the refusal that a machine publishes, so that the command that asked for the work can show it anywhere.
+
+use crate::core::{Rule, Why, brief};
+use crate::decide::{Act, Outcome, Report};
+use crate::gossip::RefusalClaim;
+
+/// The rules by which a machine does not do what a command asked for. Their texts count no seconds, so the claim stays the same.
+const REFUSALS: [Rule; 4] =
+    [Rule::LeaveRefused, Rule::K3sUpgradeRefused, Rule::K3sUpgradeHalted, Rule::K3sUnavailable];
+
+/// What this machine refused in a tick. `host` has the problems that block nothing.
+#[must_use]
+pub fn refusal(own: &str, report: &Report, host: &[Why]) -> Option<Box<RefusalClaim>> {
+    let remedy = report.done.iter().find_map(|done| match done {
+        (Act::Heal { remedy, .. }, Outcome::Refused(cause)) => {
+            Some((Rule::RemedyFailed.name(), remedy.subject().0, cause.as_str()))
+        }
+        _ => None,
+    });
+    let reason = report.plan.why.iter().chain(host).find(|why| why.is_any(&REFUSALS));
+    let (rule, about, detail) = remedy.or(reason.map(|why| (&*why.rule, own, &*why.detail)))?;
+    Some(Box::new(RefusalClaim { rule: rule.to_owned(), about: about.to_owned(), detail: brief(detail) }))
+}

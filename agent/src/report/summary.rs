@@ -1,0 +1,175 @@
+//! The status on one small screen: the headline, the machines, the API, the last backup, and one entry for each problem.
+
+use std::fmt::Write;
+
+use super::findings::{Finding, FindingContext, FixedBy, findings};
+use super::table::{LISTED, backup_line, datastore_line, holder, is_about, is_well};
+use super::{Status, StatusPeer, awaited_founders, headline, listed, span, wrap};
+use crate::core::{Phase, Rule, brief, columns, server_url};
+use crate::gossip::Role;
+
+/// The most problems that are shown in full.
+const MOST_PROBLEMS: usize = 5;
+
+/// The status in lines of at most `width` characters, as far as the names allow.
+#[must_use]
+pub fn summary(status: &Status, width: usize) -> String {
+    let mut text = wrap(&headline(status), "", "", width);
+    let machines = status.machines();
+    let _ = write!(text, "\n{}", table(status, &machines));
+    let facts = facts(status, &machines);
+    if !facts.is_empty() {
+        text.push('\n');
+    }
+    for fact in facts {
+        text.push_str(&wrap(&fact, "", "  ", width));
+    }
+    let (remarks, problems): (Vec<_>, Vec<_>) =
+        problems(status).into_iter().partition(|problem| problem.fixed_by == FixedBy::Nobody);
+    for problem in problems.iter().take(MOST_PROBLEMS) {
+        let _ = write!(text, "\n{}", entry(problem, width));
+    }
+    let rest: Vec<&str> =
+        problems.iter().skip(MOST_PROBLEMS).chain(&remarks).map(|one| &*one.why.rule).collect();
+    if !rest.is_empty() {
+        let line = format!("Also noted: {}. To read more: muster health --all", listed(&rest));
+        let _ = write!(text, "\n{}", wrap(&line, "", "  ", width));
+    }
+    text
+}
+
+fn table(status: &Status, machines: &[StatusPeer]) -> String {
+    let is_own = |machine: &StatusPeer| machine.id == status.node.id;
+    let (counted, shown): (Vec<_>, Vec<_>) =
+        machines.iter().partition(|machine| machines.len() > LISTED && is_well(machine) && !is_own(machine));
+    let known = |text: Option<&String>| text.map_or_else(|| "-".to_owned(), |text| brief(text));
+    let rows = shown.into_iter().map(|machine| {
+        [
+            format!("{}{}", machine.name, if is_own(machine) { " (this)" } else { "" }),
+            if machine.address.is_unspecified() { "-".to_owned() } else { machine.address.to_string() },
+            machine.role_word().to_owned(),
+            machine.state().to_owned(),
+            known(machine.k3s_version.as_ref().filter(|_| machine.runs_k3s())),
+            known(machine.version.as_ref()),
+        ]
+    });
+    let head = ["MACHINE", "ADDRESS", "ROLE", "STATE", "K3S", "MUSTER"].map(str::to_owned);
+    let mut text = columns(&std::iter::once(head).chain(rows).collect::<Vec<_>>());
+    if !counted.is_empty() {
+        let _ = writeln!(text, "and {} agents that serve: --output json lists them", counted.len());
+    }
+    text
+}
+
+/// Where the API is, and how well the data is protected.
+fn facts(status: &Status, machines: &[StatusPeer]) -> Vec<String> {
+    if !matches!(status.phase, Phase::Serving | Phase::Degraded) {
+        return Vec::new();
+    }
+    let servers = machines.iter().filter(|machine| machine.role == Role::Server && machine.serves());
+    let server = servers.min_by_key(|machine| machine.id != status.node.id);
+    let url = status.wanted.api.first().cloned().or_else(|| Some(server_url(server?.address)));
+    let held = status.floating_address.as_ref().map(|floating| format!(", {}", holder(floating)));
+    let api = url.map(|url| format!("API: {url}{}", held.unwrap_or_default()));
+    let backup = backup_line(status).unwrap_or_else(|| match status.wanted.backup_seconds {
+        0 => "last backup: not known; this machine makes none".to_owned(),
+        every => format!("last backup: none yet; Muster makes one every {}", span(every)),
+    });
+    api.into_iter().chain(datastore_line(status)).chain([backup]).collect()
+}
+
+/// The findings, and the reasons of this machine that no finding covers.
+fn problems(status: &Status) -> Vec<Finding> {
+    let mut found = findings(status, &FindingContext { now_unix: status.written_unix, ..Default::default() });
+    if awaited_founders(status).is_some() {
+        found.retain(|finding| Some(&finding.why) != status.why.first());
+    }
+    // A machine that was told to leave, and did, needs nobody.
+    let has_left = |finding: &Finding| {
+        finding.why.rule == Rule::MachineWaits && finding.why.detail.ends_with(Rule::LeftCluster.name())
+    };
+    found.retain(|finding| !has_left(finding));
+    for why in status.why.iter().skip(usize::from(status.phase != Phase::Serving)) {
+        let same = |finding: &Finding| is_about(why, &finding.why) || finding.why.rule == why.rule;
+        match found.iter().position(same).map(|at| &mut found[at]) {
+            // Only the healer knows why a replacement is overdue.
+            Some(same)
+                if same.fixed_by == FixedBy::Muster
+                    && same.since_seconds > Some(status.wanted.grace_seconds) =>
+            {
+                same.why.next.clone_from(&why.next);
+            }
+            Some(_) => {}
+            None if why.rule == Rule::Serving => {}
+            None => found.push(Finding { why: why.clone(), since_seconds: None, fixed_by: FixedBy::Muster }),
+        }
+    }
+    found
+}
+
+fn entry(problem: &Finding, width: usize) -> String {
+    let Finding { why, since_seconds, fixed_by } = problem;
+    // A text that names a duration has its clock already.
+    let has_clock = why.detail.split(' ').any(|word| word.trim_end_matches([';', ',', '.', ')']) == "s");
+    let since = since_seconds.filter(|seconds| *seconds > 0 && !has_clock);
+    let since = since.map(|seconds| format!(" (for {})", span(seconds))).unwrap_or_default();
+    let sign = if *fixed_by == FixedBy::You { "! " } else { "- " };
+    let mut text = wrap(&format!("{}: {}{since}", why.rule, why.detail), sign, "  ", width);
+    if !why.next.is_empty() {
+        text.push_str(&wrap(&why.next, "  next: ", "        ", width));
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::Why;
+    use crate::report::status_table;
+    use crate::report::testing::cluster;
+
+    /// The healer counts from its verdict, which comes later than the silence.
+    fn server_down() -> Status {
+        let mut status = cluster();
+        (status.peers[1].live, status.peers[1].silent_seconds) = (false, Some(54));
+        let healer = "node3 has not answered for 5 s (gossip: silent)";
+        status.why.push(Why::new(Rule::ServerSilent, healer, "replaced after 300 s without a sign of life"));
+        status
+    }
+
+    #[test]
+    fn a_silent_server_has_one_entry_and_one_clock() {
+        for spares in [0, 1] {
+            let mut status = server_down();
+            status.wanted.spares = spares;
+            for text in [summary(&status, 80), status_table(&status)] {
+                assert_eq!(text.matches("server-silent").count(), 1, "{text}");
+                assert!(
+                    text.contains("54 s") && !text.contains(" 5 s") && !text.contains("nothing to do"),
+                    "{text}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn an_overdue_replacement_shows_the_reason_of_the_healer() {
+        let mut status = server_down();
+        status.peers[1].silent_seconds = Some(400);
+        status.why[1].next = "it has volumes, so it is not replaced".into();
+        assert!(summary(&status, 80).contains("next: it has volumes"));
+    }
+
+    #[test]
+    fn founders_that_are_not_started_yet_are_no_problem_for_some_minutes() {
+        let mut status = cluster();
+        (status.phase, status.since_seconds, status.peers) = (Phase::Seeking, 20.0, Vec::new());
+        status.why = vec![Why::new(Rule::NoPeerAnswers, "no other machine answers", "open the port")];
+        status.wanted.founders = (1..=3).map(|n| [10, 0, 0, n].into()).collect();
+        let text = summary(&status, 200);
+        assert!(text.contains("waiting for 10.0.0.2 and 10.0.0.3. Run the same command there"), "{text}");
+        assert!(!text.contains("no-peer-answers"), "{text}");
+        status.since_seconds = 300.0;
+        assert!(summary(&status, 200).contains("next: open the port"));
+    }
+}

@@ -1,0 +1,53 @@
+//! Breaks text into lines for a terminal.
+
+use textwrap::{Options, WordSplitter};
+
+/// The beginnings of commands in a text.
+const COMMANDS: [&str; 4] = ["muster ", "kubectl ", "systemctl ", "journalctl "];
+/// Stands for the blanks of a command while the text is broken.
+const GLUE: char = '\u{a0}';
+
+/// The text in lines of at most `width` characters, each with its line end. A command stays on one line, so that it can be copied.
+#[must_use]
+pub fn wrap(text: &str, first: &str, rest: &str, width: usize) -> String {
+    let options = Options::new(width)
+        .initial_indent(first)
+        .subsequent_indent(rest)
+        .break_words(false)
+        .word_splitter(WordSplitter::NoHyphenation);
+    let glued = glue_commands(text, width.saturating_sub(rest.len()));
+    textwrap::fill(&glued, options).replace(GLUE, " ") + "\n"
+}
+
+/// A command reaches to the end of its clause. One that is longer than a line is broken like other text.
+fn glue_commands(text: &str, room: usize) -> String {
+    let clause = |clause: &str| {
+        let starts_word = |at: &usize| clause[..*at].chars().next_back().is_none_or(|before| before == ' ');
+        let start = COMMANDS.iter().filter_map(|command| clause.find(command).filter(starts_word)).min();
+        match start.map(|at| clause.split_at(at)) {
+            Some((before, command)) if command.len() <= room => {
+                format!("{before}{}", command.replace(' ', GLUE.encode_utf8(&mut [0; 4])))
+            }
+            _ => clause.to_owned(),
+        }
+    };
+    let mut glued = String::new();
+    let mut from = 0;
+    for (at, _) in text.match_indices(' ').filter(|(at, _)| text[..*at].ends_with(['.', ',', ';', ':'])) {
+        glued.push_str(&clause(&text[from..at]));
+        from = at;
+    }
+    glued + &clause(&text[from..])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_is_not_broken() {
+        let text = "Only if it is destroyed: muster recover --destroyed node3 --yes. Then wait";
+        let lines = "- Only if it is destroyed:\n  muster recover --destroyed node3 --yes.\n  Then wait\n";
+        assert_eq!(wrap(text, "- ", "  ", 44), lines);
+    }
+}
