@@ -12,7 +12,7 @@ use super::metrics::MetricsCommand;
 use super::screen::Detail;
 use super::secrets::SecretsCommand;
 use super::upgrade::UpgradeCommand;
-use super::{discarded, kubeconfig, log, reset, status};
+use super::{discarded, invite, kubeconfig, log, remove, reset, status, support, uninstall};
 use crate::config::Flags;
 
 /// Turns a group of machines into one highly available k3s cluster, and keeps it running.
@@ -59,6 +59,15 @@ pub(super) enum Command {
                       Exit codes: 0 it serves, 1 failed, 3 it waits, 4 a person must act."
     )]
     Up(Detail),
+    /// Print a script that makes a bare machine a member of this cluster. Run it on a server, as root.
+    ///
+    /// The script downloads Muster from this server, checks it, writes the settings and the token, and runs muster up. It contains the
+    /// token: treat it as a secret.
+    #[command(
+        after_help = "Examples:\n  muster invite | ssh root@10.0.0.12 sh\n  muster invite --worker | ssh admin@10.0.0.14 sudo sh\n  \
+                            (umask 077; muster invite --cloud-init > user-data)"
+    )]
+    Invite(invite::InviteArgs),
     /// Show what muster apply would change on this host. Changes nothing.
     #[command(after_help = "Example:\n  muster plan")]
     Plan(HostArgs),
@@ -123,6 +132,24 @@ pub(super) enum Command {
         #[command(flatten)]
         wait: Wait,
     },
+    /// Take any machine out of the cluster: move its pods away, stop k3s there, and delete its Node. Run it on a server, as root.
+    ///
+    /// The machine stays out until muster leave --cancel is run there. If the cluster would lose its quorum, it remains a member.
+    #[command(after_help = "Example:\n  muster remove node4")]
+    Remove(remove::RemoveArgs),
+    /// Remove Muster and k3s from this machine: leave the cluster, end the pods, undo the changes to the host, and delete the files.
+    ///
+    /// k3s's data, the token and the backups on this machine are deleted. Local volumes stay. Refused where this machine may have the only
+    /// copy of the cluster's data, or the other servers need it.
+    #[command(
+        after_help = "Examples:\n  muster uninstall\n  muster uninstall --give-up-cluster    on the last server"
+    )]
+    Uninstall(uninstall::UninstallArgs),
+    /// Write one archive for a bug report, without secrets. Run it as root.
+    ///
+    /// It has the status, the settings, the decision log, the host checks, and the end of the journals of Muster and k3s.
+    #[command(after_help = "Example:\n  muster support")]
+    Support(support::SupportArgs),
     /// Show what this machine decided, and when. Needs root.
     ///
     /// For the messages of the service: journalctl -u muster
@@ -349,9 +376,9 @@ pub(super) enum FoundingCommand {
 
 #[derive(Subcommand)]
 pub(super) enum ConfigCommand {
-    /// Show every setting, and who set it. Secrets are masked.
+    /// Show the settings, and who set them. Secrets are masked.
     #[command(after_help = "Example:\n  muster config show", after_long_help = crate::config::all_keys())]
-    Show,
+    Show(Detail),
     /// Check the settings and the token without starting anything.
     #[command(
         after_help = "Example:\n  muster config check --config-dir ./conf\n\nExit codes: 0 Muster would take them, 1 it would not."
@@ -426,7 +453,7 @@ impl Command {
             | Self::Health { .. }
             | Self::Founding(FoundingCommand::Show)
             | Self::Backup(BackupCommand::List | BackupCommand::Show { .. } | BackupCommand::Verify { .. })
-            | Self::Config(ConfigCommand::Show | ConfigCommand::Check)
+            | Self::Config(ConfigCommand::Show(_) | ConfigCommand::Check)
             | Self::Token(_)
             | Self::Drill(DrillCommand::Last)
             | Self::Upgrade { command: None }
@@ -445,6 +472,10 @@ impl Command {
             | Self::Revert { .. }
             | Self::Founding(FoundingCommand::Annul { .. } | FoundingCommand::Open { .. })
             | Self::Leave { .. }
+            | Self::Invite(_)
+            | Self::Remove(_)
+            | Self::Uninstall(_)
+            | Self::Support(_)
             | Self::Image(ImageCommand::Seal { .. })
             | Self::Recover { .. }
             | Self::Fold { .. }

@@ -14,7 +14,7 @@ use crate::k3s::own::with_users_keys;
 use crate::k3s::unsettled::blocks_founding;
 use crate::k3s::{Paths, release};
 
-pub(super) fn show(flags: &Flags, json: bool) -> anyhow::Result<u8> {
+pub(super) fn show(flags: &Flags, verbose: bool, json: bool) -> anyhow::Result<u8> {
     let (shown, problems) = match load(std::path::Path::new("/"), &Env::of_process(), flags) {
         Ok(loaded) => (loaded.shown, None),
         // Show what could be merged anyway, because it helps to fix the rest.
@@ -22,8 +22,16 @@ pub(super) fn show(flags: &Flags, json: bool) -> anyhow::Result<u8> {
     };
     if json {
         print_json(&shown)?;
-    } else {
+    } else if verbose {
         print!("{}", table(&shown));
+    } else {
+        let (defaults, set): (Vec<_>, Vec<_>) =
+            shown.into_iter().partition(|row| row.origin.starts_with("default"));
+        println!(
+            "{}\n{} other settings have their defaults. To see them, add --verbose.",
+            table(&set),
+            defaults.len()
+        );
     }
     match problems {
         None => Ok(DONE),

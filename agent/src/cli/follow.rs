@@ -36,6 +36,8 @@ pub(super) struct Wait {
 }
 
 impl Wait {
+    pub(super) const ALWAYS: Self = Self { wait: true, no_wait: false };
+
     pub(super) fn is_wanted(self) -> bool {
         self.wait || !self.no_wait && io::stdout().is_terminal()
     }

@@ -10,6 +10,7 @@ const TASKS: &[(&str, &[(&str, &str)])] = &[
         "Create and grow a cluster",
         &[
             ("up", "Create or join a cluster on this machine"),
+            ("invite", "Print a script that makes another machine a member"),
             ("kubeconfig", "Print a kubeconfig that expires"),
             ("token", "Make, show or change the cluster token"),
             ("doctor", "Check whether this machine can run k3s"),
@@ -23,6 +24,7 @@ const TASKS: &[(&str, &[(&str, &str)])] = &[
             ("health", "Check this machine or the cluster, with an exit code"),
             ("log", "Show what this machine decided, and when"),
             ("metrics", "Print metrics, alert rules and a dashboard"),
+            ("support", "Write one archive for a bug report"),
         ],
     ),
     (
@@ -35,7 +37,14 @@ const TASKS: &[(&str, &[(&str, &str)])] = &[
             ("drill", "Simulate a failure, and measure what clients notice"),
         ],
     ),
-    ("Remove machines", &[("leave", "Take this machine out of the cluster")]),
+    (
+        "Remove machines",
+        &[
+            ("remove", "Take any machine out of the cluster"),
+            ("leave", "Take this machine out of the cluster"),
+            ("uninstall", "Remove Muster and k3s from this machine"),
+        ],
+    ),
     (
         "Repair it",
         &[

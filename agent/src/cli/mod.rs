@@ -23,6 +23,8 @@ mod health;
 mod help;
 mod host;
 mod image;
+mod installed;
+mod invite;
 mod kept;
 mod kubeconfig;
 mod log;
@@ -32,6 +34,8 @@ mod open;
 mod page;
 mod parked;
 mod recover;
+mod redact;
+mod remove;
 mod reset;
 mod restore;
 mod rollout;
@@ -41,7 +45,9 @@ mod screen;
 mod secrets;
 mod self_upgrade;
 mod status;
+mod support;
 mod trial;
+mod uninstall;
 mod unknown;
 mod up;
 mod upgrade;
@@ -171,6 +177,10 @@ pub fn main() -> ExitCode {
         Command::Why { explain: None } => status::why(&flags, json),
         Command::Leave { on_poweroff: true, .. } => heal::leave_on_poweroff(&flags),
         Command::Leave { reason, yes, cancel, wait, .. } => heal::leave(&flags, &reason, yes, cancel, wait),
+        Command::Invite(args) => invite::invite(&flags, args),
+        Command::Remove(args) => remove::remove(&flags, &args),
+        Command::Uninstall(args) => uninstall::uninstall(&flags, args),
+        Command::Support(args) => support::support(&flags, args, json),
         Command::Log(args) => log::log(&flags, &args, json),
         Command::Discarded(args) => discarded::discarded(&flags, args, json),
         Command::Discover => discover::discover(&flags, json),
@@ -201,7 +211,7 @@ pub fn main() -> ExitCode {
         Command::Founding(FoundingCommand::Annul { reason, destroyed, yes }) => {
             founding::annul(&flags, &reason, destroyed, yes)
         }
-        Command::Config(ConfigCommand::Show) => config::show(&flags, json),
+        Command::Config(ConfigCommand::Show(detail)) => config::show(&flags, detail.is_verbose(), json),
         Command::Config(ConfigCommand::Check) => config::check(&flags, json),
         Command::Token(TokenCommand::New { founds_for }) => config::new_token(founds_for, json),
         Command::Token(TokenCommand::Worker) => config::worker_token(&flags, json),

@@ -147,6 +147,20 @@ async fn ask(seen: &mut ResetFacts, mut ask: BTreeSet<IpAddr>, password: Option<
     seen.voters = lists.pop_first().filter(|_| lists.is_empty());
 }
 
+/// The same guard for `muster uninstall`. A machine that `leaves_first` takes its member out in good order, so only the other servers count.
+pub(super) async fn may_uninstall(
+    paths: &Paths,
+    heard: &BTreeSet<IpAddr>,
+    leaves_first: bool,
+) -> Result<(), String> {
+    let (mut seen, mut whom, password) =
+        read_facts(paths, ledger::peek(&paths.state_dir).ok().flatten().as_ref());
+    whom.extend(heard);
+    ask(&mut seen, whom, password.as_ref()).await;
+    seen.data &= !leaves_first;
+    judge(&seen, false).map_err(|reason| reason.replace("muster reset", "muster uninstall"))
+}
+
 /// What is moved, the database first.
 fn moves(paths: &Paths, mounts: &Mounts) -> anyhow::Result<Vec<Rename>> {
     let mut moves = discard::plan(paths, mounts)?;

@@ -4,14 +4,14 @@ use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
 
 use crate::config::key_of_flag;
 
-const KNOWN: [(&[&str], &str); 14] = [
+const KNOWN: [(&[&str], &str); 15] = [
     (
         &["init", "create", "install", "bootstrap"],
         "To form a cluster on this machine, or join one: muster up",
     ),
     (
         &["join", "add"],
-        "A machine joins by itself when it has the same configuration and token as the others. Start it with: muster up",
+        "To add a machine, on a server: muster invite | ssh root@ADDRESS sh. A machine that has the settings and the token joins with: muster up",
     ),
     (&["start", "enable"], "To start Muster on this machine: muster up"),
     (
@@ -19,17 +19,14 @@ const KNOWN: [(&[&str], &str); 14] = [
         "To stop Muster: systemctl stop muster (k3s keeps running). To take this machine out of its cluster: muster leave",
     ),
     (&["restart", "reload"], "To restart Muster: systemctl restart muster (k3s keeps running)"),
+    (&["update"], "To upgrade k3s or Muster in the whole cluster: muster upgrade"),
     (
-        &["update"],
-        "To upgrade k3s in the whole cluster: muster upgrade. To upgrade Muster: install the new version, then muster up",
-    ),
-    (
-        &["uninstall", "remove", "delete", "destroy"],
-        "To take this machine out of its cluster: muster leave. Then undo what Muster changed on the host: muster revert",
+        &["delete", "destroy", "rm", "purge"],
+        "To take a machine out of the cluster: muster remove NAME. To remove Muster and k3s from this one: muster uninstall",
     ),
     (
         &["logs", "journal"],
-        "What this machine decided: muster log. What the agent says: journalctl -u muster",
+        "What this machine decided: muster log. What the service says: journalctl -u muster",
     ),
     (
         &["info", "nodes", "members", "peers", "list", "ps"],
@@ -42,6 +39,10 @@ const KNOWN: [(&[&str], &str); 14] = [
     (
         &["restore"],
         "To go back to a backup: muster recover --from latest. To recover from a lost quorum: muster recover",
+    ),
+    (
+        &["bugreport", "bug-report", "diagnose", "debug"],
+        "To write an archive for a bug report: muster support",
     ),
     (&["snapshot", "save"], "To make a backup now: muster backup now"),
     (&["kubectl", "get"], "On a server: k3s kubectl get nodes. The kubeconfig is /etc/rancher/k3s/k3s.yaml"),

@@ -20,6 +20,7 @@ mod changes;
 mod check;
 mod datastore;
 mod describe;
+mod explicit;
 mod fingerprint;
 mod flags;
 mod fragment;
@@ -56,6 +57,7 @@ pub use discovery::{
     Cidr, CloudKind, CloudSettings, DiscoverySettings, DnsSettings, ExecSettings, Find, SweepNetwork,
     SweepSettings,
 };
+pub(crate) use explicit::{ExplicitSetting, explicit_settings};
 pub use fingerprint::SourceStamps;
 pub use flags::Flags;
 pub(crate) use group_keys::{Unsettled, is_for_group, is_permanent, unsettled};

@@ -52,6 +52,11 @@ impl Mounts {
         self.0
     }
 
+    /// All mount points, each after those that it lies in.
+    pub fn points(&self) -> impl DoubleEndedIterator<Item = &Path> {
+        self.0.iter().map(PathBuf::as_path)
+    }
+
     /// Whether something is mounted beneath a directory.
     #[must_use]
     pub fn beneath(&self, directory: &Path) -> bool {

@@ -27,6 +27,7 @@ pub mod kept;
 pub mod kube;
 pub mod kube_heal;
 pub mod last_run;
+pub mod leftovers;
 pub mod logtext;
 pub mod own;
 mod parts;

@@ -147,7 +147,7 @@ K3S_DATASTORE_CERTFILE K3S_DATASTORE_KEYFILE K3S_NODE_NAME K3S_KUBECONFIG_OUTPUT
 K3S_SUPERVISOR_PORT K3S_APISERVER_PORT K3S_APISERVER_BIND_ADDRESS";
 
 /// Whether the text of a service is one that Muster wrote: all of them ask the gate.
-pub(super) fn is_musters_service(text: &str) -> bool {
+pub(crate) fn is_musters_service(text: &str) -> bool {
     text.contains("muster gate ")
 }
 

@@ -19,6 +19,7 @@ mod handover;
 mod heal;
 mod k3s;
 mod lease_relay;
+pub(crate) mod leave_order;
 mod listen;
 pub(crate) mod metrics;
 mod node;

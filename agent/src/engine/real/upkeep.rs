@@ -24,6 +24,11 @@ impl Real {
         }
         requests::delete_expired(&self.settings.state_dir, &self.settings.run_dir, &seen.record);
         self.delete_finished_drill();
+        if let Some(node) = self.k3s.facts().and_then(|facts| facts.live.yes()?.node.yes())
+            && let Err(error) = super::leave_order::take(node, &self.node.id, &self.settings.state_dir)
+        {
+            tracing::warn!("the order of muster remove could not be saved: {error:#}");
+        }
         if keys_are_rotated(seen) {
             requests::finish::<KeysRequest>(&self.settings.state_dir);
         }

@@ -25,6 +25,7 @@ mod health;
 mod health_k3s;
 mod host;
 mod hostile;
+mod invite;
 mod itself;
 mod large;
 mod large_founding;
@@ -166,6 +167,7 @@ const FILES: &[&[Scenario]] = &[
     death::SCENARIOS,
     liar::SCENARIOS,
     manual::SCENARIOS,
+    invite::SCENARIOS,
     unit::SCENARIOS,
     divide::SCENARIOS,
     first_boot::SCENARIOS,

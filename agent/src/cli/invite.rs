@@ -1,0 +1,289 @@
+//! `muster invite`: a script that makes a bare machine a member, with the program, the group's settings and the token.
+
+use std::fmt::Write;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, anyhow, bail, ensure};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::{Value as Json, json};
+use zeroize::Zeroizing;
+
+use super::rollout::{ServingServer, refuse_old_machines};
+use super::up::METADATA_UNIT;
+use super::{DONE, FAILED, output, settings};
+use crate::config::{Env, ExplicitSetting, Flags, explicit_settings};
+use crate::core::Secret;
+use crate::edge::fs;
+use crate::engine::real::self_upgrade::store;
+use crate::gossip::Role;
+
+const SCRIPT: &str = include_str!("invite.sh");
+const CONFIG_FILE: &str = "/etc/muster/muster.toml";
+const TOKEN_FILE: &str = "/etc/muster/token";
+/// The settings that describe one machine, or that the invitation sets itself.
+const NOT_COPIED: [&str; 9] = [
+    "node-name",
+    "node-ip",
+    "zone",
+    "role",
+    "founding",
+    "token-file",
+    "previous-token-file",
+    "state-dir",
+    "run-dir",
+];
+/// The beginnings of the settings that only a server needs. They name its secrets.
+const ONLY_FOR_SERVERS: [&str; 3] = ["k3s.token-file", "k3s.datastore.", "backup."];
+
+#[derive(Debug, Clone, Copy, clap::Args)]
+pub(super) struct InviteArgs {
+    /// Give only the worker token. The machine never becomes a server, and cannot read the cluster's keys or backups.
+    #[arg(long)]
+    worker: bool,
+    /// Print user-data for cloud-init instead of a script.
+    #[arg(long)]
+    cloud_init: bool,
+}
+
+struct Invitation<'a> {
+    cluster: &'a str,
+    /// Where the program is served, and its SHA-256.
+    server: SocketAddr,
+    sum: String,
+    files: Vec<(PathBuf, Zeroizing<String>)>,
+}
+
+pub(super) fn invite(flags: &Flags, args: InviteArgs) -> anyhow::Result<u8> {
+    let ServingServer { settings: own, status, .. } = ServingServer::here(flags, "muster invite")?;
+    refuse_old_machines(&status, "hand out its program", |one| one.id == status.node.id)?;
+    if let Some(why) = settings(flags)?.kept {
+        bail!("{}, so a new machine would get wrong settings. First: {}", why.detail, why.next);
+    }
+    let keys = own.cluster_keys().context("this machine has no cluster token")?;
+    let token =
+        own.token.cluster().filter(|_| !args.worker).map_or(keys.worker_token.expose(), Secret::expose);
+    let machines = status.machines();
+    let servers: Vec<IpAddr> =
+        machines.iter().filter(|one| one.live && one.role == Role::Server).map(|one| one.address).collect();
+    let explicit = explicit_settings(Path::new("/"), &Env::of_process(), flags);
+    let mut files = files(&copied(explicit, args.worker), &servers, args.worker)?;
+    files.push((TOKEN_FILE.into(), Zeroizing::new(token.to_owned())));
+    let program = fs::read(Path::new("/proc/self/exe"))?.context("this program cannot be read")?;
+    let address = status.node.address.context("the address of this server is not known yet")?;
+    let server = SocketAddr::new(address, own.gossip_port);
+    let script =
+        script(&Invitation { cluster: &own.cluster, server, sum: store(&own.state_dir, &program)?, files });
+    print!("{}", *if args.cloud_init { user_data(&script) } else { script });
+    if let Some(cause) = output::lost() {
+        eprintln!("muster: cannot write the invitation: {cause}");
+        return Ok(FAILED);
+    }
+    let (has, wants) = (servers.len(), own.servers);
+    match () {
+        () if args.worker => eprintln!("The new machine becomes an agent, with the worker token only."),
+        () if has < wants => eprintln!("The new machine becomes a server: the cluster has {has} of {wants}."),
+        () if wants == 1 => {
+            eprintln!("The new machine becomes an agent. For three servers, first: muster up --servers 3")
+        }
+        () => eprintln!("The new machine becomes an agent, and replaces a server that is lost."),
+    }
+    Ok(DONE)
+}
+
+/// The settings that the new machine gets. A worker gets no secret of the servers or of a cloud.
+fn copied(mut settings: Vec<ExplicitSetting>, worker: bool) -> Vec<ExplicitSetting> {
+    settings.retain(|setting| !NOT_COPIED.contains(&setting.key));
+    if !worker {
+        return settings;
+    }
+    let with_secret = settings
+        .iter()
+        .filter(|setting| setting.key.starts_with("discovery.") && setting.secret_file().is_some());
+    let clouds = with_secret.filter_map(|setting| Some(setting.key.rsplit_once('.')?.0));
+    let left_out: Vec<&str> = clouds.chain(ONLY_FOR_SERVERS).collect();
+    settings.retain(|setting| !left_out.iter().any(|start| setting.key.starts_with(start)));
+    for ExplicitSetting { value, masked, .. } in
+        settings.iter_mut().filter(|setting| setting.key == "k3s.server-config")
+    {
+        if let Json::Object(flags) = value {
+            flags.retain(|name, value| masked.get(name) == Some(&*value));
+        }
+    }
+    settings
+}
+
+/// `muster.toml` for the new machine, and the files that it names.
+fn files(
+    settings: &[ExplicitSetting],
+    servers: &[IpAddr],
+    worker: bool,
+) -> anyhow::Result<Vec<(PathBuf, Zeroizing<String>)>> {
+    // The token may never expire, and a machine that cannot reach this cluster must not create another one.
+    let mut document = json!({ "founding": "never", "token-file": TOKEN_FILE, "seeds": [] });
+    if worker {
+        document["role"] = "agent".into();
+    }
+    let mut files = Vec::new();
+    for setting in settings {
+        *setting.key.split('.').fold(&mut document, |table, name| &mut table[name]) = setting.value.clone();
+        if let Some(path) = setting.file() {
+            let text = fs::read_text(path)?
+                .with_context(|| format!("{} names {}, which is not there", setting.key, path.display()))?;
+            ensure!(
+                !text.contains('\0'),
+                "{} is not text, and an invitation cannot carry it",
+                path.display()
+            );
+            files.push((path.to_owned(), Zeroizing::new(text)));
+        }
+    }
+    if let Some(seeds) = document["seeds"].as_array_mut() {
+        let new: Vec<Json> =
+            servers.iter().map(|at| at.to_string().into()).filter(|seed| !seeds.contains(seed)).collect();
+        seeds.extend(new);
+    }
+    // The error could quote a secret.
+    let text = toml::to_string(&document).map_err(|_| anyhow!("the settings cannot be written as TOML"))?;
+    files.push((CONFIG_FILE.into(), Zeroizing::new(format!("# Written by muster invite.\n{text}"))));
+    Ok(files)
+}
+
+/// A word for the shell.
+fn quoted(text: &str) -> String {
+    format!("'{}'", text.replace('\'', "'\\''"))
+}
+
+/// The files travel as here-documents, which reach no command line.
+fn script(invitation: &Invitation<'_>) -> Zeroizing<String> {
+    let Invitation { cluster, server, sum, files } = invitation;
+    let values = [
+        ("@CLUSTER@", (*cluster).to_owned()),
+        ("@HOST@", server.ip().to_string()),
+        ("@PORT@", server.port().to_string()),
+        ("@URL@", quoted(&format!("http://{server}/programs/{sum}"))),
+        ("@SUM@", sum.clone()),
+        ("@PROCESSOR@", std::env::consts::ARCH.to_owned()),
+    ];
+    let template = values.iter().fold(SCRIPT.to_owned(), |text, (name, value)| text.replace(name, value));
+    let mut puts = Zeroizing::new(String::new());
+    for (path, text) in files {
+        let mut end = "END_OF_FILE".to_owned();
+        while text.contains(&end) {
+            end.push('_');
+        }
+        let text = text.strip_suffix('\n').unwrap_or(text);
+        let _ = writeln!(puts, "  put {} <<'{end}'\n{text}\n{end}", quoted(&path.to_string_lossy()));
+    }
+    Zeroizing::new(template.replace("@FILES@", &puts))
+}
+
+/// Pods can read user-data from a cloud's metadata service, so that service is closed to them first.
+fn user_data(script: &str) -> Zeroizing<String> {
+    let file = |path: &str, mode: &str, text: &str| {
+        format!(
+            "  - path: {path}\n    permissions: \"{mode}\"\n    encoding: b64\n    content: {}\n",
+            STANDARD.encode(text)
+        )
+    };
+    Zeroizing::new(format!(
+        "#cloud-config\n# Made by muster invite. It contains a token: keep it secret.\nwrite_files:\n{}{}runcmd:\n  \
+         - [systemctl, enable, --now, muster-metadata.service]\n  - [sh, /run/muster-invite.sh]\n",
+        file("/etc/systemd/system/muster-metadata.service", "0644", METADATA_UNIT),
+        file("/run/muster-invite.sh", "0600", script),
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::config::{FoundingMode, Settings, load};
+    use crate::edge::exec;
+    use crate::gossip::WantedRole;
+
+    const TOKEN: &str = "correct-horse-battery-staple";
+    const SERVERS: [IpAddr; 1] = [IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1))];
+
+    fn put(root: &Path, path: &Path, text: &str) {
+        let path = root.join(path.strip_prefix("/").unwrap());
+        fs::create_directory(path.parent().unwrap(), 0o755).unwrap();
+        fs::write_atomic(&path, text.as_bytes(), 0o600).unwrap();
+    }
+
+    /// The files of an invitation from a server with this configuration, and the settings that they give the new machine.
+    fn invited(config: &str, worker: bool) -> (String, Settings) {
+        let (server, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let secret = server.path().join("secret");
+        fs::write_atomic(&secret, b"aws_secret_access_key = hunter2-of-the-store\n", 0o600).unwrap();
+        put(server.path(), Path::new(CONFIG_FILE), &config.replace("SECRET", &secret.to_string_lossy()));
+        let explicit = explicit_settings(server.path(), &Env::default(), &Flags::default());
+        let files = files(&copied(explicit, worker), &SERVERS, worker).unwrap();
+        files.iter().for_each(|(path, text)| put(new.path(), path, text));
+        put(new.path(), Path::new(TOKEN_FILE), TOKEN);
+        let loaded = load(new.path(), &Env::default(), &Flags::default()).unwrap();
+        (files.iter().map(|(_, text)| text.as_str()).collect(), loaded.settings)
+    }
+
+    const WITH_SECRETS: &str = "cluster = \"shop\"\nnode-name = \"first\"\nnode-ip = \"10.0.0.1\"\nseeds = [\"10.0.0.9\"]\n\
+        [k3s]\ndisable = [\"traefik\"]\n[k3s.server-config]\nkube-apiserver-arg = [\"oidc-client-secret=hunter2-of-k3s\"]\nkubelet-arg = [\"max-pods=50\"]\n\
+        [backup]\nbucket = \"backups\"\nregion = \"eu-west-1\"\ncredentials-file = \"SECRET\"\n\
+        [discovery.hetzner]\nfind = \"label:muster=shop\"\ntoken-file = \"SECRET\"\n";
+
+    #[test]
+    fn a_new_machine_gets_the_settings_of_the_group_and_creates_no_cluster() {
+        let (text, settings) = invited(WITH_SECRETS, false);
+        assert_eq!((&*settings.cluster, &settings.k3s.disable), ("shop", &vec!["traefik".to_owned()]));
+        assert_eq!((settings.founding, settings.seeds.len()), (FoundingMode::Never, 2));
+        assert_eq!((settings.node_name, settings.node_ips), (None, Vec::new()));
+        assert!(text.contains("hunter2-of-the-store") && text.contains("hunter2-of-k3s"));
+    }
+
+    #[test]
+    fn a_worker_gets_no_secret_of_the_servers() {
+        let (text, settings) = invited(WITH_SECRETS, true);
+        assert_eq!(settings.role, WantedRole::Agent);
+        assert!(!text.contains("hunter2") && text.contains("max-pods=50"), "{text}");
+    }
+
+    #[test]
+    fn a_cluster_of_one_server_can_invite() {
+        assert_eq!(invited("servers = 1\n", false).1.servers, 1);
+    }
+
+    #[tokio::test]
+    async fn the_shell_writes_every_file_as_it_was_typed() {
+        let room = tempfile::tempdir().unwrap();
+        let (path, text) = (room.path().join("it's a file"), "$(id) `id` \\ ' \" @SUM@\nEND_OF_FILE\n\n");
+        let files = vec![(path.clone(), Zeroizing::new(text.to_owned()))];
+        let script = script(&Invitation {
+            cluster: "lab",
+            server: ([127, 0, 0, 1], 0).into(),
+            sum: "0".into(),
+            files,
+        });
+        let shell = async |flag: &str, text: &str| {
+            exec::run("sh", &[flag, text], Duration::from_secs(20)).await.unwrap()
+        };
+        shell("-nc", &script).await;
+        // Only the function that writes files, and its calls.
+        let between =
+            |start: &str, end: &str| &script[script.find(start).unwrap()..script.find(end).unwrap()];
+        shell(
+            "-ec",
+            &[between("  put() {", "  [ \"$(id -u)\""), between("  put '", "  umask 022\n")].concat(),
+        )
+        .await;
+        assert_eq!(fs::read_text(&path).unwrap().as_deref(), Some(text));
+    }
+
+    #[test]
+    fn the_user_data_carries_the_script() {
+        let data: Json = serde_saphyr::from_str(&user_data("echo hello\n")).unwrap();
+        let file = &data["write_files"][1];
+        assert_eq!(STANDARD.decode(file["content"].as_str().unwrap()).unwrap(), b"echo hello\n");
+        assert_eq!(data["runcmd"][1], json!(["sh", file["path"]]));
+    }
+}

@@ -1,0 +1,52 @@
+//! The values that somebody has set, unmasked: an invitation copies them, and a support archive must not contain the secret ones.
+
+use std::path::Path;
+
+use serde_json::Value as Json;
+
+use super::flags::Flags;
+use super::keys::{Key, Value};
+use super::merge::SetBy;
+use super::show::shown;
+use super::sources::{Env, Places};
+
+/// One setting. It has no `Debug`, because its value may be a secret.
+pub(crate) struct ExplicitSetting {
+    pub(crate) key: &'static str,
+    pub(crate) value: Json,
+    /// The value as `muster config show` prints it.
+    pub(crate) masked: Json,
+}
+
+/// Every setting that is not a default. The values are not checked, and a file that cannot be read is left out.
+pub(crate) fn explicit_settings(root: &Path, env: &Env, flags: &Flags) -> Vec<ExplicitSetting> {
+    let places = Places::of(root, env, flags);
+    let merged = places.merge(env, flags, &mut places.fingerprint()).merged;
+    let rows = shown(&merged);
+    let explicit = |key: &Key| {
+        let value = match &merged.get(*key).filter(|set| set.origin != SetBy::Default)?.value {
+            Value::Text(text) => Json::from(text.as_str()),
+            Value::Whole(number) => Json::from(*number),
+            Value::List(items) => Json::from(items.clone()),
+            Value::Table(table) => Json::Object(table.clone().into_iter().collect()),
+        };
+        let masked = rows.iter().find(|row| row.key == key.name())?.value.clone();
+        Some(ExplicitSetting { key: key.name(), value, masked })
+    };
+    Key::ALL.iter().filter_map(explicit).collect()
+}
+
+impl ExplicitSetting {
+    /// The file that this setting names.
+    pub(crate) fn file(&self) -> Option<&Path> {
+        let names_file =
+            self.key.ends_with("-file") || ["discovery.file", "k3s.checksums"].contains(&self.key);
+        self.value.as_str().map(Path::new).filter(|path| names_file && path.is_absolute())
+    }
+
+    /// The file that this setting names, if that holds a secret.
+    pub(crate) fn secret_file(&self) -> Option<&Path> {
+        let is_public = self.key.ends_with("ca-file") || self.key.ends_with("cert-file");
+        self.file().filter(|_| self.key.ends_with("-file") && !is_public)
+    }
+}
