@@ -2,7 +2,6 @@
 //! removed again.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
@@ -46,13 +45,6 @@ fn typed(host: &Host, command: &str, said: &mut String) -> Result<()> {
     said.push_str(&format!("# {command}\n{}{}\n", done.stdout, done.stderr));
     ensure!(done.success(), "{command}: {}\n{said}", done.status);
     Ok(())
-}
-
-/// What a person copies from another machine.
-fn host_token(host: &Host, token: &[u8]) -> Result<()> {
-    host.write(conf::TOKEN_FILE, token)?;
-    fs::set_permissions(host.path(conf::TOKEN_FILE), fs::Permissions::from_mode(0o600))
-        .context("make it private")
 }
 
 /// The only server keeps its data, and the other machine joins again as a new node.
@@ -109,12 +101,12 @@ pub(super) fn manual(ctx: &mut Context) -> Result<()> {
     ensure!(host.path("/root/admin.yaml").exists(), "there is no kubeconfig: {said}");
 
     let began = Instant::now();
-    let token =
-        fs::read(host.path("/var/lib/muster/token")).context("read the token of the first machine")?;
-    host_token(other, &token)?;
     let add = commands("docs/create.md", "Add a machine")?;
     ensure!(add.len() == 1, "one command adds a machine: {add:?}");
-    typed(other, &add[0].replace("10.0.0.11", &host.address()), &mut said)?;
+    // The hosts have no ssh, so a file stands for the pipe.
+    let (here, there) = add[0].split_once(" | ssh root@10.0.0.12 ").context("the command has no ssh")?;
+    other.write_mode("/run/invitation", host.shell(here)?, 0o600)?;
+    typed(other, &format!("{there} </run/invitation"), &mut said)?;
     let clusters = lab.hosts.iter().map(|host| Some(host.status()?.certificate?.cluster_id));
     let clusters: Vec<_> = clusters.collect();
     ensure!(clusters[0].is_some() && clusters[0] == clusters[1], "two clusters: {clusters:?}\n{said}");
@@ -124,22 +116,10 @@ pub(super) fn manual(ctx: &mut Context) -> Result<()> {
     reset(ctx, host, other, &mut said)?;
 
     let uninstall = commands("docs/install.md", "Uninstall")?;
-    ensure!(
-        uninstall.iter().any(|command| command.starts_with("rm -rf")),
-        "nothing is removed: {uninstall:?}"
-    );
-    for command in &uninstall {
-        match command.as_str() {
-            "reboot" => host.reboot()?,
-            // The last machine of a cluster does not leave it.
-            other if other.starts_with("muster leave") || other == "muster why" => {}
-            // It complains of units that are not there, and does the rest.
-            other if other.contains("systemctl disable") => {
-                typed(host, &format!("{other} || true"), &mut said)?
-            }
-            other => typed(host, other, &mut said)?,
-        }
-    }
+    ensure!(uninstall == ["muster uninstall"], "one command uninstalls: {uninstall:?}");
+    typed(other, "muster uninstall --yes", &mut said)?;
+    // The last server has the only copy of the cluster.
+    typed(host, "! muster uninstall --yes && muster uninstall --give-up-cluster --yes", &mut said)?;
     let left = host.shell("ls -d /usr/local/bin/* /etc/muster /etc/rancher /var/lib/muster /var/lib/rancher 2>/dev/null; pgrep -l 'k3s|muster'; true")?;
     ensure!(left.trim().is_empty(), "this is left: {left}\n{said}");
     ctx.fact("transcript", said);
