@@ -71,6 +71,8 @@ pub enum WriteMode {
     Replace,
     /// These fields alone; a null removes one.
     Merge,
+    /// The same, and lists of Kubernetes objects are merged by their keys.
+    StrategicMerge,
 }
 
 /// A response with any status.
@@ -169,6 +171,7 @@ impl Http {
             WriteMode::Create => (Method::POST, JSON),
             WriteMode::Replace => (Method::PUT, JSON),
             WriteMode::Merge => (Method::PATCH, "application/merge-patch+json"),
+            WriteMode::StrategicMerge => (Method::PATCH, "application/strategic-merge-patch+json"),
         };
         self.send(method, request, Some((kind, body))).await
     }

@@ -53,7 +53,13 @@ struct LeaseSpec {
 }
 
 impl KubeApi<'_> {
-    async fn put(&self, write: WriteMode, path: &str, body: &Value, what: &str) -> Result<(), KubeError> {
+    pub(crate) async fn put(
+        &self,
+        write: WriteMode,
+        path: &str,
+        body: &Value,
+        what: &str,
+    ) -> Result<(), KubeError> {
         let url = self.url(path);
         let answer = self
             .http

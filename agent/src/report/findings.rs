@@ -201,6 +201,14 @@ fn machines(status: &Status, context: &FindingContext, found: &mut Vec<Finding>)
     }
 }
 
+/// The first reason for which this machine itself needs a person.
+#[must_use]
+pub fn person_needed(status: &Status) -> Option<Why> {
+    let mut found = Vec::new();
+    own(status, &mut found);
+    found.into_iter().find(|finding| finding.fixed_by == FixedBy::You).map(|finding| finding.why)
+}
+
 /// Silent machines that need a person.
 pub(super) fn silent(status: &Status) -> Vec<Why> {
     let mut found = Vec::new();

@@ -3,6 +3,7 @@
 
 pub mod decisions;
 pub mod discarded;
+pub mod events;
 pub(crate) mod file;
 pub mod findings;
 mod headline;

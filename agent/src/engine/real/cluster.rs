@@ -84,7 +84,7 @@ impl Real {
 
     /// This machine's Kubernetes client. A server uses its admin certificate. An agent uses its kubelet's,
     /// which may cordon its own Node and evict its own pods.
-    fn speaker(&self) -> Surveyor {
+    pub(super) fn speaker(&self) -> Surveyor {
         let agent = matches!(lock(&self.ledger).record().data, Data::Member { role: Role::Agent, .. });
         let role = if agent { K3sRole::Agent } else { K3sRole::Server };
         Surveyor { role, ..self.surveyor() }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::Real;
 use super::decisions::Decisions;
+use super::events::EventWriter;
 use super::metrics::Metrics;
 use crate::config::{ConfigWatcher, FoundingMode, HealingMode};
 use crate::core::{Phase, Rule, Why, lock};
@@ -15,7 +16,7 @@ use crate::decide::Observed;
 use crate::edge::{clock, fs};
 use crate::engine::{Outcome, Report};
 use crate::gossip::RefusalClaim;
-use crate::ledger::Record;
+use crate::ledger::{Data, Record};
 use crate::report::discarded::{self, Discarded};
 use crate::report::file::{status_path, write_status};
 use crate::report::{Status, StatusInputs, StatusWanted, Timeline, status};
@@ -33,6 +34,7 @@ pub(super) struct Reporter {
     aside: DiscardedSize,
     metrics: Metrics,
     timeline: Timeline,
+    events: EventWriter,
     /// What the last tick refused.
     pub(super) refusal: Option<Box<RefusalClaim>>,
 }
@@ -53,6 +55,7 @@ impl Reporter {
             aside: DiscardedSize::default(),
             metrics: Metrics::default(),
             timeline: Timeline::new(started),
+            events: EventWriter::default(),
             refusal: None,
         }
     }
@@ -185,6 +188,8 @@ impl Real {
         let record = lock(&self.ledger).record().clone();
         let fixed = self.fixed(now, seen, &record);
         let status = status::status(seen, &report.plan, &record, &self.reporter.timeline, &fixed);
+        let speaker = matches!(record.data, Data::Member { .. }).then(|| self.speaker());
+        self.reporter.events.update(now, report, &status, speaker);
         self.reporter.show(now, status, report, entered, &self.decisions);
     }
 
