@@ -1,5 +1,6 @@
-//! The list in `docs/commands.md` is made from the command line itself, and so is `tests/commands.txt`, from which `tests/check-docs` knows
-//! which commands in the pages this program takes. The test here compares both, and writes them with `MUSTER_BLESS=1`.
+//! The list in `docs/commands.md` is made from the command line itself, and so is `tests/commands.txt`, from which
+//! `tests/scripts/check-docs` knows which commands in the pages this program takes. The test here compares both, and writes them with
+//! `MUSTER_BLESS=1`.
 
 use std::fmt::Write;
 use std::path::Path;
