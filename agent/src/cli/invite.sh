@@ -31,6 +31,7 @@ muster_join() (
   }
 
   # Writes standard input to a file that only root can read. Another file of that name is kept beside it.
+  # shellcheck disable=SC2317
   put() {
     (umask 022 && mkdir -p "$(dirname "$1")")
     cat >"$1.new"
