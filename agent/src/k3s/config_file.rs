@@ -128,7 +128,7 @@ fn list(value: &Value) -> Vec<String> {
 }
 
 /// What Go's flag parser takes for false. Anything else counts as set: that is the careful side.
-fn is_false(value: &Value) -> bool {
+pub(super) fn is_false(value: &Value) -> bool {
     match value {
         Value::Bool(set) => !set,
         Value::Array(items) => !items.is_empty() && items.iter().all(is_false),

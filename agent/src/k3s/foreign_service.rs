@@ -75,11 +75,13 @@ mod tests {
     use super::*;
     use crate::edge::systemd::InitKind;
     use crate::k3s::render::service_file;
+    use crate::k3s::spec::K3sSpec;
 
     fn replaced(theirs: &str) -> Option<Why> {
         let root = tempfile::tempdir().unwrap();
         let paths = Paths::under(root.path());
-        let ours = service_file(InitKind::Systemd, K3sRole::Server, &paths);
+        let spec = K3sSpec { role: K3sRole::Server, keys: Default::default(), secrets: Vec::new() };
+        let ours = service_file(InitKind::Systemd, &spec, &paths);
         for directory in [ours.path.parent().unwrap(), &paths.state_dir] {
             fs::create_directory(directory, 0o700).unwrap();
         }

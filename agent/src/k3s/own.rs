@@ -8,7 +8,8 @@ use serde_json::Value;
 
 use super::Paths;
 use super::config_file::{ConfigFile, items, read_mapping};
-use super::probe::text_for_k3s;
+use super::facts::ForeignKind;
+use super::probe::{extra_config_files, text_for_k3s};
 use crate::config::{
     K3sSettings, is_for_agents, is_for_group, is_permanent, plain_key, refused_k3s_keys, unsettled,
 };
@@ -127,6 +128,15 @@ pub(super) fn users_file(paths: &Paths) -> Known<(PathBuf, String)> {
     text_for_k3s(&path).map(|text| (path, text))
 }
 
+/// The keys of each readable file in `config.yaml.d`, in the order in which k3s reads them.
+pub(super) fn drop_ins(paths: &Paths) -> Vec<(PathBuf, BTreeMap<String, Value>)> {
+    let files = extra_config_files(paths);
+    let files = files.yes().into_iter().flatten().filter(|(kind, _)| *kind == ForeignKind::ConfigDropIn);
+    files
+        .filter_map(|(_, path)| Some((path.clone(), read_mapping(text_for_k3s(path).yes()?).ok()?)))
+        .collect()
+}
+
 /// Whether the configuration that Muster wrote here names an interface for pods' packets; nothing where it wrote none.
 #[must_use]
 pub fn names_interface(paths: &Paths) -> Option<bool> {
@@ -179,6 +189,12 @@ pub(super) mod tests {
         fs::create_directory(&paths.config_dir(), 0o755).unwrap();
         fs::write_atomic(&paths.config(), config.as_bytes(), 0o644).unwrap();
         (root, paths)
+    }
+
+    pub(in crate::k3s) fn write(paths: &Paths, file: &str, text: &str) {
+        let path = paths.root.join(file);
+        fs::create_directory(path.parent().unwrap(), 0o755).unwrap();
+        fs::write_atomic(&path, text.as_bytes(), 0o600).unwrap();
     }
 
     fn rules(notes: &[Why]) -> String {

@@ -11,12 +11,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::config_file::{items, read_mapping};
-use super::facts::ForeignKind;
-use super::own::is_musters;
-use super::probe::{extra_config_files, text_for_k3s};
+use super::own::{drop_ins, is_musters};
 use super::{CaBundle, Paths};
 use crate::config::{Cidr, K3sSettings};
-use crate::core::{CaHash, Known, Rule, Why};
+use crate::core::{CaHash, Rule, Why};
 use crate::edge::fs::{self, FsError};
 
 /// Name of the file in the state directory.
@@ -197,13 +195,7 @@ fn written(paths: &Paths) -> Option<BTreeMap<String, String>> {
 
 /// The same for each extra file that k3s reads.
 fn extra_settings(paths: &Paths) -> Vec<(PathBuf, BTreeMap<String, String>)> {
-    let files = extra_config_files(paths);
-    let drop_ins = files.yes().into_iter().flatten().filter(|(kind, _)| *kind == ForeignKind::ConfigDropIn);
-    let read = |path: &PathBuf| match text_for_k3s(path) {
-        Known::Yes(text) => read_mapping(&text).ok().map(|keys| (path.clone(), permanent_keys(keys))),
-        Known::Absent | Known::Unknown(_) => None,
-    };
-    drop_ins.filter_map(|(_, path)| read(path)).collect()
+    drop_ins(paths).into_iter().map(|(path, keys)| (path, permanent_keys(keys))).collect()
 }
 
 fn permanent_keys(keys: BTreeMap<String, Value>) -> BTreeMap<String, String> {
@@ -226,6 +218,7 @@ mod tests {
     use super::super::probe::gate_facts;
     use super::super::testing::settings;
     use super::*;
+    use crate::core::Known;
 
     const FOUNDED: &str = "# Written by muster for k3s server; changes are overwritten.\ncluster-cidr: \"10.42.0.0/16\"\n\
         service-cidr: \"10.43.0.0/16\"\ncluster-domain: \"cluster.local\"\n";

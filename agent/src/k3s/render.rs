@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::spec::K3sSpec;
-use super::{K3sRole, Paths};
+use super::{K3sRole, Paths, encryption};
 use crate::core::Secret;
 use crate::edge::systemd::InitKind;
 
@@ -42,17 +42,27 @@ pub fn files(spec: &K3sSpec, paths: &Paths) -> Vec<WantedFile> {
 
 /// The service of a role for an init system.
 #[must_use]
-pub fn service_file(kind: InitKind, role: K3sRole, paths: &Paths) -> WantedFile {
+pub fn service_file(kind: InitKind, spec: &K3sSpec, paths: &Paths) -> WantedFile {
+    let (role, flags) = (spec.role, &fixed_flags(spec));
     let (path, text, mode) = match kind {
         InitKind::Systemd => {
             let path = paths.root.join("etc/systemd/system").join(format!("{}.service", role.service()));
-            (path, unit_text(role, paths), 0o644)
+            (path, unit_text(role, flags, paths), 0o644)
         }
         InitKind::OpenRc => {
-            (paths.root.join("etc/init.d").join(role.service()), openrc_text(role, paths), 0o755)
+            (paths.root.join("etc/init.d").join(role.service()), openrc_text(role, flags, paths), 0o755)
         }
     };
     WantedFile { path, content: Secret::new(text), mode }
+}
+
+/// Flags for k3s's command line, each after a space. They win over every file, so a file that is edited just
+/// before a restart cannot change them.
+fn fixed_flags(spec: &K3sSpec) -> String {
+    match spec.role {
+        K3sRole::Server => format!(" --{}={}", encryption::FLAG, spec.encrypts()),
+        K3sRole::Agent => String::new(),
+    }
 }
 
 /// How long pods have in all to end when the machine is shut down.
@@ -168,7 +178,7 @@ fn environment_files(role: K3sRole) -> impl Iterator<Item = String> {
 /// The systemd unit. `ExecCondition` asks the gate before every start, automatic restarts included; a refusal leaves the unit
 /// inactive without a failure, and systemd does not try again by itself (before release 251 it does, every five seconds).
 #[must_use]
-pub fn unit_text(role: K3sRole, paths: &Paths) -> String {
+pub fn unit_text(role: K3sRole, flags: &str, paths: &Paths) -> String {
     let (muster, k3s) = (unit_path(&paths.muster), unit_path(&paths.binary));
     let (state, data) = (unit_path(&paths.state_dir), unit_path(&paths.data_dir));
     let environment: String =
@@ -188,7 +198,7 @@ Type=notify
 ExecCondition={muster} gate {role} --state-dir {state} --k3s-data-dir {data}
 ExecStartPre=-/sbin/modprobe br_netfilter
 ExecStartPre=-/sbin/modprobe overlay
-ExecStart={k3s} {role}
+ExecStart={k3s} {role}{flags}
 KillMode=process
 Delegate=yes
 LimitNOFILE=1048576
@@ -216,7 +226,7 @@ pub(crate) fn unit_path(path: &Path) -> String {
 
 /// The OpenRC script. supervise-daemon starts k3s again without running `start_pre`, so the gate is also part of the command.
 #[must_use]
-pub fn openrc_text(role: K3sRole, paths: &Paths) -> String {
+pub fn openrc_text(role: K3sRole, flags: &str, paths: &Paths) -> String {
     let (service, muster, k3s) = (role.service(), shell_word(&paths.muster), shell_word(&paths.binary));
     let (state, data) = (shell_word(&paths.state_dir), shell_word(&paths.data_dir));
     let gate = format!("{muster} gate {role} --state-dir {state} --k3s-data-dir {data}");
@@ -228,7 +238,7 @@ description="k3s {role}, under the gate of muster"
 supervisor=supervise-daemon
 name={service}
 command=/bin/sh
-command_args="-c 'unset {UNSET}; {gate} && exec {k3s} {role}'"
+command_args="-c 'unset {UNSET}; {gate} && exec {k3s} {role}{flags}'"
 output_log=/var/log/{service}.log
 error_log=/var/log/{service}.log
 pidfile=/run/{service}.pid

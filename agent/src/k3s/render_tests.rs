@@ -93,17 +93,17 @@ fn every_role_has_its_golden_configuration() {
 
 #[test]
 fn units_are_as_written_down() {
-    golden("k3s.service", &unit_text(K3sRole::Server, &paths()));
-    golden("k3s-agent.service", &unit_text(K3sRole::Agent, &paths()));
-    golden("openrc-k3s", &openrc_text(K3sRole::Server, &paths()));
-    golden("openrc-k3s-agent", &openrc_text(K3sRole::Agent, &paths()));
+    golden("k3s.service", &unit_text(K3sRole::Server, "", &paths()));
+    golden("k3s-agent.service", &unit_text(K3sRole::Agent, "", &paths()));
+    golden("openrc-k3s", &openrc_text(K3sRole::Server, "", &paths()));
+    golden("openrc-k3s-agent", &openrc_text(K3sRole::Agent, "", &paths()));
 }
 
 #[test]
 fn units_call_a_packaged_muster_where_it_is_and_any_other_in_the_usual_place() {
     let gate = |program: Option<&str>| {
         let paths = paths().with_muster_run_from(program.map(Path::new));
-        let text = unit_text(K3sRole::Server, &paths);
+        let text = unit_text(K3sRole::Server, "", &paths);
         text.lines().find(|line| line.starts_with("ExecCondition=")).map(str::to_owned).unwrap_or_default()
     };
     assert!(gate(Some("/usr/bin/muster")).starts_with("ExecCondition=/usr/bin/muster gate server"));
@@ -223,6 +223,18 @@ fn an_operators_key_never_replaces_one_of_ours() {
     let ours = server_with(&[]).unwrap();
     let added = server_with(&[("secrets-encryption", json!(true))]).unwrap();
     assert!(ours.keys.iter().all(|(key, value)| added.keys.get(key) == Some(value)));
+}
+
+#[test]
+fn no_file_can_switch_encryption_on_or_off() {
+    for (set, cluster) in [(true, false), (false, true), (true, true)] {
+        let spec = server_with(&[("secrets-encryption", json!(set))]).unwrap().with_encryption(cluster);
+        assert!(config_text(&spec).contains(&format!("secrets-encryption: {cluster}\n")));
+        for kind in [InitKind::Systemd, InitKind::OpenRc] {
+            let service = service_file(kind, &spec, &paths()).content;
+            assert!(service.expose().contains(&format!("k3s server --secrets-encryption={cluster}")));
+        }
+    }
 }
 
 #[test]

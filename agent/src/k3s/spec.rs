@@ -9,8 +9,9 @@ use std::net::IpAddr;
 
 use serde_json::{Value, json};
 
+use super::config_file::is_false;
 use super::token::{PasswordError, check_password, full_agent_token, full_server_token};
-use super::{K3sRole, Paths};
+use super::{K3sRole, Paths, encryption};
 use crate::config::Settings;
 use crate::config::{K3sSettings, key_of, node_name, plain_key, refused_k3s_keys};
 use crate::core::{CaHash, Secret};
@@ -160,6 +161,21 @@ impl K3sSpec {
 }
 
 impl K3sSpec {
+    /// Whether k3s runs with `secrets-encryption`.
+    #[must_use]
+    pub fn encrypts(&self) -> bool {
+        self.keys.get(encryption::FLAG).is_some_and(|value| !is_false(value))
+    }
+
+    /// The same server with or without `secrets-encryption`, whatever the settings say.
+    #[must_use]
+    pub fn with_encryption(mut self, encrypts: bool) -> Self {
+        if self.encrypts() != encrypts {
+            self.keys.insert(encryption::FLAG.to_owned(), json!(encrypts));
+        }
+        self
+    }
+
     /// The same server with an external database. Its configuration neither creates nor joins a cluster: the
     /// database's content decides.
     #[must_use]

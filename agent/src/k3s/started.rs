@@ -122,9 +122,9 @@ impl Started {
     #[must_use]
     pub fn changed(&self, now: &Self) -> Vec<String> {
         let all = self.0.keys().chain(now.0.keys().filter(|key| !self.0.contains_key(*key)));
-        all.filter(|key| *key != BINARY && *key != KEYS && self.0.get(*key) != now.0.get(*key))
-            .cloned()
-            .collect()
+        // Encryption follows the cluster's keys, and has restarts of its own.
+        let is_setting = |key: &str| ![BINARY, KEYS, super::encryption::FLAG].contains(&key);
+        all.filter(|key| is_setting(key) && self.0.get(*key) != now.0.get(*key)).cloned().collect()
     }
 
     /// Whether k3s was started from the binary that is there now.

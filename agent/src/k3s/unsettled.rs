@@ -172,17 +172,10 @@ fn obeyed(flags: &BTreeMap<String, Value>) -> impl Iterator<Item = &String> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::own::tests::host;
+    use super::super::own::tests::{host, write};
     use super::super::own::with_users_keys;
     use super::super::testing::settings;
     use super::*;
-    use crate::edge::fs;
-
-    fn write(paths: &Paths, file: &str, text: &str) {
-        let path = paths.root.join(file);
-        fs::create_directory(path.parent().unwrap(), 0o755).unwrap();
-        fs::write_atomic(&path, text.as_bytes(), 0o600).unwrap();
-    }
 
     #[test]
     fn nothing_is_founded_while_k3s_own_file_says_something_else_of_the_cluster() {

@@ -111,11 +111,12 @@ impl Real {
         };
         let (k3s, _) = crate::k3s::own::with_users_keys(&self.settings.k3s, &self.k3s.paths);
         let (k3s, paths, passwords) = (&k3s, &self.k3s.paths, &self.k3s.passwords);
+        let encrypting = |spec: K3sSpec| Some(spec.with_encryption(self.encrypts(k3s)));
         match wanted {
-            K3sWanted::Provisional => K3sSpec::founder(&node, k3s, paths, passwords).map(Some),
+            K3sWanted::Provisional => K3sSpec::founder(&node, k3s, paths, passwords).map(encrypting),
             K3sWanted::InCluster { role: Role::Server, server, ca } => {
                 let ca = self.k3s.token_ca(ca);
-                K3sSpec::disarmed_server(&node, k3s, paths, passwords, &ca, *server).map(Some)
+                K3sSpec::disarmed_server(&node, k3s, paths, passwords, &ca, *server).map(encrypting)
             }
             K3sWanted::InCluster { role: Role::Agent, server: Some(server), ca } => {
                 let ca = self.k3s.token_ca(ca);
@@ -136,6 +137,11 @@ impl Real {
             Ok(None) => return Outcome::AlreadySo,
             Err(error) => return Outcome::Failed(chain(&error)),
         };
+        match self.joins_encrypted(wanted).await {
+            Ok(Some(encrypts)) => spec = spec.with_encryption(encrypts),
+            Ok(None) => {}
+            Err(cause) => return Outcome::Failed(cause),
+        }
         if self.database.is_used() && spec.role == K3sRole::Server {
             spec = match self.database.place() {
                 Ok(place) => spec.with_database(&place),

@@ -13,6 +13,7 @@ mod database;
 mod decisions;
 pub(crate) mod drill;
 mod duplicates;
+mod encryption;
 mod events;
 mod fetch;
 mod floating;

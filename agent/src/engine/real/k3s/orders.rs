@@ -28,7 +28,7 @@ impl K3s {
     pub(crate) async fn configure(&mut self, spec: &K3sSpec) -> Outcome {
         self.order_shutdown();
         let mut files = render::files(spec, &self.paths);
-        let unit = render::service_file(self.init.kind(), spec.role, &self.paths);
+        let unit = render::service_file(self.init.kind(), spec, &self.paths);
         let unit_path = unit.path.clone();
         if let Err(error) = foreign_service::keep_copy(&self.paths, &unit) {
             return Outcome::Failed(chain(&error));
