@@ -216,7 +216,7 @@ pub fn main() -> ExitCode {
         Command::Token(TokenCommand::New { founds_for }) => config::new_token(founds_for, json),
         Command::Token(TokenCommand::Worker) => config::worker_token(&flags, json),
         Command::Token(TokenCommand::Rotate { leaked }) => rotate::rotate(&flags, leaked, json),
-        Command::Secrets(secrets::SecretsCommand::Rotate { yes }) => secrets::rotate(&flags, yes),
+        Command::Secrets(command) => secrets::secrets(&flags, command),
         Command::Token(TokenCommand::Show) => rotate::show(&flags, json),
         Command::Kubeconfig(args) => kubeconfig::kubeconfig(&flags, &args),
         Command::Address(command) => address::address(&flags, &command),

@@ -1,22 +1,27 @@
-//! `muster secrets rotate`.
+//! `muster secrets rotate` and `muster secrets repair`.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
 
 use super::rollout::ServingServer;
-use super::{DONE, FAILED, WAITING, runtime};
+use super::{DONE, FAILED, WAITING, record, runtime, settings_here, status};
 use crate::config::Flags;
-use crate::core::{KeyStep, Rule};
+use crate::core::{Known, Rule};
 use crate::decide::heal::KeysRequest;
 use crate::edge::fs;
 use crate::edge::http::Http;
 use crate::engine::requests;
 use crate::gossip::Role;
 use crate::k3s::encryption::{self, EncryptionApi};
+use crate::k3s::etcd::EtcdApi;
+use crate::k3s::key_repair::{API_SERVER_PORT, KeyRepair, Repaired};
+use crate::k3s::kube::KubeApi;
+use crate::k3s::own::with_users_keys;
 use crate::k3s::spec::Passwords;
 use crate::k3s::step::Release;
-use crate::k3s::{Paths, loopback};
+use crate::k3s::{K3sRole, Paths, key_file, loopback};
 
 const PATIENCE: Duration = Duration::from_secs(1_800);
 
@@ -32,9 +37,70 @@ pub(super) enum SecretsCommand {
         #[arg(long)]
         yes: bool,
     },
+    /// Make all Secrets readable again when servers have different keys (secrets-keys-differ). Run it on each server, as root.
+    ///
+    /// It rewrites the Secrets that this server can read, unencrypted. When no encrypted Secret is left, the server gives up its key.
+    /// Muster then encrypts all Secrets with one new key. No Secret is lost, and you can run it again at any time.
+    #[command(after_help = "Example:\n  muster secrets repair\n\n\
+                            Exit codes: 0 this server is done, 1 it failed or was refused, 3 run it on the other servers, then here again.")]
+    Repair,
 }
 
-pub(super) fn rotate(flags: &Flags, yes: bool) -> anyhow::Result<u8> {
+pub(super) fn secrets(flags: &Flags, command: SecretsCommand) -> anyhow::Result<u8> {
+    match command {
+        SecretsCommand::Rotate { yes } => rotate(flags, yes),
+        SecretsCommand::Repair => repair(flags),
+    }
+}
+
+fn repair(flags: &Flags) -> anyhow::Result<u8> {
+    if !nix::unistd::geteuid().is_root() {
+        bail!("muster secrets repair changes the cluster. Run it as root");
+    }
+    let settings = settings_here(flags)?.settings;
+    if !record(&settings.state_dir)?.is_member_server() {
+        bail!("this machine is not a server. Nothing was changed. To find one: muster status");
+    }
+    if settings.k3s.datastore.is_some() {
+        bail!(
+            "this repair needs k3s's own etcd, and the cluster is in an external database. Nothing was changed"
+        );
+    }
+    let (paths, node) =
+        (&Paths::new(&settings.k3s.data_dir, &settings.state_dir), &status::read(flags)?.node.name);
+    let (http, password) = (&Http::new(), &Passwords::of(&settings).server);
+    let loopback = loopback(&settings.k3s.service_cidr);
+    let api = KubeApi::local(http, K3sRole::Server, paths, SocketAddr::new(loopback, API_SERVER_PORT));
+    let (Known::Yes(api), Known::Yes(etcd)) = (api, EtcdApi::local(http, paths)) else {
+        bail!("k3s's certificates cannot be read. Nothing was changed");
+    };
+    let repair =
+        KeyRepair { paths, node, supervisor: EncryptionApi { http, paths, loopback, password }, api, etcd };
+    match runtime()?.block_on(repair.run(|step| eprintln!("{step}")))? {
+        Repaired::Partly(left) => {
+            let some = left[..left.len().min(5)].join(", ");
+            println!("Secrets that another server must rewrite: {}, such as {some}", left.len());
+            println!("Run muster secrets repair on the other servers, then here again.");
+            Ok(WAITING)
+        }
+        Repaired::Fully(copy) => {
+            println!(
+                "No Secret needs this server's key any more. A copy of it, for older backups: {}",
+                copy.display()
+            );
+            println!(
+                "When every server is done, Muster encrypts all Secrets with one key. To follow it: muster why"
+            );
+            Ok(DONE)
+        }
+    }
+}
+
+fn rotate(flags: &Flags, yes: bool) -> anyhow::Result<u8> {
+    let reasons = status::read(flags).map(|status| status.why).unwrap_or_default();
+    if let Some(why) = reasons.iter().find(|why| why.rule == Rule::SecretsKeysDiffer) {
+        bail!("{}. Nothing was changed; {}", why.detail, why.next);
+    }
     let server = ServingServer::here(flags, "muster secrets rotate")?;
     let (settings, state_dir) = (&server.settings, &server.settings.state_dir);
     let paths = Paths::new(&settings.k3s.data_dir, state_dir);
@@ -58,7 +124,7 @@ pub(super) fn rotate(flags: &Flags, yes: bool) -> anyhow::Result<u8> {
         println!("It is not finished, and continues by itself. To see what it waits for: muster why");
         return Ok(WAITING);
     }
-    if !state().is_some_and(|now| now != from && now.next_step() == Some(KeyStep::Prepare)) {
+    if !state().is_some_and(|now| now.is_finished_since(&from)) {
         bail!("this machine stopped being a server. To continue, run the command on another one");
     }
     println!("Every Secret is encrypted with the new key. Older backups contain the key that they need.");
@@ -69,17 +135,27 @@ fn check(server: &ServingServer<'_>, paths: &Paths) -> anyhow::Result<()> {
     let ServingServer { settings, status, .. } = server;
     let (http, password) = (&Http::new(), &Passwords::of(settings).server);
     let api = EncryptionApi { http, paths, loopback: loopback(&settings.k3s.service_cidr), password };
-    let encryption = runtime()?.block_on(api.status());
-    let encryption = encryption.map_err(|cause| anyhow::anyhow!("{cause}. Nothing was changed"))?;
-    if !encryption.enable {
+    let k3s = with_users_keys(&settings.k3s, paths).0;
+    let is_first = key_file::count(paths) == Known::Yes(0) && encryption::is_wanted(&k3s, paths);
+    if is_first && encryption::state(paths).is_absent() {
         bail!(
-            "k3s does not encrypt Secrets in this cluster, so there is no key to replace. Nothing was changed"
+            "k3s was started without secrets-encryption. Nothing was changed. First, on each server: systemctl restart k3s"
         );
     }
-    if !encryption.active_key.starts_with("AES-CBC") {
+    let encryption = runtime()?.block_on(api.status());
+    let encryption = encryption.map_err(|cause| anyhow::anyhow!("{cause}. Nothing was changed"))?;
+    // A cluster's first key is disabled until every server has it.
+    let is_begun = key_file::count(paths) == Known::Yes(1) && encryption.stage == "prepare";
+    if encryption.enable {
+        if !encryption.active_key.starts_with("AES-CBC") {
+            bail!(
+                "k3s can replace only aescbc keys while Secrets stay readable. Nothing was changed. To do it by hand, run k3s secrets-encrypt \
+                 rotate-keys, then restart k3s on one server after another"
+            );
+        }
+    } else if !is_first && !is_begun {
         bail!(
-            "k3s can replace only aescbc keys while Secrets stay readable. Nothing was changed. To do it by hand, run k3s secrets-encrypt \
-             rotate-keys, then restart k3s on one server after another"
+            "k3s does not encrypt Secrets in this cluster, so there is no key to replace. Nothing was changed"
         );
     }
     let others = status.peers.iter().filter(|peer| peer.live && peer.role == Role::Server);
@@ -93,5 +169,8 @@ fn check(server: &ServingServer<'_>, paths: &Paths) -> anyhow::Result<()> {
             );
         }
     }
-    Ok(())
+    match encryption::obstacle(&k3s, paths, &status.k3s.version) {
+        Some(obstacle) => bail!("{obstacle}. Nothing was changed"),
+        None => Ok(()),
+    }
 }

@@ -2,19 +2,23 @@
 //! machine (`pkg/server/handlers/secrets-encrypt.go`).
 //!
 //! A server that starts with `secrets-encryption` and finds no keys makes its own, which no other server gets.
-//! One that starts without it cannot read encrypted Secrets. So the settings decide only for a new cluster.
+//! One that starts without it cannot read encrypted Secrets. So a server with keys keeps the flag, and a
+//! server of an existing cluster gets the flag only with a [file without keys](super::key_file).
 
 use std::net::IpAddr;
-use std::path::PathBuf;
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::config_file::{is_false, read_mapping};
+use super::key_file::{self, KeyFile};
 use super::own::{drop_ins, is_musters};
 use super::probe::ca_of_servers;
 use super::spec::server_url;
+use super::step::Release;
 use super::{CaBundle, Paths};
 use crate::config::{K3sSettings, plain_key};
 use crate::core::{KeyState, KeyStep, Known, Rule, Secret, Why};
@@ -27,27 +31,41 @@ pub const ANNOTATION: &str = "k3s.io/encryption-config-hash";
 pub const FLAG: &str = "secrets-encryption";
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-fn keys_path(paths: &Paths) -> PathBuf {
-    paths.data_dir.join("server/cred/encryption-config.json")
+/// The value of a flag for servers. `settings` include the operator's `config.yaml`.
+fn flag(name: &str, settings: &K3sSettings, paths: &Paths) -> Option<Value> {
+    let later = drop_ins(paths).into_iter().rev().find_map(|(_, mut keys)| keys.remove(name));
+    let own = settings.server_config.iter().find(|(key, _)| plain_key(key) == name);
+    later.or_else(|| own.map(|(_, value)| value.clone()))
 }
 
-/// Whether the operator asks for encryption. `settings` include the operator's `config.yaml`.
+/// Whether the operator asks for encryption.
 #[must_use]
 pub fn is_wanted(settings: &K3sSettings, paths: &Paths) -> bool {
-    let later = drop_ins(paths).into_iter().rev().find_map(|(_, mut keys)| keys.remove(FLAG));
-    let own = settings.server_config.iter().find(|(key, _)| plain_key(key) == FLAG);
-    later.as_ref().or(own.map(|(_, value)| value)).is_some_and(|value| !is_false(value))
+    flag(FLAG, settings, paths).is_some_and(|value| !is_false(&value))
 }
 
-/// Whether the server's data on this disk needs the flag. `None` until a server has started on this disk.
+/// Why k3s cannot change keys step by step, so that Secrets stay readable.
 #[must_use]
-pub fn of_data(paths: &Paths) -> Option<bool> {
+pub fn obstacle(settings: &K3sSettings, paths: &Paths, release: &str) -> Option<&'static str> {
+    if flag("secrets-encryption-provider", settings, paths).is_some_and(|provider| provider != "aescbc") {
+        return Some(
+            "k3s can add only aescbc keys while Secrets stay readable. Remove secrets-encryption-provider",
+        );
+    }
+    (!Release::parse(release).is_some_and(Release::survives_key_rotation))
+        .then_some("this needs k3s v1.33.10, v1.34.6, v1.35.3 or later. Run: muster upgrade k3s RELEASE")
+}
+
+/// Whether the server on this disk has keys. `None` until a server has started here.
+#[must_use]
+pub fn has_keys(paths: &Paths) -> Option<bool> {
     // k3s writes the passwords before it makes keys, and the token afterwards. A restore begins with the token.
     let has = |name: &&str| fs::known_there(&paths.data_dir.join(name)).yes().is_some();
-    let has_started = ["server/cred/passwd", "server/token"].iter().all(has);
-    match fs::known_there(&keys_path(paths)) {
-        Known::Yes(()) => Some(true),
-        Known::Absent => has_started.then_some(false),
+    match key_file::count(paths) {
+        Known::Yes(1..) => Some(true),
+        Known::Yes(0) | Known::Absent => {
+            ["server/cred/passwd", "server/token"].iter().all(has).then_some(false)
+        }
         Known::Unknown(_) => None,
     }
 }
@@ -88,28 +106,20 @@ pub async fn of_server(
         .map_err(|cause| format!("cannot ask {base} whether the cluster encrypts Secrets: {cause}"))
 }
 
-/// Reports settings that differ from what the cluster does.
+/// Reports that the setting was removed from a cluster that has keys.
 #[must_use]
-pub fn kept(wanted: bool, encrypts: bool) -> Option<Why> {
-    let (detail, next) = match (wanted, encrypts) {
-        (true, false) => (
-            "secrets-encryption is set, and this cluster was created without it",
-            "k3s keeps running without it, because each server would make a key of its own. Remove the setting",
-        ),
-        (false, true) => (
-            "secrets-encryption is not set, and this cluster encrypts Secrets",
-            "k3s keeps running with it, because it could not read the Secrets otherwise. Put it back under \
-             [k3s.server-config]: secrets-encryption = true",
-        ),
-        _ => return None,
-    };
-    Some(Why::new(Rule::ClusterKeeps, detail, next))
+pub fn kept(settings: &K3sSettings, paths: &Paths) -> Option<Why> {
+    let detail = "secrets-encryption is not set, and this cluster has keys for Secrets";
+    let next = "k3s keeps running with it, because it could not read the Secrets otherwise. Put it back under \
+                [k3s.server-config]: secrets-encryption = true";
+    (has_keys(paths) == Some(true) && !is_wanted(settings, paths))
+        .then(|| Why::new(Rule::ClusterKeeps, detail, next))
 }
 
 /// Absent where k3s does not encrypt Secrets.
 #[must_use]
 pub fn state(paths: &Paths) -> Known<KeyState> {
-    let text = fs::known_text(&paths.data_dir.join("server/cred/encryption-state.json"));
+    let text = fs::known_text(&key_file::state_path(paths));
     text.map(|text| KeyState(text.trim().to_owned()))
 }
 
@@ -117,6 +127,7 @@ pub fn state(paths: &Paths) -> Known<KeyState> {
 #[serde(default)]
 pub struct EncryptionStatus {
     pub enable: bool,
+    pub stage: String,
     /// Its kind and its name, such as `AES-CBC aescbckey`.
     #[serde(rename = "activekey")]
     pub active_key: String,
@@ -131,21 +142,41 @@ pub struct EncryptionApi<'a> {
 
 impl EncryptionApi<'_> {
     pub async fn status(&self) -> Result<EncryptionStatus, String> {
-        serde_json::from_slice(&self.call("status", None).await?).map_err(|error| error.to_string())
+        serde_json::from_slice(&self.call("encrypt/status", None).await?).map_err(|error| error.to_string())
     }
 
-    /// Never forced: k3s refuses a step while the servers' keys differ, or if it was taken already.
+    /// k3s refuses a step while the servers' keys differ, or if it was taken already.
+    ///
+    /// k3s writes with a cluster's first key as soon as it has it, and the other servers could not read that. So
+    /// encryption is disabled again until the next step. That changes the file behind the hash that k3s checks,
+    /// so the next step is forced. With a single key, repeating it does no harm.
     pub async fn take(&self, step: KeyStep) -> Result<(), String> {
-        self.call("config", Some(json!({ "stage": step }))).await.map(drop)
+        let keys = key_file::count(self.paths).yes().copied();
+        let force = step == KeyStep::Rotate && keys == Some(1);
+        self.call("encrypt/config", Some(json!({ "stage": step, "force": force }))).await?;
+        if step == KeyStep::Prepare && keys == Some(0) {
+            self.call("encrypt/config", Some(json!({ "enable": false }))).await?;
+        }
+        Ok(())
+    }
+
+    /// The keys in the datastore, which every server takes when it starts.
+    pub(super) async fn stored_keys(&self) -> Result<Option<KeyFile>, String> {
+        const UNREADABLE: &str = "k3s's bootstrap data cannot be read";
+        let files: Value =
+            serde_json::from_slice(&self.call("server-bootstrap", None).await?).or(Err(UNREADABLE))?;
+        let Some(content) = files["EncryptionConfig"]["Content"].as_str() else { return Ok(None) };
+        let file = STANDARD.decode(content).ok().and_then(|text| KeyFile::parse(&text));
+        Ok(Some(file.ok_or(UNREADABLE)?))
     }
 
     async fn call(&self, path: &str, body: Option<Value>) -> Result<Vec<u8>, String> {
         let ca = ca_of_servers(self.paths);
         let trust = Trust::Only(ca.yes().ok_or("k3s's CA cannot be read")?.pem().to_vec());
-        let url = format!("{}/v1-k3s/encrypt/{path}", server_url(self.loopback));
+        let url = format!("{}/v1-k3s/{path}", server_url(self.loopback));
         let credentials = Credentials::Password { user: "server", password: self.password };
         let request =
-            HttpRequest { url: &url, trust: &trust, credentials, deadline: TIMEOUT, most_bytes: 64 << 10 };
+            HttpRequest { url: &url, trust: &trust, credentials, deadline: TIMEOUT, most_bytes: 1 << 20 };
         let answer = match body {
             Some(body) => self.http.write(WriteMode::Replace, &request, body.to_string().into_bytes()).await,
             None => self.http.get(&request).await,
@@ -159,6 +190,7 @@ impl EncryptionApi<'_> {
 
 #[cfg(test)]
 mod tests {
+    use super::super::key_file::tests::{FILE, ONE_KEY};
     use super::super::own::tests::{host, write};
     use super::super::own::with_users_keys;
     use super::super::testing::settings;
@@ -178,11 +210,27 @@ mod tests {
     #[test]
     fn a_disk_says_nothing_before_a_server_has_started_on_it() {
         let (_root, paths) = host("");
-        for (file, expected) in
-            [("cred/passwd", None), ("token", Some(false)), ("cred/encryption-config.json", Some(true))]
-        {
+        key_file::prevent_own_key(&paths).unwrap();
+        for (file, expected) in [("cred/passwd", None), ("token", Some(false))] {
             write(&paths, &format!("var/lib/rancher/k3s/server/{file}"), "x");
-            assert_eq!(of_data(&paths), expected, "with {file}");
+            assert_eq!(has_keys(&paths), expected, "with {file}");
         }
+    }
+
+    #[test]
+    fn a_server_with_keys_reports_a_removed_setting() {
+        let (_root, paths) = host("");
+        assert_eq!(kept(&settings(), &paths), None);
+        write(&paths, FILE, ONE_KEY);
+        assert!(kept(&settings(), &paths).unwrap().next.contains("secrets-encryption = true"));
+    }
+
+    #[test]
+    fn an_old_k3s_and_secretbox_get_no_first_key() {
+        let (_root, paths) = host("");
+        let blocks = |release| obstacle(&settings(), &paths, release).is_some();
+        assert!(!blocks("v1.36.3+k3s1") && blocks("v1.34.5+k3s1"));
+        write(&paths, "etc/rancher/k3s/config.yaml.d/10.yaml", "secrets-encryption-provider: secretbox\n");
+        assert!(blocks("v1.36.3+k3s1"));
     }
 }

@@ -127,6 +127,55 @@ impl<'a> EtcdApi<'a> {
         Err(failed)
     }
 
+    /// The keys from `from` up to, but without, `to` whose values match.
+    ///
+    /// # Errors
+    /// etcd does not answer: there is no half list.
+    pub async fn keys_where(
+        &self,
+        from: &str,
+        to: &str,
+        matches: fn(&[u8]) -> bool,
+    ) -> Result<Vec<String>, String> {
+        use base64::Engine as _;
+        use base64::engine::general_purpose::STANDARD;
+        let (mut found, mut from) = (Vec::new(), from.as_bytes().to_vec());
+        loop {
+            let range =
+                json!({ "key": STANDARD.encode(&from), "range_end": STANDARD.encode(to), "limit": 20 });
+            let page = self.range(&range).await?;
+            for entry in page["kvs"].as_array().into_iter().flatten() {
+                let field = |name: &str| {
+                    STANDARD
+                        .decode(entry[name].as_str().unwrap_or_default())
+                        .map_err(|error| error.to_string())
+                };
+                from = field("key")?;
+                if matches(&field("value")?) {
+                    found.push(String::from_utf8_lossy(&from).into_owned());
+                }
+                from.push(0);
+            }
+            if page["more"] != true {
+                return Ok(found);
+            }
+        }
+    }
+
+    async fn range(&self, range: &serde_json::Value) -> Result<serde_json::Value, String> {
+        for at in &self.at {
+            let (url, trust) = (format!("https://{at}/v3/kv/range"), &self.trust);
+            let credentials = Credentials::Certificate(&self.certificate);
+            let ask = HttpRequest { url: &url, trust, credentials, deadline: DEADLINE, most_bytes: 64 << 20 };
+            let answer = self.http.write(WriteMode::Create, &ask, range.to_string().into_bytes()).await;
+            let answer = answer.ok().filter(|answer| answer.status == 200);
+            if let Some(page) = answer.and_then(|answer| serde_json::from_slice(&answer.body).ok()) {
+                return Ok(page);
+            }
+        }
+        Err("etcd on this server does not list its keys".to_owned())
+    }
+
     /// Removes a member; false when etcd has none of this id.
     ///
     /// # Errors

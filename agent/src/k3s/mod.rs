@@ -24,6 +24,8 @@ pub(crate) mod fuzz;
 #[cfg(test)]
 mod gate_tests;
 pub mod kept;
+pub mod key_file;
+pub mod key_repair;
 pub mod kube;
 pub mod kube_heal;
 pub mod last_run;

@@ -229,7 +229,7 @@ fn an_operators_key_never_replaces_one_of_ours() {
 fn no_file_can_switch_encryption_on_or_off() {
     for (set, cluster) in [(true, false), (false, true), (true, true)] {
         let spec = server_with(&[("secrets-encryption", json!(set))]).unwrap().with_encryption(cluster);
-        assert!(config_text(&spec).contains(&format!("secrets-encryption: {cluster}\n")));
+        assert_eq!(config_text(&spec).contains("secrets-encryption: true\n"), cluster);
         for kind in [InitKind::Systemd, InitKind::OpenRc] {
             let service = service_file(kind, &spec, &paths()).content;
             assert!(service.expose().contains(&format!("k3s server --secrets-encryption={cluster}")));

@@ -170,9 +170,11 @@ impl K3sSpec {
     /// The same server with or without `secrets-encryption`, whatever the settings say.
     #[must_use]
     pub fn with_encryption(mut self, encrypts: bool) -> Self {
-        if self.encrypts() != encrypts {
-            self.keys.insert(encryption::FLAG.to_owned(), json!(encrypts));
-        }
+        match (self.encrypts(), encrypts) {
+            (false, true) => self.keys.insert(encryption::FLAG.to_owned(), json!(true)),
+            (true, false) => self.keys.remove(encryption::FLAG),
+            _ => None,
+        };
         self
     }
 

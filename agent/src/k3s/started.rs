@@ -45,6 +45,10 @@ impl Started {
                 parts.insert(key.clone(), short(&serde_json::to_vec(&said).ok()?));
             }
         }
+        // Muster repeats a drop-in's value in config.yaml. That is no change.
+        if super::own::drop_ins(paths).iter().any(|(_, keys)| keys.contains_key(super::encryption::FLAG)) {
+            parts.remove(super::encryption::FLAG);
+        }
         let extra = match extra_config_files(paths) {
             Known::Yes(files) => files,
             Known::Absent => Vec::new(),
@@ -122,9 +126,9 @@ impl Started {
     #[must_use]
     pub fn changed(&self, now: &Self) -> Vec<String> {
         let all = self.0.keys().chain(now.0.keys().filter(|key| !self.0.contains_key(*key)));
-        // Encryption follows the cluster's keys, and has restarts of its own.
-        let is_setting = |key: &str| ![BINARY, KEYS, super::encryption::FLAG].contains(&key);
-        all.filter(|key| is_setting(key) && self.0.get(*key) != now.0.get(*key)).cloned().collect()
+        all.filter(|key| *key != BINARY && *key != KEYS && self.0.get(*key) != now.0.get(*key))
+            .cloned()
+            .collect()
     }
 
     /// Whether k3s was started from the binary that is there now.

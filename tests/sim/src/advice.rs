@@ -162,6 +162,7 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::ClusterKeeps, FILES),
     (Rule::K3sTokenRotated, FILES),
     (Rule::K3sCaReplaced, FILES),
+    (Rule::SecretsKeysDiffer, FILES),
     (Rule::NetworkPluginMissing, Looks),
     (Rule::K3sVariableIgnored, FILES),
     (Rule::RequestUnreadable, FILES),

@@ -40,8 +40,11 @@ impl World {
             return;
         }
         let at_start = if hasty { own.keys_on_disk } else { own.keys_at_start };
-        heal.restart.keys =
-            KeysSeen { on_disk: Some(key_state(own.keys_on_disk)), at_start: Some(key_state(at_start)) };
+        heal.restart.keys = KeysSeen {
+            on_disk: Some(key_state(own.keys_on_disk)),
+            at_start: Some(key_state(at_start)),
+            ..KeysSeen::default()
+        };
         heal.requests.keys.clone_from(&own.keys_request);
     }
 

@@ -1,6 +1,7 @@
-//! `k3s secrets-encrypt`: its stages, files and checks. Nothing is encrypted. A Secret carries the name of the key that wrote it, and a
-//! server that did not start with that key cannot read it.
+//! `k3s secrets-encrypt`: its stages, files and checks. Nothing is encrypted. A stored Secret begins with the name and the hash of
+//! the key that wrote it, and a server without that key cannot read it.
 
+use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -16,40 +17,106 @@ pub const ANNOTATION: &str = "k3s.io/encryption-config-hash";
 pub const CONFIG: &str = "cred/encryption-config.json";
 pub const STATE: &str = "cred/encryption-state.json";
 const WRITTEN_WITH: &str = "standinKey";
+const PREFIX: &str = "k8s:enc:aescbc:v1:";
 
-/// The keys with which this server started. The first one writes.
-static LOADED: OnceLock<Vec<String>> = OnceLock::new();
+/// The file with the keys, if this server started with the flag. It is read at every use; k3s reads it once a minute.
+static LOADED: OnceLock<PathBuf> = OnceLock::new();
 static REWRITING: AtomicBool = AtomicBool::new(false);
 
-fn keys(paths: &Paths) -> Result<Vec<String>, String> {
-    serde_json::from_str(&paths::read(&paths.server(CONFIG))?).map_err(|e| e.to_string())
+#[derive(Default)]
+struct Keys {
+    all: Vec<Value>,
+    /// Whether the first key writes. Otherwise Secrets are written unencrypted.
+    enabled: bool,
 }
 
-fn write(paths: &Paths, stage: &str, keys: &[String]) -> Result<(), String> {
-    let config = json!(keys).to_string();
-    paths::write_secret(&paths.server(CONFIG), &config)?;
-    paths::write_secret(&paths.server(STATE), &format!("{stage}-{}", token::sha256_hex(config.as_bytes())))
+impl Keys {
+    fn read() -> Result<Self, String> {
+        let Some(path) = LOADED.get() else { return Ok(Self::default()) };
+        let file: Value = serde_json::from_str(&paths::read(path)?).map_err(|e| e.to_string())?;
+        let providers = file["resources"][0]["providers"].as_array().ok_or("no providers")?;
+        let all = providers.iter().filter_map(|provider| provider["aescbc"]["keys"].as_array()).flatten();
+        let enabled = providers.first().is_some_and(|first| first.get("aescbc").is_some());
+        Ok(Self { all: all.cloned().collect(), enabled })
+    }
+
+    fn add(&mut self, name: &str) {
+        self.all.push(json!({"name": name, "secret": hex::encode(rand::random::<[u8; 16]>())}));
+    }
+
+    /// Writes the file, and with a stage the state.
+    fn write(&self, paths: &Paths, stage: Option<&str>) -> Result<(), String> {
+        let mut providers = [json!({"aescbc": {"keys": self.all}}), json!({"identity": {}})];
+        if !self.enabled {
+            providers.reverse();
+        }
+        let config = json!({"resources": [{"resources": ["secrets"], "providers": providers}]});
+        paths::write_secret(&paths.server(CONFIG), &config.to_string())?;
+        stage.map_or(Ok(()), |stage| write_state(paths, stage))
+    }
 }
 
+fn file_hash(paths: &Paths) -> Result<String, String> {
+    Ok(token::sha256_hex(paths::read(&paths.server(CONFIG))?.as_bytes()))
+}
+
+fn write_state(paths: &Paths, stage: &str) -> Result<(), String> {
+    paths::write_secret(&paths.server(STATE), &format!("{stage}-{}", file_hash(paths)?))
+}
+
+fn label(key: &Value) -> String {
+    format!(
+        "{}:{}",
+        key["name"].as_str().unwrap_or_default(),
+        &token::sha256_hex(key.to_string().as_bytes())[..8]
+    )
+}
+
+/// A server that finds no file makes a key of its own, also in a cluster that exists.
 pub fn load(paths: &Paths) -> Result<(), String> {
     if !paths.server(CONFIG).exists() {
-        write(paths, "start", &["aescbckey".to_owned()])?;
+        let mut keys = Keys { all: Vec::new(), enabled: true };
+        keys.add("aescbckey");
+        keys.write(paths, Some("start"))?;
+    } else if !paths.server(STATE).exists() {
+        write_state(paths, "start")?;
     }
-    LOADED.set(keys(paths)?).map_err(|_| "the keys are loaded already".to_owned())
+    LOADED.set(paths.server(CONFIG)).map_err(|_| "the keys are loaded already".to_owned())
 }
 
-pub fn seal(object: &mut Value) {
-    if let Some(keys) = LOADED.get().filter(|_| object["kind"] == "Secret") {
-        object[WRITTEN_WITH] = json!(keys.first());
+/// An object as the datastore has it.
+pub fn seal(mut object: Value) -> String {
+    if object["kind"] != "Secret" {
+        return object.to_string();
     }
+    object.as_object_mut().and_then(|fields| fields.remove(WRITTEN_WITH));
+    match Keys::read().ok().filter(|keys| keys.enabled).and_then(|keys| keys.all.first().map(label)) {
+        Some(label) => format!("{PREFIX}{label}:{object}"),
+        None => object.to_string(),
+    }
+}
+
+/// The object in a value of the datastore, with the key that wrote it.
+pub fn parse(stored: &str) -> Value {
+    let Some((label, text)) = stored.strip_prefix(PREFIX).and_then(|rest| rest.split_once(":{")) else {
+        return serde_json::from_str(stored).unwrap_or(Value::Null);
+    };
+    let mut object: Value = serde_json::from_str(&format!("{{{text}")).unwrap_or(Value::Null);
+    object[WRITTEN_WITH] = json!(label);
+    object
 }
 
 pub fn open(object: Value) -> Result<Value, Failure> {
     let key = &object[WRITTEN_WITH];
-    if key.is_null() || LOADED.get().into_iter().flatten().any(|own| key == own) {
+    if key.is_null() || Keys::read().is_ok_and(|keys| keys.all.iter().any(|own| *key == label(own))) {
         return Ok(object);
     }
     Err(Failure::new(500, "no matching key was found for the provided AES transformer"))
+}
+
+/// Whether an update that changes nothing is still written, because another key, or none, writes now.
+pub fn is_stale(object: &Value) -> bool {
+    object["kind"] == "Secret" && parse(&seal(object.clone()))[WRITTEN_WITH] != object[WRITTEN_WITH]
 }
 
 /// What this server's Node shows.
@@ -63,9 +130,11 @@ pub fn annotation(paths: &Paths) -> Option<String> {
 }
 
 pub fn status(paths: &Paths) -> Value {
-    match annotation(paths).zip(keys(paths).ok()) {
+    match annotation(paths).zip(Keys::read().ok()) {
         Some((state, keys)) => {
-            json!({"stage": state.split('-').next(), "activekey": format!("AES-CBC {}", keys[0]), "enable": true})
+            let active = keys.all.first().filter(|_| keys.enabled).and_then(|key| key["name"].as_str());
+            let active = active.map(|name| format!("AES-CBC {name}")).unwrap_or_default();
+            json!({"stage": state.split('-').next(), "activekey": active, "enable": keys.enabled})
         }
         None => json!({"stage": "", "activekey": ""}),
     }
@@ -75,22 +144,29 @@ pub async fn step(shared: &Shared, request: &[u8]) -> Result<(), String> {
     let request: Value = serde_json::from_slice(request).map_err(|e| e.to_string())?;
     let store = shared.store().ok_or("runtime core not ready")?;
     let own = annotation(&shared.paths).ok_or("missing annotation on node")?;
-    let (nodes, _) = objects::list(store, &NODES, "").await.map_err(|e| e.message)?;
-    if nodes
-        .iter()
-        .filter_map(|node| node["metadata"]["annotations"][ANNOTATION].as_str())
-        .any(|state| state != own)
-    {
-        return Err("hash does not match".to_owned());
+    let mut keys = Keys::read()?;
+    if request["enable"] == false {
+        keys.enabled = false;
+        keys.write(&shared.paths, None)?;
+        return server::save_bootstrap(shared, true).await;
     }
-    let mut keys = keys(&shared.paths)?;
+    let (nodes, _) = objects::list(store, &NODES, "").await.map_err(|e| e.message)?;
+    let mut shown = nodes.iter().filter_map(|node| node["metadata"]["annotations"][ANNOTATION].as_str());
+    if request["force"] != true {
+        if shown.any(|state| state != own) {
+            return Err("hash does not match".to_owned());
+        }
+        if !own.ends_with(&file_hash(&shared.paths)?) {
+            return Err("invalid hash".to_owned());
+        }
+    }
     let stage = match (own.split('-').next().unwrap_or_default(), request["stage"].as_str()) {
         ("start" | "reencrypt_finished", Some("prepare")) => {
-            keys.push(format!("aescbckey-{}", crate::clock::now()));
+            keys.add(&format!("aescbckey-{}", crate::clock::now()));
             "prepare"
         }
         ("prepare", Some("rotate")) => {
-            keys.rotate_right(1);
+            keys.all.rotate_right(1);
             "rotate"
         }
         ("rotate", Some("reencrypt_active")) => {
@@ -105,11 +181,12 @@ pub async fn step(shared: &Shared, request: &[u8]) -> Result<(), String> {
                 }
             }
             REWRITING.store(false, Ordering::Relaxed);
-            keys.pop();
+            keys.all.truncate(keys.all.len().saturating_sub(1).max(1));
             "reencrypt_finished"
         }
         (found, _) => return Err(format!("incorrect stage: {found} found")),
     };
-    write(&shared.paths, stage, &keys)?;
-    server::save_bootstrap(shared).await
+    keys.enabled = true;
+    keys.write(&shared.paths, Some(stage))?;
+    server::save_bootstrap(shared, true).await
 }

@@ -165,7 +165,7 @@ async fn start_everything(
     if shared.has_etcd() {
         wait_for_etcd(&shared).await;
         logs::info("ETCD server is now running");
-        save_bootstrap(&shared).await.inspect_err(|e| {
+        save_bootstrap(&shared, false).await.inspect_err(|e| {
             shared.request_shutdown(&format!("failed to save bootstrap data: {e}"));
         })?;
         let client = shared.etcd.get().cloned().ok_or("etcd datastore is not started")?;
@@ -309,8 +309,9 @@ pub async fn wait_for_etcd(shared: &Shared) {
     }
 }
 
-/// Makes sure the datastore holds the bootstrap data under this token, and no other.
-pub async fn save_bootstrap(shared: &Shared) -> Result<(), String> {
+/// Makes sure the datastore holds the bootstrap data under this token, and no other. Keys for Secrets reach a cluster
+/// that exists only through `secrets-encrypt`, which passes `with_keys`.
+pub async fn save_bootstrap(shared: &Shared, with_keys: bool) -> Result<(), String> {
     let client = shared.etcd.get().ok_or("etcd datastore is not started")?;
     let key = bootstrap::key_of(&shared.password);
     for _ in 0..5 {
@@ -319,7 +320,7 @@ pub async fn save_bootstrap(shared: &Shared) -> Result<(), String> {
             [] => 0,
             [one] if one.key == key => {
                 let stored = bootstrap::decrypt(&shared.password, &one.value)?;
-                if same_content(&stored, &bootstrap::from_disk(&shared.paths)?) {
+                if same_content(&stored, &bootstrap::from_disk(&shared.paths)?, with_keys) {
                     return bootstrap::remember(&shared.paths, &key, &one.value);
                 }
                 one.revision
@@ -337,12 +338,16 @@ pub async fn save_bootstrap(shared: &Shared) -> Result<(), String> {
 }
 
 /// Whether two sets of bootstrap data hold the same files; times do not count.
-fn same_content(a: &[u8], b: &[u8]) -> bool {
+fn same_content(a: &[u8], b: &[u8], with_keys: bool) -> bool {
+    let counts = |name: &str| with_keys || !name.starts_with("Encryption");
     let contents = |json: &[u8]| {
         let value: serde_json::Value = serde_json::from_slice(json).unwrap_or_default();
-        value
-            .as_object()
-            .map(|map| map.iter().map(|(k, v)| (k.clone(), v["Content"].clone())).collect::<Vec<_>>())
+        value.as_object().map(|map| {
+            map.iter()
+                .filter(|entry| counts(entry.0))
+                .map(|(k, v)| (k.clone(), v["Content"].clone()))
+                .collect::<Vec<_>>()
+        })
     };
     contents(a) == contents(b)
 }

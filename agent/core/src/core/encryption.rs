@@ -20,6 +20,28 @@ pub enum KeyStep {
 }
 
 impl KeyState {
+    fn is_at(&self, stage: &str) -> bool {
+        self.0.split_once('-').is_some_and(|(own, _)| own == stage)
+    }
+
+    /// Whether the keys were never changed.
+    #[must_use]
+    pub fn is_start(&self) -> bool {
+        self.is_at("start")
+    }
+
+    /// Whether k3s rewrites the Secrets, or has given that up.
+    #[must_use]
+    pub fn is_rewriting(&self) -> bool {
+        self.is_at("reencrypt_active")
+    }
+
+    /// Whether a change has ended since the other state.
+    #[must_use]
+    pub fn is_finished_since(&self, from: &Self) -> bool {
+        self != from && self.is_at("reencrypt_finished")
+    }
+
     /// None while k3s rewrites the Secrets, and in a stage that Muster does not know.
     #[must_use]
     pub fn next_step(&self) -> Option<KeyStep> {

@@ -191,8 +191,11 @@ fn keeps(case: &Case<'_>) -> Vec<Act> {
     [Act::Configure { wanted }, Act::Enable { role }].into_iter().chain(start).collect()
 }
 
+/// Servers that disagree about the members, or about the keys for Secrets.
 fn split(case: &Case<'_>) -> Option<Why> {
-    case.is_server().then(|| heal::split(case.seen, case.certificate)).flatten()
+    case.is_server()
+        .then(|| heal::split(case.seen, case.certificate).or_else(|| heal::keys_differ(case.seen)))
+        .flatten()
 }
 
 /// Removes the Node of a machine that was reimaged and asks for its name.

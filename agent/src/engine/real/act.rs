@@ -137,11 +137,10 @@ impl Real {
             Ok(None) => return Outcome::AlreadySo,
             Err(error) => return Outcome::Failed(chain(&error)),
         };
-        match self.joins_encrypted(wanted).await {
-            Ok(Some(encrypts)) => spec = spec.with_encryption(encrypts),
-            Ok(None) => {}
+        spec = match self.with_clusters_keys(spec, wanted).await {
+            Ok(spec) => spec,
             Err(cause) => return Outcome::Failed(cause),
-        }
+        };
         if self.database.is_used() && spec.role == K3sRole::Server {
             spec = match self.database.place() {
                 Ok(place) => spec.with_database(&place),

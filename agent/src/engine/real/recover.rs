@@ -180,6 +180,9 @@ impl Real {
                 for left in [&files.log, &paths.data_dir.join("server/db/reset-flag")] {
                     fs::remove(left).map_err(|error| chain(&error))?;
                 }
+                if let Some(snapshot) = restores.filter(|_| spec.encrypts()) {
+                    crate::k3s::key_file::before_restore(&paths, &snapshot).map_err(|error| chain(&error))?;
+                }
                 place::put(&rendered).map_err(|error| chain(&error))?;
                 Ok::<_, String>(())
             });

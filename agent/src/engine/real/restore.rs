@@ -41,6 +41,7 @@ struct RestoreJob {
     paths: Paths,
     files: ResetFiles,
     rendered: Vec<WantedFile>,
+    encrypts: bool,
 }
 
 impl Real {
@@ -84,6 +85,7 @@ impl Real {
                 Some(&restored(&self.k3s.paths, &backup)),
                 self.k3s.init.kind(),
             ),
+            encrypts: spec.encrypts(),
             paths: self.k3s.paths.clone(),
             backup,
             finder,
@@ -209,6 +211,9 @@ impl RestoreJob {
         fs::remove_tree(&server).map_err(|error| said(&error))?;
         fs::remove(&self.files.log).map_err(|error| said(&error))?;
         fs::create_directory(&server, 0o700).map_err(|error| said(&error))?;
+        if self.encrypts {
+            crate::k3s::key_file::before_restore(&self.paths, &target).map_err(|error| said(&error))?;
+        }
         // k3s takes no token from its configuration for a reset on an empty machine.
         let token = Secret::new(format!("{}\n", self.password.expose()));
         let token = WantedFile { path: server.join("token"), content: token, mode: 0o600 };

@@ -3,7 +3,7 @@
 use super::Real;
 use super::survey::Questions;
 use crate::core::chain;
-use crate::decide::heal::{KeysRequest, ended, keys_are_rotated, wants_turn};
+use crate::decide::heal::{KeysRequest, ended, first_key_request, keys_are_rotated, wants_turn};
 use crate::decide::{Observed, bar, tasks, token};
 use crate::engine::requests;
 use crate::k3s::permit;
@@ -31,6 +31,10 @@ impl Real {
         }
         if keys_are_rotated(seen) {
             requests::finish::<KeysRequest>(&self.settings.state_dir);
+        } else if let Some(Err(error)) =
+            first_key_request(seen).map(|one| requests::leave(&self.settings.state_dir, &one))
+        {
+            tracing::warn!(%error, "the encryption of Secrets could not begin");
         }
     }
 

@@ -10,7 +10,7 @@ use crate::store::Store;
 
 /// An object with its revision in `metadata.resourceVersion`.
 pub fn of(entry: &Entry) -> Value {
-    let mut object: Value = serde_json::from_str(&entry.value).unwrap_or(Value::Null);
+    let mut object = crate::encryption::parse(&entry.value);
     object["metadata"]["resourceVersion"] = json!(entry.revision.to_string());
     object
 }
@@ -20,8 +20,7 @@ fn text(object: &Value) -> String {
     if let Some(metadata) = stored["metadata"].as_object_mut() {
         metadata.remove("resourceVersion");
     }
-    crate::encryption::seal(&mut stored);
-    stored.to_string()
+    crate::encryption::seal(stored)
 }
 
 fn uid() -> String {
@@ -168,7 +167,7 @@ pub async fn change(
         let current = of(&entry);
         let mut next = edit(&current)?;
         next["metadata"]["resourceVersion"] = current["metadata"]["resourceVersion"].clone();
-        if next == current {
+        if next == current && !crate::encryption::is_stale(&current) {
             return Ok(current);
         }
         let finalizers = next["metadata"]["finalizers"].as_array().is_some_and(|f| !f.is_empty());

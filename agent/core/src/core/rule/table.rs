@@ -668,9 +668,13 @@ rules! {
             | "moves its pods away, and lets pods run there again when it is back. No other machine reboots meanwhile"
             | "if it lasts, start that machine";
         SecretsKeyChanging "secrets-key-changing" Muster:
-            "somebody ran `muster secrets rotate`"
+            "somebody ran `muster secrets rotate`, or set `secrets-encryption` for a running cluster"
             | "takes k3s's three steps, and restarts one server after another after each step"
             | "if it lasts, look at the server that `muster why` names";
+        SecretsKeysDiffer "secrets-keys-differ" Person:
+            "servers have different keys for Secrets, so one cannot read what another writes"
+            | "restarts and replaces no server"
+            | "do not restart or replace a server before you have read `muster why`. Then [repair the keys](operations.md#servers-with-different-keys)";
         MusterUpgrade "muster-upgrade" Muster:
             "somebody ran `muster upgrade muster`"
             | "fetches the new program and tries it: one server at a time, then the agents"

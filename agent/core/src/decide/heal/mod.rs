@@ -47,8 +47,8 @@ pub use reboot::{RebootOrder, asks_for_reboot};
 pub use remedy::Remedy;
 pub use restart::{RENEW_BEFORE, is_due, wants_turn};
 pub(super) use restart::{RENEW_NOW, in_turn};
-pub(super) use secrets::keys_are_behind;
-pub use secrets::{KeysRequest, KeysSeen, keys_are_rotated, keys_claim};
+pub use secrets::{KeysRequest, KeysSeen, first_key_request, keys_are_rotated, keys_claim};
+pub(super) use secrets::{keys_are_behind, keys_differ, rewrites_secrets, with_other_keys};
 pub use seen::{
     HealSeen, Held, Holder, LeaveRequest, NodeSeen, Order, OwnSeen, Reach, ReleaseSeen, Requests,
     RestartSeen, TokenChange, TokenSeen,

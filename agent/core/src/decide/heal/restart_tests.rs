@@ -122,7 +122,7 @@ fn all_have(state: &str) -> Observed {
     let mut seen = in_its_turn();
     let heal = heal_of(&mut seen);
     heal.requests.keys = keys("start-a").map(|from| KeysRequest { from });
-    heal.restart.keys = KeysSeen { on_disk: keys(state), at_start: keys(state) };
+    heal.restart.keys = KeysSeen { on_disk: keys(state), at_start: keys(state), ..KeysSeen::default() };
     heal.nodes = Known::Yes((1..=3).map(|number| NodeSeen { keys: keys(state), ..node(number) }).collect());
     seen
 }

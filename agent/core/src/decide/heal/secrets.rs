@@ -1,5 +1,5 @@
-//! A new key for Secrets, by k3s's three steps. The server where the command ran drives: it takes a step and restarts, then the other
-//! servers restart.
+//! A new key for Secrets, by k3s's three steps. One server drives: it takes a step and restarts, then the other
+//! servers restart. That is the server where the command ran, or the healer for a cluster's first key.
 //!
 //! **No step is taken before every server runs with the keys of the step before.** Otherwise one server would write Secrets that another
 //! one cannot read, or write with a key that is about to be deleted. k3s keeps the progress, so any server can take over.
@@ -11,13 +11,20 @@ use serde::{Deserialize, Serialize};
 
 use super::HealSeen;
 use super::due::{Due, Patience, just_restarted};
-use crate::core::{KeyState, KeyStep, Phase, Rule};
+use super::quorum::voters;
+use crate::core::{KeyState, KeyStep, Phase, Rule, Why};
 use crate::decide::observed::Observed;
 use crate::decide::plan::Act;
 use crate::gossip::{KeysClaim, Role};
 
 /// k3s writes its files first and the datastore second. It would refuse to start after a stop between the two.
 const SAVED: Duration = Duration::from_secs(5);
+
+/// How long k3s may rewrite Secrets. It gives up without a sign when one is deleted meanwhile. A restart lets it
+/// begin again, and it skips those that are done.
+const REWRITE_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long a server's Node may take to show its keys.
+const ANNOTATION_DELAY: Duration = Duration::from_secs(30);
 
 /// What `muster secrets rotate` leaves for the agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +38,12 @@ pub struct KeysSeen {
     pub on_disk: Option<KeyState>,
     /// What was on the disk just before k3s started.
     pub at_start: Option<KeyState>,
+    /// How many keys are on the disk; none without a readable file.
+    pub count: Option<usize>,
+    /// Whether the settings ask for encryption.
+    pub wanted: bool,
+    /// Why k3s cannot take the steps here.
+    pub obstacle: Option<&'static str>,
 }
 
 /// The keys of a driver whose k3s surely uses them.
@@ -61,11 +74,87 @@ pub(in crate::decide) fn keys_are_behind(seen: &Observed, heal: &HealSeen) -> bo
 #[must_use]
 pub fn keys_are_rotated(seen: &Observed) -> bool {
     let Some(request) = &seen.heal.requests.keys else { return false };
-    loaded(seen, request).is_some_and(|state| is_new(state, request) && straggler(seen, state).is_none())
+    loaded(seen, request)
+        .is_some_and(|state| state.is_finished_since(&request.from) && straggler(seen, state).is_none())
 }
 
-fn is_new(state: &KeyState, request: &KeysRequest) -> bool {
-    *state != request.from && state.next_step() == Some(KeyStep::Prepare)
+/// The keys of a server that should encrypt Secrets, while the first key is not in full use and no server drives.
+fn awaiting_driver(seen: &Observed) -> Option<&KeyState> {
+    let keys = &seen.heal.restart.keys;
+    let state = keys.on_disk.as_ref().filter(|_| seen.record.is_member_server())?;
+    // Every later change has two keys until it ends.
+    let begun = keys.count == Some(1) && state.next_step() != Some(KeyStep::Prepare);
+    let driven =
+        seen.heal.requests.keys.is_some() || seen.other_servers().any(|claim| claim.restart.keys.is_some());
+    (!driven && (begun || keys.wanted && keys.count == Some(0))).then_some(state)
+}
+
+/// Why no server begins to drive for the first key.
+fn first_key_waits(seen: &Observed, state: &KeyState) -> Option<Cow<'static, str>> {
+    if let Some(obstacle) = seen.heal.restart.keys.obstacle {
+        return Some(obstacle.into());
+    }
+    let few = "with fewer than three servers, the API is down during each restart. To begin: muster secrets rotate --yes";
+    // A driver that takes over restarts the servers that are behind.
+    let begins = state.is_start().then(|| straggler(seen, state)).flatten();
+    begins.or_else(|| (voters(seen.own_members()).count() < 3).then(|| few.into()))
+}
+
+/// The request with which the healer begins to drive for a cluster's first key, or takes over.
+#[must_use]
+pub fn first_key_request(seen: &Observed) -> Option<KeysRequest> {
+    let state = awaiting_driver(seen)?;
+    (seen.heal.is_mine(seen.now) && first_key_waits(seen, state).is_none())
+        .then(|| KeysRequest { from: state.clone() })
+}
+
+/// Whether this server's Node says that k3s rewrites the Secrets.
+pub(in crate::decide) fn rewrites_secrets(seen: &Observed, heal: &HealSeen) -> bool {
+    let own = heal.nodes.yes().into_iter().flatten().find(|node| node.name == seen.node.name);
+    own.and_then(|node| node.keys.as_ref()).is_some_and(KeyState::is_rewriting)
+}
+
+/// Another server whose keys differ from this one's by more than a step, with the keys that its Node shows.
+pub(in crate::decide) fn with_other_keys<'a>(
+    seen: &Observed,
+    heal: &'a HealSeen,
+) -> Option<(&'a str, Option<&'a KeyState>)> {
+    let keys = &heal.restart.keys;
+    let own = keys.on_disk.as_ref().filter(|_| keys.count > Some(0))?;
+    let is_voter =
+        |name: &str| name != seen.node.name && voters(seen.own_members()).any(|one| one.node == name);
+    let others = heal.nodes.yes()?.iter().filter(|node| is_voter(&node.name));
+    others.map(|node| (node.name.as_str(), node.keys.as_ref())).find(|(name, theirs)| {
+        // A server that is off takes the datastore's keys when it starts. Keys that servers made themselves are
+        // not in the datastore.
+        let serves = seen.other_servers().any(|claim| claim.name == *name && claim.serves());
+        theirs.map_or(serves, |theirs| {
+            let in_step = theirs == own
+                || theirs.is_behind(own)
+                || own.is_behind(theirs)
+                || theirs.next_step().is_none();
+            !in_step && (serves || own.is_start() && theirs.is_start())
+        })
+    })
+}
+
+/// Servers that cannot read each other's Secrets. A restart or a replacement could make that worse.
+pub(in crate::decide) fn keys_differ(seen: &Observed) -> Option<Why> {
+    seen.heal.since.keys_differ.filter(|since| seen.age(*since) >= ANNOTATION_DELAY)?;
+    let (name, theirs) = with_other_keys(seen, &seen.heal)?;
+    let own = seen.heal.restart.keys.on_disk.as_ref()?;
+    let next = match theirs {
+        Some(theirs) if !own.is_start() || !theirs.is_start() => {
+            "if k3s secrets-encrypt rotate-keys ran on one server, restart k3s on the others, one at a time"
+        }
+        None if !own.is_start() => "set secrets-encryption there, then restart Muster and k3s there",
+        _ => {
+            "do not restart, reset or replace a server: it may have the only key to some Secrets. Run on every \
+             server: muster secrets repair"
+        }
+    };
+    let detail = format!("{name} and this server have different keys, and cannot read each other's Secrets");
+    Some(Why::new(Rule::SecretsKeysDiffer, detail, next))
 }
 
 /// Why it is not certain that every server uses these keys.
@@ -80,10 +169,14 @@ fn straggler(seen: &Observed, state: &KeyState) -> Option<Cow<'static, str>> {
     {
         let name = &member.node;
         return Some(
-            format!(
-                "k3s on {name} rewrites all Secrets. If kubectl get events shows SecretsUpdateError, fix its cause and restart k3s there"
-            )
-            .into(),
+            format!("k3s on {name} rewrites all Secrets. If this lasts, look for SecretsUpdateError in kubectl get events").into(),
+        );
+    }
+    if let Some(member) = members.iter().find(|member| keys_of(&member.node).is_none()) {
+        let name = &member.node;
+        return Some(
+            format!("waits until k3s on {name} runs with secrets-encryption. Every server needs the setting")
+                .into(),
         );
     }
     // A driver's Node shows a step before its k3s has restarted. A server that joins has keys before it has a Node.
@@ -123,15 +216,29 @@ pub(super) fn keys_change(seen: &Observed, role: Role) -> Option<Due> {
     if let Some(since) = seen.heal.since.keys_behind {
         let annulled_but_live = restart.restarted.is_some_and(|at| at > since);
         let hold = "k3s has restarted, and still has the old ones. See journalctl -u k3s, then: systemctl restart k3s";
+        let unset = restart.keys.count == Some(0) && !restart.keys.wanted;
+        let hold = if unset {
+            Some("set secrets-encryption on this server, too")
+        } else {
+            annulled_but_live.then_some(hold)
+        };
+        return Some(due("another server has newer keys for Secrets", hold.map(Cow::Borrowed), None));
+    }
+    if awaiting_driver(seen).is_some() {
+        let hold = first_key_waits(seen, state).unwrap_or("a server begins it in a moment".into());
+        return Some(due("secrets-encryption is set, and Secrets are not encrypted yet", Some(hold), None));
+    }
+    let request = seen.heal.requests.keys.as_ref()?;
+    if seen.heal.since.rewriting.is_some_and(|since| seen.age(since) >= REWRITE_TIMEOUT) {
         return Some(due(
-            "another server has newer keys for Secrets",
-            annulled_but_live.then_some(hold.into()),
+            "k3s has not finished rewriting the Secrets, and must begin again",
+            just_restarted(seen),
             None,
         ));
     }
-    let request = seen.heal.requests.keys.as_ref()?;
+    let is_finished = state.is_finished_since(&request.from);
     let detail = match state.next_step() {
-        _ if is_new(state, request) => "step 3 of 3: the servers drop the old key for Secrets",
+        _ if is_finished => "step 3 of 3: every Secret has the new key, and the servers drop any other",
         Some(KeyStep::Reencrypt) => "step 2 of 3: the servers write Secrets with the new key",
         _ => "step 1 of 3: the servers get a new key for Secrets",
     };
@@ -141,8 +248,12 @@ pub(super) fn keys_change(seen: &Observed, role: Role) -> Option<Due> {
         return Some(due(detail, saves.then_some("k3s saves the keys".into()).or(again), None));
     }
     match (straggler(seen, state), state.next_step()) {
-        (None, Some(_)) if is_new(state, request) => None,
+        (None, Some(_)) if is_finished => None,
         (None, None) => Some(due(detail, Some("see: k3s secrets-encrypt status".into()), None)),
-        (hold, step) => Some(due(detail, hold, step)),
+        (hold, step) => Some(due(detail, hold.or(restart.keys.obstacle.map(Cow::Borrowed)), step)),
     }
 }
+
+#[cfg(test)]
+#[path = "secrets_tests.rs"]
+mod tests;

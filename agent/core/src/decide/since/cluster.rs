@@ -9,7 +9,7 @@ use crate::core::{Known, NodeId};
 use crate::decide::heal::quorum::voters;
 use crate::decide::heal::{
     HealSeen, LeaveRequest, Order, OwnServer, RebootOrder, Verdict, is_tried, judge, keeps_place,
-    keys_are_behind, notice, on_their_way, strangers,
+    keys_are_behind, notice, on_their_way, rewrites_secrets, strangers, with_other_keys,
 };
 use crate::decide::observed::Observed;
 use crate::gossip::Peer;
@@ -36,6 +36,10 @@ pub struct Since {
     pub tried: Option<Duration>,
     /// Another server has newer keys for Secrets.
     pub keys_behind: Option<Duration>,
+    /// Another server has unrelated keys.
+    pub keys_differ: Option<Duration>,
+    /// k3s rewrites all Secrets here.
+    pub rewriting: Option<Duration>,
     pub reboot: RebootOrder,
     notice: Option<Duration>,
     too_many: bool,
@@ -50,6 +54,8 @@ impl Since {
         follow(&mut self.silent, now, silent);
         lasts(&mut self.nodeless, now, heal.own.node.is_absent());
         lasts(&mut self.keys_behind, now, keys_are_behind(seen, heal));
+        lasts(&mut self.keys_differ, now, with_other_keys(seen, heal).is_some());
+        lasts(&mut self.rewriting, now, rewrites_secrets(seen, heal));
         self.reboot = self.reboot.next(heal, now);
         lasts(&mut self.tried, now, is_tried(seen, &heal.restart.release));
         if let Known::Yes(nodes) = &heal.nodes {

@@ -32,7 +32,7 @@ use crate::k3s::probe::Probe;
 use crate::k3s::spec::Passwords;
 use crate::k3s::started::Started;
 use crate::k3s::step::Release;
-use crate::k3s::{K3sRole, Paths, data_mounts, encryption, foreign_service, own, unsettled};
+use crate::k3s::{K3sRole, Paths, data_mounts, encryption, foreign_service, key_file, own, unsettled};
 use crate::ledger::{Data, Record};
 
 pub(super) use seen::member;
@@ -175,7 +175,11 @@ impl K3s {
             self.on_disk = (on_disk, clock::since_boot());
         }
         (self.running, self.changed) = self.compared();
+        let settings = own::with_users_keys(&self.settings, &self.paths).0;
         self.keys = KeysSeen {
+            count: key_file::count(&self.paths).yes().copied(),
+            wanted: encryption::is_wanted(&settings, &self.paths),
+            obstacle: encryption::obstacle(&settings, &self.paths, &self.version()),
             on_disk: self.on_disk.0.as_ref().and_then(Started::keys),
             at_start: Started::read(&self.paths).as_ref().and_then(Started::keys),
         };
@@ -272,8 +276,7 @@ impl K3s {
     pub(super) fn short(&mut self, address: IpAddr) -> Vec<Why> {
         let (settings, ignored) = own::with_users_keys(&self.settings, &self.paths);
         let mut short: Vec<Why> = self.fetch.kept().into_iter().chain(ignored).collect();
-        let wanted = encryption::is_wanted(&settings, &self.paths);
-        short.extend(encryption::of_data(&self.paths).and_then(|has| encryption::kept(wanted, has)));
+        short.extend(encryption::kept(&settings, &self.paths));
         let Some((_, facts)) = &self.facts else { return short };
         if let Some(node) = facts.live.yes().and_then(|live| live.node.yes()) {
             let elsewhere = pods::elsewhere(&node.annotations, address, &settings, netif::interface_of);
