@@ -11,8 +11,10 @@ use crate::gossip::WantedRole;
 use crate::host::before_start;
 use crate::identity::Birth;
 use crate::k3s::own::with_users_keys;
+use crate::k3s::permanent::Permanent;
 use crate::k3s::unsettled::blocks_founding;
-use crate::k3s::{Paths, release};
+use crate::k3s::{K3sRole, Paths, encryption, held, release};
+use crate::ledger::Data;
 
 pub(super) fn show(flags: &Flags, verbose: bool, json: bool) -> anyhow::Result<u8> {
     let (shown, problems) = match load(std::path::Path::new("/"), &Env::of_process(), flags) {
@@ -152,10 +154,23 @@ fn unsettled(settings: &Settings) -> Option<Why> {
         .filter(|_| founds)
 }
 
-/// Keys in k3s's own files that Muster overrides.
+/// Keys that Muster overrides, and changes that it holds back.
 fn without_effect(settings: &Settings) -> Vec<String> {
     let paths = Paths::new(&settings.k3s.data_dir, &settings.state_dir);
-    let ignored = with_users_keys(&settings.k3s, &paths).1;
+    let (mut k3s, mut ignored) = with_users_keys(&settings.k3s, &paths);
+    ignored.extend(encryption::kept(&k3s, &paths));
+    if let Ok(Some(record)) = crate::ledger::peek(&settings.state_dir)
+        && let (Some(certificate), Data::Member { role, .. }) = (&record.certificate, &record.data)
+        && let Some(role) = K3sRole::of(*role)
+    {
+        let kept = Permanent::read(&settings.state_dir, &certificate.ca_hash);
+        ignored.extend(kept.contradicted(&paths).into_iter().chain(held::hold(
+            kept.flags(),
+            &mut k3s,
+            role,
+            &paths,
+        )));
+    }
     ignored.iter().map(|why| format!("{}; {}", why.detail, why.next)).collect()
 }
 

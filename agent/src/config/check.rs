@@ -406,7 +406,13 @@ impl Checker<'_> {
         let datastore = self.datastore();
         let server_config = self.raw(Key::K3sServerConfig);
         let agent_config = self.raw(Key::K3sAgentConfig);
+        let allow_change = self.list(Key::K3sAllowChange, |text| {
+            let names: Vec<&str> = super::procedures().map(|one| one.name()).collect();
+            let valid = || format!("valid values are {}", names.join(", "));
+            names.contains(&text).then(|| text.to_owned()).ok_or_else(valid)
+        });
         Some(K3sSettings {
+            allow_change,
             version: version?,
             version_named,
             sources,

@@ -134,12 +134,18 @@ fn arguments<'a>(key: &'a str, value: &'a Value) -> impl Iterator<Item = &'stati
         _ => Vec::new(),
     };
     texts.into_iter().flat_map(|text| text.split(',')).filter_map(move |text| {
-        let name = text.split('=').next().unwrap_or_default();
-        let name =
-            name.trim_matches(|c: char| c == '-' || c.is_whitespace()).to_ascii_lowercase().replace('_', "-");
+        let name = argument_name(text);
         let is = |owned: &str| name == owned || owned.ends_with('-') && name.starts_with(owned);
         ARGUMENTS.iter().find(|argument| argument.of == key && is(argument.name))
     })
+}
+
+/// The name in `name=value`. A `+` or `-` after it tells k3s to add to its own value.
+pub(crate) fn argument_name(argument: &str) -> String {
+    let name = argument.split('=').next().unwrap_or_default();
+    name.trim_matches(|c: char| c == '-' || c == '+' || c.is_whitespace())
+        .to_ascii_lowercase()
+        .replace('_', "-")
 }
 
 /// Whether k3s can take a value for one of its flags.
@@ -168,8 +174,8 @@ mod tests {
     #[test]
     fn what_decides_which_cluster_a_node_is_in_is_never_free() {
         let free = |whose: &Whose| matches!(whose, Whose::Free | Whose::Servers | Whose::AllServers);
-        let owned = FLAGS.iter().filter(|(_, whose)| !free(whose));
-        let names = owned.map(|(name, _)| (*name).to_owned());
+        let owned = FLAGS.iter().filter(|(_, whose, _)| !free(whose));
+        let names = owned.map(|(name, ..)| (*name).to_owned());
         let families = FAMILIES.iter().map(|(begin, _)| format!("{begin}x"));
         let letters = ('a'..='z').filter(|letter| *letter != 'v').map(String::from);
         for name in names.chain(families).chain(letters) {
@@ -212,6 +218,7 @@ mod tests {
             let spellings = [
                 json!([format!("{name}=1")]),
                 json!(format!("{name}=1")),
+                json!(format!("{name}+=1")),
                 json!(["a=b", format!("--{}=1", name.to_uppercase())]),
                 json!(format!("a=b, {}", name.replace('-', "_"))),
             ];

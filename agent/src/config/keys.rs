@@ -193,6 +193,8 @@ keys! {
         "More of k3s's flags for servers, as in its own `config.yaml`. Flags that Muster sets are refused, with the key to use instead.";
     K3sAgentConfig "k3s.agent-config" Table table(),
         "More of k3s's flags for agents.";
+    K3sAllowChange "k3s.allow-change" List list(&[]),
+        "Flags of k3s that Muster may change although that [needs more than a restart](#changing-a-flag-of-k3s), such as `flannel-backend`.";
     HostSkip "host.skip" List list(&[]),
         "Rows of [host preparation](host.md) that Muster skips, by name.";
     HostModules "host.modules" List list(&[]),

@@ -48,7 +48,7 @@ mod words;
 
 #[cfg(test)]
 pub(crate) use muster_core::config::testing;
-use muster_core::config::{discovery, k3s_flags, next_token, settings};
+use muster_core::config::{discovery, k3s_changes, k3s_flags, next_token, settings};
 
 pub use changes::ConfigWatcher;
 pub use datastore::database_address;
@@ -61,10 +61,11 @@ pub(crate) use explicit::{ExplicitSetting, explicit_settings};
 pub use fingerprint::SourceStamps;
 pub use flags::Flags;
 pub(crate) use group_keys::{Unsettled, is_for_group, is_permanent, unsettled};
+pub(crate) use k3s_changes::{Procedure, is_kept_for_life, procedures};
 pub(crate) use k3s_flags::{decides_cluster, is_for_agents, plain_key};
 #[cfg(any(test, fuzzing))]
 pub(crate) use k3s_keys::can_be_flag;
-pub(crate) use k3s_keys::{deciding_argument, refused as refused_k3s_keys};
+pub(crate) use k3s_keys::{argument_name, deciding_argument, refused as refused_k3s_keys};
 pub use kernel::{BootUrl, ToFetch};
 pub use load::{Loaded, TokenSource, load, load_making_token, load_without_token};
 pub use merge::SetBy;

@@ -39,6 +39,9 @@ pub(super) fn spelt(key: Key, text: String) -> String {
     if key == Key::HostSkip {
         return crate::profile::row(&text.to_ascii_lowercase()).map_or(text, |row| row.name.to_owned());
     }
+    if key == Key::K3sAllowChange {
+        return text.to_ascii_lowercase();
+    }
     for word in words(key) {
         let rest = text.get(word.len()..).filter(|rest| rest.is_empty() || word.ends_with(':'));
         if let Some(rest) = rest

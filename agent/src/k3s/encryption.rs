@@ -14,6 +14,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::config_file::{is_false, read_mapping};
+use super::held::{self, FlagValues};
 use super::key_file::{self, KeyFile};
 use super::own::{drop_ins, is_musters};
 use super::probe::ca_of_servers;
@@ -33,7 +34,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The value of a flag for servers. `settings` include the operator's `config.yaml`.
 fn flag(name: &str, settings: &K3sSettings, paths: &Paths) -> Option<Value> {
-    let later = drop_ins(paths).into_iter().rev().find_map(|(_, mut keys)| keys.remove(name));
+    let later = drop_ins(paths).into_iter().rev().find_map(|mut file| file.keys.remove(name));
     let own = settings.server_config.iter().find(|(key, _)| plain_key(key) == name);
     later.or_else(|| own.map(|(_, value)| value.clone()))
 }
@@ -78,32 +79,36 @@ pub fn as_configured(paths: &Paths) -> Option<bool> {
     Some(keys.get(FLAG).is_some_and(|value| !is_false(value)))
 }
 
-/// Asks a server whether it runs with the flag. k3s refuses a joining server that differs from it.
+/// What a joining server takes from the server that it joins, because k3s refuses it otherwise.
+pub struct ServerFlags {
+    pub encrypts: bool,
+    pub held: FlagValues,
+}
+
+/// Asks a server for the flags with which it runs.
 pub async fn of_server(
     http: &Http,
     base: &str,
     ca: &CaBundle,
     agent_password: &Secret,
-) -> Result<bool, String> {
-    #[derive(Deserialize)]
-    struct Config {
-        #[serde(rename = "EncryptSecrets")]
-        encrypts: bool,
-    }
+) -> Result<ServerFlags, String> {
     let (url, trust) = (format!("{base}/v1-k3s/config"), Trust::Only(ca.pinned()));
     let credentials = Credentials::Password { user: "node", password: agent_password };
     let deadline = super::supervisor::DEADLINE;
     let request = HttpRequest { url: &url, trust: &trust, credentials, deadline, most_bytes: 1 << 20 };
-    let config = match http.get(&request).await {
+    let flags = match http.get(&request).await {
         Ok(answer) if answer.status == 200 => {
-            serde_json::from_slice::<Config>(&answer.body).map_err(|error| error.to_string())
+            let config: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+            let flags = |encrypts| ServerFlags { encrypts, held: held::of_server(&config) };
+            config["EncryptSecrets"]
+                .as_bool()
+                .map(flags)
+                .ok_or_else(|| "its answer has another form".to_owned())
         }
         Ok(answer) => Err(format!("it answers {}: {}", answer.status, answer.excerpt())),
         Err(error) => Err(error.to_string()),
     };
-    config
-        .map(|config| config.encrypts)
-        .map_err(|cause| format!("cannot ask {base} whether the cluster encrypts Secrets: {cause}"))
+    flags.map_err(|cause| format!("cannot ask {base} for the cluster's flags: {cause}"))
 }
 
 /// Reports that the setting was removed from a cluster that has keys.

@@ -23,6 +23,7 @@ pub mod foreign_service;
 pub(crate) mod fuzz;
 #[cfg(test)]
 mod gate_tests;
+pub mod held;
 pub mod kept;
 pub mod key_file;
 pub mod key_repair;

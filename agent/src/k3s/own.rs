@@ -128,13 +128,30 @@ pub(super) fn users_file(paths: &Paths) -> Known<(PathBuf, String)> {
     text_for_k3s(&path).map(|text| (path, text))
 }
 
-/// The keys of each readable file in `config.yaml.d`, in the order in which k3s reads them.
-pub(super) fn drop_ins(paths: &Paths) -> Vec<(PathBuf, BTreeMap<String, Value>)> {
+/// A readable file in `config.yaml.d`.
+pub(super) struct DropIn {
+    pub(super) path: PathBuf,
+    pub(super) keys: BTreeMap<String, Value>,
+    text: String,
+}
+
+impl DropIn {
+    /// Whether it adds to a key of the earlier files. Otherwise it replaces that key.
+    pub(super) fn appends(&self, key: &str) -> bool {
+        let appending = format!("{key}+");
+        self.text.lines().any(|line| line.split('#').next().is_some_and(|line| line.contains(&appending)))
+    }
+}
+
+/// The drop-ins in the order in which k3s reads them.
+pub(super) fn drop_ins(paths: &Paths) -> Vec<DropIn> {
     let files = extra_config_files(paths);
     let files = files.yes().into_iter().flatten().filter(|(kind, _)| *kind == ForeignKind::ConfigDropIn);
-    files
-        .filter_map(|(_, path)| Some((path.clone(), read_mapping(text_for_k3s(path).yes()?).ok()?)))
-        .collect()
+    let read = |path: &PathBuf| {
+        let text = text_for_k3s(path).yes()?.clone();
+        Some(DropIn { path: path.clone(), keys: read_mapping(&text).ok()?, text })
+    };
+    files.filter_map(|(_, path)| read(path)).collect()
 }
 
 /// Whether the configuration that Muster wrote here names an interface for pods' packets; nothing where it wrote none.

@@ -11,17 +11,17 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::config_file::{items, read_mapping};
+use super::held::{self, FlagValues};
 use super::own::{drop_ins, is_musters};
-use super::{CaBundle, Paths};
-use crate::config::{Cidr, K3sSettings};
+use super::started::Started;
+use super::{CaBundle, K3sRole, Paths};
+use crate::config::{Cidr, K3sSettings, is_kept_for_life};
 use crate::core::{CaHash, Rule, Why};
 use crate::edge::fs::{self, FsError};
 
 /// Name of the file in the state directory.
 pub(crate) const FILE: &str = "k3s-cluster.json";
 
-/// k3s's keys with values that a cluster keeps.
-const KEYS: [&str; 4] = ["cluster-cidr", "service-cidr", "cluster-dns", "cluster-domain"];
 /// Set where an external database keeps the cluster. Its address may change.
 const OUTSIDE: &str = "datastore-endpoint";
 
@@ -36,6 +36,9 @@ pub struct Permanent {
     /// CAs that this one, or one of these, has signed; the newest last.
     #[serde(default)]
     cas: Vec<CaHash>,
+    /// The flags that need more than a restart, as k3s last served with them here.
+    #[serde(default)]
+    flags: FlagValues,
 }
 
 impl Permanent {
@@ -45,7 +48,12 @@ impl Permanent {
         let text = fs::known_text(&state_dir.join(FILE));
         let kept = text.yes().and_then(|text| serde_json::from_str::<Self>(text).ok());
         let kept = kept.filter(|kept| kept.certificate == *certificate);
-        kept.unwrap_or_else(|| Self { certificate: certificate.clone(), keys: None, cas: Vec::new() })
+        kept.unwrap_or_else(|| Self {
+            certificate: certificate.clone(),
+            keys: None,
+            cas: Vec::new(),
+            flags: FlagValues::new(),
+        })
     }
 
     /// Keeps it.
@@ -116,6 +124,31 @@ impl Permanent {
         holds
     }
 
+    #[must_use]
+    pub fn flags(&self) -> &FlagValues {
+        &self.flags
+    }
+
+    /// Records the flags of a k3s that serves, unless its files have changed since it started. Returns whether
+    /// anything is new.
+    pub fn keep_flags(&mut self, paths: &Paths, role: K3sRole) -> bool {
+        let Some(written) = held::written(paths, role).filter(|written| *written != self.flags) else {
+            return false;
+        };
+        let both = Started::read(paths).zip(Started::now(paths));
+        // Without a record of the start, the files are all that is known.
+        let runs = both.map_or(self.flags.is_empty(), |(started, now)| started.changed(&now).is_empty());
+        if runs {
+            self.flags = written;
+        }
+        runs
+    }
+
+    /// Takes the flags of the server that this one joins.
+    pub fn join_with(&mut self, flags: FlagValues) {
+        self.flags.extend(flags);
+    }
+
     /// Puts the values of this cluster into the settings, and says what they had instead.
     pub fn hold(&self, settings: &mut K3sSettings) -> Option<Why> {
         let keys = self.keys.as_ref()?;
@@ -175,7 +208,7 @@ impl Permanent {
             path.display()
         );
         let next = "take the key out of that file now: k3s would read it at its next start, and the cluster would break";
-        Some(Why::new(Rule::ClusterKeeps, detail, next))
+        Some(Why::new(Rule::K3sFileContradicts, detail, next))
     }
 }
 
@@ -195,7 +228,7 @@ fn written(paths: &Paths) -> Option<BTreeMap<String, String>> {
 
 /// The same for each extra file that k3s reads.
 fn extra_settings(paths: &Paths) -> Vec<(PathBuf, BTreeMap<String, String>)> {
-    drop_ins(paths).into_iter().map(|(path, keys)| (path, permanent_keys(keys))).collect()
+    drop_ins(paths).into_iter().map(|file| (file.path, permanent_keys(file.keys))).collect()
 }
 
 fn permanent_keys(keys: BTreeMap<String, Value>) -> BTreeMap<String, String> {
@@ -206,7 +239,7 @@ fn permanent_keys(keys: BTreeMap<String, Value>) -> BTreeMap<String, String> {
         texts.join(",")
     };
     keys.iter()
-        .filter(|(key, _)| KEYS.contains(&key.as_str()))
+        .filter(|(key, _)| is_kept_for_life(key))
         .map(|(key, value)| (key.clone(), text(value)))
         .collect()
 }
@@ -306,6 +339,19 @@ mod tests {
     }
 
     #[test]
+    fn flags_are_recorded_only_once_k3s_has_started_with_them() {
+        let (_root, paths) = host(FOUNDED);
+        super::super::own::tests::write(&paths, "usr/local/bin/k3s", "");
+        let mut kept = Permanent::read(&paths.state_dir, &ca(1));
+        Started::note(&paths);
+        assert!(kept.keep_flags(&paths, K3sRole::Server) && kept.flags()["docker"].is_empty());
+        fs::write_atomic(&paths.config(), format!("{FOUNDED}docker: true\n").as_bytes(), 0o600).unwrap();
+        assert!(!kept.keep_flags(&paths, K3sRole::Server));
+        Started::note(&paths);
+        assert!(kept.keep_flags(&paths, K3sRole::Server) && kept.flags()["docker"] == ["true"]);
+    }
+
+    #[test]
     fn a_file_beside_musters_counts_as_k3s_takes_it() {
         let (_root, paths) = host(FOUNDED);
         let other = paths.config_dir().join("config.yaml.d/10.yaml");
@@ -314,6 +360,6 @@ mod tests {
         assert!(kept.keep(&paths, &["10.52.0.0/24".into()]));
         assert_eq!(kept.contradicted(&paths), None);
         fs::write_atomic(&other, b"cluster-cidr: 10.62.0.0/16\n", 0o644).unwrap();
-        assert_eq!(kept.contradicted(&paths).unwrap().rule, "cluster-keeps");
+        assert_eq!(kept.contradicted(&paths).unwrap().rule, "k3s-file-contradicts");
     }
 }

@@ -46,7 +46,7 @@ impl Started {
             }
         }
         // Muster repeats a drop-in's value in config.yaml. That is no change.
-        if super::own::drop_ins(paths).iter().any(|(_, keys)| keys.contains_key(super::encryption::FLAG)) {
+        if super::own::drop_ins(paths).iter().any(|file| file.keys.contains_key(super::encryption::FLAG)) {
             parts.remove(super::encryption::FLAG);
         }
         let extra = match extra_config_files(paths) {

@@ -38,6 +38,7 @@ pub fn settings() -> K3sSettings {
         datastore: None,
         server_config: std::collections::BTreeMap::new(),
         agent_config: std::collections::BTreeMap::new(),
+        allow_change: Vec::new(),
     }
 }
 

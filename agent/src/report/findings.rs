@@ -117,7 +117,13 @@ fn own(status: &Status, found: &mut Vec<Finding>) {
         status.phase != Phase::Serving && row.is_some_and(|row| row.blocks == Blocks::Everything)
     };
     // k3s keeps running with these until its next start.
-    let later = [Rule::K3sTokenRotated, Rule::K3sCaReplaced, Rule::ClusterKeeps];
+    let later = [
+        Rule::K3sTokenRotated,
+        Rule::K3sCaReplaced,
+        Rule::ClusterKeeps,
+        Rule::K3sChangeHeld,
+        Rule::K3sFileContradicts,
+    ];
     let by = |why: &Why| if stops(why) || why.is_any(&later) { FixedBy::You } else { FixedBy::Nobody };
     found.extend(status.host.iter().map(|why| finding(by(why), None, why.clone())));
 }

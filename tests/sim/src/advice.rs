@@ -163,6 +163,8 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::K3sTokenRotated, FILES),
     (Rule::K3sCaReplaced, FILES),
     (Rule::SecretsKeysDiffer, FILES),
+    (Rule::K3sChangeHeld, FILES),
+    (Rule::K3sFileContradicts, FILES),
     (Rule::NetworkPluginMissing, Looks),
     (Rule::K3sVariableIgnored, FILES),
     (Rule::RequestUnreadable, FILES),

@@ -410,6 +410,7 @@ pub fn settings(at: usize, founders: usize, dice: &mut Dice) -> Settings {
         state_dir: PathBuf::from("/nowhere"),
         run_dir: PathBuf::from("/nowhere"),
         k3s: K3sSettings {
+            allow_change: Vec::new(),
             datastore: None,
             version: "v1.33.1+k3s1".to_owned(),
             version_named: true,

@@ -2,6 +2,7 @@
 
 mod cidr;
 pub mod discovery;
+pub mod k3s_changes;
 pub mod k3s_flags;
 pub mod next_token;
 pub mod settings;

@@ -121,6 +121,8 @@ pub struct K3sSettings {
     pub server_config: BTreeMap<String, serde_json::Value>,
     /// More keys for the agents' config.yaml.
     pub agent_config: BTreeMap<String, serde_json::Value>,
+    /// Flags whose change an operator allows, although it needs more than a restart.
+    pub allow_change: Vec<String>,
 }
 
 impl K3sSettings {

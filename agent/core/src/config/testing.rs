@@ -95,6 +95,7 @@ fn defaults() -> Settings {
             datastore: None,
             server_config: Default::default(),
             agent_config: Default::default(),
+            allow_change: Vec::new(),
         },
         host: HostSettings::default(),
         api_addresses: Vec::new(),

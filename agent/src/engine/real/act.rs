@@ -109,7 +109,7 @@ impl Real {
             interface,
             api_names: self.api_names(),
         };
-        let (k3s, _) = crate::k3s::own::with_users_keys(&self.settings.k3s, &self.k3s.paths);
+        let k3s = self.k3s_settings(wanted);
         let (k3s, paths, passwords) = (&k3s, &self.k3s.paths, &self.k3s.passwords);
         let encrypting = |spec: K3sSpec| Some(spec.with_encryption(self.encrypts(k3s)));
         match wanted {
@@ -132,12 +132,16 @@ impl Real {
     }
 
     async fn configure(&mut self, wanted: &K3sWanted) -> Outcome {
+        let joins_encrypted = match self.take_clusters_flags(wanted).await {
+            Ok(encrypts) => encrypts,
+            Err(cause) => return Outcome::Failed(cause),
+        };
         let mut spec = match self.spec(wanted) {
             Ok(Some(spec)) => spec,
             Ok(None) => return Outcome::AlreadySo,
             Err(error) => return Outcome::Failed(chain(&error)),
         };
-        spec = match self.with_clusters_keys(spec, wanted).await {
+        spec = match self.with_clusters_keys(spec, joins_encrypted) {
             Ok(spec) => spec,
             Err(cause) => return Outcome::Failed(cause),
         };

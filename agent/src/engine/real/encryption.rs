@@ -1,4 +1,4 @@
-//! Finds out whether this server's k3s must run with `secrets-encryption`.
+//! Gives k3s the flags that its cluster needs where the settings differ, `secrets-encryption` above all.
 
 use super::Real;
 use crate::config::K3sSettings;
@@ -7,10 +7,29 @@ use crate::decide::K3sWanted;
 use crate::gossip::Role;
 use crate::k3s::spec::K3sSpec;
 use crate::k3s::supervisor::SupervisorApi;
-use crate::k3s::{encryption, key_file};
+use crate::k3s::{K3sRole, encryption, key_file, own};
 use crate::ledger::Data;
 
 impl Real {
+    /// The settings for k3s: with the operator's `config.yaml`, and without the changes that are held back.
+    pub(super) fn k3s_settings(&self, wanted: &K3sWanted) -> K3sSettings {
+        let mut settings = own::with_users_keys(&self.settings.k3s, &self.k3s.paths).0;
+        if self.joins() {
+            // k3s admits a server only with the cluster's values. An allowed change follows afterwards.
+            settings.allow_change.clear();
+        }
+        if let K3sWanted::InCluster { role, .. } = wanted
+            && let Some(role) = K3sRole::of(*role)
+        {
+            self.k3s.hold(&mut settings, role);
+        }
+        settings
+    }
+
+    fn joins(&self) -> bool {
+        matches!(lock(&self.ledger).record().data, Data::Joining { role: Role::Server, .. })
+    }
+
     /// A server with keys keeps the flag, and so does a member whose data cannot be seen.
     pub(super) fn encrypts(&self, settings: &K3sSettings) -> bool {
         let (paths, is_member) = (&self.k3s.paths, lock(&self.ledger).record().is_member_server());
@@ -22,27 +41,22 @@ impl Real {
     }
 
     /// Gives a joining server the cluster's flag, and keeps any server but a new cluster's first from making a key.
-    pub(super) async fn with_clusters_keys(
-        &self,
-        spec: K3sSpec,
-        wanted: &K3sWanted,
-    ) -> Result<K3sSpec, String> {
-        let joins = self.joins_encrypted(wanted).await?;
+    pub(super) fn with_clusters_keys(&self, spec: K3sSpec, joins: Option<bool>) -> Result<K3sSpec, String> {
         let encrypts = joins.unwrap_or(spec.encrypts());
         let has_started = encryption::has_keys(&self.k3s.paths).is_some();
-        if encrypts && (joins.is_some() || has_started) {
+        if encrypts && spec.role == K3sRole::Server && (joins.is_some() || has_started) {
             key_file::prevent_own_key(&self.k3s.paths).map_err(|error| chain(&error))?;
         }
         Ok(spec.with_encryption(encrypts))
     }
 
-    /// The flag of the server through which this one joins. `None` unless a server joins without data.
-    async fn joins_encrypted(&self, wanted: &K3sWanted) -> Result<Option<bool>, String> {
+    /// Asks the server through which this one joins for its flags, and returns whether it encrypts Secrets. `None`
+    /// unless a server joins without data.
+    pub(super) async fn take_clusters_flags(&mut self, wanted: &K3sWanted) -> Result<Option<bool>, String> {
         let K3sWanted::InCluster { role: Role::Server, server: Some(server), ca } = wanted else {
             return Ok(None);
         };
-        let joins = matches!(lock(&self.ledger).record().data, Data::Joining { .. });
-        if !joins || encryption::has_keys(&self.k3s.paths).is_some() {
+        if !self.joins() || encryption::has_keys(&self.k3s.paths).is_some() {
             return Ok(None);
         }
         let base = server_url(*server);
@@ -51,6 +65,8 @@ impl Real {
         let shown =
             shown.yes().filter(|shown| shown.hash() == ca || kept.is_some_and(|kept| kept.has(shown.hash())));
         let shown = shown.ok_or_else(|| format!("{base} does not show the cluster's CA"))?;
-        encryption::of_server(&self.http, &base, shown, &self.k3s.passwords.agent).await.map(Some)
+        let flags = encryption::of_server(&self.http, &base, shown, &self.k3s.passwords.agent).await?;
+        self.k3s.join_with(flags.held);
+        Ok(Some(flags.encrypts))
     }
 }

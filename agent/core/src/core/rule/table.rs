@@ -18,7 +18,7 @@ rules! {
             | "checks again every few seconds"
             | "`systemctl restart muster`; k3s keeps running. Settings that a cluster keeps for life, such as its name and networks, must be put back";
         ClusterKeeps "cluster-keeps" Either:
-            "the settings, or a file that k3s reads, have other networks, another domain or another datastore than the running cluster. A cluster keeps these for life"
+            "the settings have other networks, another domain or another datastore than the running cluster, or lack its `secrets-encryption`. A cluster keeps these for life"
             | "keeps running with what the cluster has"
             | "put back the values that `muster why` names";
         ConfigurationDoubtful "configuration-doubtful" Either:
@@ -825,6 +825,14 @@ rules! {
             "your own files for k3s set networks, a datastore or something else that the whole cluster shares, and Muster's settings differ"
             | "creates no cluster; joins an existing one"
             | "write the line that `muster why` names into Muster's settings, on every machine";
+        K3sChangeHeld "k3s-change-held" Person:
+            "a flag of k3s was changed that [needs more than a restart](configuration.md#changing-a-flag-of-k3s)"
+            | "keeps the old value"
+            | "put the setting back, or follow the steps that `muster why` shows";
+        K3sFileContradicts "k3s-file-contradicts" Person:
+            "a file in `config.yaml.d` changes a flag that is fixed for life, or that needs more than a restart"
+            | "does not restart k3s"
+            | "undo the change before k3s restarts, or follow the steps that `muster why` shows";
         K3sTokenRotated "k3s-token-rotated" Either:
             "`k3s token rotate` changed the servers' token, and Muster has the old one. k3s runs until its next start, and then fails"
             | "keeps running"

@@ -37,7 +37,8 @@ pub(super) enum Patience {
 
 /// Why k3s would not start again with the current files.
 pub(super) fn is_barred(seen: &Observed) -> Option<Cow<'static, str>> {
-    let fatal = |why: &&Why| why.is_any(&[Rule::K3sTokenRotated, Rule::K3sCaReplaced]);
+    let fatal =
+        |why: &&Why| why.is_any(&[Rule::K3sTokenRotated, Rule::K3sCaReplaced, Rule::K3sFileContradicts]);
     let changed = seen.host.short.iter().find(fatal);
     let said = |why: &Why| format!("waits until {} is settled: k3s would not start again", why.rule).into();
     changed.map(said).or_else(|| halted(seen))

@@ -274,10 +274,13 @@ impl K3s {
 
     /// Warnings that block nothing. Also records, for the claim, whether pod traffic uses the default route.
     pub(super) fn short(&mut self, address: IpAddr) -> Vec<Why> {
-        let (settings, ignored) = own::with_users_keys(&self.settings, &self.paths);
+        let (mut settings, ignored) = own::with_users_keys(&self.settings, &self.paths);
         let mut short: Vec<Why> = self.fetch.kept().into_iter().chain(ignored).collect();
         short.extend(encryption::kept(&settings, &self.paths));
         let Some((_, facts)) = &self.facts else { return short };
+        if let Known::Yes(role) = facts.running() {
+            short.extend(self.hold(&mut settings, role));
+        }
         if let Some(node) = facts.live.yes().and_then(|live| live.node.yes()) {
             let elsewhere = pods::elsewhere(&node.annotations, address, &settings, netif::interface_of);
             self.pods_by_route = elsewhere.is_some();

@@ -4,12 +4,14 @@
 use std::path::Path;
 
 use super::K3s;
+use crate::config::K3sSettings;
 use crate::core::{CaHash, Known, Rule, Why, chain};
 use crate::edge::fs;
+use crate::k3s::held::{self, FlagValues};
 use crate::k3s::permanent::Permanent;
 use crate::k3s::probe::ca_of_servers;
 use crate::k3s::{CaBundle, K3sRole, TokenFile};
-use crate::ledger::Record;
+use crate::ledger::{Data, Record};
 
 impl K3s {
     /// Learns from the last probe and from the CAs of other servers.
@@ -37,6 +39,11 @@ impl K3s {
             if let Some(node) = node.filter(|_| serves) {
                 new |= now.keep(&self.paths, &node.pods);
             }
+            let is_ready =
+                matches!(record.data, Data::Member { .. }) && facts.node_ready() == Known::Yes(true);
+            if let Some(role) = facts.running().yes().filter(|_| is_ready) {
+                new |= now.keep_flags(&self.paths, *role);
+            }
         }
         self.unsaved |= new;
         self.permanent = Some(now);
@@ -50,6 +57,21 @@ impl K3s {
             }
             _ => self.unsaved = false,
         }
+    }
+
+    /// Takes the flags of the server that this one joins.
+    pub(crate) fn join_with(&mut self, flags: FlagValues) {
+        if let Some(kept) = &mut self.permanent {
+            kept.join_with(flags);
+            self.unsaved = true;
+        }
+    }
+
+    /// Holds back the changes that need more than a restart, and reports them.
+    pub(crate) fn hold(&self, settings: &mut K3sSettings, role: K3sRole) -> Vec<Why> {
+        self.permanent
+            .as_ref()
+            .map_or_else(Vec::new, |kept| held::hold(kept.flags(), settings, role, &self.paths))
     }
 
     /// The cluster's permanent settings, once known.
