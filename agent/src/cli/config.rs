@@ -4,7 +4,7 @@ use anyhow::{Context, bail};
 
 use super::{DONE, FAILED, print_json};
 use crate::config::{ConfigError, Env, Flags, FoundingMode, Settings, load, load_without_token, table};
-use crate::core::{Known, Why};
+use crate::core::{Known, Why, url_host};
 use crate::edge::clock;
 use crate::engine::real::permission::today;
 use crate::gossip::WantedRole;
@@ -157,7 +157,9 @@ fn unsettled(settings: &Settings) -> Option<Why> {
 /// Keys that Muster overrides, and changes that it holds back.
 fn without_effect(settings: &Settings) -> Vec<String> {
     let paths = Paths::new(&settings.k3s.data_dir, &settings.state_dir);
-    let (mut k3s, mut ignored) = with_users_keys(&settings.k3s, &paths);
+    let mut k3s = settings.k3s.clone();
+    k3s.tls_san.extend(settings.api_addresses.iter().map(|url| url_host(url).to_owned()));
+    let (mut k3s, mut ignored) = with_users_keys(&k3s, &paths);
     ignored.extend(encryption::kept(&k3s, &paths));
     if let Ok(Some(record)) = crate::ledger::peek(&settings.state_dir)
         && let (Some(certificate), Data::Member { role, .. }) = (&record.certificate, &record.data)

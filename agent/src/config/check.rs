@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::keys::{Key, Value, ValueKind};
 use super::merge::Merged;
-use super::problem::ConfigError;
+use super::problem::{ConfigError, MOST_PROBLEMS, shortened};
 use super::settings::{
     BackupSettings, Engine, FoundingMode, Healing, HealingMode, HostSettings, K3sSettings, Limits, Seed,
     Settings, StoreSettings, Timing,
@@ -21,7 +21,7 @@ use crate::gossip::WantedRole;
 use crate::identity::birth::parse_day;
 use crate::identity::successor::follows;
 use crate::identity::{Birth, GroupToken};
-use crate::profile::{nearest_row, row};
+use crate::profile::{ROWS, nearest_row, row};
 
 /// The secrets that were read along with the values.
 #[derive(Debug, Clone)]
@@ -437,7 +437,7 @@ impl Checker<'_> {
     /// Raw keys for k3s. None may be one that Muster manages.
     fn raw(&mut self, key: Key) -> BTreeMap<String, serde_json::Value> {
         let table = self.merged.table(key);
-        for (name, reason) in k3s_keys::refused(&table) {
+        for (name, reason) in k3s_keys::refused(&table).into_iter().take(MOST_PROBLEMS) {
             self.problems.push(ConfigError::Refused {
                 key: format!("{}.{}", key.name(), key_of(name)),
                 value: "***".into(),
@@ -495,7 +495,7 @@ impl Checker<'_> {
         let plain = key.kind() == ValueKind::Whole || number || ["***", "[]"].contains(&value);
         let value = match masked_text(key, value) {
             value if plain || value == "***" => value,
-            value => format!("\"{value}\""),
+            value => format!("\"{}\"", shortened(&value)),
         };
         ConfigError::Refused { key: key.name().into(), value, place: self.merged.origin(key), reason }
     }
@@ -557,6 +557,20 @@ fn misspelt_row(name: &str) -> Option<String> {
     let close = strsim::damerau_levenshtein(name, near) <= (name.len() / 4).max(1);
     (near != name && row(name).is_none() && close)
         .then(|| format!("there is no such row. Did you mean \"{near}\"?"))
+}
+
+/// Remarks on names in `host.skip` that resemble no row.
+pub(super) fn unknown_rows(merged: &Merged) -> impl Iterator<Item = String> {
+    let names =
+        merged.list(Key::HostSkip).iter().take(MOST_PROBLEMS).filter(|name| names::host_row(name).is_ok());
+    names.filter(|name| row(name).is_none() && misspelt_row(name).is_none()).map(|name| {
+        let (name, place) = (shortened(name), merged.origin(Key::HostSkip));
+        let rows: Vec<&str> = ROWS.iter().map(|row| row.name).collect();
+        format!(
+            "host.skip has \"{name}\" ({place}), and there is no such row. The rows are {}",
+            rows.join(", ")
+        )
+    })
 }
 
 fn dedup<T: PartialEq>(items: &mut Vec<T>) {

@@ -8,7 +8,7 @@ use toml::de::{DeTable, DeValue};
 
 use super::keys::{Key, Value, ValueKind};
 use super::merge::SetBy;
-use super::problem::ConfigError;
+use super::problem::{ConfigError, MOST_PROBLEMS};
 use super::syntax;
 
 /// What one file sets, and on which line.
@@ -86,6 +86,9 @@ impl Reader<'_> {
 
     fn section(&self, section: &str, table: &DeTable<'_>, into: &mut Fragment, problems: &mut Problems) {
         for (name, value) in table {
+            if problems.len() >= MOST_PROBLEMS {
+                return;
+            }
             let at = name.span().start;
             let full = match section {
                 "" => name.get_ref().to_string(),

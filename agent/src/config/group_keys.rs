@@ -1,7 +1,4 @@
-//! Translates cluster-wide keys in k3s's own files into Muster's settings.
-//!
-//! One machine cannot decide such a key, and most are permanent. So Muster does not adopt them from a local
-//! file. It creates no cluster until the settings, which all machines compare, agree with that file.
+//! Compares cluster-wide keys in k3s's own files with Muster's settings, and translates them into those.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -52,6 +49,8 @@ pub(crate) fn unsettled(keys: &BTreeMap<String, Value>, settings: &K3sSettings) 
                 let same = told.last().is_some_and(|told| Path::new(told) == settings.data_dir);
                 (!same).then(|| assign("data-dir", told.last().map_or("", String::as_str)))
             }
+            // k3s has dropped this flag, and ignores it.
+            _ if plain_key(key) == "no-deploy" => None,
             "k3s.disable" => disabled(&told, &settings.disable),
             _ if setting != "k3s.datastore" => {
                 let shared = settings.shared_flags().into_iter().find(|(flag, _)| *flag == plain_key(key));
@@ -77,7 +76,7 @@ pub(crate) fn unsettled(keys: &BTreeMap<String, Value>, settings: &K3sSettings) 
 }
 
 /// The texts in a value: k3s takes a list, or one text with commas.
-fn texts(value: &Value) -> Vec<String> {
+pub(crate) fn texts(value: &Value) -> Vec<String> {
     let items = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
     let text = |item: &Value| match item {
         Value::Null => String::new(),
@@ -93,7 +92,7 @@ fn texts(value: &Value) -> Vec<String> {
 }
 
 /// As Muster spells them: k3s takes an address inside the network for the network.
-fn networks(told: &[String]) -> String {
+pub(super) fn networks(told: &[String]) -> String {
     let plain =
         |text: &String| Cidr::containing(text).map_or_else(|| text.clone(), |network| network.to_string());
     told.iter().map(plain).collect::<Vec<_>>().join(",")

@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use super::k3s_flags::{ADDRESS, NETWORK, SERVICES, Whose, free, plain_key, whose};
 use super::names::{NOT_A_FLAG, is_flag};
+use super::problem::MOST_PROBLEMS;
 
 /// Keys that are no flag of k3s and look like one, each with the flag that is probably meant. k3s's servers skip an unknown key with a
 /// line in their log, and its agents do not start. Flags of newer releases are left alone: nothing is like them.
@@ -14,9 +15,13 @@ pub(crate) fn misspelt(table: &BTreeMap<String, Value>) -> Vec<(String, &'static
     let near = |key: &str| {
         let distance = |flag: &&str| strsim::damerau_levenshtein(key, flag);
         let unknown = key.len() > 5 && whose(key).is_none();
-        free().filter(|flag| unknown && distance(flag) <= 2).min_by_key(distance)
+        free()
+            .filter(|flag| unknown && flag.len().abs_diff(key.len()) <= 2 && distance(flag) <= 2)
+            .min_by_key(distance)
     };
-    table.keys().filter_map(|key| Some((key.clone(), near(plain_key(key))?))).collect()
+    // k3s has about 120 flags.
+    let keys = table.keys().take(1_000);
+    keys.filter_map(|key| Some((key.clone(), near(plain_key(key))?))).take(MOST_PROBLEMS).collect()
 }
 
 /// An argument that k3s hands on to a component, in place of what it wrote there itself.

@@ -5,6 +5,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use super::adopted::{self, Adopted};
 use super::check::{self, Secrets};
 use super::fingerprint::SourceStamps;
 use super::flags::Flags;
@@ -12,7 +13,7 @@ use super::keys::Key;
 use super::keys::Value;
 use super::merge::{Merged, SetBy};
 use super::next_token_file;
-use super::problem::{ConfigError, ConfigErrors};
+use super::problem::{ConfigError, ConfigErrors, shortened};
 use super::settings::Settings;
 use super::show::{ShownSetting, masked_text, shown, token_row};
 use super::sources::{CREDENTIAL, Env, Places, SourceValues};
@@ -65,6 +66,8 @@ pub struct Loaded {
     pub kept: Option<Why>,
     /// Files that other users can change, with the command that corrects them. Only a machine that has run before accepts them.
     pub unprotected: Vec<(String, String)>,
+    /// The settings that come from k3s's own files.
+    pub adopted: Adopted,
 }
 
 impl Loaded {
@@ -100,6 +103,11 @@ pub fn load(root: &Path, env: &Env, flags: &Flags) -> Result<Loaded, ConfigError
     let SourceValues { mut merged, mut problems, mut doubts, mut notes, emptied } =
         places.merge(env, flags, &mut fingerprint);
     let past = Past::of(&places, &merged);
+    let adopted = Adopted::read(&places, &merged, &mut fingerprint).unwrap_or_else(|problem| {
+        problems.push(problem);
+        Adopted::default()
+    });
+    adopted.apply(&mut merged);
     for (key, name) in emptied {
         let counts = if past == Past::Ran {
             merged.set(key, Value::List(Vec::new()), SetBy::Environment(name.clone()));
@@ -149,7 +157,22 @@ pub fn load(root: &Path, env: &Env, flags: &Flags) -> Result<Loaded, ConfigError
     let mut rows = vec![token_row(cluster.as_ref().map(|(token, source)| (token, source.to_string())))];
     let source = cluster.as_ref().map(|(_, source)| source.clone());
     let secrets = cluster.map(|(token, _)| Secrets { token, previous, k3s, k3s_agent });
-    rows.extend(shown(&merged));
+    // k3s's name for the node is shown and checked. It is no setting, because a member keeps the name that it has.
+    let mut with_name = merged.clone();
+    if let Some((name, place)) = adopted::node_name(&places, &merged) {
+        if let Err(reason) = super::node_name(&name) {
+            let value = format!("\"{}\"", shortened(&name));
+            doubts.push(ConfigError::Unfit {
+                key: Key::NodeName.name().into(),
+                value,
+                place: place.clone(),
+                reason,
+            });
+        }
+        with_name.set(Key::NodeName, Value::Text(name), place);
+    }
+    rows.extend(shown(&with_name));
+    notes.extend(check::unknown_rows(&merged));
     let (checked, doubted) = check::settings(&merged, secrets);
     doubts.extend(doubted);
     let (taken, refused): (Vec<_>, Vec<_>) = doubts.into_iter().partition(|doubt| past.takes(doubt));
@@ -171,7 +194,7 @@ pub fn load(root: &Path, env: &Env, flags: &Flags) -> Result<Loaded, ConfigError
                 return Err(ConfigErrors { problems: vec![problem], shown: rows, fingerprint });
             }
             let kept = permanent.and_then(|permanent| permanent.hold(&mut settings.k3s));
-            Ok(Loaded { settings, shown: rows, token_source, fingerprint, notes, kept, unprotected })
+            Ok(Loaded { settings, shown: rows, token_source, fingerprint, notes, kept, unprotected, adopted })
         }
         (checked, _) => {
             let mut problems = checked.err().unwrap_or_default();
@@ -237,7 +260,7 @@ impl Past {
     }
 }
 
-/// As [`load`]; and a single machine that was given no token (`servers = 1`, no seeds) makes one first and keeps it as
+/// As [`load`], for a start of the agent. What it takes from k3s's files is saved; and a single machine that was given no token (`servers = 1`, no seeds) makes one first and keeps it as
 /// `<state-dir>/token`, mode 0600, never over another one. `draw` gives 32 random bytes.
 ///
 /// # Errors
@@ -248,15 +271,25 @@ pub fn load_making_token(
     flags: &Flags,
     draw: impl FnOnce() -> io::Result<[u8; 32]>,
 ) -> Result<Loaded, ConfigErrors> {
+    let saved = |loaded: Loaded| {
+        let state = Places::of(root, env, flags).beneath(&loaded.settings.state_dir);
+        match loaded.adopted.save(&state) {
+            Ok(()) => Ok(loaded),
+            Err(source) => {
+                let problems = vec![ConfigError::KeepAdopted { source }];
+                Err(ConfigErrors { problems, shown: loaded.shown, fingerprint: loaded.fingerprint })
+            }
+        }
+    };
     let errors = match load(root, env, flags) {
-        Ok(loaded) => return Ok(loaded),
+        Ok(loaded) => return saved(loaded),
         Err(errors) => errors,
     };
     let Some(path) = errors.lone_token().cloned() else { return Err(errors) };
     let beneath = Places::of(root, env, flags).beneath(&path);
     let kept = draw().and_then(|bytes| token_file::keep(&beneath, &token::generate(bytes)));
     match kept {
-        Ok(()) => load(root, env, flags),
+        Ok(()) => load(root, env, flags).and_then(saved),
         Err(source) => {
             Err(ConfigErrors { problems: vec![ConfigError::KeepToken { path, source }], ..errors })
         }
@@ -284,7 +317,9 @@ pub fn load_without_token(root: &Path, env: &Env, flags: &Flags) -> Result<Setti
     if !errors.problems.is_empty() {
         return Err(errors);
     }
-    let merged = Places::of(root, env, flags).merge(env, flags, &mut errors.fingerprint).merged;
+    let places = Places::of(root, env, flags);
+    let mut merged = places.merge(env, flags, &mut errors.fingerprint).merged;
+    Adopted::read(&places, &merged, &mut errors.fingerprint).unwrap_or_default().apply(&mut merged);
     let token = GroupToken::Cluster(Secret::new(String::new()));
     let secrets = Secrets { token, previous: None, k3s: None, k3s_agent: None };
     check::settings(&merged, Some(secrets)).0.map_err(|problems| ConfigErrors { problems, ..errors })

@@ -852,3 +852,96 @@ fn the_settings_for_tests_are_those_that_the_same_variables_give() {
         assert_eq!(decided_by(&crate::config::testing::settings(variables)), decided_by(&loaded.settings));
     }
 }
+
+const K3S_FILE: &str = "/etc/rancher/k3s/config.yaml";
+
+/// A single machine with k3s's own `config.yaml`.
+fn with_k3s_file(text: &str) -> Root {
+    let root = Root::with_token();
+    root.put("/etc/muster/muster.toml", &format!("{TOKEN_FILE}servers = 1\n"));
+    root.put(K3S_FILE, text);
+    root
+}
+
+fn make_member(root: &Root) {
+    root.put(
+        "/var/lib/muster/ledger.json",
+        include_str!("../../testdata/released/659c1a1/ledger-server.json"),
+    );
+}
+
+#[test]
+fn unset_keys_come_from_k3s_own_files() {
+    let root = with_k3s_file(
+        "debug: true\ncluster-cidr: 10.52.1.0/16\ndisable: traefik,servicelb\nflannel-backend: none\n",
+    );
+    root.put("/etc/rancher/k3s/config.yaml.d/10-net.yaml", "flannel-backend: host-gw\n");
+    root.put("/etc/default/k3s", "K3S_DATA_DIR=/srv/k3s\n");
+    let Loaded { settings: Settings { k3s, .. }, shown, .. } = root.loaded();
+    assert_eq!((&*k3s.cluster_cidr, &*k3s.flannel_backend), ("10.52.0.0/16", "host-gw"));
+    assert_eq!((k3s.disable, k3s.data_dir), (vec!["traefik".into(), "servicelb".into()], "/srv/k3s".into()));
+    let row = shown.iter().find(|row| row.key == "k3s.cluster-cidr").unwrap();
+    assert_eq!(row.origin, format!("{K3S_FILE}:2"));
+}
+
+#[test]
+fn musters_own_key_wins_over_k3s_file() {
+    let root = with_k3s_file("cluster-cidr: 10.52.0.0/16\n");
+    let settings =
+        root.put_and_load(&format!("{TOKEN_FILE}servers = 1\nk3s.cluster-cidr = \"10.42.0.0/16\"\n"));
+    assert_eq!(settings.k3s.cluster_cidr, "10.42.0.0/16");
+}
+
+#[test]
+fn a_member_keeps_what_it_took_when_the_file_changes() {
+    let root = with_k3s_file("data-dir: /srv/k3s\n");
+    load_making_token(root.0.path(), &Env::default(), &Flags::default(), || unreachable!()).unwrap();
+    make_member(&root);
+    root.put(K3S_FILE, "disable: [traefik]\n");
+    let k3s = root.loaded().settings.k3s;
+    assert_eq!((k3s.data_dir, k3s.disable), ("/srv/k3s".into(), vec![]));
+}
+
+#[test]
+fn a_member_of_an_older_version_takes_nothing() {
+    let root = with_k3s_file("cluster-cidr: 10.52.0.0/16\ndata-dir: /srv/k3s\n");
+    make_member(&root);
+    let k3s = root.loaded().settings.k3s;
+    assert_eq!((&*k3s.cluster_cidr, k3s.data_dir), ("10.42.0.0/16", "/var/lib/rancher/k3s".into()));
+}
+
+#[test]
+fn a_node_name_in_k3s_file_is_shown_and_checked() {
+    let loaded = with_k3s_file("node-name: Rack-1\n").loaded();
+    assert_eq!(loaded.shown.iter().find(|row| row.key == "node-name").unwrap().value, "rack-1");
+    assert_eq!(loaded.settings.node_name, None, "a member would be renamed");
+    let refused = with_k3s_file("node-name: Rack_One\n").refused();
+    assert!(
+        refused[0].starts_with("node-name = \"rack_one\" (/etc/rancher/k3s/config.yaml:1)"),
+        "{refused:?}"
+    );
+}
+
+#[test]
+fn a_row_that_does_not_exist_is_named_with_those_that_do() {
+    let root = with_k3s_file("");
+    root.put("/etc/muster/conf.d/host.toml", "host.skip = [\"swapfile\", \"swap\"]\n");
+    let notes = root.loaded().notes;
+    assert!(
+        notes.len() == 1 && notes[0].contains("\"swapfile\"") && notes[0].contains(" swap,"),
+        "{notes:?}"
+    );
+}
+
+#[test]
+fn a_huge_input_gives_a_short_error() {
+    let keys: String = (0..50_000).map(|number| format!("key{number} = 1\n")).collect();
+    let flags: String = (0..50_000).map(|number| format!("K{number} = 1\n")).collect();
+    for text in
+        [keys, format!("[k3s.server-config]\n{flags}"), format!("node-name = \"{}\"", "x".repeat(900_000))]
+    {
+        let root = with_k3s_file("");
+        root.put("/etc/muster/conf.d/huge.toml", &text);
+        assert!(root.refused().concat().len() < 10_000);
+    }
+}

@@ -16,6 +16,7 @@
 //! [`load`] is the whole of it. What it refuses, it refuses in one line for each file, with the place and what is allowed; an
 //! agent that is running parks with that reason and loads again when the [`SourceStamps`] has changed.
 
+pub(crate) mod adopted;
 mod changes;
 mod check;
 mod datastore;
@@ -60,7 +61,7 @@ pub use discovery::{
 pub(crate) use explicit::{ExplicitSetting, explicit_settings};
 pub use fingerprint::SourceStamps;
 pub use flags::Flags;
-pub(crate) use group_keys::{Unsettled, is_for_group, is_permanent, unsettled};
+pub(crate) use group_keys::{Unsettled, is_for_group, is_permanent, texts, unsettled};
 pub(crate) use k3s_changes::{Procedure, is_kept_for_life, procedures};
 pub(crate) use k3s_flags::{decides_cluster, is_for_agents, plain_key};
 #[cfg(any(test, fuzzing))]

@@ -139,6 +139,11 @@ pub enum ConfigError {
         /// Whether this is a single machine, which may make one.
         lone: bool,
     },
+    #[error("cannot save the settings that come from k3s's own files")]
+    KeepAdopted {
+        #[source]
+        source: crate::edge::fs::FsError,
+    },
     /// The token of a single machine could not be put in place; no token file was left behind.
     #[error("cannot keep a new token as {}", path.display())]
     KeepToken {
@@ -183,6 +188,18 @@ impl ConfigError {
     pub fn line(&self) -> String {
         escaped(&chain(self))
     }
+}
+
+/// How many errors of one kind are collected in one place. A file with more is no configuration at all.
+pub(super) const MOST_PROBLEMS: usize = 20;
+
+/// A value as an error quotes it.
+pub(super) fn shortened(value: &str) -> String {
+    const LONGEST: usize = 300;
+    value
+        .char_indices()
+        .nth(LONGEST)
+        .map_or_else(|| value.to_owned(), |(end, _)| format!("{}…", &value[..end]))
 }
 
 /// A text on one line: control characters as Rust writes them.

@@ -79,6 +79,8 @@ pub enum Around {
     Name,
     /// What `muster token new` prints with `--output json` or `MUSTER_OUTPUT=json`.
     Json,
+    /// A value that SOPS or a vault encrypted, or a reference to one.
+    Encrypted,
 }
 
 impl Around {
@@ -89,6 +91,10 @@ impl Around {
             Around::Variable => {
                 "is a variable that was not replaced: cloud-init and Muster replace none. Write the output of muster token new there. Only if the \
                  machines of a running cluster have this text, too, set founding = \"never\" instead"
+            }
+            Around::Encrypted => {
+                "is still encrypted, or refers to a vault: Muster decrypts nothing, and anyone who can read that text has the token. Write the \
+                 decrypted token there. Only if the machines of a running cluster have this text, too, set founding = \"never\" instead"
             }
             Around::Quotes => {
                 "has quotes around it. Remove them. Only if the machines of a running cluster have them, too, set founding = \"never\" instead"
@@ -109,6 +115,9 @@ impl Around {
     pub(super) fn kept(self) -> &'static str {
         match self {
             Around::Example => "is the text of the example",
+            Around::Encrypted => {
+                "was never decrypted, so anyone who can read that text has the token. Replace it: muster token rotate --leaked"
+            }
             Around::Variable => {
                 "is a variable that was not replaced, and counts as text. Leave it: the other machines need \
                  the same token"
@@ -137,6 +146,12 @@ pub(super) fn around(text: &str) -> Option<Around> {
     }
     if ends(&['{'], &['}']) && text.contains("\"token\"") {
         return Some(Around::Json);
+    }
+    if ["ENC[", "$ANSIBLE_VAULT;", "vault:v1:", "op://", "ref+vault://"]
+        .iter()
+        .any(|start| text.starts_with(start))
+    {
+        return Some(Around::Encrypted);
     }
     if super::words::is_unreplaced(text) {
         return Some(Around::Variable);
@@ -201,6 +216,7 @@ mod tests {
             ("token: 0123456789abcdef", Some(Around::Name)),
             ("{\"token\":\"muster-2026-0123456789abcdef\"}\n", Some(Around::Json)),
             ("{0123456789abcdef}", None),
+            ("ENC[AES256_GCM,data:abc123def456,iv:xyz=,tag:t==,type:str]", Some(Around::Encrypted)),
             ("<replace this line: the output of muster token new>", Some(Around::Example)),
         ] {
             assert_eq!(around(text), wanted, "{text}");

@@ -54,11 +54,15 @@ impl FsError {
 /// When it cannot be read, or when it is unknown whether it exists.
 pub fn read(path: &Path) -> Result<Option<Vec<u8>>, FsError> {
     let fail = |source| FsError::Read { path: path.to_owned(), source };
-    let mut file = match File::open(path) {
+    // Opening a named pipe would wait for a writer.
+    let mut file = match OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path) {
         Ok(file) => file,
         Err(error) if matches!(error.kind(), ErrorKind::NotFound) => return Ok(None),
         Err(error) => return Err(fail(error)),
     };
+    if std::os::unix::fs::FileTypeExt::is_fifo(&file.metadata().map_err(fail)?.file_type()) {
+        return Err(fail(std::io::Error::other("it is not a regular file")));
+    }
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes).map_err(fail)?;
     Ok(Some(bytes))

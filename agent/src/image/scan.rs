@@ -426,8 +426,15 @@ impl Scanner<'_> {
             for entry in self.told(&state, names).unwrap_or_default() {
                 let name = entry.name.to_string_lossy();
                 if name.starts_with("ledger.json")
-                    || ["lock", "token", "annul.json", "host.lock", crate::k3s::permanent::FILE]
-                        .contains(&&*name)
+                    || [
+                        "lock",
+                        "token",
+                        "annul.json",
+                        "host.lock",
+                        crate::k3s::permanent::FILE,
+                        crate::config::adopted::FILE,
+                    ]
+                    .contains(&&*name)
                 {
                     self.gone(state.join(&entry.name));
                 }

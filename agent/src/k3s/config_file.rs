@@ -79,8 +79,10 @@ fn parse_mapping(text: &str) -> Result<BTreeMap<String, Value>, ConfigFileError>
     }
     let limits = serde_saphyr::alias_limits! { max_total_replayed_events: MOST_REPEATED };
     let options = serde_saphyr::options! { alias_limits: limits };
-    let map: BTreeMap<String, Value> = serde_saphyr::from_str_with_options(text, options)
-        .map_err(|error| ConfigFileError { cause: first_line(&error.to_string()) })?;
+    let map: BTreeMap<String, Value> =
+        serde_saphyr::from_str_with_options(text, options).map_err(|error| ConfigFileError {
+            cause: odd_space(text).unwrap_or_else(|| first_line(&error.to_string())),
+        })?;
     let mut plain: BTreeMap<String, Value> = BTreeMap::new();
     for (key, value) in map {
         match plain.entry(plain_key(&key).to_owned()) {
@@ -99,6 +101,13 @@ fn parse_mapping(text: &str) -> Result<BTreeMap<String, Value>, ConfigFileError>
 /// The items of a list; anything else is a list of one.
 pub(super) fn items(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice).iter()
+}
+
+/// Web pages put non-breaking spaces into examples. YAML takes them for text.
+fn odd_space(text: &str) -> Option<String> {
+    let line =
+        text.lines().position(|line| line.split('#').next().is_some_and(|line| line.contains('\u{a0}')))?;
+    Some(format!("line {} has a non-breaking space. Type a plain space there", line + 1))
 }
 
 fn first_line(text: &str) -> String {
@@ -189,6 +198,12 @@ mod tests {
         for text in ["{\"cluster-init\": tr", "- a\n- b\n", "server: \"https://10", "just words"] {
             assert!(parse_config(text).is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn a_non_breaking_space_is_named() {
+        let refused = read_mapping("# pasted\ndebug:\u{a0}true\n").unwrap_err();
+        assert!(refused.cause.starts_with("line 2 has a non-breaking space"), "{refused}");
     }
 
     #[test]

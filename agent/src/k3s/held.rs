@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use super::config_file::{is_false, items, read_mapping};
-use super::own::{DropIn, drop_ins, is_musters};
+use super::own::{OperatorsFile, drop_ins, is_musters};
 use super::{K3sRole, Paths};
 use crate::config::{K3sSettings, Procedure, argument_name, is_for_agents, plain_key, procedures};
 use crate::core::{Rule, Why};
@@ -45,7 +45,7 @@ fn value_in(keys: &Keys, one: &Procedure) -> Vec<String> {
 }
 
 /// The value that k3s takes from `keys` and the drop-ins after them.
-fn effective(keys: &Keys, drop_ins: &[DropIn], one: &Procedure) -> Vec<String> {
+fn effective(keys: &Keys, drop_ins: &[OperatorsFile], one: &Procedure) -> Vec<String> {
     let mut value = value_in(keys, one);
     for file in drop_ins.iter().filter(|file| file.keys.contains_key(one.flag)) {
         if !file.appends(one.flag) {

@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use serde_json::Value;
 
 use super::Paths;
-use super::config_file::{ConfigFile, items, read_mapping};
+use super::config_file::{ConfigFile, digest_of, items, read_mapping};
 use super::facts::ForeignKind;
 use super::probe::{extra_config_files, text_for_k3s};
 use crate::config::{
-    K3sSettings, is_for_agents, is_for_group, is_permanent, plain_key, refused_k3s_keys, unsettled,
+    K3sSettings, is_for_agents, is_for_group, is_permanent, plain_key, refused_k3s_keys, texts, unsettled,
 };
 use crate::core::{Known, Rule, Why, brief};
 use crate::edge::fs::{self, FsError};
@@ -20,6 +20,21 @@ use crate::edge::fs::{self, FsError};
 pub(crate) const MARK: &str = "# Written by muster";
 /// The name of the kept file, next to `config.yaml`. k3s does not read it.
 const KEPT: &str = "config.user.yaml";
+
+/// The name of the copy of Muster's own file that somebody edited.
+const EDITED: &str = "config.edited.yaml";
+/// The start of the last line of Muster's file.
+const CHECKSUM: &str = "# Checksum: ";
+
+/// Muster's configuration with the line that reveals an edit.
+pub(super) fn with_checksum(text: &str) -> String {
+    format!("{text}{CHECKSUM}{}\n", &digest_of(text)[..16])
+}
+
+/// Older versions wrote no checksum.
+fn is_edited(text: &str) -> bool {
+    text.rfind(CHECKSUM).is_some_and(|end| with_checksum(&text[..end]) != text)
+}
 
 /// Whether a text is a configuration that Muster wrote.
 pub(super) fn is_musters(text: &str) -> bool {
@@ -30,6 +45,67 @@ pub(super) fn is_musters(text: &str) -> bool {
 /// wins for the same key or list argument. A key that ends in `+` appends.
 #[must_use]
 pub fn with_users_keys(settings: &K3sSettings, paths: &Paths) -> (K3sSettings, Vec<Why>) {
+    let (all, mut notes) = with_users_file(settings, paths);
+    notes.extend(overridden(&all, paths));
+    let edited = paths.config_dir().join(EDITED);
+    if fs::known_there(&edited).yes().is_some() {
+        let detail = format!("somebody edited {}, and Muster has undone that", paths.config().display());
+        let next = format!(
+            "move your lines from {} into [k3s.server-config] or [k3s.agent-config] of muster.toml, then delete that file",
+            edited.display()
+        );
+        notes.push(Why::new(Rule::K3sConfigIgnored, detail, next));
+    }
+    (all, notes)
+}
+
+/// Reports drop-ins that replace a list of Muster's, or one of its cluster-wide settings.
+fn overridden(settings: &K3sSettings, paths: &Paths) -> Vec<Why> {
+    let text = fs::known_text(&paths.config());
+    let written = text.yes().filter(|text| is_musters(text)).and_then(|text| read_mapping(text).ok());
+    let written = |key: &str| written.as_ref().and_then(|keys| keys.get(key)).map(texts).unwrap_or_default();
+    // k3s puts the node's own name and addresses on the certificate anyway.
+    let own = [written("node-ip"), written("node-name")].concat();
+    let names = written("tls-san").into_iter().chain(settings.tls_san.iter().cloned());
+    let names: BTreeSet<String> = names.filter(|name| !own.contains(name)).collect();
+    let (files, mut notes) = (drop_ins(paths), Vec::new());
+    for (key, ours) in [("tls-san", names), ("disable", settings.disable.iter().cloned().collect())] {
+        let Some(last) = files.iter().rposition(|file| file.keys.contains_key(key) && !file.appends(key))
+        else {
+            continue;
+        };
+        let kept: Vec<String> =
+            files[last..].iter().filter_map(|file| file.keys.get(key)).flat_map(texts).collect();
+        let lost: Vec<String> = ours.into_iter().filter(|item| !kept.contains(item)).collect();
+        if !lost.is_empty() {
+            let detail = format!(
+                "{} replaces the list {key}, so k3s ignores {}",
+                files[last].path.display(),
+                lost.join(", ")
+            );
+            notes.push(Why::new(
+                Rule::K3sFileOverrides,
+                detail,
+                format!("write {key}+ there, which adds to the list"),
+            ));
+        }
+    }
+    for (flag, ours) in settings.shared_flags() {
+        let Some(file) = files.iter().rfind(|file| file.keys.contains_key(flag)) else { continue };
+        // Once k3s is set up, its flags are compared with what it runs with.
+        if own.is_empty() && unsettled(&file.keys, settings).iter().any(|one| one.key == flag) {
+            let theirs = brief(&texts(&file.keys[flag]).join(","));
+            let detail = format!(
+                "{} sets {flag} to {theirs:?}, so k3s ignores k3s.{flag} = {ours:?}",
+                file.path.display()
+            );
+            notes.push(Why::new(Rule::K3sFileOverrides, detail, "remove the one that you do not mean"));
+        }
+    }
+    notes
+}
+
+fn with_users_file(settings: &K3sSettings, paths: &Paths) -> (K3sSettings, Vec<Why>) {
     let mut all = settings.clone();
     let (path, text) = match users_file(paths) {
         Known::Yes(found) => found,
@@ -41,7 +117,7 @@ pub fn with_users_keys(settings: &K3sSettings, paths: &Paths) -> (K3sSettings, V
         Err(error) => return (all, vec![ignored(format!("{} is {error}", path.display()))]),
     };
     if let Some(names) = keys.remove("tls-san") {
-        all.tls_san.extend(items(&names).filter_map(Value::as_str).map(str::to_owned));
+        all.tls_san.extend(texts(&names));
     }
     let mut notes = Vec::new();
     // Both keys apply when a node first gets its name and address. An existing node keeps its own.
@@ -61,14 +137,36 @@ pub fn with_users_keys(settings: &K3sSettings, paths: &Paths) -> (K3sSettings, V
     let (for_group, mut keys): (BTreeMap<_, _>, BTreeMap<_, _>) =
         keys.into_iter().partition(|(key, _)| is_for_group(key));
     for key in unsettled(&for_group, settings).into_iter().map(|one| one.key) {
-        let sets = format!("{} sets {key}", path.display());
-        notes.push(if is_permanent(&key) {
-            let next = "take the key out of that file. Leave Muster's settings as they are: a cluster keeps its networks, its domain, its \
-                        database and its place on the disk for life";
-            Why::new(Rule::K3sConfigIgnored, format!("{sets}, which this cluster does not have"), next)
-        } else {
-            ignored(format!("{sets}: Muster manages this key: use k3s.disable"))
-        });
+        let (sets, theirs) =
+            (format!("{} sets {key}", path.display()), brief(&texts(&for_group[&key]).join(",")));
+        let shared = settings.shared_flags().into_iter().find(|(flag, _)| *flag == key);
+        let ours = match &*key {
+            "disable" => Some(settings.disable.join(",")),
+            "data-dir" | "d" => Some(settings.data_dir.display().to_string()),
+            _ => shared.map(|(_, value)| value.to_owned()),
+        };
+        // The address of a database may hold a password. Before k3s is set up, it blocks the founding instead.
+        let detail = match ours {
+            Some(ours) => format!("{sets} to {theirs:?}, and k3s gets {ours:?} from Muster's settings"),
+            None if has.is_some() => format!("{sets}, which this cluster does not have"),
+            None => continue,
+        };
+        let next = match (has.is_some(), is_permanent(&key)) {
+            (false, _) => "Muster's settings win. Remove the one that you do not mean",
+            (true, false) => {
+                "that file counts only until the cluster exists. To change it now, set k3s.disable on every machine"
+            }
+            (true, true) => {
+                "take the key out of that file, and leave Muster's settings as they are: the cluster depends on them"
+            }
+        };
+        notes.push(Why::new(Rule::K3sConfigIgnored, detail, next));
+    }
+    if for_group.contains_key("no-deploy") {
+        notes.push(ignored(format!(
+            "{} sets no-deploy, which k3s has dropped: use k3s.disable",
+            path.display()
+        )));
     }
     let refused: Vec<(String, String)> =
         refused_k3s_keys(&keys).into_iter().map(|(key, reason)| (key.to_owned(), reason)).collect();
@@ -128,28 +226,54 @@ pub(super) fn users_file(paths: &Paths) -> Known<(PathBuf, String)> {
     text_for_k3s(&path).map(|text| (path, text))
 }
 
-/// A readable file in `config.yaml.d`.
-pub(super) struct DropIn {
-    pub(super) path: PathBuf,
-    pub(super) keys: BTreeMap<String, Value>,
+/// A readable file in which an operator sets k3s's flags.
+pub(crate) struct OperatorsFile {
+    pub(crate) path: PathBuf,
+    pub(crate) keys: BTreeMap<String, Value>,
+    pub(crate) is_drop_in: bool,
     text: String,
 }
 
-impl DropIn {
+impl OperatorsFile {
     /// Whether it adds to a key of the earlier files. Otherwise it replaces that key.
     pub(super) fn appends(&self, key: &str) -> bool {
         let appending = format!("{key}+");
         self.text.lines().any(|line| line.split('#').next().is_some_and(|line| line.contains(&appending)))
     }
+
+    /// The line that sets a flag, counted from 1.
+    pub(crate) fn line_of(&self, flag: &str) -> usize {
+        let sets =
+            |line: &str| !line.starts_with('#') && line.to_ascii_lowercase().replace('_', "-").contains(flag);
+        let exact = self.text.lines().position(|line| line.split(':').next().map(plain_key) == Some(flag));
+        exact.or_else(|| self.text.lines().position(sets)).unwrap_or(0) + 1
+    }
+}
+
+/// The operator's files for k3s. A later one wins: the environment, `config.yaml`, the drop-ins.
+pub(crate) fn operators_files(paths: &Paths) -> Vec<OperatorsFile> {
+    let extra = extra_config_files(paths);
+    let environment = extra.yes().into_iter().flatten().filter(|(kind, _)| *kind == ForeignKind::Environment);
+    let environment = environment.filter_map(|(_, path)| {
+        let text = text_for_k3s(path).yes()?.clone();
+        // k3s has a variable for no other cluster-wide flag that Muster can take over.
+        let mut keys = super::unsettled::variables(&text);
+        keys.retain(|key, _| key == "data-dir");
+        Some(OperatorsFile { path: path.clone(), keys, is_drop_in: false, text })
+    });
+    let own = users_file(paths).yes().cloned().and_then(|(path, text)| {
+        Some(OperatorsFile { path, keys: read_mapping(&text).ok()?, is_drop_in: false, text })
+    });
+    environment.chain(own).chain(drop_ins(paths)).collect()
 }
 
 /// The drop-ins in the order in which k3s reads them.
-pub(super) fn drop_ins(paths: &Paths) -> Vec<DropIn> {
+pub(super) fn drop_ins(paths: &Paths) -> Vec<OperatorsFile> {
     let files = extra_config_files(paths);
     let files = files.yes().into_iter().flatten().filter(|(kind, _)| *kind == ForeignKind::ConfigDropIn);
     let read = |path: &PathBuf| {
         let text = text_for_k3s(path).yes()?.clone();
-        Some(DropIn { path: path.clone(), keys: read_mapping(&text).ok()?, text })
+        Some(OperatorsFile { path: path.clone(), keys: read_mapping(&text).ok()?, is_drop_in: true, text })
     };
     files.filter_map(|(_, path)| read(path)).collect()
 }
@@ -161,7 +285,7 @@ pub fn names_interface(paths: &Paths) -> Option<bool> {
     is_musters(&text).then(|| read_mapping(&text).is_ok_and(|keys| keys.contains_key("flannel-iface")))
 }
 
-/// Keeps a `config.yaml` that Muster did not write, before another one takes its place.
+/// Keeps a `config.yaml` that Muster did not write, or that somebody edited, before another one takes its place.
 ///
 /// # Errors
 /// When it cannot be renamed, or it cannot be told whose it is; it stays then.
@@ -172,6 +296,9 @@ pub(super) fn keep(config: &Path) -> Result<(), FsError> {
             fs::rename(config, &kept)?;
             tracing::warn!(from = %config.display(), to = %kept.display(), "a configuration of k3s that muster did not write is kept");
             Ok(())
+        }
+        Some(text) if is_edited(&String::from_utf8_lossy(&text)) => {
+            fs::write_atomic(&config.with_file_name(EDITED), &text, 0o600)
         }
         _ => Ok(()),
     }
@@ -277,6 +404,50 @@ pub(super) mod tests {
         assert_eq!(fs::read_text(&kept).unwrap().as_deref(), Some(WRITTEN));
         disarm(&paths).unwrap();
         assert!(fs::known_there(&paths.config()).is_absent() && fs::known_there(&kept).yes().is_some());
+    }
+
+    #[test]
+    fn lines_that_were_appended_to_musters_file_are_kept_and_named() {
+        let ours = with_checksum(&format!("{MARK}\ndebug: false\n"));
+        let (_root, paths) = host(&ours);
+        keep(&paths.config()).unwrap();
+        assert_eq!(with_users_keys(&settings(), &paths).1, []);
+        let edited = format!("{ours}kube-apiserver-arg: [oidc-client-id=k3s]\n");
+        write(&paths, "etc/rancher/k3s/config.yaml", &edited);
+        place::put(&[WantedFile { path: paths.config(), content: Secret::new(ours), mode: 0o600 }]).unwrap();
+        assert_eq!(fs::read_text(&paths.config_dir().join(EDITED)).unwrap(), Some(edited));
+        assert!(rules(&with_users_keys(&settings(), &paths).1).contains("Muster has undone that"));
+    }
+
+    #[test]
+    fn a_drop_in_that_replaces_a_list_is_named_with_what_is_lost() {
+        let (_root, paths) = host(&format!("{MARK}\nnode-ip: 10.0.0.1\ntls-san: [10.0.0.1, 10.0.0.100]\n"));
+        let ours = K3sSettings { disable: vec!["traefik".into()], ..settings() };
+        let said = |text: &str| {
+            write(&paths, "etc/rancher/k3s/config.yaml.d/10.yaml", text);
+            rules(&with_users_keys(&ours, &paths).1)
+        };
+        let lost = said("tls-san: [k3s.example.org]\ndisable: [servicelb]\n");
+        assert!(lost.contains("ignores 10.0.0.100\n") && lost.contains("ignores traefik\n"), "{lost}");
+        assert_eq!(said("tls-san+: [k3s.example.org]\ndisable: [servicelb, traefik]\n"), "");
+    }
+
+    #[test]
+    fn a_network_in_two_places_is_reported_with_both_values() {
+        let (_root, paths) = host("cluster-cidr: 10.52.0.0/16\n");
+        write(&paths, "etc/rancher/k3s/config.yaml.d/10.yaml", "service-cidr: 10.53.0.0/16\n");
+        let said = rules(&with_users_keys(&settings(), &paths).1);
+        for value in ["10.52.0.0/16", "10.42.0.0/16", "10.53.0.0/16", "10.43.0.0/16"] {
+            assert!(said.contains(value), "{said}");
+        }
+    }
+
+    #[test]
+    fn a_named_pipe_is_no_configuration() {
+        let (_root, paths) = host("");
+        fs::remove(&paths.config()).unwrap();
+        nix::unistd::mkfifo(&paths.config(), nix::sys::stat::Mode::S_IRWXU).unwrap();
+        assert!(rules(&with_users_keys(&settings(), &paths).1).contains("not a regular file"));
     }
 
     #[test]

@@ -36,7 +36,7 @@ pub fn files(spec: &K3sSpec, paths: &Paths) -> Vec<WantedFile> {
         .iter()
         .map(|(name, secret)| file(name, Secret::new(format!("{}\n", secret.expose()))))
         .collect();
-    files.push(file("config.yaml", Secret::new(config_text(spec))));
+    files.push(file("config.yaml", Secret::new(super::own::with_checksum(&config_text(spec)))));
     files
 }
 

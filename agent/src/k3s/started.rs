@@ -126,8 +126,9 @@ impl Started {
     #[must_use]
     pub fn changed(&self, now: &Self) -> Vec<String> {
         let all = self.0.keys().chain(now.0.keys().filter(|key| !self.0.contains_key(*key)));
-        all.filter(|key| *key != BINARY && *key != KEYS && self.0.get(*key) != now.0.get(*key))
-            .cloned()
+        let changed = all.filter(|key| *key != BINARY && *key != KEYS && self.0.get(*key) != now.0.get(*key));
+        changed
+            .map(|key| if now.0.contains_key(key) { key.clone() } else { format!("{key} (removed)") })
             .collect()
     }
 

@@ -1,4 +1,4 @@
-//! Blocks creating a cluster while k3s's own files contradict Muster's settings.
+//! Blocks creating a cluster while k3s's own files ask for something that Muster cannot take over by itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -11,14 +11,12 @@ use super::own::users_file;
 use super::probe::{extra_config_files, text_for_k3s};
 use super::render::is_musters_service;
 use super::{K3sRole, Paths};
-use crate::config::{
-    K3sSettings, Unsettled, decides_cluster, is_permanent, plain_key, refused_k3s_keys, unsettled,
-};
+use crate::config::{K3sSettings, Unsettled, is_permanent, plain_key, refused_k3s_keys, unsettled};
 use crate::core::{Known, Rule, Why, url_host};
 use crate::ledger::{Data, Record};
 
-/// Why no cluster may be created here. Networks and datastore are permanent, so they must match what the
-/// operator wrote; and a file that names a server may mean another cluster. `is_ours` says whether a host is
+/// Why no cluster may be created here. The datastore is permanent, and its password needs a file of its own; another
+/// installer's service is about to be replaced; and a file that names a server may mean another cluster. `is_ours` says whether a host is
 /// in this group. A member or joining machine accepts its cluster as it is.
 #[must_use]
 pub fn blocks_founding(
@@ -45,7 +43,7 @@ pub fn blocks_founding(
     match users_file(paths) {
         Known::Yes((path, text)) => match read_mapping(&text) {
             Ok(keys) => {
-                look(&path, &keys, |_| true);
+                look(&path, &keys, is_elsewhere);
                 users = keys;
             }
             Err(error) => return unread(format!("{} is {error}", path.display())),
@@ -54,19 +52,21 @@ pub fn blocks_founding(
         Known::Unknown(cause) => return unread(cause.to_string()),
     }
     let mut elsewhere: Vec<(PathBuf, Vec<String>, &str)> = Vec::new();
+    let mut removed: Vec<(PathBuf, Vec<String>)> = Vec::new();
     // The gate reports unreadable files.
     for (kind, path) in extra_config_files(paths).yes().into_iter().flatten() {
         let Known::Yes(text) = text_for_k3s(path) else { continue };
         match kind {
             ForeignKind::ConfigDropIn => {
-                // k3s itself reads these, so what they disable is disabled.
-                let counts = |key: &str| is_permanent(key) && !decides_cluster(key);
-                look(path, &read_mapping(&text).unwrap_or_default(), counts);
+                look(path, &read_mapping(&text).unwrap_or_default(), |key| key == "datastore-endpoint");
                 let mut refused = critical_keys_of(&text);
                 refused.retain(|key| !key.starts_with('('));
-                elsewhere.push((path.clone(), refused, "k3s is not started with that there"));
+                let (moved, others) =
+                    refused.into_iter().partition(|key| WORK_IN_CONFIG.contains(&key.as_str()));
+                elsewhere.push((path.clone(), moved, "k3s is not started with that there"));
+                removed.push((path.clone(), others));
             }
-            ForeignKind::Environment => look(path, &variables(&text), |_| true),
+            ForeignKind::Environment => look(path, &variables(&text), is_elsewhere),
             ForeignKind::UnitDropIn => {}
         }
     }
@@ -90,10 +90,21 @@ pub fn blocks_founding(
     sets.extend(
         elsewhere.iter().flat_map(|(path, keys, _)| keys.iter().map(|key| (path.as_path(), key.as_str()))),
     );
-    let (first, _) = sets.first()?;
-    let names: Vec<&str> = sets.iter().map(|(_, key)| *key).collect();
-    let detail =
-        format!("{} sets {}, and Muster's settings say something else", first.display(), names.join(", "));
+    removed.retain(|(_, keys)| !keys.is_empty());
+    sets.extend(
+        removed.iter().flat_map(|(path, keys)| keys.iter().map(|key| (path.as_path(), key.as_str()))),
+    );
+    let mut by_file: BTreeMap<&Path, BTreeSet<&str>> = BTreeMap::new();
+    for (path, key) in sets {
+        by_file.entry(path).or_default().insert(key);
+    }
+    if by_file.is_empty() {
+        return None;
+    }
+    let sets = by_file
+        .into_iter()
+        .map(|(path, keys)| format!("{} sets {}", path.display(), Vec::from_iter(keys).join(", ")));
+    let detail = format!("{}, which Muster cannot take from there", sets.collect::<Vec<_>>().join("; "));
     let lines: Vec<&str> = found.iter().filter_map(|(_, one)| one.line.as_deref().ok()).collect();
     let cannot = found.iter().filter_map(|(path, one)| Some((path, &one.key, one.line.as_ref().err()?)));
     let mut steps: Vec<String> =
@@ -101,6 +112,11 @@ pub fn blocks_founding(
     steps.extend(elsewhere.iter().map(|(path, keys, why)| {
         format!("move {} from {} into {}: {why}", keys.join(", "), path.display(), paths.config().display())
     }));
+    steps.extend(
+        removed.iter().map(|(path, keys)| {
+            format!("remove {} from {}: Muster sets that", keys.join(", "), path.display())
+        }),
+    );
     if !lines.is_empty() {
         steps.push(format!(
             "write this line into /etc/muster/conf.d/k3s.toml on every machine: k3s = {{ {} }}",
@@ -116,6 +132,14 @@ pub fn blocks_founding(
     Some(Why::new(Rule::K3sConfigUnsettled, detail, next))
 }
 
+/// Keys that the gate refuses in a drop-in, and that Muster obeys in `config.yaml`.
+const WORK_IN_CONFIG: [&str; 3] = ["data-dir", "node-ip", "node-name"];
+
+/// Whether a key says that the cluster is kept in a database, or by another server.
+fn is_elsewhere(key: &str) -> bool {
+    ["datastore-endpoint", "server", "s", "K3S_URL"].contains(&key)
+}
+
 /// The server that k3s is told to join, if it is outside this group.
 fn joins_others(keys: &BTreeMap<String, Value>, is_ours: &dyn Fn(&str) -> bool) -> Option<Unsettled> {
     let names_server = |key: &&String| ["server", "s", "K3S_URL"].contains(&plain_key(key));
@@ -127,7 +151,7 @@ fn joins_others(keys: &BTreeMap<String, Value>, is_ours: &dyn Fn(&str) -> bool) 
 }
 
 /// What an environment file says in place of k3s's keys.
-fn variables(text: &str) -> BTreeMap<String, Value> {
+pub(super) fn variables(text: &str) -> BTreeMap<String, Value> {
     let of = |line: &str| {
         let (name, value) = line.trim().trim_start_matches("export ").split_once('=')?;
         let key = match name.trim() {
@@ -178,28 +202,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_founded_while_k3s_own_file_says_something_else_of_the_cluster() {
-        let (_root, paths) = host("cluster-cidr: 10.52.0.0/16\ndisable: [traefik]\ntls-san: [a.example]\n");
-        let why = |settings: &K3sSettings, record: Option<&Record>| {
-            blocks_founding(record, settings, &paths, &|_| false)
-        };
-        let told = why(&settings(), None).unwrap();
-        assert_eq!(told.rule, "k3s-config-unsettled");
-        let line = "k3s = { cluster-cidr = \"10.52.0.0/16\", disable = [\"traefik\"] }";
-        assert!(told.next.contains(line), "{told:?}");
-        let obeyed = K3sSettings {
-            cluster_cidr: "10.52.0.0/16".into(),
-            disable: vec!["traefik".into()],
-            ..settings()
-        };
-        assert_eq!(why(&obeyed, None), None);
-        assert_eq!(why(&obeyed, Some(&Record::new("lab"))), None);
-        assert!(why(&settings(), Some(&Record::new("lab"))).is_some());
+    fn networks_and_components_in_k3s_own_files_block_nothing() {
+        let (_root, paths) = host("cluster-cidr: 10.52.0.0/16\ndisable: [traefik]\nno-deploy: [servicelb]\n");
+        write(&paths, "etc/rancher/k3s/config.yaml.d/10-net.yaml", "flannel-backend: host-gw\n");
+        assert_eq!(blocks_founding(None, &settings(), &paths, &|_| false), None);
+    }
+
+    #[test]
+    fn a_database_blocks_only_a_new_cluster_and_has_one_advice() {
+        let (_root, paths) = host("datastore-endpoint: postgres://k3s:hunter2@db/k3s\n");
+        let why = |record: Option<&Record>| blocks_founding(record, &settings(), &paths, &|_| false);
+        assert_eq!(why(Some(&Record::new("lab"))).unwrap().rule, "k3s-config-unsettled");
+        assert_eq!(with_users_keys(&settings(), &paths).1, []);
         let member = Record { data: Data::Discarding { reason: String::new() }, ..Record::new("lab") };
-        assert_eq!(why(&settings(), Some(&member)), None, "whoever was in a cluster takes it as it is");
-        // The remark of a running machine never leads to other networks.
-        let notes = with_users_keys(&settings(), &paths).1;
-        assert!(notes.iter().all(|why| !why.detail.contains("use k3s.cluster-cidr")), "{notes:?}");
+        assert_eq!(why(Some(&member)), None, "whoever was in a cluster takes it as it is");
+    }
+
+    #[test]
+    fn a_token_in_a_drop_in_is_to_be_removed_and_not_moved() {
+        let (_root, paths) = host("");
+        write(
+            &paths,
+            "etc/rancher/k3s/config.yaml.d/10.yaml",
+            "token: hunter2\nserver: https://10.0.0.1:6443\n",
+        );
+        let told = blocks_founding(None, &settings(), &paths, &|_| true).unwrap();
+        assert!(told.next.starts_with("remove server, token from"), "{told:?}");
     }
 
     #[test]
@@ -211,7 +239,6 @@ mod tests {
         let told = blocks_founding(None, &settings(), &paths, &|_| false).unwrap();
         assert!(told.next.contains("datastore = { kind = \"postgres\", host = \"db\""), "{told:?}");
         assert!(told.next.contains("database = \"k3s\""), "{told:?}");
-        assert!(told.next.contains("data-dir = \"/srv/k3s\""), "{told:?}");
         assert!(!format!("{told:?}").contains("hunter2"));
     }
 

@@ -822,9 +822,13 @@ rules! {
             | "creates no cluster"
             | "write the line that `muster why` names into Muster's settings, on every machine";
         K3sConfigUnsettled "k3s-config-unsettled" Either:
-            "your own files for k3s set networks, a datastore or something else that the whole cluster shares, and Muster's settings differ"
+            "your own files for k3s name a datastore or another cluster's server, or have flags in a place where Muster cannot keep them"
             | "creates no cluster; joins an existing one"
-            | "write the line that `muster why` names into Muster's settings, on every machine";
+            | "take the steps that `muster why` shows, on every machine";
+        K3sFileOverrides "k3s-file-overrides" Person:
+            "a file in `config.yaml.d` replaces one of Muster's settings, or its list of `tls-san` or `disable`"
+            | "k3s runs with the file's value"
+            | "write `+` after the key of a list. Otherwise remove the value that you do not mean";
         K3sChangeHeld "k3s-change-held" Person:
             "a flag of k3s was changed that [needs more than a restart](configuration.md#changing-a-flag-of-k3s)"
             | "keeps the old value"

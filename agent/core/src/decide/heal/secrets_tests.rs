@@ -84,7 +84,7 @@ fn servers_with_different_keys_need_a_person_and_are_not_restarted() {
         let mut seen = servers(1, shown);
         heal_of(&mut seen).restart.changed = vec!["debug".into()];
         let plan = decide(&seen, &settings(&[]));
-        assert_eq!((plan.phase, &*rule(&plan)), (Phase::Degraded, "secrets-keys-differ"), "{shown:?}");
+        assert_eq!((plan.phase, rule(&plan)), (Phase::Degraded, "secrets-keys-differ"), "{shown:?}");
         assert!(plan.acts.iter().all(|act| !matches!(act, Act::Restart { .. })), "{plan:?}");
         assert!(advice(&seen).contains(expected), "{plan:?}");
     }
