@@ -14,6 +14,7 @@ mod death;
 mod discover;
 mod divide;
 mod drill;
+mod encryption;
 mod firewall;
 mod first_boot;
 mod form;
@@ -152,6 +153,7 @@ const FILES: &[&[Scenario]] = &[
     drill::SCENARIOS,
     page::SCENARIOS,
     maintenance::SCENARIOS,
+    encryption::SCENARIOS,
     upgrade::SCENARIOS,
     database::SCENARIOS,
     routine::SCENARIOS,
