@@ -1,12 +1,15 @@
 //! Chooses this node's address: the configured one, the one that k3s already uses here, or that of the
 //! interface that reaches the peers.
 
+pub mod routes;
+
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::Path;
 
 use super::fs;
 use super::link::{LinkKind, kind_of};
 use crate::core::Known;
+use routes::{RouteTable, default_interface};
 
 /// An address of an interface of this machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -314,30 +317,19 @@ fn is_usable(ip: IpAddr) -> bool {
         && !matches!(ip, IpAddr::V6(ip) if link_local(ip))
 }
 
-/// The interface of the best default route in `/proc/net/route`: destination and mask zero, lowest metric.
-#[must_use]
-pub fn default_route4(text: &str) -> Option<String> {
-    let routes = text.lines().skip(1).filter_map(|line| {
-        let fields: Vec<&str> = line.split_whitespace().collect();
-        let (name, destination, metric, mask) =
-            (fields.first()?, fields.get(1)?, fields.get(6)?, fields.get(7)?);
-        (*destination == "00000000" && *mask == "00000000")
-            .then(|| (metric.parse().unwrap_or(u32::MAX), *name))
-    });
-    routes.min().map(|(_, name)| name.to_owned())
-}
-
-/// The interface of the best default route in `/proc/net/ipv6_route`: prefix length zero, not the loopback's reject routes.
-#[must_use]
-pub fn default_route6(text: &str) -> Option<String> {
-    let routes = text.lines().filter_map(|line| {
-        let fields: Vec<&str> = line.split_whitespace().collect();
-        let (prefix, metric, name) = (fields.get(1)?, fields.get(5)?, fields.get(9)?);
-        let all_zero = fields.first()?.bytes().all(|byte| byte == b'0');
-        (all_zero && *prefix == "00" && *name != "lo")
-            .then(|| (u32::from_str_radix(metric, 16).unwrap_or(u32::MAX), *name))
-    });
-    routes.min().map(|(_, name)| name.to_owned())
+/// The interface of this machine's default route. IPv4 is preferred.
+fn default_route() -> Result<Option<String>, AddressError> {
+    for table in [RouteTable::V4, RouteTable::V6] {
+        let routes = match fs::known_text(Path::new(table.path())) {
+            Known::Yes(text) => table.parse(&text).map_err(AddressError::Unreadable)?,
+            Known::Absent => continue,
+            Known::Unknown(unread) => return Err(AddressError::Unreadable(unread.to_string())),
+        };
+        if let Some(interface) = default_interface(&routes) {
+            return Ok(Some(interface.to_owned()));
+        }
+    }
+    Ok(None)
 }
 
 /// What the configuration says about the addresses of the peers.
@@ -365,17 +357,7 @@ pub fn node_address(
 ) -> Result<Choice, AddressError> {
     let mut addresses = addresses()?;
     addresses.retain(|address| Some(address.ip) != settings.floating);
-    let route = match fs::known_text(Path::new("/proc/net/route")) {
-        Known::Yes(text) => default_route4(&text),
-        Known::Absent => None,
-        Known::Unknown(unread) => return Err(AddressError::Unreadable(unread.to_string())),
-    };
-    let route = match (route, fs::known_text(Path::new("/proc/net/ipv6_route"))) {
-        (Some(route), _) => Some(route),
-        (None, Known::Yes(text)) => default_route6(&text),
-        (None, Known::Absent) => None,
-        (None, Known::Unknown(unread)) => return Err(AddressError::Unreadable(unread.to_string())),
-    };
+    let route = default_route()?;
     let toward_peers = toward(peers, &addresses, source_toward);
     let facts = AddressFacts { addresses: &addresses, route: route.as_deref(), toward_peers: &toward_peers };
     if let Some(late) = booting.then(|| late(peers, facts, settings, source_toward)).flatten() {
@@ -872,18 +854,5 @@ mod tests {
     #[test]
     fn the_way_to_a_seed_on_this_machine_is_its_own_address() {
         assert_eq!(source_toward("127.0.0.1:7846".parse().unwrap()), Some(ip("127.0.0.1")));
-    }
-
-    #[test]
-    fn the_default_route_is_the_one_with_the_lowest_metric() {
-        let text = "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n\
-                    eth1\t00000000\t0101A8C0\t0003\t0\t0\t200\t00000000\t0\t0\t0\n\
-                    eth0\t00000000\tFE4D0A0A\t0003\t0\t0\t100\t00000000\t0\t0\t0\n\
-                    eth0\t00000A0A\t00000000\t0001\t0\t0\t0\t00FFFFFF\t0\t0\t0\n";
-        assert_eq!(default_route4(text).as_deref(), Some("eth0"));
-        assert_eq!(default_route4("Iface\tDestination\n"), None);
-        let six = "00000000000000000000000000000000 00 00000000000000000000000000000000 00 fe800000000000000000000000000001 00000400 00000000 00000000 00000003 eth0\n\
-                   00000000000000000000000000000000 00 00000000000000000000000000000000 00 00000000000000000000000000000000 ffffffff 00000001 00000000 00200200 lo\n";
-        assert_eq!(default_route6(six).as_deref(), Some("eth0"));
     }
 }

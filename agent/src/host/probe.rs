@@ -16,7 +16,7 @@ use crate::host::{
 use crate::profile::{LOGIND_FILE, MODULES_FILE, Manager, NETWORK_MANAGER_FILE, Package, SYSCTL_FILE};
 
 pub use live::{container, k3s_process};
-pub(super) use live::{effect_seen, forwarding as switches, is_bridge_of_pods};
+pub(super) use live::{default_route, effect_seen, forwarding as switches, is_bridge_of_pods, routes};
 use services::{enabled, is_openrc, nftables_drops};
 
 /// Reads the running machine for `/`, and the files of an image for any other root.

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::core::{Known, Why};
-use crate::edge::netif::default_route4;
+use crate::edge::netif::routes::RouteTable;
 use crate::host::facts::swap::parse_swaps;
 use crate::host::facts::sysctl::{key_path, plain};
-use crate::host::probe::switches;
+use crate::host::probe::{default_route, routes, switches};
 use crate::host::{HostError, HostWanted, Machine, StepOutcome, StepReport, Tree, apply, plan, probe_with};
 use crate::profile::{FORWARDING, IPV6_FORWARDING, Level, ROWS, Row, RowKind, Wish, row};
 
@@ -166,8 +166,8 @@ fn is_closed(key: &str, tree: &Tree, wanted: &HostWanted) -> bool {
         return false;
     }
     let Known::Yes(all) = switches(tree) else { return false };
-    let route = tree.text("/proc/net/route").yes().and_then(|text| default_route4(text));
-    let node = wanted.interface.as_deref().or(route.as_deref());
+    let route = default_route(&routes(tree, RouteTable::V4));
+    let node = wanted.interface.as_ref().or(route.yes()).map(String::as_str);
     !super::plan::closed_among(key, &all, node).is_empty()
 }
 

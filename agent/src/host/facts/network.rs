@@ -1,4 +1,4 @@
-//! Network: default routes, listening sockets, resolver files.
+//! Network: listening sockets, resolver files.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -15,55 +15,6 @@ pub struct Listener {
     pub inode: u64,
     /// Name of the process, once it was looked for and found.
     pub owner: Option<String>,
-}
-
-/// Interface of the IPv4 default route in `/proc/net/route`; a route that rejects does not count.
-pub fn parse_route4(text: &str) -> Result<Option<String>, String> {
-    for line in text.lines().skip(1).filter(|line| !line.trim().is_empty()) {
-        let fields: Vec<&str> = line.split_whitespace().collect();
-        let flags = fields.get(3).and_then(|flags| u32::from_str_radix(flags, 16).ok());
-        let (Some(flags), true) = (flags, fields.len() >= 8) else {
-            return Err(format!("not a line of /proc/net/route: {line:?}"));
-        };
-        if fields[1] == "00000000" && fields[7] == "00000000" && usable(flags) {
-            return Ok(Some(fields[0].to_owned()));
-        }
-    }
-    Ok(None)
-}
-
-/// An IPv6 default route.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Route6 {
-    pub interface: String,
-    /// Whether the kernel learned it from a router advertisement.
-    pub advertised: bool,
-}
-
-/// IPv6 default routes of `/proc/net/ipv6_route`; the reject route on `lo` does not count.
-pub fn parse_routes6(text: &str) -> Result<Vec<Route6>, String> {
-    let mut routes = Vec::new();
-    for line in text.lines().filter(|line| !line.trim().is_empty()) {
-        let fields: Vec<&str> = line.split_whitespace().collect();
-        let flags = fields.get(8).and_then(|flags| u32::from_str_radix(flags, 16).ok());
-        let (Some(flags), [destination, "00", .., interface]) = (flags, fields.as_slice()) else {
-            if fields.len() == 10 && flags.is_some() {
-                continue;
-            }
-            return Err(format!("not a line of /proc/net/ipv6_route: {line:?}"));
-        };
-        // RTF_ADDRCONF: the kernel made it from an advertisement.
-        let advertised = flags & 0x0004_0000 != 0;
-        if destination.bytes().all(|byte| byte == b'0') && usable(flags) && *interface != "lo" {
-            routes.push(Route6 { interface: (*interface).to_owned(), advertised });
-        }
-    }
-    Ok(routes)
-}
-
-/// RTF_UP without RTF_REJECT.
-fn usable(flags: u32) -> bool {
-    flags & 0x1 != 0 && flags & 0x200 == 0
 }
 
 /// Sockets that wait for traffic in `/proc/net/{tcp,tcp6,udp,udp6}`: listening TCP, unconnected UDP.
@@ -142,23 +93,6 @@ pub fn reaches_pods(server: &str, takes_clouds: bool) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn default_routes_are_told_from_reject_routes() {
-        let v4 = include_str!("../../../testdata/host/proc-net-route.debian-12.txt");
-        assert_eq!(parse_route4(v4), Ok(Some("eth0".into())));
-        assert_eq!(parse_route4(v4.lines().next().unwrap()), Ok(None));
-        let v6 = include_str!("../../../testdata/host/proc-net-ipv6_route.debian-12.txt");
-        let route = |advertised| Route6 { interface: "eth0".into(), advertised };
-        assert_eq!(parse_routes6(v6), Ok(vec![route(false)]));
-        let reject = v6.lines().last().unwrap();
-        assert!(reject.ends_with("lo"), "the sample ends with the reject route");
-        assert_eq!(parse_routes6(reject), Ok(vec![]));
-        let learned = include_str!("../../../testdata/host/proc-net-ipv6_route.ra.by-hand.txt");
-        assert_eq!(parse_routes6(learned), Ok(vec![route(true)]));
-        assert!(parse_route4("Iface\nnonsense\n").is_err());
-        assert!(parse_routes6("nonsense\n").is_err());
-    }
 
     #[test]
     fn only_waiting_sockets_count() {

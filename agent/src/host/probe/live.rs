@@ -7,6 +7,7 @@ use super::parsed;
 use crate::core::Known;
 use crate::edge::clock;
 use crate::edge::link::{LinkKind, kind_of};
+use crate::edge::netif::routes::{Route, RouteTable, default_interface};
 use crate::edge::sockets::{self, ListeningSocket};
 use crate::host::facts::links::{InitLimits, Link, parse_init_limits};
 use crate::host::facts::{kernel, network, swap, sysctl};
@@ -42,7 +43,7 @@ fn all_but_listeners(tree: &Tree) -> LiveFacts {
         }
     }
     sysctls.insert(LiveFacts::RP_FILTER, sysctl_value(tree, LiveFacts::RP_FILTER));
-    let routes6 = parsed(tree.text("/proc/net/ipv6_route"), "/proc/net/ipv6_route", network::parse_routes6);
+    let (routes4, routes6) = (routes(tree, RouteTable::V4), routes(tree, RouteTable::V6));
     LiveFacts {
         container: container(tree),
         swaps: parsed(tree.text("/proc/swaps"), "/proc/swaps", swap::parse_swaps),
@@ -71,8 +72,8 @@ fn all_but_listeners(tree: &Tree) -> LiveFacts {
             }
             Known::Unknown(unread) => Known::Unknown(unread),
         },
-        route4: flatten(parsed(tree.text("/proc/net/route"), "/proc/net/route", network::parse_route4)),
-        route6: flatten(routes6.map(|routes| routes.into_iter().next().map(|route| route.interface))),
+        route4: default_route(&routes4),
+        route6: default_route(&routes6),
         listeners: Known::Absent,
         name_servers: name_servers(tree),
         selinux: tree.text("/sys/fs/selinux/enforce").map(|text| text.trim() == "1"),
@@ -81,6 +82,15 @@ fn all_but_listeners(tree: &Tree) -> LiveFacts {
         links: links(tree),
         product_uuid: tree.text("/sys/class/dmi/id/product_uuid").map(|uuid| uuid.trim().to_owned()),
     }
+}
+
+pub(in crate::host) fn routes(tree: &Tree, table: RouteTable) -> Known<Vec<Route>> {
+    parsed(tree.text(table.path()), table.path(), |text| table.parse(text))
+}
+
+/// The interface of the default route.
+pub(in crate::host) fn default_route(routes: &Known<Vec<Route>>) -> Known<String> {
+    flatten(routes.as_ref().map(|routes| default_interface(routes).map(ToOwned::to_owned)))
 }
 
 fn flatten<T>(known: Known<Option<T>>) -> Known<T> {
@@ -255,14 +265,14 @@ fn links(tree: &Tree) -> Known<BTreeMap<String, Link>> {
     Known::Yes(links)
 }
 
-fn advertised(tree: &Tree, routes: &Known<Vec<network::Route6>>) -> Known<Vec<(String, String)>> {
+fn advertised(tree: &Tree, routes: &Known<Vec<Route>>) -> Known<Vec<(String, String)>> {
     let routes = match routes {
         Known::Yes(routes) => routes,
         Known::Absent => return Known::Absent,
         Known::Unknown(unread) => return Known::Unknown(unread.clone()),
     };
     let mut learned = Vec::new();
-    for route in routes.iter().filter(|route| route.advertised) {
+    for route in routes.iter().filter(|route| route.is_default() && route.advertised) {
         match tree.text(&format!("/proc/sys/net/ipv6/conf/{}/accept_ra", route.interface)) {
             Known::Yes(value) => learned.push((route.interface.clone(), value.trim().to_owned())),
             // The interface went away between the two looks.
