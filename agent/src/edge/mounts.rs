@@ -1,4 +1,4 @@
-//! Where file systems begin, as this process sees them.
+//! Parses `mountinfo`, and finds where file systems begin for this process.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -8,6 +8,46 @@ use std::path::{Path, PathBuf};
 
 use crate::core::Known;
 use crate::edge::fs;
+
+/// One line of `mountinfo`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Mount {
+    /// The major and minor number, such as `254:0`.
+    pub device: String,
+    pub point: PathBuf,
+    /// The type of the file system, such as `ext4`.
+    pub kind: String,
+    options: String,
+}
+
+impl Mount {
+    /// Every mount in the text of `mountinfo`, in order. Malformed lines are skipped.
+    pub fn parse_all(mountinfo: &[u8]) -> Vec<Self> {
+        mountinfo.split(|byte| *byte == b'\n').filter_map(Self::parse).collect()
+    }
+
+    /// `36 35 98:0 /mnt1 /mnt2 rw,noatime master:1 - ext3 /dev/root rw`: see proc_pid_mountinfo(5).
+    fn parse(line: &[u8]) -> Option<Self> {
+        let text = |field: &[u8]| String::from_utf8_lossy(field).into_owned();
+        let mut fields = line.split(|byte| *byte == b' ');
+        let device = text(fields.nth(2)?);
+        let point = PathBuf::from(OsString::from_vec(unescaped(fields.nth(1)?)));
+        let options = fields.next().map(text).unwrap_or_default();
+        let kind = fields.skip_while(|field| *field != b"-").nth(1).map(text).unwrap_or_default();
+        Some(Self { device, point, kind, options })
+    }
+
+    /// The mount that holds a path without links: the deepest, and among equals the last.
+    pub fn covering<'a>(mounts: &'a [Self], path: &Path) -> Option<&'a Self> {
+        let above = mounts.iter().filter(|mount| path.starts_with(&mount.point));
+        above.max_by_key(|mount| mount.point.as_os_str().len())
+    }
+
+    /// Whether it is mounted with an option, such as `ro` or `noexec`.
+    pub fn has_option(&self, option: &str) -> bool {
+        self.options.split(',').any(|one| one == option)
+    }
+}
 
 /// The mount points of this process. A file cannot be renamed from one mount to another, even where both show the same disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -26,14 +66,9 @@ impl Mounts {
         }
     }
 
-    /// Reads the text of `mountinfo`: the fifth field is the mount point (proc_pid_mountinfo(5)).
-    #[must_use]
+    /// The mount points in the text of `mountinfo`.
     pub fn parse(mountinfo: &[u8]) -> Self {
-        let point = |line: &[u8]| {
-            let field = line.split(|byte| *byte == b' ').nth(4)?;
-            Some(PathBuf::from(OsString::from_vec(unescaped(field))))
-        };
-        Self(mountinfo.split(|byte| *byte == b'\n').filter_map(point).collect())
+        Self(Mount::parse_all(mountinfo).into_iter().map(|mount| mount.point).collect())
     }
 
     /// Whether a file system begins at this directory, which must be a path without links: a mount point, or
@@ -106,5 +141,42 @@ mod tests {
     fn this_machine_has_mounts() {
         let Known::Yes(mounts) = Mounts::now() else { panic!("no mounts") };
         assert!(mounts.begins(Path::new("/proc")));
+    }
+
+    #[test]
+    fn the_deepest_mount_covers_a_path() {
+        let mounts = Mount::parse_all(
+            b"22 1 8:1 / / rw - ext4 /dev/vda1 rw\n\
+              30 22 8:2 / /var rw,nosuid,noexec shared:2 - ext4 /dev/vda2 rw\n\
+              31 30 8:3 / /var/lib/rancher rw - xfs /dev/vda3 rw\n\
+              32 22 0:30 / /srv/my\\040disk rw,noexec - tmpfs none rw\n",
+        );
+        for (path, point, kind, noexec) in [
+            ("/var/lib/rancher/k3s", "/var/lib/rancher", "xfs", false),
+            ("/var/lib/rancher-data", "/var", "ext4", true),
+            ("/variable", "/", "ext4", false),
+            ("/srv/my disk/k3s", "/srv/my disk", "tmpfs", true),
+        ] {
+            let mount = Mount::covering(&mounts, Path::new(path)).unwrap();
+            assert_eq!((&*mount.point, &*mount.kind), (Path::new(point), kind), "{path}");
+            assert_eq!(mount.has_option("noexec"), noexec, "{path}");
+        }
+    }
+
+    #[test]
+    fn a_writable_mount_inside_a_read_only_one_is_writable() {
+        let text = include_bytes!("../../testdata/host/proc-mountinfo.debian-12.nspawn.by-hand.txt");
+        let mounts = Mount::parse_all(text);
+        let read_only = |path| Mount::covering(&mounts, Path::new(path)).unwrap().has_option("ro");
+        assert!(read_only("/proc/sys/vm/overcommit_memory"));
+        assert!(!read_only("/proc/sys/net/ipv4/ip_forward"));
+    }
+
+    #[test]
+    fn every_line_of_a_captured_machine_is_a_mount() {
+        let text = include_str!("../../testdata/host/proc-mountinfo.debian-12.txt");
+        let mounts = Mount::parse_all(text.as_bytes());
+        assert_eq!(mounts.len(), text.lines().count());
+        assert_eq!(Mount::covering(&mounts, Path::new("/proc/sys")).unwrap().kind, "proc");
     }
 }

@@ -11,6 +11,7 @@ pub mod sysctl;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::core::Known;
+use crate::edge::mounts::Mount;
 use crate::host::FileState;
 use crate::profile::{Manager, Package};
 
@@ -136,8 +137,8 @@ pub struct LiveFacts {
     pub effects: BTreeMap<&'static str, Known<()>>,
     /// Values of the sysctls of the table.
     pub sysctls: BTreeMap<&'static str, Known<String>>,
-    /// Mount points at or below `/proc`, with whether they are read-only.
-    pub proc_mounts: Known<Vec<(String, bool)>>,
+    /// The mounts at or below `/proc`.
+    pub proc_mounts: Known<Vec<Mount>>,
     /// Interfaces that learned a default route by router advertisement, with their `accept_ra`.
     pub advertised: Known<Vec<(String, String)>>,
     pub host_name: Known<String>,

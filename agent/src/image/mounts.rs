@@ -2,11 +2,9 @@
 //!
 //! Sealing removes by path: a directory of the building machine that is bound into the tree would be emptied with it.
 
-use std::ffi::OsString;
-use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
-use crate::edge::mounts::unescaped;
+use crate::edge::mounts::Mount;
 
 /// File systems that are not part of an image: every boot creates them.
 const VOLATILE: [&str; 13] = [
@@ -38,11 +36,11 @@ impl ImageMounts {
     /// The mounts strictly beneath a root.
     #[must_use]
     pub fn beneath(mountinfo: &[u8], root: &Path) -> Self {
-        let all: Vec<Mount> = mountinfo.split(|byte| *byte == b'\n').filter_map(Mount::parse).collect();
-        let outside = |mount: &Mount| !mount.at.starts_with(root) || mount.at == root;
+        let all = Mount::parse_all(mountinfo);
+        let outside = |mount: &Mount| !mount.point.starts_with(root) || mount.point == root;
         let mut found = Self::default();
         for mount in all.iter().filter(|mount| !outside(mount)) {
-            let Ok(inner) = mount.at.strip_prefix(root) else { continue };
+            let Ok(inner) = mount.point.strip_prefix(root) else { continue };
             let inner = Path::new("/").join(inner);
             if VOLATILE.contains(&mount.kind.as_str()) {
                 found.volatile.push(inner);
@@ -61,23 +59,6 @@ impl ImageMounts {
     #[must_use]
     pub fn hides(&self, path: &Path) -> bool {
         self.volatile.iter().any(|mount| path.starts_with(mount))
-    }
-}
-
-struct Mount {
-    device: String,
-    at: PathBuf,
-    kind: String,
-}
-
-impl Mount {
-    /// `36 35 98:0 /mnt1 /mnt2 rw,noatime master:1 - ext3 /dev/root rw`: see proc_pid_mountinfo(5).
-    fn parse(line: &[u8]) -> Option<Self> {
-        let mut fields = line.split(|byte| *byte == b' ');
-        let device = String::from_utf8_lossy(fields.nth(2)?).into_owned();
-        let at = PathBuf::from(OsString::from_vec(unescaped(fields.nth(1)?)));
-        let kind = fields.skip_while(|field| *field != b"-").nth(1)?;
-        Some(Self { device, at, kind: String::from_utf8_lossy(kind).into_owned() })
     }
 }
 

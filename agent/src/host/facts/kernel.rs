@@ -1,4 +1,4 @@
-//! Kernel and distribution: modules, control groups, memory, processors, mounts, os-release.
+//! Kernel and distribution: modules, control groups, memory, processors, os-release.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -129,50 +129,6 @@ pub fn parse_cpu_list(text: &str) -> Option<u32> {
     Some(count)
 }
 
-/// Mount points of `/proc/self/mountinfo` at or below `/proc`, in order, with whether they are read-only.
-#[must_use]
-pub fn parse_proc_mounts(text: &str) -> Vec<(String, bool)> {
-    text.lines()
-        .filter_map(|line| {
-            let mut fields = line.split(' ').skip(4);
-            let (point, options) = (fields.next()?, fields.next()?);
-            let within = point == "/proc" || point.starts_with("/proc/");
-            within.then(|| (super::swap::unescape(point), options.split(',').any(|option| option == "ro")))
-        })
-        .collect()
-}
-
-/// The mount that covers a path and forbids to run programs there; none when programs run.
-#[must_use]
-pub fn noexec_mount(mountinfo: &str, path: &str) -> Option<String> {
-    let mounts: Vec<(String, bool)> = mountinfo
-        .lines()
-        .filter_map(|line| {
-            let mut fields = line.split(' ').skip(4);
-            let (point, options) = (fields.next()?, fields.next()?);
-            Some((super::swap::unescape(point), options.split(',').any(|option| option == "noexec")))
-        })
-        .collect();
-    covering(&mounts, path).map(ToOwned::to_owned)
-}
-
-/// The read-only mount that covers a path, if the mount that covers it is read-only: the deepest, and of equals the last.
-#[must_use]
-pub fn read_only_mount<'a>(mounts: &'a [(String, bool)], path: &str) -> Option<&'a str> {
-    covering(mounts, path)
-}
-
-/// The mount that covers a path, if it is marked.
-fn covering<'a>(mounts: &'a [(String, bool)], path: &str) -> Option<&'a str> {
-    let covers = |point: &str| {
-        let rest = path.strip_prefix(point.trim_end_matches('/'));
-        rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-    };
-    let (point, marked) =
-        mounts.iter().filter(|(point, _)| covers(point)).max_by_key(|(point, _)| point.len())?;
-    marked.then_some(point.as_str())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -236,35 +192,5 @@ mod tests {
         {
             assert_eq!(parse_cpu_list(text), count, "{text:?}");
         }
-    }
-
-    #[test]
-    fn the_deepest_mount_decides_whether_programs_run() {
-        let text = "22 1 8:1 / / rw,relatime - ext4 /dev/vda1 rw\n\
-                    30 22 8:2 / /var rw,nosuid,nodev,noexec - ext4 /dev/vda2 rw\n\
-                    31 30 8:3 / /var/lib/rancher rw - ext4 /dev/vda3 rw\n\
-                    32 22 0:30 / /srv/my\\040disk rw,noexec - tmpfs none rw\n";
-        for (path, mount) in [
-            ("/var/lib/rancher/k3s", None),
-            ("/var/lib/rancher-data", Some("/var")),
-            ("/var/lib", Some("/var")),
-            ("/variable", None),
-            ("/srv/my disk/k3s", Some("/srv/my disk")),
-            ("/opt", None),
-        ] {
-            assert_eq!(noexec_mount(text, path).as_deref(), mount, "{path}");
-        }
-        assert_eq!(noexec_mount("", "/var"), None);
-    }
-
-    #[test]
-    fn the_deepest_mount_decides_whether_a_sysctl_can_be_written() {
-        let text = include_str!("../../../testdata/host/proc-mountinfo.debian-12.nspawn.by-hand.txt");
-        let mounts = parse_proc_mounts(text);
-        assert_eq!(read_only_mount(&mounts, "/proc/sys/vm/overcommit_memory"), Some("/proc/sys"));
-        assert_eq!(read_only_mount(&mounts, "/proc/sys/net/ipv4/ip_forward"), None);
-        assert_eq!(read_only_mount(&mounts, "/proc/swaps"), None);
-        let here = parse_proc_mounts(include_str!("../../../testdata/host/proc-mountinfo.debian-12.txt"));
-        assert_eq!(here, vec![("/proc".into(), false)]);
     }
 }

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use crate::core::Known;
+use crate::edge::mounts::unescaped;
 use crate::host::FileState;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -92,24 +93,7 @@ pub fn device_of(spec: &str) -> String {
 /// Octal escapes of the kernel and of fstab (`\040` is a blank).
 #[must_use]
 pub fn unescape(text: &str) -> String {
-    let bytes = text.as_bytes();
-    let mut out = Vec::with_capacity(bytes.len());
-    let mut at = 0;
-    while at < bytes.len() {
-        let octal = bytes.get(at + 1..at + 4).filter(|digits| {
-            bytes[at] == b'\\'
-                && digits.iter().all(|digit| (b'0'..=b'7').contains(digit))
-                && digits[0] <= b'3'
-        });
-        if let Some(digits) = octal {
-            out.push(digits.iter().fold(0, |value, digit| value << 3 | (digit - b'0')));
-            at += 4;
-        } else {
-            out.push(bytes[at]);
-            at += 1;
-        }
-    }
-    String::from_utf8_lossy(&out).into_owned()
+    String::from_utf8_lossy(&unescaped(text.as_bytes())).into_owned()
 }
 
 /// The name of systemd's swap unit for a path, by the rules of systemd.unit(5).

@@ -1,10 +1,12 @@
 //! Modules, sysctls and the files that keep them.
 
+use std::path::Path;
+
 use super::forwarding::{closed, off_at_boot};
 use super::managed_file::managed_file;
 use super::{HostAct, HostVerdict, HostWanted, RowResult, few};
 use crate::core::{Known, Unread};
-use crate::host::facts::kernel::read_only_mount;
+use crate::edge::mounts::Mount;
 use crate::host::facts::sysctl::{key_path, plain};
 use crate::host::{FileFacts, FileState, HostFacts, LiveFacts, SysctlFile, render};
 use crate::profile::{
@@ -195,7 +197,10 @@ fn set(detail: String, steps: Vec<HostAct>, live: &LiveFacts) -> RowResult {
         Known::Unknown(unread) => return RowResult::unknown(unread),
     };
     let read_only = steps.iter().find_map(|step| match step {
-        HostAct::SetSysctl { key, .. } => read_only_mount(mounts, &format!("/proc/sys/{}", key_path(key))),
+        HostAct::SetSysctl { key, .. } => {
+            let mount = Mount::covering(mounts, &Path::new("/proc/sys").join(key_path(key)))?;
+            mount.has_option("ro").then(|| mount.point.display().to_string())
+        }
         _ => None,
     });
     match read_only {

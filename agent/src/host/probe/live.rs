@@ -7,6 +7,7 @@ use super::parsed;
 use crate::core::Known;
 use crate::edge::clock;
 use crate::edge::link::{LinkKind, kind_of};
+use crate::edge::mounts::Mount;
 use crate::edge::netif::routes::{Route, RouteTable, default_interface};
 use crate::edge::sockets::{self, ListeningSocket};
 use crate::host::facts::links::{InitLimits, Link, parse_init_limits};
@@ -153,24 +154,29 @@ fn programs(tree: &Tree) -> Known<(String, bool)> {
 
 /// What may be written below `/proc`. systemd gives a unit with a sandbox a `/proc` of its own, which is writable in a container whose own
 /// one is not, and leads to the settings of the machine outside. So what process 1 may not write, this process leaves alone.
-fn proc_mounts(tree: &Tree) -> Known<Vec<(String, bool)>> {
-    let read = |path| tree.text(path).map(|text| kernel::parse_proc_mounts(&text));
+fn proc_mounts(tree: &Tree) -> Known<Vec<Mount>> {
+    let read = |path| tree.text(path).map(|text| Mount::parse_all(text.as_bytes()));
     read("/proc/self/mountinfo").map(|own| {
         let mut mounts = read("/proc/1/mountinfo").yes().cloned().unwrap_or_default();
         mounts.extend(own);
+        mounts.retain(|mount| mount.point.starts_with("/proc"));
         mounts
     })
 }
 
 /// The mount that forbids k3s to run its programs from its data directory.
 pub(super) fn noexec(tree: &Tree, data_dir: &Path) -> Known<String> {
-    // Its programs lie there, and that may be a file system of its own.
-    let real = match tree.real(&data_dir.join("data")) {
-        Known::Yes(real) => real,
-        Known::Absent => return Known::Absent,
-        Known::Unknown(unread) => return Known::Unknown(unread),
-    };
-    flatten(tree.text("/proc/self/mountinfo").map(|text| kernel::noexec_mount(&text, &real)))
+    // The programs are in `data`, which may be a file system of its own.
+    let mount = mount_of(tree, &data_dir.join("data"));
+    flatten(mount.map(|mount| mount.has_option("noexec").then(|| mount.point.display().to_string())))
+}
+
+/// The mount that holds a path, or will hold it once it exists.
+fn mount_of(tree: &Tree, path: &Path) -> Known<Mount> {
+    tree.real(path).and_then(|real| {
+        let mounts = tree.text("/proc/self/mountinfo").map(|text| Mount::parse_all(text.as_bytes()));
+        flatten(mounts.map(|mounts| Mount::covering(&mounts, Path::new(&real)).cloned()))
+    })
 }
 
 /// A process of k3s on this machine. One in a container has a number there, too, and is that container's.
