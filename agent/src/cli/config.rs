@@ -8,7 +8,7 @@ use crate::core::{Known, Why, url_host};
 use crate::edge::clock;
 use crate::engine::real::permission::today;
 use crate::gossip::WantedRole;
-use crate::host::before_start;
+use crate::host::{Obstacles, before_start};
 use crate::identity::Birth;
 use crate::k3s::own::with_users_keys;
 use crate::k3s::permanent::Permanent;
@@ -81,7 +81,9 @@ pub(super) fn check(flags: &Flags, json: bool) -> anyhow::Result<u8> {
     if unsettled.is_none() {
         remarks.extend(here.iter().flat_map(without_effect));
     }
-    let mut host = here.map_or_else(Vec::new, |settings| before_start(&settings));
+    let found = here.map(|settings| before_start(&super::host::wanted_here(flags, &settings)));
+    let Obstacles { permanent: mut host, others } = found.unwrap_or_default();
+    remarks.extend(others.iter().map(|why| format!("k3s cannot start yet: {}; {}", why.detail, why.next)));
     host.extend(unsettled);
     let host: Vec<String> =
         host.iter().map(|why| format!("{}: {}; {}", why.rule, why.detail, why.next)).collect();

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{anyhow, bail};
 
 use super::{AGENT_ONLY, DONE, FAILED, NEITHER, print_json, runtime};
-use crate::config::{ConfigError, ConfigErrors, Env, Flags, load, load_without_token};
+use crate::config::{ConfigError, ConfigErrors, Env, Flags, Settings, load, load_without_token};
 use crate::core::{Known, chain};
 use crate::edge::floating::{NetworkCard, address_in_use};
 use crate::edge::http::Http;
@@ -144,7 +144,7 @@ pub(super) fn doctor(flags: &Flags, peers: &[ProbeTarget], json: bool) -> anyhow
     let errors = load(root, &env, flags).err().filter(|errors| errors.lone_token().is_none());
     let (mut wanted, data_dir, state_dir, address) = match load_without_token(root, &env, flags) {
         Ok(settings) => {
-            let mut wanted = HostWanted::of(&settings, has_data(&settings.state_dir), true);
+            let mut wanted = wanted_here(flags, &settings);
             wanted.counts = Some((settings.servers, settings.founders));
             let address = match node_address(&settings) {
                 Ok(choice) => {
@@ -165,13 +165,16 @@ pub(super) fn doctor(flags: &Flags, peers: &[ProbeTarget], json: bool) -> anyhow
         }
         Err(_) => {
             let state_dir = super::state_dir(flags);
-            let wanted = HostWanted { k3s_runs: has_data(&state_dir), ..HostWanted::default() };
+            let wanted = HostWanted {
+                k3s_runs: has_data(&state_dir),
+                k3s_version: super::status::k3s_release(flags).unwrap_or_default(),
+                unprivileged: is_unprivileged(),
+                ..HostWanted::default()
+            };
             let address = "not chosen: the configuration has an error".to_owned();
             (wanted, PathBuf::from("/var/lib/rancher/k3s"), state_dir, address)
         }
     };
-    wanted.unprivileged = is_unprivileged();
-    wanted.k3s_version = super::status::k3s_release(flags).unwrap_or(wanted.k3s_version);
     wanted.misconfigured = errors.map(|errors| {
         let harmless = errors.problems.iter().all(|problem| lacks_token(problem, wanted.unprivileged));
         (errors.to_string(), harmless)
@@ -283,13 +286,27 @@ fn wanted(flags: &Flags, root: &Path) -> anyhow::Result<(HostWanted, PathBuf)> {
         anyhow!("the configuration has an error. Nothing was changed.\n{}", lines.join("\n"))
     };
     let settings = load_without_token(root, &Env::of_process(), flags).map_err(refused)?;
-    let live = root == Path::new(LIVE);
-    let mut wanted = HostWanted::of(&settings, live && has_data(&settings.state_dir), true);
-    wanted.unprivileged = live && is_unprivileged();
-    if live && let Some(release) = super::status::k3s_release(flags) {
-        wanted.k3s_version = release;
-    }
+    let wanted = if root == Path::new(LIVE) {
+        wanted_here(flags, &settings)
+    } else {
+        HostWanted::of(&settings, false, true)
+    };
     Ok((wanted, settings.state_dir))
+}
+
+/// What the settings want of this machine, for the release that runs here or will be installed. Every command
+/// that judges the machine starts from it.
+pub(super) fn wanted_here(flags: &Flags, settings: &Settings) -> HostWanted {
+    let is_new =
+        ledger::peek(&settings.state_dir).is_ok_and(|record| record.is_none_or(|record| record.is_new()));
+    // Once a cluster is known, its servers decide the release, and the agent reports it.
+    let reported = if is_new { None } else { super::status::k3s_release(flags) };
+    let to_install = || Some(runtime().ok()?.block_on(host::release_to_install(&settings.k3s)));
+    HostWanted {
+        k3s_version: reported.or_else(to_install).unwrap_or_else(|| settings.k3s.version.clone()),
+        unprivileged: is_unprivileged(),
+        ..HostWanted::of(settings, has_data(&settings.state_dir), true)
+    }
 }
 
 #[cfg(test)]

@@ -9,7 +9,6 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::config::Settings;
 use crate::core::{Known, Why};
 use crate::edge::path::{self, PathMtu};
 use crate::edge::{clock, fs};
@@ -17,6 +16,7 @@ use crate::host::facts::examined::{
     CertificateSeen, Examined, PathSeen, PeerAnswer, PortAnswer, parse_validity,
 };
 use crate::host::{HostFacts, HostFinding, HostVerdict, HostWanted, Scope, Tree, measure, plan, probe_with};
+use crate::profile::Blocks;
 
 /// The TCP ports that k3s's nodes need to reach on each other.
 pub const PEER_PORTS: [u16; 4] = [6443, 2379, 2380, 10250];
@@ -75,27 +75,42 @@ pub fn examine(data_dir: &Path) -> Examined {
     }
 }
 
-/// What keeps k3s from starting at every boot until a person fixes it: a host name that Kubernetes refuses, a data directory from which no
-/// program runs. For commands that check a configuration before the agent starts.
-#[must_use]
-pub fn before_start(settings: &Settings) -> Vec<Why> {
-    let wanted = HostWanted::of(settings, true, true);
-    let facts = probe_with(&Tree::new(Path::new("/")), Scope::Live, wanted.data_dir.as_deref());
-    permanent(&facts, &wanted)
+/// Why k3s would not start on this machine.
+#[derive(Debug, Default)]
+pub struct Obstacles {
+    /// The settings do not fit the machine, and no boot changes that.
+    pub permanent: Vec<Why>,
+    /// The rest. A first boot may still be fixing these, such as a route that is not up yet.
+    pub others: Vec<Why>,
 }
 
-fn permanent(facts: &HostFacts, wanted: &HostWanted) -> Vec<Why> {
+/// The obstacles for `muster config check`, which may run before the agent starts.
+pub fn before_start(wanted: &HostWanted) -> Obstacles {
+    obstacles(&probe_with(&Tree::new(Path::new("/")), Scope::Live, wanted.data_dir.as_deref()), wanted)
+}
+
+fn obstacles(facts: &HostFacts, wanted: &HostWanted) -> Obstacles {
     let name = facts.live.as_ref().and_then(|live| live.host_name.yes());
     // On a first boot the network may still bring the name.
     let unnamed =
         name.is_none_or(|name| name.is_empty() || name.starts_with("localhost") || name == "(none)");
-    let lasts = |finding: &HostFinding| match finding.row.as_str() {
-        "host-name" => !unnamed,
-        "disk.exec" => true,
-        _ => false,
-    };
-    let found = plan(facts, wanted).findings.into_iter();
-    found.filter(|finding| finding.verdict == HostVerdict::Missing && lasts(finding)).map(|f| f.why).collect()
+    let mut obstacles = Obstacles::default();
+    let is_missing = |finding: &HostFinding| finding.verdict == HostVerdict::Missing;
+    for finding in plan(facts, wanted).findings.into_iter().filter(is_missing) {
+        let blocks = finding.blocks == Blocks::Everything;
+        let is_permanent = match finding.row.as_str() {
+            "host-name" => !unnamed,
+            "disk.exec" => true,
+            "cgroup.version" => blocks,
+            _ => false,
+        };
+        if is_permanent {
+            obstacles.permanent.push(finding.why);
+        } else if blocks {
+            obstacles.others.push(finding.why);
+        }
+    }
+    obstacles
 }
 
 /// Tests all ports of all peers in parallel. Takes a few seconds at most, even if many are silent.
@@ -246,6 +261,35 @@ mod tests {
         assert!(!none[0].is_reached(), "{none:?}");
     }
 
+    fn rules(reasons: Vec<Why>) -> Vec<String> {
+        reasons.into_iter().map(|why| why.rule.into_owned()).collect()
+    }
+
+    #[test]
+    fn cgroup_v1_is_an_obstacle_for_a_new_machine_whose_release_refuses_it() {
+        let mut facts =
+            probe_with(&Tree::new(copy_of("debian-12.cloud-vm.by-hand").path()), Scope::Live, None);
+        let controllers = ["cpu", "cpuset", "memory", "pids"].map(str::to_owned).into();
+        facts.live.as_mut().unwrap().cgroups = Known::Yes(crate::host::Cgroups::V1(controllers));
+        let found = |release: &str, k3s_runs| {
+            let wanted = HostWanted { k3s_version: release.into(), k3s_runs, ..HostWanted::default() };
+            rules(obstacles(&facts, &wanted).permanent)
+        };
+        assert_eq!(found("v1.36.3+k3s1", false), ["host.cgroup.version"]);
+        assert!(found("v1.33.1+k3s1", false).is_empty());
+        assert!(found("v1.36.3+k3s1", true).is_empty());
+    }
+
+    #[test]
+    fn a_missing_route_is_named_and_is_not_permanent() {
+        let tree = copy_of("debian-12.cloud-vm.by-hand");
+        put(tree.path(), "/proc/net/route", "Iface\n");
+        let found =
+            obstacles(&probe_with(&Tree::new(tree.path()), Scope::Live, None), &HostWanted::default());
+        assert!(found.permanent.is_empty());
+        assert_eq!(rules(found.others), ["host.default-route"]);
+    }
+
     #[test]
     fn only_what_no_boot_mends_is_told_before_the_start() {
         let said = |name: &str, mount: &str, node_name_given| {
@@ -256,7 +300,7 @@ mod tests {
             put(tree.path(), "/proc/self/mountinfo", mount);
             let wanted = HostWanted { node_name_given, ..HostWanted::default() };
             let facts = probe_with(&Tree::new(tree.path()), Scope::Live, None);
-            permanent(&facts, &wanted).into_iter().map(|why| why.rule.into_owned()).collect::<Vec<_>>()
+            rules(obstacles(&facts, &wanted).permanent)
         };
         let (free, hardened) =
             ("30 1 8:1 / /var rw - ext4 a rw\n", "30 1 8:1 / /var rw,noexec - ext4 a rw\n");

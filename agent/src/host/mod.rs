@@ -27,11 +27,13 @@ mod facts;
 mod fuzz;
 mod journal;
 mod journal_file;
+mod k3s_options;
 mod machine;
 mod measure;
 mod plan;
 mod ports;
 mod probe;
+mod release;
 mod render;
 mod revert;
 mod space;
@@ -54,7 +56,7 @@ pub use content::{Content, FileState};
 pub use doctor::{Diagnosis, Fit, Identity, diagnose, render_diagnosis};
 pub use error::HostError;
 pub(crate) use examine::certificates;
-pub use examine::{PEER_PORTS, ProbeTarget, before_start, check_ports, examine, paths};
+pub use examine::{Obstacles, PEER_PORTS, ProbeTarget, before_start, check_ports, examine, paths};
 pub use facts::examined::{fitness, shortcomings};
 pub use facts::{
     ActiveSwap, CertificateSeen, Cgroups, Examined, FileFacts, HostFacts, HostUnit, InitLimits, Link,
@@ -63,11 +65,13 @@ pub use facts::{
 #[cfg(any(test, fuzzing))]
 pub(crate) use fuzz::host_journal as fuzz;
 pub use journal::{Change, Journal, JournalEntry, JournalError, JournalRecord};
+pub use k3s_options::K3sOptions;
 pub use machine::{LocalMachine, Machine, Reload};
 pub use measure::{Measured, class, measure};
 pub use plan::{HostAct, HostFinding, HostPlan, HostStep, HostVerdict, HostWanted, RowState, narrow, plan};
 pub use ports::{HELD_BY_K3S, OpenPorts, PORTS, Port, document_ports};
 pub use probe::{container, k3s_process, name_owners, probe, probe_as, probe_with};
+pub use release::release_to_install;
 pub use revert::revert;
 pub use space::measure_space;
 pub use table::{document_table, render_reports, render_table};

@@ -14,7 +14,7 @@ mod measured;
 mod step;
 mod swap;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
@@ -24,11 +24,11 @@ pub(in crate::host) use forwarding::closed_among;
 pub use measured::narrow;
 pub use step::{HostAct, HostStep};
 
-use crate::config::{Engine, Limits, Settings, plain_key};
+use crate::config::{Engine, Limits, Settings};
 use crate::core::{Rule, Why};
 use crate::gossip::WantedRole;
 use crate::host::facts::Scope;
-use crate::host::{HostFacts, OpenPorts};
+use crate::host::{HostFacts, K3sOptions, OpenPorts};
 use crate::k3s::Paths;
 use crate::k3s::own::{users_config, with_users_keys};
 use crate::profile::{Blocks, IPV6_FORWARDING, Level, Need, Package, ROWS, Row, RowKind, nearest_row, row};
@@ -64,6 +64,7 @@ pub struct HostWanted {
     pub k3s_version: String,
     /// Flannel's backend; empty means k3s's default, vxlan.
     pub flannel_backend: String,
+    pub options: K3sOptions,
     pub limits: Limits,
     pub interface: Option<String>,
     /// The wanted numbers of servers and founders, for the doctor.
@@ -108,16 +109,12 @@ impl HostWanted {
         let paths = Paths::new(&settings.k3s.data_dir, &settings.state_dir);
         let k3s = with_users_keys(&settings.k3s, &paths).0;
         let mut skip = settings.host.skip.clone();
-        let told = |table: &BTreeMap<String, serde_json::Value>, key: &str, argument: &str| {
-            let mut values = table.iter().filter(|(name, _)| plain_key(name) == key).map(|(_, value)| value);
-            values.any(|value| value.to_string().contains(argument))
-        };
-        let everywhere = [&k3s.server_config, &k3s.agent_config];
+        let options = K3sOptions::read(settings, &k3s, &paths);
         // If the operator set the kubelet's flag for every role, the row is met.
         for (row, argument) in
             [("cgroup.version", "fail-cgroupv1=false"), ("kmsg", "KubeletInUserNamespace=true")]
         {
-            if everywhere.iter().all(|table| told(table, "kubelet-arg", argument)) {
+            if options.has_argument("kubelet-arg", argument).all(|set| set) {
                 skip.insert(row.to_owned());
             }
         }
@@ -126,7 +123,7 @@ impl HostWanted {
         if settings.k3s.flannel_backend == "wireguard-native" {
             modules.insert("wireguard".to_owned());
         }
-        if everywhere.iter().any(|table| told(table, "kube-proxy-arg", "proxy-mode=ipvs")) {
+        if options.has_argument("kube-proxy-arg", "proxy-mode=ipvs").any(|set| set) {
             modules.insert("ip_vs".to_owned());
         }
         let mut packages = settings.host.packages.clone();
@@ -155,6 +152,7 @@ impl HostWanted {
                 || users_config(&paths).is_some_and(|file| file.node_name.is_some()),
             k3s_version: settings.k3s.version.clone(),
             flannel_backend: settings.k3s.flannel_backend.clone(),
+            options,
             limits: settings.host.limits,
             interface: settings.interface.clone(),
             counts: None,

@@ -239,7 +239,7 @@ async fn attempt(
 }
 
 /// The sum that the checksum file promises for the binary.
-async fn wanted_sum(candidate: &Download) -> Result<Sha256, AttemptError> {
+pub(crate) async fn wanted_sum(candidate: &Download) -> Result<Sha256, AttemptError> {
     if let Some(said) = &candidate.said {
         return Ok(said.clone());
     }

@@ -11,7 +11,7 @@
 //! k3s is never a child of the agent: units run it, and each start asks `muster gate` first.
 
 mod ca;
-mod config_file;
+pub(crate) mod config_file;
 pub mod data_mounts;
 pub mod discard;
 pub mod encryption;

@@ -102,7 +102,8 @@ impl Fetch {
         };
         match &self.aim {
             Some(Aim::Have(version) | Aim::Prepare(version)) => Some(version),
-            Some(Aim::First(_)) if self.binary == Binary::Ready => installed,
+            // Not `installed`: it may have been read before the file was in place.
+            Some(Aim::First(_)) if self.binary == Binary::Ready => Some(&self.version),
             Some(Aim::First(version)) => Some(&**version).filter(|_| !sources.iter().any(brings)),
             Some(Aim::Keep(_)) | None => installed,
         }
@@ -256,6 +257,8 @@ mod tests {
         assert_eq!(fetch.release(None, &sources), Some("v1.36.3+k3s1"));
         fs::write_atomic(&file, b"k3s", 0o755).unwrap();
         assert_eq!(fetch.release(None, &sources), None);
+        (fetch.binary, fetch.version) = (Binary::Ready, "v1.33.1+k3s1".into());
+        assert_eq!(fetch.release(None, &sources), Some("v1.33.1+k3s1"));
     }
 
     #[tokio::test]

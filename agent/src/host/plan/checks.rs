@@ -262,8 +262,8 @@ fn cgroup_version(live: &LiveFacts, wanted: &HostWanted) -> RowResult {
         }
         (Known::Yes(Cgroups::V1(_)), Some(minor)) => RowResult::missing(
             format!("version 1, which the kubelet of 1.{minor} refuses"),
-            "boot with version 2, or write kubelet-arg = [\"fail-cgroupv1=false\"] under [k3s.server-config] and [k3s.agent-config] in muster.toml; for \
-             a new cluster k3s.version may also name a release of v1.34",
+            "boot with version 2, or write kubelet-arg = [\"fail-cgroupv1=false\"] under [k3s.server-config] and [k3s.agent-config] in muster.toml. Or \
+             set k3s.version to a release before v1.35, if the cluster is new or its servers run that release",
         ),
         (Known::Yes(Cgroups::V1(_)), None) => RowResult::ok("version 1; the version of k3s is not known"),
         (Known::Absent, _) => RowResult::ok("no control groups: see cgroup.controllers"),

@@ -242,7 +242,7 @@ impl K3s {
 
     /// The release for the claim: the one that runs or will run. The binary on disk may be newer.
     pub(super) fn version(&self) -> String {
-        let runs = self.running.runs.as_deref().or_else(|| self.installed());
+        let runs = self.running.runs.as_deref().or_else(|| self.installed()).or_else(|| self.release());
         runs.unwrap_or(&self.settings.version).to_owned()
     }
 

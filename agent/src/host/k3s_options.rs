@@ -1,0 +1,89 @@
+//! The options that k3s will get on this machine, for the rows that compare them with the host.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+
+use crate::config::{K3sSettings, Settings, plain_key};
+use crate::edge::fs;
+use crate::gossip::WantedRole;
+use crate::k3s::Paths;
+use crate::k3s::config_file::read_mapping;
+
+type Options = BTreeMap<String, Value>;
+
+/// One set of options for each role that the machine may take. The default is one role without options.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct K3sOptions(Vec<Options>);
+
+impl Default for K3sOptions {
+    fn default() -> Self {
+        Self(vec![Options::new()])
+    }
+}
+
+impl K3sOptions {
+    /// The options of `k3s`, with k3s's drop-in files on top. Drop-ins that cannot be read are reported elsewhere.
+    pub(super) fn read(settings: &Settings, k3s: &K3sSettings, paths: &Paths) -> Self {
+        let tables = if settings.role == WantedRole::Agent {
+            vec![&k3s.agent_config]
+        } else if settings.founders == 1 && !settings.looks_for_peers() {
+            vec![&k3s.server_config]
+        } else {
+            vec![&k3s.server_config, &k3s.agent_config]
+        };
+        let directory = paths.config_dir().join("config.yaml.d");
+        let mut names = fs::known_names(&directory).yes().cloned().unwrap_or_default();
+        names.retain(|name| name.ends_with(".yaml") || name.ends_with(".yml"));
+        names.sort();
+        let read = |name: &String| read_mapping(fs::known_text(&directory.join(name)).yes()?).ok();
+        let drop_ins: Vec<Options> = names.iter().filter_map(read).collect();
+        Self(tables.into_iter().map(|table| merge(std::iter::once(table).chain(&drop_ins))).collect())
+    }
+
+    /// Whether a list option contains an argument, for each role.
+    pub(super) fn has_argument<'a>(&'a self, key: &'a str, argument: &'a str) -> impl Iterator<Item = bool> {
+        self.0
+            .iter()
+            .map(move |options| options.get(key).is_some_and(|all| all.to_string().contains(argument)))
+    }
+}
+
+/// A later value replaces an earlier one. Arguments (`*-arg`) accumulate, as they do with `+` behind the key.
+fn merge<'a>(files: impl Iterator<Item = &'a Options>) -> Options {
+    let mut merged = Options::new();
+    for (key, value) in files.flatten() {
+        let earlier = merged.remove(plain_key(key)).filter(|_| plain_key(key).ends_with("-arg"));
+        let value = earlier.map_or_else(|| value.clone(), |earlier| vec![earlier, value.clone()].into());
+        merged.insert(plain_key(key).to_owned(), value);
+    }
+    merged
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::decide::tests::settings;
+    use crate::host::testing::put;
+
+    /// Whether each role accepts cgroup v1, if only the servers' table says so and there is this drop-in.
+    fn accepts_v1(mut settings: Settings, drop_in: &str) -> Vec<bool> {
+        let root = tempfile::tempdir().unwrap();
+        put(root.path(), "/etc/rancher/k3s/config.yaml.d/10-own.yaml", drop_in);
+        settings.k3s.server_config.insert("kubelet-arg".into(), vec!["fail-cgroupv1=false"].into());
+        let options = K3sOptions::read(&settings, &settings.k3s, &Paths::under(root.path()));
+        options.has_argument("kubelet-arg", "fail-cgroupv1=false").collect()
+    }
+
+    #[test]
+    fn a_drop_in_adds_arguments_for_every_role() {
+        assert_eq!(accepts_v1(settings(&[]), "kubelet-arg+: [max-pods=200]\n"), [true, false]);
+        assert_eq!(accepts_v1(settings(&[]), "kubelet-arg+: [fail-cgroupv1=false]\n"), [true, true]);
+    }
+
+    #[test]
+    fn only_the_roles_that_the_machine_may_take_count() {
+        assert_eq!(accepts_v1(Settings { role: WantedRole::Agent, ..settings(&[]) }, ""), [false]);
+        assert_eq!(accepts_v1(Settings { founders: 1, seeds: Vec::new(), ..settings(&[]) }, ""), [true]);
+    }
+}
