@@ -297,15 +297,15 @@ fn wanted(flags: &Flags, root: &Path) -> anyhow::Result<(HostWanted, PathBuf)> {
 /// What the settings want of this machine, for the release that runs here or will be installed. Every command
 /// that judges the machine starts from it.
 pub(super) fn wanted_here(flags: &Flags, settings: &Settings) -> HostWanted {
-    let is_new =
-        ledger::peek(&settings.state_dir).is_ok_and(|record| record.is_none_or(|record| record.is_new()));
+    let wanted = HostWanted::of(settings, has_data(&settings.state_dir), true);
     // Once a cluster is known, its servers decide the release, and the agent reports it.
-    let reported = if is_new { None } else { super::status::k3s_release(flags) };
+    let reported =
+        if wanted.knows_cluster || wanted.k3s_runs { super::status::k3s_release(flags) } else { None };
     let to_install = || Some(runtime().ok()?.block_on(host::release_to_install(&settings.k3s)));
     HostWanted {
         k3s_version: reported.or_else(to_install).unwrap_or_else(|| settings.k3s.version.clone()),
         unprivileged: is_unprivileged(),
-        ..HostWanted::of(settings, has_data(&settings.state_dir), true)
+        ..wanted
     }
 }
 

@@ -472,7 +472,7 @@ fn undecided(
 }
 
 /// Every address of this machine.
-fn addresses() -> Result<Vec<Address>, AddressError> {
+pub fn addresses() -> Result<Vec<Address>, AddressError> {
     let interfaces = if_addrs::get_if_addrs().map_err(|error| AddressError::Unreadable(error.to_string()))?;
     let prefix = |interface: &if_addrs::Interface| match &interface.addr {
         if_addrs::IfAddr::V4(v4) => v4.prefixlen,

@@ -12,6 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::core::Known;
 use crate::edge::mounts::Mount;
+use crate::edge::netif::Address;
+use crate::edge::netif::routes::Route;
 use crate::host::FileState;
 use crate::profile::{Manager, Package};
 
@@ -157,6 +159,10 @@ pub struct LiveFacts {
     /// Wall clock, seconds since 1970.
     pub clock: Known<i64>,
     pub cgroups: Known<Cgroups>,
+    /// The addresses of all interfaces; absent for a captured machine.
+    pub addresses: Known<Vec<Address>>,
+    /// The routes of both families.
+    pub routes: Known<Vec<Route>>,
     /// Interface of an IPv4 default route.
     pub route4: Known<String>,
     /// Interface of an IPv6 default route.

@@ -11,6 +11,7 @@ mod kernel;
 mod machine;
 mod managed_file;
 mod measured;
+mod networks;
 mod step;
 mod swap;
 
@@ -22,6 +23,7 @@ use serde::Serialize;
 
 pub(in crate::host) use forwarding::closed_among;
 pub use measured::narrow;
+use networks::ClusterNetworks;
 pub use step::{HostAct, HostStep};
 
 use crate::config::{Engine, Limits, Settings};
@@ -31,6 +33,7 @@ use crate::host::facts::Scope;
 use crate::host::{HostFacts, K3sOptions, OpenPorts};
 use crate::k3s::Paths;
 use crate::k3s::own::{users_config, with_users_keys};
+use crate::ledger;
 use crate::profile::{Blocks, IPV6_FORWARDING, Level, Need, Package, ROWS, Row, RowKind, nearest_row, row};
 
 /// The wanted state of the host, and facts that the caller knows.
@@ -44,6 +47,9 @@ pub struct HostWanted {
     pub balances: bool,
     /// Whether Muster's k3s runs, so that its ports are in use.
     pub k3s_runs: bool,
+    /// Whether the ledger records a cluster, whose networks can no longer change.
+    pub knows_cluster: bool,
+    pub networks: ClusterNetworks,
     /// The gossip port to find free; none when the agent holds it, or no agent is meant to run.
     pub gossip_port: Option<u16>,
     /// Whether the node address is configured, so that no default route is needed to choose one.
@@ -141,6 +147,9 @@ impl HostWanted {
             role: settings.role,
             balances,
             k3s_runs,
+            knows_cluster: ledger::peek(&settings.state_dir)
+                .is_ok_and(|record| record.is_some_and(|record| !record.is_new())),
+            networks: ClusterNetworks::of(settings),
             gossip_port: (!agent_runs).then_some(settings.gossip_port),
             node_address_given: !settings.node_ips.is_empty() || settings.interface.is_some(),
             no_address: None,

@@ -137,6 +137,10 @@ pub enum Check {
     KernelMessages,
     /// A default route, or a configured node address.
     DefaultRoute,
+    /// Pod and service networks that hold no address that the machine needs.
+    NetworkOverlap,
+    /// No other route into those networks.
+    NetworkRoutes,
     /// A host name that can be a node name, or a configured node name.
     HostName,
     /// At least this much memory, in MiB.
@@ -334,6 +338,8 @@ impl Check {
             Check::DefaultRoute => {
                 "`/proc/net/route`, `/proc/net/ipv6_route`; blocks only without `node-ip` and `interface`".into()
             }
+            Check::NetworkOverlap => "own addresses and networks, gateway, name servers, and addresses in the settings".into(),
+            Check::NetworkRoutes => "routes that flannel did not create".into(),
             Check::HostName => {
                 "not `localhost`, and a name that Kubernetes takes; met by a configured `node-name`".into()
             }

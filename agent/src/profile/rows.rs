@@ -243,6 +243,19 @@ pub const ROWS: &[Row] = &[
         "without one a machine reaches no service address; k3s and Muster choose the node's address by it, too",
     ),
     needed(
+        "network.overlap",
+        RowKind::Check(Look::NetworkOverlap),
+        Need::K3s,
+        Everything,
+        "k3s routes the pod and service networks to itself, and a cluster keeps them for life",
+    ),
+    wished(
+        "network.routes",
+        RowKind::Check(Look::NetworkRoutes),
+        Need::Advice,
+        "a Docker bridge or a VPN inside the pod or service network competes with the cluster's routes",
+    ),
+    needed(
         "node-address",
         RowKind::Check(Look::NodeAddress),
         Need::Muster,

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use super::{AS_ROOT, HostVerdict, HostWanted, RowResult, machine, measured};
+use super::{AS_ROOT, HostVerdict, HostWanted, RowResult, machine, measured, networks};
 use crate::core::{Known, Rule};
 use crate::host::facts::network::reaches_pods;
 use crate::host::{
@@ -47,6 +47,8 @@ pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostWanted) -> Opt
         Check::Programs => programs(live, wanted),
         Check::KernelMessages => kernel_messages(live, wanted),
         Check::DefaultRoute => Some(default_route(live, wanted)),
+        Check::NetworkOverlap => networks::overlap(live, wanted),
+        Check::NetworkRoutes => networks::routes(live, wanted),
         Check::HostName => Some(host_name(live, wanted)),
         Check::Memory(least) => {
             Some(number(&live.memory_kib.clone().map(|kib| kib / 1024), least, "MiB of memory"))

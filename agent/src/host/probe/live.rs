@@ -9,6 +9,7 @@ use crate::edge::clock;
 use crate::edge::link::{LinkKind, kind_of};
 use crate::edge::mounts::Mount;
 use crate::edge::netif::routes::{Route, RouteTable, default_interface};
+use crate::edge::netif::{self, Address};
 use crate::edge::sockets::{self, ListeningSocket};
 use crate::host::facts::links::{InitLimits, Link, parse_init_limits};
 use crate::host::facts::{kernel, network, swap, sysctl};
@@ -75,6 +76,11 @@ fn all_but_listeners(tree: &Tree) -> LiveFacts {
         },
         route4: default_route(&routes4),
         route6: default_route(&routes6),
+        routes: match (routes4, routes6) {
+            (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) => Known::Unknown(unread),
+            (v4, v6) => Known::Yes(v4.yes().into_iter().chain(v6.yes()).flatten().cloned().collect()),
+        },
+        addresses: addresses(tree),
         listeners: Known::Absent,
         name_servers: name_servers(tree),
         selinux: tree.text("/sys/fs/selinux/enforce").map(|text| text.trim() == "1"),
@@ -92,6 +98,13 @@ pub(in crate::host) fn routes(tree: &Tree, table: RouteTable) -> Known<Vec<Route
 /// The interface of the default route.
 pub(in crate::host) fn default_route(routes: &Known<Vec<Route>>) -> Known<String> {
     flatten(routes.as_ref().map(|routes| default_interface(routes).map(ToOwned::to_owned)))
+}
+
+fn addresses(tree: &Tree) -> Known<Vec<Address>> {
+    if tree.root() != Path::new("/") {
+        return Known::Absent;
+    }
+    netif::addresses().map_or_else(|error| Known::unknown("the interfaces", error.to_string()), Known::Yes)
 }
 
 fn flatten<T>(known: Known<Option<T>>) -> Known<T> {
