@@ -2,6 +2,7 @@
 
 pub mod examined;
 pub mod firewall;
+pub mod iptables;
 pub mod kernel;
 pub mod links;
 pub mod network;
@@ -64,6 +65,14 @@ pub struct HostUnit {
     pub wanted: bool,
 }
 
+/// A file of saved iptables rules.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SavedRules {
+    pub path: &'static str,
+    pub ipv6: bool,
+    pub closed: Vec<iptables::ClosedChain>,
+}
+
 /// The files of the host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FileFacts {
@@ -106,6 +115,8 @@ pub struct FileFacts {
     pub firewalld_policies: [Known<FileState>; 2],
     /// The rule files of nftables with a chain that drops packets by default.
     pub nftables_drops: Known<BTreeSet<String>>,
+    /// The files of iptables rules that are loaded at boot.
+    pub iptables: Known<Vec<SavedRules>>,
     pub manager: Known<Manager>,
     /// Packages of the table that are there, by their effect.
     pub packages: BTreeMap<Package, Known<()>>,

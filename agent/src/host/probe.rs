@@ -17,7 +17,7 @@ use crate::profile::{LOGIND_FILE, MODULES_FILE, Manager, NETWORK_MANAGER_FILE, P
 
 pub use live::{container, k3s_process};
 pub(super) use live::{default_route, effect_seen, forwarding as switches, is_bridge_of_pods, routes};
-use services::{enabled, is_openrc, nftables_drops};
+use services::{enabled, is_openrc, nftables_drops, saved_iptables};
 
 /// Reads the running machine for `/`, and the files of an image for any other root.
 #[must_use]
@@ -89,6 +89,7 @@ fn files(tree: &Tree, scope: Scope) -> FileFacts {
         fstab: tree.known(FSTAB),
         systemd: first(["/usr/lib/systemd/system", "/lib/systemd/system"].map(|path| tree.there(path))),
         units: units(tree, scope, &enabled),
+        iptables: saved_iptables(tree, &enabled),
         enabled,
         zram: zram(tree, scope),
         builtin,

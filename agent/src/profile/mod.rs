@@ -285,7 +285,8 @@ impl Row {
             RowKind::Logind => format!("`{LOGIND_FILE}`, and `InhibitDelayMaxSec` in files of yours"),
             RowKind::Package(package) => format!("by effect: `{}`", package.programs()[0]),
             RowKind::Firewall => {
-                "ufw switched on, firewalld enabled, nftables with a chain that drops".into()
+                "ufw switched on, firewalld enabled, saved nftables or iptables rules that end in a refusal"
+                    .into()
             }
             RowKind::Check(check) => check.probed(),
         }

@@ -383,7 +383,7 @@ pub const ROWS: &[Row] = &[
         "firewall",
         RowKind::Firewall,
         Need::Advice,
-        "ufw, firewalld and nftables chains that drop stop k3s's traffic until its ports and networks are allowed",
+        "ufw, firewalld, nftables and iptables can stop k3s's traffic until its ports and networks are allowed",
     ),
     wished(
         "nm-cloud-setup",

@@ -1,4 +1,4 @@
-//! Names this machine's firewall where machines cannot reach each other.
+//! Points to firewalls when machines cannot reach each other.
 
 use super::observed::Observed;
 use super::plan::Plan;
@@ -14,10 +14,26 @@ const APART: [Rule; 6] = [
     Rule::MembersUnknown,
 ];
 
+/// The warning of a machine that hears a server in gossip and cannot connect to it.
+const CLOSED_API_PORT: &str = "host.peer.6443";
+
+/// Adds what is known about firewalls to the reasons of a plan.
+pub(super) fn explain(seen: &Observed, plan: &mut Plan) {
+    let own = named(seen, plan);
+    // `muster up` shows only the first reason, so that one must not just say that Muster retries.
+    let closed = seen.host.short.iter().find(|why| why.rule == CLOSED_API_PORT);
+    if let (Some(closed), Some(first)) = (closed, plan.why.first_mut())
+        && first.is_any(&APART)
+    {
+        first.next = format!("check the firewalls: {}", closed.detail).into();
+    }
+    plan.why.extend(own);
+}
+
 /// This machine's firewall, if it may be the cause. Machines of a group have the same setup: if a firewall closes the
 /// founder's ports, the others have it, too.
-pub(super) fn named(seen: &Observed, plan: &Plan) -> Option<Why> {
-    let found = seen.host.firewall.as_ref()?;
+fn named(seen: &Observed, plan: &Plan) -> Option<Why> {
+    let found = seen.host.firewall.as_ref().filter(|found| !seen.host.short.contains(found))?;
     let says = |rule: &str| APART.iter().any(|apart| rule == apart.name());
     // A founder waits for votes, and the others say why they do not vote.
     let waits = plan.why.first().is_some_and(|why| why.rule == Rule::WaitingForVotes);
@@ -63,5 +79,19 @@ mod tests {
         hears(&mut seen, theirs, &ours);
         seen.checks.insert(address(2), Known::unknown("node2", "timed out"));
         assert_eq!(said(&seen), ("founder-unproven".to_owned(), true));
+    }
+
+    #[test]
+    fn a_closed_port_becomes_the_advice_of_a_machine_that_waits_for_a_server() {
+        let mut seen = alone(&settings(&[]));
+        seen.host.short.push(Why::named(CLOSED_API_PORT, "TCP port 6443 is unreachable", ""));
+        for (rule, next) in [
+            (Rule::FounderUnproven, "check the firewalls: TCP port 6443 is unreachable"),
+            (Rule::FetchingK3s, "retries"),
+        ] {
+            let mut plan = Plan { why: vec![Why::new(rule, "", "retries")], ..decide(&seen, &settings(&[])) };
+            explain(&seen, &mut plan);
+            assert_eq!(plan.why[0].next, next);
+        }
     }
 }

@@ -106,12 +106,11 @@ pub fn decide(seen: &Observed, settings: &Settings) -> Plan {
     {
         plan = waits(Phase::Degraded, why, WAITING);
     }
+    firewall::explain(seen, &mut plan);
     let stalled = progress::stalled(seen, &plan);
     plan.why.splice(0..0, stalled);
     plan.why.extend(by_hand::stopped_elsewhere(seen));
     plan.why.extend(retired::named(seen));
-    let firewall = firewall::named(seen, &plan);
-    plan.why.extend(firewall);
     keep_node_name(seen, &mut plan);
     remember(seen, &mut plan);
     plan.role = role_of(&seen.record);

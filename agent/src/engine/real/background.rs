@@ -7,13 +7,14 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
 use super::path_mtu::{NarrowPaths, watch_paths};
+use super::peer_ports::{self, PeerPorts};
 use crate::config::{Limits, Settings};
 use crate::core::{Known, Rule, Why, chain, lock};
 use crate::decide::HostSeen;
 use crate::edge::clock;
 use crate::edge::task::spawn;
-use crate::gossip::PeerView;
-use crate::host::{self, Examined, HostPlan, HostWanted, LocalMachine, Machine};
+use crate::gossip::{PeerView, Role};
+use crate::host::{self, Examined, HostPlan, HostWanted, LocalMachine, Machine, OpenPorts, ProbeTarget};
 use crate::k3s::unpacked;
 use crate::ledger::{self, Data, Record};
 use crate::profile::{Blocks, row};
@@ -38,6 +39,8 @@ struct HostState {
     examined: Option<Examined>,
     limits: Limits,
     narrow: NarrowPaths,
+    /// Ports of servers that stay unreachable.
+    closed_ports: Vec<Why>,
     upkeep: host::Upkeep,
     watched: bool,
     running: bool,
@@ -57,7 +60,8 @@ impl HostState {
     /// A small path MTU is reported but does not lower the class, because it is the fault of neither machine.
     fn short(&self) -> Vec<Why> {
         let own = self.examined.as_ref().map(|seen| host::shortcomings(seen, &self.limits));
-        own.unwrap_or_default().into_iter().chain(self.narrow.short()).chain(self.upkeep.why()).collect()
+        let network = self.closed_ports.iter().cloned().chain(self.narrow.short());
+        own.unwrap_or_default().into_iter().chain(network).chain(self.upkeep.why()).collect()
     }
 }
 
@@ -102,6 +106,7 @@ impl Host {
         let k3s_version = release.clone().unwrap_or_default();
         let wanted = HostWanted { k3s_version, ..HostWanted::of(settings, k3s_runs, true) };
         let limits = settings.host.limits;
+        let has_etcd = settings.k3s.datastore.is_none();
         let (state_dir, data_dir) = (settings.state_dir.clone(), settings.k3s.data_dir.clone());
         let (state, view, wake) = (Arc::clone(&self.state), self.view.clone(), Arc::clone(&self.wake));
         spawn(async move {
@@ -126,6 +131,9 @@ impl Host {
                 wake.notify_one();
             }
             if first {
+                let to_open = wanted.opening.as_ref().map(OpenPorts::describe).unwrap_or_default();
+                let ports = PortWatch { state_dir: state_dir.clone(), has_etcd, to_open, view: view.clone() };
+                spawn(ports.run(Arc::downgrade(&state), Arc::clone(&wake)));
                 spawn(watch_needs(Arc::downgrade(&state), state_dir, wanted, Arc::clone(&wake)));
             }
             if keep {
@@ -161,11 +169,14 @@ fn judged(plan: &HostPlan, short: Vec<Why>) -> HostSeen {
     }
 }
 
-/// Faults that keep a new machine out. A machine with data only gets a warning.
-fn member_warnings(plan: &HostPlan, wanted: &HostWanted) -> Vec<Why> {
+/// The findings that `muster why` shows although they block nothing: on a machine with data, faults that keep a
+/// new machine out; and a firewall that the settings ask to open and that Muster cannot open.
+fn warnings(plan: &HostPlan, wanted: &HostWanted) -> Vec<Why> {
     let keeps_out = |name: &str| row(name).is_some_and(|row| row.blocks == Blocks::Everything);
     let told = |finding: &&host::HostFinding| {
-        wanted.k3s_runs && keeps_out(&finding.row) && finding.verdict == host::HostVerdict::Missing
+        let shown =
+            wanted.k3s_runs && keeps_out(&finding.row) || wanted.open_firewall && finding.row == "firewall";
+        shown && finding.verdict == host::HostVerdict::Missing
     };
     plan.findings.iter().filter(told).map(|finding| finding.why.clone()).collect()
 }
@@ -177,7 +188,7 @@ async fn pass(state_dir: &std::path::Path, wanted: &HostWanted) -> HostSeen {
             for report in prepared.reports.iter().filter(|report| !report.succeeded()) {
                 tracing::warn!(row = %report.row, what = %report.what, outcome = ?report.outcome, "host step did not succeed");
             }
-            judged(&prepared.plan, member_warnings(&prepared.plan, wanted))
+            judged(&prepared.plan, warnings(&prepared.plan, wanted))
         }
         // A journal that cannot be read stops changes of the host, and nothing else on a member.
         Err(error) if wanted.k3s_runs => {
@@ -249,6 +260,44 @@ async fn watch_needs(
                 }
             }
             Err(error) => tracing::warn!("the settings of this host could not be checked: {}", chain(&error)),
+        }
+    }
+}
+
+/// Tests the ports of servers while this machine is on its way into a cluster.
+struct PortWatch {
+    state_dir: PathBuf,
+    has_etcd: bool,
+    /// All ports that a machine must open, for the advice.
+    to_open: String,
+    view: watch::Receiver<Arc<PeerView>>,
+}
+
+impl PortWatch {
+    async fn run(self, state: Weak<Mutex<HostState>>, wake: Arc<Notify>) {
+        let mut ports = PeerPorts::default();
+        loop {
+            let data = ledger::peek(&self.state_dir).ok().flatten().map_or(Data::None, |record| record.data);
+            let is_member = matches!(data, Data::Member { .. });
+            let with_etcd = self.has_etcd && matches!(data, Data::Joining { role: Role::Server, .. });
+            let wanted =
+                if is_member { Vec::new() } else { peer_ports::server_ports(&self.view.borrow(), with_etcd) };
+            let pending = ports.pending(wanted);
+            let targets: Vec<ProbeTarget> = pending
+                .iter()
+                .map(|one| ProbeTarget { host: one.address.to_string(), port: Some(one.port) })
+                .collect();
+            for (port, result) in pending.into_iter().zip(host::check_ports(&targets).await) {
+                ports.record(port, &result.answer, clock::since_boot());
+            }
+            let closed = ports.warnings(clock::since_boot(), &self.to_open);
+            let Some(state) = state.upgrade() else { return };
+            if std::mem::replace(&mut lock(&state).closed_ports, closed.clone()) != closed {
+                warn(&closed);
+                wake.notify_one();
+            }
+            drop(state);
+            tokio::time::sleep(if is_member { HOST_SLOW_INTERVAL } else { peer_ports::PROBE_INTERVAL }).await;
         }
     }
 }
@@ -389,9 +438,25 @@ mod tests {
         for (k3s_runs, blocked, told) in [(false, true, false), (true, false, true)] {
             let wanted = HostWanted { k3s_runs, ..HostWanted::default() };
             let plan = host::plan(&facts, &wanted);
-            let seen = judged(&plan, member_warnings(&plan, &wanted));
+            let seen = judged(&plan, warnings(&plan, &wanted));
             let is = |why: &Why| why.rule == "host.cgroup.controllers";
             assert_eq!((seen.blocks_all.iter().any(is), seen.short.iter().any(is)), (blocked, told));
+        }
+    }
+
+    #[test]
+    fn a_firewall_that_cannot_be_opened_as_asked_is_a_warning() {
+        let tree = crate::host::testing::copy_of("debian-12.cloud-vm.by-hand");
+        crate::host::testing::put(
+            tree.path(),
+            "/etc/iptables/rules.v4",
+            "*filter\n-A INPUT -j DROP\nCOMMIT\n",
+        );
+        let facts = host::probe_as(&host::Tree::new(tree.path()), host::Scope::Live);
+        for open_firewall in [false, true] {
+            let wanted = HostWanted { open_firewall, ..HostWanted::default() };
+            let shown = warnings(&host::plan(&facts, &wanted), &wanted);
+            assert_eq!(shown.iter().any(|why| why.rule == "host.firewall"), open_firewall);
         }
     }
 }

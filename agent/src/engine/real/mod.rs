@@ -29,6 +29,7 @@ mod observe;
 mod old_tokens;
 mod page;
 mod path_mtu;
+mod peer_ports;
 pub(crate) mod permission;
 mod pods;
 pub(crate) mod programs;

@@ -26,26 +26,39 @@ pub fn parse_ufw(text: &str) -> BTreeSet<String> {
         .collect()
 }
 
-/// Whether an nftables.conf(5) has a base chain on input or forward whose policy is to drop. Comments do not count.
-#[must_use]
+/// Whether an nftables.conf(5) has a base chain on input or forward that refuses whatever it has not accepted:
+/// by its policy, or by a rule without conditions. Comments do not count.
 pub fn parse_nftables(text: &str) -> bool {
     let mut hooked = false;
     for line in text.lines().map(|line| line.split('#').next().unwrap_or_default()) {
-        for statement in line.split(['{', ';', '}']) {
-            let words: Vec<&str> = statement.split_whitespace().collect();
+        let line: String = line.split('"').step_by(2).collect();
+        let mut after_set = false;
+        for part in line.split_inclusive(['{', ';', '}']) {
+            let words: Vec<&str> = part.trim_end_matches(['{', ';', '}']).split_whitespace().collect();
             if words.first() == Some(&"chain") {
                 hooked = false;
             }
             hooked |= words.windows(2).any(|pair| matches!(pair, ["hook", "input" | "forward"]));
-            if hooked && words.windows(2).any(|pair| pair == ["policy", "drop"]) {
+            let by_policy = words.windows(2).any(|pair| pair == ["policy", "drop"]);
+            if hooked && (by_policy || !after_set && refuses_everything(&words)) {
                 return true;
             }
+            // In `tcp dport { 23, 25 } drop` the verdict belongs to the condition before it.
+            after_set = part.ends_with('}');
         }
     }
     false
 }
 
-/// Files that rules include by their whole names; patterns and relative names are left out.
+/// Whether an nftables rule is `drop` or `reject`, preceded by nothing but counting and logging.
+fn refuses_everything(words: &[&str]) -> bool {
+    let is_statement = |word: &&&str| {
+        matches!(**word, "counter" | "packets" | "bytes" | "log" | "prefix") || word.parse::<u64>().is_ok()
+    };
+    matches!(words.iter().find(|word| !is_statement(word)), Some(&("drop" | "reject")))
+}
+
+/// The absolute paths that rules include. A path may have a `*` in its file name.
 #[must_use]
 pub fn nftables_includes(text: &str) -> Vec<String> {
     let lines = text.lines().map(|line| line.split('#').next().unwrap_or_default().trim());
@@ -53,7 +66,7 @@ pub fn nftables_includes(text: &str) -> Vec<String> {
         .filter_map(|line| {
             let name = line.strip_prefix("include")?.trim().trim_end_matches(';').trim();
             let name = name.strip_prefix('"')?.strip_suffix('"')?;
-            (name.starts_with('/') && !name.contains(['*', '?', '['])).then(|| name.to_owned())
+            (name.starts_with('/') && !name.contains(['?', '['])).then(|| name.to_owned())
         })
         .collect()
 }
@@ -91,6 +104,22 @@ mod tests {
         ));
         assert!(!parse_nftables("# type filter hook input priority 0; policy drop;\n"));
         let rhel = "# include \"/etc/nftables/router.nft\"\ninclude \"/etc/nftables/main.nft\"\ninclude \"/etc/nft/*.nft\";\n";
-        assert_eq!(nftables_includes(rhel), ["/etc/nftables/main.nft"]);
+        assert_eq!(nftables_includes(rhel), ["/etc/nftables/main.nft", "/etc/nft/*.nft"]);
+    }
+
+    #[test]
+    fn an_nftables_rule_without_conditions_closes_a_chain() {
+        for (rule, closes) in [
+            ("reject with icmpx type admin-prohibited", true),
+            ("counter packets 3 bytes 180 log prefix \"in; {x} \" drop", true),
+            ("ct state invalid drop", false),
+            ("tcp dport { 23, 25 } drop", false),
+            ("ct state vmap { established : accept, invalid : drop }", false),
+        ] {
+            let text = format!(
+                "table inet f {{\n chain i {{\n  type filter hook input priority 0;\n  {rule}\n }}\n}}\n"
+            );
+            assert_eq!(parse_nftables(&text), closes, "{rule}");
+        }
     }
 }

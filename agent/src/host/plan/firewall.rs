@@ -1,11 +1,16 @@
 //! Reports the firewall of the host, or opens it if the configuration says so.
 
+use ipnet::IpNet;
+
 use super::managed_file::managed_file;
 use super::{HostAct, HostWanted, RowResult};
 use crate::core::Known;
-use crate::host::{FIREWALLD_FILES, HostFacts, render};
+use crate::host::facts::SavedRules;
+use crate::host::facts::iptables::ClosedChain;
+use crate::host::{FIREWALLD_FILES, HostFacts, OpenPorts, render};
+use crate::profile::Protocol;
 
-/// No row where no firewall starts.
+/// There is no row if no firewall starts, unless the settings ask to open one.
 pub(super) fn judge(facts: &HostFacts, wanted: &HostWanted) -> Option<RowResult> {
     let files = &facts.files;
     let enabled = |unit: &str| match &files.enabled {
@@ -29,8 +34,15 @@ pub(super) fn judge(facts: &HostFacts, wanted: &HostWanted) -> Option<RowResult>
         Known::Yes(_) | Known::Absent => Vec::new(),
         Known::Unknown(unread) => return Some(RowResult::unknown(unread)),
     };
-    if !ufw && !firewalld && nftables.is_empty() {
-        return None;
+    let iptables: Vec<RowResult> = match &files.iptables {
+        Known::Yes(saved) => saved.iter().filter_map(|rules| with_iptables(rules, wanted)).collect(),
+        Known::Absent => Vec::new(),
+        Known::Unknown(unread) => vec![RowResult::unknown(unread)],
+    };
+    if !ufw && !firewalld && nftables.is_empty() && iptables.is_empty() {
+        return wanted
+            .open_firewall
+            .then(|| RowResult::ok("nothing to open: neither ufw nor firewalld is on"));
     }
     let mut judged = RowResult::ok("");
     let mut said = Vec::new();
@@ -76,13 +88,78 @@ pub(super) fn judge(facts: &HostFacts, wanted: &HostWanted) -> Option<RowResult>
     }
     if !nftables.is_empty() {
         // An accept in a table of ours would not overrule a drop in another.
-        let ports =
-            opening.map_or_else(|| "the ports of docs/host.md".to_owned(), super::OpenPorts::describe);
+        let ports = opening.map_or_else(|| "the ports of docs/host.md".to_owned(), OpenPorts::describe);
         let detail = format!("{} has a chain that drops what it does not know", nftables.join(" and "));
-        add(&mut judged, &mut said, RowResult::missing(detail, format!("accept there, by hand: {ports}")));
+        let next = format!("accept there, by hand: {ports}");
+        add(&mut judged, &mut said, RowResult::missing(detail + cannot_open(wanted), next));
+    }
+    for one in iptables {
+        add(&mut judged, &mut said, one);
     }
     judged.detail = if said.is_empty() { "open for k3s".to_owned() } else { said.join("; ") };
     Some(judged)
+}
+
+/// The end of a finding about rules that Muster never changes, if the settings expect it to.
+fn cannot_open(wanted: &HostWanted) -> &'static str {
+    if wanted.open_firewall { " (host.firewall = \"open\" opens only ufw and firewalld)" } else { "" }
+}
+
+/// Names the chains that refuse traffic of the cluster, and the rules that would let it through.
+fn with_iptables(rules: &SavedRules, wanted: &HostWanted) -> Option<RowResult> {
+    if rules.ipv6 && !wanted.ipv6 {
+        return None;
+    }
+    let (mut ends, mut lines) = (Vec::new(), Vec::new());
+    for chain in &rules.closed {
+        let missing = match &wanted.opening {
+            Some(opening) => missing_rules(chain, opening, rules.ipv6),
+            None => vec!["rules for the ports of docs/host.md".to_owned()],
+        };
+        if !missing.is_empty() {
+            ends.push(format!("{} with {}", chain.name, chain.end));
+            lines.extend(missing);
+        }
+    }
+    lines.dedup();
+    let (path, family) = (rules.path, if rules.ipv6 { "ip6tables" } else { "iptables" });
+    // Loading the file flushes the rules of a running k3s, which writes them again when it starts.
+    let load = if wanted.k3s_runs { "reboot".to_owned() } else { format!("run {family}-restore < {path}") };
+    (!ends.is_empty()).then(|| {
+        RowResult::missing(
+            format!("{path} ends {}{}", ends.join(" and "), cannot_open(wanted)),
+            format!("add these lines to that file, above its other rules, then {load}: {}", lines.join("; ")),
+        )
+    })
+}
+
+/// The lines that a chain lacks, in the syntax of its file.
+fn missing_rules(chain: &ClosedChain, opening: &OpenPorts, ipv6: bool) -> Vec<String> {
+    let networks = opening.networks.iter().filter_map(|network| network.parse::<IpNet>().ok());
+    let networks: Vec<IpNet> = networks.filter(|network| network.addr().is_ipv6() == ipv6).collect();
+    let mut lines = Vec::new();
+    if chain.name == "INPUT" {
+        for protocol in [Protocol::Tcp, Protocol::Udp] {
+            let ports = opening
+                .ports
+                .iter()
+                .filter(|(of, ..)| *of == protocol)
+                .flat_map(|(_, first, last)| *first..=*last);
+            let closed = ports.filter(|port| !chain.accepts_port(protocol, *port, &networks));
+            let closed: Vec<String> = closed.map(|port| port.to_string()).collect();
+            if !closed.is_empty() {
+                let (protocol, ports) = (protocol.word(), closed.join(","));
+                lines.push(format!("-A INPUT -p {protocol} -m multiport --dports {ports} -j ACCEPT"));
+            }
+        }
+    }
+    for network in networks.iter().filter(|network| !chain.accepts_network(network)) {
+        lines.push(format!("-A {} -s {network} -j ACCEPT", chain.name));
+        if chain.name == "FORWARD" {
+            lines.push(format!("-A FORWARD -d {network} -j ACCEPT"));
+        }
+    }
+    lines
 }
 
 /// Merges one result into that of the row. The worse verdict counts.
@@ -125,7 +202,7 @@ mod tests {
     use crate::edge::fs;
     use crate::gossip::WantedRole;
     use crate::host::testing::{copy_of, put};
-    use crate::host::{FileState, OpenPorts, Scope, Tree, plan, probe_as};
+    use crate::host::{FileState, Scope, Tree, plan, probe_as};
 
     fn wanted(open_firewall: bool) -> HostWanted {
         let opening = OpenPorts::new(WantedRole::Auto, "vxlan", 7846, &["10.42.0.0/16", "10.43.0.0/16"]);
@@ -158,7 +235,8 @@ mod tests {
         put(root, "/etc/systemd/system/sysinit.target.wants/nftables.service", "");
         put(root, "/etc/systemd/system/multi-user.target.wants/firewalld.service", "");
         let (steps, findings) = row(root, &wanted(true));
-        assert_eq!(findings, ["/etc/nftables.conf has a chain that drops what it does not know"]);
+        let drops = "/etc/nftables.conf has a chain that drops what it does not know";
+        assert_eq!(findings, [format!("{drops} (host.firewall = \"open\" opens only ufw and firewalld)")]);
         assert_eq!(steps[0], "write /etc/firewalld/policies/muster-host.xml");
         assert_eq!(steps.len(), 9);
     }
@@ -202,5 +280,55 @@ mod tests {
         facts.files.firewalld_policies = [Known::Yes(link), Known::Absent];
         let judged = judge(&facts, &wanted(true)).unwrap();
         assert_eq!(judged.steps.len(), 1, "a link in the place of the file stays");
+    }
+
+    /// The rules of Oracle Cloud's Ubuntu image, with more rules at the top.
+    fn reject_all_but_ssh(more: &str) -> String {
+        format!(
+            "*filter\n:INPUT ACCEPT [0:0]\n:FORWARD ACCEPT [0:0]\n{more}\n-A INPUT -i lo -j ACCEPT\n\
+             -A INPUT -p icmp -j ACCEPT\n-A INPUT -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT\n\
+             -A INPUT -p tcp --dport 22 -j ACCEPT\n-A INPUT -j REJECT --reject-with icmp-host-prohibited\n\
+             -A FORWARD -j REJECT --reject-with icmp-host-prohibited\nCOMMIT\n"
+        )
+    }
+
+    #[test]
+    fn saved_iptables_rules_are_named_and_the_advised_lines_end_the_finding() {
+        let tree = copy_of("debian-12.cloud-vm.by-hand");
+        put(tree.path(), "/etc/iptables/rules.v4", &reject_all_but_ssh(""));
+        let judged = judge(&probe_as(&Tree::new(tree.path()), Scope::Live), &wanted(false)).unwrap();
+        let (_, detail, next) = &judged.findings[0];
+        assert_eq!(detail, "/etc/iptables/rules.v4 ends INPUT with REJECT and FORWARD with REJECT");
+        assert!(
+            next.contains("-A INPUT -p tcp -m multiport --dports 2379,2380,6443,7846,10250 -j ACCEPT"),
+            "{next}"
+        );
+        let lines = next.split_once(": ").unwrap().1.replace("; ", "\n");
+        put(tree.path(), "/etc/iptables/rules.v4", &reject_all_but_ssh(&lines));
+        assert_eq!(row(tree.path(), &wanted(false)), (vec![], vec![]));
+    }
+
+    #[test]
+    fn the_rules_of_a_disabled_iptables_service_do_not_count() {
+        let tree = copy_of("debian-12.cloud-vm.by-hand");
+        put(tree.path(), "/etc/sysconfig/iptables", &reject_all_but_ssh(""));
+        put(tree.path(), "/usr/lib/systemd/system/iptables.service", "");
+        put(tree.path(), "/etc/systemd/system/basic.target.wants/other.service", "");
+        assert!(row(tree.path(), &wanted(true)).1.is_empty());
+        put(tree.path(), "/etc/systemd/system/basic.target.wants/iptables.service", "");
+        assert!(row(tree.path(), &wanted(true)).1[0].ends_with("opens only ufw and firewalld)"));
+    }
+
+    #[test]
+    fn nftables_files_that_are_included_by_a_pattern_are_read() {
+        let tree = copy_of("debian-12.cloud-vm.by-hand");
+        put(tree.path(), "/etc/systemd/system/sysinit.target.wants/nftables.service", "");
+        put(tree.path(), "/etc/nftables.conf", "include \"/etc/nftables.d/*.nft\"\n");
+        put(
+            tree.path(),
+            "/etc/nftables.d/own.nft",
+            "chain i {\n type filter hook input priority 0;\n reject\n}\n",
+        );
+        assert!(row(tree.path(), &wanted(false)).1[0].starts_with("/etc/nftables.d/own.nft has a chain"));
     }
 }

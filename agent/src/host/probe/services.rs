@@ -1,15 +1,61 @@
-//! Which services start at boot, by systemd or OpenRC, and what that of nftables loads.
+//! Which services start at boot, by systemd or OpenRC, and the firewall rules that they load.
 
 use std::collections::BTreeSet;
 
 use crate::core::Known;
-use crate::host::facts::firewall;
+use crate::host::facts::{SavedRules, firewall, iptables};
 use crate::host::{FileFacts, Tree};
 
 /// What the service of nftables loads: Debian's and SUSE's file, that of RHEL, that of Alpine.
 const NFTABLES: [&str; 3] = ["/etc/nftables.conf", "/etc/sysconfig/nftables.conf", "/etc/nftables.nft"];
 
-/// Rule files with a chain that drops, what they include by its whole name with them. Absent where nftables has no rule file.
+/// Where Debian, RHEL, Arch and Alpine save iptables rules: the file, whether it is for IPv6, and its service.
+const IPTABLES_FILES: [(&str, bool, &str); 8] = [
+    ("/etc/iptables/rules.v4", false, "netfilter-persistent"),
+    ("/etc/iptables/rules.v6", true, "netfilter-persistent"),
+    ("/etc/sysconfig/iptables", false, "iptables"),
+    ("/etc/sysconfig/ip6tables", true, "ip6tables"),
+    ("/etc/iptables/iptables.rules", false, "iptables"),
+    ("/etc/iptables/ip6tables.rules", true, "ip6tables"),
+    ("/etc/iptables/rules-save", false, "iptables"),
+    ("/etc/iptables/rules6-save", true, "ip6tables"),
+];
+
+/// A file counts unless its service is installed and disabled. Without the service, a script usually loads it.
+pub(super) fn saved_iptables(tree: &Tree, enabled: &Known<BTreeSet<String>>) -> Known<Vec<SavedRules>> {
+    let mut files = Vec::new();
+    for (path, ipv6, service) in IPTABLES_FILES {
+        let unit = format!("{service}.service");
+        let places = [
+            format!("/usr/lib/systemd/system/{unit}"),
+            format!("/lib/systemd/system/{unit}"),
+            format!("/etc/init.d/{service}"),
+        ];
+        let is_disabled = enabled.yes().is_some_and(|enabled| !enabled.contains(&unit));
+        if is_disabled && places.iter().any(|place| tree.there(place).yes().is_some()) {
+            continue;
+        }
+        match tree.text(path) {
+            Known::Yes(text) => files.push(SavedRules { path, ipv6, closed: iptables::closed_chains(&text) }),
+            Known::Absent => {}
+            Known::Unknown(unread) => return Known::Unknown(unread),
+        }
+    }
+    Known::Yes(files)
+}
+
+/// The files that match a path with at most one `*` in its file name.
+pub(super) fn matching_files(tree: &Tree, pattern: &str) -> Vec<String> {
+    let parts =
+        pattern.rsplit_once('/').and_then(|(directory, name)| Some((directory, name.split_once('*')?)));
+    let Some((directory, (start, end))) = parts else { return vec![pattern.to_owned()] };
+    let names = tree.names(directory);
+    let names =
+        names.yes().into_iter().flatten().filter(|name| name.starts_with(start) && name.ends_with(end));
+    names.map(|name| format!("{directory}/{name}")).collect()
+}
+
+/// The rule files of nftables, and the files that they include, that have a chain that drops. Absent where nftables has no rule file.
 pub(super) fn nftables_drops(tree: &Tree) -> Known<BTreeSet<String>> {
     let mut drops = BTreeSet::new();
     let mut there = false;
@@ -20,7 +66,8 @@ pub(super) fn nftables_drops(tree: &Tree) -> Known<BTreeSet<String>> {
             Known::Unknown(unread) => return Known::Unknown(unread),
         };
         there = true;
-        for included in firewall::nftables_includes(&text) {
+        for included in firewall::nftables_includes(&text).iter().flat_map(|path| matching_files(tree, path))
+        {
             match tree.text(&included) {
                 Known::Yes(text) if firewall::parse_nftables(&text) => drops.extend([included]),
                 Known::Yes(_) | Known::Absent => {}
