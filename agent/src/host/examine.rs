@@ -101,7 +101,7 @@ fn obstacles(facts: &HostFacts, wanted: &HostWanted) -> Obstacles {
         let is_permanent = match finding.row.as_str() {
             "host-name" => !unnamed,
             "disk.exec" => true,
-            "cgroup.version" | "network.overlap" => blocks,
+            "cgroup.version" | "network.overlap" | "containerd.template" => blocks,
             _ => false,
         };
         if is_permanent {

@@ -5,9 +5,11 @@ pub mod firewall;
 pub mod iptables;
 pub mod kernel;
 pub mod links;
+pub mod multipath;
 pub mod network;
 pub mod swap;
 pub mod sysctl;
+pub mod template;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -117,6 +119,8 @@ pub struct FileFacts {
     pub nftables_drops: Known<BTreeSet<String>>,
     /// The files of iptables rules that are loaded at boot.
     pub iptables: Known<Vec<SavedRules>>,
+    /// Whether multipathd's configuration keeps it away from some disks; absent if it has none.
+    pub multipath_spares_disks: Known<bool>,
     pub manager: Known<Manager>,
     /// Packages of the table that are there, by their effect.
     pub packages: BTreeMap<Package, Known<()>>,
@@ -161,6 +165,10 @@ pub struct LiveFacts {
     pub forwarding: Known<BTreeMap<String, String>>,
     /// The mount that forbids programs to run where k3s's data lie.
     pub noexec: Known<String>,
+    /// The mount that holds containerd's images.
+    pub images_mount: Known<Mount>,
+    /// The operator's template for containerd's configuration.
+    pub containerd_template: Known<template::ContainerdTemplate>,
     /// The directory that replaces a read-only one for programs, and whether it is writable.
     pub programs: Known<(String, bool)>,
     /// The device of the kernel's messages.

@@ -41,6 +41,23 @@ impl K3sOptions {
         Self(tables.into_iter().map(|table| merge(std::iter::once(table).chain(&drop_ins))).collect())
     }
 
+    /// The text of an option, for each role.
+    pub(super) fn values<'a>(&'a self, key: &'a str) -> impl Iterator<Item = Option<&'a str>> {
+        self.0.iter().map(move |options| options.get(key)?.as_str().filter(|text| !text.is_empty()))
+    }
+
+    /// Whether any role has an option, with a value that is neither empty nor false.
+    pub(super) fn is_set(&self, key: &str) -> bool {
+        let is_on = |value: &Value| !matches!(value.to_string().trim_matches('"'), "" | "false" | "null");
+        self.0.iter().any(|options| options.get(key).is_some_and(is_on))
+    }
+
+    /// Options from one YAML text for each role.
+    #[cfg(test)]
+    pub(super) fn of_roles(roles: &[&str]) -> Self {
+        Self(roles.iter().map(|text| read_mapping(text).unwrap()).collect())
+    }
+
     /// Whether a list option contains an argument, for each role.
     pub(super) fn has_argument<'a>(&'a self, key: &'a str, argument: &'a str) -> impl Iterator<Item = bool> {
         self.0
@@ -63,7 +80,7 @@ fn merge<'a>(files: impl Iterator<Item = &'a Options>) -> Options {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::decide::tests::settings;
+    use crate::config::testing::settings;
     use crate::host::testing::put;
 
     /// Whether each role accepts cgroup v1, if only the servers' table says so and there is this drop-in.

@@ -12,6 +12,7 @@ mod machine;
 mod managed_file;
 mod measured;
 mod networks;
+mod runtime;
 mod step;
 mod swap;
 

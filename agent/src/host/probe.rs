@@ -17,7 +17,7 @@ use crate::profile::{LOGIND_FILE, MODULES_FILE, Manager, NETWORK_MANAGER_FILE, P
 
 pub use live::{container, k3s_process};
 pub(super) use live::{default_route, effect_seen, forwarding as switches, is_bridge_of_pods, routes};
-use services::{enabled, is_openrc, nftables_drops, saved_iptables};
+use services::{enabled, is_openrc, multipath_spares_disks, nftables_drops, saved_iptables};
 
 /// Reads the running machine for `/`, and the files of an image for any other root.
 #[must_use]
@@ -40,10 +40,12 @@ pub fn probe_with(tree: &Tree, scope: Scope, data_dir: Option<&Path>) -> HostFac
     facts
 }
 
-/// Looks whether programs run where k3s's data lie.
+/// Reads the facts that depend on k3s's data directory.
 pub(super) fn read_data_dir(tree: &Tree, facts: &mut HostFacts, data_dir: Option<&Path>) {
     if let (Some(live), Some(data_dir)) = (&mut facts.live, data_dir) {
         live.noexec = live::noexec(tree, data_dir);
+        live.images_mount = live::images_mount(tree, data_dir);
+        live.containerd_template = live::containerd_template(tree, data_dir);
     }
 }
 
@@ -126,6 +128,7 @@ fn files(tree: &Tree, scope: Scope) -> FileFacts {
         },
         firewalld_policies: FIREWALLD_FILES.map(|path| tree.known(path)),
         nftables_drops: nftables_drops(tree),
+        multipath_spares_disks: multipath_spares_disks(tree),
         manager: manager(tree),
         packages: Package::ALL.map(|package| (package, package_there(tree, package))).into(),
         selinux_policy: first(

@@ -51,7 +51,8 @@ pub fn refusal(live: bool, this_machine: bool, me: u32, runners: &[Runner]) -> O
     if let Some(runner) = within.iter().find(|runner| k3s(&runner.name)) {
         return Some(format!(
             "this machine serves: `{}` (process {}) runs; a node is never sealed, nothing was changed. Make the image of a \
-             machine that has not joined a cluster, or take this one out of its cluster and run k3s-killall.sh first",
+             machine that has not joined a cluster, or first take this one out of its cluster (muster leave --yes) and \
+             reboot it, which ends its containers",
             runner.name, runner.pid
         ));
     }

@@ -131,6 +131,12 @@ pub enum Check {
     FloatingAddress,
     /// Programs that may run where k3s's data lie.
     Executable,
+    /// A file system on which containerd's default snapshotter works.
+    Snapshotter,
+    /// No template for containerd that k3s cannot use.
+    ContainerdTemplate,
+    /// No multipathd that claims iSCSI volumes.
+    Multipath,
     /// A directory for k3s's program that can be written to.
     Programs,
     /// The kernel's messages, which the kubelet reads.
@@ -334,6 +340,9 @@ impl Check {
             Check::NodeAddress => "doctor: [how it is chosen](host.md#the-nodes-address)".into(),
             Check::FloatingAddress => "doctor: the network is asked who has it; a k3s may".into(),
             Check::Executable => "`/proc/self/mountinfo`: no `noexec` over `k3s.data-dir`".into(),
+            Check::Snapshotter => "`k3s.data-dir` is not on NFS or an overlay, or another snapshotter or runtime is set".into(),
+            Check::ContainerdTemplate => "`agent/etc/containerd/*.toml.tmpl` below `k3s.data-dir`".into(),
+            Check::Multipath => "with `iscsi`: multipathd enabled, `/etc/multipath.conf` and its `conf.d`".into(),
             Check::Programs => "`/usr/local/bin` is not read-only; else `/opt/bin` is taken".into(),
             Check::KernelMessages => "in a container: `/dev/kmsg`".into(),
             Check::DefaultRoute => {

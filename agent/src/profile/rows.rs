@@ -206,6 +206,12 @@ pub const ROWS: &[Row] = &[
         "volumes by iSCSI, as Longhorn makes them; on request: `host.packages`",
     ),
     wished(
+        "multipath",
+        RowKind::Check(Look::Multipath),
+        Need::Advice,
+        "multipathd without a blacklist claims iSCSI volumes, which then cannot be mounted",
+    ),
+    wished(
         "package.nfs",
         RowKind::Package(Package::Nfs),
         Need::Advice,
@@ -430,6 +436,20 @@ pub const ROWS: &[Row] = &[
         Need::K3s,
         Everything,
         "k3s unpacks its programs into its data directory and runs them there",
+    ),
+    needed(
+        "disk.snapshotter",
+        RowKind::Check(Look::Snapshotter),
+        Need::K3s,
+        Everything,
+        "k3s does not start its container runtime where it cannot mount an overlay",
+    ),
+    needed(
+        "containerd.template",
+        RowKind::Check(Look::ContainerdTemplate),
+        Need::K3s,
+        Everything,
+        "k3s exits if a template uses a field that its release does not have",
     ),
     needed(
         "programs",

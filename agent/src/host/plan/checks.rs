@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use super::{AS_ROOT, HostVerdict, HostWanted, RowResult, machine, measured, networks};
+use super::{AS_ROOT, HostVerdict, HostWanted, RowResult, machine, measured, networks, runtime};
 use crate::core::{Known, Rule};
 use crate::host::facts::network::reaches_pods;
 use crate::host::{
@@ -21,6 +21,7 @@ pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostWanted) -> Opt
     let files = &facts.files;
     match check {
         Check::NmCloudSetup => return nm_cloud_setup(files),
+        Check::Multipath => return runtime::multipath(files, wanted),
         Check::MachineId => return alone(machine::machine_id(facts), Rule::MachineIdShared, wanted),
         Check::Configuration => return measured::configuration(wanted),
         Check::OddServers => return measured::odd_servers(wanted),
@@ -44,6 +45,8 @@ pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostWanted) -> Opt
             )
         }),
         Check::Executable => Some(executable(live, wanted)),
+        Check::Snapshotter => runtime::snapshotter(live, wanted),
+        Check::ContainerdTemplate => runtime::containerd_template(live, wanted),
         Check::Programs => programs(live, wanted),
         Check::KernelMessages => kernel_messages(live, wanted),
         Check::DefaultRoute => Some(default_route(live, wanted)),
@@ -95,7 +98,11 @@ pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostWanted) -> Opt
         | Check::Certificates
         | Check::PathMtu
         | Check::Peers(_) => measured::judge(check, facts.examined.as_ref()?, live, wanted),
-        Check::NmCloudSetup | Check::MachineId | Check::Configuration | Check::OddServers => None,
+        Check::NmCloudSetup
+        | Check::Multipath
+        | Check::MachineId
+        | Check::Configuration
+        | Check::OddServers => None,
     }
 }
 
@@ -274,7 +281,7 @@ fn cgroup_version(live: &LiveFacts, wanted: &HostWanted) -> RowResult {
 }
 
 /// The minor number of `v1.33.1+k3s1`.
-fn minor(version: &str) -> Option<u32> {
+pub(super) fn minor(version: &str) -> Option<u32> {
     Some(numbers(version)?.0)
 }
 

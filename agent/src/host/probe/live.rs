@@ -12,6 +12,7 @@ use crate::edge::netif::routes::{Route, RouteTable, default_interface};
 use crate::edge::netif::{self, Address};
 use crate::edge::sockets::{self, ListeningSocket};
 use crate::host::facts::links::{InitLimits, Link, parse_init_limits};
+use crate::host::facts::template::ContainerdTemplate;
 use crate::host::facts::{kernel, network, swap, sysctl};
 use crate::host::{Cgroups, FileState, Listener, LiveFacts, Tree};
 use crate::profile::{Effect, Protocol, ROWS, RowKind};
@@ -57,6 +58,8 @@ fn all_but_listeners(tree: &Tree) -> LiveFacts {
         k3s: k3s_process(tree),
         forwarding: forwarding(tree),
         noexec: noexec(tree, Path::new(DATA_DIR)),
+        images_mount: images_mount(tree, Path::new(DATA_DIR)),
+        containerd_template: containerd_template(tree, Path::new(DATA_DIR)),
         programs: programs(tree),
         kmsg: tree.there("/dev/kmsg"),
         host_name: tree.text("/proc/sys/kernel/hostname").map(|name| name.trim().to_owned()),
@@ -182,6 +185,22 @@ pub(super) fn noexec(tree: &Tree, data_dir: &Path) -> Known<String> {
     // The programs are in `data`, which may be a file system of its own.
     let mount = mount_of(tree, &data_dir.join("data"));
     flatten(mount.map(|mount| mount.has_option("noexec").then(|| mount.point.display().to_string())))
+}
+
+pub(super) fn images_mount(tree: &Tree, data_dir: &Path) -> Known<Mount> {
+    mount_of(tree, &data_dir.join("agent/containerd"))
+}
+
+/// k3s uses the first of two files that exists.
+pub(super) fn containerd_template(tree: &Tree, data_dir: &Path) -> Known<ContainerdTemplate> {
+    for name in ["config-v3.toml.tmpl", "config.toml.tmpl"] {
+        let path = data_dir.join("agent/etc/containerd").join(name).display().to_string();
+        match tree.text(&path) {
+            Known::Absent => {}
+            text => return text.map(|text| ContainerdTemplate::parse(path, &text)),
+        }
+    }
+    Known::Absent
 }
 
 /// The mount that holds a path, or will hold it once it exists.

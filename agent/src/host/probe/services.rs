@@ -1,9 +1,9 @@
-//! Which services start at boot, by systemd or OpenRC, and the firewall rules that they load.
+//! Which services start at boot, by systemd or OpenRC, and the files that firewalls and multipathd load.
 
 use std::collections::BTreeSet;
 
 use crate::core::Known;
-use crate::host::facts::{SavedRules, firewall, iptables};
+use crate::host::facts::{SavedRules, firewall, iptables, multipath};
 use crate::host::{FileFacts, Tree};
 
 /// What the service of nftables loads: Debian's and SUSE's file, that of RHEL, that of Alpine.
@@ -44,8 +44,24 @@ pub(super) fn saved_iptables(tree: &Tree, enabled: &Known<BTreeSet<String>>) -> 
     Known::Yes(files)
 }
 
+pub(super) fn multipath_spares_disks(tree: &Tree) -> Known<bool> {
+    let mut found = Known::Absent;
+    for path in matching_files(tree, "/etc/multipath/conf.d/*.conf")
+        .iter()
+        .map(String::as_str)
+        .chain(["/etc/multipath.conf"])
+    {
+        match tree.text(path).map(|text| multipath::spares_disks(&text)) {
+            Known::Yes(false) => found = Known::Yes(false),
+            Known::Absent => {}
+            decided => return decided,
+        }
+    }
+    found
+}
+
 /// The files that match a path with at most one `*` in its file name.
-pub(super) fn matching_files(tree: &Tree, pattern: &str) -> Vec<String> {
+fn matching_files(tree: &Tree, pattern: &str) -> Vec<String> {
     let parts =
         pattern.rsplit_once('/').and_then(|(directory, name)| Some((directory, name.split_once('*')?)));
     let Some((directory, (start, end))) = parts else { return vec![pattern.to_owned()] };
