@@ -161,9 +161,11 @@ pub enum Check {
     CgroupControllers,
     /// Control groups of a version that the kubelet of this k3s accepts.
     CgroupVersion,
-    /// A module that is loaded, built in, or can be loaded on demand.
-    Loadable(&'static str),
-    /// At least one of these modules, in the same sense.
+    /// The module `vxlan`: loaded, built in, or loadable on demand.
+    Vxlan,
+    /// The interface that `flannel-iface` names.
+    FlannelInterface,
+    /// At least one of these modules: loaded, built in, or loadable on demand.
     AnyLoadable(&'static [&'static str]),
     /// A port that nobody else has.
     Port(Protocol, u16),
@@ -359,7 +361,8 @@ impl Check {
             Check::Clock => "the wall clock".into(),
             Check::CgroupControllers => "`cgroup.controllers`, or `/proc/cgroups` for version 1".into(),
             Check::CgroupVersion => "version 2, or k3s older than 1.35".into(),
-            Check::Loadable(name) => format!("`{name}` loaded, built in, or in `modules.dep`"),
+            Check::Vxlan => "`vxlan` loaded, built in, or in `modules.dep`".into(),
+            Check::FlannelInterface => "the interface that `flannel-iface` names has an address".into(),
             Check::AnyLoadable(names) => {
                 let names: Vec<String> = names.iter().map(|name| format!("`{name}`")).collect();
                 format!("{} loaded, built in, or in `modules.dep`", names.join(" or "))

@@ -75,11 +75,12 @@ pub const ROWS: &[Row] = &[
         Nothing,
         "kube-proxy's mode ipvs; on request: that mode in `kube-proxy-arg`, or `host.modules`",
     ),
-    wished(
+    needed(
         "module.vxlan",
-        RowKind::Check(Look::Loadable("vxlan")),
+        RowKind::Check(Look::Vxlan),
         Need::K3s,
-        "flannel's default backend loads it on demand; some distributions ship it in an extra package",
+        Everything,
+        "k3s exits if flannel's default backend cannot load it; some distributions ship it in an extra package",
     ),
     wished(
         "module.iptables",
@@ -260,6 +261,13 @@ pub const ROWS: &[Row] = &[
         RowKind::Check(Look::NetworkRoutes),
         Need::Advice,
         "a Docker bridge or a VPN inside the pod or service network competes with the cluster's routes",
+    ),
+    needed(
+        "flannel-iface",
+        RowKind::Check(Look::FlannelInterface),
+        Need::K3s,
+        Everything,
+        "k3s does not start if the interface is missing; names differ between machines",
     ),
     needed(
         "node-address",

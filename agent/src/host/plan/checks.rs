@@ -66,11 +66,8 @@ pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostWanted) -> Opt
         Check::Clock => Some(clock(live)),
         Check::CgroupControllers => Some(controllers(live)),
         Check::CgroupVersion => Some(cgroup_version(live, wanted)),
-        Check::Loadable("vxlan") if !matches!(wanted.flannel_backend.as_str(), "" | "vxlan") => None,
-        Check::Loadable(name) => {
-            let next = "install the distribution's extra modules package, or choose another flannel-backend";
-            Some(loadable(&[name], files, live, next))
-        }
+        Check::Vxlan => vxlan(files, live, wanted),
+        Check::FlannelInterface => networks::flannel_interface(live, wanted),
         Check::AnyLoadable(names) => {
             let next = "install the distribution's extra modules package, or a kernel that has one of them";
             Some(loadable(names, files, live, next))
@@ -289,6 +286,21 @@ pub(super) fn minor(version: &str) -> Option<u32> {
 fn numbers(version: &str) -> Option<(u32, u32)> {
     let mut numbers = version.strip_prefix('v').unwrap_or(version).split(['.', '+', '-']);
     (numbers.next()? == "1").then(|| Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?)))?
+}
+
+/// Flannel's default backend ends k3s on a kernel without VXLAN.
+fn vxlan(files: &FileFacts, live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
+    if !matches!(wanted.flannel_backend.as_str(), "" | "vxlan") {
+        return None;
+    }
+    let next = "install the distribution's extra modules package (Ubuntu on a Raspberry Pi: \
+                linux-modules-extra-raspi), or choose another k3s.flannel-backend for a new cluster";
+    // Without the list of built-in modules, or with other settings for flannel, k3s may still run.
+    let is_certain = !files.builtin.is_absent()
+        && !wanted.options.is_set("flannel-conf")
+        && !wanted.options.is_set("flannel-backend");
+    let judged = loadable(&["vxlan"], files, live, next);
+    Some(if is_certain { judged } else { judged.harmless() })
 }
 
 /// A module, or one of several, that is loaded on demand.
@@ -529,5 +541,17 @@ mod tests {
         assert_eq!(minor("v1.33.1+k3s1"), Some(33));
         assert_eq!(minor("1.35.0+k3s1"), Some(35));
         assert_eq!(minor("latest"), None);
+    }
+
+    #[test]
+    fn a_kernel_without_vxlan_blocks_only_that_backend() {
+        let mut facts = probe_as(&Tree::new(copy_of("debian-12.cloud-vm.by-hand").path()), Scope::Live);
+        let none = || Known::Yes(BTreeSet::new());
+        (facts.files.loadable, facts.files.builtin, facts.live.as_mut().unwrap().loaded) =
+            (none(), none(), none());
+        for (backend, blocks) in [("vxlan", Blocks::Everything), ("host-gw", Blocks::Nothing)] {
+            let wanted = HostWanted { flannel_backend: backend.into(), ..HostWanted::default() };
+            assert_eq!(plan(&facts, &wanted).blocks(), blocks, "{backend}");
+        }
     }
 }

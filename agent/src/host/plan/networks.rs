@@ -1,5 +1,6 @@
-//! Compares the pod and service networks with the addresses and routes that the machine needs.
+//! Compares the cluster's network settings with the machine's interfaces, addresses and routes.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
@@ -103,6 +104,34 @@ pub(super) fn routes(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult>
     let used: Vec<Used> = live.routes.yes()?.iter().filter(counts).map(used).collect();
     let found = conflicts(&used, live, wanted);
     (!found.is_empty()).then(|| report(&found, wanted, "network.routes"))
+}
+
+/// The row `flannel-iface`: an interface that is named in k3s's options must have an address.
+pub(super) fn flannel_interface(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
+    // With `vpn-auth`, k3s creates the interface itself.
+    if !has_flannel(wanted) || wanted.options.is_set("vpn-auth") || wanted.options.is_set("vpn-auth-file") {
+        return None;
+    }
+    // The label of an additional address, such as `eth0:1`, begins with its interface.
+    let present: BTreeSet<&str> =
+        live.addresses.yes()?.iter().filter_map(|address| address.interface.split(':').next()).collect();
+    let missing: Vec<Option<&str>> = wanted
+        .options
+        .values("flannel-iface")
+        .map(|name| name.filter(|name| !present.contains(name)))
+        .collect();
+    let name = missing.iter().flatten().next()?;
+    let others: Vec<&str> = present.iter().copied().filter(|name| !is_of_cluster(name)).collect();
+    let judged = RowResult::missing(
+        format!(
+            "flannel-iface is {name:?}, and no interface of that name has an address here (found: {})",
+            few(&others)
+        ),
+        "bring that interface up, or correct flannel-iface in muster.toml or /etc/rancher/k3s/config.yaml and run \
+         muster up. Without flannel-iface, flannel uses the interface of the node's address",
+    );
+    // The machine can still take a role whose options are right.
+    Some(if missing.iter().all(Option::is_some) { judged } else { judged.harmless() })
 }
 
 fn has_flannel(wanted: &HostWanted) -> bool {
@@ -221,10 +250,10 @@ fn report(found: &[Conflict], wanted: &HostWanted, row: &str) -> RowResult {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::decide::tests::settings;
+    use crate::config::testing::settings;
     use crate::edge::netif::Address;
     use crate::host::testing::copy_of;
-    use crate::host::{HostFacts, HostFinding, Scope, Tree, plan, probe_as};
+    use crate::host::{HostFacts, HostFinding, K3sOptions, Scope, Tree, plan, probe_as};
     use crate::profile::Blocks;
 
     fn wanted(env: &[(&str, &str)]) -> HostWanted {
@@ -277,7 +306,12 @@ mod tests {
     fn the_suggested_network_is_free_and_ends_the_finding() {
         let facts = machine(&[("eth0", "10.43.7.5/8"), ("eth1", "10.53.0.5/24")]);
         assert!(finding(&facts, &wanted(&[])).unwrap().why.next.contains("service-cidr = \"172.29.0.0/16\""));
-        assert_eq!(finding(&facts, &wanted(&[("MUSTER_K3S_SERVICE_CIDR", "172.29.0.0/16")])), None);
+        let mut moved = settings(&[]);
+        moved.k3s.service_cidr = "172.29.0.0/16".into();
+        assert_eq!(
+            finding(&facts, &HostWanted { networks: ClusterNetworks::of(&moved), ..wanted(&[]) }),
+            None
+        );
     }
 
     #[test]
@@ -336,5 +370,18 @@ mod tests {
         for backend in ["host-gw", "none"] {
             assert_eq!(finding(&facts, &HostWanted { flannel_backend: backend.into(), ..wanted(&[]) }), None);
         }
+    }
+
+    #[test]
+    fn a_missing_flannel_interface_blocks_if_every_role_names_it() {
+        let facts = machine(&[("ens18", "192.168.1.5/24")]);
+        let blocks = |roles: &[&str]| {
+            let wanted = HostWanted { options: K3sOptions::of_roles(roles), ..HostWanted::default() };
+            let mut findings = plan(&facts, &wanted).findings.into_iter();
+            findings.find(|finding| finding.row == "flannel-iface").map(|finding| finding.blocks)
+        };
+        assert_eq!(blocks(&["flannel-iface: eth1", "flannel-iface: eth1"]), Some(Blocks::Everything));
+        assert_eq!(blocks(&["flannel-iface: eth1", ""]), Some(Blocks::Nothing));
+        assert_eq!(blocks(&["flannel-iface: ens18"]), None);
     }
 }
