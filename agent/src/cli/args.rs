@@ -94,6 +94,9 @@ pub(super) enum Command {
         /// Also test whether the ports of this other machine can be reached: 6443, 2379, 2380 and 10250, or the one given.
         #[arg(long = "peer", value_name = "ADDR[:PORT]", value_delimiter = ',')]
         peers: Vec<crate::host::ProbeTarget>,
+        /// Also list the checks that passed.
+        #[arg(short, long)]
+        verbose: bool,
     },
     /// Show the state of the cluster and of this machine.
     #[command(

@@ -137,7 +137,7 @@ impl Depends {
 /// What to do where no address can be chosen.
 const SET_AN_ADDRESS: &str = "set interface or node-ip in /etc/muster/muster.toml, or give the machine the address; Muster looks again by itself";
 
-pub(super) fn doctor(flags: &Flags, peers: &[ProbeTarget], json: bool) -> anyhow::Result<u8> {
+pub(super) fn doctor(flags: &Flags, peers: &[ProbeTarget], verbose: bool, json: bool) -> anyhow::Result<u8> {
     let root = Path::new(LIVE);
     let env = Env::of_process();
     // A single machine makes a token of its own.
@@ -197,7 +197,7 @@ pub(super) fn doctor(flags: &Flags, peers: &[ProbeTarget], json: bool) -> anyhow
     if json {
         print_json(&diagnosis)?;
     } else {
-        print!("{}", host::render_diagnosis(&diagnosis));
+        print!("{}", host::render_diagnosis(&diagnosis, verbose));
     }
     // No verdict on what could not be seen.
     Ok(if diagnosis.is_open() { FAILED } else { code(diagnosis.fit, diagnosis.suffices()) })

@@ -170,7 +170,7 @@ pub fn main() -> ExitCode {
         Command::Plan(args) => host::plan(&flags, &args.root, json),
         Command::Apply(args) => host::apply(&flags, &args.root, json),
         Command::Revert { host: args, yes } => host::revert(&flags, &args.root, yes, json),
-        Command::Doctor { peers } => host::doctor(&flags, &peers, json),
+        Command::Doctor { peers, verbose } => host::doctor(&flags, &peers, verbose, json),
         Command::Status(args) => status::status(&flags, args, json),
         Command::Why { explain: Some(Some(rule)) } => explain::explain(&rule, json),
         Command::Why { explain: Some(None) } => explain::all(json),

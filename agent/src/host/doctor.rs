@@ -169,46 +169,98 @@ fn said(why: &Why) -> Option<HostFinding> {
     })
 }
 
-/// The diagnosis for people: the verdict, the findings with the worst first, then the rows that are met.
-#[must_use]
-pub fn render_diagnosis(diagnosis: &Diagnosis) -> String {
+/// The width to which the doctor's text is wrapped.
+const LINE_WIDTH: usize = 80;
+/// The indentation of a finding's text, behind its number.
+const FINDING_INDENT: &str = "     ";
+/// How a list of commands or of lines for a file begins in an advice. Its items are separated by `; `.
+const LIST_STARTS: [&str; 3] = [": -A ", ": ip link ", ": blacklist {"];
+
+/// Appends a paragraph that begins with `first`. Its other lines begin with `indent`.
+fn push_wrapped(text: &mut String, first: &str, indent: &str, paragraph: &str) {
+    let mut line = first.to_owned();
+    for (index, word) in paragraph.split_whitespace().enumerate() {
+        if index > 0 && line.chars().count() + 1 + word.chars().count() > LINE_WIDTH {
+            let _ = writeln!(text, "{}", std::mem::replace(&mut line, indent.to_owned()));
+        } else if index > 0 {
+            line.push(' ');
+        }
+        line.push_str(word);
+    }
+    let _ = writeln!(text, "{line}");
+}
+
+/// Appends an advice. Commands and lines for a file are never broken, so that they can be pasted.
+fn push_advice(text: &mut String, advice: &str) {
+    let first = format!("{FINDING_INDENT}Fix: ");
+    if advice.contains(" && ") {
+        let _ = writeln!(text, "{first}{advice}");
+        return;
+    }
+    let list_at =
+        LIST_STARTS.iter().find_map(|start| advice.find(start)).map_or(advice.len(), |colon| colon + 1);
+    let (prose, list) = advice.split_at(list_at);
+    push_wrapped(text, &first, FINDING_INDENT, prose);
+    for line in list.trim().split_terminator("; ") {
+        let _ = writeln!(text, "{FINDING_INDENT}  {line}");
+    }
+}
+
+/// The diagnosis for people: the verdict, then the findings with the worst first. `verbose` adds the rows that
+/// are met.
+pub fn render_diagnosis(diagnosis: &Diagnosis, verbose: bool) -> String {
     let mut text = String::new();
-    text.push_str(match diagnosis.fit {
-        _ if diagnosis.is_open() => {
-            "An ordinary user cannot see whether this machine can run k3s. Run it as root: sudo muster doctor\n"
-        }
-        Fit::Neither if diagnosis.balances => "This machine cannot be a balancer yet, for the reasons below.\n",
-        _ if diagnosis.balances => "This machine can be a balancer. It needs no k3s.\n",
-        Fit::Server => "This machine can run k3s as a server or as an agent.\n",
-        Fit::Agent => "This machine can run k3s as an agent, but not as a server.\n",
-        Fit::Neither if diagnosis.worst.as_ref().is_some_and(|worst| worst.verdict == HostVerdict::Unknown) => {
-            "Muster cannot tell whether this machine can run k3s, for the reasons below.\n"
-        }
-        Fit::Neither => "This machine cannot run k3s yet, for the reasons below.\n",
-    });
-    if let Some(class) = diagnosis.class.filter(|_| !diagnosis.balances) {
-        let _ = writeln!(
-            text,
-            "Fitness as a server: class {class} of 0 to 3. Machines of a higher class become servers first."
-        );
+    push_wrapped(
+        &mut text,
+        "",
+        "",
+        match diagnosis.fit {
+            _ if diagnosis.is_open() => {
+                "An ordinary user cannot see whether this machine can run k3s. Run it as root: sudo muster doctor\n"
+            }
+            Fit::Neither if diagnosis.balances => {
+                "This machine cannot be a balancer yet, for the reasons below.\n"
+            }
+            _ if diagnosis.balances => "This machine can be a balancer. It needs no k3s.\n",
+            Fit::Server => "This machine can run k3s as a server or as an agent.\n",
+            Fit::Agent => "This machine can run k3s as an agent, but not as a server.\n",
+            Fit::Neither
+                if diagnosis.worst.as_ref().is_some_and(|worst| worst.verdict == HostVerdict::Unknown) =>
+            {
+                "Muster cannot tell whether this machine can run k3s, for the reasons below.\n"
+            }
+            Fit::Neither => "This machine cannot run k3s yet, for the reasons below.\n",
+        },
+    );
+    push_wrapped(&mut text, "Address: ", "  ", &diagnosis.address);
+    if let Some(class) = diagnosis.class.filter(|_| verbose && !diagnosis.balances) {
+        let _ =
+            writeln!(text, "Fitness as a server: {class} (3 is best). Fitter machines become servers first.");
     }
-    let _ = writeln!(text, "Address: {}", diagnosis.address);
-    if !diagnosis.findings.is_empty() {
-        let _ = writeln!(text, "\nFindings, the worst first:");
-    }
-    for (number, finding) in diagnosis.findings.iter().enumerate() {
+    for (index, finding) in diagnosis.findings.iter().enumerate() {
         let stops = match blocks(finding.blocks) {
             "" => String::new(),
             what => format!(" [stops this host from {what}]"),
         };
-        let _ = writeln!(text, "{:>4}. {}: {}{stops}", number + 1, finding.row, finding.why.detail);
-        let _ = writeln!(text, "      {}", finding.why.next);
+        let detail = format!("{}: {}{stops}", finding.row, finding.why.detail);
+        push_wrapped(&mut text, &format!("\n{:>3}. ", index + 1), FINDING_INDENT, &detail);
+        push_advice(&mut text, &finding.why.next);
     }
-    let well = |row: &&RowState| row.verdict == HostVerdict::Ok;
-    let rows: Vec<[String; 2]> =
-        diagnosis.rows.iter().filter(well).map(|row| [row.row.clone(), row.detail.clone()]).collect();
-    let _ = writeln!(text, "\nAs it should be:");
-    text.push_str(&columns(&rows));
+    // The results for peers are shown in any case, because `--peer` asks for them.
+    let has_peers = diagnosis.examined.as_ref().is_some_and(|examined| !examined.peers.is_empty());
+    let passed = diagnosis.rows.iter().filter(|row| row.verdict == HostVerdict::Ok);
+    let (shown, hidden): (Vec<&RowState>, Vec<&RowState>) =
+        passed.partition(|row| verbose || has_peers && row.row.starts_with("peer."));
+    if !shown.is_empty() {
+        let rows: Vec<[String; 2]> = shown.iter().map(|row| [row.row.clone(), row.detail.clone()]).collect();
+        let _ = write!(text, "\nPassed:\n{}", columns(&rows));
+    }
+    if !hidden.is_empty() {
+        let other = if diagnosis.findings.is_empty() && shown.is_empty() { "" } else { " other" };
+        let checks = if hidden.len() == 1 { "check" } else { "checks" };
+        let _ =
+            writeln!(text, "\n{}{other} {checks} passed. For details: muster doctor --verbose", hidden.len());
+    }
     let skipped: Vec<&str> = diagnosis
         .rows
         .iter()
@@ -216,12 +268,12 @@ pub fn render_diagnosis(diagnosis: &Diagnosis) -> String {
         .map(|row| row.row.as_str())
         .collect();
     if !skipped.is_empty() {
-        let _ = writeln!(text, "\nNot looked at, by host.skip: {}", skipped.join(", "));
+        push_wrapped(&mut text, "Skipped by host.skip: ", "  ", &skipped.join(", "));
     }
     let _ = match diagnosis.steps {
         0 => Ok(()),
-        1 => writeln!(text, "\nmuster apply would change 1 thing. To see it: muster plan"),
-        steps => writeln!(text, "\nmuster apply would change {steps} things. To see them: muster plan"),
+        1 => writeln!(text, "muster apply would change 1 thing. To see it: muster plan"),
+        steps => writeln!(text, "muster apply would change {steps} things. To see them: muster plan"),
     };
     text
 }
@@ -355,10 +407,10 @@ mod tests {
         let facts = seen(tree.path());
         let wanted = HostWanted { unprivileged: true, ..HostWanted::default() };
         let diagnosis = diagnose(&facts, &wanted, String::new());
-        let text = render_diagnosis(&diagnosis);
+        let text = render_diagnosis(&diagnosis, false);
         assert!(text.starts_with("An ordinary user cannot see"), "{text}");
         assert!(text.contains("port.6443") && !text.contains("stop it"), "{text}");
-        let root = render_diagnosis(&diagnose(&facts, &HostWanted::default(), String::new()));
+        let root = render_diagnosis(&diagnose(&facts, &HostWanted::default(), String::new()), false);
         assert!(!root.contains("ordinary user"), "{root}");
         // What everybody can see is a verdict.
         put(tree.path(), "/sys/fs/cgroup/cgroup.controllers", "cpu pids\n");
@@ -378,8 +430,9 @@ mod tests {
         put(tree.path(), "/proc/1/status", "CapEff:\t000001fffeffffff\n");
         let facts = seen(tree.path());
         let diagnosis = diagnose(&facts, &HostWanted::default(), "10.0.0.5 on eth0".into());
-        let text = render_diagnosis(&diagnosis);
+        let text = render_diagnosis(&diagnosis, false);
         assert!(text.starts_with("This machine can run k3s as an agent, but not as a server.\n"), "{text}");
+        let text = text.replace("\n     ", " ");
         let at = |what: &str| text.find(what).unwrap_or_else(|| panic!("{what} is missing: {text}"));
         assert!(
             at("1. memory.server: 585 MiB of memory, wanted 900 [stops this host from being a server]")
@@ -402,5 +455,33 @@ mod tests {
             json.starts_with(r#"{"fit":"agent","asked":"auto","worst":{"row":"memory.server""#),
             "{json}"
         );
+    }
+
+    #[test]
+    fn rows_that_pass_are_counted_and_listed_only_on_request() {
+        let facts = seen(copy_of("debian-12.cloud-vm.by-hand").path());
+        let diagnosis = diagnose(&facts, &HostWanted::default(), "10.0.0.5 on eth0".into());
+        let (short, verbose) = (render_diagnosis(&diagnosis, false), render_diagnosis(&diagnosis, true));
+        assert!(short.lines().count() <= 5 && short.contains("checks passed"), "{short}");
+        assert!(verbose.contains("port.6443") && !verbose.contains("--verbose"), "{verbose}");
+    }
+
+    #[test]
+    fn the_ports_of_a_peer_are_shown_although_they_pass() {
+        let answer = PeerAnswer { peer: "10.0.0.6".into(), port: 6443, answer: PortAnswer::Open };
+        let facts =
+            with(&seen(copy_of("debian-12.cloud-vm.by-hand").path()), |seen| seen.peers = vec![answer]);
+        let text = render_diagnosis(&diagnose(&facts, &HostWanted::default(), String::new()), false);
+        assert!(text.contains("10.0.0.6 TCP 6443: open"), "{text}");
+    }
+
+    #[test]
+    fn findings_fit_80_columns_and_commands_keep_a_line_each() {
+        let tree = copy_of("debian-12.cloud-vm.by-hand");
+        put(tree.path(), "/proc/net/route", "Iface\n");
+        let text =
+            render_diagnosis(&diagnose(&seen(tree.path()), &HostWanted::default(), String::new()), false);
+        assert!(text.lines().all(|line| line.chars().count() <= LINE_WIDTH), "{text}");
+        assert!(text.lines().any(|line| line.trim() == "ip link set dummy0 up"), "{text}");
     }
 }
