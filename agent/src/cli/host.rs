@@ -20,7 +20,7 @@ use crate::k3s::supervisor::SupervisorApi;
 use crate::ledger::{self, Data};
 use crate::report::discarded;
 
-const LIVE: &str = "/";
+const LIVE_ROOT: &str = "/";
 
 pub(super) fn plan(flags: &Flags, root: &Path, json: bool) -> anyhow::Result<u8> {
     let root = &image(root)?;
@@ -49,7 +49,7 @@ pub(super) fn apply(flags: &Flags, root: &Path, json: bool) -> anyhow::Result<u8
         print!("{}", host::render_reports(&prepared.reports));
         print!("{}", host::render_table(&prepared.plan));
     }
-    let failed = failed(&prepared, root == Path::new(LIVE));
+    let failed = failed(&prepared, root == Path::new(LIVE_ROOT));
     if failed > 0 {
         eprintln!("muster: {failed} of {} steps failed: see above", prepared.reports.len());
     }
@@ -70,7 +70,7 @@ pub(super) fn revert(flags: &Flags, root: &Path, yes: bool, json: bool) -> anyho
         Ok(settings) => settings.state_dir,
         Err(_) => super::state_dir(flags),
     };
-    if root == Path::new(LIVE) {
+    if root == Path::new(LIVE_ROOT) {
         let tree = Tree::new(root);
         let enabled = host::probe_as(&tree, Scope::Image).files.enabled;
         let starts = |unit: &str| enabled.yes().is_none_or(|enabled| enabled.contains(unit));
@@ -96,7 +96,7 @@ pub(super) fn revert(flags: &Flags, root: &Path, yes: bool, json: bool) -> anyho
     Ok(if reports.iter().all(StepReport::succeeded) { DONE } else { FAILED })
 }
 
-/// What on this machine depends on its settings.
+/// The state of k3s, which depends on the host's settings.
 struct Depends {
     /// A process of k3s.
     runs: Known<String>,
@@ -134,11 +134,11 @@ impl Depends {
     }
 }
 
-/// What to do where no address can be chosen.
-const SET_AN_ADDRESS: &str = "set interface or node-ip in /etc/muster/muster.toml, or give the machine the address; Muster looks again by itself";
+/// The advice for a machine whose address cannot be chosen.
+const NO_ADDRESS_ADVICE: &str = "set interface or node-ip in /etc/muster/muster.toml, or give the machine the address; Muster looks again by itself";
 
 pub(super) fn doctor(flags: &Flags, peers: &[ProbeTarget], verbose: bool, json: bool) -> anyhow::Result<u8> {
-    let root = Path::new(LIVE);
+    let root = Path::new(LIVE_ROOT);
     let env = Env::of_process();
     // A single machine makes a token of its own.
     let errors = load(root, &env, flags).err().filter(|errors| errors.lone_token().is_none());
@@ -150,14 +150,14 @@ pub(super) fn doctor(flags: &Flags, peers: &[ProbeTarget], verbose: bool, json: 
                 Ok(choice) => {
                     let said = choice.to_string();
                     wanted.foreign =
-                        settings.floating_address.and_then(|address| foreign(address, choice.ip));
+                        settings.floating_address.and_then(|address| foreign_holder(address, choice.ip));
                     wanted.interface = Some(choice.interface);
                     said
                 }
                 Err(error) => {
                     // A missing default route has a row of its own.
                     wanted.no_address =
-                        (error != AddressError::NoRoute).then(|| (error.to_string(), SET_AN_ADDRESS));
+                        (error != AddressError::NoRoute).then(|| (error.to_string(), NO_ADDRESS_ADVICE));
                     format!("none: {error}")
                 }
             };
@@ -187,7 +187,7 @@ pub(super) fn doctor(flags: &Flags, peers: &[ProbeTarget], verbose: bool, json: 
     host::name_owners(&Tree::new(root), &mut facts, &ports);
     let mut examined = host::examine(&data_dir);
     host::measure_space(&mut examined, &data_dir, &wanted.limits);
-    let ways = ways(peers, &state_dir);
+    let ways = path_peers(peers, &state_dir);
     if !peers.is_empty() || !ways.is_empty() {
         (examined.peers, examined.paths) =
             runtime()?.block_on(async { tokio::join!(host::check_ports(peers), host::paths(&ways)) });
@@ -205,7 +205,7 @@ pub(super) fn doctor(flags: &Flags, peers: &[ProbeTarget], verbose: bool, json: 
 
 /// The holder of the floating address, if it is not a cluster's server. `None` without the privilege to
 /// probe.
-fn foreign(address: IpAddr, node: IpAddr) -> Option<(String, &'static str)> {
+fn foreign_holder(address: IpAddr, node: IpAddr) -> Option<(String, &'static str)> {
     let hardware = NetworkCard::of(address, node).and_then(|card| card.holder(address)).ok()??;
     let http = Http::new();
     let served = runtime().ok()?.block_on(SupervisorApi::new(&http).cacerts_hash(&server_url(address)));
@@ -235,15 +235,16 @@ fn code(fit: Fit, suffices: bool) -> u8 {
 }
 
 /// The most peers from the ledger whose path is measured.
-const REMEMBERED: usize = 8;
+const PATH_PEER_LIMIT: usize = 8;
 
 /// The peers whose path is measured: the given ones, or else those in the ledger.
-fn ways(peers: &[ProbeTarget], state_dir: &Path) -> Vec<String> {
+fn path_peers(peers: &[ProbeTarget], state_dir: &Path) -> Vec<String> {
     let mut ways: Vec<String> = peers.iter().map(|peer| peer.host.clone()).collect();
     if ways.is_empty()
         && let Ok(Some(record)) = ledger::peek(state_dir)
     {
-        ways = record.peers.values().map(|peer| peer.address.ip().to_string()).take(REMEMBERED).collect();
+        ways =
+            record.peers.values().map(|peer| peer.address.ip().to_string()).take(PATH_PEER_LIMIT).collect();
     }
     ways.sort();
     ways.dedup();
@@ -274,11 +275,11 @@ fn image(root: &Path) -> anyhow::Result<PathBuf> {
 }
 
 fn read_facts(root: &Path, wanted: &HostWanted) -> HostFacts {
-    let scope = if root == Path::new(LIVE) { Scope::Live } else { Scope::Image };
+    let scope = if root == Path::new(LIVE_ROOT) { Scope::Live } else { Scope::Image };
     host::probe_with(&Tree::new(root), scope, wanted.data_dir.as_deref())
 }
 
-/// What the configuration wants of the host. A machine and an image are prepared before they have a token; a configuration with an error
+/// The wanted state of the host. A machine and an image are prepared before they have a token; a configuration with an error
 /// is never replaced by the defaults.
 fn wanted(flags: &Flags, root: &Path) -> anyhow::Result<(HostWanted, PathBuf)> {
     let refused = |errors: ConfigErrors| {
@@ -286,7 +287,7 @@ fn wanted(flags: &Flags, root: &Path) -> anyhow::Result<(HostWanted, PathBuf)> {
         anyhow!("the configuration has an error. Nothing was changed.\n{}", lines.join("\n"))
     };
     let settings = load_without_token(root, &Env::of_process(), flags).map_err(refused)?;
-    let wanted = if root == Path::new(LIVE) {
+    let wanted = if root == Path::new(LIVE_ROOT) {
         wanted_here(flags, &settings)
     } else {
         HostWanted::of(&settings, false, true)
@@ -294,7 +295,7 @@ fn wanted(flags: &Flags, root: &Path) -> anyhow::Result<(HostWanted, PathBuf)> {
     Ok((wanted, settings.state_dir))
 }
 
-/// What the settings want of this machine, for the release that runs here or will be installed. Every command
+/// The wanted state of this machine, for the release that runs here or will be installed. Every command
 /// that judges the machine starts from it.
 pub(super) fn wanted_here(flags: &Flags, settings: &Settings) -> HostWanted {
     let wanted = HostWanted::of(settings, has_data(&settings.state_dir), true);

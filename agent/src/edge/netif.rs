@@ -131,12 +131,12 @@ pub enum AddressError {
 /// Then comes the way to the peers, then an interface without a public address, because etcd and the pods'
 /// packets should not use a public network, then the default route. The rest breaks ties. A private address
 /// next to a public one may be for the cloud's own use, so it counts less.
-const FAMILY: u32 = 2_000;
-const PEERS: u32 = 800;
-const PRIVATE_INTERFACE: u32 = 400;
-const ROUTE: u32 = 200;
-const PRIVATE: u32 = 50;
-const IN_A_NETWORK: u32 = 20;
+const FAMILY_POINTS: u32 = 2_000;
+const PEER_ROUTE_POINTS: u32 = 800;
+const PRIVATE_INTERFACE_POINTS: u32 = 400;
+const DEFAULT_ROUTE_POINTS: u32 = 200;
+const PRIVATE_ADDRESS_POINTS: u32 = 50;
+const SUBNET_POINTS: u32 = 20;
 
 /// Chooses among the addresses there are. Without a configured address or interface, and before k3s is set up with one, those of the
 /// machine's own interfaces count; those of an interface that containers or a tunnel made only when there is nothing else, or the default
@@ -250,12 +250,20 @@ fn score(
     let mut points = 0;
     let mut because = Vec::new();
     for (holds, worth, word) in [
-        (address.ip.is_ipv6() == settings.v6_first, FAMILY, ""),
-        (facts.toward_peers.contains(&address.ip), PEERS, "the way to the peers"),
-        (is_private(address.ip), PRIVATE, "a private address"),
-        (is_private(address.ip) && !has_public_neighbour(address, facts.addresses), PRIVATE_INTERFACE, ""),
-        (facts.route == Some(address.interface.as_str()), ROUTE, "the default route's interface"),
-        (!has_no_network(address), IN_A_NETWORK, ""),
+        (address.ip.is_ipv6() == settings.v6_first, FAMILY_POINTS, ""),
+        (facts.toward_peers.contains(&address.ip), PEER_ROUTE_POINTS, "the way to the peers"),
+        (is_private(address.ip), PRIVATE_ADDRESS_POINTS, "a private address"),
+        (
+            is_private(address.ip) && !has_public_neighbour(address, facts.addresses),
+            PRIVATE_INTERFACE_POINTS,
+            "",
+        ),
+        (
+            facts.route == Some(address.interface.as_str()),
+            DEFAULT_ROUTE_POINTS,
+            "the default route's interface",
+        ),
+        (!has_no_network(address), SUBNET_POINTS, ""),
     ] {
         if holds {
             points += worth;
@@ -332,7 +340,7 @@ fn default_route() -> Result<Option<String>, AddressError> {
     Ok(None)
 }
 
-/// What the configuration says about the addresses of the peers.
+/// The addresses of the peers, as far as the configuration has them.
 #[derive(Debug, Clone, Default)]
 pub struct PeerHints {
     /// Addresses that were given.
@@ -483,13 +491,11 @@ pub fn addresses() -> Result<Vec<Address>, AddressError> {
 }
 
 /// The interface that has an address; none when this machine does not have it.
-#[must_use]
 pub fn interface_of(ip: IpAddr) -> Option<String> {
     addresses().ok()?.into_iter().find(|address| address.ip == ip).map(|address| address.interface)
 }
 
 /// Whether this machine certainly does not have an address. If its addresses are unknown, it may have it.
-#[must_use]
 pub fn lacks(ip: IpAddr) -> bool {
     addresses().is_ok_and(|all| all.iter().all(|address| address.ip != ip))
 }
@@ -509,7 +515,6 @@ pub fn network_of(own: IpAddr) -> Result<(u8, u32), String> {
 
 /// The address that the kernel would send from; none if there is no route. A connected UDP socket sends
 /// nothing by itself.
-#[must_use]
 pub fn source_toward(seed: SocketAddr) -> Option<IpAddr> {
     let any: IpAddr =
         if seed.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };

@@ -16,7 +16,7 @@ use crate::host::{
 };
 use crate::profile::{Level, ROWS, RowKind, row};
 
-/// What became of one step.
+/// The outcome of one step.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case", tag = "outcome", content = "cause")]
 pub enum StepOutcome {
@@ -41,7 +41,6 @@ pub struct StepReport {
 
 impl StepReport {
     /// Whether it was done or was so already.
-    #[must_use]
     pub fn succeeded(&self) -> bool {
         matches!(self.outcome, StepOutcome::Done | StepOutcome::AlreadySo)
     }
@@ -58,10 +57,10 @@ pub struct Prepared {
 
 /// The most rounds of checks and changes. A module adds its sysctls, and a reload adds generated units. If
 /// more rounds are needed, something else changes the host back.
-const ROUNDS: usize = 4;
+const ROUND_LIMIT: usize = 4;
 
 /// How long a list of the ports in use stays valid.
-const MOMENT: Duration = Duration::from_secs(1);
+const LISTENERS_MAX_AGE: Duration = Duration::from_secs(1);
 
 /// Checks, plans and applies until nothing is left to do, or nothing more succeeds.
 pub async fn prepare<M: Machine>(machine: &mut M, wanted: &HostWanted) -> Result<Prepared, HostError> {
@@ -69,7 +68,7 @@ pub async fn prepare<M: Machine>(machine: &mut M, wanted: &HostWanted) -> Result
     let data_dir = wanted.data_dir.as_deref();
     let (mut looked, mut facts) =
         (clock::since_boot(), probe_with(machine.tree(), machine.scope(), data_dir));
-    for _ in 0..ROUNDS {
+    for _ in 0..ROUND_LIMIT {
         let judged = plan(&facts, wanted);
         let round = apply(machine, &judged).await?;
         let changed = round.iter().any(|report| report.outcome == StepOutcome::Done);
@@ -79,7 +78,7 @@ pub async fn prepare<M: Machine>(machine: &mut M, wanted: &HostWanted) -> Result
         }
         // Most changes take milliseconds; turning swap off may take minutes.
         let now = clock::since_boot();
-        facts = if now.saturating_sub(looked) < MOMENT {
+        facts = if now.saturating_sub(looked) < LISTENERS_MAX_AGE {
             probe_again(machine.tree(), machine.scope(), &facts)
         } else {
             looked = now;

@@ -9,7 +9,7 @@ use crate::edge::clock::{Discipline, discipline};
 use crate::edge::{exec, fs};
 
 /// Starting one small process by way of systemd takes a tenth of a second; a machine that boots may be slow.
-const ASKING: Duration = Duration::from_secs(30);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Asks the kernel. `ProtectClock=` of the agent's unit forbids the call, even for reading. Then a transient
 /// unit of this program makes it, without any capability.
@@ -26,7 +26,7 @@ pub async fn clock() -> Known<Discipline> {
         Ok(program) => program.display().to_string(),
         Err(error) => return unknown(format!("{refused}; this program's path: {error}")),
     };
-    match exec::run("systemd-run", &outside(&program), ASKING).await {
+    match exec::run("systemd-run", &outside(&program), QUERY_TIMEOUT).await {
         Ok(said) => parse(&said.stdout).map_or_else(unknown, Known::Yes),
         Err(error) => unknown(format!("{refused}; outside the sandbox: {error}")),
     }
@@ -49,7 +49,7 @@ fn outside(program: &str) -> Vec<&str> {
     ]
 }
 
-/// What `muster clock` prints.
+/// The output of `muster clock`.
 fn parse(text: &str) -> Result<Discipline, String> {
     serde_json::from_str(text).map_err(|error| format!("an answer that is none: {error}"))
 }

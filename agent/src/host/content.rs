@@ -14,18 +14,15 @@ pub struct Content(Vec<u8>);
 
 impl Content {
     /// Takes bytes over.
-    #[must_use]
     pub fn new(bytes: impl Into<Vec<u8>>) -> Self {
         Self(bytes.into())
     }
 
-    #[must_use]
     pub fn bytes(&self) -> &[u8] {
         &self.0
     }
 
     /// The text, when it is UTF-8.
-    #[must_use]
     pub fn text(&self) -> Option<&str> {
         std::str::from_utf8(&self.0).ok()
     }
@@ -81,13 +78,11 @@ pub enum FileState {
 
 impl FileState {
     /// A link to `/dev/null`: how systemd and the zram generator are told that a unit or a file is switched off.
-    #[must_use]
     pub fn null_link() -> Self {
         FileState::Link { target: "/dev/null".into() }
     }
 
     /// The text of a regular file that is UTF-8.
-    #[must_use]
     pub fn text(&self) -> Option<&str> {
         match self {
             FileState::File { content, .. } => content.text(),
@@ -96,7 +91,6 @@ impl FileState {
     }
 
     /// Whether it switches a unit off: a link to `/dev/null`, or an empty file.
-    #[must_use]
     pub fn masks(&self) -> bool {
         match self {
             FileState::File { content, .. } => content.bytes().is_empty(),

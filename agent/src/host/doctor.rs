@@ -12,7 +12,7 @@ use crate::host::{
 };
 use crate::profile::{Blocks, Level, RowKind, row};
 
-/// What a machine may be.
+/// The roles that a machine can take.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Fit {
@@ -36,8 +36,7 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// What the facts say.
-    #[must_use]
+    /// The identifiers among the facts.
     pub fn of(facts: &HostFacts) -> Self {
         let live = facts.live.as_ref();
         let digest = |id: &String| {
@@ -60,7 +59,7 @@ impl Identity {
 /// The result of `muster doctor`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Diagnosis {
-    /// What this machine may be.
+    /// The roles that this machine can take.
     pub fit: Fit,
     /// The role in its configuration.
     pub asked: WantedRole,
@@ -79,7 +78,7 @@ pub struct Diagnosis {
     pub class: Option<u8>,
     /// The node's address, and how it was chosen.
     pub address: String,
-    /// What was measured and asked.
+    /// The results of the slower checks.
     pub examined: Option<Examined>,
     /// Identifiers that must differ between machines.
     pub identity: Identity,
@@ -88,7 +87,6 @@ pub struct Diagnosis {
 
 impl Diagnosis {
     /// Whether the machine can have its configured role: server, unless it is configured as an agent.
-    #[must_use]
     pub fn suffices(&self) -> bool {
         match self.fit {
             Fit::Server => true,
@@ -98,7 +96,6 @@ impl Diagnosis {
     }
 
     /// Whether the verdict depends only on facts that need root.
-    #[must_use]
     pub fn is_open(&self) -> bool {
         let most = self.findings.iter().map(|finding| finding.blocks).max();
         let known =
@@ -108,7 +105,6 @@ impl Diagnosis {
 }
 
 /// Judges a machine for both roles, whatever its configuration asks for.
-#[must_use]
 pub fn diagnose(facts: &HostFacts, wanted: &HostWanted, address: String) -> Diagnosis {
     let both = HostWanted { role: WantedRole::Auto, ..wanted.clone() };
     let mut judged: HostPlan = plan(facts, &both);
@@ -116,7 +112,7 @@ pub fn diagnose(facts: &HostFacts, wanted: &HostWanted, address: String) -> Diag
         judged.findings.extend(undone(&judged));
     }
     let new = |why: &&Why| judged.findings.iter().all(|finding| finding.why.rule != why.rule);
-    judged.findings.extend(wanted.shared.iter().filter(new).filter_map(said).collect::<Vec<_>>());
+    judged.findings.extend(wanted.shared.iter().filter(new).filter_map(agents_finding).collect::<Vec<_>>());
     let fit = match judged.blocks() {
         Blocks::Nothing => Fit::Server,
         Blocks::Server => Fit::Agent,
@@ -158,7 +154,7 @@ fn undone(judged: &HostPlan) -> Vec<HostFinding> {
 }
 
 /// The running agent's finding about a row that is met again.
-fn said(why: &Why) -> Option<HostFinding> {
+fn agents_finding(why: &Why) -> Option<HostFinding> {
     let row = row(why.rule.strip_prefix("host.")?)?;
     Some(HostFinding {
         row: row.name.into(),

@@ -56,10 +56,9 @@ impl std::str::FromStr for ProbeTarget {
 }
 
 /// Time limit for a name lookup and for each connection.
-const TIMEOUT: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Checks everything except peers. Writes for at most about 3 s below `data_dir`, and leaves nothing there.
-#[must_use]
 pub fn examine(data_dir: &Path) -> Examined {
     Examined {
         measured: measure(data_dir),
@@ -152,7 +151,7 @@ async fn path_mtu(host: &str) -> PathMtu {
         silent: false,
     };
     // The measurement uses its own port.
-    let address = match timeout(TIMEOUT, lookup_host((host, 0))).await {
+    let address = match timeout(CONNECT_TIMEOUT, lookup_host((host, 0))).await {
         Err(_) => return unknown("its name was not resolved in time".to_owned()),
         Ok(Err(error)) => return unknown(error.to_string()),
         Ok(Ok(mut found)) => match found.next() {
@@ -165,7 +164,7 @@ async fn path_mtu(host: &str) -> PathMtu {
 }
 
 async fn check_port(host: &str, port: u16) -> PortAnswer {
-    let address: SocketAddr = match timeout(TIMEOUT, lookup_host((host, port))).await {
+    let address: SocketAddr = match timeout(CONNECT_TIMEOUT, lookup_host((host, port))).await {
         Err(_) => return PortAnswer::Unreachable("its name was not resolved in time".to_owned()),
         Ok(Err(error)) => return PortAnswer::Unreachable(error.to_string()),
         Ok(Ok(mut found)) => match found.next() {
@@ -173,7 +172,7 @@ async fn check_port(host: &str, port: u16) -> PortAnswer {
             None => return PortAnswer::Unreachable("its name has no address".to_owned()),
         },
     };
-    match timeout(TIMEOUT, TcpStream::connect(address)).await {
+    match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
         Err(_) => PortAnswer::Silent,
         Ok(Ok(_)) => PortAnswer::Open,
         Ok(Err(error)) if error.kind() == std::io::ErrorKind::ConnectionRefused => PortAnswer::Refused,

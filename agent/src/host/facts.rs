@@ -27,7 +27,7 @@ pub use network::Listener;
 pub use swap::{ActiveSwap, ZramConfig};
 pub use sysctl::SysctlFile;
 
-/// What is being looked at.
+/// The kind of tree that is probed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Scope {
@@ -51,7 +51,6 @@ pub struct HostFacts {
 }
 
 impl HostFacts {
-    #[must_use]
     pub fn scope(&self) -> Scope {
         if self.live.is_some() { Scope::Live } else { Scope::Image }
     }
@@ -60,7 +59,7 @@ impl HostFacts {
 /// A systemd unit, and the file with its name in `/etc/systemd/system`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostUnit {
-    /// What `/etc/systemd/system/<name>` is.
+    /// The state of `/etc/systemd/system/<name>`.
     pub in_etc: Known<FileState>,
     /// Whether anything would start it: swap units always (they are pulled in by generators and devices), services when a
     /// link in a `.wants` or `.requires` directory names them.

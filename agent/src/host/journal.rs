@@ -22,9 +22,9 @@ pub enum Change {
     File {
         /// Absolute path on the host.
         path: String,
-        /// What stood there.
+        /// The state before the change.
         before: Option<FileState>,
-        /// What stands there now.
+        /// The state after the change.
         after: Option<FileState>,
     },
     /// A directory that was made.
@@ -42,7 +42,7 @@ pub enum Change {
     Module { name: String },
     /// A package that was installed.
     Package {
-        /// What it is wanted for.
+        /// The purpose of the change.
         package: Package,
         manager: Manager,
     },
@@ -63,7 +63,6 @@ pub enum Change {
 
 impl Change {
     /// The change that an act makes; none for acts that leave nothing to undo.
-    #[must_use]
     pub fn of(act: &HostAct) -> Option<Self> {
         Some(match act {
             HostAct::SwapOff { path, priority } => Change::Swap { path: path.clone(), priority: *priority },
@@ -81,7 +80,6 @@ impl Change {
     }
 
     /// The program that must reload its files after this change.
-    #[must_use]
     pub fn reload(&self) -> Option<Reload> {
         let Change::File { path, .. } = self else { return None };
         let units =
@@ -131,7 +129,7 @@ pub enum JournalRecord {
     Owed { what: Reload },
 }
 
-/// What is looked for in a line that this version does not know: that it is a record, and of which change.
+/// The fields that are read from a record of an unknown version.
 #[derive(Deserialize)]
 struct NewerRecord {
     #[serde(rename = "record")]
@@ -140,7 +138,7 @@ struct NewerRecord {
 }
 
 /// Muster never reaches such numbers. A journal with one is damaged.
-const NUMBERS: u64 = 1 << 53;
+const ENTRY_NUMBER_LIMIT: u64 = 1 << 53;
 
 /// A damaged journal. Muster changes nothing because of it.
 #[derive(Debug, thiserror::Error)]
@@ -218,7 +216,7 @@ impl Journal {
                     None
                 }
             };
-            if journal.last >= NUMBERS {
+            if journal.last >= ENTRY_NUMBER_LIMIT {
                 return Err(JournalError::Number { line, n: journal.last });
             }
             let Some(record) = record else {
@@ -226,7 +224,7 @@ impl Journal {
                 continue;
             };
             let intent = if let JournalRecord::Intent { n, .. } = record { Some(n) } else { None };
-            if let Some(n) = intent.filter(|n| *n >= NUMBERS) {
+            if let Some(n) = intent.filter(|n| *n >= ENTRY_NUMBER_LIMIT) {
                 return Err(JournalError::Number { line, n });
             }
             let is_known = serde_json::to_string(&record).is_ok_and(|known| known == whole);
@@ -272,38 +270,32 @@ impl Journal {
     }
 
     /// Whether nothing is in it, nor owed: the file may go. Changes of a newer version count, though only that one can undo them.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty() && self.owed.is_empty() && self.newer.is_empty()
     }
 
     /// How many lines a newer version wrote that this one does not know.
-    #[must_use]
     pub fn newer(&self) -> usize {
         self.newer.len()
     }
 
     /// Programs that must still reload their files.
-    #[must_use]
     pub fn owed(&self) -> &BTreeSet<Reload> {
         &self.owed
     }
 
     /// The number of the next change.
-    #[must_use]
     pub fn next(&self) -> u64 {
         self.last + 1
     }
 
     /// Whether a crash left something to look into: a change without its end, a reload that is owed, or a torn line.
-    #[must_use]
     pub fn is_unsettled(&self) -> bool {
         self.torn || !self.owed.is_empty() || self.entries.values().any(|entry| !entry.done)
     }
 
     /// Whether the text must be rewritten before anything is added: its last line is torn, or it has grown far beyond
     /// what it holds (a change that fails again and again).
-    #[must_use]
     pub fn wants_rewriting(&self) -> bool {
         self.torn || self.records > 64 + 4 * self.entries.len()
     }
@@ -449,7 +441,7 @@ mod tests {
             journal.add(JournalRecord::Undone { n }).unwrap();
         }
         assert!(!journal.is_empty(), "a newer version's change still stands");
-        let numbered = newer.replace("\"n\":2", &format!("\"n\":{NUMBERS}"));
+        let numbered = newer.replace("\"n\":2", &format!("\"n\":{ENTRY_NUMBER_LIMIT}"));
         assert!(matches!(Journal::parse(&numbered), Err(JournalError::Number { line: 1, .. })));
     }
 
@@ -473,10 +465,13 @@ mod tests {
 
     #[test]
     fn a_number_that_nobody_counts_to_is_refused_and_every_other_has_a_next() {
-        for n in [u64::MAX, NUMBERS] {
+        for n in [u64::MAX, ENTRY_NUMBER_LIMIT] {
             let error = Journal::parse(&text(&[intent(1), intent(n)])).unwrap_err();
             assert!(matches!(error, JournalError::Number { line: 2, .. }), "{error}");
         }
-        assert_eq!(Journal::parse(&text(&[intent(NUMBERS - 1)])).unwrap().next(), NUMBERS);
+        assert_eq!(
+            Journal::parse(&text(&[intent(ENTRY_NUMBER_LIMIT - 1)])).unwrap().next(),
+            ENTRY_NUMBER_LIMIT
+        );
     }
 }

@@ -115,20 +115,17 @@ pub struct LocalMachine {
 
 impl LocalMachine {
     /// The running machine, with its state directory.
-    #[must_use]
     pub fn live(state_dir: &Path) -> Self {
         Self::new(Path::new("/"), Scope::Live, state_dir.to_owned())
     }
 
     /// An image mounted at `root`; the journal goes into the image, below the same state directory.
-    #[must_use]
     pub fn image(root: &Path, state_dir: &Path) -> Self {
         let inside = root.join(state_dir.strip_prefix("/").unwrap_or(state_dir));
         Self::new(root, Scope::Image, inside)
     }
 
     /// The running machine for `/`, an image for any other root.
-    #[must_use]
     pub fn at(root: &Path, state_dir: &Path) -> Self {
         if root == Path::new("/") { Self::live(state_dir) } else { Self::image(root, state_dir) }
     }
@@ -163,11 +160,11 @@ const SWAP_FLAG_PREFER: i32 = 0x8000;
 const SWAP_FLAG_PRIO_MASK: i32 = 0x7fff;
 
 /// Loading a module reads a few files; minutes mean that something hangs.
-const MODPROBE: Duration = Duration::from_secs(30);
+const MODPROBE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Downloads and the scripts of packages; longer means that something asks or hangs.
-const PACKAGES: Duration = Duration::from_secs(600);
+const PACKAGE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Generators run in this time.
-const SYSTEMCTL: Duration = Duration::from_secs(90);
+const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(90);
 
 impl Machine for LocalMachine {
     fn tree(&self) -> &Tree {
@@ -263,14 +260,14 @@ impl Machine for LocalMachine {
     }
 
     async fn load_module(&mut self, name: &str) -> Result<(), HostError> {
-        match exec::run("modprobe", &["--", name], MODPROBE).await {
+        match exec::run("modprobe", &["--", name], MODPROBE_TIMEOUT).await {
             Ok(_) => Ok(()),
             Err(source) => Err(HostError::Module { way: "load", name: name.to_owned(), source }),
         }
     }
 
     async fn unload_module(&mut self, name: &str) -> Result<(), HostError> {
-        match exec::run("modprobe", &["-r", "--", name], MODPROBE).await {
+        match exec::run("modprobe", &["-r", "--", name], MODPROBE_TIMEOUT).await {
             Ok(_) => Ok(()),
             Err(source) => Err(HostError::Module { way: "take out", name: name.to_owned(), source }),
         }
@@ -281,14 +278,14 @@ impl Machine for LocalMachine {
         let Some(last) = lines.pop() else { return Ok(()) };
         for line in lines {
             // Lists that cannot be brought up to date matter only if the package is not in the old ones.
-            let _ = self.outside(&line, PACKAGES).await;
+            let _ = self.outside(&line, PACKAGE_TIMEOUT).await;
         }
-        let done = self.outside(&last, PACKAGES).await;
+        let done = self.outside(&last, PACKAGE_TIMEOUT).await;
         done.map_err(|source| HostError::Tool { what: format!("install {name}"), source })
     }
 
     async fn uninstall(&mut self, manager: Manager, name: &str) -> Result<(), HostError> {
-        let done = self.outside(&manager.remove(name), PACKAGES).await;
+        let done = self.outside(&manager.remove(name), PACKAGE_TIMEOUT).await;
         done.map_err(|source| HostError::Tool { what: format!("remove {name}"), source })
     }
 
@@ -299,7 +296,7 @@ impl Machine for LocalMachine {
         if allow {
             line.extend(["comment".to_owned(), "muster".to_owned()]);
         }
-        let done = self.outside(&line, SYSTEMCTL).await;
+        let done = self.outside(&line, SYSTEMCTL_TIMEOUT).await;
         done.map_err(|source| HostError::Tool { what: format!("let ufw take the rule {rule}"), source })
     }
 
@@ -315,7 +312,7 @@ impl Machine for LocalMachine {
             // Its unit knows no reload, and a restart may end sessions.
             Reload::Logind => &["kill", "--signal=HUP", "systemd-logind.service"],
         };
-        match exec::run("systemctl", arguments, SYSTEMCTL).await {
+        match exec::run("systemctl", arguments, SYSTEMCTL_TIMEOUT).await {
             Ok(_) => Ok(()),
             // One that does not run reads its files when it starts.
             Err(_) if what == Reload::Logind => Ok(()),

@@ -23,15 +23,14 @@ pub struct Measured {
 }
 
 /// The most writes, as many as etcd's write-ahead log does for 30 small transactions.
-const WRITES: usize = 30;
+const WRITE_COUNT: usize = 30;
 /// Bytes of one write.
-const BLOCK: usize = 4096;
+const WRITE_BYTES: usize = 4096;
 /// No write is begun after this time: a disk that needs longer is of the lowest class anyway.
-const LIMIT: Duration = Duration::from_secs(3);
+const TIME_LIMIT: Duration = Duration::from_secs(3);
 
 /// Measures in a directory, or in the nearest one above it that exists. Blocks for the time of the writes, at most about
 /// 3 s and the last write; the file has no name (or loses it at once), so nothing is left behind, whatever happens.
-#[must_use]
 pub fn measure(dir: &Path) -> Known<Measured> {
     let Some(place) = dir.ancestors().find(|place| fs::known_there(place).yes().is_some()) else {
         return Known::unknown(dir.display().to_string(), "no directory above it exists");
@@ -62,15 +61,15 @@ pub fn measure(dir: &Path) -> Known<Measured> {
 
 fn write_probe(place: &Path) -> std::io::Result<Vec<u64>> {
     let mut file = tempfile::tempfile_in(place)?;
-    let block = [0x5a_u8; BLOCK];
+    let block = [0x5a_u8; WRITE_BYTES];
     // The first write pays for the file itself, as etcd paid when it made its log.
     file.write_all(&block)?;
     file.sync_all()?;
     let begin = clock::since_boot();
-    let mut micros = Vec::with_capacity(WRITES);
-    while micros.len() < WRITES {
+    let mut micros = Vec::with_capacity(WRITE_COUNT);
+    while micros.len() < WRITE_COUNT {
         let before = clock::since_boot();
-        if before.saturating_sub(begin) > LIMIT && !micros.is_empty() {
+        if before.saturating_sub(begin) > TIME_LIMIT && !micros.is_empty() {
             break;
         }
         file.write_all(&block)?;
@@ -95,7 +94,6 @@ fn percentile(sorted: &[u64], percent: usize) -> u64 {
 /// | 2 | under 30 ms | 900 MiB or more | 1 |
 /// | 1 | under 100 ms (etcd's heartbeat interval) | 450 MiB or more | |
 /// | 0 | slower: heartbeats are missed | less | |
-#[must_use]
 pub fn class(measured: &Measured) -> u8 {
     let disk = match measured.fdatasync_p99_micros {
         ..=9_999 => 3,

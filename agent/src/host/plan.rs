@@ -99,7 +99,6 @@ const ON_REQUEST: [&str; 2] = ["wireguard", "ip_vs"];
 
 impl HostWanted {
     /// Whether a row applies: all do, except modules, packages and the sysctl that are only on request.
-    #[must_use]
     pub fn asks(&self, row: &Row) -> bool {
         match row.kind {
             RowKind::Module(name, _) => !ON_REQUEST.contains(&name) || self.modules.contains(name),
@@ -110,7 +109,6 @@ impl HostWanted {
     }
 
     /// The wanted state by the settings. The caller knows `k3s_runs` and `agent_runs`.
-    #[must_use]
     pub fn of(settings: &Settings, k3s_runs: bool, agent_runs: bool) -> Self {
         // As k3s gets it, with the keys in the user's own file.
         let paths = Paths::new(&settings.k3s.data_dir, &settings.state_dir);
@@ -207,7 +205,7 @@ pub struct HostFinding {
     pub row: String,
     pub level: Level,
     pub verdict: HostVerdict,
-    /// What the node cannot do because of it.
+    /// The roles that this finding rules out.
     pub blocks: Blocks,
     /// The reason: rule `host.<row>`, what was seen, what to do.
     pub why: Why,
@@ -217,9 +215,9 @@ pub struct HostFinding {
 pub struct HostPlan {
     pub scope: Scope,
     pub rows: Vec<RowState>,
-    /// What to do, in order.
+    /// The changes to make, in order.
     pub steps: Vec<HostStep>,
-    /// What no step fixes.
+    /// The faults that no step fixes.
     pub findings: Vec<HostFinding>,
     /// Whether it is for a balancer.
     #[serde(skip)]
@@ -227,7 +225,7 @@ pub struct HostPlan {
 }
 
 impl HostPlan {
-    /// What the node cannot do in this state: the worst of the findings.
+    /// The roles that the worst finding rules out.
     #[must_use]
     pub fn blocks(&self) -> Blocks {
         self.findings.iter().map(|finding| finding.blocks).max().unwrap_or(Blocks::Nothing)
@@ -240,7 +238,6 @@ impl HostPlan {
     }
 
     /// The findings, the worst first: what blocks most, then what is needed, then the order of the table.
-    #[must_use]
     pub fn ranked(&self) -> Vec<&HostFinding> {
         let mut all: Vec<&HostFinding> = self.findings.iter().collect();
         all.sort_by_key(|finding| std::cmp::Reverse((finding.blocks, finding.level)));
@@ -248,7 +245,6 @@ impl HostPlan {
     }
 
     /// The finding to show first: what blocks most, then what is needed, then the order of the table.
-    #[must_use]
     pub fn worst(&self) -> Option<&HostFinding> {
         self.ranked().into_iter().next()
     }
@@ -256,15 +252,15 @@ impl HostPlan {
 
 /// A list in a sentence: four names, and how many more there are.
 fn few<T: AsRef<str>>(names: &[T]) -> String {
-    const NAMED: usize = 4;
-    let named = names.iter().take(NAMED).map(AsRef::as_ref).collect::<Vec<_>>().join(", ");
-    match names.len().saturating_sub(NAMED) {
+    const NAME_LIMIT: usize = 4;
+    let named = names.iter().take(NAME_LIMIT).map(AsRef::as_ref).collect::<Vec<_>>().join(", ");
+    match names.len().saturating_sub(NAME_LIMIT) {
         0 => named,
         more => format!("{named} and {more} more"),
     }
 }
 
-/// What to do if something cannot be read.
+/// The advice for a fact that cannot be read.
 const FIX_OR_SKIP: &str = "fix the cause, or leave the row out: host.skip in /etc/muster/muster.toml";
 
 /// How a row was judged.

@@ -73,8 +73,7 @@ pub struct OpenPorts {
 }
 
 impl OpenPorts {
-    /// What these settings need, of a balancer or of a machine with k3s.
-    #[must_use]
+    /// The ports for these settings, on a balancer or on a machine with k3s.
     pub fn of(settings: &Settings, balances: bool) -> Self {
         if balances {
             let gossip = settings.gossip_port;
@@ -95,8 +94,7 @@ impl OpenPorts {
         )
     }
 
-    /// What a role needs with a flannel backend, a gossip port and networks with commas.
-    #[must_use]
+    /// The ports for a role. Each of `networks` is a comma-separated list.
     pub fn new(role: WantedRole, backend: &str, gossip: u16, networks: &[&str]) -> Self {
         let wanted = PORTS.iter().filter(|port| port.on.to(role));
         let wanted = wanted.filter(|port| port.backend.is_none_or(|needs| needs == backend));
@@ -117,7 +115,6 @@ impl OpenPorts {
     }
 
     /// Its ports in one line.
-    #[must_use]
     pub fn describe(&self) -> String {
         let ports = self.ports.iter().map(|(protocol, first, last)| match first == last {
             true => format!("{} {first}", protocol.word().to_uppercase()),
@@ -129,7 +126,6 @@ impl OpenPorts {
     }
 
     /// The rules as `ufw allow` takes them, in order.
-    #[must_use]
     pub fn ufw_rules(&self) -> Vec<String> {
         let ports = self.ports.iter().map(|(protocol, first, last)| match first == last {
             true => format!("{first}/{}", protocol.word()),
@@ -140,7 +136,6 @@ impl OpenPorts {
 }
 
 /// The table of `docs/host.md`, made from [`PORTS`].
-#[must_use]
 pub fn document_ports() -> String {
     let mut text = String::from("| port | on | from | what |\n|---|---|---|---|\n");
     for port in PORTS {

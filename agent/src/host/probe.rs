@@ -20,20 +20,17 @@ pub(super) use live::{default_route, effect_seen, forwarding as switches, is_bri
 use services::{enabled, is_openrc, multipath_spares_disks, nftables_drops, saved_iptables};
 
 /// Reads the running machine for `/`, and the files of an image for any other root.
-#[must_use]
 pub fn probe(root: &Path) -> HostFacts {
     let scope = if root == Path::new("/") { Scope::Live } else { Scope::Image };
     probe_as(&Tree::new(root), scope)
 }
 
 /// Reads a tree as a machine or as an image: a captured machine has its `/proc` in the tree.
-#[must_use]
 pub fn probe_as(tree: &Tree, scope: Scope) -> HostFacts {
     collect(tree, scope, None)
 }
 
 /// The same with the place of k3s's data, where it is not the usual one.
-#[must_use]
 pub fn probe_with(tree: &Tree, scope: Scope, data_dir: Option<&Path>) -> HostFacts {
     let mut facts = probe_as(tree, scope);
     read_data_dir(tree, &mut facts, data_dir);
@@ -51,7 +48,6 @@ pub(super) fn read_data_dir(tree: &Tree, facts: &mut HostFacts, data_dir: Option
 
 /// Reads the facts again a moment later. The list of listening sockets is reused, because it takes longer
 /// than all the rest.
-#[must_use]
 pub(super) fn probe_again(tree: &Tree, scope: Scope, before: &HostFacts) -> HostFacts {
     collect(tree, scope, before.live.as_ref().map(|live| live.listeners.clone()))
 }
@@ -200,14 +196,14 @@ fn parsed<T>(
 
 /// Whether a directory is a place of its own: `/run` of an image is nobody's, and where `/lib` is a link to `/usr/lib` its
 /// names were seen already.
-fn counts(tree: &Tree, scope: Scope, path: &str) -> bool {
+fn is_searched(tree: &Tree, scope: Scope, path: &str) -> bool {
     let merged = || matches!(tree.read("/lib"), Ok(Some(FileState::Link { .. })));
     (scope == Scope::Live || !path.starts_with("/run/")) && !(path.starts_with("/lib/") && merged())
 }
 
 fn units(tree: &Tree, scope: Scope, enabled: &Known<BTreeSet<String>>) -> Known<BTreeMap<String, HostUnit>> {
     let mut seen = BTreeSet::new();
-    for directory in UNIT_DIRECTORIES.iter().filter(|path| counts(tree, scope, path)) {
+    for directory in UNIT_DIRECTORIES.iter().filter(|path| is_searched(tree, scope, path)) {
         match tree.names(directory) {
             Known::Yes(names) => {
                 seen.extend(
@@ -333,7 +329,7 @@ fn logind_own(tree: &Tree) -> Known<String> {
 
 fn sysctl_others(tree: &Tree, scope: Scope) -> Known<Vec<SysctlFile>> {
     let mut files = Vec::new();
-    for directory in sysctl::DIRECTORIES.iter().filter(|path| counts(tree, scope, path)) {
+    for directory in sysctl::DIRECTORIES.iter().filter(|path| is_searched(tree, scope, path)) {
         let names = match tree.names(directory) {
             Known::Yes(names) => names,
             Known::Absent => continue,

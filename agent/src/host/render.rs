@@ -9,7 +9,6 @@ pub const FSTAB_MARK: &str = "#muster-swap-off# ";
 const HEAD: &str = "# Written by muster: `muster plan` says why, `muster revert` takes it back.\n";
 
 /// An fstab with its lines of type swap commented out; every other byte is kept.
-#[must_use]
 pub fn fstab_without_swap(content: &[u8]) -> Vec<u8> {
     let mut off = Vec::with_capacity(content.len());
     for (bytes, text) in fstab_lines(content) {
@@ -22,7 +21,6 @@ pub fn fstab_without_swap(content: &[u8]) -> Vec<u8> {
 }
 
 /// A modules-load.d(5) file.
-#[must_use]
 pub fn modules_file<'a>(modules: impl IntoIterator<Item = &'a str>) -> String {
     let lines: String = modules.into_iter().map(|module| format!("{module}\n")).collect();
     format!("{HEAD}{lines}")
@@ -30,14 +28,12 @@ pub fn modules_file<'a>(modules: impl IntoIterator<Item = &'a str>) -> String {
 
 /// A sysctl.d(5) file in the one form that every reader takes: busybox knows no leading dash that would tolerate a key that is not
 /// there, and OpenRC's script gives it the line's first word. So only keys that are there when it is read may stand in it.
-#[must_use]
 pub fn sysctl_file<'a>(values: impl IntoIterator<Item = (&'a str, String)>) -> String {
     let lines: String = values.into_iter().map(|(key, value)| format!("{key}={value}\n")).collect();
     format!("{HEAD}{lines}")
 }
 
 /// NetworkManager.conf(5): added to, not replacing, what others leave unmanaged.
-#[must_use]
 pub fn network_manager_file() -> String {
     format!(
         "{HEAD}[keyfile]\nunmanaged-devices+=interface-name:cni*;interface-name:flannel*;interface-name:veth*;interface-name:kube-*\n"
@@ -45,14 +41,12 @@ pub fn network_manager_file() -> String {
 }
 
 /// logind.conf(5): as long as the kubelet may ask for.
-#[must_use]
 pub fn logind_file() -> String {
     format!("{HEAD}[Login]\nInhibitDelayMaxSec={}\n", crate::k3s::render::GRACE.as_secs())
 }
 
 /// firewalld policies (firewalld.policy(5), since 0.9): one opens ports towards the host and trusts the networks of pods and
 /// services, one lets those networks pass through it. Policies of our own leave every zone of the operator's as it is.
-#[must_use]
 pub fn firewalld_policies(opening: &OpenPorts) -> [String; 2] {
     let policy = |egress: &str, body: String| {
         format!(

@@ -9,15 +9,15 @@ use crate::config::Limits;
 use crate::core::Known;
 use crate::edge::fs;
 
-/// What usually grows on a machine with k3s: images and containers, volumes, the database, logs.
+/// The directories that usually grow on a machine with k3s: images and containers, volumes, the database, logs.
 const IN_DATA: [&str; 6] =
     ["agent/containerd", "agent/images", "data", "server/db", "storage", "server/manifests"];
 const ELSEWHERE: [&str; 6] =
     ["/var/lib/kubelet", "/var/lib/docker", "/var/log", "/var/cache", "/home", "/root"];
-/// How many are named.
-const NAMED: usize = 3;
+/// The most directories that a warning names.
+const DIRECTORY_LIMIT: usize = 3;
 /// The most files to count in one directory, because a warning must not take minutes.
-const COUNTED: u32 = 300_000;
+const FILE_LIMIT: u32 = 300_000;
 
 /// Updates the free space, and lists the largest directories if it is short.
 pub fn measure_space(examined: &mut Examined, data_dir: &Path, limits: &Limits) {
@@ -46,7 +46,7 @@ fn largest(data_dir: &Path, elsewhere: &[PathBuf]) -> Vec<String> {
         .filter(|(mib, _)| *mib > 0)
         .collect();
     sizes.sort_by(|one, other| other.cmp(one));
-    sizes.iter().take(NAMED).map(|(mib, place)| format!("{} {mib} MiB", place.display())).collect()
+    sizes.iter().take(DIRECTORY_LIMIT).map(|(mib, place)| format!("{} {mib} MiB", place.display())).collect()
 }
 
 /// The size of a directory on this disk, without links and other disks.
@@ -54,7 +54,7 @@ fn size(path: &Path, disk: u64) -> u64 {
     let (mut bytes, mut counted, mut open) = (0, 0, vec![path.to_owned()]);
     while let Some(path) = open.pop() {
         let Ok(metadata) = std::fs::symlink_metadata(&path) else { continue };
-        if metadata.dev() != disk || counted >= COUNTED {
+        if metadata.dev() != disk || counted >= FILE_LIMIT {
             continue;
         }
         counted += 1;

@@ -22,7 +22,6 @@ pub(super) fn blocks(blocks: Blocks) -> &'static str {
 }
 
 /// The plan as a table of rows, what would be done, what is left to a person, and what the machine can be.
-#[must_use]
 pub fn render_table(plan: &HostPlan) -> String {
     let mut rows = vec![["ROW", "LEVEL", "STATE", "SEEN"].map(str::to_owned)];
     for row in &plan.rows {
@@ -96,7 +95,6 @@ fn verdict(plan: &HostPlan) -> &'static str {
 }
 
 /// The results of the steps, one per line.
-#[must_use]
 pub fn render_reports(reports: &[StepReport]) -> String {
     let mut text = String::new();
     for report in reports {
@@ -113,7 +111,6 @@ pub fn render_reports(reports: &[StepReport]) -> String {
 }
 
 /// The table of `docs/host-rows.md`, made from [`ROWS`].
-#[must_use]
 pub fn document_table() -> String {
     let mut text = String::from(
         "| row | level | whose need | for | why | probed | changed by | undone by | while missing, no |\n|---|---|---|---|---|---|---|---|---|\n",

@@ -16,12 +16,10 @@ pub struct Tree {
 
 impl Tree {
     /// A tree under a directory; `/` is this machine.
-    #[must_use]
     pub fn new(root: &Path) -> Self {
         Self { root: root.to_owned() }
     }
 
-    #[must_use]
     pub fn root(&self) -> &Path {
         &self.root
     }
@@ -79,7 +77,6 @@ impl Tree {
     }
 
     /// [`Tree::read`] as a [`Known`] value.
-    #[must_use]
     pub fn known(&self, path: &str) -> Known<FileState> {
         match self.read(path) {
             Ok(Some(kept)) => Known::Yes(kept),
@@ -90,7 +87,6 @@ impl Tree {
 
     /// The text behind a path, links followed as far as they stay inside; a link to `/dev/null` is an empty text. A byte that is no
     /// UTF-8 stands in it as U+FFFD: one letter of Latin-1 in a comment makes no file unreadable.
-    #[must_use]
     pub fn text(&self, path: &str) -> Known<String> {
         match self.inside(path) {
             Ok(Some(at)) => match fs::read(&at) {
@@ -107,7 +103,6 @@ impl Tree {
     }
 
     /// Whether a path exists, with links followed as far as they stay inside.
-    #[must_use]
     pub fn there(&self, path: &str) -> Known<()> {
         match self.inside(path) {
             Ok(Some(at)) => fs::known_there(&at),
@@ -117,7 +112,6 @@ impl Tree {
     }
 
     /// Names in a directory, links to it followed as far as they stay inside.
-    #[must_use]
     pub fn names(&self, path: &str) -> Known<Vec<String>> {
         match self.inside(path) {
             Ok(Some(at)) => match fs::known_names(&at) {
@@ -131,7 +125,6 @@ impl Tree {
 
     /// Follows all links of a path within the tree. For a missing path, follows those of its nearest existing
     /// directory.
-    #[must_use]
     pub fn real(&self, path: &Path) -> Known<String> {
         for place in path.ancestors() {
             let Some(name) = place.to_str() else { continue };

@@ -13,11 +13,11 @@ use crate::host::{HostError, HostWanted, Machine, StepOutcome, StepReport, Tree,
 use crate::profile::{FORWARDING, IPV6_FORWARDING, Level, ROWS, Row, RowKind, Wish, row};
 
 /// The pause between checks. Each reads some twenty small files of the kernel.
-pub const EVERY: Duration = Duration::from_secs(20);
+pub const UPKEEP_INTERVAL: Duration = Duration::from_secs(20);
 /// How long a repair is reported.
-const REPORTED: Duration = Duration::from_secs(3_600);
+const REPORT_DURATION: Duration = Duration::from_secs(3_600);
 /// The pause before a failed repair is tried again.
-const AGAIN: Duration = Duration::from_secs(600);
+const RETRY_DELAY: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Default)]
 pub struct Checked {
@@ -26,7 +26,7 @@ pub struct Checked {
     reports: Vec<StepReport>,
 }
 
-/// What was found recently.
+/// The recent repairs.
 #[derive(Debug, Default)]
 pub struct Upkeep {
     repaired: BTreeMap<&'static str, Repaired>,
@@ -43,17 +43,17 @@ struct Repaired {
 
 impl Upkeep {
     /// Rows that are skipped for now, because they could not be set.
-    #[must_use]
     pub fn resting(&self, now: Duration) -> BTreeSet<&'static str> {
-        let rests =
-            |repaired: &Repaired| repaired.failed.is_some() && now.saturating_sub(repaired.last) < AGAIN;
+        let rests = |repaired: &Repaired| {
+            repaired.failed.is_some() && now.saturating_sub(repaired.last) < RETRY_DELAY
+        };
         self.repaired.iter().filter(|(_, repaired)| rests(repaired)).map(|(row, _)| *row).collect()
     }
 
     /// Takes the result of a check. True if there is anything new to report.
-    pub fn take(&mut self, now: Duration, found: &Checked) -> bool {
+    pub fn record(&mut self, now: Duration, found: &Checked) -> bool {
         let before = self.repaired.len();
-        self.repaired.retain(|_, repaired| now.saturating_sub(repaired.last) < REPORTED);
+        self.repaired.retain(|_, repaired| now.saturating_sub(repaired.last) < REPORT_DURATION);
         for row in &found.off {
             let of_row = || found.reports.iter().filter(|report| report.row == *row);
             let failed = of_row().find_map(|report| match &report.outcome {
@@ -71,7 +71,6 @@ impl Upkeep {
     }
 
     /// Findings for a person: something on this machine works against k3s.
-    #[must_use]
     pub fn why(&self) -> Vec<Why> {
         self.repaired.iter().filter_map(|(name, repaired)| reason(row(name)?, repaired)).collect()
     }
@@ -104,7 +103,7 @@ fn reason(row: &Row, repaired: &Repaired) -> Option<Why> {
     Some(Why::named(format!("host.{}", row.name), detail, next))
 }
 
-/// What a row is about, in a sentence.
+/// The subject of a row, for use in a sentence.
 fn subject(row: &Row) -> &'static str {
     match row.kind {
         RowKind::Sysctl(key, _) => key,
@@ -205,7 +204,7 @@ mod tests {
         let mut now = Duration::from_secs(100);
         let look = |machine: &mut PlayedMachine, upkeep: &mut Upkeep, now| {
             let found = run(repair(machine, &serving(), &upkeep.resting(now))).unwrap();
-            upkeep.take(now, &found)
+            upkeep.record(now, &found)
         };
         let changes = machine.changes;
         assert!(!look(&mut machine, &mut upkeep, now) && upkeep.why().is_empty());
@@ -232,11 +231,11 @@ mod tests {
         );
         // The switch of one interface alone, with the one for all still on.
         put(tree.path(), "/proc/sys/net/ipv4/conf/eth0/forwarding", "0\n");
-        now += EVERY;
+        now += UPKEEP_INTERVAL;
         assert!(look(&mut machine, &mut upkeep, now));
         assert_eq!(value(tree.path(), "proc/sys/net/ipv4/conf/eth0/forwarding"), "1");
         // Nobody does it any more.
-        now += REPORTED;
+        now += REPORT_DURATION;
         assert!(look(&mut machine, &mut upkeep, now) && upkeep.why().is_empty());
         let reports = run(revert(&mut machine)).unwrap();
         assert!(reports.iter().all(StepReport::succeeded), "{reports:#?}");
@@ -252,14 +251,14 @@ mod tests {
         let mut upkeep = Upkeep::default();
         let now = Duration::from_secs(100);
         let found = run(repair(&mut machine, &serving(), &upkeep.resting(now))).unwrap();
-        assert!(upkeep.take(now, &found));
+        assert!(upkeep.record(now, &found));
         let why = upkeep.why();
         assert!(why[0].detail.starts_with("net.ipv4.ip_forward is not as k3s needs it"), "{why:?}");
-        let soon = now + EVERY;
+        let soon = now + UPKEEP_INTERVAL;
         assert_eq!(upkeep.resting(soon), ["sysctl.net.ipv4.ip_forward"].into());
         let found = run(repair(&mut machine, &serving(), &upkeep.resting(soon))).unwrap();
-        assert!(!upkeep.take(soon, &found) && upkeep.why() == why);
-        assert!(upkeep.resting(now + AGAIN).is_empty());
+        assert!(!upkeep.record(soon, &found) && upkeep.why() == why);
+        assert!(upkeep.resting(now + RETRY_DELAY).is_empty());
     }
 
     #[test]

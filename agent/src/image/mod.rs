@@ -31,7 +31,7 @@ pub use scan::{Offence, Scan, ScanFor, SealAction, Skipped, survey};
 pub use tree::{EntryKind, ImageTree, TreeEntry, TreeError};
 
 /// The most scans in one sealing.
-const ROUNDS: usize = 16;
+const SCAN_LIMIT: usize = 16;
 
 /// An image that cannot be judged or must not be sealed. Nothing was changed, unless it says so.
 #[derive(Debug, thiserror::Error)]
@@ -105,7 +105,7 @@ pub struct Verified {
     pub volatile: Vec<PathBuf>,
 }
 
-/// What sealing did, and what it leaves.
+/// The changes that sealing made, and the findings that remain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct SealReport {
     /// Removed or replaced, in this order.
@@ -194,7 +194,7 @@ fn sealed(
     let (mut done, mut failed) = (Vec::new(), Vec::new());
     // One removal, such as a link to a directory, can enable another. Every round but the last removes
     // something.
-    for _ in 0..ROUNDS {
+    for _ in 0..SCAN_LIMIT {
         let before = done.len();
         failed.clear();
         for offence in opened.survey().offences {

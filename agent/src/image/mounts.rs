@@ -1,4 +1,4 @@
-//! What is mounted within an image's tree, from the text of `/proc/self/mountinfo`. [pure]
+//! The mounts within an image's tree, from the text of `/proc/self/mountinfo`. [pure]
 //!
 //! Sealing removes by path: a directory of the building machine that is bound into the tree would be emptied with it.
 
@@ -23,7 +23,7 @@ const VOLATILE: [&str; 13] = [
     "efivarfs",
 ];
 
-/// What a mount in the tree means for sealing.
+/// The mounts in the tree that sealing must not touch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ImageMounts {
     /// Not part of the image: neither looked at nor touched. Paths within the tree.
@@ -34,7 +34,6 @@ pub struct ImageMounts {
 
 impl ImageMounts {
     /// The mounts strictly beneath a root.
-    #[must_use]
     pub fn beneath(mountinfo: &[u8], root: &Path) -> Self {
         let all = Mount::parse_all(mountinfo);
         let outside = |mount: &Mount| !mount.point.starts_with(root) || mount.point == root;
@@ -56,7 +55,6 @@ impl ImageMounts {
     }
 
     /// Whether a path of the tree lies on a file system that is no part of the image.
-    #[must_use]
     pub fn hides(&self, path: &Path) -> bool {
         self.volatile.iter().any(|mount| path.starts_with(mount))
     }

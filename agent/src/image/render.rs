@@ -5,7 +5,6 @@ use std::fmt::Write;
 use crate::core::brief;
 use crate::image::{ImageFinding, SealReport, Verified};
 
-#[must_use]
 pub fn render_verified(verified: &Verified) -> String {
     let mut text = String::new();
     for finding in &verified.findings {
@@ -26,8 +25,7 @@ pub fn render_verified(verified: &Verified) -> String {
     text
 }
 
-/// What sealing did, and what it leaves.
-#[must_use]
+/// The changes that sealing made, and the findings that remain.
 pub fn render_sealed(sealed: &SealReport) -> String {
     let mut text = String::new();
     for done in &sealed.done {

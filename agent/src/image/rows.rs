@@ -17,7 +17,6 @@ pub enum Class {
 }
 
 impl Class {
-    #[must_use]
     pub fn word(self) -> &'static str {
         match self {
             Class::Secret => "secret",
@@ -28,7 +27,6 @@ impl Class {
     }
 
     /// Whether `--keep` may excuse it.
-    #[must_use]
     pub fn may_stay(self) -> bool {
         self == Class::Trace
     }
@@ -311,7 +309,6 @@ pub const ROWS: &[ImageRow] = &[
 ];
 
 impl ImageRow {
-    #[must_use]
     pub fn named(name: &str) -> Option<&'static ImageRow> {
         ROWS.iter().find(|row| row.name == name)
     }
@@ -349,7 +346,6 @@ impl PathPattern {
 }
 
 /// The table of `docs/images.md`, made from [`ROWS`].
-#[must_use]
 pub fn document_table() -> String {
     let mut text = String::from("| row | kind | what `seal` removes |\n|---|---|---|\n");
     for row in ROWS {

@@ -9,19 +9,19 @@ use crate::image::{EntryKind, ImageMounts, ImageTree, TreeError};
 use crate::k3s::own::MARK;
 
 /// Largest file that is searched for the text of a token.
-const LARGEST: u64 = 4 << 20;
+const TOKEN_SEARCH_BYTES: u64 = 4 << 20;
 /// Largest file that is searched for a secret that is known, and largest empty-to-be file.
-const SMALL: u64 = 64 << 10;
+const SMALL_FILE_BYTES: u64 = 64 << 10;
 /// Top-level directories that are not searched for tokens, except for the paths in the second list.
 const NOT_SEARCHED: [&str; 8] = ["usr", "bin", "sbin", "lib", "lib32", "lib64", "libx32", "lost+found"];
 const SEARCHED_IN_USR: [&str; 2] = ["/usr/local", "/usr/lib/muster"];
 /// Deepest directory that is searched.
-const DEEPEST: usize = 64;
+const DEPTH_LIMIT: usize = 64;
 /// Where configuration of Muster lies in an image.
 const CONFIG_FILE: &str = "/etc/muster/muster.toml";
 const CONFIG_DIRS: [&str; 3] = ["/usr/lib/muster/conf.d", "/etc/muster/conf.d", "/run/muster/conf.d"];
 
-/// What sealing does about one path.
+/// The action that sealing takes on one path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SealAction {
     /// It is removed, with everything in it.
@@ -38,7 +38,7 @@ pub struct Offence {
     pub row: &'static ImageRow,
     /// The path within the image.
     pub path: PathBuf,
-    /// What sealing does about it.
+    /// The action that sealing takes.
     pub act: SealAction,
 }
 
@@ -60,7 +60,7 @@ pub struct Scan {
     pub unlooked: Vec<Skipped>,
 }
 
-/// What to search for, in addition to the table.
+/// Secrets to search for, in addition to the table.
 #[derive(Debug, Default)]
 pub struct ScanFor<'a> {
     /// Rows that are not looked at: what `--keep` names.
@@ -71,7 +71,6 @@ pub struct ScanFor<'a> {
     pub live: bool,
 }
 
-#[must_use]
 pub fn survey(tree: &ImageTree, mounts: &ImageMounts, wanted: &ScanFor) -> Scan {
     let mut look = Scanner {
         tree,
@@ -149,7 +148,7 @@ impl Scanner<'_> {
             files.extend(names.into_iter().map(|entry| directory.join(entry.name)));
         }
         for file in files.iter().filter(|file| file.extension().is_some_and(|end| end == "toml")) {
-            let read = self.tree.read(file, LARGEST);
+            let read = self.tree.read(file, TOKEN_SEARCH_BYTES);
             let Some(bytes) = self.told(file, read) else { continue };
             let added = match std::str::from_utf8(&bytes) {
                 Ok(text) => self.configured.add(text),
@@ -311,7 +310,7 @@ impl Scanner<'_> {
 
     /// Whether a file matches. One that cannot be read is reported, and stays.
     fn holds(&mut self, path: &Path, what: fn(&[u8]) -> bool) -> bool {
-        let read = self.tree.read(path, LARGEST);
+        let read = self.tree.read(path, TOKEN_SEARCH_BYTES);
         self.told(path, read).is_some_and(|bytes| what(&bytes))
     }
 
@@ -319,8 +318,8 @@ impl Scanner<'_> {
         if self.hidden(path) {
             return;
         }
-        if depth > DEEPEST {
-            self.unlooked(path, format!("it lies more than {DEEPEST} directories deep; remove it"));
+        if depth > DEPTH_LIMIT {
+            self.unlooked(path, format!("it lies more than {DEPTH_LIMIT} directories deep; remove it"));
             return;
         }
         let names = self.tree.names(path);
@@ -355,7 +354,7 @@ impl Scanner<'_> {
                 return self.unlooked(&real, "it is not a regular file; put an empty one there".to_owned());
             }
         }
-        let read = self.tree.read(&real, SMALL);
+        let read = self.tree.read(&real, SMALL_FILE_BYTES);
         let Some(bytes) = self.told(&real, read) else { return };
         if !matches!(bytes.as_slice(), b"" | b"uninitialized" | b"uninitialized\n") {
             self.offend(real, SealAction::Put(""));
@@ -394,7 +393,7 @@ impl Scanner<'_> {
         if self.told(unless, made).is_some() {
             return self.gone(path.to_owned());
         }
-        let read = self.tree.read(path, SMALL);
+        let read = self.tree.read(path, SMALL_FILE_BYTES);
         let same = kind == EntryKind::File && self.told(path, read).as_deref() == Some(text.as_bytes());
         if !same {
             if kind == EntryKind::Link && self.behind(path) {
@@ -459,8 +458,11 @@ impl Scanner<'_> {
             if self.mounts.hides(&directory) || !seen.insert(directory.clone()) {
                 continue;
             }
-            if depth > DEEPEST {
-                self.unlooked(&directory, format!("it lies more than {DEEPEST} directories deep; remove it"));
+            if depth > DEPTH_LIMIT {
+                self.unlooked(
+                    &directory,
+                    format!("it lies more than {DEPTH_LIMIT} directories deep; remove it"),
+                );
                 continue;
             }
             let names = self.tree.names(&directory);
@@ -482,7 +484,7 @@ impl Scanner<'_> {
 
     fn file(&mut self, at: &Path, size: u64) {
         // k3s's own programs and images are checked by their sums; a secret in one would need a person who put it there.
-        if self.wanted.secret.is_none() && size > LARGEST {
+        if self.wanted.secret.is_none() && size > TOKEN_SEARCH_BYTES {
             return;
         }
         let in_usr = at.starts_with("/usr") && !SEARCHED_IN_USR.iter().any(|path| at.starts_with(path));
@@ -496,8 +498,8 @@ impl Scanner<'_> {
                     .offend(at.to_owned(), SealAction::Name("the secret of --secret-file: remove it"));
             }
         }
-        if !in_usr && size <= LARGEST {
-            let read = self.tree.read(at, LARGEST);
+        if !in_usr && size <= TOKEN_SEARCH_BYTES {
+            let read = self.tree.read(at, TOKEN_SEARCH_BYTES);
             if let Some(what) = self.told(at, read).as_deref().and_then(secrets::token_in) {
                 self.offend(at.to_owned(), SealAction::Name(what));
             }

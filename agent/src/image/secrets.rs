@@ -7,8 +7,7 @@ use std::io::{self, Read};
 
 use memchr::memmem::Finder;
 
-/// What a token in a text is called; none when there is none. The text itself is never quoted.
-#[must_use]
+/// The kind of token in a text, if it has one. The text itself is never quoted.
 pub fn token_in(bytes: &[u8]) -> Option<&'static str> {
     if hex_after(bytes, b"K10", 64, b"::") {
         return Some("a full k3s token");
@@ -26,7 +25,7 @@ pub fn token_in(bytes: &[u8]) -> Option<&'static str> {
     (given("K3S_TOKEN") || given("K3S_AGENT_TOKEN")).then_some("a value of K3S_TOKEN or K3S_AGENT_TOKEN")
 }
 
-/// What follows `muster-` in a token that `muster token new` made: a day, a number of days, 64 hexadecimal digits.
+/// The text after `muster-` in a token that `muster token new` made: a day, a number of days, 64 hexadecimal digits.
 fn is_cluster_token(rest: &[u8]) -> bool {
     let Some((day, rest)) = rest.split_at_checked(10) else { return false };
     let is_day = day.iter().enumerate().all(|(at, byte)| match at {
@@ -109,13 +108,11 @@ const K3S_SECRETS: [&str; 7] = [
 const LOGINS: [&str; 5] = ["username", "password", "auth", "identity_token", "token"];
 
 /// Whether a file of k3s's settings holds a secret.
-#[must_use]
 pub fn k3s_secret_in(bytes: &[u8]) -> bool {
     K3S_SECRETS.iter().any(|key| gives(bytes, key.as_bytes())) || token_in(bytes).is_some()
 }
 
 /// Whether a registries.yaml holds a name, a password or a token for a registry.
-#[must_use]
 pub fn login_in(bytes: &[u8]) -> bool {
     LOGINS.iter().any(|key| gives(bytes, key.as_bytes()))
 }
@@ -138,7 +135,7 @@ fn gives(bytes: &[u8], key: &[u8]) -> bool {
     })
 }
 
-/// What an image's configuration says of the places of secrets and state.
+/// The paths of secrets and state in an image's configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Configured {
     pub tokens: Vec<String>,

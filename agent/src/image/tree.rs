@@ -18,7 +18,7 @@ use nix::sys::stat::{FileStat, Mode, SFlag, fchmod, fstat, fstatat};
 use nix::unistd::{UnlinkatFlags, syncfs, unlinkat};
 
 /// Deepest tree that is removed: each level keeps a directory open.
-const DEEPEST: usize = 200;
+const DEPTH_LIMIT: usize = 200;
 
 /// Something of an image that could not be looked at or changed.
 #[derive(Debug, thiserror::Error)]
@@ -33,7 +33,6 @@ pub struct TreeError {
 
 impl TreeError {
     /// A file that could not be read.
-    #[must_use]
     pub fn read(path: &Path, source: std::io::Error) -> Self {
         Self { doing: "read", path: path.to_owned(), source }
     }
@@ -89,7 +88,6 @@ impl ImageTree {
     }
 
     /// The directory, without links on the way.
-    #[must_use]
     pub fn root(&self) -> &Path {
         &self.path
     }
@@ -126,7 +124,7 @@ impl ImageTree {
         Ok(self.resolve(parent, OFlag::O_RDONLY | OFlag::O_DIRECTORY)?.map(|fd| (fd, name)))
     }
 
-    /// What is at a path; its last component is not followed.
+    /// The kind of entry at a path; its last component is not followed.
     pub fn kind(&self, path: &Path) -> Result<Option<EntryKind>, TreeError> {
         let fail = |errno| error("look at", path, errno);
         let Some((parent, name)) = self.parent(path).map_err(fail)? else { return Ok(None) };
@@ -272,7 +270,7 @@ fn remove_in(parent: &OwnedFd, name: &OsStr, depth: usize) -> Result<(), Errno> 
         Err(Errno::EISDIR | Errno::EPERM) => {}
         Err(errno) => return Err(errno),
     }
-    if depth >= DEEPEST {
+    if depth >= DEPTH_LIMIT {
         return Err(Errno::ENAMETOOLONG);
     }
     // A directory: what is in it goes first. It is not followed if it has become a link meanwhile.

@@ -37,7 +37,6 @@ pub enum Protocol {
 
 impl Protocol {
     /// As firewalls spell it.
-    #[must_use]
     pub fn word(self) -> &'static str {
         match self {
             Protocol::Tcp => "tcp",
@@ -56,7 +55,7 @@ pub enum Level {
     Needed,
 }
 
-/// Whose need a row is.
+/// The component that needs a row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Need {
@@ -84,21 +83,20 @@ pub enum Applies {
 
 impl Applies {
     /// Whether a row is for a node that was told this role.
-    #[must_use]
     pub fn to(self, role: WantedRole) -> bool {
         self == Applies::Every || role != WantedRole::Agent
     }
 }
 
-/// What the node may not be while a row is not met. A row that cannot be told counts as not met: no node founds on a guess.
+/// The roles that an unmet row rules out. An unknown row counts as unmet, so no cluster is created on a guess.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Blocks {
-    /// It may be anything.
+    /// The node may take any role.
     Nothing,
-    /// It may not be a server.
+    /// The node may not be a server.
     Server,
-    /// It may not run k3s.
+    /// The node may not run k3s.
     Everything,
 }
 
@@ -215,7 +213,7 @@ pub enum Check {
     Peers(Option<u16>),
 }
 
-/// What a row is about.
+/// The subject of a row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RowKind {
     /// All of swap.
@@ -245,28 +243,26 @@ pub enum RowKind {
 pub struct Row {
     /// Its name, by which `host.skip` switches it off.
     pub name: &'static str,
-    /// What is wanted, with its probe, change and undoing.
+    /// The subject, which decides how the row is probed, changed and reverted.
     pub kind: RowKind,
     /// Needed or wished.
     pub level: Level,
-    /// Whose need it is.
+    /// The component that needs it.
     pub need: Need,
     /// Which roles it is for.
     pub applies: Applies,
-    /// What the node may not be while it is not met.
+    /// The roles that are ruled out while the row is unmet.
     pub blocks: Blocks,
     /// Why.
     pub reason: &'static str,
 }
 
 /// The row of a name.
-#[must_use]
 pub fn row(name: &str) -> Option<&'static Row> {
     ROWS.iter().find(|row| row.name == name)
 }
 
 /// The row whose name is nearest to a text: what a misspelt `host.skip` entry may have meant.
-#[must_use]
 pub fn nearest_row(text: &str) -> &'static str {
     let near = |row: &&Row| (strsim::normalized_damerau_levenshtein(row.name, text) * 1000.0) as u32;
     ROWS.iter().max_by_key(near).map_or("", |row| row.name)
@@ -274,7 +270,6 @@ pub fn nearest_row(text: &str) -> &'static str {
 
 impl Row {
     /// How it is looked at.
-    #[must_use]
     pub fn probed(&self) -> String {
         match self.kind {
             RowKind::Swap => "`/proc/swaps`, `/etc/fstab`, swap units, zram generator files".into(),
@@ -301,7 +296,6 @@ impl Row {
     }
 
     /// How it is changed; empty when it is only looked at.
-    #[must_use]
     pub fn changed(&self) -> &'static str {
         match self.kind {
             RowKind::Swap => "swapoff; fstab lines of type swap commented out; units and zram files masked",
@@ -319,7 +313,6 @@ impl Row {
     }
 
     /// How `muster revert` undoes it; empty when it is only looked at.
-    #[must_use]
     pub fn undone(&self) -> &'static str {
         match self.kind {
             RowKind::Swap => "files and links as they were; swapon with the old priority",

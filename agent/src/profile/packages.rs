@@ -28,7 +28,6 @@ impl Package {
     pub const ALL: [Package; 4] = [Package::Iscsi, Package::Nfs, Package::Haproxy, Package::Keepalived];
 
     /// Its word in `host.packages`.
-    #[must_use]
     pub fn word(self) -> &'static str {
         match self {
             Package::Iscsi => "iscsi",
@@ -39,7 +38,6 @@ impl Package {
     }
 
     /// The programs of which one is there when it is installed.
-    #[must_use]
     pub fn programs(self) -> &'static [&'static str] {
         match self {
             Package::Iscsi => &["/usr/sbin/iscsiadm", "/sbin/iscsiadm", "/usr/bin/iscsiadm"],
@@ -49,7 +47,6 @@ impl Package {
         }
     }
 
-    #[must_use]
     pub fn name(self, manager: Manager) -> &'static str {
         match (self, manager) {
             (Package::Iscsi, Manager::Dnf) => "iscsi-initiator-utils",
@@ -72,7 +69,6 @@ impl Manager {
     ];
 
     /// The command lines that install a package, all but the last allowed to fail: lists may be old or absent on a fresh machine.
-    #[must_use]
     pub fn install(self, name: &str) -> Vec<Vec<String>> {
         let words = |text: &str| text.split(' ').chain([name]).map(ToOwned::to_owned).collect();
         match self {
@@ -92,7 +88,6 @@ impl Manager {
     }
 
     /// The command line that removes a package and nothing that came with it.
-    #[must_use]
     pub fn remove(self, name: &str) -> Vec<String> {
         let text = match self {
             Manager::Apt => {

@@ -246,7 +246,7 @@ async fn watch_needs(
 ) {
     let wanted = HostWanted { k3s_runs: true, ..wanted };
     loop {
-        tokio::time::sleep(host::UPKEEP).await;
+        tokio::time::sleep(host::UPKEEP_INTERVAL).await;
         let Some(state) = state.upgrade() else { return };
         let has_data = |record: Option<Record>| record.is_some_and(|record| record.data != Data::None);
         if !ledger::peek(&state_dir).map_or(true, has_data) {
@@ -255,7 +255,7 @@ async fn watch_needs(
         let resting = lock(&state).upkeep.resting(clock::since_boot());
         match host::repair(&mut LocalMachine::live(&state_dir), &wanted, &resting).await {
             Ok(found) => {
-                if lock(&state).upkeep.take(clock::since_boot(), &found) {
+                if lock(&state).upkeep.record(clock::since_boot(), &found) {
                     wake.notify_one();
                 }
             }
@@ -319,7 +319,7 @@ async fn watch_clock(state: Weak<Mutex<HostState>>, wake: Arc<Notify>) {
             tracing::info!(clock = ?seen, "clock asked");
         }
         let Some(state) = state.upgrade() else { return };
-        if take(&mut lock(&state), |examined| examined.clock = seen) {
+        if update(&mut lock(&state), |examined| examined.clock = seen) {
             wake.notify_one();
         }
         drop(state);
@@ -356,14 +356,14 @@ async fn watch_disk(state: Weak<Mutex<HostState>>, data_dir: PathBuf, wake: Arc<
         let taken = |examined: &mut Examined| {
             (examined.disk_free_mib, examined.largest) = (seen.disk_free_mib, seen.largest);
         };
-        if take(&mut lock(&state), taken) {
+        if update(&mut lock(&state), taken) {
             wake.notify_one();
         }
     }
 }
 
 /// Records new measurements. Returns whether the machine's class or faults changed.
-fn take(state: &mut HostState, change: impl FnOnce(&mut Examined)) -> bool {
+fn update(state: &mut HostState, change: impl FnOnce(&mut Examined)) -> bool {
     let rules = |state: &HostState| state.short().into_iter().map(|why| why.rule).collect::<Vec<_>>();
     let before = (state.class(), rules(state));
     let Some(examined) = &mut state.examined else { return false };
@@ -402,11 +402,11 @@ mod tests {
         let clock = |offset_micros| Known::Yes(Discipline { synchronised: true, offset_micros });
         let mut state = HostState { examined: Some(examined), ..HostState::default() };
         assert_eq!((state.class(), state.short().len()), (Some(3), 0));
-        assert!(!take(&mut state, |seen| seen.clock = clock(300)));
-        assert!(take(&mut state, |seen| seen.clock = clock(9_000_000)));
+        assert!(!update(&mut state, |seen| seen.clock = clock(300)));
+        assert!(update(&mut state, |seen| seen.clock = clock(9_000_000)));
         assert_eq!((state.class(), &*state.short()[0].rule), (Some(0), "host.time.offset"));
-        assert!(!take(&mut state, |seen| seen.clock = clock(8_000_000)), "nothing new to act on");
-        assert!(take(&mut state, |seen| seen.clock = Known::unknown("the discipline of the clock", "gone")));
+        assert!(!update(&mut state, |seen| seen.clock = clock(8_000_000)), "nothing new to act on");
+        assert!(update(&mut state, |seen| seen.clock = Known::unknown("the discipline of the clock", "gone")));
         assert_eq!(state.class(), Some(3), "what is not known is on no side");
         let way = crate::edge::path::PathMtu { bytes: Known::Yes(1_420), own: Some(1_500), silent: false };
         let way = host::PathSeen { peer: "10.0.0.2".into(), mtu: way };

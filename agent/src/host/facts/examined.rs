@@ -33,7 +33,7 @@ pub struct Examined {
 pub struct PathSeen {
     /// The peer as it was given.
     pub peer: String,
-    /// What gets there.
+    /// The largest packet that reaches the peer.
     #[serde(flatten)]
     pub mtu: PathMtu,
 }
@@ -63,7 +63,6 @@ pub struct PeerAnswer {
 
 impl PeerAnswer {
     /// Whether packets reach the machine and return.
-    #[must_use]
     pub fn is_reached(&self) -> bool {
         matches!(self.answer, PortAnswer::Open | PortAnswer::Refused)
     }
@@ -89,7 +88,6 @@ pub fn parse_validity(pem: &[u8]) -> Result<(i64, i64), String> {
 }
 
 /// The limits that a machine misses: row, measured value, and what to do. An unknown value misses no limit.
-#[must_use]
 pub fn shortcomings(examined: &Examined, limits: &Limits) -> Vec<Why> {
     let mut all = Vec::new();
     let mut put = |row: &str, judged: Result<String, (String, &'static str)>| {
@@ -111,7 +109,6 @@ pub fn shortcomings(examined: &Examined, limits: &Limits) -> Vec<Why> {
 
 /// The class in the claim. It comes from the measurements. A machine that misses a limit has the lowest one,
 /// so that all others come before it. None before the first measurement.
-#[must_use]
 pub fn fitness(examined: &Examined, limits: &Limits) -> Option<u8> {
     let class = super::super::class(examined.measured.yes()?);
     Some(if shortcomings(examined, limits).is_empty() { class } else { 0 })

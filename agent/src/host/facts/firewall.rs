@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 /// The plain rules of ufw's `user.rules`, as `ufw allow` takes them: `6443/tcp`, `2379:2380/tcp`, `from 10.42.0.0/16`. Rules that
 /// say more (an interface, a direction, a refusal) are left out: they open less than ours.
-#[must_use]
 pub fn parse_ufw(text: &str) -> BTreeSet<String> {
     let tuples = text.lines().filter_map(|line| line.strip_prefix("### tuple ### "));
     tuples
@@ -59,7 +58,6 @@ fn refuses_everything(words: &[&str]) -> bool {
 }
 
 /// The absolute paths that rules include. A path may have a `*` in its file name.
-#[must_use]
 pub fn nftables_includes(text: &str) -> Vec<String> {
     let lines = text.lines().map(|line| line.split('#').next().unwrap_or_default().trim());
     lines

@@ -13,7 +13,6 @@ pub struct OsRelease {
 }
 
 /// Parses os-release; keys that are missing are empty, or `linux` for the id, as the specification says.
-#[must_use]
 pub fn parse_os_release(text: &str) -> OsRelease {
     let mut keys: BTreeMap<&str, String> = BTreeMap::new();
     for line in text.lines().map(str::trim).filter(|line| !line.starts_with('#')) {
@@ -35,7 +34,6 @@ pub fn parse_os_release(text: &str) -> OsRelease {
 }
 
 /// Names of loaded modules from `/proc/modules`; a module on its way in or out does not count.
-#[must_use]
 pub fn parse_modules(text: &str) -> BTreeSet<String> {
     text.lines()
         .filter(|line| line.split_whitespace().nth(4).is_none_or(|state| state == "Live"))
@@ -46,7 +44,6 @@ pub fn parse_modules(text: &str) -> BTreeSet<String> {
 
 /// Names of modules from `modules.builtin` (a path a line) or `modules.dep` (a path, a colon, its dependencies): compressed
 /// files count, and a dash in a file name is an underscore in the kernel.
-#[must_use]
 pub fn parse_module_paths(text: &str) -> BTreeSet<String> {
     text.lines()
         .filter_map(|line| line.split([':', ' ']).next())
@@ -55,7 +52,7 @@ pub fn parse_module_paths(text: &str) -> BTreeSet<String> {
         .collect()
 }
 
-/// What modprobe's refusal means and what to do about it, where its words alone do not say.
+/// Explains an error of modprobe whose own text is not enough.
 #[must_use]
 pub fn refusal(said: &str) -> Option<&'static str> {
     let has = |words: &str| said.contains(words);
@@ -78,7 +75,6 @@ pub fn refusal(said: &str) -> Option<&'static str> {
 }
 
 /// Names in `/proc/filesystems`.
-#[must_use]
 pub fn parse_filesystems(text: &str) -> BTreeSet<String> {
     text.lines().filter_map(|line| line.split_whitespace().last()).map(ToOwned::to_owned).collect()
 }
@@ -93,13 +89,11 @@ pub enum Cgroups {
 }
 
 /// Parses `/sys/fs/cgroup/cgroup.controllers`.
-#[must_use]
 pub fn parse_controllers(text: &str) -> BTreeSet<String> {
     text.split_whitespace().map(ToOwned::to_owned).collect()
 }
 
 /// Parses `/proc/cgroups`: the controllers that are switched on.
-#[must_use]
 pub fn parse_proc_cgroups(text: &str) -> BTreeSet<String> {
     text.lines()
         .filter(|line| !line.starts_with('#'))
@@ -111,14 +105,12 @@ pub fn parse_proc_cgroups(text: &str) -> BTreeSet<String> {
 }
 
 /// `MemTotal` of `/proc/meminfo` in KiB.
-#[must_use]
 pub fn parse_memory_kib(text: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     line.trim().strip_suffix("kB")?.trim().parse().ok()
 }
 
 /// Counts the processors of a kernel list such as `0-3,8`.
-#[must_use]
 pub fn parse_cpu_list(text: &str) -> Option<u32> {
     let mut count: u32 = 0;
     for part in text.trim().split(',') {

@@ -15,7 +15,7 @@ pub struct Link {
     pub rp_filter: Known<String>,
 }
 
-/// What the first process may give to a service.
+/// The limits that process 1 can give to a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct InitLimits {
     /// Its own hard limit of open files; none for unlimited.

@@ -60,7 +60,6 @@ fn parse_address(hex: &str) -> Option<IpAddr> {
 }
 
 /// Name servers of a resolv.conf.
-#[must_use]
 pub fn parse_name_servers(text: &str) -> Vec<String> {
     text.lines()
         .filter_map(|line| {
@@ -76,7 +75,6 @@ const OF_CLOUDS: Ipv4Addr = Ipv4Addr::new(169, 254, 169, 254);
 
 /// Whether a pod could ask this name server: not loopback, link-local, multicast or unspecified, which is k3s's own rule. From v1.33.4 on
 /// k3s takes that of the clouds.
-#[must_use]
 pub fn reaches_pods(server: &str, takes_clouds: bool) -> bool {
     match server.split('%').next().unwrap_or_default().parse::<IpAddr>() {
         Ok(IpAddr::V4(OF_CLOUDS)) => takes_clouds,

@@ -61,7 +61,6 @@ pub fn fstab_lines(content: &[u8]) -> impl Iterator<Item = (&[u8], Cow<'_, str>)
 }
 
 /// Judges one line of fstab by fstab(5): fields separated by blanks, the third is the type; a comment starts with `#`.
-#[must_use]
 pub fn fstab_line(line: &str) -> FstabLine<'_> {
     let mut fields = line.split([' ', '\t', '\r', '\n']).filter(|field| !field.is_empty());
     match (fields.next(), fields.next(), fields.next()) {
@@ -74,7 +73,6 @@ pub fn fstab_line(line: &str) -> FstabLine<'_> {
 }
 
 /// The path that systemd makes of the first field of fstab: tags become the links that udev makes of them.
-#[must_use]
 pub fn device_of(spec: &str) -> String {
     let tags = [
         ("UUID=", "by-uuid"),
@@ -91,13 +89,11 @@ pub fn device_of(spec: &str) -> String {
 }
 
 /// Octal escapes of the kernel and of fstab (`\040` is a blank).
-#[must_use]
 pub fn unescape(text: &str) -> String {
     String::from_utf8_lossy(&unescaped(text.as_bytes())).into_owned()
 }
 
 /// The name of systemd's swap unit for a path, by the rules of systemd.unit(5).
-#[must_use]
 pub fn swap_unit(path: &str) -> String {
     let parts: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).collect();
     let mut name = String::new();
@@ -121,7 +117,7 @@ pub struct ZramConfig {
     pub path: String,
     /// The path in `/etc` that overrides it (its own, when it is there already).
     pub override_path: String,
-    /// What is at the override's path.
+    /// The state of the override file.
     pub in_etc: Known<FileState>,
     pub devices: Vec<ZramDevice>,
 }
@@ -136,7 +132,6 @@ pub struct ZramDevice {
 }
 
 /// Parses a zram-generator.conf(5): sections `[zramN]`; `mount-point` or another `fs-type` than `swap` means no swap.
-#[must_use]
 pub fn parse_zram(text: &str) -> Vec<ZramDevice> {
     let mut devices: Vec<ZramDevice> = Vec::new();
     for line in text.lines().map(str::trim) {

@@ -8,7 +8,7 @@ pub struct SysctlFile {
     pub path: String,
     /// Its name, which orders it among all directories.
     pub name: String,
-    /// What it sets, with the number of the line: keys as paths below `/proc/sys`.
+    /// The assignments with their line numbers. Keys are paths below `/proc/sys`.
     pub sets: Vec<(String, String, usize)>,
 }
 
@@ -17,7 +17,6 @@ pub const DIRECTORIES: [&str; 5] =
     ["/etc/sysctl.d", "/run/sysctl.d", "/usr/local/lib/sysctl.d", "/usr/lib/sysctl.d", "/lib/sysctl.d"];
 
 /// The path below `/proc/sys` of a key: when its first separator is a dot, dots and slashes change places.
-#[must_use]
 pub fn key_path(key: &str) -> String {
     let dotted = key.find(['.', '/']).is_some_and(|at| key.as_bytes()[at] == b'.');
     let swapped = |c: char| match c {
@@ -30,7 +29,6 @@ pub fn key_path(key: &str) -> String {
 
 /// Parses a sysctl file: `key = value` with blanks trimmed, `#` and `;` comments, a leading `-` that tolerates failure.
 /// Lines without `=` are left out. A key may be a pattern, which never overrides an explicit line.
-#[must_use]
 pub fn parse_file(text: &str) -> Vec<(String, String, usize)> {
     let mut sets = Vec::new();
     for (number, line) in text.lines().enumerate() {
@@ -46,14 +44,12 @@ pub fn parse_file(text: &str) -> Vec<(String, String, usize)> {
 }
 
 /// A value with its blanks made single: how the kernel prints and how files write the same value differ in tabs.
-#[must_use]
 pub fn plain(value: &str) -> String {
     value.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 /// Orders the files of all directories as systemd-sysctl and procps read them: by name, the first directory winning a name.
 /// `files` comes in the order of [`DIRECTORIES`].
-#[must_use]
 pub fn in_order(files: Vec<SysctlFile>) -> Vec<SysctlFile> {
     let mut by_name: BTreeMap<String, SysctlFile> = BTreeMap::new();
     for file in files {

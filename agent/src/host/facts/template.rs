@@ -1,6 +1,6 @@
 //! Reads an operator's template for containerd's configuration. It is a Go template that k3s fills in.
 
-/// What a template asks of k3s.
+/// The parts of a template that decide whether k3s can use it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ContainerdTemplate {
     pub path: String,

@@ -12,7 +12,7 @@ use crate::host::{
 use crate::profile::{Check, Protocol};
 
 /// 1980-01-01T00:00:00Z: k3s exits when its clock is before it.
-const NINETEEN_EIGHTY: i64 = 315_532_800;
+const EARLIEST_CLOCK: i64 = 315_532_800;
 
 /// The controllers without which k3s or the kubelet exits.
 const CONTROLLERS: [&str; 4] = ["cpu", "cpuset", "memory", "pids"];
@@ -22,7 +22,7 @@ pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostWanted) -> Opt
     match check {
         Check::NmCloudSetup => return nm_cloud_setup(files),
         Check::Multipath => return runtime::multipath(files, wanted),
-        Check::MachineId => return alone(machine::machine_id(facts), Rule::MachineIdShared, wanted),
+        Check::MachineId => return unique(machine::machine_id(facts), Rule::MachineIdShared, wanted),
         Check::Configuration => return measured::configuration(wanted),
         Check::OddServers => return measured::odd_servers(wanted),
         _ => {}
@@ -84,9 +84,9 @@ pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostWanted) -> Opt
         Check::AppArmor => apparmor(files, live),
         Check::OpenFiles => machine::open_files(live),
         Check::Mtu => machine::mtu(live, wanted),
-        Check::ProductUuid => alone(machine::product_uuid(live), Rule::ProductUuidShared, wanted),
+        Check::ProductUuid => unique(machine::product_uuid(live), Rule::ProductUuidShared, wanted),
         Check::HardwareAddress => {
-            alone(machine::hardware_address(live, wanted), Rule::HardwareAddressShared, wanted)
+            unique(machine::hardware_address(live, wanted), Rule::HardwareAddressShared, wanted)
         }
         Check::DiskLatency
         | Check::DiskFree
@@ -104,7 +104,7 @@ pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostWanted) -> Opt
 }
 
 /// A row about an identifier that must be unique. The agent knows the other machines, so its result counts.
-fn alone(judged: Option<RowResult>, rule: Rule, wanted: &HostWanted) -> Option<RowResult> {
+fn unique(judged: Option<RowResult>, rule: Rule, wanted: &HostWanted) -> Option<RowResult> {
     match wanted.shared.iter().find(|why| why.rule == rule) {
         Some(why) => Some(RowResult::missing(why.detail.clone(), why.next.clone())),
         None => judged,
@@ -226,7 +226,7 @@ fn number(seen: &Known<u64>, least: u64, of: &str) -> RowResult {
 
 fn clock(live: &LiveFacts) -> RowResult {
     match &live.clock {
-        Known::Yes(now) if *now >= NINETEEN_EIGHTY => RowResult::ok("after 1980"),
+        Known::Yes(now) if *now >= EARLIEST_CLOCK => RowResult::ok("after 1980"),
         Known::Yes(now) => RowResult::missing(
             format!("the clock says {now} s after 1970, before 1980"),
             "set the clock, or wait for time synchronisation; Muster looks again by itself",
@@ -394,7 +394,7 @@ fn reverse_path(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
         Some((_, Ok(link))) => link.rp_filter.clone(),
         Some((_, Err(unread))) => Known::Unknown(unread),
     };
-    // Nothing lies above loose.
+    // Loose is the highest value.
     if [all, &own].into_iter().any(|value| value.yes().is_some_and(|value| value == "2")) {
         return Some(RowResult::ok("loose"));
     }

@@ -7,10 +7,10 @@ use crate::host::{HostAct, HostFacts, Link, LiveFacts, render};
 use crate::identity::hashes::tells_nothing;
 use crate::profile::{LOGIND_FILE, Package};
 
-/// What k3s's unit asks for.
+/// The limit of open files in k3s's unit.
 const OPEN_FILES: u64 = 1_048_576;
 /// The smallest MTU that IPv6 allows.
-const LEAST_MTU: u32 = 1_280;
+const MIN_MTU: u32 = 1_280;
 
 pub(super) fn machine_id(facts: &HostFacts) -> Option<RowResult> {
     let id = match &facts.files.machine_id {
@@ -98,10 +98,10 @@ pub(super) fn mtu(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
     let (name, link) = interface(live, wanted)?;
     Some(match link {
         Err(unread) => RowResult::unknown(&unread),
-        Ok(link) if link.mtu >= LEAST_MTU => RowResult::ok(format!("{} on {name}", link.mtu)),
+        Ok(link) if link.mtu >= MIN_MTU => RowResult::ok(format!("{} on {name}", link.mtu)),
         Ok(link) => RowResult::missing(
             format!("packets on {name} have at most {} bytes", link.mtu),
-            format!("raise the mtu of {name} to {LEAST_MTU} or more on every machine of the network"),
+            format!("raise the mtu of {name} to {MIN_MTU} or more on every machine of the network"),
         ),
     })
 }

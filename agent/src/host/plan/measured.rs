@@ -10,7 +10,7 @@ use crate::profile::Check;
 /// At its start k3s renews certificates that end within 120 days (90 in older releases). So less than this
 /// remains only if k3s has not restarted for most of a year.
 const RENEW_DAYS: i64 = 30;
-const DAY: i64 = 86_400;
+const SECONDS_PER_DAY: i64 = 86_400;
 
 pub(super) fn configuration(wanted: &HostWanted) -> Option<RowResult> {
     let (problem, token_only) = wanted.misconfigured.as_ref()?;
@@ -94,7 +94,7 @@ fn certificates(seen: &Known<Vec<CertificateSeen>>, clock: &Known<i64>) -> Optio
         (Known::Yes(seen), Known::Yes(now)) => (seen, *now),
     };
     let first = seen.iter().min_by_key(|certificate| certificate.ends)?;
-    let days = (first.ends - now).div_euclid(DAY);
+    let days = (first.ends - now).div_euclid(SECONDS_PER_DAY);
     let next = "restart k3s: it renews its certificates when it starts (k3s certificate check tells more)";
     if first.ends <= now {
         return Some(RowResult::missing(format!("{} expired {} days ago", first.path, -days - 1), next));
@@ -148,7 +148,7 @@ fn peers(port: Option<u16>, answers: &[PeerAnswer]) -> Option<RowResult> {
 }
 
 /// IPv6 asks for 1,280 bytes, and VXLAN takes 50.
-const LEAST_WAY: u32 = 1_330;
+const MIN_PATH_MTU: u32 = 1_330;
 
 /// The largest packets that get to the peers. Flannel derives the packet size of pods from the interface, not
 /// from the path.
@@ -194,10 +194,10 @@ fn way(PathSeen { peer, mtu }: &PathSeen) -> Option<Result<String, (HostVerdict,
         )
     } else if bytes < own {
         (format!("the way to {peer} carries packets of {bytes} bytes, and the interface sends {own}"), next())
-    } else if bytes < LEAST_WAY {
+    } else if bytes < MIN_PATH_MTU {
         (
             format!("the way to {peer} carries {bytes} bytes, which leaves pods less than IPv6 needs"),
-            format!("raise the mtu of the network to {LEAST_WAY} or more"),
+            format!("raise the mtu of the network to {MIN_PATH_MTU} or more"),
         )
     } else {
         return Some(Ok(format!("{bytes} bytes to {peer}")));
@@ -206,7 +206,6 @@ fn way(PathSeen { peer, mtu }: &PathSeen) -> Option<Result<String, (HostVerdict,
 }
 
 /// The problem of the path to a peer, for a running agent; none if there is none, or if it is unknown.
-#[must_use]
 pub fn narrow(seen: &PathSeen) -> Option<Why> {
     match way(seen)? {
         Err((HostVerdict::Missing, detail, next)) => Some(Why::named("host.peer.mtu", detail, next)),
@@ -293,8 +292,8 @@ mod tests {
         let now = 1_800_000_000;
         let seen = |path: &str, begins: i64, ends: i64| CertificateSeen {
             path: path.into(),
-            begins: now + begins * DAY,
-            ends: now + ends * DAY,
+            begins: now + begins * SECONDS_PER_DAY,
+            ends: now + ends * SECONDS_PER_DAY,
         };
         let judged = |all: &[CertificateSeen]| {
             let judged = certificates(&Known::Yes(all.to_vec()), &Known::Yes(now)).unwrap();

@@ -1,4 +1,4 @@
-//! What k3s's container runtime and the pods' volumes need of the host.
+//! Rows for k3s's container runtime and for the pods' volumes.
 
 use super::checks::minor;
 use super::{HostWanted, RowResult};

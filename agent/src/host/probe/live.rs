@@ -136,7 +136,6 @@ const FIRST_PID_NAMESPACE: &str = "pid:[4026531836]";
 
 /// The container manager, by the files of systemd's container interface, Docker and podman. Those of the latter two stay
 /// behind when an image becomes a virtual machine, so they do not count in the first PID namespace.
-#[must_use]
 pub fn container(tree: &Tree) -> Known<String> {
     for path in ["/run/systemd/container", "/run/host/container-manager"] {
         match tree.text(path) {
@@ -168,7 +167,7 @@ fn programs(tree: &Tree) -> Known<(String, bool)> {
     })
 }
 
-/// What may be written below `/proc`. systemd gives a unit with a sandbox a `/proc` of its own, which is writable in a container whose own
+/// The mounts that decide which files below `/proc` are writable. systemd gives a unit with a sandbox a `/proc` of its own, which is writable in a container whose own
 /// one is not, and leads to the settings of the machine outside. So what process 1 may not write, this process leaves alone.
 fn proc_mounts(tree: &Tree) -> Known<Vec<Mount>> {
     let read = |path| tree.text(path).map(|text| Mount::parse_all(text.as_bytes()));
@@ -212,7 +211,6 @@ fn mount_of(tree: &Tree, path: &Path) -> Known<Mount> {
 }
 
 /// A process of k3s on this machine. One in a container has a number there, too, and is that container's.
-#[must_use]
 pub fn k3s_process(tree: &Tree) -> Known<String> {
     let processes = match tree.names("/proc") {
         Known::Yes(names) => names,
@@ -239,7 +237,7 @@ pub fn k3s_process(tree: &Tree) -> Known<String> {
     Known::Absent
 }
 
-/// Not those of pods: there is one for each, and the bridge before them decides.
+/// The forwarding switch of each interface. Those of single pods are left out, because their bridge decides.
 pub(in crate::host) fn forwarding(tree: &Tree) -> Known<BTreeMap<String, String>> {
     let mut all = BTreeMap::new();
     for family in ["ipv4", "ipv6"] {

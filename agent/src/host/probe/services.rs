@@ -6,7 +6,7 @@ use crate::core::Known;
 use crate::host::facts::{SavedRules, firewall, iptables, multipath};
 use crate::host::{FileFacts, Tree};
 
-/// What the service of nftables loads: Debian's and SUSE's file, that of RHEL, that of Alpine.
+/// The rule files of nftables on Debian and SUSE, on RHEL, and on Alpine.
 const NFTABLES: [&str; 3] = ["/etc/nftables.conf", "/etc/sysconfig/nftables.conf", "/etc/nftables.nft"];
 
 /// Where Debian, RHEL, Arch and Alpine save iptables rules: the file, whether it is for IPv6, and its service.
