@@ -102,6 +102,14 @@ impl Net {
         batch(&self.switch(), &format!("link set {} down\n", Self::port(index)))
     }
 
+    /// Undoes [`Net::unplug`], for a namespace in which programs run without a boot.
+    ///
+    /// # Errors
+    /// `ip` fails.
+    pub fn plug(&self, index: u8) -> Result<()> {
+        batch(&self.switch(), &format!("link set {} up\n", Self::port(index)))
+    }
+
     /// Gives a host another address, as a lease that ran out would.
     ///
     /// # Errors

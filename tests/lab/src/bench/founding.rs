@@ -82,6 +82,7 @@ impl Bench<'_> {
             host.write("/etc/machine-id", format!("{}\n", hex::encode(rand::rng().random::<[u8; 16]>())))?;
             host.write(conf::DROP_IN, format!("[host]\nskip = {}\n", json!(rows)))?;
             fs::remove_dir_all(host.path(conf::K3S_SOURCE)).context("take k3s away")?;
+            lab.net().plug(host.index)?;
         }
         let began = Instant::now();
         let mut agents = Agents(Vec::new());

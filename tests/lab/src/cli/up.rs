@@ -143,7 +143,9 @@ impl Up {
 fn serve_web(lab: &Lab, rows: &[Row], progress: &mut Progress, within: Duration) -> Result<BTreeSet<String>> {
     let server = lab.host(&rows.iter().find(|row| row.role == "server").context("no server")?.name)?;
     pods::start_web(lab, server)?;
-    let hosts = pods::web_answers(lab, server, lab.hosts.len(), within)?;
+    progress.say("starting a web service with a pod on every host");
+    let hosts = pods::web_answers(lab, server, lab.hosts.len(), within);
+    let hosts = hosts.context("the web service does not run; `cargo lab kubectl get events` says why")?;
     progress.say(&format!("a web service answers from pods on {}", Vec::from_iter(hosts.clone()).join(", ")));
     Ok(hosts)
 }
