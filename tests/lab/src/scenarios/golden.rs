@@ -23,16 +23,14 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "an image that was made of a used server and not sealed, booted with user-data: it serves nothing, and says why",
         baked,
     )
-    .stand_in_only(DATA_APART),
+    .stand_in_only(super::DATA_MOUNT),
     Scenario::new(
         "golden-image",
         "a used machine's disk is refused as an image, sealed, and three machines made of it are three nodes",
         golden_image,
     )
-    .stand_in_only(DATA_APART),
+    .stand_in_only(super::DATA_MOUNT),
 ];
-
-const DATA_APART: &str = "the lab keeps the data of a real k3s outside the host's image";
 
 /// A machine that is a cluster of its own, so that its disk holds all that an image must not hold.
 const ALONE: &str = "servers = 1\nfounders = 1\nseeds = []\n";

@@ -16,7 +16,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "one machine invites two servers and a worker that have nothing; the worker is removed, and a server uninstalls",
     invite,
 )
-.long()];
+.long()
+.stand_in_only(super::DATA_MOUNT)];
 
 /// The longest that one command may take: some wait until k3s serves.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(240);

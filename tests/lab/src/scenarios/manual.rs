@@ -17,7 +17,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "manual",
     "what the README says, typed on a bare host: one machine forms, is used, and is uninstalled",
     manual,
-)];
+)
+.stand_in_only(super::DATA_MOUNT)];
 
 /// The commands of a page's section: the lines of its code blocks, and what stands in the first column of its tables.
 fn commands(page: &str, heading: &str) -> Result<Vec<String>> {

@@ -75,6 +75,9 @@ pub struct Scenario {
     run: fn(&mut Context) -> Result<()>,
 }
 
+/// Why scenarios that copy, replace or delete `/var/lib/rancher` need the stand-in: containerd cannot work on a host's overlay.
+const DATA_MOUNT: &str = "with a real k3s, /var/lib/rancher is a mount of the lab";
+
 /// When a scenario is run, unless somebody names it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum When {

@@ -10,7 +10,7 @@ use super::context::Context;
 use crate::host::Host;
 
 pub(super) const SCENARIOS: &[Scenario] = &[
-    Scenario::new("routine-move-data", "k3s is stopped by hand, its data moves to a disk that mounts late, and the server loses nothing", move_data),
+    Scenario::new("routine-move-data", "k3s is stopped by hand, its data moves to a disk that mounts late, and the server loses nothing", move_data).stand_in_only(super::DATA_MOUNT),
     Scenario::new("routine-data-replaced", "the data is replaced under a running k3s: Muster reports it, and the manual's way out loses no write", data_replaced).long(),
     Scenario::new("routine-restore-name", "a renamed host keeps its Node through a restore", restore_name).long(),
     Scenario::new("routine-installer", "k3s's installer leaves a server unit on a worker: it is named, and the worker serves", installer).long(),
