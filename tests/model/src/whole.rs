@@ -241,6 +241,8 @@ pub enum Action {
     Lose(usize),
 }
 
+/// The votes that a certificate needs.
+pub const FOUNDERS: usize = 2;
 /// Most clusters and ballots looked at.
 pub const MOST_CLUSTERS: usize = 3;
 const MOST_BALLOTS: u64 = 2;
@@ -266,7 +268,7 @@ pub fn ca(cluster: u8) -> CaHash {
 fn settings() -> &'static (Settings, Arc<HashedParameters>) {
     static MADE: OnceLock<(Settings, Arc<HashedParameters>)> = OnceLock::new();
     MADE.get_or_init(|| {
-        let settings = testing::settings(&[("MUSTER_FOUNDERS", "2")]);
+        let settings = testing::settings(&[("MUSTER_FOUNDERS", &FOUNDERS.to_string())]);
         let shared = Arc::new(settings.parameters().into());
         (settings, shared)
     })
@@ -474,7 +476,10 @@ impl State {
         let plan = decide(seen, &settings().0);
         let mut record = plan.commit.as_deref().cloned().unwrap_or_else(|| self.machines[n].record.clone());
         record.peers.clear();
-        record.heard.clone_from(&bare(self.machines.len()).heard);
+        // Only the liar can be a new identity, and it matters whether the ledger lists it.
+        if !model.liar {
+            record.heard.clone_from(&bare(self.machines.len()).heard);
+        }
         if model.keeps && record.era > self.machines[n].record.era {
             record.data = muster::ledger::Data::None;
         }

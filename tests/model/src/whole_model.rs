@@ -5,7 +5,7 @@ use muster::ledger::Data;
 use stateright::{Model, Property};
 
 use crate::models::{OVER, is_over};
-use crate::whole::{Action, LIES, Machine, State, Whole, ca, id};
+use crate::whole::{Action, FOUNDERS, LIES, Machine, State, Whole, ca, id};
 
 impl Whole {
     /// A turn of one agent: the write, then what is said, then the steps. A crash may cut it after the write.
@@ -262,6 +262,12 @@ impl Model for Whole {
         if self.liar {
             properties.push(Property::always("no era ends by a lie", |_, s: &State| {
                 s.machines.iter().all(|m| m.record.era == 1)
+            }));
+            // Otherwise machines that these have not heard of could still choose another certificate.
+            properties.push(Property::always("a stored certificate has its votes", |_, s: &State| {
+                let votes = || s.machines.iter().filter_map(|m| m.record.register.accepted.as_ref());
+                let mut stored = s.machines.iter().filter_map(|m| m.record.certificate.as_ref());
+                stored.all(|stored| votes().filter(|vote| vote.certificate == *stored).count() >= FOUNDERS)
             }));
         }
         if self.lose {

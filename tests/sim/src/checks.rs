@@ -11,6 +11,17 @@ use muster::ledger::{Data as Kept, Record};
 use crate::machine::{Data, Machine};
 use crate::world::World;
 
+/// The name under which the coverage counts histories that end with two clusters because of an operator's error.
+pub const WRONG_ANNULMENT: &str = "wrong-annulment";
+
+/// The cluster whose data is on a machine's disk.
+fn cluster_of(machine: &Machine) -> Option<usize> {
+    match machine.disk.data {
+        Data::Server { cluster, .. } | Data::Agent { cluster } => Some(cluster),
+        Data::Empty => None,
+    }
+}
+
 /// What was voted for and stored, by whom, over the whole history.
 #[derive(Debug, Default)]
 pub struct Truth {
@@ -28,6 +39,10 @@ pub struct Truth {
     shown: Vec<(usize, CaHash)>,
     /// What each ballot carried.
     carried: Vec<(u64, Ballot, ClusterId)>,
+    /// Eras that an operator annulled.
+    annulled: BTreeSet<u64>,
+    /// Clusters that an operator annulled while all machines with their data were out of sight.
+    annulled_unseen: BTreeSet<usize>,
 }
 
 impl Truth {
@@ -88,7 +103,8 @@ impl World {
         let me = self.identities[usize::from(machine.disk.identity)].clone();
         let identity = usize::from(machine.disk.identity);
         self.vote_counts(voter, identity, &record, &me);
-        self.certificate_counts(&record, identity, &me);
+        self.certificate_counts(&record);
+        self.annulment_counts(number, &record, &me);
     }
 
     /// Nobody gives up, as those of a member that was removed, the data of one that its cluster lists where it is.
@@ -144,17 +160,7 @@ impl World {
         }
     }
 
-    /// Whether all but one of the votes that a certificate needs were cast, its founder's own last one included, and a liar calls it chosen: its
-    /// word is one vote, and no more.
-    fn is_lied_through(&self, certificate: &Arc<Certificate>, identity: usize, me: &NodeId) -> bool {
-        let own = |by: &[usize]| usize::from(certificate.founder == *me && !by.contains(&identity));
-        let votes = self.truth.votes.iter().filter(|(_, _, voted, _)| voted == certificate);
-        let most = votes.map(|(_, _, _, by)| by.len() + own(by)).max().unwrap_or_else(|| own(&[]));
-        let said = self.liar.as_ref().is_some_and(|liar| liar.said.contains(certificate));
-        said && most + 1 >= self.settings[0].founders
-    }
-
-    fn certificate_counts(&mut self, record: &Record, identity: usize, me: &NodeId) {
+    fn certificate_counts(&mut self, record: &Record) {
         let Some(certificate) = &record.certificate else { return };
         let stored = (record.era, certificate.cluster_id.clone());
         if self.truth.stored.contains(&stored) {
@@ -163,14 +169,42 @@ impl World {
         if self.truth.stored.iter().any(|(era, _)| *era == record.era) {
             self.broken(|| format!("two certificates are believed in era {}", record.era));
         }
-        if self.is_lied_through(certificate, identity, me) {
-            self.choose(certificate);
-        }
         let chosen = self.truth.chosen.iter().any(|c| c.cluster_id == certificate.cluster_id);
         if !chosen && !self.control.without_votes() {
             self.broken(|| "a certificate was stored that was not chosen".to_owned());
         }
         self.truth.stored.push(stored);
+    }
+
+    /// Notes the clusters that still exist when an operator annuls their era, and that the machine cannot see.
+    fn annulment_counts(&mut self, number: u8, record: &Record, me: &NodeId) {
+        let machine = &self.machines[usize::from(number) - 1];
+        let Some(era) = record.annulment.as_ref().filter(|one| one.by == *me).map(|one| one.era) else {
+            return;
+        };
+        if !machine.words.has_annulled(era) || !self.truth.annulled.insert(era) {
+            return;
+        }
+        let is_seen = |holder: &&Machine| {
+            let id = &self.identities[usize::from(holder.disk.identity)];
+            id == me || machine.ears.view.peers.get(id).is_some_and(|peer| peer.live)
+        };
+        let machines = self.machines.iter().filter(|machine| !machine.gone);
+        let (seen, unseen): (Vec<_>, Vec<_>) = machines.partition(is_seen);
+        let [seen, unseen] =
+            [seen, unseen].map(|holders| holders.into_iter().filter_map(cluster_of).collect::<BTreeSet<_>>());
+        self.truth.annulled_unseen.extend(unseen.difference(&seen));
+    }
+
+    /// Whether a cluster serves because of a wrong annulment, which no protocol can prevent: an operator
+    /// annulled it while it was out of sight, and others have joined its founder. All its servers must report that.
+    fn is_wrongly_annulled(&self, cluster: usize) -> bool {
+        let holders = || self.machines.iter().filter(|machine| cluster_of(machine) == Some(cluster));
+        let mut servers = holders().filter(|one| one.up && matches!(one.disk.data, Data::Server { .. }));
+        let was_joined = holders().count() > 1 || self.etcds[cluster].members.len() > 1;
+        self.truth.annulled_unseen.contains(&cluster)
+            && was_joined
+            && servers.all(|server| server.why.iter().any(|why| why.rule == Rule::AnnulmentRefused))
     }
 
     /// What a machine says must be on its disk, and never behind what it said before.
@@ -302,10 +336,7 @@ impl World {
         let mut clusters: Vec<usize> = Vec::new();
         let mut broken = None;
         for machine in self.machines.iter().filter(|machine| machine.up) {
-            let data = match machine.disk.data {
-                Data::Server { cluster, .. } | Data::Agent { cluster } => cluster,
-                Data::Empty => continue,
-            };
+            let Some(data) = cluster_of(machine) else { continue };
             let serving = machine.phase == Some(muster::core::Phase::Serving);
             if serving && machine.disk.config == Some(K3sWanted::Provisional) {
                 broken = Some(format!("{} serves and is still armed to found", machine.name));
@@ -318,7 +349,10 @@ impl World {
                 broken = Some(format!("{} still runs a cluster that was not chosen", machine.name));
             }
         }
-        if clusters.len() > 1 {
+        if clusters.len() == 2 && clusters.iter().any(|cluster| self.is_wrongly_annulled(*cluster)) {
+            self.coverage.fault(WRONG_ANNULMENT);
+            self.say(0, || "two clusters serve after a wrong annulment, and the old one says so".to_owned());
+        } else if clusters.len() > 1 {
             broken = Some("two clusters serve at the end".to_owned());
         }
         if let Some(machine) = self

@@ -26,8 +26,6 @@ pub struct Liar {
     pub identity: u8,
     /// When it speaks next.
     pub next: Duration,
-    /// The certificates that it called chosen.
-    pub said: Vec<Arc<Certificate>>,
     counter: u64,
 }
 
@@ -42,7 +40,7 @@ impl World {
         let own = identity(&self.dice.bytes());
         self.identities.push(own);
         let identity = u8::try_from(self.identities.len() - 1).unwrap_or(u8::MAX);
-        self.liar = Some(Liar { identity, next: self.now, said: Vec::new(), counter: 0 });
+        self.liar = Some(Liar { identity, next: self.now, counter: 0 });
     }
 
     /// Says something to one machine.
@@ -80,14 +78,14 @@ impl World {
             }
             None => format!("a liar tells node{to} that era {} is over", over.era),
         });
-        liar.said.extend(certificate.clone());
         Some(Claim {
             owner: by,
             generation: 1,
             counter: liar.counter,
             name: NAME.to_owned(),
             address: address(250),
-            eligible: false,
+            // Like a real server. A liar that offered to vote would take part in the founding.
+            eligible: certificate.is_some(),
             era: if certificate.is_some() { like.era } else { like.era + 1 },
             register: None,
             proposal: None,
@@ -123,8 +121,7 @@ mod tests {
     fn a_member_that_lies_splits_nobody() {
         let script = |place: usize| Script { lies: true, ..Script::of(1 + place as u64) };
         let totals = run_all(300, 2, &script);
-        // A lie may leave a founding that waits for ever, by name: a person ends that.
-        assert!(totals.violations.is_empty(), "{:?}", totals.violations);
+        assert!(totals.is_clean(), "{:?} {:?}", totals.violations, totals.stuck);
         let text = totals.coverage.json().to_string();
         assert!(text.contains("lied: chosen") && text.contains("lied: annulled"), "{text}");
         assert!(totals.formed > 200, "only {} formed", totals.formed);

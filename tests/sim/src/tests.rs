@@ -83,6 +83,30 @@ fn histories_that_went_wrong_once_end_well() {
     }
 }
 
+/// In each, a false report reaches a founder that lacks one vote.
+#[test]
+fn a_false_report_chooses_no_cluster() {
+    let seeds = [
+        879_122_987_872,
+        879_122_990_430,
+        544_989_358_598,
+        879_122_993_383,
+        879_122_993_575,
+        879_122_991_709,
+    ];
+    for seed in seeds {
+        let history = run(Script { lies: true, ..Script::of(seed) });
+        assert!(history.violation.is_none() && !history.stuck, "{}", history.verdict());
+    }
+}
+
+#[test]
+fn two_clusters_after_a_wrong_annulment_are_reported_and_counted() {
+    let history = run(Script::of(405_741_414_933));
+    assert_eq!(history.violation, None);
+    assert!(history.coverage.json().to_string().contains(crate::checks::WRONG_ANNULMENT));
+}
+
 #[test]
 fn an_upgrade_with_reboots_and_a_new_key_survives_a_crash_at_every_step() {
     // All three at once, without other faults.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::{LiveCheck, Move, Other, Own, Terms, api, fenced, founders, judge, restore};
+use super::{LiveCheck, Move, Other, Own, Terms, api, fenced, founders, judge, restore, trust};
 use crate::config::Settings;
 use crate::core::{CaHash, Known, Phase, Rule, Why};
 use crate::decide::database;
@@ -13,6 +13,9 @@ use crate::decide::plan::{Act, K3sWanted, Plan, SOON, WAITING, commits, store, w
 use crate::founding::{Permission, PermissionClaim, Proposal};
 use crate::gossip::Role;
 use crate::ledger::{Data, Record};
+
+/// The reasons of a founding that waits for more voters.
+const LACKS_VOTERS: [Rule; 3] = [Rule::WaitingForFounders, Rule::WaitingForPromises, Rule::WaitingForVotes];
 
 struct Checks<'a>(&'a BTreeMap<IpAddr, Known<CaHash>>);
 
@@ -72,14 +75,20 @@ fn judged(seen: &Observed, settings: &Settings) -> Plan {
         return plan;
     }
     let own = own(seen, settings);
-    // A machine that does not gossip does not vote.
-    let speaking = seen.peers.peers.values().filter(|peer| !peer.quiet);
-    let others: Vec<Other> = speaking.map(|peer| other(peer, settings)).collect();
+    // A machine that does not gossip does not vote. Neither does one that reports a certificate, and its
+    // report alone must not enter it in the ledger as a participant.
+    let voting = seen.peers.peers.values().filter(|peer| !peer.quiet && peer.claim.certificate.is_none());
+    let others: Vec<Other> = voting.map(|peer| other(peer, settings)).collect();
     let terms = terms(seen, settings);
     let judgement = judge(&own, &others, &terms, &Checks(&seen.checks));
     let mut plan = waits(judgement.phase, Why::named("", "", ""), WAITING);
     plan.why = judgement.why;
     plan.why.iter_mut().for_each(|why| founders::explain(seen, settings, why));
+    if let Some(report) = trust::unconfirmed(seen, settings) {
+        // If the report is true, the missing voters have stopped voting, and the wait for them has no end.
+        let lacks_voters = plan.why.first().is_some_and(|why| why.is_any(&LACKS_VOTERS));
+        plan.why.insert(if lacks_voters { 0 } else { plan.why.len() }, report);
+    }
     let record = &seen.record;
     for step in judgement.moves {
         let mut next = Record::clone(record);

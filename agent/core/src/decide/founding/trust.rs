@@ -1,8 +1,8 @@
 //! When this machine accepts a claim that the cluster exists, or that an era is over.
 //!
-//! Anyone with the cluster token can claim either under a new identity, so each claim counts as one vote. A
-//! machine that takes part in the founding needs `founders` of them. Any other machine knows no peers: it
-//! listens briefly and accepts what nobody contradicts.
+//! Anyone with the cluster token can claim either under a new identity. The invariant: a machine that has
+//! promised stores only a chosen certificate, whatever one machine outside the founding reports. Any other
+//! machine knows no peers: it listens briefly and accepts what nobody contradicts.
 //!
 //! Claims of version 0.1.0 are enough for this: they are signed, and hold their owner's vote or the certificate that it knows to be chosen.
 
@@ -28,8 +28,7 @@ pub(in crate::decide) fn certificate(seen: &Observed, settings: &Settings) -> Op
         return None;
     }
     let record = &seen.record;
-    let mut heard =
-        seen.heard().filter(|claim| claim.certificate.as_ref().is_some_and(|one| one.era == record.era));
+    let mut heard = reporters(seen);
     let by = heard.next()?;
     let certificate = by.certificate.as_ref()?;
     if let Some(other) = heard.find(|other| {
@@ -47,37 +46,58 @@ pub(in crate::decide) fn certificate(seen: &Observed, settings: &Settings) -> Op
                     show), and make the machines of the other one new nodes: muster reset";
         return Some(waits(Phase::Parked, Why::new(Rule::CertificateDisputed, detail, next), STEADY));
     }
-    let unproven = |cause: String, next: &'static str, wake: Duration| {
-        let detail =
-            format!("{} reports that {} created a cluster; {cause}", by.name, certificate.founder_name);
-        Some(waits(Phase::Seeking, Why::new(Rule::CertificateUnproven, detail, next), wake))
-    };
     if record.register == Register::default() {
         if seen.age(seen.watch.started) < LISTENS {
             let cause = format!(
                 "this machine listens for {} s, in case others know of another cluster",
                 LISTENS.as_secs()
             );
-            return unproven(cause, "then it joins", SOON);
+            return Some(waits(Phase::Seeking, unproven(by, certificate, &cause, "then it joins"), SOON));
         }
         return Some(store(seen, certificate.clone()));
     }
     let confirmations = confirmations(seen, settings, certificate);
     let enough = confirmations + usize::from(votes_last(seen, certificate)) >= settings.founders;
-    if enough || voted_for_claimant(seen, certificate) {
+    if enough && has_witness(seen, certificate) || voted_for_claimant(seen, certificate) {
         return Some(store(seen, certificate.clone()));
     }
     // Voting on this certificate continues, which is safe even if a peer lies about the outcome.
     if is_voted_on(seen, certificate) {
         return None;
     }
-    let cause = format!(
-        "{confirmations} of {} machines confirm it, and this one has voted for another",
-        settings.founders
-    );
-    let next = "no cluster is created meanwhile. Continues when more machines of that cluster answer. To \
-                join it at once, make this machine a new node: muster reset";
-    unproven(cause, next, WAITING)
+    Some(waits(Phase::Seeking, unconfirmed(seen, settings)?, WAITING))
+}
+
+/// The peers that report a chosen certificate of this era.
+fn reporters(seen: &Observed) -> impl Iterator<Item = &Claim> {
+    seen.heard().filter(|claim| claim.certificate.as_ref().is_some_and(|one| one.era == seen.record.era))
+}
+
+fn unproven(by: &Claim, certificate: &Certificate, cause: &str, next: &'static str) -> Why {
+    let detail = format!("{} reports that {} created a cluster; {cause}", by.name, certificate.founder_name);
+    Why::new(Rule::CertificateUnproven, detail, next)
+}
+
+/// Why a machine that has promised does not accept the reported certificate; `None` without a report.
+pub(super) fn unconfirmed(seen: &Observed, settings: &Settings) -> Option<Why> {
+    let by = reporters(seen).next()?;
+    let certificate = by.certificate.as_ref()?;
+    let cause = if has_witness(seen, certificate) {
+        let confirmations = confirmations(seen, settings, certificate);
+        format!("only {confirmations} of {} machines confirm it", settings.founders)
+    } else {
+        format!("no other machine confirms it, and {} is not known to have taken part", by.name)
+    };
+    let next = "continues when more machines of that cluster answer: start them. Only if they are gone and \
+                the report is true, make this machine a new node: muster reset";
+    Some(unproven(by, certificate, &cause, next))
+}
+
+/// Whether the reports rest on more than one stranger. A stranger's report must not replace the last missing
+/// vote: it binds no voter, so the others could still choose another certificate.
+fn has_witness(seen: &Observed, certificate: &Certificate) -> bool {
+    let took_part = |id: &NodeId| seen.record.heard.contains(id) || certificate.first_servers.contains(id);
+    reporters(seen).count() > 1 || reporters(seen).any(|claim| took_part(&claim.owner))
 }
 
 /// Counts the machines that report a certificate as chosen, or voted for it under one ballot. A forger can
@@ -109,8 +129,10 @@ fn votes_last(seen: &Observed, certificate: &Certificate) -> bool {
             && record.register.promised.as_ref() == Some(&proposal.ballot)
     };
     let voted = record.register.accepted.as_ref().is_some_and(|vote| *vote.certificate == *certificate);
-    let proposals = seen.heard().filter_map(|claim| claim.proposal.as_ref()).chain(&record.proposal);
-    certificate.founder == *id && !voted && proposals.into_iter().any(asked)
+    // Only the owner of a ballot proposes under it.
+    let theirs =
+        seen.heard().filter_map(|claim| claim.proposal.as_ref().filter(|one| one.ballot.node == claim.owner));
+    certificate.founder == *id && !voted && theirs.chain(&record.proposal).any(asked)
 }
 
 /// Whether this machine voted for a founder that claims to be chosen. A founder that lies misleads only its own voters.
@@ -120,10 +142,10 @@ fn voted_for_claimant(seen: &Observed, certificate: &Certificate) -> bool {
     voted && founder.is_some_and(|peer| peer.claim.certificate.as_deref() == Some(certificate))
 }
 
-/// Whether a machine that takes part in this founding proposes the certificate, or voted for it.
+/// Whether a live machine that takes part in this founding proposes the certificate, or voted for it.
 fn is_voted_on(seen: &Observed, certificate: &Certificate) -> bool {
     let own = (&seen.record.register, seen.record.proposal.as_ref());
-    let others = seen.heard().filter(|claim| claim.era == certificate.era && claim.certificate.is_none());
+    let others = seen.live().filter(|claim| claim.era == certificate.era && claim.certificate.is_none());
     let others = others.filter_map(|claim| Some((claim.register.as_ref()?, claim.proposal.as_ref())));
     others.chain([own]).any(|(register, proposal)| {
         let voted = register.accepted.as_ref().map(|vote| &*vote.certificate);

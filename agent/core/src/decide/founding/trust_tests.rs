@@ -191,3 +191,71 @@ fn machines_that_are_made_up_do_not_make_a_quorum() {
     record(&mut seen).heard.remove(&id(2));
     assert!(stored(&decide(&seen, &ours)).is_some(), "beside two, three strangers can be the founders");
 }
+
+/// Node 1 proposes a certificate, and node 2 has voted for it. Node 1 votes last, so one more vote is missing.
+fn one_vote_short(own: &Arc<Certificate>, ours: &Settings) -> Observed {
+    let mut seen = alone(ours);
+    let promised = Register { promised: Some(ballot(1, 1)), accepted: None };
+    record(&mut seen).register = promised.clone();
+    record(&mut seen).proposal = Some(Proposal { ballot: ballot(1, 1), certificate: Some(own.clone()) });
+    let accepted = Some(Accepted { ballot: ballot(1, 1), certificate: own.clone() });
+    hears(&mut seen, Claim { register: Some(Register { accepted, ..promised }), ..claim(2, ours) }, ours);
+    seen
+}
+
+#[test]
+fn a_strangers_report_does_not_replace_the_last_vote() {
+    let ours = settings(&[]);
+    let parameters_hash = ours.parameters().hash();
+    let own = Arc::new(Certificate { parameters_hash, ..Certificate::clone(&certificate(1)) });
+    let mut seen = one_vote_short(&own, &ours);
+    comes_later(&mut seen, server(9, &own, &ours), &ours);
+    let plan = decide(&seen, &ours);
+    assert_eq!(plan.commit, None, "neither the certificate nor the stranger enters the ledger");
+    assert_eq!([&*plan.why[0].rule, &*plan.why[1].rule], ["certificate-unproven", "waiting-for-votes"]);
+}
+
+#[test]
+fn a_second_report_confirms_a_strangers() {
+    let (ours, own) = (settings(&[]), certificate(1));
+    let mut seen = one_vote_short(&own, &ours);
+    comes_later(&mut seen, server(8, &own, &ours), &ours);
+    comes_later(&mut seen, server(9, &own, &ours), &ours);
+    assert_eq!(stored(&decide(&seen, &ours)), Some(&own));
+}
+
+#[test]
+fn a_participants_report_replaces_the_vote_that_it_no_longer_publishes() {
+    let (ours, own) = (settings(&[]), certificate(1));
+    let mut met = one_vote_short(&own, &ours);
+    hears(&mut met, server(3, &own, &ours), &ours);
+    assert_eq!(stored(&decide(&met, &ours)), Some(&own));
+
+    let own = Arc::new(Certificate { first_servers: vec![id(1), id(3)], ..Certificate::clone(&own) });
+    let mut listed = one_vote_short(&own, &ours);
+    comes_later(&mut listed, server(3, &own, &ours), &ours);
+    assert_eq!(stored(&decide(&listed, &ours)), Some(&own));
+}
+
+#[test]
+fn a_stranger_cannot_propose_under_the_ballot_of_another_machine() {
+    let ours = settings(&[("MUSTER_FOUNDERS", "2")]);
+    let forged = Arc::new(Certificate { first_servers: vec![id(9)], ..Certificate::clone(&certificate(1)) });
+    let proposal = Some(Proposal { ballot: ballot(1, 3), certificate: Some(forged.clone()) });
+    let mut seen = founding(&ours);
+    record(&mut seen).heard.remove(&id(2));
+    comes_later(&mut seen, Claim { proposal, ..server(9, &forged, &ours) }, &ours);
+    assert_eq!(stored(&decide(&seen, &ours)), None);
+}
+
+#[test]
+fn a_dead_voter_does_not_hide_a_cluster_that_too_few_machines_confirm() {
+    let (ours, real) = (settings(&[]), certificate(4));
+    let mut seen = founding(&ours);
+    hears(&mut seen, Claim { register: Some(votes(&real)), ..claim(5, &ours) }, &ours);
+    view(&mut seen).peers.get_mut(&id(5)).unwrap().live = false;
+    hears(&mut seen, server(4, &real, &ours), &ours);
+    let plan = decide(&seen, &ours);
+    assert_eq!((rule(&plan), &plan.commit), ("certificate-unproven", &None));
+    assert!(plan.why[0].next.contains("muster reset"), "{:?}", plan.why);
+}
