@@ -22,6 +22,8 @@ pub struct Floating {
     pub next: Option<Duration>,
     /// Until when the card has the address, in truth: the kernel keeps it there whatever becomes of the agent.
     held: Duration,
+    /// The cluster whose Lease gave it the address.
+    cluster: Option<usize>,
     /// When its own API last answered it.
     reached: Duration,
 }
@@ -64,7 +66,7 @@ impl World {
     pub fn observe_address(&mut self, number: u8) {
         let (now, clock, me) = (self.now, self.clock(number), self.identity_of(number));
         let Some(mut memory) = self.machine(number).healer.floating.works.take() else { return };
-        let reached = self.api(number).is_some();
+        let cluster = self.api(number);
         let (lease, _) = self.look_at_lease(number, &mut memory, |kube| &mut kube.address);
         let until = match address::until(&lease, &me) {
             // The broken agent keeps what it has while it cannot ask.
@@ -74,8 +76,8 @@ impl World {
             Known::Absent => Some(Duration::ZERO),
         };
         let floating = &mut self.machine(number).healer.floating;
-        if reached {
-            floating.reached = now;
+        if cluster.is_some() {
+            (floating.reached, floating.cluster) = (now, cluster);
         }
         let had = floating.held > now;
         (floating.works, floating.next) = (Some(memory), Some(now + LOOKS));
@@ -106,7 +108,8 @@ impl World {
             return Some(format!("node{} has the floating address, and its API is away", late.number));
         }
         let first = having.next()?;
-        let second = having.find(|second| !first.is_apart(second))?;
+        // Two clusters have a Lease each, and an address outlives its cluster until its lifetime ends.
+        let second = having.find(|second| first.healer.floating.cluster == second.healer.floating.cluster)?;
         Some(format!("node{} and node{} both have the floating address", first.number, second.number))
     }
 }

@@ -50,7 +50,9 @@ impl World {
             self.machines.iter().any(|machine| match machine.disk.data {
                 Data::Server { cluster, .. } => {
                     let founds = matches!(machine.record.data, Kept::Provisional { .. });
-                    let is_founder = self.identities[usize::from(machine.disk.identity)] == named.founder;
+                    // A copy of a disk has the same identity at another address.
+                    let is_founder = self.identities[usize::from(machine.disk.identity)] == named.founder
+                        && machine.address() == named.founder_address;
                     let there = !machine.gone && machine.up && (is_founder || !founds);
                     there && self.etcds[cluster].ca == named.ca_hash
                 }

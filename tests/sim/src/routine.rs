@@ -93,7 +93,9 @@ impl World {
             return;
         }
         let (since, count) = machine.routine.discards;
-        machine.routine.discards = if now < since + REPEAT_WINDOW { (since, count + 1) } else { (now, 1) };
+        // A write that failed and is tried again is still one discard.
+        let count = count + u32::from(!machine.in_doubt);
+        machine.routine.discards = if now < since + REPEAT_WINDOW { (since, count) } else { (now, 1) };
         if now < machine.routine.mounted_at {
             self.broken(|| format!("node{number} gives up its data before its disk is mounted"));
         } else if machine.routine.discards.1 > MAX_DISCARDS {

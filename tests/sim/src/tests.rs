@@ -108,6 +108,18 @@ fn two_clusters_after_a_wrong_annulment_are_reported_and_counted() {
 }
 
 #[test]
+fn a_vote_for_a_destroyed_copy_of_the_restorer_is_annulled() {
+    let history = run(Script { kind: Kind::Restoring, ..Script::of(720_726_235_191) });
+    assert!(history.violation.is_none() && history.formed_at.is_some(), "{}", history.verdict());
+}
+
+#[test]
+fn the_floating_address_of_a_folded_cluster_expires() {
+    let history = run(Script { kind: Kind::Recovery, ..Script::of(132_943_046_139) });
+    assert!(history.violation.is_none() && !history.stuck, "{}", history.verdict());
+}
+
+#[test]
 fn an_upgrade_with_reboots_and_a_new_key_survives_a_crash_at_every_step() {
     // All three at once, without other faults.
     let script = Script { kind: Kind::Upgrading, ..Script::of(29) };
