@@ -87,6 +87,7 @@ const ABOUT: &[Rule] = &[
     Rule::MusterUpgradeHalted,
     Rule::MusterUpgradeSkipped,
     Rule::RebootDue,
+    Rule::RebootHeld,
     Rule::Rebooting,
     Rule::K3sUpgrade,
     Rule::K3sUpgradeHalted,

@@ -9,8 +9,8 @@ use super::keys::{Key, Value, ValueKind};
 use super::merge::Merged;
 use super::problem::{ConfigError, MOST_PROBLEMS, shortened};
 use super::settings::{
-    BackupSettings, Engine, FoundingMode, Healing, HealingMode, HostSettings, K3sSettings, Limits, Seed,
-    Settings, StoreSettings, Timing,
+    BackupSettings, Engine, FoundingMode, Healing, HealingMode, HostSettings, K3sSettings, Limits, Reboots,
+    Seed, Settings, StoreSettings, Timing,
 };
 use super::show::{key_of, masked_text};
 use super::{k3s_keys, names, node_labels};
@@ -324,12 +324,13 @@ impl Checker<'_> {
         let drain = self.within(Key::HealingDrainS, 0..=3_600, "seconds").map(Duration::from_secs);
         let notices = self.choice(Key::HealingNotices, &[("leave", true), ("ignore", false)]);
         let reboots = self.text(Key::HostReboots, |text| match text {
-            "by-hand" => Ok(false),
-            "in-turn" if mode == Some(HealingMode::Off) => {
-                Err("in-turn needs healing.mode = \"auto\"".into())
+            "by-hand" => Ok(Reboots::ByHand),
+            "in-turn" | "forced" if mode == Some(HealingMode::Off) => {
+                Err(format!("{text} needs healing.mode = \"auto\""))
             }
-            "in-turn" => Ok(true),
-            _ => Err("valid values are by-hand and in-turn".into()),
+            "in-turn" => Ok(Reboots::InTurn),
+            "forced" => Ok(Reboots::Forced),
+            _ => Err("valid values are by-hand, in-turn and forced".into()),
         });
         let (notices, reboots) = (notices?, reboots?);
         Some(Healing { mode: mode?, grace: grace?, patience: patience?, drain: drain?, notices, reboots })

@@ -202,7 +202,7 @@ keys! {
     HostPackages "host.packages" List list(&[]),
         "Packages to install with the distribution's package manager: `iscsi`, `nfs`.";
     HostReboots "host.reboots" Text text("by-hand"),
-        "Who [reboots](operations.md#reboots) a machine whose system asks for it: you (`by-hand`), or Muster, one machine at a time (`in-turn`).";
+        "Who [reboots](operations.md#reboots) a machine whose system asks for it: you (`by-hand`), or Muster, one machine at a time (`in-turn`). `forced` is `in-turn`, even if a pod cannot move.";
     HostFirewall "host.firewall" Text text("report"),
         "What to do about ufw or firewalld: `report`, or `open` the [ports](host.md#the-firewall) that k3s needs.";
     HostMaxFsyncMs "host.max-fsync-ms" Whole whole(Limits::default().max_fsync_ms),

@@ -78,7 +78,7 @@ pub use next_token::{NextToken, Stage};
 pub use problem::{ConfigError, ConfigErrors};
 pub use settings::{
     BackupSettings, BinarySource, DatastoreSettings, Engine, FoundingMode, Healing, HealingMode,
-    HostSettings, K3sSettings, Limits, Seed, Settings, StoreSettings, Timing,
+    HostSettings, K3sSettings, Limits, Reboots, Seed, Settings, StoreSettings, Timing,
 };
 pub(crate) use show::key_of;
 pub use show::{ShownSetting, table};

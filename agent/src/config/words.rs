@@ -27,7 +27,7 @@ fn words(key: Key) -> &'static [&'static str] {
         Key::DiscoveryOpenstackFind => &["none", "metadata:"],
         Key::DiscoveryDigitaloceanFind => &["none", "tag:"],
         Key::HealingMode | Key::BackupMode => &["auto", "off"],
-        Key::HostReboots => &["by-hand", "in-turn"],
+        Key::HostReboots => &["by-hand", "in-turn", "forced"],
         Key::HealingNotices => &["leave", "ignore"],
         Key::BackupRestore => &["ask", "latest"],
         _ => &[],

@@ -7,6 +7,7 @@ pub mod exec;
 pub mod floating;
 pub mod fs;
 pub mod http;
+pub mod inhibitor;
 pub mod lines;
 pub mod link;
 pub mod mounts;

@@ -28,6 +28,25 @@ pub struct Pod {
     pub name: String,
     /// Whether a controller recreates it elsewhere. Otherwise an eviction deletes it permanently.
     pub controlled: bool,
+    /// Whether it was evicted or deleted, and has not stopped yet.
+    pub terminating: bool,
+}
+
+/// Why these pods, which a drain has left on a machine, hold its reboot. A terminating pod does not: its budget
+/// has agreed.
+#[must_use]
+pub fn holds_reboot(left: &[Pod]) -> Option<String> {
+    let named = |controlled: bool| {
+        let mut pods = left.iter().filter(|pod| !pod.terminating && pod.controlled == controlled);
+        let first = pods.next()?;
+        let more = Some(pods.count()).filter(|more| *more > 0).map(|more| format!(" and {more} more"));
+        Some(format!("{}/{}{}", first.namespace, first.name, more.unwrap_or_default()))
+    };
+    // The kubelet marks all pods as ended when the machine shuts down.
+    let lost = named(false).map(|pods| format!("no controller would start the pod {pods} again"));
+    lost.or_else(|| {
+        Some(format!("Kubernetes refuses to evict the pod {} (see kubectl get pdb -A)", named(true)?))
+    })
 }
 
 #[derive(Deserialize)]
@@ -258,6 +277,20 @@ impl KubeApi<'_> {
         }
     }
 
+    /// As [`Self::drain`], but if the machine has a pod without a controller, nothing is cordoned or evicted.
+    pub async fn drain_unless_lost(
+        &self,
+        node: &str,
+        uid: &str,
+        at_most: Duration,
+    ) -> Result<Vec<Pod>, KubeError> {
+        let pods = self.movable_pods(node).await?;
+        if pods.iter().any(|pod| !pod.controlled && !pod.terminating) {
+            return Ok(pods);
+        }
+        self.drain(node, uid, false, at_most).await
+    }
+
     /// Keeps new pods away from a machine and moves its own away, for at most this long. What is left is returned. Pods without a
     /// controller are evicted only from a machine that `ends` as a member: the eviction deletes them, and no other machine starts
     /// them again.
@@ -270,12 +303,15 @@ impl KubeApi<'_> {
     ) -> Result<Vec<Pod>, KubeError> {
         self.edit_node(node, uid, cordoned).await?;
         let end = tokio::time::Instant::now() + at_most;
+        // Even without any time, only a refused eviction may leave a pod running.
+        let mut was_asked = false;
         loop {
             let left = self.movable_pods(node).await?;
             let moves = |pod: &&Pod| pod.controlled || ends;
-            if !left.iter().any(|pod| moves(&pod)) || tokio::time::Instant::now() >= end {
+            if !left.iter().any(|pod| moves(&pod)) || was_asked && tokio::time::Instant::now() >= end {
                 return Ok(left);
             }
+            was_asked = true;
             for pod in left.iter().filter(moves) {
                 if let Err(error) = self.evict(pod).await {
                     tracing::warn!(error = %chain(&error), "a pod was not moved; tried again");
@@ -339,6 +375,7 @@ fn movable(body: &[u8]) -> Result<Vec<Pod>, serde_json::Error> {
             namespace: text(&pod["metadata"]["namespace"]),
             name: text(&pod["metadata"]["name"]),
             controlled: owners(pod).any(|owner| owner["controller"] == true),
+            terminating: !pod["metadata"]["deletionTimestamp"].is_null(),
         })
         .collect())
 }
@@ -392,5 +429,20 @@ mod tests {
         let stays = |pod: &Pod| !pod.controlled;
         let list = movable(list.to_string().as_bytes()).unwrap();
         assert_eq!(list.iter().filter(|pod| stays(pod)).count(), 1, "an eviction would delete it for good");
+    }
+
+    #[test]
+    fn a_pod_holds_a_reboot_until_it_terminates() {
+        let pod = |name: &str, controlled, terminating| Pod {
+            namespace: "n".into(),
+            name: name.into(),
+            controlled,
+            terminating,
+        };
+        assert_eq!(holds_reboot(&[pod("slow", true, true), pod("deleted", false, true)]), None);
+        let refused = [pod("db-0", true, false), pod("db-1", true, false)];
+        assert!(holds_reboot(&refused).unwrap().contains("refuses to evict the pod n/db-0 and 1 more"));
+        let lost = [pod("web", true, false), pod("bare", false, false)];
+        assert_eq!(holds_reboot(&lost).unwrap(), "no controller would start the pod n/bare again");
     }
 }

@@ -108,8 +108,8 @@ fn own(status: &Status, found: &mut Vec<Finding>) {
             if status.phase == Phase::Parked || person(why) { FixedBy::You } else { FixedBy::Muster };
         found.push(finding(fixed_by, Some(status.since_seconds.max(0.0) as u64), why.clone()));
     }
-    let old_names = status.why.iter().filter(|why| why.rule == Rule::NodeOfOldName);
-    found.extend(old_names.map(|why| finding(FixedBy::You, None, why.clone())));
+    let lasting = status.why.iter().filter(|why| why.is_any(&[Rule::NodeOfOldName, Rule::RebootHeld]));
+    found.extend(lasting.map(|why| finding(FixedBy::You, None, why.clone())));
     found.extend(status.notes.iter().map(|why| finding(FixedBy::You, None, why.clone())));
     // While k3s does not serve here, a row that stops k3s is the likely cause.
     let stops = |why: &Why| {

@@ -79,6 +79,7 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::TokenRetired, FILES),
     (Rule::TokenChanging, FILES),
     (Rule::RebootDue, Restores),
+    (Rule::RebootHeld, Outside("no pod holds a drain in the simulator")),
     (Rule::Rebooting, Restores),
     (Rule::SecretsKeyChanging, Looks),
     (Rule::MusterUpgrade, FILES),

@@ -331,7 +331,7 @@ impl ClusterOps for InMemory<'_, '_> {
         }
     }
 
-    async fn drain(&mut self, node: &NodeSeen, _: bool) -> Outcome {
+    async fn drain(&mut self, node: &NodeSeen, _: muster::engine::DrainFor) -> Outcome {
         let Some(cluster) = self.cluster() else { return Outcome::Failed("no answer".to_owned()) };
         let (world, number) = (&mut *self.one.world, self.one.number);
         let most = world.settings[usize::from(number) - 1].healing.drain;

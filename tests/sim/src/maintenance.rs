@@ -31,10 +31,11 @@ pub fn key_state(steps: u32) -> KeyState {
 
 impl World {
     pub fn observe_maintenance(&mut self, number: u8, heal: &mut HealSeen) {
+        let servers = self.settings[usize::from(number) - 1].servers;
         let hasty = self.control == Control::KeysNotLoaded;
         let machine = self.machine(number);
         let own = &mut machine.maintenance;
-        heal.restart.reboot = own.needs_reboot;
+        (heal.restart.reboot, heal.restart.servers) = (own.needs_reboot, servers);
         if !matches!(machine.disk.data, Data::Server { .. }) {
             own.keys_request = None;
             return;

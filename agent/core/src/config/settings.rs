@@ -237,8 +237,17 @@ pub struct Healing {
     pub drain: Duration,
     /// Whether a cloud's notice that this machine will be taken away makes it leave.
     pub notices: bool,
-    /// Whether this machine asks the healer for a reboot when its system needs one.
-    pub reboots: bool,
+    pub reboots: Reboots,
+}
+
+/// Who reboots this machine when its system needs that.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reboots {
+    ByHand,
+    /// Muster, once the machine's pods have moved.
+    InTurn,
+    /// Muster, even if pods cannot move.
+    Forced,
 }
 
 impl Default for Healing {
@@ -252,7 +261,7 @@ impl Default for Healing {
             patience: Duration::from_secs(240),
             drain: Duration::from_secs(60),
             notices: true,
-            reboots: false,
+            reboots: Reboots::ByHand,
         }
     }
 }

@@ -102,6 +102,7 @@ fn restart_claim(seen: &Observed, record: &Record, role: Option<Role>) -> Restar
         halted: record.halted().cloned().filter(|_| server),
         etcd: heal::etcd_claim(seen),
         reboot: heal::asks_for_reboot(seen),
+        forced: seen.heal.restart.reboot && seen.heal.restart.forced,
         keys: heal::keys_claim(seen),
         muster: seen.heal.restart.muster.clone().map(|mut own| {
             // Servers keep the claims of thousands of agents.

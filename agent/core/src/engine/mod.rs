@@ -11,7 +11,7 @@ use std::time::Duration;
 
 pub use crate::decide::{Outcome, Report, Watcher};
 pub use claim::ClaimInput;
-pub use remedy::{ClusterOps, EtcdMember, NodeChange, carry_out};
+pub use remedy::{ClusterOps, DrainFor, EtcdMember, NodeChange, carry_out};
 
 use crate::config::Settings;
 use crate::core::{Rule, Why};

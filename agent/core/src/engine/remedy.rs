@@ -30,6 +30,15 @@ pub enum NodeChange<'a> {
     Gone(bool),
 }
 
+/// Why a machine is drained.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DrainFor {
+    /// It leaves, or gets another role. Pods that do not move in time do not stop that.
+    Change,
+    /// Unless it is forced, a pod that cannot move stops it.
+    Reboot { forced: bool },
+}
+
 /// What a remedy does to a cluster, one call each.
 #[expect(async_fn_in_trait, reason = "both implementations are ours and run on one task")]
 pub trait ClusterOps {
@@ -41,9 +50,8 @@ pub trait ClusterOps {
     async fn delete_node(&mut self, node: &NodeSeen) -> Outcome;
     /// Changes a Node, if it still is this one.
     async fn change_node(&mut self, node: &NodeSeen, change: NodeChange<'_>) -> Outcome;
-    /// Begins to move a machine's pods away, in the background. A machine that `returns` keeps its pods
-    /// without a controller.
-    async fn drain(&mut self, node: &NodeSeen, returns: bool) -> Outcome;
+    /// Begins to move a machine's pods away, in the background.
+    async fn drain(&mut self, node: &NodeSeen, purpose: DrainFor) -> Outcome;
     /// Whether this agent has moved a machine's pods away.
     fn is_drained(&self, name: &str) -> bool;
 }
@@ -90,9 +98,9 @@ pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
         Remedy::Reboot { .. } if drained && node.cordoned => {
             ops.change_node(&node, NodeChange::Order(Order::Reboot)).await
         }
-        Remedy::Reboot { .. } => ops.drain(&node, true).await,
+        Remedy::Reboot { forced, .. } => ops.drain(&node, DrainFor::Reboot { forced: *forced }).await,
         Remedy::Demote { .. } | Remedy::Promote { .. } | Remedy::DrainSelf { .. } => {
-            ops.drain(&node, false).await
+            ops.drain(&node, DrainFor::Change).await
         }
         Remedy::Label { labels, .. } => ops.change_node(&node, NodeChange::Labels(labels)).await,
         Remedy::Withdraw { .. } | Remedy::Settle { .. } => ops.change_node(&node, NodeChange::Settle).await,
@@ -162,7 +170,7 @@ mod tests {
         async fn change_node(&mut self, _node: &NodeSeen, change: NodeChange<'_>) -> Outcome {
             self.does(format!("{change:?}"))
         }
-        async fn drain(&mut self, _node: &NodeSeen, _: bool) -> Outcome {
+        async fn drain(&mut self, _node: &NodeSeen, _: DrainFor) -> Outcome {
             self.does("drain".to_owned())
         }
         fn is_drained(&self, _name: &str) -> bool {

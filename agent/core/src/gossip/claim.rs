@@ -148,6 +148,9 @@ pub struct RestartClaim {
     /// Whether it asks for its turn to reboot.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reboot: bool,
+    /// Whether that reboot happens even if pods cannot move.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub forced: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keys: Option<KeysClaim>,
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -12,7 +12,7 @@ use crate::decide::Observed;
 use crate::decide::guard::{GuardFacts, Question, Quorum};
 use crate::decide::heal::{NodeSeen, Reach, Remedy};
 use crate::edge::clock;
-use crate::engine::{ClusterOps, EtcdMember, NodeChange, Outcome, carry_out};
+use crate::engine::{ClusterOps, DrainFor, EtcdMember, NodeChange, Outcome, carry_out};
 use crate::gossip::Role;
 use crate::k3s::etcd::EtcdApi;
 use crate::k3s::{K3sRole, own, taints};
@@ -226,9 +226,9 @@ impl ClusterOps for Real {
         result.map_or_else(|error| Outcome::Failed(chain(&error)), |()| Outcome::Done)
     }
 
-    async fn drain(&mut self, node: &NodeSeen, returns: bool) -> Outcome {
-        let leaves = !returns && node.name == self.node.name;
-        let begun = self.survey.drain(self.speaker(), node, leaves, self.settings.healing.drain);
+    async fn drain(&mut self, node: &NodeSeen, purpose: DrainFor) -> Outcome {
+        let leaves = purpose == DrainFor::Change && node.name == self.node.name;
+        let begun = self.survey.drain(self.speaker(), node, purpose, leaves, self.settings.healing.drain);
         if begun { Outcome::Begun } else { Outcome::Refused("another machine is being drained".to_owned()) }
     }
 

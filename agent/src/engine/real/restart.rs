@@ -4,10 +4,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::{Real, self_upgrade};
+use crate::config::Reboots;
 use crate::core::chain;
 use crate::decide::heal::RestartSeen;
 use crate::edge::systemd::InitKind;
-use crate::edge::{clock, exec, fs};
+use crate::edge::{clock, exec, fs, inhibitor};
 use crate::engine::Outcome;
 use crate::gossip::Role;
 use crate::k3s::K3sRole;
@@ -22,6 +23,8 @@ impl Real {
     pub(super) fn observe_restarts(&self, now: Duration, record: &Record) -> RestartSeen {
         let is_set = |flag: &&str| fs::known_there(Path::new(flag)).yes().is_some();
         let leader = self.vitals(now).etcd.and_then(|etcd| etcd.leader);
+        let reboots = self.settings.healing.reboots;
+        let reboot = reboots != Reboots::ByHand && REBOOT_FLAGS.iter().any(is_set);
         RestartSeen {
             leaf_ends: self.k3s.leaf_ends(),
             restarted: self.k3s.restarted,
@@ -30,7 +33,10 @@ impl Real {
             release: self.k3s.running.clone(),
             changed: self.k3s.changed.clone(),
             ready_since: Some(self.k3s.on_disk.1),
-            reboot: self.settings.healing.reboots && REBOOT_FLAGS.iter().any(is_set),
+            reboot,
+            forced: reboots == Reboots::Forced,
+            inhibitor: reboot.then(|| inhibitor::of_reboot(Path::new("/"))).flatten(),
+            servers: self.settings.servers,
             keys: self.k3s.keys.clone(),
             muster: self_upgrade::progress(&self.settings.state_dir, record),
         }
@@ -49,6 +55,10 @@ impl Real {
     pub(super) async fn reboot(&mut self, role: Role) -> Outcome {
         if self.is_rebooting() || role == Role::Server && !self.ready.may_stop() {
             return Outcome::Begun;
+        }
+        // Before version 257, systemd lets root reboot in spite of an inhibitor.
+        if let Some(inhibitor) = inhibitor::of_reboot(Path::new("/")) {
+            return Outcome::Refused(inhibitor);
         }
         self.floating.stop().await;
         let (program, args): (_, &[_]) = match self.k3s.init.kind() {

@@ -11,10 +11,12 @@ use tokio::sync::Notify;
 use super::tasks::{Job, Periodic};
 use crate::core::labels::{CORDONED, DESTROYED, IDENTITY, Labelled, ORDER, OUT_OF_SERVICE};
 use crate::core::{KeyState, Known, Secret, chain, lock};
-use crate::decide::heal::{HealSeen, Held, Holder, NodeSeen, Order, Reach};
+use crate::decide::heal::{HealSeen, Held, Holder, NodeSeen, Order, Reach, RebootHeld};
 use crate::edge::http::{ClientCertificate, Credentials, Http, HttpError, HttpRequest, Trust};
 use crate::edge::{clock, fs};
+use crate::engine::DrainFor;
 use crate::k3s::kube::{KubeApi, NodeInfo};
+use crate::k3s::kube_heal::holds_reboot;
 use crate::k3s::lease::{self, LeaseAction, LeaseTracker};
 use crate::k3s::spec::server_url;
 use crate::k3s::{K3sRole, Paths, encryption};
@@ -35,12 +37,22 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(2_500);
 pub(super) struct Survey {
     state: Arc<Mutex<SurveyState>>,
     periodic: Periodic,
-    /// Its result is whether the machine was drained.
-    drain: Job<bool>,
+    drain: Job<Drained>,
+    held: BTreeMap<String, RebootHeld>,
     draining: Option<String>,
     drained: Option<String>,
     /// When this server last changed a Node or a member.
     remedied: Option<Duration>,
+}
+
+/// How a drain ended.
+enum Drained {
+    /// The machine may go.
+    Yes,
+    /// The API did not answer.
+    Failed,
+    /// Pods hold its reboot, for this reason.
+    Held(String),
 }
 
 #[derive(Default)]
@@ -86,9 +98,18 @@ impl Survey {
 
     /// The latest findings. They count only while this machine `surveys`.
     pub(super) fn fill(&mut self, now: Duration, surveys: bool, seen: &mut HealSeen) {
-        if let Some(true) = self.drain.poll() {
-            self.drained = self.draining.take();
+        match self.drain.poll().zip(self.draining.clone()) {
+            Some((Drained::Yes, name)) => {
+                self.held.remove(&name);
+                self.drained = Some(name);
+            }
+            Some((Drained::Held(cause), name)) => {
+                let earlier = self.held.get(&name).map_or(0, |held| held.earlier.saturating_add(1));
+                self.held.insert(name, RebootHeld { cause, at: now, earlier });
+            }
+            Some((Drained::Failed, _)) | None => {}
         }
+        seen.held.clone_from(&self.held);
         self.draining.take_if(|_| !self.drain.runs());
         seen.draining.clone_from(&self.draining);
         seen.drained.clone_from(&self.drained);
@@ -126,11 +147,13 @@ impl Survey {
         &mut self,
         surveyor: Surveyor,
         node: &NodeSeen,
+        purpose: DrainFor,
         leaves: bool,
         at_most: Duration,
     ) -> bool {
         let (wake, one) = (Arc::clone(&surveyor.wake), node.clone());
-        let begun = self.drain.begin(&wake, async move { surveyor.drain(&one, leaves, at_most).await });
+        let begun =
+            self.drain.begin(&wake, async move { surveyor.drain(&one, purpose, leaves, at_most).await });
         if begun {
             (self.draining, self.drained) = (Some(node.name.clone()), None);
         }
@@ -181,9 +204,13 @@ impl Surveyor {
         KubeApi::local(&self.http, self.role, &self.paths, at)
     }
 
-    /// Evicts a machine's pods, and returns whether the machine may go.
-    async fn drain(&self, node: &NodeSeen, leaves: bool, at_most: Duration) -> bool {
+    /// Evicts a machine's pods.
+    async fn drain(&self, node: &NodeSeen, purpose: DrainFor, leaves: bool, at_most: Duration) -> Drained {
+        let gives_way = purpose == DrainFor::Reboot { forced: false };
         let drained = match self.kube() {
+            Known::Yes(api) if gives_way => {
+                api.drain_unless_lost(&node.name, &node.uid, at_most).await.map_err(|error| chain(&error))
+            }
             Known::Yes(api) => {
                 api.drain(&node.name, &node.uid, leaves, at_most).await.map_err(|error| chain(&error))
             }
@@ -192,6 +219,10 @@ impl Surveyor {
         };
         match drained {
             Ok(left) => {
+                if let Some(cause) = holds_reboot(&left).filter(|_| gives_way) {
+                    tracing::warn!(node = %node.name, "the reboot is put off: {cause}");
+                    return Drained::Held(cause);
+                }
                 let names = |controlled: bool| {
                     let pods = left.iter().filter(|pod| pod.controlled == controlled);
                     pods.map(|pod| format!("{}/{}", pod.namespace, pod.name)).collect::<Vec<_>>()
@@ -201,21 +232,22 @@ impl Surveyor {
                     tracing::warn!(node = %node.name, pods = ?late, "pods that were not moved in time go down with k3s");
                 }
                 if !bare.is_empty() {
-                    tracing::warn!(
-                        node = %node.name, pods = ?bare,
-                        "pods without a controller stay where they are: no other machine would start them again"
-                    );
+                    let fate = match purpose {
+                        DrainFor::Change => "stay where they are: no other machine would start them again",
+                        DrainFor::Reboot { .. } => "end with the reboot, and nothing starts them again",
+                    };
+                    tracing::warn!(node = %node.name, pods = ?bare, "pods without a controller {fate}");
                 }
-                true
+                Drained::Yes
             }
             Err(error) if self.role == K3sRole::Agent => {
                 // An operator asked it to leave, so it does not wait for evictions that may be refused.
                 tracing::warn!(node = %node.name, %error, "the pods of this agent were not moved: they go down with k3s");
-                true
+                Drained::Yes
             }
             Err(error) => {
                 tracing::warn!(node = %node.name, %error, "the machine was not drained; tried again");
-                false
+                Drained::Failed
             }
         }
     }

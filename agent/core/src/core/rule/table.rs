@@ -660,9 +660,13 @@ rules! {
             | "restarts k3s, which applies them: one server at a time, then the agents. With one or two servers it leaves that to you"
             | "with one or two servers: `systemctl restart k3s`. The API is down for a few seconds";
         RebootDue "reboot-due" Either:
-            "the system needs a reboot, and `host.reboots` is `in-turn`"
-            | "waits until all servers are healthy and no other machine reboots"
-            | "with one or two servers: reboot the servers yourself";
+            "the system needs a reboot, and `host.reboots` leaves that to Muster"
+            | "waits until all servers are healthy, no other machine reboots, and no package manager runs here"
+            | "in a cluster that is meant to have one or two servers: reboot the servers yourself";
+        RebootHeld "reboot-held" Either:
+            "a machine needs a reboot, and a pod cannot move: a disruption budget holds it, or it has no controller"
+            | "lets pods run there again, and retries after 5 minutes, later once an hour"
+            | "give the pod's workload a ready replica on another machine, or delete the pod. To reboot anyway, set `host.reboots` to `forced` on that machine";
         Rebooting "rebooting" Muster:
             "a machine has its turn to reboot"
             | "moves its pods away, and lets pods run there again when it is back. No other machine reboots meanwhile"

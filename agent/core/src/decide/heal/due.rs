@@ -60,6 +60,26 @@ fn halted(seen: &Observed) -> Option<Cow<'static, str>> {
     )
 }
 
+/// Why nobody should restart this server by hand now: the cluster has fewer than three voters only for the moment.
+pub(super) fn server_is_missing(seen: &Observed) -> Option<Cow<'static, str>> {
+    let Some(members) = seen.k3s.members.yes() else {
+        return Some("waits until etcd lists its members".into());
+    };
+    let is_there = |name: &str| {
+        name == seen.node.name || seen.other_servers().any(|claim| claim.name == name && claim.serves())
+    };
+    if let Some(away) = members.iter().find(|member| member.learner || !is_there(&member.node)) {
+        return Some(format!("waits until {} votes and is ready", away.node).into());
+    }
+    let wanted = seen.heal.restart.servers;
+    (members.len() == 2 && wanted > 2).then(|| {
+        format!(
+            "waits for a third server: the cluster has 2 of {wanted}, and the API would be down meanwhile"
+        )
+        .into()
+    })
+}
+
 /// How long a restart may take to show.
 pub(super) const SHOWS: Duration = Duration::from_secs(60);
 

@@ -6,11 +6,12 @@
 //! ```
 //!
 //! The order on the Node is the lock. It outlasts every crash, and a machine that does not come back stops all other reboots.
+//! A machine whose pods cannot move gets no order: the healer lifts the cordon, and retries later.
 
 use std::borrow::Cow;
 use std::time::Duration;
 
-use super::due::{Due, Patience, is_barred};
+use super::due::{Due, Patience, is_barred, server_is_missing};
 use super::healer::{Advice, Healer};
 use super::quorum::voters;
 use super::{HealSeen, NodeSeen, Order, Remedy, Verdict};
@@ -24,6 +25,26 @@ use crate::ledger::Data;
 const DEADLINE: Duration = Duration::from_secs(600);
 /// How long it waits after that before it asks again.
 const BACK_OFF: Duration = Duration::from_secs(3_600);
+/// The first and the longest wait after pods have held a reboot. Every attempt evicts the machine's other pods.
+const RETRY_AFTER: (Duration, Duration) = (Duration::from_secs(300), Duration::from_secs(3_600));
+
+/// A drain for a reboot that was given up.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RebootHeld {
+    /// Which pods stayed, and why.
+    pub cause: String,
+    pub at: Duration,
+    /// How many attempts were given up before this one.
+    pub earlier: u32,
+}
+
+impl RebootHeld {
+    /// The time until the next attempt; `None` once that is due.
+    fn wait(&self, now: Duration) -> Option<Duration> {
+        let pause = RETRY_AFTER.0.saturating_mul(1 << self.earlier.min(8)).min(RETRY_AFTER.1);
+        (self.at + pause).checked_sub(now).filter(|left| !left.is_zero())
+    }
+}
 
 /// What this agent has seen of reboot orders on its own Node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -68,8 +89,12 @@ fn lets_others_go_first(seen: &Observed) -> bool {
 }
 
 fn objection(seen: &Observed, role: Role) -> Option<Cow<'static, str>> {
+    if let Some(inhibitor) = &seen.heal.restart.inhibitor {
+        return Some(format!("waits while {inhibitor}").into());
+    }
     if role == Role::Server && voters(seen.own_members()).count() < 3 {
-        return Some("reboot it yourself: with fewer than three servers, the API is down meanwhile".into());
+        let by_hand = "reboot it yourself: with fewer than three servers, the API is down meanwhile";
+        return server_is_missing(seen).or(Some(by_hand.into()));
     }
     if seen.heal.restart.release.replaced {
         return Some("waits for the upgrade of k3s: a reboot would start the new release too early".into());
@@ -131,9 +156,35 @@ pub(super) fn begins(healer: &Healer<'_>) -> Advice {
     let mut asking: Vec<_> = asking.map(|claim| (claim.role != Role::Server, &*claim.name, false)).collect();
     asking.extend(asks_for_reboot(healer.seen).then_some((false, &*healer.seen.node.name, true)));
     asking.sort_by_key(|&(agent, name, _)| (healer.seen.heal.drained.as_deref() != Some(name), agent, name));
-    let Some((_, name, _)) = asking.into_iter().find(|&(_, name, own)| own || is_unique(name)) else {
-        return Advice::default();
-    };
+    let mut why = Vec::new();
+    let mut names =
+        asking.into_iter().filter(|&(_, name, own)| own || is_unique(name)).map(|(_, name, _)| name);
+    let next = names.find(|name| is_held(healer, name).map(|held| why.push(held)).is_none());
+    let advice = next.map(|name| gives_turn(healer, name)).unwrap_or_default();
+    why.extend(advice.why);
+    Advice { why, ..advice }
+}
+
+/// Why a machine is passed over for now.
+fn is_held(healer: &Healer<'_>, name: &str) -> Option<Why> {
+    let seen = healer.seen;
+    let held = seen.heal.held.get(name).filter(|_| !is_forced(seen, name))?;
+    let next = format!(
+        "Muster retries within {} minutes. To reboot it anyway, set host.reboots = \"forced\" on {name}, and restart Muster there",
+        held.wait(seen.now)?.as_secs().div_ceil(300) * 5
+    );
+    Some(Why::new(Rule::RebootHeld, format!("{name} needs a reboot, but {}", held.cause), next))
+}
+
+/// Whether a machine's own configuration says that its pods do not hold its reboot.
+fn is_forced(seen: &Observed, name: &str) -> bool {
+    if name == seen.node.name {
+        return seen.heal.restart.forced;
+    }
+    seen.live().any(|claim| claim.name == name && claim.restart.forced)
+}
+
+fn gives_turn(healer: &Healer<'_>, name: &str) -> Advice {
     let detail = format!("{name} needs a reboot");
     match healer.judged.iter().find(|server| server.verdict != Verdict::Healthy) {
         Some(server) => {
@@ -141,7 +192,7 @@ pub(super) fn begins(healer: &Healer<'_>) -> Advice {
         }
         None => Advice::act(
             Why::new(Rule::Rebooting, detail, "its pods are moved away first"),
-            Remedy::Reboot { name: name.to_owned() },
+            Remedy::Reboot { name: name.to_owned(), forced: is_forced(healer.seen, name) },
         ),
     }
 }

@@ -37,7 +37,11 @@ pub enum Remedy {
     /// Drain an agent and order it to become a server.
     Promote { name: String },
     /// Drain a machine and order it to reboot.
-    Reboot { name: String },
+    Reboot {
+        name: String,
+        /// Whether it reboots even if pods cannot move.
+        forced: bool,
+    },
     /// Move this agent's own pods away before it leaves, by its kubelet's certificate.
     DrainSelf { name: String },
     /// Take back an order that was not carried out in time.
@@ -69,7 +73,7 @@ impl Remedy {
             Remedy::RemoveMember { name, .. } => (name, "remove-member"),
             Remedy::Demote { name, .. } => (name, "demote-server"),
             Remedy::Promote { name } => (name, "promote-agent"),
-            Remedy::Reboot { name } => (name, "order-reboot"),
+            Remedy::Reboot { name, .. } => (name, "order-reboot"),
             Remedy::DrainSelf { name } => (name, "drain-agent"),
             Remedy::Withdraw { name } => (name, "withdraw-order"),
             Remedy::Settle { name } => (name, "settle-order"),

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use super::due::{
     Due, Patience, is_barred, just_restarted, leaves_it_to_a_person, outside_its_slot, place,
-    restarted_within,
+    restarted_within, server_is_missing,
 };
 use super::quorum::voters;
 use super::reboot::system_wants_reboot;
@@ -143,7 +143,8 @@ fn settings_changed(seen: &Observed, role: Role) -> Option<Due> {
         detail: format!("k3s was started before these settings were changed: {}", changed.join(", ")),
         cure: "k3s is restarted, which applies them; pods keep running",
         hold: if role == Role::Server && voters(seen.own_members()).count() < 3 {
-            Some("to apply them: systemctl restart k3s. The API is down for a few seconds then, so Muster leaves it to you".into())
+            let by_hand = "to apply them: systemctl restart k3s. The API is down for a few seconds then, so Muster leaves it to you";
+            server_is_missing(seen).or(Some(by_hand.into()))
         } else {
             let leaves = leaves_it_to_a_person(seen).filter(|_| role == Role::Server);
             leaves.or_else(|| just_restarted(seen)).or_else(|| outside_its_slot(seen, role))

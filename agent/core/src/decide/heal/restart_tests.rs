@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use super::tests::{healer, node};
 use super::{
-    HealSeen, Holder, KeysRequest, KeysSeen, NodeSeen, Order, RebootOrder, Remedy, keys_are_rotated,
+    HealSeen, Holder, KeysRequest, KeysSeen, NodeSeen, Order, RebootHeld, RebootOrder, Remedy,
+    keys_are_rotated,
 };
-use crate::core::{KeyState, KeyStep, Known, MusterProgress, MusterRelease, MusterStage, Phase};
+use crate::core::{KeyState, KeyStep, Known, MusterProgress, MusterRelease, MusterStage, Phase, Rule};
 use crate::decide::tests::{decide, heal_of, hears, record, server, settings, view};
 use crate::decide::{Act, Observed, UnitSeen};
 use crate::founding::testing::id;
@@ -59,7 +60,7 @@ fn the_healer_orders_one_reboot_at_a_time() {
     let mut seen = in_its_turn();
     peer(&mut seen, 2).restart.reboot = true;
     let orders =
-        |act: &Act| matches!(act, Act::Heal { remedy: Remedy::Reboot { name }, .. } if name == "node2");
+        |act: &Act| matches!(act, Act::Heal { remedy: Remedy::Reboot { name, .. }, .. } if name == "node2");
     let taken: Obstacle = ("another machine has the turn", |seen| {
         node3(seen).order = Some(Order::Reboot);
         peer(seen, 3).restart.reboot = true;
@@ -90,9 +91,74 @@ fn a_server_reboots_only_if_it_asked_and_the_others_are_healthy() {
             NO_TURN,
             ("it has no order", |seen| heal_of(seen).since.reboot = RebootOrder::Absent),
             ("it did not ask", |seen| heal_of(seen).restart.reboot = false),
+            ("a package manager runs", |seen| heal_of(seen).restart.inhibitor = Some("dpkg runs".into())),
             ("another k3s would start", |seen| heal_of(seen).restart.release.replaced = true),
         ],
     );
+}
+
+fn next_to_reboot(seen: &Observed) -> Option<(String, bool)> {
+    acts(seen).into_iter().find_map(|act| match act {
+        Act::Heal { remedy: Remedy::Reboot { name, forced }, .. } => Some((name, forced)),
+        _ => None,
+    })
+}
+
+/// Node 2 asks for a reboot, and its pods have just held it.
+fn held(earlier: u32) -> Observed {
+    let mut seen = in_its_turn();
+    peer(&mut seen, 2).restart.reboot = true;
+    let held = RebootHeld { cause: "a budget holds db-0".into(), at: seen.now, earlier };
+    heal_of(&mut seen).held.insert("node2".into(), held);
+    seen
+}
+
+#[test]
+fn a_held_reboot_is_reported_and_the_next_machine_goes() {
+    let mut seen = held(0);
+    assert_eq!(next_to_reboot(&seen), None);
+    peer(&mut seen, 3).restart.reboot = true;
+    assert_eq!(next_to_reboot(&seen), Some(("node3".into(), false)));
+    let why = decide(&seen, &settings(&[])).why;
+    assert!(why.iter().any(|why| why.rule == Rule::RebootHeld && why.detail.contains("db-0")), "{why:?}");
+}
+
+#[test]
+fn a_held_reboot_is_retried_less_and_less_often() {
+    for (earlier, seconds) in [(0, 300), (1, 600), (40, 3_600)] {
+        let mut seen = held(earlier);
+        seen.now += Duration::from_secs(seconds - 1);
+        let until = Some(seen.now + Duration::from_secs(5));
+        heal_of(&mut seen).lease = Known::Yes(Holder { id: id(1).as_str().into(), until });
+        assert_eq!(next_to_reboot(&seen), None);
+        seen.now += Duration::from_secs(1);
+        assert_eq!(next_to_reboot(&seen), Some(("node2".into(), false)));
+    }
+}
+
+#[test]
+fn a_machine_that_forces_its_reboot_is_not_held() {
+    let mut seen = held(0);
+    peer(&mut seen, 2).restart.forced = true;
+    assert_eq!(next_to_reboot(&seen), Some(("node2".into(), true)));
+}
+
+#[test]
+fn nobody_is_told_to_restart_a_server_while_another_one_is_missing() {
+    let by_hand = |seen: &Observed| {
+        let why = decide(seen, &settings(&[])).why;
+        why.iter().filter(|why| why.next.contains("yourself") || why.next.contains("restart k3s")).count()
+    };
+    let mut seen = in_its_turn();
+    seen.k3s.members = seen.k3s.members.clone().map(|members| members[..2].to_vec());
+    view(&mut seen).peers.remove(&id(3));
+    let restart = &mut heal_of(&mut seen).restart;
+    (restart.reboot, restart.changed, restart.servers) = (true, vec!["tls-san".into()], 3);
+    assert_eq!(by_hand(&seen), 0, "the third server is being replaced");
+    heal_of(&mut seen).restart.servers = 2;
+    assert_eq!(by_hand(&seen), 2, "the cluster is meant to have two");
+    view(&mut seen).peers.get_mut(&id(2)).unwrap().live = false;
+    assert_eq!(by_hand(&seen), 0, "the other one of two is silent");
 }
 
 #[test]

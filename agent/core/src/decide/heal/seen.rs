@@ -150,6 +150,8 @@ pub struct HealSeen {
     pub draining: Option<String>,
     /// The last machine that this agent has drained.
     pub drained: Option<String>,
+    /// Machines whose pods held their last turn to reboot, by name.
+    pub held: BTreeMap<String, super::RebootHeld>,
     pub since: Since,
     /// The verdict on each server; none while the members or the Nodes cannot be read.
     pub judged: Option<Vec<super::Judged>>,
@@ -195,6 +197,12 @@ pub struct RestartSeen {
     pub ready_since: Option<Duration>,
     /// Whether the system needs a reboot, and the configuration leaves that to Muster.
     pub reboot: bool,
+    /// Whether it reboots even if pods cannot move.
+    pub forced: bool,
+    /// The program that forbids a reboot at the moment, such as a package manager.
+    pub inhibitor: Option<String>,
+    /// How many servers the cluster should have.
+    pub servers: usize,
     pub keys: super::KeysSeen,
     pub muster: Option<MusterProgress>,
 }
