@@ -91,6 +91,8 @@ const ABOUT: &[Rule] = &[
     Rule::Rebooting,
     Rule::K3sUpgrade,
     Rule::K3sUpgradeHalted,
+    Rule::K3sImagesMissing,
+    Rule::MachineUnwell,
     Rule::K3sUpgradeRefused,
     Rule::K3sUpgradeWaits,
     Rule::K3sVersionOverruled,

@@ -202,28 +202,7 @@ async fn attempt(
         return Ok(Installed::AlreadySo { sha256, version });
     }
     let path = part_path(wanted.target, &sha256);
-    let part = OpenOptions::new()
-        .create(true)
-        .truncate(false)
-        .read(true)
-        .write(true)
-        .mode(0o600)
-        .open(&path)
-        .map_err(|error| write_error(&path, &error))?;
-    let brought = match &candidate.artefact {
-        Location::File(from) => copy(from, &part, &path, progress).await,
-        Location::Url(url) => download(url, &part, &path, progress).await,
-    };
-    if let Err(error) = brought {
-        // Only a download that received data can resume. A copy always starts again.
-        let empty = part.metadata().is_ok_and(|metadata| metadata.len() == 0);
-        if empty || matches!(candidate.artefact, Location::File(_)) {
-            let _ = fs::remove(&path);
-        }
-        return Err(error);
-    }
-    part.sync_all().map_err(|error| write_error(&path, &error))?;
-    drop(part);
+    bring(&candidate.artefact, &path, progress).await?;
     let version = match verify(&path, &place, &sha256, wanted, any, ask).await {
         Ok(version) => version,
         Err(error) => {
@@ -238,13 +217,48 @@ async fn attempt(
     Ok(Installed::Done { sha256, version, source: place })
 }
 
+/// Copies or downloads a file into the part file at `path`.
+pub(super) async fn bring(
+    from: &Location,
+    path: &Path,
+    progress: &watch::Sender<Progress>,
+) -> Result<(), AttemptError> {
+    let part = OpenOptions::new()
+        .create(true)
+        .truncate(false)
+        .read(true)
+        .write(true)
+        .mode(0o600)
+        .open(path)
+        .map_err(|error| write_error(path, &error))?;
+    let brought = match from {
+        Location::File(from) => copy(from, &part, path, progress).await,
+        Location::Url(url) => download(url, &part, path, progress).await,
+    };
+    if let Err(error) = brought {
+        // Only a download that received data can resume. A copy always starts again.
+        let empty = part.metadata().is_ok_and(|metadata| metadata.len() == 0);
+        if empty || matches!(from, Location::File(_)) {
+            let _ = fs::remove(path);
+        }
+        return Err(error);
+    }
+    part.sync_all().map_err(|error| write_error(path, &error))
+}
+
 /// The sum that the checksum file promises for the binary.
 pub(crate) async fn wanted_sum(candidate: &Download) -> Result<Sha256, AttemptError> {
     if let Some(said) = &candidate.said {
         return Ok(said.clone());
     }
+    let (place, text) = (candidate.sums.to_string(), checksum_file(candidate).await?);
+    let names: Vec<&str> = candidate.names.iter().map(String::as_str).collect();
+    sum_of(&text, &names).ok_or_else(|| AttemptError::NoSum { place, name: names[0].to_owned() })
+}
+
+pub(super) async fn checksum_file(candidate: &Download) -> Result<String, AttemptError> {
     let place = candidate.sums.to_string();
-    let text = match &candidate.sums {
+    Ok(match &candidate.sums {
         Location::File(path) => match fs::read_text(path) {
             Ok(Some(text)) => text,
             Ok(None) => return Err(no_sums(path, candidate)),
@@ -264,9 +278,7 @@ pub(crate) async fn wanted_sum(candidate: &Download) -> Result<Sha256, AttemptEr
             }
             String::from_utf8_lossy(&bytes).into_owned()
         }
-    };
-    let names: Vec<&str> = candidate.names.iter().map(String::as_str).collect();
-    sum_of(&text, &names).ok_or_else(|| AttemptError::NoSum { place, name: names[0].to_owned() })
+    })
 }
 
 /// Why there is no checksum file: it was forgotten, or there is nothing at all.

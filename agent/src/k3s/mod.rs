@@ -10,6 +10,7 @@
 //!
 //! k3s is never a child of the agent: units run it, and each start asks `muster gate` first.
 
+pub mod archive;
 mod ca;
 pub(crate) mod config_file;
 pub mod data_mounts;
@@ -52,6 +53,7 @@ pub mod unpacked;
 pub mod unsettled;
 
 pub mod vitals;
+pub mod workloads;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};

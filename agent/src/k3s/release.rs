@@ -138,6 +138,9 @@ pub fn sum_of(text: &str, names: &[&str]) -> Option<Sha256> {
     names.iter().find_map(|name| line_for(name)).or_else(alone)
 }
 
+/// Where k3s itself publishes its releases.
+pub const RELEASE_SITE: &str = "https://github.com/k3s-io/k3s/";
+
 /// The checksums of the default release, so that no mirror has to be trusted.
 const KNOWN: [(&str, Arch, &str); 2] = [
     ("v1.36.3+k3s1", Arch::Amd64, "2f98a9f8fe5782479ee2d54e70a1b10a7f6fd4cae8d38ed3098452dc6eed76b5"),
@@ -164,7 +167,7 @@ pub fn self_verified(settings: &K3sSettings) -> Vec<String> {
             || Arch::here().is_some_and(|arch| said(settings, source, arch).is_some())
     };
     let url = |source: &BinarySource| match source {
-        BinarySource::Url(url) if !url.starts_with("https://github.com/k3s-io/k3s/") => Some(url.clone()),
+        BinarySource::Url(url) if !url.starts_with(RELEASE_SITE) => Some(url.clone()),
         _ => None,
     };
     settings.sources.iter().filter(|source| !vouched(source)).filter_map(url).collect()
@@ -189,6 +192,17 @@ impl fmt::Display for Location {
 }
 
 impl Location {
+    /// Another file in the same directory.
+    #[must_use]
+    pub fn beside(&self, name: &str) -> Self {
+        match self {
+            Location::File(path) => Location::File(path.with_file_name(name)),
+            Location::Url(url) => {
+                Location::Url(format!("{}/{name}", url.rsplit_once('/').map_or("", |(base, _)| base)))
+            }
+        }
+    }
+
     fn file_name(&self) -> String {
         match self {
             Location::File(path) => {

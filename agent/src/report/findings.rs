@@ -108,7 +108,8 @@ fn own(status: &Status, found: &mut Vec<Finding>) {
             if status.phase == Phase::Parked || person(why) { FixedBy::You } else { FixedBy::Muster };
         found.push(finding(fixed_by, Some(status.since_seconds.max(0.0) as u64), why.clone()));
     }
-    let lasting = status.why.iter().filter(|why| why.is_any(&[Rule::NodeOfOldName, Rule::RebootHeld]));
+    let lasting = [Rule::NodeOfOldName, Rule::RebootHeld, Rule::MachineUnwell, Rule::K3sUpgradeHalted];
+    let lasting = status.why.iter().filter(|why| why.is_any(&lasting));
     found.extend(lasting.map(|why| finding(FixedBy::You, None, why.clone())));
     found.extend(status.notes.iter().map(|why| finding(FixedBy::You, None, why.clone())));
     // While k3s does not serve here, a row that stops k3s is the likely cause.
@@ -123,6 +124,8 @@ fn own(status: &Status, found: &mut Vec<Finding>) {
         Rule::ClusterKeeps,
         Rule::K3sChangeHeld,
         Rule::K3sFileContradicts,
+        Rule::K3sUpgradeHalted,
+        Rule::K3sImagesMissing,
     ];
     let by = |why: &Why| if stops(why) || why.is_any(&later) { FixedBy::You } else { FixedBy::Nobody };
     found.extend(status.host.iter().map(|why| finding(by(why), None, why.clone())));

@@ -62,6 +62,8 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::K3sUnavailable, FILES),
     (Rule::K3sUpgrade, Runs),
     (Rule::K3sUpgradeHalted, Runs),
+    (Rule::K3sImagesMissing, FILES),
+    (Rule::MachineUnwell, Looks),
     (Rule::K3sVersionOverruled, Runs),
     (Rule::K3sSettingsChanged, FILES),
     (Rule::K3sUpgradeRefused, FILES),

@@ -6,8 +6,9 @@ use std::time::Duration;
 use muster::config::Settings;
 use muster::core::Upgrade;
 use muster::decide::Observed;
-use muster::decide::heal::{HealSeen, ReleaseSeen};
+use muster::decide::heal::{HealSeen, ReleaseSeen, Wellness};
 use muster::decide::release::{Aim, OwnRelease, choose};
+use muster::gossip::Unwell;
 
 use crate::control::Control;
 use crate::dice::Dice;
@@ -17,7 +18,7 @@ use crate::machine::Data;
 use crate::scene::{Heals, Scene};
 use crate::world::World;
 
-/// Releases in their order. The second has another etcd than the first, and the last never gets ready.
+/// Releases in their order. The second has another etcd than the first, and the last has a [`Flaw`].
 const RELEASES: [&str; 3] = ["v1.36.4+k3s1", "v1.37.1+k3s1", "v1.37.2+k3s1"];
 const OLD: &str = RELEASES[0];
 const NEW: &str = RELEASES[1];
@@ -27,6 +28,19 @@ const NEVER: Duration = Duration::from_secs(1 << 40);
 /// How long an upgrade may take after everything was mended.
 const REACHES: Duration = Duration::from_secs(3_600);
 
+/// What is wrong with the last release.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Flaw {
+    #[default]
+    NeverReady,
+    /// Its Node is Ready, and what ran before does not run again.
+    StopsWorkloads,
+    /// The same, on agents alone.
+    StopsAgents,
+    /// An operator has removed the cause.
+    Repaired,
+}
+
 /// The k3s of one machine.
 #[derive(Debug, Clone)]
 pub struct K3s {
@@ -34,6 +48,8 @@ pub struct K3s {
     named: Option<&'static str>,
     /// On its disk, in place.
     installed: &'static str,
+    /// When it was put there, by the machine's own clock.
+    placed: Duration,
     /// Beside it, for this server's turn.
     beside: Option<&'static str>,
     /// What its k3s runs, or ran last.
@@ -50,11 +66,20 @@ pub struct Releases {
     machines: Vec<K3s>,
     /// By cluster: the newest etcd that all its members have run. It opens for no older one.
     etcd: Vec<usize>,
+    flaw: Flaw,
 }
 
 impl Releases {
     fn of(&mut self, number: u8) -> &mut K3s {
-        let new = K3s { named: None, installed: OLD, beside: None, runs: OLD, away: false, word: None };
+        let new = K3s {
+            named: None,
+            installed: OLD,
+            placed: Duration::ZERO,
+            beside: None,
+            runs: OLD,
+            away: false,
+            word: None,
+        };
         let at = usize::from(number) - 1;
         if self.machines.len() <= at {
             self.machines.resize(at + 1, new);
@@ -94,7 +119,10 @@ impl World {
             _ => Vec::new(),
         };
         let early = self.control == Control::EarlyRelease;
+        let is_agent = matches!(machine.disk.data, Data::Agent { .. });
         let Some(releases) = &mut self.releases else { return };
+        let is_harmed =
+            releases.flaw == Flaw::StopsWorkloads || releases.flaw == Flaw::StopsAgents && is_agent;
         let k3s = releases.of(number);
         let here = OwnRelease {
             node: &seen.node.name,
@@ -106,15 +134,24 @@ impl World {
             servers: self.settings[usize::from(number) - 1].servers,
         };
         k3s.beside = None;
+        let before = k3s.installed;
         match choose(&here, &seen.record, &seen.peers) {
             Aim::Have(release) | Aim::First(release) => k3s.installed = RELEASES[place(&release)],
             Aim::Prepare(release) if early => k3s.installed = RELEASES[place(&release)],
             Aim::Prepare(release) => k3s.beside = Some(RELEASES[place(&release)]),
             Aim::Keep(_) => {}
         }
+        if k3s.installed != before || k3s.placed > seen.now {
+            k3s.placed = seen.now;
+        }
+        heal.restart.ready_since = is_agent.then_some(k3s.placed);
         let other = running && k3s.installed != k3s.runs;
         let next = k3s.beside.filter(|next| running && *next != k3s.runs);
         heal.restart.leads = leads;
+        if is_harmed && k3s.runs == BAD {
+            let unwell = Some(Unwell { cause: "DNS does not run".to_owned(), lasts: true });
+            heal.restart.wellness = Wellness { unwell, in_turn: true, stopped: None };
+        }
         heal.restart.release = ReleaseSeen {
             runs: running.then(|| k3s.runs.to_owned()),
             next: next.or(other.then_some(k3s.installed)).map(str::to_owned),
@@ -154,9 +191,10 @@ impl World {
             }
             Data::Empty => {}
         }
+        let flaw = releases.flaw;
         self.releases = Some(releases);
         self.say(number, || format!("k3s {runs}"));
-        if runs == BAD { NEVER } else { ready }
+        if runs == BAD && flaw == Flaw::NeverReady { NEVER } else { ready }
     }
 
     /// A server that votes is restarted by plan: nobody else may be away for such a reason.
@@ -169,6 +207,11 @@ impl World {
         let k3s = releases.of(number);
         k3s.away = voters.contains(&number);
         k3s.installed = k3s.beside.take().filter(|_| next).unwrap_or(k3s.installed);
+        let begins_bad = k3s.installed == BAD && k3s.runs != BAD && releases.flaw == Flaw::StopsWorkloads;
+        let harmed = voters.iter().copied().find(|other| begins_bad && releases.of(*other).runs == BAD);
+        if let Some(harmed) = harmed {
+            self.broken(|| format!("node{number} begins a release that does not work on node{harmed}"));
+        }
         if let Some(other) = other.filter(|_| serves) {
             self.broken(|| format!("node{number} is restarted by plan while node{other} is away for one"));
         }
@@ -214,6 +257,24 @@ impl World {
         self.say(number, || format!("muster upgrade k3s {release}"));
     }
 
+    /// Whether a machine has given the flawed release up, and no machine that it harms runs it.
+    fn has_gone_back(&self) -> bool {
+        let Some(releases) = &self.releases else { return false };
+        let gave_up = self.machines.iter().any(|machine| machine.record.halted.is_some());
+        match releases.flaw {
+            Flaw::NeverReady | Flaw::Repaired => self.all_run(OLD),
+            Flaw::StopsWorkloads => gave_up && self.all_run(OLD),
+            Flaw::StopsAgents => {
+                let all = self.machines.iter().zip(&releases.machines);
+                let mut agents =
+                    all.filter(|(machine, _)| machine.up && matches!(machine.disk.data, Data::Agent { .. }));
+                gave_up
+                    && agents
+                        .all(|(machine, k3s)| k3s.runs != BAD || machine.record.ran.as_deref() != Some(OLD))
+            }
+        }
+    }
+
     /// Whether every machine that is on runs a release.
     fn all_run(&self, release: &str) -> bool {
         let Some(releases) = &self.releases else { return false };
@@ -233,7 +294,7 @@ enum Way {
     Files,
     /// In the file of one machine alone: nothing comes of it.
     OneFile,
-    /// By a command, and the release never gets ready; then a good one.
+    /// By a command, and the release has a flaw; then a good one.
     BadFirst,
     /// No release: every machine needs a reboot.
     Reboots,
@@ -258,9 +319,10 @@ const WAYS: [Way; 8] = [
 pub fn run(script: Script) -> History {
     let mut dice = Dice::new(script.seed.wrapping_mul(0x2545_f491_4f6c_dd1d));
     let way = WAYS[(script.seed % 8) as usize];
+    let flaw = [Flaw::NeverReady, Flaw::StopsWorkloads, Flaw::StopsAgents][(script.seed / 8 % 3) as usize];
     let group: Vec<Settings> = (0..5).map(|at| one(at, 3, script, &mut dice)).collect();
     let mut world = World::new(script.seed, group, script.control, script.tell);
-    (world.heals, world.releases) = (Some(Heals::default()), Some(Releases::default()));
+    (world.heals, world.releases) = (Some(Heals::default()), Some(Releases { flaw, ..Releases::default() }));
     world.say(0, || format!("an upgrade: {way:?}"));
     for number in 1..=5 {
         world.start(number);
@@ -271,10 +333,16 @@ pub fn run(script: Script) -> History {
             (heals.begun, heals.crash_at) = (true, script.calm.flatten());
         }
         world.begin(way);
-        if script.seed % 32 < 24 {
+        let is_calm = script.seed % 32 >= 24;
+        if !is_calm {
             world.upset(&mut dice);
         }
-        world.end(way)
+        let ended = world.end(way);
+        let harmed = world.machines.iter().filter(|machine| machine.record.halted.is_some()).count();
+        if is_calm && script.calm.is_none() && harmed > 1 {
+            world.broken(|| format!("{harmed} machines tried a release that had failed on the first"));
+        }
+        ended
     });
     tell_ends(&mut world);
     History {
@@ -346,7 +414,15 @@ impl World {
                 return others.then_some(Duration::ZERO);
             }
             Way::BadFirst => {
-                until(self, REACHES, peace, |world| world.all_run(OLD))?;
+                until(self, REACHES, peace, World::has_gone_back)?;
+                // The servers work with it, so the operator repairs the agents and asks again.
+                if let Some(releases) =
+                    self.releases.as_mut().filter(|releases| releases.flaw == Flaw::StopsAgents)
+                {
+                    releases.flaw = Flaw::Repaired;
+                    self.say_release(BAD, false);
+                    return until(self, REACHES, peace, |world| world.all_run(BAD));
+                }
                 self.say_release(NEW, false);
             }
             Way::Reboots => {

@@ -102,8 +102,8 @@ fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
         return plan;
     }
     let mut plan = acts(Phase::Serving, serving(settings, role), keeps(case), STEADY);
+    plan.commit = learned(case);
     if case.is_server() {
-        plan.commit = learned(case);
         plan.acts.extend(heal::marks(seen));
         heal::heals(case, &mut plan);
     }
@@ -131,11 +131,12 @@ fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     plan
 }
 
-/// What a server that serves has learned, for its ledger.
+/// What a member that serves has learned, for its ledger.
 fn learned(case: &Case<'_>) -> Option<Box<Record>> {
     let Case { seen, certificate, .. } = *case;
-    let upgrade = heal::learns(seen, certificate);
+    let upgrade = heal::learns(seen, certificate).filter(|_| case.is_server());
     let ran = seen.heal.restart.release.runs.as_ref().filter(|runs| seen.record.ran.as_ref() != Some(runs));
+    let ran = ran.filter(|_| seen.heal.restart.wellness.unwell.is_none());
     if upgrade.is_none() && ran.is_none() {
         return None;
     }

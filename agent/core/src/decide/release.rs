@@ -5,6 +5,7 @@
 
 use std::net::IpAddr;
 
+use super::heal::ReleaseSeen;
 use crate::core::{Rule, Upgrade, Why};
 use crate::gossip::{PeerView, Role};
 use crate::k3s::step::{Release, may_go_back, step, upgrades};
@@ -44,11 +45,11 @@ pub struct ReleaseFacts<'a> {
     pub untold: Option<String>,
     /// The release that an operator wants for the whole cluster.
     pub wanted: Option<&'a str>,
-    /// A release that did not become ready on a server.
+    /// A release that failed on a machine of the same role.
     pub halted: Option<Halted<'a>>,
 }
 
-/// A release that did not become ready on a server.
+/// A release that failed its trial.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Halted<'a> {
     /// Where.
@@ -114,17 +115,26 @@ pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Aim {
         return Aim::Have(release.to_owned());
     }
     let number = record.wanted().map_or(0, |wanted| wanted.number);
-    let own = record.halted().map(|halted| {
+    let own = halted(record, peers).map(|halted| {
         let others = || servers.iter().flatten().cloned();
         let etcd = live().filter_map(|claim| claim.restart.etcd).max();
-        let back = record.ran.as_deref().filter(|ran| may_go_back(ran, &halted.release, others(), etcd));
+        let back = record.ran.as_deref().filter(|ran| match place {
+            DataRole::Follows => Release::parse(ran) <= Release::parse(&halted.release),
+            _ => may_go_back(ran, &halted.release, others(), etcd),
+        });
         Halted { on: here.node, release: &halted.release, back }
     });
     let told = || {
         let mut servers = live().filter(|claim| claim.role == Role::Server);
+        let back = here.runs.or(here.installed);
         servers.find_map(|claim| {
+            if place == DataRole::Follows {
+                let agent = claim.restart.agents_wait.as_ref().filter(|agent| agent.halted)?;
+                let release = claim.k3s_version.as_deref().filter(|release| Some(*release) != back)?;
+                return Some(Halted { on: &agent.name, release, back });
+            }
             let halted = claim.restart.halted.as_ref().filter(|halted| halted.number >= number)?;
-            Some(Halted { on: &claim.name, release: &halted.release, back: here.runs.or(here.installed) })
+            Some(Halted { on: &claim.name, release: &halted.release, back })
         })
     };
     aim(&ReleaseFacts {
@@ -135,7 +145,12 @@ pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Aim {
         servers: &servers,
         untold: (place == DataRole::Follows).then(|| untold(here.listed, peers)).flatten(),
         wanted: record.wanted().map(|wanted| &*wanted.release),
-        halted: own.or_else(told),
+        // An old failure of another release must not hide a new one.
+        halted: own
+            .filter(|own| {
+                place != DataRole::Follows || servers.iter().flatten().any(|runs| runs == own.release)
+            })
+            .or_else(told),
     })
 }
 
@@ -170,6 +185,34 @@ pub fn requested<'a>(record: &'a Record, peers: &'a PeerView) -> Option<&'a Upgr
     servers.filter_map(|claim| claim.restart.wanted.as_ref()).chain(record.wanted()).max()
 }
 
+/// The release that failed on this machine, until the operator's next request.
+#[must_use]
+pub fn halted<'a>(record: &'a Record, peers: &PeerView) -> Option<&'a Upgrade> {
+    let is_current =
+        |halted: &&Upgrade| requested(record, peers).is_none_or(|wanted| halted.number >= wanted.number);
+    record.halted.as_ref().filter(is_current)
+}
+
+pub(super) fn halted_on_agent(name: &str, release: &str) -> Why {
+    let next = format!(
+        "no other agent starts the upgrade. Find the cause there with muster log; then, on a server: muster upgrade k3s {release}"
+    );
+    Why::new(Rule::K3sUpgradeHalted, format!("k3s {release} did not work on {name}"), next)
+}
+
+/// The newer release whose images this machine needs. An agent needs them before the first server starts it.
+#[must_use]
+pub fn upcoming<'a>(own: &'a ReleaseSeen, record: &'a Record, peers: &'a PeerView) -> Option<&'a str> {
+    let runs = Release::parse(own.runs.as_deref()?);
+    let is_agent = matches!(record.data, Data::Member { role: Role::Agent, .. });
+    let servers = peers
+        .live_in(&record.certificate.as_ref()?.cluster_id)
+        .filter(|claim| is_agent && claim.role == Role::Server);
+    let of_servers =
+        || servers.filter_map(|claim| claim.next_release()).max_by_key(|release| Release::parse(release));
+    own.next.as_deref().or_else(of_servers).filter(|release| Release::parse(release) > runs)
+}
+
 /// The newest release that an operator names.
 fn newest<'a>(scene: &ReleaseFacts<'a>) -> Option<&'a str> {
     let named = scene.named.then_some(scene.version);
@@ -183,6 +226,12 @@ fn follows(scene: &ReleaseFacts<'_>, kept: &str) -> Aim {
     let (Some(lowest), Some(highest)) = (told().min_by_key(by_age), told().max_by_key(by_age)) else {
         return Aim::Keep(None);
     };
+    if let Some(halted) = scene.halted.filter(|halted| halted.release == lowest) {
+        return match halted.back.filter(|back| *back != kept) {
+            Some(back) => Aim::Have(back.to_owned()),
+            None => Aim::Keep(Some(halted_on_agent(halted.on, lowest))),
+        };
+    }
     let own = Release::parse(kept);
     let all = Release::parse(lowest) == Release::parse(highest);
     let taken_back = || all && Release::parse(lowest) < own && step(kept, lowest).is_ok();
@@ -194,7 +243,10 @@ fn follows(scene: &ReleaseFacts<'_>, kept: &str) -> Aim {
     if Release::parse(newest) <= own {
         return Aim::Keep(None);
     }
-    let untold = scene.untold.as_ref().map(|server| format!("{server} has not reported which k3s it runs"));
+    let untold = scene
+        .untold
+        .as_ref()
+        .map(|server| format!("{server} has not reported which k3s it runs, or is not well with it"));
     let reason = untold.unwrap_or_else(|| format!("a server still has {lowest}"));
     let next = "an agent must not be newer than the servers: it follows by itself when all of them run it";
     Aim::Keep(Some(Why::new(Rule::K3sUpgradeWaits, format!("{newest} is wanted, and {reason}"), next)))
@@ -208,9 +260,9 @@ fn server(scene: &ReleaseFacts<'_>, kept: &str) -> Aim {
         if let Some(back) = back {
             return Aim::Have(back.to_owned());
         }
-        let detail = format!("{} did not become ready with k3s {wanted}", halted.on);
+        let detail = format!("k3s {wanted} did not work on {}", halted.on);
         let next = match halted.back {
-            Some(_) => format!("no other server starts the upgrade. Find the cause there; then muster upgrade k3s {wanted}, or another release"),
+            Some(_) => format!("no other server starts the upgrade. Find the cause there with muster log; then muster upgrade k3s {wanted}, or another release"),
             None => "etcd cannot go back to the previous release: every server runs the new one. Find the cause there, or install a later \
                      release: muster upgrade k3s RELEASE"
                 .to_owned(),
@@ -247,7 +299,9 @@ pub fn untold(listed: &[IpAddr], peers: &PeerView) -> Option<String> {
         return Some("every server".to_owned());
     }
     // Muster 0.1.0 does not tell it at all.
-    let mut silent = servers().filter(|claim| claim.ready != Some(true) || claim.k3s_version.is_none());
+    let mut silent = servers().filter(|claim| {
+        claim.ready != Some(true) || claim.k3s_version.is_none() || claim.restart.unwell.is_some()
+    });
     silent.next().map(|claim| claim.name.clone())
 }
 
@@ -379,6 +433,16 @@ mod tests {
         assert_eq!(follows("v1.36.4+k3s1", &all, None), NEW, "the servers took a patch release back");
         assert_eq!(follows("v1.37.1+k3s1", &all, None), "keep ");
         assert_eq!((follows(NEW, &all, None), follows(old, &[], None)), ("keep ".into(), "keep ".into()));
+    }
+
+    #[test]
+    fn an_agent_goes_back_from_a_release_that_failed_and_stays_there() {
+        let (old, all) = ("v1.35.6+k3s1", told(&[NEW, NEW]));
+        let follows = |kept| {
+            let halted = Some(Halted { on: "node4", release: NEW, back: Some(old) });
+            word(aim(&ReleaseFacts { halted, ..scene(DataRole::Follows, Some(kept), &all) }))
+        };
+        assert_eq!((follows(NEW), follows(old)), (old.into(), "keep k3s-upgrade-halted".into()));
     }
 
     #[test]

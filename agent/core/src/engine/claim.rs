@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::config::Settings;
 use crate::core::{Known, Phase, Rule};
-use crate::decide::{Observed, Plan, heal, permission_claim, requested_backup};
+use crate::decide::{Observed, Plan, heal, permission_claim, release, requested_backup};
 use crate::founding::HashedParameters;
 use crate::gossip::{Ask, Claim, Fitness, RestartClaim, Role, TokenClaim};
 use crate::identity::IdentityHashes;
@@ -99,7 +99,10 @@ fn restart_claim(seen: &Observed, record: &Record, role: Option<Role>) -> Restar
         due: heal::is_due(seen),
         next: seen.heal.restart.release.next.clone(),
         wanted: record.wanted().cloned().filter(|_| server),
-        halted: record.halted().cloned().filter(|_| server),
+        halted: release::halted(record, &seen.peers).cloned(),
+        unwell: heal::unwell_claim(seen, role),
+        agents_wait: heal::agents_wait_claim(seen),
+        images: seen.heal.restart.images.clone(),
         etcd: heal::etcd_claim(seen),
         reboot: heal::asks_for_reboot(seen),
         forced: seen.heal.restart.reboot && seen.heal.restart.forced,

@@ -155,6 +155,35 @@ pub struct RestartClaim {
     pub keys: Option<KeysClaim>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub muster: Option<Box<MusterProgress>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unwell: Option<Unwell>,
+    /// The agent for which the other agents wait; servers say it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub agents_wait: Option<AgentsWait>,
+    /// The newest release whose images it has, if it takes them from an archive.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub images: Option<String>,
+}
+
+/// Why a machine is not known to work, whatever its Node says.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Unwell {
+    pub cause: String,
+    /// Whether it has lasted longer than a start of k3s explains.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lasts: bool,
+}
+
+/// An agent whose turn has not ended well, or that tries a release before the others.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct AgentsWait {
+    pub name: String,
+    /// Whether it has given up the release that this server runs.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub halted: bool,
+    /// Whether its turn has yet to begin, and no agent runs that release so far.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub first: bool,
 }
 
 /// Published by a server while it drives a change of the key for Secrets.

@@ -8,8 +8,8 @@ pub mod testing;
 mod view;
 
 pub use claim::{
-    Ask, BackupClaim, Claim, Fitness, KeysClaim, NoVote, RefusalClaim, RestartClaim, Role, TokenClaim,
-    WantedRole, role_or_unknown,
+    AgentsWait, Ask, BackupClaim, Claim, Fitness, KeysClaim, NoVote, RefusalClaim, RestartClaim, Role,
+    TokenClaim, Unwell, WantedRole, role_or_unknown,
 };
 pub use signed::Signer;
 pub use view::{Echo, GossipCounters, MOST_MEMBERS, Peer, PeerView, SPARES};

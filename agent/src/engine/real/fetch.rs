@@ -20,6 +20,8 @@ use crate::k3s::release::{Arch, self_verified};
 /// The first and the longest back-off after a failed fetch. Local sources are cheap to retry; mirrors are
 /// not.
 const AGAIN: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
+/// The file in the state directory that is locked during an installation.
+pub(super) const INSTALL_LOCK: &str = "k3s-install.lock";
 
 pub(super) struct Fetch {
     /// Its result is the release that is in place.
@@ -156,6 +158,10 @@ impl Fetch {
         }
     }
 
+    pub(super) fn is_busy(&self) -> bool {
+        self.job.runs()
+    }
+
     /// The release that is staged for this server's turn.
     pub(super) fn prepared(&self) -> Option<&str> {
         match &self.aim {
@@ -186,7 +192,7 @@ impl Fetch {
         self.binary = Binary::Fetching { progress: "looking at the sources".to_owned() };
         let staged = matches!(self.aim, Some(Aim::Prepare(_)));
         let place = if staged { kept::path(&paths.binary, &k3s.version) } else { paths.binary.clone() };
-        let (target, held) = (place, paths.state_dir.join("k3s-install.lock"));
+        let (target, held) = (place, paths.state_dir.join(INSTALL_LOCK));
         self.progress.send_replace(Progress::default());
         let progress = self.progress.clone();
         let (wanted, binary, data_dir) = (k3s.version.clone(), target.clone(), paths.data_dir.clone());

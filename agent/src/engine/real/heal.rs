@@ -54,6 +54,8 @@ impl Real {
             }
         }
         heal.token = record.certificate.as_ref().and_then(|_| self.rotation.observe(seen.now));
+        self.observe_next_release(seen, &mut heal.restart);
+        self.observe_trial(seen, &mut heal);
         self.healing.take(seen, &mut heal, self.settings.servers, self.settings.healing.grace);
         if heal.requests.leave.is_none()
             && !heal.restart.reboot

@@ -19,6 +19,7 @@ mod fetch;
 mod floating;
 mod handover;
 mod heal;
+mod images;
 mod k3s;
 mod lease_relay;
 pub(crate) mod leave_order;
@@ -43,6 +44,7 @@ pub mod start;
 mod supervisors;
 mod survey;
 mod tasks;
+mod trial;
 mod upkeep;
 mod vitals;
 
@@ -100,6 +102,7 @@ pub struct Real {
     floating: floating::Floating,
     ready: Arc<Ready>,
     vitals: vitals::Vitals,
+    checks: trial::Checks,
     decisions: decisions::Decisions,
     reporter: reporter::Reporter,
 }

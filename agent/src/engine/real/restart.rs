@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use super::{Real, self_upgrade};
 use crate::config::Reboots;
-use crate::core::chain;
+use crate::core::{Rule, chain};
+use crate::decide::Observed;
 use crate::decide::heal::RestartSeen;
+use crate::decide::release::upcoming;
 use crate::edge::systemd::InitKind;
 use crate::edge::{clock, exec, fs, inhibitor};
 use crate::engine::Outcome;
@@ -39,7 +41,23 @@ impl Real {
             servers: self.settings.servers,
             keys: self.k3s.keys.clone(),
             muster: self_upgrade::progress(&self.settings.state_dir, record),
+            ..RestartSeen::default()
         }
+    }
+
+    /// Adds what the next release needs here: its images, and a host that can run it.
+    pub(super) fn observe_next_release(&mut self, seen: &Observed, restart: &mut RestartSeen) {
+        let (release, k3s) = (&restart.release, &mut self.k3s);
+        let next = upcoming(release, &seen.record, &seen.peers);
+        restart.images = k3s.images.observe(seen.now, &k3s.paths, release.runs.as_deref(), next);
+        restart.unfit = release.next.as_deref().and_then(|next| {
+            let host = self.host.seen(Some(next));
+            if !host.prepared {
+                return Some(format!("waits until this host has been checked for {next}"));
+            }
+            let fault = host.short.iter().find(|why| why.rule == Rule::HostCgroupVersion)?;
+            Some(format!("waits, because {next} would not start on this host: see {}", fault.rule))
+        });
     }
 
     /// Restarts k3s, once no balancer sends clients here. Until then every tick asks the guard again.

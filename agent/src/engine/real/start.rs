@@ -146,6 +146,7 @@ pub async fn begin(settings: &Settings) -> Result<Real, StartFailure> {
         floating,
         ready,
         vitals: Vitals::default(),
+        checks: super::trial::Checks::default(),
         decisions,
         reporter: Reporter::new(&settings.run_dir, started),
     })

@@ -50,6 +50,8 @@ impl Real {
         self.steer_address(seen, Some(&surveyor).filter(|_| surveys), &questions.ask);
         self.vitals.keep(tasks::reads_vitals(seen), &surveyor);
         self.survey.keep(surveys, || surveyor, questions);
+        self.steer_trial(seen);
+        self.k3s.stage_images(seen.now);
         self.database.keep(tasks::inspects_database(seen, &self.settings), &self.wake);
         // Gossip must use a token before the claim says so.
         if let Some((token, other)) = seen.heal.token.as_ref().and_then(|_| self.rotation.offer()) {

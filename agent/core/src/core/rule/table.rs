@@ -158,11 +158,19 @@ rules! {
             | "restarts k3s with it: one server at a time, then the agents"
             | "with one or two servers: the command that `muster why` names";
         K3sUpgradeHalted "k3s-upgrade-halted" Either:
-            "a server did not become ready with another release of k3s"
-            | "puts the previous release back on that server, where etcd allows it. No other server begins"
-            | "find the cause there: `journalctl -u k3s`. Then `muster upgrade k3s` with the same release, or another one";
+            "a machine did not become ready with another release of k3s, or what ran before did not run again"
+            | "puts the previous release back on that machine, where etcd allows it. No other machine begins"
+            | "find the cause there: `muster log`, `journalctl -u k3s`. Then `muster upgrade k3s` with the same release, or another one";
+        K3sImagesMissing "k3s-images-missing" Either:
+            "this machine takes k3s's images from an archive, and no source has the archive of the next release"
+            | "tries all sources again. No server starts that release meanwhile"
+            | "put the archive next to the release's binary, and list it in the checksum file there";
+        MachineUnwell "machine-unwell" Either:
+            "a machine's Node may be Ready, but Secrets cannot be read through that server, or a workload of the system has not run since k3s restarted there"
+            | "lets no other machine begin a planned restart. If the release is new, goes back after 5 minutes"
+            | "see [after a restart](operations.md#after-a-restart)";
         K3sVersionOverruled "k3s-version-overruled" Muster:
-            "`k3s.version` on this machine differs from the release of its cluster"
+            "`k3s.version` on this machine is newer than the release of its cluster"
             | "uses the release of the cluster"
             | "nothing. To change the cluster: `muster upgrade k3s`";
         K3sRestartWaits "k3s-restart-waits" Muster:

@@ -53,7 +53,7 @@ fn halted(seen: &Observed) -> Option<Cow<'static, str>> {
     let by = all.find(|claim| claim.restart.halted.as_ref().is_some_and(stops))?;
     Some(
         format!(
-            "waits: {} did not become ready with {next}. When that is settled: muster upgrade k3s {next}",
+            "waits: {} did not work with {next}. When that is settled: muster upgrade k3s {next}",
             by.name
         )
         .into(),

@@ -28,6 +28,7 @@ mod secrets;
 mod seen;
 mod self_upgrade;
 mod shape;
+mod trial;
 mod upgrade;
 mod verdict;
 mod volumes;
@@ -56,6 +57,7 @@ pub use seen::{
 pub(super) use self_upgrade::fetches_muster;
 pub use self_upgrade::{Installed, after_fetching};
 pub use shape::VACANT;
+pub use trial::{Check, Trial, Wellness, agents_wait_claim, unwell_claim};
 pub use upgrade::etcd_claim;
 pub(super) use upgrade::{gives_up_release, goes_back, is_back, is_tried, learns};
 pub use verdict::{Evidence, Judged, OwnServer, SPLIT, Seat, Verdict, judge, strangers};

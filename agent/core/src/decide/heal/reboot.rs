@@ -14,8 +14,8 @@ use std::time::Duration;
 use super::due::{Due, Patience, is_barred, server_is_missing};
 use super::healer::{Advice, Healer};
 use super::quorum::voters;
-use super::{HealSeen, NodeSeen, Order, Remedy, Verdict};
-use crate::core::{Phase, Rule, Why};
+use super::{HealSeen, NodeSeen, Order, Remedy, Verdict, trial};
+use crate::core::{Phase, Rule, Why, brief};
 use crate::decide::observed::Observed;
 use crate::decide::plan::Act;
 use crate::gossip::{Claim, Role};
@@ -186,6 +186,10 @@ fn is_forced(seen: &Observed, name: &str) -> bool {
 
 fn gives_turn(healer: &Healer<'_>, name: &str) -> Advice {
     let detail = format!("{name} needs a reboot");
+    if let Some((other, unwell)) = trial::unwell(healer.seen).find(|(other, _)| *other != name) {
+        let next = format!("waits until {other} is well: {}", brief(&unwell.cause));
+        return Advice::wait(Why::new(Rule::RebootDue, detail, next));
+    }
     match healer.judged.iter().find(|server| server.verdict != Verdict::Healthy) {
         Some(server) => {
             Advice::wait(Why::new(Rule::RebootDue, detail, format!("waits until {} is healthy", server.name)))

@@ -5,7 +5,7 @@
 //!
 //! **May it begin?** All reasons wait for the same, in [`in_turn`]:
 //! - a server holds the Lease `kube-system/muster-restart`, for which the edge asks while [`wants_turn`] says so: etcd's leader last;
-//! - it begins only while every other server votes and is ready. So each restart has proved itself before the next one begins, and a
+//! - it begins only while every other server votes and is well (see `trial.rs`). So each restart has proved itself before the next one begins, and a
 //!   failure stops the others. A reason that cannot wait so long says so by its [`Patience`];
 //! - the guard of [`Act::Restart`] asks for the quorum once more, and connections move away before k3s stops.
 
@@ -20,10 +20,12 @@ use super::quorum::voters;
 use super::reboot::system_wants_reboot;
 use super::secrets::keys_change;
 use super::self_upgrade::other_muster;
-use super::upgrade::other_release;
-use crate::core::{Known, Rule, Why};
-use crate::decide::observed::Observed;
+use super::trial;
+use super::upgrade::{goes_back, has_given_up, is_back, other_release};
+use crate::core::{Known, Rule, Why, brief};
+use crate::decide::observed::{Binary, Observed};
 use crate::decide::plan::{Act, Plan};
+use crate::decide::ready::lacks_binary;
 use crate::founding::Certificate;
 use crate::gossip::{Claim, Role};
 use crate::ledger::Data;
@@ -59,11 +61,21 @@ fn goes_last(seen: &Observed) -> bool {
 
 /// Restarts k3s if that is due and allowed, or reports what it waits for.
 pub(in crate::decide) fn in_turn(seen: &Observed, role: Role, certificate: &Certificate, plan: &mut Plan) {
+    plan.why.extend(trial::reports(seen));
+    plan.why.extend(lacks_binary(seen).filter(|_| matches!(seen.k3s.binary, Binary::Failed { .. })));
+    // The others wait for this machine, so it waits for no turn.
+    if has_given_up(seen) && is_back(seen) {
+        return goes_back(seen, role, plan);
+    }
     let due: Vec<Due> = due(seen, role).collect();
     let patience = due.iter().filter(|due| due.hold.is_none()).map(|due| due.patience).min();
-    let waits = is_barred(seen).or_else(|| {
-        patience.filter(|_| role == Role::Server).and_then(|patience| waits_for(seen, certificate, patience))
-    });
+    let waits = is_barred(seen)
+        .or_else(|| {
+            patience
+                .filter(|_| role == Role::Server)
+                .and_then(|patience| waits_for(seen, certificate, patience))
+        })
+        .or_else(|| waits_for_unwell(seen, role, &due));
     if patience.is_some() && waits.is_none() {
         // A restart for another reason starts no release that waits for something else.
         let ready = || due.iter().filter(|due| due.hold.is_none());
@@ -76,6 +88,30 @@ pub(in crate::decide) fn in_turn(seen: &Observed, role: Role, certificate: &Cert
         let next = due.hold.or_else(|| waits.clone()).unwrap_or(Cow::Borrowed(due.cure));
         plan.why.push(Why::new(due.rule, due.detail, next));
     }
+}
+
+/// The machine whose turn has not ended well, or through which the cluster cannot be read.
+fn waits_for_unwell(seen: &Observed, role: Role, due: &[Due]) -> Option<Cow<'static, str>> {
+    // A server that lacks a key for Secrets gets well only by these restarts.
+    let ready = || due.iter().filter(|due| due.hold.is_none());
+    if ready().all(|due| due.rule == Rule::SecretsKeyChanging)
+        || ready().any(|due| due.patience != Patience::All)
+    {
+        return None;
+    }
+    if role == Role::Server {
+        let unwell = |claim: &Claim| {
+            Some(format!(
+                "waits until {} is well: {}",
+                claim.name,
+                brief(&claim.restart.unwell.as_ref()?.cause)
+            ))
+        };
+        return seen.other_servers().find_map(unwell).map(Cow::Owned);
+    }
+    let mut agents = seen.other_servers().filter_map(|claim| claim.restart.agents_wait.as_ref());
+    let agent = agents.find(|agent| !agent.halted && !agent.first && agent.name != seen.node.name)?;
+    Some(format!("waits until {} is well after its restart", agent.name).into())
 }
 
 /// What keeps this server from restarting now; nothing when it may.

@@ -203,6 +203,11 @@ pub struct RestartSeen {
     pub inhibitor: Option<String>,
     /// How many servers the cluster should have.
     pub servers: usize,
+    pub wellness: super::Wellness,
+    /// Why this host must not start the staged release.
+    pub unfit: Option<String>,
+    /// The newest release whose images are here; none on a machine that has no archive of images, and pulls them.
+    pub images: Option<String>,
     pub keys: super::KeysSeen,
     pub muster: Option<MusterProgress>,
 }

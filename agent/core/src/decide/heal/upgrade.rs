@@ -2,12 +2,12 @@
 //!
 //! No progress is stored. Each claim names the running and the staged release, from which every server
 //! derives whether it may restart (see `restart.rs`). For a rollback, the ledger keeps the last release that
-//! was ready.
+//! passed its trial.
 
 use std::borrow::Cow;
 use std::time::Duration;
 
-use super::ReleaseSeen;
+use super::RestartSeen;
 use super::due::{
     Due, Patience, SHOWS, just_restarted, leaves_it_to_a_person, outside_its_slot, restarted_within,
 };
@@ -16,13 +16,17 @@ use super::quorum::voters;
 use crate::core::{Phase, Rule, Upgrade, Why};
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan, commits};
+use crate::decide::release::{halted, requested};
 use crate::decide::rules::{Case, Says};
 use crate::founding::Certificate;
 use crate::gossip::{Claim, Role};
-use crate::ledger::Record;
+use crate::k3s::step::Release;
+use crate::ledger::{Data, Record};
 
-/// How long a server may take to become ready with another release.
+/// How long a machine may take to be ready and well with another release.
 const READY_WITHIN: Duration = Duration::from_secs(300);
+/// How long agents wait for the first one to begin. It may be unable to.
+const FIRST_AGENT_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// A newer upgrade request, made here or on another server. Anyone with the token can claim to be a server,
 /// so the cluster must list that machine as a voter.
@@ -51,13 +55,47 @@ pub(super) fn other_release(seen: &Observed, role: Role) -> Option<Due> {
         rule: Rule::K3sUpgrade,
         detail: format!("k3s {next} is downloaded, and {runs} is still running"),
         cure: "k3s is restarted with it; pods keep running",
-        hold: match role {
+        hold: would_fail(seen, role, next).or_else(|| match role {
             Role::Server => is_not_agreed(seen, next).or_else(by_hand).or_else(|| just_restarted(seen)),
-            _ => just_restarted(seen).or_else(|| outside_its_slot(seen, role)),
-        },
+            _ => just_restarted(seen).or_else(|| waits_for_other_agents(seen)),
+        }),
         patience: Patience::All,
         act: None,
     })
+}
+
+/// One agent tries a release alone, so that a failure reaches the others before they restart. They follow in their slots.
+fn waits_for_other_agents(seen: &Observed) -> Option<Cow<'static, str>> {
+    let named = seen.other_servers().filter_map(|claim| claim.restart.agents_wait.as_ref());
+    let has_waited = seen.heal.restart.ready_since.is_none_or(|since| seen.age(since) >= FIRST_AGENT_TIMEOUT);
+    match named.filter(|agent| agent.first).map(|agent| &agent.name).min() {
+        Some(first) if *first == seen.node.name => None,
+        Some(first) if !has_waited => Some(format!("waits until {first} has tried it").into()),
+        _ => outside_its_slot(seen, Role::Agent),
+    }
+}
+
+/// What would make the trial of a release fail, as far as that is known beforehand.
+fn would_fail(seen: &Observed, role: Role, next: &str) -> Option<Cow<'static, str>> {
+    let restart = &seen.heal.restart;
+    if let Some(unfit) = &restart.unfit {
+        return Some(unfit.clone().into());
+    }
+    // A server applies the release's manifests, and their pods may go to any machine.
+    let others = seen
+        .record
+        .certificate
+        .iter()
+        .filter(|_| role == Role::Server)
+        .flat_map(|certificate| seen.live_in(certificate));
+    let others = others.map(|claim| (&claim.name, &claim.restart.images));
+    let lacks = |images: &String| Release::parse(images) < Release::parse(next);
+    let mut all = [(&seen.node.name, &restart.images)].into_iter().chain(others);
+    if let Some((name, _)) = all.find(|(_, images)| images.as_ref().is_some_and(lacks)) {
+        return Some(format!("waits until {name} has the images of {next}: see muster why there").into());
+    }
+    let stopped = restart.wellness.stopped.as_ref()?;
+    Some(format!("waits for {stopped}, which has stopped running, for 10 minutes at most").into())
 }
 
 /// Why the servers do not begin with a release: one machine with another file or another default starts nothing.
@@ -81,53 +119,58 @@ fn is_not_agreed(seen: &Observed, next: &str) -> Option<Cow<'static, str>> {
     Some(has.into())
 }
 
-/// Whether k3s is on trial here: not ready, with a release that it has never been ready with. While most of the servers are off no release
-/// becomes ready.
-pub(in crate::decide) fn is_tried(seen: &Observed, release: &ReleaseSeen) -> bool {
+/// Whether a release is on trial here: k3s is not ready or not well with it, and never has been. While most of the servers are off no release
+/// can pass.
+pub(in crate::decide) fn is_tried(seen: &Observed, restart: &RestartSeen) -> bool {
     let record = &seen.record;
-    let other = release.runs.as_ref().zip(record.ran.as_ref()).is_some_and(|(runs, ran)| runs != ran);
-    let server = record.is_member_server();
-    record.served
-        && server
-        && other
-        && !seen.is_ready(Role::Server)
-        && seen.other_servers().count() + 1 >= majority(record.voters.len())
+    let Data::Member { role, .. } = record.data else { return false };
+    let other = restart.release.runs.as_ref().zip(record.ran.as_ref()).is_some_and(|(runs, ran)| runs != ran);
+    let can_pass = || match role {
+        Role::Server => seen.other_servers().count() + 1 >= majority(record.voters.len()),
+        _ => seen.other_servers().any(Claim::serves),
+    };
+    record.served && other && (!seen.is_ready(role) || restart.wellness.unwell.is_some()) && can_pass()
 }
 
-/// Rolls a server back if it does not become ready with a new release.
+/// Whether the running release has failed its trial here.
+pub(super) fn has_given_up(seen: &Observed) -> bool {
+    let runs = seen.heal.restart.release.runs.as_ref();
+    halted(&seen.record, &seen.peers).is_some_and(|halted| Some(&halted.release) == runs)
+}
+
+/// Rolls a machine back if a new release does not pass its trial.
 pub(in crate::decide) fn gives_up_release(case: &Case<'_>) -> Option<Says> {
     let Case { seen, certificate, .. } = *case;
     let (release, from) = seen.heal.restart.release.runs.as_ref().zip(seen.record.ran.as_ref())?;
     let lasts = seen.age(seen.heal.since.tried?);
-    if seen.record.halted().is_some_and(|halted| halted.release == *release) {
+    if has_given_up(seen) {
         return None;
     }
     let limit = READY_WITHIN.as_secs();
     if lasts < READY_WITHIN {
-        let detail = format!(
-            "k3s has {limit} s to become ready with {release}, of which {} have passed",
-            lasts.as_secs()
-        );
-        let next = format!("then this server goes back to {from}");
+        let detail =
+            format!("k3s has {limit} s to work with {release}, of which {} have passed", lasts.as_secs());
+        let next = format!("then this machine goes back to {from}");
         return Says::note(Why::new(Rule::K3sUpgrade, detail, next));
     }
-    let number = seen.record.wanted().map_or(0, |wanted| wanted.number);
+    let number = requested(&seen.record, &seen.peers).map_or(0, |wanted| wanted.number);
     let cluster = certificate.cluster_id.clone();
     let halted = Some(Upgrade::new(number, release, cluster));
     let next = Record { halted, ..Record::clone(&seen.record) };
-    let detail = format!("k3s did not become ready with {release} within {limit} s");
+    let cause = seen.heal.restart.wellness.unwell.as_ref().map_or("k3s is not ready", |unwell| &unwell.cause);
+    let detail = format!("{release} did not work within {limit} s: {cause}");
     let why = Why::new(Rule::K3sUpgradeHalted, detail, format!("{from} is put back where etcd allows it"));
     Says::plan(commits(Phase::Degraded, why, next))
 }
 
-/// Restarts a k3s that hangs, once another binary is in place.
+/// Restarts a k3s that does not pass its trial, once another binary is in place.
 pub(in crate::decide) fn goes_back(seen: &Observed, role: Role, plan: &mut Plan) {
     if is_back(seen) && !restarted_within(seen, SHOWS) {
         plan.acts.push(Act::Restart { role, next: true });
     }
 }
 
-/// Whether k3s does not become ready with its release, and another one is staged.
+/// Whether k3s does not work with its release, and another one is staged.
 pub(in crate::decide) fn is_back(seen: &Observed) -> bool {
     let release = &seen.heal.restart.release;
     seen.heal.since.tried.is_some() && (release.replaced || release.next.is_some())

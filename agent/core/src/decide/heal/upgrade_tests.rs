@@ -7,7 +7,7 @@ use crate::decide::heal::tests::healer;
 use crate::decide::heal::{Holder, ReleaseSeen};
 use crate::decide::tests::{decide, heal_of, hears, record, rule, server, settings, view};
 use crate::founding::testing::id;
-use crate::gossip::Claim;
+use crate::gossip::{Claim, Unwell};
 
 const OLD: &str = "v1.36.4+k3s1";
 const NEW: &str = "v1.37.1+k3s1";
@@ -46,7 +46,17 @@ fn a_release_begins_when_every_server_has_it_and_the_others_are_well() {
     let plan = decide(&seen, &ours);
     assert!(restarts(&seen, &ours), "{:?}", plan.why);
     type Change = fn(&mut Observed);
-    let cases: [(&str, Change, bool); 9] = [
+    let cases: [(&str, Change, bool); 15] = [
+        ("one is ready and not well", |seen| other(seen).restart.unwell = Some(no_dns()), false),
+        ("one lacks the images", |seen| other(seen).restart.images = Some(OLD.into()), false),
+        ("one has the images", |seen| other(seen).restart.images = Some(NEW.into()), true),
+        ("it lacks the images", |seen| heal_of(seen).restart.images = Some(OLD.into()), false),
+        ("its host cannot run it", |seen| heal_of(seen).restart.unfit = Some("cgroup v1".into()), false),
+        (
+            "DNS has just stopped",
+            |seen| heal_of(seen).restart.wellness.stopped = Some("coredns".into()),
+            false,
+        ),
         ("one has another release", |seen| other(seen).restart.next = Some("v1.38.0+k3s1".into()), false),
         ("one has the old one alone", |seen| other(seen).restart.next = None, false),
         (
@@ -147,11 +157,11 @@ fn a_server_that_does_not_get_ready_gives_the_release_up() {
     heal_of(&mut seen).restart.release = release(NEW, None);
     let ran = decide(&seen, &ours).commit.and_then(|record| record.ran);
     assert_eq!(ran.as_deref(), Some(NEW), "ready: it is the one to go back to from now on");
-    assert!(!is_tried(&seen, &seen.heal.restart.release));
+    assert!(!is_tried(&seen, &seen.heal.restart));
     for fact in [&mut seen.k3s.voter, &mut seen.k3s.api, &mut seen.k3s.ready] {
         *fact = Known::Yes(false);
     }
-    assert!(is_tried(&seen, &seen.heal.restart.release));
+    assert!(is_tried(&seen, &seen.heal.restart));
     let failed = |seen: &Observed| {
         let record = decide(seen, &ours).commit;
         record.and_then(|record| record.halted).map(|halted| halted.release)
@@ -165,9 +175,43 @@ fn a_server_that_does_not_get_ready_gives_the_release_up() {
     assert_eq!(rule(&decide(&seen, &ours)), "k3s-upgrade-halted");
     let mut alone = seen.clone();
     view(&mut alone).peers.clear();
-    assert!(!is_tried(&alone, &alone.heal.restart.release), "without the others no release gets ready");
+    assert!(!is_tried(&alone, &alone.heal.restart), "without the others no release gets ready");
     record(&mut seen).halted = Some(wanted(&seen, 0, false));
     assert!(!restarts(&seen, &ours), "the old binary is not in place yet");
     heal_of(&mut seen).restart.release.replaced = true;
     assert!(restarts(&seen, &ours));
+}
+
+fn no_dns() -> Unwell {
+    Unwell { cause: "deployment/coredns does not run".into(), lasts: true }
+}
+
+#[test]
+fn a_server_that_is_ready_and_not_well_goes_back_without_a_turn() {
+    let ours = settings(&[]);
+    let mut seen = all_ready(&ours);
+    record(&mut seen).ran = Some(OLD.into());
+    heal_of(&mut seen).restart.release = release(NEW, None);
+    heal_of(&mut seen).restart.wellness.unwell = Some(no_dns());
+    assert!(is_tried(&seen, &seen.heal.restart));
+    assert!(decide(&seen, &ours).commit.is_none_or(|record| record.ran.as_deref() == Some(OLD)));
+
+    heal_of(&mut seen).since.tried = Some(seen.now);
+    seen.now += READY_WITHIN;
+    let plan = decide(&seen, &ours);
+    assert!(plan.why[0].detail.contains("coredns"), "{:?}", plan.why);
+    *record(&mut seen) = *plan.commit.unwrap();
+    heal_of(&mut seen).restart.release = release(NEW, Some(OLD));
+    assert!(restarts(&seen, &ours));
+}
+
+#[test]
+fn a_server_that_is_not_well_is_reported_on_the_others() {
+    let ours = settings(&[]);
+    let mut seen = all_ready(&ours);
+    let reports = |seen: &Observed| decide(seen, &ours).why.iter().any(|why| why.rule == Rule::MachineUnwell);
+    other(&mut seen).restart.unwell = Some(Unwell { lasts: false, ..no_dns() });
+    assert!(!reports(&seen));
+    other(&mut seen).restart.unwell = Some(no_dns());
+    assert!(reports(&seen));
 }

@@ -57,7 +57,7 @@ impl Since {
         lasts(&mut self.keys_differ, now, with_other_keys(seen, heal).is_some());
         lasts(&mut self.rewriting, now, rewrites_secrets(seen, heal));
         self.reboot = self.reboot.next(heal, now);
-        lasts(&mut self.tried, now, is_tried(seen, &heal.restart.release));
+        lasts(&mut self.tried, now, is_tried(seen, &heal.restart));
         if let Known::Yes(nodes) = &heal.nodes {
             let going = nodes.iter().filter(|node| node.deleting).map(|node| node.uid.clone());
             follow(&mut self.going, now, going);

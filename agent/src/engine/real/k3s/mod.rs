@@ -11,6 +11,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use super::fetch::Fetch;
+use super::images::Images;
 use super::pods;
 use crate::config::{K3sSettings, Settings};
 use crate::core::{Known, Rule, Why};
@@ -52,6 +53,7 @@ pub(super) struct K3s {
     settings: K3sSettings,
     probe: Probe,
     fetch: Fetch,
+    pub(super) images: Images,
     /// The result of the last probe, and when it finished.
     facts: Option<(Duration, K3sFacts)>,
     certificates: Option<(Duration, Known<Vec<CertificateSeen>>)>,
@@ -104,6 +106,7 @@ impl K3s {
             settings: settings.k3s.clone(),
             probe,
             fetch: Fetch::new(Arc::clone(wake)),
+            images: Images::new(Arc::clone(wake)),
             facts: None,
             certificates: None,
             pods_by_route: false,
@@ -288,6 +291,7 @@ impl K3s {
         }
         short.extend(seen::without_effect(facts));
         short.extend(self.overruled());
+        short.extend(self.images.why());
         short.extend(self.changed_by_k3s());
         short
     }
@@ -298,10 +302,12 @@ impl K3s {
         beside.into_iter().chain(foreign_service::why_replaced(&self.paths))
     }
 
-    /// Warns that the configured release is ignored, if it is.
+    /// Warns that the configured release is ignored. An older one is normal after `muster upgrade k3s`.
     fn overruled(&self) -> Option<Why> {
         let named = Some(&*self.settings.version).filter(|_| self.settings.version_named)?;
-        let has = self.release().filter(|has| *has != named && self.fetch.kept().is_none())?;
+        let has = self
+            .release()
+            .filter(|has| Release::parse(has) < Release::parse(named) && self.fetch.kept().is_none())?;
         let detail = format!("k3s.version is {named} on this machine, and its cluster has {has}");
         Some(Why::new(
             Rule::K3sVersionOverruled,

@@ -125,6 +125,20 @@ impl K3s {
         done([self.init.stop(role.service(), STOP).await, self.init.start(role.service()).await])
     }
 
+    /// Brings the images of the next release, if this machine takes its images from an archive.
+    pub(crate) fn stage_images(&mut self, now: Duration) {
+        let lacks = self.images.lacks().map(str::to_owned);
+        let Some((release, runs)) = lacks.as_deref().zip(self.running.runs.as_deref()) else { return };
+        // Both would write the staged binary.
+        if self.fetch.is_busy() {
+            return;
+        }
+        let is_installed = self.installed() == Some(release);
+        let binary =
+            if is_installed { self.paths.binary.clone() } else { kept::path(&self.paths.binary, release) };
+        self.images.begin(now, self.fetch.settings_for(&self.settings, release), &self.paths, binary, runs);
+    }
+
     pub(crate) async fn change_keys(&mut self, http: &Http, step: KeyStep) -> Outcome {
         match &self.key_step {
             Some((at, _)) if clock::since_boot().saturating_sub(*at) >= KEY_STEP_AGAIN => {}

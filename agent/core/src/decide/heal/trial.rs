@@ -1,0 +1,272 @@
+//! Whether a machine is well, judged by what its k3s achieves and not by "Ready".
+//!
+//! Every start of k3s begins a trial. The machine passes when its API serves reads, and the system's workloads that
+//! ran before run again. Until then it is unwell: other machines do not begin their turns, and a new release is not
+//! yet the one to go back to. After the trial, only failed reads make it unwell.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::{HealSeen, Order};
+use crate::core::{Rule, Why, brief};
+use crate::decide::observed::Observed;
+use crate::gossip::{AgentsWait, Claim, Role, Unwell};
+use crate::k3s::step::Release;
+use crate::ledger::Data;
+
+/// How long checks must succeed to end a trial. k3s applies a release's manifests only after it is ready.
+const SETTLING_TIME: Duration = Duration::from_secs(15);
+/// How long reads may fail after the trial before that counts. They do for a moment whenever etcd's leader changes.
+const READ_GRACE: Duration = Duration::from_secs(10);
+/// How long a fault lasts before people are told.
+const REPORT_AFTER: Duration = Duration::from_secs(60);
+/// How long a workload that stopped outside a trial still counts as one that ran before.
+const FORGET_AFTER: Duration = Duration::from_secs(600);
+/// The time between checks while something is open, and otherwise.
+const CHECK_INTERVALS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(30));
+
+/// One check through the local k3s.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Check {
+    pub began: Duration,
+    /// Whether each workload of the system runs, or why the API did not serve the reads.
+    pub found: Result<BTreeMap<String, bool>, String>,
+}
+
+/// The verdict on this machine. The default is a machine that is well.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Wellness {
+    pub unwell: Option<Unwell>,
+    /// Whether its trial follows a turn, and not a crash or a start by hand.
+    pub in_turn: bool,
+    /// A workload that has stopped lately, outside a trial.
+    pub stopped: Option<String>,
+}
+
+/// The memory of the checks.
+#[derive(Debug, Default)]
+pub struct Trial {
+    /// The release that runs, and when Muster last restarted k3s. A change means another start.
+    start: (Option<String>, Option<Duration>),
+    /// Since when that start has been ready.
+    ready: Option<Duration>,
+    new_release: bool,
+    in_turn: bool,
+    passed: bool,
+    checked: Option<Duration>,
+    good_since: Option<Duration>,
+    fault: Option<(String, Duration)>,
+    /// Since when each workload that ran before has not run.
+    down: BTreeMap<String, Duration>,
+}
+
+impl Trial {
+    /// Begins a trial if k3s was started again or is not ready. `kubelet` is the release that the Node shows.
+    pub fn observe(&mut self, seen: &Observed, heal: &HealSeen, kubelet: Option<&str>) {
+        let runs = heal.restart.release.runs.as_deref();
+        let new_release = runs.zip(seen.record.ran.as_deref()).is_some_and(|(runs, ran)| runs != ran);
+        // A Node stays Ready for a while after its kubelet has stopped.
+        let is_stale = new_release && kubelet.and_then(Release::parse) != runs.and_then(Release::parse);
+        let is_ready = matches!(seen.record.data, Data::Member { role, .. } if seen.is_ready(role));
+        self.follow(seen.now, (runs.map(str::to_owned), heal.restart.restarted), is_ready && !is_stale);
+        self.new_release = new_release;
+        self.in_turn |= !self.passed && (new_release || heal.own.order == Some(Order::Reboot));
+    }
+
+    fn follow(&mut self, now: Duration, start: (Option<String>, Option<Duration>), is_ready: bool) {
+        if !is_ready || start != self.start {
+            let in_turn = self.in_turn || start.1 != self.start.1;
+            *self = Self { start, in_turn, ..Self::default() };
+        }
+        self.ready = self.ready.or(Some(now)).filter(|_| is_ready);
+    }
+
+    #[must_use]
+    pub fn wants_check(&self, now: Duration) -> bool {
+        let is_open = !self.passed || self.fault.is_some();
+        let interval = if is_open { CHECK_INTERVALS.0 } else { CHECK_INTERVALS.1 };
+        self.ready.is_some() && self.checked.is_none_or(|at| now.saturating_sub(at) >= interval)
+    }
+
+    /// Takes a check. `working` are the workloads that ran before; outside a trial they follow the checks.
+    pub fn take(&mut self, check: Check, working: &mut BTreeSet<String>) {
+        let now = check.began;
+        if self.ready.is_none_or(|ready| now < ready) {
+            return;
+        }
+        self.checked = Some(now);
+        let workloads = match check.found {
+            Ok(workloads) => workloads,
+            Err(cause) => return self.fails(cause, now),
+        };
+        // A workload that is gone was removed on purpose.
+        let down = working.iter().filter(|name| workloads.get(*name) == Some(&false));
+        self.down = down.map(|name| (name.clone(), self.down.get(name).copied().unwrap_or(now))).collect();
+        if let Some(name) = self.down.keys().next().filter(|_| !self.passed) {
+            return self.fails(format!("{name} ran before k3s was restarted, and does not run now"), now);
+        }
+        self.fault = None;
+        let good_since = *self.good_since.get_or_insert(now);
+        let nothing_to_wait_for = working.is_empty() && !self.new_release;
+        self.passed |= nothing_to_wait_for || now.saturating_sub(good_since) >= SETTLING_TIME;
+        if self.passed {
+            self.in_turn = false;
+            self.down.retain(|_, since| now.saturating_sub(*since) < FORGET_AFTER);
+            let counts = |(name, runs): &(String, bool)| *runs || self.down.contains_key(name);
+            *working = workloads.into_iter().filter(counts).map(|(name, _)| name).collect();
+        }
+    }
+
+    fn fails(&mut self, cause: String, now: Duration) {
+        self.good_since = None;
+        self.fault = Some((cause, self.fault.as_ref().map_or(now, |(_, since)| *since)));
+    }
+
+    #[must_use]
+    pub fn wellness(&self, now: Duration) -> Wellness {
+        let lasts = |time| self.fault.as_ref().is_some_and(|(_, since)| now.saturating_sub(*since) >= time);
+        let unwell = (!self.passed || lasts(READ_GRACE)).then(|| {
+            let open = if self.ready.is_some() { "k3s has just started" } else { "k3s is not ready" };
+            let cause = self.fault.as_ref().map_or(open, |(cause, _)| cause).to_owned();
+            Unwell { cause, lasts: lasts(REPORT_AFTER) }
+        });
+        let stopped = self.down.keys().next().filter(|_| self.passed).cloned();
+        Wellness { unwell, in_turn: self.in_turn, stopped }
+    }
+}
+
+/// What this machine tells the others. An agent that fails outside a turn holds nobody up.
+#[must_use]
+pub fn unwell_claim(seen: &Observed, role: Role) -> Option<Unwell> {
+    let wellness = &seen.heal.restart.wellness;
+    let tells = if role == Role::Server { seen.is_ready(role) } else { wellness.in_turn };
+    wellness.unwell.clone().filter(|_| tells)
+}
+
+/// The agent for which the other agents wait. Servers pass it on, because most agents hear only from servers.
+#[must_use]
+pub fn agents_wait_claim(seen: &Observed) -> Option<AgentsWait> {
+    let certificate = seen.record.certificate.as_ref().filter(|_| seen.record.is_member_server())?;
+    let number = seen.record.wanted().map_or(0, |wanted| wanted.number);
+    let runs = seen.heal.restart.release.runs.as_ref();
+    let gave_up = |claim: &Claim| {
+        claim
+            .restart
+            .halted
+            .as_ref()
+            .is_some_and(|halted| halted.number >= number && Some(&halted.release) == runs)
+    };
+    let agents = || seen.live_in(certificate).filter(|claim| claim.role == Role::Agent);
+    let waits = |claim: &Claim, first| AgentsWait { name: claim.name.clone(), halted: gave_up(claim), first };
+    let failed = agents()
+        .find(|claim| gave_up(claim))
+        .or_else(|| agents().find(|claim| claim.restart.unwell.is_some()));
+    let is_untried = || runs.is_some() && agents().all(|claim| claim.k3s_version.as_ref() != runs);
+    let first = || agents().find(|claim| claim.ready == Some(true)).filter(|_| is_untried());
+    failed.map(|claim| waits(claim, false)).or_else(|| first().map(|claim| waits(claim, true)))
+}
+
+/// The machines that are unwell, this one first, each with its name.
+pub(super) fn unwell(seen: &Observed) -> impl Iterator<Item = (&str, &Unwell)> {
+    let wellness = &seen.heal.restart.wellness;
+    let own = wellness.unwell.as_ref().map(|unwell| (&*seen.node.name, unwell));
+    let others = seen.record.certificate.iter().flat_map(|certificate| seen.live_in(certificate));
+    own.into_iter().chain(others.filter_map(|claim| Some((&*claim.name, claim.restart.unwell.as_ref()?))))
+}
+
+/// The faults that have lasted, and an upgrade that an agent has stopped.
+pub(super) fn reports(seen: &Observed) -> impl Iterator<Item = Why> {
+    const MOST_REPORTED: usize = 7;
+    let lasting = unwell(seen).filter(|(_, unwell)| unwell.lasts).take(MOST_REPORTED);
+    let faults = lasting.map(|(name, unwell)| {
+        let next = "planned restarts of other machines wait. Do not restart them yourself. See docs/operations.md#after-a-restart";
+        Why::new(Rule::MachineUnwell, format!("{name} is not well: {}", brief(&unwell.cause)), next)
+    });
+    let halted =
+        agents_wait_claim(seen).filter(|agent| agent.halted).zip(seen.heal.restart.release.runs.as_ref());
+    faults.chain(halted.map(|(agent, release)| crate::decide::release::halted_on_agent(&agent.name, release)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DNS: &str = "deployment/coredns";
+
+    /// A machine whose k3s has been ready since second 0.
+    struct Machine(Trial, BTreeSet<String>);
+
+    impl Machine {
+        fn started(working: &[&str]) -> Self {
+            let mut trial = Trial::default();
+            trial.follow(Duration::ZERO, (None, None), true);
+            Self(trial, working.iter().map(|name| (*name).to_owned()).collect())
+        }
+
+        fn finds(&mut self, second: u64, found: Result<&[(&str, bool)], &str>) -> Wellness {
+            let owned =
+                |all: &[(&str, bool)]| all.iter().map(|(name, runs)| ((*name).to_owned(), *runs)).collect();
+            let began = Duration::from_secs(second);
+            self.0.take(Check { began, found: found.map(owned).map_err(str::to_owned) }, &mut self.1);
+            self.0.wellness(began)
+        }
+
+        fn is_well(&mut self, second: u64, found: &[(&str, bool)]) -> bool {
+            self.finds(second, Ok(found)).unwell.is_none()
+        }
+    }
+
+    #[test]
+    fn a_trial_ends_when_what_ran_before_has_run_again_for_a_while() {
+        let mut machine = Machine::started(&[DNS]);
+        assert!(!machine.is_well(1, &[(DNS, true)]), "the new manifests may not be applied yet");
+        assert!(!machine.is_well(10, &[(DNS, false)]));
+        let unwell = machine.finds(5_000, Ok(&[(DNS, false)])).unwell.unwrap();
+        assert!(unwell.lasts && unwell.cause.starts_with(DNS), "{unwell:?}");
+        assert!(!machine.is_well(5_001, &[(DNS, true)]));
+        assert!(machine.is_well(5_016, &[(DNS, true)]));
+    }
+
+    #[test]
+    fn what_was_broken_before_or_is_removed_does_not_hold_a_trial() {
+        let mut machine = Machine::started(&["deployment/traefik"]);
+        machine.is_well(1, &[(DNS, false)]);
+        assert!(machine.is_well(16, &[(DNS, false)]));
+        assert!(machine.1.is_empty());
+    }
+
+    #[test]
+    fn a_workload_that_stops_after_the_trial_is_named_and_later_forgotten() {
+        let mut machine = Machine::started(&[]);
+        assert!(machine.is_well(1, &[(DNS, true)]));
+        let stopped = Wellness { stopped: Some(DNS.into()), ..Wellness::default() };
+        assert_eq!(machine.finds(31, Ok(&[(DNS, false)])), stopped);
+        assert!(machine.1.contains(DNS));
+        assert_eq!(machine.finds(631, Ok(&[(DNS, false)])), Wellness::default());
+        assert!(machine.1.is_empty());
+    }
+
+    #[test]
+    fn reads_that_keep_failing_make_a_machine_unwell_at_any_time() {
+        let mut machine = Machine::started(&[]);
+        assert!(machine.is_well(1, &[]));
+        assert_eq!(machine.finds(100, Err("no key")).unwell, None);
+        assert_eq!(
+            machine.finds(110, Err("no key")).unwell,
+            Some(Unwell { cause: "no key".into(), lasts: false })
+        );
+        assert!(machine.finds(160, Err("no key")).unwell.unwrap().lasts);
+        assert!(machine.is_well(162, &[]));
+    }
+
+    #[test]
+    fn a_check_from_before_a_restart_proves_nothing() {
+        let mut machine = Machine::started(&[]);
+        assert!(machine.is_well(1, &[]));
+        let at = Duration::from_secs(50);
+        machine.0.follow(at, (None, Some(at)), true);
+        let wellness = machine.finds(49, Ok(&[]));
+        assert!(wellness.unwell.is_some() && wellness.in_turn);
+        assert_eq!(machine.finds(51, Ok(&[])), Wellness::default());
+    }
+}
