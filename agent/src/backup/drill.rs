@@ -19,9 +19,11 @@ use crate::core::{Known, Secret};
 use crate::edge::http::Http;
 use crate::edge::systemd::{Init, InitKind};
 use crate::edge::{clock, fs};
+use crate::k3s::bootstrap;
 use crate::k3s::kube::KubeApi;
+use crate::k3s::passwords::PasswordHistory;
 use crate::k3s::render::{UNSET, WantedFile, unit_path};
-use crate::k3s::spec::{Passwords, SUPERVISOR_PORT};
+use crate::k3s::spec::SUPERVISOR_PORT;
 use crate::k3s::{K3sRole, Paths, loopback, place};
 
 /// Name of the service. It must not begin with `k3s`, or k3s's own scripts would treat it as theirs.
@@ -186,7 +188,10 @@ fn lay_out(
     finder.backup_dir.has_room(length * 3).map_err(Attempt::Unfit)?;
     let target = sandbox.join("snapshot");
     let to = fs::create_new(&target).map_err(unfit)?;
-    snapshot::raised(&from, length, snapshot::RAISE, &snapshot::is_of_a_machine, to)
+    let history = PasswordHistory::of(settings);
+    let passwords = history.newest();
+    let rekey = |entries| bootstrap::for_restore(entries, &[passwords], &history);
+    snapshot::raised(&from, length, snapshot::RAISE, &snapshot::is_of_a_machine, &rekey, to)
         .map_err(|error| bad(&error))?;
     let length = snapshot::checked(&target).map_err(|error| bad(&error))?;
     let objects = snapshot::summary(&target, length).map_err(|error| bad(&error))?.objects;
@@ -198,7 +203,6 @@ fn lay_out(
         content: Secret::new(format!("{}\n", text.expose())),
         mode: 0o600,
     };
-    let passwords = Passwords::of(settings);
     let program = std::env::current_exe().map_err(unfit)?;
     let unit = unit(paths, sandbox, &program, settings, needed);
     let files = [

@@ -17,7 +17,7 @@ use crate::identity::BackupKey;
 use crate::identity::successor::ages;
 use crate::k3s::Paths;
 use crate::k3s::etcd::EtcdApi;
-use crate::k3s::spec::Passwords;
+use crate::k3s::passwords::PasswordHistory;
 
 /// Limits for configuration files: size and number.
 const MOST: (u64, usize) = (1 << 20, 500);
@@ -30,8 +30,7 @@ pub struct BackupMaker {
     key: BackupKey,
     cluster: String,
     name: String,
-    /// The password that opens k3s's authorities.
-    password: Secret,
+    passwords: PasswordHistory,
     /// Secrets that no file in a backup may contain.
     secrets: Vec<Secret>,
     /// The external database that has the cluster.
@@ -45,16 +44,21 @@ impl BackupMaker {
     pub fn new(settings: &Settings, name: &str) -> Option<Self> {
         let (key, token) = (settings.backup_key()?, settings.token.cluster()?.clone());
         let worker = Secret::new(settings.cluster_keys()?.worker_token.secret().to_owned());
-        let Passwords { server: password, agent } = Passwords::of(settings);
-        let others = [Some(password.clone()), Some(agent), Some(worker), settings.previous_token.clone()];
+        let passwords = PasswordHistory::of(settings);
+        let of_k3s = passwords.all().flat_map(|one| [one.server.clone(), one.agent.clone()]);
+        let secrets = of_k3s
+            .chain([worker, token.clone()])
+            .chain(settings.previous_token.clone())
+            .chain(ages(&token))
+            .collect();
         Some(Self {
             backup_dir: BackupDir::new(&settings.state_dir),
             paths: Paths::new(&settings.k3s.data_dir, &settings.state_dir),
             key,
             cluster: settings.cluster.clone(),
             name: name.to_owned(),
-            password,
-            secrets: others.into_iter().flatten().chain([token.clone()]).chain(ages(&token)).collect(),
+            passwords,
+            secrets,
             datastore: settings.k3s.datastore.clone(),
         })
     }
@@ -125,7 +129,7 @@ impl BackupMaker {
             let seen = snapshot::summary(file, length).map_err(|error| said(&error))?;
             (manifest.objects, manifest.tokens, about.revision) = (seen.objects, seen.tokens, seen.revision);
         }
-        if !manifest.opens_with(&self.password) {
+        if !manifest.opens_with(&self.passwords) {
             return Err("the snapshot is of another k3s token than this machine has".to_owned());
         }
         let whole = scratch.path().join("backup");

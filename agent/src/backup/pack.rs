@@ -21,9 +21,10 @@ use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 
-use crate::core::{CaHash, ClusterId, Secret};
+use crate::core::{CaHash, ClusterId};
 use crate::edge::fs;
 use crate::identity::BackupKey;
+use crate::k3s::passwords::PasswordHistory;
 
 /// How a backup begins.
 const MAGIC: &str = "muster-backup 1\n";
@@ -96,11 +97,10 @@ impl Manifest {
         self.files.contains_key(SNAPSHOT)
     }
 
-    /// Whether this password opens k3s's authorities in it.
+    /// Whether one of these passwords opens k3s's authorities in it.
     #[must_use]
-    pub fn opens_with(&self, password: &Secret) -> bool {
-        let digits = hex::encode(ring::digest::digest(&SHA256, password.expose().as_bytes()));
-        self.tokens.is_empty() || self.tokens.contains(&digits[..12])
+    pub fn opens_with(&self, passwords: &PasswordHistory) -> bool {
+        self.tokens.is_empty() || passwords.all().any(|one| self.tokens.contains(&one.id()))
     }
 }
 
@@ -440,6 +440,7 @@ pub(crate) fn fuzz(input: &[u8]) {
 #[expect(clippy::disallowed_methods, reason = "the tests write files that are none")]
 pub(crate) mod testing {
     use super::*;
+    use crate::core::Secret;
 
     pub fn key(token: &str) -> BackupKey {
         BackupKey::derive("muster", &Secret::new(token.to_owned()))
@@ -498,6 +499,7 @@ pub(crate) mod testing {
 mod tests {
     use super::testing::{about as said, backup, key};
     use super::*;
+    use crate::core::Secret;
 
     const TOKEN: &str = "correct-horse-battery-staple";
 

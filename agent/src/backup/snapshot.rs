@@ -13,6 +13,7 @@ use ring::digest::{Context, SHA256};
 
 use super::bolt::{Bolt, BoltError, Writer};
 use crate::edge::fs::{self, FsError};
+use crate::k3s::bootstrap::{self, Entries};
 
 /// Length of the checksum at the end.
 const SUM: u64 = 32;
@@ -22,7 +23,10 @@ const REVISION: usize = 17;
 /// By how much a restore raises the revision: more than can be written since the snapshot.
 pub const RAISE: u64 = 1_000_000_000;
 /// Where k3s keeps its authorities; the name goes on with the first digits of the SHA-256 of the password that opens them.
-const BOOTSTRAP: &[u8] = b"/bootstrap/";
+const BOOTSTRAP: &[u8] = bootstrap::PREFIX.as_bytes();
+
+/// Gives the bootstrap entries that a restored cluster must have, from those of the backup.
+pub type Rekey<'a> = &'a dyn Fn(Entries) -> Result<Entries, String>;
 
 /// Why a snapshot is none.
 #[derive(Debug, thiserror::Error)]
@@ -42,6 +46,8 @@ pub enum SnapshotError {
     /// A part that etcd always writes is missing.
     #[error("the snapshot is none of etcd: {0}")]
     Foreign(&'static str),
+    #[error("{0}")]
+    Passwords(String),
 }
 
 /// What a snapshot holds.
@@ -86,8 +92,15 @@ fn number_of(revision: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(*number)).filter(|number| i64::try_from(*number).is_ok())
 }
 
-/// The fields of etcd's `KeyValue` that are looked at: field 1, the key.
-fn key_of(mut message: &[u8]) -> Option<&[u8]> {
+/// The numbers of the fields of etcd's `KeyValue`.
+const KEY: u64 = 1;
+const VALUE: u64 = 5;
+
+fn key_of(message: &[u8]) -> Option<&[u8]> {
+    field_of(message, KEY)
+}
+
+fn field_of(mut message: &[u8], wanted: u64) -> Option<&[u8]> {
     fn number(bytes: &mut &[u8]) -> Option<u64> {
         let mut value = 0_u64;
         for shift in (0..64).step_by(7) {
@@ -109,7 +122,7 @@ fn key_of(mut message: &[u8]) -> Option<&[u8]> {
             2 => {
                 let length = usize::try_from(number(&mut message)?).ok()?;
                 let (field, rest) = message.split_at_checked(length)?;
-                if tag >> 3 == 1 {
+                if tag >> 3 == wanted {
                     return Some(field);
                 }
                 message = rest;
@@ -117,21 +130,30 @@ fn key_of(mut message: &[u8]) -> Option<&[u8]> {
             _ => return None,
         }
     }
-    // An empty key is left out.
+    // An empty field is left out.
     Some(b"")
 }
 
 /// etcd's `KeyValue` of a deletion: the key alone.
 fn deletion(key: &[u8]) -> Vec<u8> {
-    let mut message = vec![0x0a];
-    let mut length = key.len();
-    while length > 0x7f {
-        message.push((length & 0x7f) as u8 | 0x80);
-        length >>= 7;
+    [&varint(KEY << 3 | 2), &varint(key.len() as u64), key].concat()
+}
+
+/// etcd's `KeyValue` of a key that is created at this revision.
+fn creation(key: &[u8], value: &[u8], revision: u64) -> Vec<u8> {
+    let numbers = [(2, revision), (3, revision), (4, 1)]
+        .map(|(field, number)| [varint(field << 3), varint(number)].concat());
+    [&deletion(key), &numbers.concat(), &varint(VALUE << 3 | 2), &varint(value.len() as u64), value].concat()
+}
+
+fn varint(mut number: u64) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    while number > 0x7f {
+        bytes.push((number & 0x7f) as u8 | 0x80);
+        number >>= 7;
     }
-    message.push(length as u8);
-    message.extend_from_slice(key);
-    message
+    bytes.push(number as u8);
+    bytes
 }
 
 /// The kind of an object by its key: `/registry/pods/default/web` is one of `pods`, and those of an extended
@@ -170,6 +192,9 @@ pub fn summary(path: &Path, length: u64) -> Result<Summary, SnapshotError> {
         let hash = hasher.finish();
         if revision.len() > REVISION {
             living.remove(&hash);
+            if let Some(digits) = key.strip_prefix(BOOTSTRAP) {
+                summary.tokens.remove(&*String::from_utf8_lossy(digits));
+            }
             return Ok(());
         }
         if let Some(digits) = key.strip_prefix(BOOTSTRAP) {
@@ -209,13 +234,18 @@ pub fn is_of_a_machine(key: &[u8]) -> bool {
 
 /// Prepares the snapshot of an opened backup for k3s: checks it, raises the revision, and removes the keys
 /// for which `gone` is true. What an earlier try left next to `target` is removed.
-pub fn prepare(from: &Path, target: &Path, gone: &dyn Fn(&[u8]) -> bool) -> Result<(), SnapshotError> {
+pub fn prepare(
+    from: &Path,
+    target: &Path,
+    gone: &dyn Fn(&[u8]) -> bool,
+    rekey: Rekey<'_>,
+) -> Result<(), SnapshotError> {
     let length = checked(from)?;
     if let Some(parent) = target.parent() {
         fs::remove_tree(parent)?;
         fs::create_directory(parent, 0o700)?;
     }
-    raised(from, length, RAISE, gone, fs::create_new(target)?).map(drop)
+    raised(from, length, RAISE, gone, rekey, fs::create_new(target)?).map(drop)
 }
 
 /// Rewrites a snapshot with a revision that is higher by `by`, everything before it marked as compacted. A
@@ -227,6 +257,7 @@ pub fn raised(
     length: u64,
     by: u64,
     gone: &dyn Fn(&[u8]) -> bool,
+    rekey: Rekey<'_>,
     to: File,
 ) -> Result<u64, SnapshotError> {
     let bolt = Bolt::open(File::open(from)?, length)?;
@@ -240,8 +271,16 @@ pub fn raised(
         match bucket.name.as_slice() {
             b"key" => {
                 let mut going: BTreeSet<Vec<u8>> = BTreeSet::new();
+                let mut entries = Entries::new();
                 bolt.each(bucket, &mut |key, value| {
                     last = number_of(key);
+                    if let Some(id) = key_of(value).and_then(|key| key.strip_prefix(BOOTSTRAP)) {
+                        let id = String::from_utf8_lossy(id).into_owned();
+                        match field_of(value, VALUE).filter(|_| key.len() <= REVISION) {
+                            Some(sealed) => entries.insert(id, sealed.to_vec()),
+                            None => entries.remove(&id),
+                        };
+                    }
                     if let Some(object) = key_of(value).filter(|object| gone(object)) {
                         if key.len() > REVISION {
                             going.remove(object);
@@ -262,11 +301,19 @@ pub fn raised(
                     at[9..].copy_from_slice(&place.to_be_bytes());
                     at
                 };
-                let count = going.len() as u64;
-                for (place, object) in (0..).zip(going) {
+                let wanted = rekey(entries.clone()).map_err(SnapshotError::Passwords)?;
+                let key = |id: &String| [BOOTSTRAP, id.as_bytes()].concat();
+                going.extend(entries.keys().filter(|id| !wanted.contains_key(*id)).map(key));
+                let mut place = 0;
+                for object in going {
                     tree.put(&[&at(place)[..], b"t"].concat(), &deletion(&object))?;
+                    place += 1;
                 }
-                tree.put(&at(count), b"")?;
+                for (id, value) in wanted.iter().filter(|(id, _)| !entries.contains_key(*id)) {
+                    tree.put(&at(place), &creation(&key(id), value, revision))?;
+                    place += 1;
+                }
+                tree.put(&at(place), b"")?;
             }
             b"meta" => {
                 let mut notes: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
@@ -309,7 +356,7 @@ pub(crate) fn fuzz(input: &[u8]) {
     let length = input.len() as u64;
     let Ok(seen) = summary(from.path(), length) else { return };
     let Ok(target) = File::options().read(true).write(true).open(to.path()) else { return };
-    let Ok(revision) = raised(from.path(), length, 1, &|_| false, target) else { return };
+    let Ok(revision) = raised(from.path(), length, 1, &|_| false, &Ok, target) else { return };
     let again = checked(to.path()).and_then(|length| summary(to.path(), length));
     let again = again.expect("what was written can be read");
     assert_eq!((again.revision, again.objects), (revision, seen.objects));
@@ -391,7 +438,7 @@ mod tests {
         let again = |gone: &dyn Fn(&[u8]) -> bool| {
             let _ = std::fs::remove_file(&two);
             let file = crate::edge::fs::create_new(&two).unwrap();
-            assert_eq!(raised(&one, length, RAISE, gone, file).unwrap(), 11 + RAISE);
+            assert_eq!(raised(&one, length, RAISE, gone, &Ok, file).unwrap(), 11 + RAISE);
             summary(&two, checked(&two).unwrap()).unwrap()
         };
         assert_eq!(again(&|_| false), Summary { revision: 11 + RAISE, ..seen.clone() });
@@ -405,5 +452,22 @@ mod tests {
         assert!(matches!(checked(&one), Err(SnapshotError::Checksum)));
         std::fs::write(&one, b"").unwrap();
         assert!(matches!(checked(&one), Err(SnapshotError::Checksum)));
+    }
+
+    #[test]
+    fn a_restore_can_exchange_the_bootstrap_entry() {
+        let room = tempfile::tempdir().unwrap();
+        let [from, to, again] = ["from", "to/snapshot", "again/snapshot"].map(|name| room.path().join(name));
+        testing::snapshot(&from, &CHANGES);
+        let new = Entries::from([("ba9876543210".to_owned(), vec![b'x'; 20_000])]);
+        let exchange = |old: Entries| {
+            assert_eq!(old, [("0123456789ab".to_owned(), b"salt:data".to_vec())].into());
+            Ok(new.clone())
+        };
+        prepare(&from, &to, &|_| false, &exchange).unwrap();
+        assert_eq!(summary(&to, checked(&to).unwrap()).unwrap().tokens, ["ba9876543210".to_owned()].into());
+        let is_new =
+            |entries: Entries| if entries == new { Ok(entries) } else { Err("another entry".to_owned()) };
+        prepare(&to, &again, &|_| false, &is_new).unwrap();
     }
 }

@@ -406,14 +406,10 @@ pub(super) enum TokenCommand {
     /// Give the cluster a new token, and print it at once. Run it on a server, as root.
     ///
     /// Every machine gets the new token by itself, and k3s is not restarted. New machines need the new one. Machines that are off get it when
-    /// they are back, for 30 days. k3s's own passwords and the worker token stay the same.
+    /// they are back, for 30 days. k3s's own passwords and the worker token change only with --passwords or --leaked.
     #[command(after_help = "Example:\n  (umask 077; muster token rotate > new-token)\n\n\
                             Exit codes: 0 every machine that runs has it, 1 it was refused, or some do not have it yet.")]
-    Rotate {
-        /// Somebody else has the token: wait only for the servers, give it to no machine that is off, and list what else to do.
-        #[arg(long)]
-        leaked: bool,
-    },
+    Rotate(super::rotate::RotateArgs),
     /// Print this machine's cluster token, to copy it to a new machine.
     #[command(after_help = "Example:\n  (umask 077; muster token show > token)")]
     Show,

@@ -40,6 +40,7 @@ mod reset;
 mod restore;
 mod rollout;
 mod rotate;
+mod rotate_passwords;
 mod run;
 mod screen;
 mod secrets;
@@ -215,7 +216,7 @@ pub fn main() -> ExitCode {
         Command::Config(ConfigCommand::Check) => config::check(&flags, json),
         Command::Token(TokenCommand::New { founds_for }) => config::new_token(founds_for, json),
         Command::Token(TokenCommand::Worker) => config::worker_token(&flags, json),
-        Command::Token(TokenCommand::Rotate { leaked }) => rotate::rotate(&flags, leaked, json),
+        Command::Token(TokenCommand::Rotate(args)) => rotate::rotate(&flags, args, json),
         Command::Secrets(command) => secrets::secrets(&flags, command),
         Command::Token(TokenCommand::Show) => rotate::show(&flags, json),
         Command::Kubeconfig(args) => kubeconfig::kubeconfig(&flags, &args),

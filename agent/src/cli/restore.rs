@@ -18,9 +18,10 @@ use crate::edge::clock;
 use crate::edge::http::Http;
 use crate::engine::real::permission::{HOLDS, request_opening};
 use crate::engine::requests;
+use crate::k3s::bootstrap;
 use crate::k3s::etcd::EtcdApi;
+use crate::k3s::passwords::PasswordHistory;
 use crate::k3s::reset::restored;
-use crate::k3s::spec::Passwords;
 use crate::k3s::{Paths, step};
 use crate::ledger::Record;
 use crate::report::{Status, span};
@@ -46,7 +47,8 @@ pub(super) fn living(
         bail!("backup {} is of another cluster: {}", about.id, about.cluster_id.short());
     }
     describe(&about, &manifest);
-    if !manifest.opens_with(&Passwords::of(&settings).server) {
+    let passwords = PasswordHistory::of(&settings);
+    if !manifest.opens_with(&passwords) {
         bail!("backup {} needs the k3s token that it was made with, and this machine has another", about.id);
     }
     step::step(&about.k3s, &status.k3s.version).map_err(|cause| anyhow!(cause))?;
@@ -77,7 +79,11 @@ pub(super) fn living(
         return Ok(FAILED);
     }
     // The machines live, and keep their Nodes.
-    snapshot::prepare(&room.path().join(SNAPSHOT), &restored(&paths, &about.id), &|_| false)?;
+    // During a change of the passwords, this server may switch before the restore begins.
+    let rekey = |entries| {
+        bootstrap::for_restore(entries, &[passwords.in_use(&paths), passwords.newest()], &passwords)
+    };
+    snapshot::prepare(&room.path().join(SNAPSHOT), &restored(&paths, &about.id), &|_| false, &rekey)?;
     let request = RecoverRequest {
         after: number(record.recovery.as_ref()),
         survivor: own.clone(),

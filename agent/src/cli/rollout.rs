@@ -73,7 +73,11 @@ impl<'a> ServingServer<'a> {
         patience: Duration,
         is_over: impl Fn() -> bool,
     ) -> anyhow::Result<bool> {
-        let name = if rule == Rule::TokenChanging { "Change the token" } else { "Change the key" };
+        let name = match rule {
+            Rule::TokenChanging => "Change the token",
+            Rule::K3sPasswordsChanging => "Change k3s's passwords",
+            _ => "Change the key",
+        };
         let until = clock::since_boot() + patience;
         let code = follow(self.flags, |status| {
             let own = status.why.iter().chain(&status.host).find(|why| why.rule == rule);

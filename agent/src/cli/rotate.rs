@@ -1,5 +1,6 @@
 //! `muster token rotate` and `muster token show`.
 
+use std::io::{self, IsTerminal};
 use std::path::Path;
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use anyhow::{Context, bail};
 
 use super::config::print_token;
 use super::rollout::{ServingServer, refuse_old_machines};
-use super::{DONE, backup, output, settings};
+use super::{DONE, FAILED, backup, output, rotate_passwords, settings};
 use crate::config::{Flags, NextToken, Stage, next_token_file};
 use crate::core::{Rule, Secret};
 use crate::edge::clock;
@@ -17,15 +18,21 @@ use crate::report::StatusPeer;
 
 /// How long the command waits for all machines.
 const PATIENCE: Duration = Duration::from_secs(120);
-const STILL_OPEN: &str = "
-The old token still opens:
-  k3s itself, as a server or an agent. Let only your machines reach TCP port 6443 of the servers.
-  Every backup from before now. Change the credentials of your store.
-  The worker token, which stays the same.
-If somebody has used it, they may have k3s's CA keys and every Secret. Only a new cluster with a new
-token locks them out. Also change the passwords that your Secrets contain.";
 const WORKS_ONLY: &str =
     "this machine has a worker token, and no cluster token. Run this on a server. Nothing was changed";
+
+#[derive(Debug, Clone, Copy, clap::Args)]
+pub(super) struct RotateArgs {
+    /// Somebody else has the token: change k3s's passwords too, give the new token to no machine that is off, and list what else to do.
+    #[arg(long)]
+    leaked: bool,
+    /// Also change k3s's passwords and the worker token. The servers restart k3s one at a time.
+    #[arg(long)]
+    passwords: bool,
+    /// Stay until k3s's passwords are changed. This is the default on a terminal.
+    #[arg(long)]
+    wait: bool,
+}
 
 /// Prints the cluster token.
 pub(super) fn show(flags: &Flags, json: bool) -> anyhow::Result<u8> {
@@ -44,7 +51,8 @@ fn unfinished(state_dir: &Path, token: &Secret) -> Option<NextToken> {
 }
 
 /// Begins the change, or finds the one that has begun. Returns the new token.
-fn begin(server: &ServingServer<'_>, token: &Secret, leaked: bool) -> anyhow::Result<Secret> {
+fn begin(server: &ServingServer<'_>, token: &Secret, args: RotateArgs) -> anyhow::Result<Secret> {
+    let leaked = args.leaked;
     let (settings, state_dir) = (&server.settings, &server.settings.state_dir);
     if let Some(next) = unfinished(state_dir, token) {
         if leaked && !next.leaked {
@@ -64,23 +72,35 @@ fn begin(server: &ServingServer<'_>, token: &Secret, leaked: bool) -> anyhow::Re
         |one: &StatusPeer| one.role == Role::Server && (voters.is_empty() || voters.contains_key(&one.name));
     refuse_old_machines(&server.status, "take a new token", |one| !leaked || is_voter(one))?;
     let random = clock::random().context("cannot generate a token")?;
-    let token = successor::next(token, random)
+    let next = match rotate_passwords::obstacle(server, is_voter) {
+        Some(obstacle) if args.passwords => {
+            bail!("k3s's passwords cannot be changed: {obstacle}. Nothing was changed")
+        }
+        // After a leak, half a change is better than none.
+        Some(obstacle) if leaked => {
+            eprintln!("k3s's passwords cannot be changed: {obstacle}.");
+            successor::next
+        }
+        None if leaked || args.passwords => successor::next_with_passwords,
+        _ => successor::next,
+    };
+    let token = next(token, random)
         .context("the first token of this cluster is too long to be followed by another one")?;
     let (members, made_unix) = (Default::default(), clock::wall_seconds());
     next_token_file::save(
         state_dir,
         &NextToken { token: token.clone(), stage: Stage::Known, members, made_unix, leaked },
     )?;
-    eprintln!("Every machine gets the new token. k3s keeps running.");
+    eprintln!("Every machine gets the new token. k3s keeps running meanwhile.");
     Ok(token)
 }
 
 /// Gives the cluster another token, and waits until every machine that runs uses it.
-pub(super) fn rotate(flags: &Flags, leaked: bool, json: bool) -> anyhow::Result<u8> {
+pub(super) fn rotate(flags: &Flags, args: RotateArgs, json: bool) -> anyhow::Result<u8> {
     let server = ServingServer::here(flags, "muster token rotate")?;
     let state_dir = &server.settings.state_dir;
     let old = server.settings.token.cluster().context(WORKS_ONLY)?;
-    let new = begin(&server, old, leaked)?;
+    let new = begin(&server, old, args)?;
     // The change continues without this command, so the token is printed before anything can interrupt it.
     print_token(new.expose(), json)?;
     if let Some(cause) = output::lost() {
@@ -106,13 +126,19 @@ pub(super) fn rotate(flags: &Flags, leaked: bool, json: bool) -> anyhow::Result<
     }
     eprintln!("The token is changed. Your token files still have the old one.");
     eprintln!("Keep the new token outside the cluster, too. It also opens the older backups.");
-    if leaked {
+    let has_passwords = successor::password_sources(&new).first() == Some(&successor::own(&new));
+    let changed = has_passwords
+        && rotate_passwords::follow(&server, &settings, args.wait || io::stderr().is_terminal())?;
+    if args.passwords && !has_passwords {
+        bail!("the change that had begun keeps k3s's passwords. To change them, run this command again");
+    }
+    if args.leaked {
         let given = next_token_file::read(state_dir).map(|next| next.members).unwrap_or_default();
         let others =
             server.status.peers.iter().filter(|peer| peer.id.parse().is_ok_and(|id| given.contains(&id)));
         eprintln!("\nThese other machines get it. If one is not yours, switch it off and run this again:");
         others.for_each(|peer| eprintln!("  {}  {}", peer.name, peer.address));
-        eprintln!("{STILL_OPEN}");
+        eprintln!("{}", rotate_passwords::after_a_leak(has_passwords, changed));
     }
-    Ok(DONE)
+    Ok(if args.wait && has_passwords && !changed { FAILED } else { DONE })
 }

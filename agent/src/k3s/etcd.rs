@@ -1,11 +1,14 @@
-//! Calls to the local etcd: taking a snapshot, and removing a member that has no Node, which k3s cannot do.
+//! Calls to the local etcd: snapshots, k3s's bootstrap entries, and the removal of a member that has no Node.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use serde_json::json;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::{Value, json};
 
 use super::Paths;
+use super::bootstrap::{self, Entries};
 use super::parts::Parts;
 use super::vitals::EtcdState;
 use crate::core::{Known, Secret};
@@ -183,25 +186,62 @@ impl<'a> EtcdApi<'a> {
     /// unknown.
     pub async fn remove_member(&self, id: u64) -> Result<bool, String> {
         // Send it as a string, because JSON numbers cannot hold 64 bits.
-        let body = json!({ "ID": id.to_string() }).to_string().into_bytes();
+        match self.post("cluster/member/remove", &json!({ "ID": id.to_string() })).await {
+            Err(cause) if cause.contains("member not found") => Ok(false),
+            answer => answer.map(|_| true),
+        }
+    }
+
+    /// k3s's bootstrap entries as this member has applied them. It needs no quorum.
+    pub async fn bootstrap_entries(&self) -> Result<Entries, String> {
+        let end = format!("{}0", bootstrap::PREFIX.trim_end_matches('/'));
+        let range = json!({ "key": STANDARD.encode(bootstrap::PREFIX), "range_end": STANDARD.encode(end), "serializable": true });
+        let answer = self.post("kv/range", &range).await?;
+        let entry = |kv: &Value| {
+            let field = |name: &str| STANDARD.decode(kv[name].as_str().unwrap_or_default()).ok();
+            let id = String::from_utf8(field("key")?).ok()?.strip_prefix(bootstrap::PREFIX)?.to_owned();
+            Some((id, field("value")?))
+        };
+        let entries: Option<Entries> = answer["kvs"].as_array().into_iter().flatten().map(entry).collect();
+        entries.ok_or_else(|| "etcd lists k3s's keys in an unknown form".to_owned())
+    }
+
+    /// Creates a bootstrap entry, unless another server was faster.
+    pub async fn add_bootstrap_entry(&self, id: &str, value: &[u8]) -> Result<(), String> {
+        let key = bootstrap_key(id);
+        let is_new = json!({ "key": key, "target": "CREATE", "result": "EQUAL", "create_revision": "0" });
+        let put = json!({ "request_put": { "key": key, "value": STANDARD.encode(value) } });
+        self.post("kv/txn", &json!({ "compare": [is_new], "success": [put] })).await.map(drop)
+    }
+
+    /// Deletes bootstrap entries, but only while the entry `kept` exists.
+    pub async fn remove_bootstrap_entries(&self, ids: &[String], kept: &str) -> Result<(), String> {
+        let exists = json!({ "key": bootstrap_key(kept), "target": "CREATE", "result": "GREATER", "create_revision": "0" });
+        let deletions: Vec<Value> =
+            ids.iter().map(|id| json!({ "request_delete_range": { "key": bootstrap_key(id) } })).collect();
+        self.post("kv/txn", &json!({ "compare": [exists], "success": deletions })).await.map(drop)
+    }
+
+    /// Sends one request, to the first address that takes a connection.
+    async fn post(&self, path: &str, body: &Value) -> Result<Value, String> {
         let mut failed = "no address of etcd is known".to_owned();
         for at in &self.at {
-            let url = format!("https://{at}/v3/cluster/member/remove");
+            let url = format!("https://{at}/v3/{path}");
             let credentials = Credentials::Certificate(&self.certificate);
             let ask = HttpRequest {
                 url: &url,
                 trust: &self.trust,
                 credentials,
                 deadline: DEADLINE,
-                most_bytes: 64 * 1024,
+                most_bytes: 1024 * 1024,
             };
-            match self.http.write(WriteMode::Create, &ask, body.clone()).await {
-                Ok(answer) if answer.status == 200 => return Ok(true),
+            match self.http.write(WriteMode::Create, &ask, body.to_string().into_bytes()).await {
+                Ok(answer) if answer.status == 200 => {
+                    return serde_json::from_slice(&answer.body)
+                        .map_err(|_| format!("etcd at {at} does not answer in JSON"));
+                }
                 Ok(answer) => {
                     let said = String::from_utf8_lossy(&answer.body).trim().to_owned();
-                    if said.contains("member not found") {
-                        return Ok(false);
-                    }
                     return Err(format!("etcd at {at} answers {}: {said}", answer.status));
                 }
                 // No request was sent. A machine without IPv6 has no such loopback address.
@@ -213,6 +253,10 @@ impl<'a> EtcdApi<'a> {
         }
         Err(failed)
     }
+}
+
+fn bootstrap_key(id: &str) -> String {
+    STANDARD.encode(format!("{}{id}", bootstrap::PREFIX))
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@
 //! k3s is never a child of the agent: units run it, and each start asks `muster gate` first.
 
 pub mod archive;
+pub mod bootstrap;
 mod ca;
 pub(crate) mod config_file;
 pub mod data_mounts;
@@ -35,6 +36,7 @@ pub mod leftovers;
 pub mod logtext;
 pub mod own;
 mod parts;
+pub mod passwords;
 pub mod permanent;
 pub mod permit;
 pub mod place;

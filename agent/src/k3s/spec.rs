@@ -10,6 +10,7 @@ use std::net::IpAddr;
 use serde_json::{Value, json};
 
 use super::config_file::is_false;
+use super::passwords::PasswordHistory;
 use super::token::{PasswordError, check_password, full_agent_token, full_server_token};
 use super::{K3sRole, Paths, encryption};
 use crate::config::Settings;
@@ -44,17 +45,10 @@ pub struct Passwords {
 }
 
 impl Passwords {
-    /// Those of the settings.
+    /// Those that k3s uses on this machine.
     #[must_use]
     pub fn of(settings: &Settings) -> Self {
-        let server = || {
-            let keys = settings.cluster_keys();
-            keys.map_or_else(|| Secret::new(String::new()), |keys| keys.server_password)
-        };
-        Self {
-            server: settings.k3s.token.clone().unwrap_or_else(server),
-            agent: settings.k3s.agent_token.clone().unwrap_or_else(|| settings.worker_keys().agent_password),
-        }
+        PasswordHistory::of(settings).in_use(&Paths::new(&settings.k3s.data_dir, &settings.state_dir)).clone()
     }
 }
 

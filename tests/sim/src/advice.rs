@@ -146,6 +146,7 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::Drilling, Outside("there are no drills in the simulator")),
     (Rule::DrillRefused, Outside("there are no drills in the simulator")),
     (Rule::DataMissing, Restores),
+    (Rule::K3sPasswordsChanging, Restores),
     (Rule::K3sServiceForeign, FILES),
     (Rule::TaskFailed, Outside("there are no background tasks in the simulator")),
     (Rule::MountMissing, Restores),

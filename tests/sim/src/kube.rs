@@ -30,6 +30,7 @@ pub struct Kube {
     pub version: u64,
     /// The keys for Secrets in the datastore.
     pub keys: u32,
+    pub entries: crate::passwords::Entries,
     /// The Nodes by name.
     pub nodes: BTreeMap<String, Node>,
     /// When its controllers were last seen at work.

@@ -27,6 +27,7 @@ mod machine;
 mod maintenance;
 mod one;
 mod operator;
+mod passwords;
 mod person;
 mod power;
 mod recovery;

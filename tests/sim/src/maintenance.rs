@@ -18,6 +18,7 @@ pub const STEPS: u32 = 3;
 #[derive(Debug, Default)]
 pub struct Maintenance {
     pub needs_reboot: bool,
+    pub passwords: crate::passwords::Passwords,
     pub keys_request: Option<KeysRequest>,
     keys_on_disk: u32,
     keys_at_start: u32,
@@ -60,6 +61,9 @@ impl World {
     /// k3s compares the Nodes. It cannot see which keys a server has loaded.
     pub fn change_keys(&mut self, number: u8, step: KeyStep) -> Outcome {
         let Some(cluster) = self.api(number) else { return Outcome::Failed("no answer".to_owned()) };
+        if self.etcds[cluster].kube.entries == crate::passwords::Entries::Both {
+            self.broken(|| format!("{step:?} while k3s cannot save it among two bootstrap entries"));
+        }
         let own = self.machine(number).maintenance.keys_on_disk;
         let shown: BTreeSet<u32> =
             self.etcds[cluster].kube.nodes.values().filter_map(|node| node.keys).collect();

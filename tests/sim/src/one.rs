@@ -72,8 +72,9 @@ impl One<'_> {
             K3sWanted::InCluster { role: Role::Agent, ca, .. } => Token::Pinned(ca.clone(), "node"),
             K3sWanted::InCluster { ca, .. } => Token::Pinned(ca.clone(), "server"),
         };
+        let same_password = !self.world.configure_password(self.number);
         let disk = &self.world.machine(self.number).disk;
-        if disk.token.as_ref() == Some(&token) && disk.config.as_ref() == Some(&wanted) {
+        if same_password && disk.token.as_ref() == Some(&token) && disk.config.as_ref() == Some(&wanted) {
             return Outcome::AlreadySo;
         }
         if let Some(failed) = self.refused(true) {
@@ -230,6 +231,10 @@ impl Door for One<'_> {
         seen
     }
 
+    fn keep_up(&mut self, seen: &Observed) {
+        self.world.choose_password(self.number, seen);
+    }
+
     async fn answer(&mut self, questions: &[Question], seen: &Observed) -> GuardFacts {
         self.answers(questions, seen)
     }
@@ -320,7 +325,10 @@ impl Door for One<'_> {
 
     async fn perform(&mut self, act: Act) -> Outcome {
         let heals = matches!(act, Act::Heal { .. } | Act::RemoveNode { .. } | Act::ResetEtcd { .. });
-        let in_turn = matches!(act, Act::Restart { .. } | Act::Reboot { .. } | Act::ChangeKeys { .. });
+        let in_turn = matches!(
+            act,
+            Act::Restart { .. } | Act::Reboot { .. } | Act::ChangeKeys { .. } | Act::ChangeToken { .. }
+        );
         let heals = heals || in_turn && self.world.releases.is_some();
         if self.heal_point(heals) || self.effect() {
             return Outcome::Failed("power cut".to_owned());
@@ -408,8 +416,9 @@ impl Door for One<'_> {
                 Outcome::Done
             }
             Act::ChangeKeys { step } => self.world.change_keys(number, step),
-            Act::FetchMuster { .. } | Act::TryMuster | Act::ChangeToken { .. } => {
-                unreachable!("every machine has the same Muster and token here")
+            Act::ChangeToken { step } => self.world.change_passwords(number, &step),
+            Act::FetchMuster { .. } | Act::TryMuster => {
+                unreachable!("every machine has the same Muster here")
             }
             Act::Pause { .. } => Outcome::Refused("there are no drills here".to_owned()),
             Act::ResetEtcd { number: recovery, attempt } => {

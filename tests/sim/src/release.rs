@@ -109,6 +109,7 @@ impl World {
             return;
         }
         self.observe_maintenance(number, heal);
+        self.observe_passwords(number, heal);
         let machine = &self.machines[usize::from(number) - 1];
         let running = machine.k3s.is_some();
         let leads = self.voters().into_iter().find(|voter| self.api(*voter).is_some()) == Some(number);
@@ -164,6 +165,7 @@ impl World {
     pub fn starts_release(&mut self, number: u8, ready: Duration) -> Duration {
         let Some(mut releases) = self.releases.take() else { return ready };
         self.load_keys(number);
+        self.start_with_password(number);
         let served = self.machines[usize::from(number) - 1].record.served;
         let k3s = releases.of(number);
         let early = place(k3s.installed) > place(k3s.runs) && !k3s.away && k3s.named.is_none();
@@ -298,7 +300,7 @@ enum Way {
     BadFirst,
     /// No release: every machine needs a reboot.
     Reboots,
-    /// No release: the key for Secrets is changed.
+    /// No release: the key for Secrets and k3s's passwords are changed.
     Keys,
     /// A command, reboots and a new key at the same time.
     Everything,
@@ -369,7 +371,10 @@ impl World {
             Way::Reboots => {
                 return self.machines.iter_mut().for_each(|machine| machine.maintenance.needs_reboot = true);
             }
-            Way::Keys => return self.rotate_keys(),
+            Way::Keys => {
+                self.rotate_passwords();
+                return self.rotate_keys();
+            }
             Way::Everything => {
                 return [Way::Command, Way::Reboots, Way::Keys].into_iter().for_each(|way| self.begin(way));
             }
@@ -435,7 +440,9 @@ impl World {
                     peace(world);
                     world.rotate_keys();
                 };
-                return until(self, REACHES, drive, |world| world.has_new_key() && world.is_whole());
+                return until(self, REACHES, drive, |world| {
+                    world.has_new_key() && world.has_new_passwords() && world.is_whole()
+                });
             }
             Way::Everything => {
                 self.end(Way::Keys)?;

@@ -216,7 +216,20 @@ fn copy_path(paths: &Paths) -> std::path::PathBuf {
 /// When the file cannot be written.
 pub fn remember(paths: &Paths, key: &str, value: &str) -> Result<(), String> {
     let copy = Copy { key: key.to_owned(), value: value.to_owned() };
+    remember_all(paths, &[(key.to_owned(), value.to_owned())].into())?;
     paths::write_secret(&copy_path(paths), &serde_json::to_string(&copy).map_err(|e| e.to_string())?)
+}
+
+fn all_path(paths: &Paths) -> std::path::PathBuf {
+    paths.etcd().join("standin-bootstrap-all.json")
+}
+
+/// Remembers every entry, by its key. k3s starts with any password that has one.
+///
+/// # Errors
+/// When the file cannot be written.
+pub fn remember_all(paths: &Paths, entries: &BTreeMap<String, String>) -> Result<(), String> {
+    paths::write_secret(&all_path(paths), &serde_json::to_string(entries).map_err(|e| e.to_string())?)
 }
 
 /// The bootstrap data of the local datastore, while etcd is down.
@@ -226,6 +239,10 @@ pub fn remember(paths: &Paths, key: &str, value: &str) -> Result<(), String> {
 pub fn from_local_datastore(paths: &Paths, password: &str) -> Result<Vec<u8>, String> {
     const NONE: &str =
         "no bootstrap data found in datastore - check server token value and verify datastore integrity";
+    let all = std::fs::read(all_path(paths)).ok().and_then(|text| serde_json::from_slice(&text).ok());
+    if let Some(value) = all.and_then(|mut all: BTreeMap<String, String>| all.remove(&key_of(password))) {
+        return decrypt(password, &value);
+    }
     let text = std::fs::read_to_string(copy_path(paths)).map_err(|_| NONE.to_owned())?;
     let copy: Copy = serde_json::from_str(&text).map_err(|_| NONE.to_owned())?;
     if copy.key != key_of(password) {

@@ -170,6 +170,7 @@ async fn start_everything(
         })?;
         let client = shared.etcd.get().cloned().ok_or("etcd datastore is not started")?;
         let _ = shared.store.set(Store::Etcd(client));
+        tokio::spawn(follow_bootstrap(shared.clone()));
     }
     let store = shared.store().ok_or("no datastore")?;
     while let Err(e) = controllers::namespaces(store).await {
@@ -326,7 +327,19 @@ pub async fn save_bootstrap(shared: &Shared, with_keys: bool) -> Result<(), Stri
                 one.revision
             }
             [_] => return Err("bootstrap data already found and encrypted with different token".to_owned()),
-            _ => return Err("found multiple bootstrap keys in storage".to_owned()),
+            // k3s starts among several entries, and fails only when it must change its own.
+            several => {
+                let own = several.iter().find(|one| one.key == key);
+                let own = own.ok_or("bootstrap data already found and encrypted with different token")?;
+                if same_content(
+                    &bootstrap::decrypt(&shared.password, &own.value)?,
+                    &bootstrap::from_disk(&shared.paths)?,
+                    with_keys,
+                ) {
+                    return bootstrap::remember(&shared.paths, &key, &own.value);
+                }
+                return Err("found multiple bootstrap keys in storage".to_owned());
+            }
         };
         logs::info("Saving cluster bootstrap data to datastore");
         let sealed = bootstrap::encrypt(&shared.password, &bootstrap::from_disk(&shared.paths)?)?;
@@ -335,6 +348,20 @@ pub async fn save_bootstrap(shared: &Shared, with_keys: bool) -> Result<(), Stri
         }
     }
     Err("the bootstrap data keeps changing".to_owned())
+}
+
+/// Keeps the copy of the bootstrap entries current, as etcd's own file is for k3s.
+async fn follow_bootstrap(shared: std::sync::Arc<Shared>) {
+    let mut kept = std::collections::BTreeMap::new();
+    while let Some(client) = shared.etcd.get() {
+        if let Ok((entries, _)) = client.list("/bootstrap", LIMIT).await {
+            let entries = entries.into_iter().map(|entry| (entry.key, entry.value)).collect();
+            if entries != kept && bootstrap::remember_all(&shared.paths, &entries).is_ok() {
+                kept = entries;
+            }
+        }
+        tokio::time::sleep(Duration::from_secs(2)).await;
+    }
 }
 
 /// Whether two sets of bootstrap data hold the same files; times do not count.

@@ -115,6 +115,7 @@ fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
         plan.acts.push(act);
     }
     heal::fetches_muster(seen, role, &mut plan);
+    heal::passwords::change(seen, certificate, &mut plan);
     plan.why.extend(notes);
     plan.why.extend(database::notes(seen));
     plan.why.extend(give_up::gave_up(seen).filter(|_| role == Role::Agent));

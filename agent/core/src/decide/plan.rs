@@ -56,6 +56,10 @@ pub enum TokenStep {
     Reach(Stage),
     /// Restart the agent, so that it derives everything from the new token.
     RestartAfter(Duration),
+    /// Store k3s's keys in etcd under the new server password, too.
+    AddPassword,
+    /// Delete k3s's keys under the old server passwords.
+    RemoveOldPasswords,
 }
 
 /// One step. All are idempotent; the irreversible ones carry a guard that is asked again just before.

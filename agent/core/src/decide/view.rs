@@ -75,12 +75,15 @@ impl Observed {
         fold.address == claim.address || self.live().any(|one| one.address == fold.address && left(one))
     }
 
-    /// A server of the cluster that can take a newcomer in, the founder first.
+    /// A server of the cluster that can take a newcomer in, the founder first. While k3s's passwords change,
+    /// one with the new password comes before it: k3s cannot go back to an older one.
     pub(super) fn target<'a>(&'a self, certificate: &Certificate) -> Option<&'a Claim> {
         self.live()
             .filter(|claim| claim.serves() && claim.is_of(&certificate.cluster_id) && self.is_current(claim))
             .filter(|claim| self.may_join_through(claim))
-            .max_by_key(|claim| (claim.owner == certificate.founder, Reverse(&claim.owner)))
+            .max_by_key(|claim| {
+                (has_new_password(self, claim), claim.owner == certificate.founder, Reverse(&claim.owner))
+            })
     }
 
     /// Names of the cluster's servers that live, this one among them when it votes.
@@ -271,6 +274,10 @@ impl K3sSeen {
     pub(super) fn serves(&self) -> bool {
         self.votes() && self.api == Known::Yes(true)
     }
+}
+
+fn has_new_password(seen: &Observed, claim: &Claim) -> bool {
+    seen.heal.passwords.as_ref().is_some_and(|own| claim.token.password.as_ref() == own.known.first())
 }
 
 /// Whether a ledger is that of a server, or of a machine on its way to be one.

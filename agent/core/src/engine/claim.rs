@@ -77,7 +77,11 @@ impl ClaimInput {
             refusal: None,
             restart: restart_claim(seen, record, in_cluster.then_some(role)),
             // The publisher fills this in.
-            token: TokenClaim { retired: !certified && says_retired(plan), ..TokenClaim::default() },
+            token: TokenClaim {
+                retired: !certified && says_retired(plan),
+                password: heal::passwords::running(seen).filter(|_| server).map(str::to_owned),
+                ..TokenClaim::default()
+            },
             pods_by_route: false,
             balances: settings.balances && record.data == Data::None,
             answers: true,

@@ -219,6 +219,9 @@ pub struct TokenClaim {
     /// The keys of retired tokens, each sealed with the present one; servers say them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub past: Vec<String>,
+    /// The id of the server password that its k3s runs with, once its token has more than one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub password: Option<String>,
 }
 
 impl TokenClaim {

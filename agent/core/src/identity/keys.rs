@@ -17,8 +17,8 @@
 //! | backup key | `backup age` | 4 bytes by which a backup names the token that opens it |
 //! | backup key | `backup exchange` | key of the proofs by which machines give each other backups |
 //!
-//! A token that [followed another one](super::successor) gives new keys for gossip and backups. Everything else is made of the cluster's first one,
-//! and stays.
+//! A token that [followed another one](super::successor) gives new keys for gossip and backups, and may give a new server
+//! password and worker token. Everything else is made of the cluster's first one, and stays.
 //!
 //! The salt is `muster/v1`; the info is the label, a zero byte and the cluster's name, so that one token used for two clusters
 //! gives two sets of keys. Every label is part of the format: changing one locks every node out of its own cluster.
@@ -122,8 +122,9 @@ impl ClusterKeys {
     #[must_use]
     pub fn derive(cluster: &str, token: &Secret) -> Self {
         let (own, first) = (successor::own(token), successor::first(token));
-        let input = first.expose().as_bytes();
-        let directory = DirectorySeed(derive(input, "directory signing key", cluster));
+        let directory = DirectorySeed(derive(first.expose().as_bytes(), "directory signing key", cluster));
+        let sources = successor::password_sources(token);
+        let input = sources.first().unwrap_or(&first).expose().as_bytes();
         let secret = derive_hex(input, "worker token", cluster, WORKER_PREFIX);
         let worker_token = WorkerToken::new(&secret, directory.id());
         let WorkerKeys { gossip: worker_gossip, agent_password, .. } =
@@ -386,6 +387,18 @@ mod tests {
         // The key whose name the token has is the one that members sign with.
         let pair = Ed25519KeyPair::from_seed_unchecked(all.directory.expose()).unwrap();
         assert_eq!(worker.directory, *crate::gossip::signed::Signer::new(pair).node_id());
+    }
+
+    #[test]
+    fn only_a_token_with_new_passwords_changes_them_and_the_worker_token() {
+        let first = secret("correct-horse-battery-staple");
+        let of = |token: &Secret| {
+            let keys = ClusterKeys::derive("lab", token);
+            [keys.server_password, keys.agent_password, secret(keys.worker_token.expose())]
+        };
+        assert_eq!(of(&successor::next(&first, [7; 32]).unwrap()), of(&first));
+        let renewed = of(&successor::next_with_passwords(&first, [7; 32]).unwrap());
+        assert!(renewed.iter().zip(of(&first)).all(|(new, old)| *new != old));
     }
 
     #[test]

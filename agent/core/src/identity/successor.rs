@@ -2,8 +2,10 @@
 //!
 //! ```text
 //! muster-next-<digits>-<digits of the one before>-<...>.<the first token>
-//!             \ new keys: gossip, backups             \ what stays: k3s's passwords, the worker token, the name of the backups' folder
+//!             \ new keys: gossip, backups             \ what stays: the name of the backups' folder, the key of the directory
 //! ```
+//!
+//! k3s's passwords and the worker token come from the newest age whose digits begin with eight zeros, or else from the first token.
 //!
 //! The digits are 64 random hexadecimal ones, so the old tokens say nothing of the new one. The keys of an age are made of its own digits and of
 //! the first token: they stay the same when the oldest digits are left out, which keeps the text short.
@@ -15,6 +17,8 @@ use crate::core::Secret;
 
 const PREFIX: &str = "muster-next-";
 const DIGITS: usize = 64;
+/// Marks an age that has its own passwords for k3s. Older versions read it as ordinary digits.
+const NEW_PASSWORDS: &str = "00000000";
 
 /// The digits of each age, the newest first, and the first token.
 fn parts(token: &Secret) -> (Vec<&str>, &str) {
@@ -75,15 +79,42 @@ pub fn follows(token: &Secret) -> bool {
     !parts(token).0.is_empty()
 }
 
-/// A token that follows this one; none where the first is too long for that. The bytes are wiped.
+/// The sources of every set of k3s's passwords that this token knows, the newest first. The last is the first token.
+pub fn password_sources(token: &Secret) -> Vec<Secret> {
+    let (digits, first) = parts(token);
+    let marked = digits.iter().filter(|one| one.starts_with(NEW_PASSWORDS)).map(|one| join(&[one], first));
+    marked.chain([Secret::new(first.to_owned())]).collect()
+}
+
+/// A token that follows this one and keeps k3s's passwords; none where the first is too long for that. The bytes are wiped.
 #[must_use]
 pub fn next(token: &Secret, mut random: [u8; 32]) -> Option<Secret> {
+    if random[..NEW_PASSWORDS.len() / 2].iter().all(|byte| *byte == 0) {
+        random[0] = 1;
+    }
+    with_age(token, random)
+}
+
+/// Like [`next`], with new passwords for k3s and a new worker token.
+pub fn next_with_passwords(token: &Secret, mut random: [u8; 32]) -> Option<Secret> {
+    random[..NEW_PASSWORDS.len() / 2].fill(0);
+    with_age(token, random)
+}
+
+fn with_age(token: &Secret, mut random: [u8; 32]) -> Option<Secret> {
     let (older, first) = parts(token);
     let room = LONGEST.checked_sub(PREFIX.len() + first.len())? / (DIGITS + 1);
     let mut own = hex::encode(random);
     random.zeroize();
-    let digits: Vec<&str> = std::iter::once(own.as_str()).chain(older).take(room).collect();
-    let next = (!digits.is_empty()).then(|| join(&digits, first));
+    let mut digits: Vec<&str> = std::iter::once(own.as_str()).chain(older.iter().copied()).collect();
+    // The oldest ages go first, but never the one whose passwords k3s uses now.
+    let in_use = older.iter().find(|one| one.starts_with(NEW_PASSWORDS));
+    while digits.len() > room
+        && let Some(at) = digits.iter().skip(1).rposition(|one| Some(one) != in_use)
+    {
+        digits.remove(at + 1);
+    }
+    let next = (digits.len() <= room).then(|| join(&digits, first));
     own.zeroize();
     next
 }
@@ -137,5 +168,17 @@ mod tests {
             assert!(is_older(&last, &now), "year {year}");
         }
         assert_eq!(next(&secret(&"x".repeat(LONGEST)), [1; 32]), None);
+    }
+
+    #[test]
+    fn the_passwords_in_use_outlast_any_number_of_later_tokens() {
+        let first = Secret::new("correct-horse-battery-staple".to_owned());
+        let mut token = next_with_passwords(&first, [7; 32]).unwrap();
+        let sources = password_sources(&token);
+        assert_eq!(sources, [token.clone(), first]);
+        for round in 0..200 {
+            token = next(&token, [round; 32]).unwrap();
+            assert_eq!(password_sources(&token), sources, "{round}");
+        }
     }
 }

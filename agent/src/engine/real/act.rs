@@ -2,7 +2,7 @@
 
 use super::{Real, pods};
 use crate::core::{CaHash, Known, chain, lock, url_host};
-use crate::decide::{Act, K3sWanted, token};
+use crate::decide::{Act, K3sWanted, TokenStep, token};
 use crate::edge::netif;
 use crate::engine::Outcome;
 use crate::gossip::Role;
@@ -32,7 +32,15 @@ impl Real {
                 Outcome::Done
             }
             Act::AskMembers { address, ca } => {
-                let (password, newest) = (&self.k3s.passwords.server, self.k3s.permanent());
+                let view = self.view.borrow().clone();
+                let theirs = view
+                    .live()
+                    .find(|claim| claim.address == address)
+                    .and_then(|claim| claim.token.password.as_ref());
+                let accepted =
+                    theirs.map_or_else(|| self.k3s.history.all().last(), |id| self.k3s.history.by_id(id));
+                let (password, newest) =
+                    (&accepted.unwrap_or(&self.k3s.passwords).server, self.k3s.permanent());
                 let is_ours = |shown: &CaHash| {
                     *shown == ca || newest.is_some_and(|kept| kept.is_of(&ca) && kept.has(shown))
                 };
@@ -76,6 +84,9 @@ impl Real {
             Act::ChangeKeys { step } => self.k3s.change_keys(&self.http, step).await,
             Act::FetchMuster { release, from } => self.fetch_muster(*release, &from),
             Act::TryMuster => self.try_muster(),
+            Act::ChangeToken { step: step @ (TokenStep::AddPassword | TokenStep::RemoveOldPasswords) } => {
+                self.k3s.change_passwords(&self.http, &step).await
+            }
             Act::ChangeToken { step } => {
                 let trusted = token::trusted(lock(&self.ledger).record());
                 self.rotation.take(step, trusted, &self.wake)

@@ -179,6 +179,7 @@ impl World for Real {
         claim.backup = self.backups.said();
         claim.token = TokenClaim {
             retired: claim.token.retired,
+            password: claim.token.password.take(),
             past: self.old_tokens.said(claim.role),
             ..self.rotation.said()
         };

@@ -87,6 +87,8 @@ impl Real {
         let requests = self.observe_requests(&mut seen);
         self.observe_healing(&mut seen, requests);
         self.observe_recovery(&mut seen).await;
+        Arc::make_mut(&mut seen.heal).passwords =
+            self.k3s.observe_passwords(now, &self.http, seen.k3s.votes()).await;
         seen
     }
 

@@ -15,8 +15,11 @@ use crate::decide::K3sWanted;
 use crate::edge::fs;
 use crate::engine::{Outcome, requests};
 use crate::founding::OpenRequest;
+use crate::k3s::bootstrap;
+use crate::k3s::passwords::PasswordHistory;
 use crate::k3s::render::WantedFile;
 use crate::k3s::reset::{self, ResetFiles, restored};
+use crate::k3s::spec::Passwords;
 use crate::k3s::{Paths, place};
 
 /// The files of the reset under this ballot. A recovery has numbers from 1.
@@ -35,7 +38,8 @@ struct RestoreJob {
     /// Whether an operator requested it. It then proceeds even if the store cannot rule out a concurrent
     /// restore.
     asked: bool,
-    password: Secret,
+    passwords: Passwords,
+    history: PasswordHistory,
     /// The release of k3s that is here.
     k3s: String,
     paths: Paths,
@@ -76,7 +80,8 @@ impl Real {
             heard,
             asked: request.is_some() || view.live().any(|claim| claim.door.opened),
             replaces: request.and_then(|request| request.replaces),
-            password: self.k3s.passwords.server.clone(),
+            passwords: self.k3s.passwords.clone(),
+            history: self.k3s.history.clone(),
             k3s: self.k3s.version(),
             rendered: reset::files(
                 &spec,
@@ -196,7 +201,7 @@ impl RestoreJob {
                 about.id
             ));
         }
-        if !manifest.opens_with(&self.password) {
+        if !manifest.opens_with(&self.history) {
             return Err(format!(
                 "backup {} needs the k3s token that it was made with, and this machine has another",
                 about.id
@@ -205,7 +210,8 @@ impl RestoreJob {
         crate::k3s::step::restores(&about.k3s, &self.k3s)?;
         // The machines in the backup are gone.
         let target = restored(&self.paths, &self.backup);
-        snapshot::prepare(&room.join(SNAPSHOT), &target, &snapshot::is_of_a_machine)
+        let rekey = |entries| bootstrap::for_restore(entries, &[&self.passwords], &self.history);
+        snapshot::prepare(&room.join(SNAPSHOT), &target, &snapshot::is_of_a_machine, &rekey)
             .map_err(|error| said(&error))?;
         let server = self.paths.data_dir.join("server");
         fs::remove_tree(&server).map_err(|error| said(&error))?;
@@ -215,7 +221,7 @@ impl RestoreJob {
             crate::k3s::key_file::before_restore(&self.paths, &target).map_err(|error| said(&error))?;
         }
         // k3s takes no token from its configuration for a reset on an empty machine.
-        let token = Secret::new(format!("{}\n", self.password.expose()));
+        let token = Secret::new(format!("{}\n", self.passwords.server.expose()));
         let token = WantedFile { path: server.join("token"), content: token, mode: 0o600 };
         place::put(&[token]).map_err(|error| said(&error))?;
         place::put(&self.rendered).map(drop).map_err(|error| said(&error))

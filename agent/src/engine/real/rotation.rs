@@ -120,6 +120,7 @@ impl Rotation {
                 self.restarts = Some(clock::since_boot() + wait);
                 None
             }
+            TokenStep::AddPassword | TokenStep::RemoveOldPasswords => None,
             TokenStep::Accept => self.received.take(),
             TokenStep::List(members) => self.next.clone().map(|next| NextToken { members, ..next }),
             TokenStep::Reach(stage) => self.next.clone().map(|next| NextToken { stage, ..next }),

@@ -3,13 +3,14 @@
 use super::Real;
 use super::survey::Questions;
 use crate::core::chain;
-use crate::decide::heal::{KeysRequest, ended, first_key_request, keys_are_rotated, wants_turn};
+use crate::decide::heal::{KeysRequest, ended, first_key_request, keys_are_rotated, passwords, wants_turn};
 use crate::decide::{Observed, bar, tasks, token};
 use crate::engine::requests;
 use crate::k3s::permit;
 
 impl Real {
     pub(super) fn save_facts(&mut self, seen: &Observed) {
+        self.k3s.use_passwords(passwords::to_configure(seen));
         self.k3s.save_permanent();
         self.k3s.save_release();
         self.k3s.save_mounts();

@@ -30,6 +30,7 @@ mod invite;
 mod itself;
 mod large;
 mod large_founding;
+mod leak;
 mod liar;
 pub mod life;
 mod maintenance;

@@ -18,10 +18,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 ];
 
 /// Moves the data to a disk that is mounted only by [`MOUNT`].
-const LATE_DISK: &str = "mkdir -p /srv/usb && mv /var/lib/rancher/k3s /srv/usb/
-printf '[Unit]\\nDefaultDependencies=no\\n[Mount]\\nWhat=/srv/usb\\nWhere=/var/lib/rancher\\nType=none\\nOptions=bind\\n' \\
-  >/etc/systemd/system/var-lib-rancher.mount";
-const MOUNT: &str = "systemctl daemon-reload && systemctl start var-lib-rancher.mount";
+const LATE_DISK: &str = "mkdir -p /srv/usb && mv /var/lib/rancher/k3s /srv/usb/";
+const MOUNT: &str = "mount --bind /srv/usb /var/lib/rancher";
 
 fn serves(ctx: &Context, host: &Host) -> Result<()> {
     ctx.until(&format!("{} serves", host.name), 180, || {

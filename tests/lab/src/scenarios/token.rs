@@ -22,6 +22,11 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "muster token rotate while a server is off: it comes back by itself, a new machine needs the new token alone, an old image is refused",
         by_command,
     ).after("lying-member"),
+    Scenario::new(
+        "token-leaked",
+        "muster token rotate --leaked while a client writes and a server loses power: the old passwords are refused, a new machine joins, an older backup restores",
+        super::leak::leaked,
+    ).long(),
 ];
 
 /// Both tokens are understood from here on.

@@ -223,6 +223,10 @@ rules! {
             "somebody ran `muster token rotate`, and not all machines use the new token yet"
             | "gives it to every member. No machine sends with the new token until the others accept it"
             | "if it lasts, upgrade Muster on the machines that `muster why` names, or switch them off";
+        K3sPasswordsChanging "k3s-passwords-changing" Muster:
+            "the new token has new passwords for k3s, and some servers still accept the old ones"
+            | "restarts k3s on one server at a time, while all others are up"
+            | "if it lasts, look at the server that `muster why` names: start it, give it the new token, or upgrade its Muster";
         ClusterRenamed "cluster-renamed" Either:
             "`cluster` in the configuration is not the name with which this machine joined its cluster"
             | "parks"

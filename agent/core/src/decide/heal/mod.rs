@@ -17,6 +17,7 @@ mod hold;
 mod nodeless;
 pub mod notice;
 mod own;
+pub mod passwords;
 pub mod quorum;
 mod quorum_lost;
 mod reboot;

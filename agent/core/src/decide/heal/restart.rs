@@ -16,6 +16,7 @@ use super::due::{
     Due, Patience, is_barred, just_restarted, leaves_it_to_a_person, outside_its_slot, place,
     restarted_within, server_is_missing,
 };
+use super::passwords::{holds_key_step, password_changed};
 use super::quorum::voters;
 use super::reboot::system_wants_reboot;
 use super::secrets::keys_change;
@@ -31,12 +32,19 @@ use crate::gossip::{Claim, Role};
 use crate::ledger::Data;
 
 /// Why a restart is due, in the order in which people read it.
-const REASONS: &[fn(&Observed, Role) -> Option<Due>] =
-    &[certificates_end, settings_changed, other_release, keys_change, other_muster, system_wants_reboot];
+const REASONS: &[fn(&Observed, Role) -> Option<Due>] = &[
+    certificates_end,
+    settings_changed,
+    other_release,
+    keys_change,
+    password_changed,
+    other_muster,
+    system_wants_reboot,
+];
 
 /// What is due here.
 fn due(seen: &Observed, role: Role) -> impl Iterator<Item = Due> {
-    REASONS.iter().filter_map(move |reason| reason(seen, role))
+    REASONS.iter().filter_map(move |reason| reason(seen, role)).map(|due| holds_key_step(seen, due))
 }
 
 /// Whether a restart is due here that waits for nothing but its turn.

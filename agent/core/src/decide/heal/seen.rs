@@ -131,6 +131,8 @@ pub struct ReleaseSeen {
 /// Everything that healing reads: the cluster as a server surveys it, and the parts about this machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HealSeen {
+    /// k3s's passwords, if the token has more than one set.
+    pub passwords: Option<super::passwords::PasswordsSeen>,
     /// The healer's Lease.
     pub lease: Known<Holder>,
     /// The Lease of the one server that may restart now.

@@ -1,6 +1,7 @@
 //! The local k3s: its last observed state, its wanted release, and its services.
 
 mod orders;
+mod passwords;
 mod permanent;
 mod seen;
 
@@ -28,6 +29,7 @@ use crate::k3s::discard::Discarder;
 use crate::k3s::facts::{K3sFacts, MissingMount};
 use crate::k3s::fetch::RunBinary;
 use crate::k3s::last_run::{LastRun, Reading, log_identity};
+use crate::k3s::passwords::PasswordHistory;
 use crate::k3s::permanent::Permanent;
 use crate::k3s::probe::Probe;
 use crate::k3s::spec::Passwords;
@@ -48,7 +50,10 @@ const SET: i64 = 1_704_067_200;
 
 pub(super) struct K3s {
     pub(super) paths: Paths,
+    /// The passwords for the next configuration.
     pub(super) passwords: Passwords,
+    pub(super) history: PasswordHistory,
+    stored_passwords: passwords::StoredPasswords,
     pub(super) init: Arc<dyn Init>,
     settings: K3sSettings,
     probe: Probe,
@@ -102,6 +107,8 @@ impl K3s {
         Self {
             paths,
             passwords,
+            history: PasswordHistory::of(settings),
+            stored_passwords: Default::default(),
             init,
             settings: settings.k3s.clone(),
             probe,

@@ -146,8 +146,16 @@ impl K3s {
             Some((_, failed)) => return failed.clone(),
             None => {}
         }
+        if self.is_changing_passwords(http).await {
+            return Outcome::Refused("k3s's passwords are being changed first".to_owned());
+        }
         let loopback = loopback(&self.settings.service_cidr);
-        let api = EncryptionApi { http, paths: &self.paths, loopback, password: &self.passwords.server };
+        let api = EncryptionApi {
+            http,
+            paths: &self.paths,
+            loopback,
+            password: &self.history.in_use(&self.paths).server,
+        };
         let outcome = api.take(step).await.map_or_else(Outcome::Failed, |()| Outcome::Done);
         self.key_step = Some((clock::since_boot(), outcome.clone()));
         self.forget();

@@ -121,9 +121,8 @@ impl K3s {
             (self.paths.data_dir.join("server/token"), self.paths.token_file(K3sRole::Server));
         let written = |path: &Path| std::fs::metadata(path).and_then(|file| file.modified()).ok();
         let token = fs::known_text(&theirs);
-        let own = TokenFile::parse(self.passwords.server.expose());
         if let Known::Yes(token) = token.map(|text| TokenFile::parse(&text))
-            && token.password_hash12 != own.password_hash12
+            && self.history.by_id(&token.password_hash12).is_none()
             // Else Muster was given another token, and k3s takes it at its next start.
             && written(&theirs) > written(&ours)
         {
