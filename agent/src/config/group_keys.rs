@@ -26,9 +26,9 @@ pub(crate) fn is_for_group(key: &str) -> bool {
     group_setting(key).is_some()
 }
 
-/// Whether the key is permanent. Only the packaged components can be changed later.
+/// Whether the key is permanent. The packaged components and flannel's backend can be changed later.
 pub(crate) fn is_permanent(key: &str) -> bool {
-    group_setting(key).is_some_and(|setting| setting != "k3s.disable")
+    group_setting(key).is_some_and(|setting| !["k3s.disable", "k3s.flannel-backend"].contains(&setting))
 }
 
 /// The keys of a k3s file that the settings do not match.

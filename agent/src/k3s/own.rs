@@ -152,12 +152,12 @@ fn with_users_file(settings: &K3sSettings, paths: &Paths) -> (K3sSettings, Vec<W
             None => continue,
         };
         let next = match (has.is_some(), is_permanent(&key)) {
-            (false, _) => "Muster's settings win. Remove the one that you do not mean",
+            (false, _) => "Muster's settings win. Remove the one that you do not mean".to_owned(),
             (true, false) => {
-                "that file counts only until the cluster exists. To change it now, set k3s.disable on every machine"
+                format!("that file counts only until the cluster exists. To change it now, set k3s.{key} on every machine")
             }
             (true, true) => {
-                "take the key out of that file, and leave Muster's settings as they are: the cluster depends on them"
+                "take the key out of that file, and leave Muster's settings as they are: the cluster depends on them".to_owned()
             }
         };
         notes.push(Why::new(Rule::K3sConfigIgnored, detail, next));
@@ -439,6 +439,19 @@ pub(super) mod tests {
         let said = rules(&with_users_keys(&settings(), &paths).1);
         for value in ["10.52.0.0/16", "10.42.0.0/16", "10.53.0.0/16", "10.43.0.0/16"] {
             assert!(said.contains(value), "{said}");
+        }
+    }
+
+    #[test]
+    fn a_member_is_told_how_to_change_what_is_not_fixed_for_life() {
+        let (_root, paths) = host(&format!("{MARK}\nnode-ip: 10.0.0.1\n"));
+        for (text, expected) in [
+            ("flannel-backend: wireguard-native", "set k3s.flannel-backend"),
+            ("cluster-cidr: 10.52.0.0/16", "leave Muster's settings as they are"),
+        ] {
+            write(&paths, "etc/rancher/k3s/config.user.yaml", text);
+            let notes = with_users_keys(&settings(), &paths).1;
+            assert!(notes[0].next.contains(expected), "{notes:?}");
         }
     }
 

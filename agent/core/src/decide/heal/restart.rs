@@ -195,4 +195,6 @@ fn settings_changed(seen: &Observed, role: Role) -> Option<Due> {
         },
         patience: Patience::All, act: None,
     })
+    // Never advise a restart that would do harm.
+    .map(|due| Due { hold: is_barred(seen).or(due.hold), ..due })
 }

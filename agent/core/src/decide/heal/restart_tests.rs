@@ -180,6 +180,19 @@ fn an_order_from_before_the_boot_is_not_obeyed_and_a_new_one_expires() {
     }
 }
 
+#[test]
+fn a_harmful_drop_in_is_neither_applied_nor_advised() {
+    let mut seen = in_its_turn();
+    heal_of(&mut seen).restart.changed = vec!["10.yaml".into()];
+    let now = seen.now;
+    heal_of(&mut seen).restart.ready_since = Some(now);
+    seen.host.short.push(crate::core::Why::new(crate::core::Rule::K3sFileContradicts, "", ""));
+    let plan = decide(&seen, &settings(&[]));
+    let why = plan.why.iter().find(|why| why.rule == "k3s-settings-changed").unwrap();
+    assert!(why.next.starts_with("waits until k3s-file-contradicts is settled"), "{why:?}");
+    assert!(!plan.acts.iter().any(|act| matches!(act, Act::Restart { .. })));
+}
+
 fn keys(text: &str) -> Option<KeyState> {
     Some(KeyState(text.to_owned()))
 }
