@@ -112,8 +112,12 @@ mod tests {
 
     #[test]
     fn the_help_of_founders_shows_a_form_that_the_flag_takes() {
-        let help = crate::cli::command().render_long_help().to_string();
-        assert!(help.contains("10.0.0.11,10.0.0.12,10.0.0.13") && !help.contains("[\"10.0.0.11\""), "{help}");
-        assert!(crate::cli::command().render_help().to_string().contains("--founders"));
+        for help in [crate::cli::command().render_help(), crate::cli::command().render_long_help()] {
+            let help = help.to_string();
+            assert!(
+                help.contains("10.0.0.11,10.0.0.12,10.0.0.13") && !help.contains("[\"10.0.0.11\""),
+                "{help}"
+            );
+        }
     }
 }

@@ -84,13 +84,12 @@ pub const NEITHER: u8 = 6;
 pub fn command() -> clap::Command {
     // The text of the key shows the form for a file, which the flag does not take.
     let founders = |arg: clap::Arg| {
-        match arg.get_long() {
-        Some("founders") => arg.hide_short_help(false).long_help(
-            "The machines that create the cluster, by their addresses, such as 10.0.0.11,10.0.0.12,10.0.0.13. All others join it. Or a \
-             number: how many machines must agree. Same on all machines.",
-        ),
-        _ => arg,
-    }
+        const HELP: &str = "The machines that create the cluster, such as 10.0.0.11,10.0.0.12,10.0.0.13";
+        if arg.get_long() != Some("founders") {
+            return arg;
+        }
+        let more = "All others join it. Or a number: how many machines must agree. Same on all machines.";
+        arg.hide_short_help(false).help(HELP).long_help(format!("{HELP}. {more}"))
     };
     let command = help::grouped(with_texts(<Cli as clap::CommandFactory>::command()).mut_args(founders));
     let settings: Vec<clap::Arg> = command

@@ -61,7 +61,7 @@ impl HealthLevel {
     /// Its class in the style sheet, its sign, and what it means.
     fn shown(self) -> (&'static str, &'static str, &'static str) {
         match self {
-            Self::Well => ("well", "✓", "Well"),
+            Self::Well => ("well", "✓", "Healthy"),
             Self::Fixed => ("coming", "…", "Muster is at work"),
             Self::You => ("unwell", "!", "Needs you"),
         }

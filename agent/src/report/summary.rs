@@ -73,6 +73,7 @@ fn facts(status: &Status, machines: &[StatusPeer]) -> Vec<String> {
     let api = url.map(|url| format!("API: {url}{}", held.unwrap_or_default()));
     let backup = backup_line(status).unwrap_or_else(|| match status.wanted.backup_seconds {
         0 => "last backup: not known; this machine makes none".to_owned(),
+        3_600 => "last backup: none yet; Muster makes one every hour".to_owned(),
         every => format!("last backup: none yet; Muster makes one every {}", span(every)),
     });
     api.into_iter().chain(datastore_line(status)).chain([backup]).collect()
@@ -83,6 +84,10 @@ fn problems(status: &Status) -> Vec<Finding> {
     let mut found = findings(status, &FindingContext { now_unix: status.written_unix, ..Default::default() });
     if awaited_founders(status).is_some() {
         found.retain(|finding| Some(&finding.why) != status.why.first());
+    }
+    // A lost quorum names the silent servers, and explains why no Node is Ready.
+    if found.iter().any(|finding| finding.why.rule == Rule::QuorumLost) {
+        found.retain(|finding| !finding.why.is_any(&[Rule::ServerSilent, Rule::NodeNotReady]));
     }
     // A machine that was told to leave, and did, needs nobody.
     let has_left = |finding: &Finding| {

@@ -32,10 +32,10 @@ impl MachineState {
     fn shown(self) -> (&'static str, &'static str, &'static str) {
         match self {
             Self::Silent => ("silent", "×", "silent"),
-            Self::Unwell => ("unwell", "!", "not well"),
+            Self::Unwell => ("unwell", "!", "not healthy"),
             Self::Unknown => ("unknown", "?", "not known"),
             Self::Coming => ("coming", "…", "on the way"),
-            Self::Well => ("well", "✓", "well"),
+            Self::Well => ("well", "✓", "healthy"),
         }
     }
 }

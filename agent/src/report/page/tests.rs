@@ -82,7 +82,7 @@ fn it_answers_what_an_operator_asks_in_that_order() {
     says(
         &text,
         &[
-            "Well",
+            "Healthy",
             "3 of 3 servers vote, 1 agent, all Ready",
             "Machines 3 servers, 1 agent",
             "Zone a",
@@ -141,7 +141,7 @@ fn a_database_outside_has_its_own_words_and_no_etcd() {
     says(
         &text,
         &[
-            "Well 2 of 2 servers serve, 2 agents, all Ready",
+            "Healthy 2 of 2 servers serve, 2 agents, all Ready",
             "node1 server serving",
             "Who serves 2 of 2",
             "The database Answers Kind PostgreSQL 15.8 Host db.example.org:5432 Name k3s Backed up 2 h ago",
@@ -236,9 +236,9 @@ fn many_machines_are_squares_and_the_exceptions_have_names() {
     let text = words(&html);
     says(
         &text,
-        &["3 servers, 297 agents", "299 well", "1 silent", "Zone a", "Exceptions node252 agent in zone"],
+        &["3 servers, 297 agents", "299 healthy", "1 silent", "Zone a", "Exceptions node252 agent in zone"],
     );
-    assert!(html.contains("aria-label=\"99 well, 1 silent\""));
+    assert!(html.contains("aria-label=\"99 healthy, 1 silent\""));
     // A whole zone is away: a few names, and how many there are.
     for peer in status.peers.iter_mut().skip(2).filter(|peer| peer.zone == "c") {
         (peer.live, peer.silent_seconds) = (false, Some(400));
@@ -261,7 +261,7 @@ fn who_was_replaced_or_left_is_not_in_the_picture() {
     // One of this name is back, one was replaced, one left.
     status.peers.extend([gone(4, ""), gone(7, ""), gone(8, "leaving")]);
     let text = words(&shown(&status, &[]));
-    says(&text, &["Well", "Machines 3 servers, 2 agents"]);
+    says(&text, &["Healthy", "Machines 3 servers, 2 agents"]);
     assert!(!text.contains("node7") && !text.contains("node8"), "{text}");
 }
 

@@ -127,7 +127,7 @@ pub(super) fn cluster(ctx: &mut Context) -> Result<()> {
         ctx,
         one,
         &[
-            "Well",
+            "Healthy",
             "3 of 3 servers vote",
             "Machines 3 servers",
             "Who votes 3 of 3",
@@ -151,5 +151,5 @@ pub(super) fn cluster(ctx: &mut Context) -> Result<()> {
         host.start()?;
     }
     ctx.formed(&lab, &lab.hosts, 3, 180)?;
-    says(ctx, one, &["Well", "3 of 3 servers vote"], 60)
+    says(ctx, one, &["Healthy", "3 of 3 servers vote"], 60)
 }
