@@ -249,6 +249,15 @@ mod tests {
     }
 
     #[test]
+    fn a_network_from_the_files_of_k3s_is_passed_on() {
+        let server = tempfile::tempdir().unwrap();
+        put(server.path(), Path::new("/etc/rancher/k3s/config.yaml"), "cluster-cidr: 10.99.0.0/16\n");
+        let explicit = explicit_settings(server.path(), &Env::default(), &Flags::default());
+        let files = files(&copied(explicit, false), &SERVERS, false).unwrap();
+        assert!(files[0].1.contains("cluster-cidr = \"10.99.0.0/16\""), "{}", *files[0].1);
+    }
+
+    #[test]
     fn a_cluster_of_one_server_can_invite() {
         assert_eq!(invited("servers = 1\n", false).1.servers, 1);
     }

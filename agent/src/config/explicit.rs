@@ -4,6 +4,7 @@ use std::path::Path;
 
 use serde_json::Value as Json;
 
+use super::adopted::Adopted;
 use super::flags::Flags;
 use super::keys::{Key, Value};
 use super::merge::SetBy;
@@ -18,10 +19,13 @@ pub(crate) struct ExplicitSetting {
     pub(crate) masked: Json,
 }
 
-/// Every setting that is not a default. The values are not checked, and a file that cannot be read is left out.
+/// Every setting that is not a default, including those from k3s's own files. The values are not checked, and a file that cannot be
+/// read is left out.
 pub(crate) fn explicit_settings(root: &Path, env: &Env, flags: &Flags) -> Vec<ExplicitSetting> {
     let places = Places::of(root, env, flags);
-    let merged = places.merge(env, flags, &mut places.fingerprint()).merged;
+    let mut stamps = places.fingerprint();
+    let mut merged = places.merge(env, flags, &mut stamps).merged;
+    Adopted::read(&places, &merged, &mut stamps).unwrap_or_default().apply(&mut merged);
     let rows = shown(&merged);
     let explicit = |key: &Key| {
         let value = match &merged.get(*key).filter(|set| set.origin != SetBy::Default)?.value {
