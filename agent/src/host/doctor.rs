@@ -11,6 +11,7 @@ use crate::host::{
     Examined, HostFacts, HostFinding, HostPlan, HostVerdict, HostWanted, RowState, fitness, plan,
 };
 use crate::profile::{Blocks, Level, RowKind, row};
+use crate::report::wrap;
 
 /// The roles that a machine can take.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -174,16 +175,7 @@ const LIST_STARTS: [&str; 3] = [": -A ", ": ip link ", ": blacklist {"];
 
 /// Appends a paragraph that begins with `first`. Its other lines begin with `indent`.
 fn push_wrapped(text: &mut String, first: &str, indent: &str, paragraph: &str) {
-    let mut line = first.to_owned();
-    for (index, word) in paragraph.split_whitespace().enumerate() {
-        if index > 0 && line.chars().count() + 1 + word.chars().count() > LINE_WIDTH {
-            let _ = writeln!(text, "{}", std::mem::replace(&mut line, indent.to_owned()));
-        } else if index > 0 {
-            line.push(' ');
-        }
-        line.push_str(word);
-    }
-    let _ = writeln!(text, "{line}");
+    text.push_str(&wrap(paragraph.trim(), first, indent, LINE_WIDTH));
 }
 
 /// Appends an advice. Commands and lines for a file are never broken, so that they can be pasted.
@@ -239,7 +231,8 @@ pub fn render_diagnosis(diagnosis: &Diagnosis, verbose: bool) -> String {
             what => format!(" [stops this host from {what}]"),
         };
         let detail = format!("{}: {}{stops}", finding.row, finding.why.detail);
-        push_wrapped(&mut text, &format!("\n{:>3}. ", index + 1), FINDING_INDENT, &detail);
+        text.push('\n');
+        push_wrapped(&mut text, &format!("{:>3}. ", index + 1), FINDING_INDENT, &detail);
         push_advice(&mut text, &finding.why.next);
     }
     // The results for peers are shown in any case, because `--peer` asks for them.
