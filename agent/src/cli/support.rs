@@ -21,7 +21,7 @@ const COMMANDS: [(&str, &[&str]); 7] = [
     ("status.json", &["status", "--output", "json"]),
     ("health.txt", &["health", "--all", "--output", "table"]),
     ("settings.txt", &["config", "show", "--output", "table"]),
-    ("host.txt", &["doctor", "--output", "table"]),
+    ("host.txt", &["doctor", "--verbose", "--output", "table"]),
     ("decisions.jsonl", &["log", "--lines", "5000", "--output", "json"]),
 ];
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
