@@ -506,12 +506,19 @@ mod tests {
     #[test]
     fn a_backup_tells_which_password_of_k3s_it_needs() {
         let mut manifest = Manifest::default();
-        let password = Secret::new("password".to_owned());
-        assert!(manifest.opens_with(&password), "a cluster without a datastore of its own has none in it");
+        let passwords = |password: &str| {
+            let mut settings = crate::config::testing::settings(&[]);
+            settings.k3s.token = Some(Secret::new(password.to_owned()));
+            PasswordHistory::of(&settings)
+        };
+        assert!(
+            manifest.opens_with(&passwords("password")),
+            "a cluster without a datastore of its own has none in it"
+        );
         // The first digits of SHA-256 of "password".
         manifest.tokens.insert("5e884898da28".to_owned());
-        assert!(manifest.opens_with(&password));
-        assert!(!manifest.opens_with(&Secret::new("another".to_owned())));
+        assert!(manifest.opens_with(&passwords("password")));
+        assert!(!manifest.opens_with(&passwords("another")));
     }
 
     #[test]

@@ -226,7 +226,8 @@ mod tests {
     fn the_new_entry_waits_for_a_change_of_the_key_for_secrets() {
         let ours = settings(&[]);
         let mut seen = cluster(&ours, ["old"; 3], &["old"]);
-        view(&mut seen).peers.get_mut(&id(2)).unwrap().claim_mut().restart.keys = Some(crate::gossip::KeysClaim { loaded: None });
+        view(&mut seen).peers.get_mut(&id(2)).unwrap().claim_mut().restart.keys =
+            Some(crate::gossip::KeysClaim { loaded: None });
         assert_eq!(step(&seen, &ours), None);
     }
 
