@@ -59,14 +59,14 @@ impl Network for GroupNetwork {
 
 /// Bytes of datagrams that may wait in the kernel. What goes to a silent address of the link waits three seconds for its neighbour, and
 /// counts against the socket: with the usual 208 KiB a sweep stands still after some 280 addresses, and all of gossip with it.
-const WAITING: usize = 4 << 20;
+const SEND_BUFFER_BYTES: usize = 4 << 20;
 
 /// Enlarges the socket's buffer, as far as the system allows.
 fn with_large_buffer(socket: tokio::net::UdpSocket) -> tokio::net::UdpSocket {
     use nix::sys::socket::{setsockopt, sockopt};
-    if setsockopt(&socket, sockopt::SndBufForce, &WAITING).is_err() {
+    if setsockopt(&socket, sockopt::SndBufForce, &SEND_BUFFER_BYTES).is_err() {
         // Cut to the system's bound, never an error that matters.
-        let _ = setsockopt(&socket, sockopt::SndBuf, &WAITING);
+        let _ = setsockopt(&socket, sockopt::SndBuf, &SEND_BUFFER_BYTES);
     }
     socket
 }

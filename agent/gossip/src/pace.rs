@@ -13,7 +13,7 @@ const BURST: f64 = 40.0;
 /// Rounds earned per interval after a burst.
 const EARNED: f64 = 4.0;
 /// Shortest time between two rounds: news that arrives together is told together.
-const APART: Duration = Duration::from_millis(10);
+const MIN_ROUND_GAP: Duration = Duration::from_millis(10);
 /// Suspects pinged at a time. A ping and its answer are one small datagram each.
 pub(super) const QUESTIONS: usize = 16;
 
@@ -33,7 +33,7 @@ impl Rounds {
 
     /// Asks for a round after a delay, or earlier where one is due already.
     pub(super) fn want(&mut self, now: Instant, delay: Duration) {
-        let at = self.last.map_or(now + delay, |last| (now + delay).max(last + APART));
+        let at = self.last.map_or(now + delay, |last| (now + delay).max(last + MIN_ROUND_GAP));
         self.due = Some(self.due.map_or(at, |due| due.min(at)));
     }
 
@@ -67,9 +67,9 @@ pub(super) fn successor(own: SocketAddr, live: &HashSet<SocketAddr>) -> Option<S
 
 /// How far the wall clock may jump between two checks, in milliseconds. Slewing stays far below this, and a
 /// false alarm does no harm.
-const LEAP: i64 = 1_000;
+const MAX_CLOCK_JUMP_MS: i64 = 1_000;
 /// The longest session. After a restore, a clock that nothing corrects shows no jump.
-const SESSION: Duration = Duration::from_secs(4 * 3_600);
+const SESSION_LIFETIME: Duration = Duration::from_secs(4 * 3_600);
 
 /// When this node begins another session. A virtual machine that was restored with its memory has keys and counters that were used already.
 pub(super) struct Renewal {
@@ -85,8 +85,9 @@ impl Renewal {
     /// Whether it is time; `wall` is the wall clock in milliseconds.
     pub(super) fn is_due(&mut self, boot: Duration, wall: i64) -> bool {
         let apart = apart(boot, wall);
-        let leapt = apart.abs_diff(std::mem::replace(&mut self.apart, apart)) > LEAP.unsigned_abs();
-        let due = leapt || boot.saturating_sub(self.since) >= SESSION;
+        let leapt =
+            apart.abs_diff(std::mem::replace(&mut self.apart, apart)) > MAX_CLOCK_JUMP_MS.unsigned_abs();
+        let due = leapt || boot.saturating_sub(self.since) >= SESSION_LIFETIME;
         if due {
             self.since = boot;
         }
@@ -99,14 +100,14 @@ fn apart(boot: Duration, wall: i64) -> i64 {
 }
 
 /// How many of those that fell silent last are greeted more often than the others.
-const LATEST: usize = 8;
+const RECENTLY_SILENT_PEERS: usize = 8;
 
 /// The silent members from which to pick one to greet. Every other time these are the most recent ones, which
 /// include the other side of a partition; otherwise all.
 pub(super) fn worth_greeting(mut silent: Vec<(u64, SocketAddr)>, turn: u64) -> Vec<SocketAddr> {
     if turn.is_multiple_of(2) {
         silent.sort_by_key(|(place, _)| std::cmp::Reverse(*place));
-        silent.truncate(LATEST);
+        silent.truncate(RECENTLY_SILENT_PEERS);
     }
     silent.into_iter().map(|(_, address)| address).collect()
 }
@@ -151,7 +152,7 @@ mod tests {
         assert!(rounds.take(start));
         rounds.want(start, MS);
         rounds.want(start + 2 * MS, MS);
-        assert_eq!(rounds.due(), Some(start + APART));
+        assert_eq!(rounds.due(), Some(start + MIN_ROUND_GAP));
         assert!(!rounds.take(start + 9 * MS));
         assert!(rounds.take(start + 10 * MS) && !rounds.take(start + 11 * MS));
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 /// How long an answer is waited for.
 const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often one message is resent.
-const REPEATS: u8 = 3;
+const MAX_RESENDS: u8 = 3;
 /// Addresses remembered.
 const MAX_ADDRESSES: usize = 1_024;
 /// Bytes of messages remembered.
@@ -46,7 +46,7 @@ impl Pending {
     /// The message to resend for a challenged counter; `None` if no such message went there recently.
     pub(super) fn take(&mut self, now: Duration, from: SocketAddr, counter: u64) -> Option<Repeat> {
         let last = self.by_address.get(&from)?;
-        if !is_waiting(last, now) || !last.counters.contains(&counter) || last.repeats >= REPEATS {
+        if !is_waiting(last, now) || !last.counters.contains(&counter) || last.repeats >= MAX_RESENDS {
             return None;
         }
         self.remove(&from).map(|last| Repeat { message: last.message, repeats: last.repeats + 1 })

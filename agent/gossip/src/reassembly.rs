@@ -5,7 +5,7 @@ use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
 /// How long the rest of a message is waited for. Its sender says it again one gossip interval later.
-const PATIENCE: Duration = Duration::from_secs(2);
+const REASSEMBLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Unfinished messages per session.
 const PER_SESSION: usize = 4;
 /// Bytes held for all unfinished messages together.
@@ -19,7 +19,7 @@ const ASK_AFTER: Duration = Duration::from_millis(30);
 pub(super) const QUESTIONS: u8 = 10;
 /// Completed messages to remember. On a slow path fragments arrive twice, and a late one must not start the
 /// message again.
-const REMEMBERED: usize = 256;
+const MAX_COMPLETED_MESSAGES: usize = 256;
 
 /// Where a fragment belongs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -126,7 +126,7 @@ impl<K: Copy + Eq + std::hash::Hash> Reassembly<K> {
         let whole = self.partials.remove(&key)?;
         self.bytes -= whole.bytes;
         self.whole.push_back(key);
-        if self.whole.len() > REMEMBERED {
+        if self.whole.len() > MAX_COMPLETED_MESSAGES {
             self.whole.pop_front();
         }
         Some(whole.parts.concat())
@@ -166,7 +166,7 @@ impl<K: Copy + Eq + std::hash::Hash> Reassembly<K> {
         let late: Vec<_> = self
             .partials
             .iter()
-            .filter(|(_, partial)| now.saturating_sub(partial.since) > PATIENCE)
+            .filter(|(_, partial)| now.saturating_sub(partial.since) > REASSEMBLY_TIMEOUT)
             .map(|(key, _)| *key)
             .collect();
         for key in late {
@@ -228,7 +228,7 @@ mod tests {
     fn the_rest_is_not_waited_for_long() {
         let mut reassembly = Reassembly::new(100);
         reassembly.add(NOW, 1, place(9, 0, 2), b"a");
-        let late = NOW + PATIENCE + Duration::from_millis(1);
+        let late = NOW + REASSEMBLY_TIMEOUT + Duration::from_millis(1);
         assert_eq!(reassembly.add(late, 1, place(9, 1, 2), b"b"), None);
         assert_eq!(reassembly.bytes, 1, "the first fragment is gone");
     }
@@ -265,13 +265,13 @@ mod tests {
         assert_eq!(reassembly.due(), None, "whole");
         assert_eq!(reassembly.add(NOW, 1, place(1, 1, 2), b"b"), None);
         assert_eq!(reassembly.due(), None, "a second answer begins nothing");
-        for message in 100..100 + 2 * REMEMBERED as u32 {
+        for message in 100..100 + 2 * MAX_COMPLETED_MESSAGES as u32 {
             reassembly.add(NOW, 1, place(message, 0, 2), b"a");
             reassembly.add(NOW, 1, place(message, 1, 2), b"b");
         }
-        assert_eq!((reassembly.whole.len(), reassembly.bytes), (REMEMBERED, 0));
+        assert_eq!((reassembly.whole.len(), reassembly.bytes), (MAX_COMPLETED_MESSAGES, 0));
         reassembly.add(NOW, 1, place(2, 0, 2), b"a");
-        let late = NOW + PATIENCE + Duration::from_millis(1);
+        let late = NOW + REASSEMBLY_TIMEOUT + Duration::from_millis(1);
         assert_eq!(
             (reassembly.missing(late), reassembly.due(), reassembly.bytes),
             (Vec::new(), None, 0),

@@ -30,7 +30,7 @@ use muster_core::founding::Parameters;
 /// The first and the longest back-off between restarts.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
 /// A run longer than this counts as healthy: the next restart waits the short time again.
-const HEALTHY: Duration = Duration::from_secs(60);
+const HEALTHY_RUN_TIME: Duration = Duration::from_secs(60);
 
 /// Questions and answers that wait; more are dropped, as a network would.
 const POLL_QUEUE: usize = 1_024;
@@ -426,7 +426,7 @@ impl Supervisor {
                 },
                 Err(error) => format!("cannot listen on UDP {}: {error}", self.listen),
             };
-            if started.elapsed() > HEALTHY {
+            if started.elapsed() > HEALTHY_RUN_TIME {
                 backoff = BACKOFF.0;
             }
             let mut turns = std::mem::take(&mut turned);

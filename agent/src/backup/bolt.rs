@@ -11,9 +11,9 @@ use std::io::{BufWriter, Write};
 use std::os::unix::fs::FileExt;
 
 /// The largest page with its overflow, in bytes: etcd accepts requests of 1.5 MiB.
-const MOST: u64 = 64 << 20;
+const MAX_PAGE_BYTES: u64 = 64 << 20;
 /// More levels than any database has.
-const DEEP: usize = 32;
+const MAX_DEPTH: usize = 32;
 /// Size of pages that are written.
 const PAGE: usize = 4096;
 const HEAD: usize = 16;
@@ -154,7 +154,7 @@ impl Bolt {
         self.file.read_exact_at(&mut bytes, at)?;
         let more = u64::from(u32_at(&bytes, 12).unwrap_or_default()) * self.page;
         if more > 0 {
-            if more > MOST || at + self.page + more > self.length {
+            if more > MAX_PAGE_BYTES || at + self.page + more > self.length {
                 return Err(outside);
             }
             bytes.resize((self.page + more) as usize, 0);
@@ -210,7 +210,7 @@ impl Bolt {
                 Element::Branch(id) => {
                     pages += 1;
                     // A tree with a cycle would have more pages than the file.
-                    if path.len() >= DEEP || pages > self.length / self.page {
+                    if path.len() >= MAX_DEPTH || pages > self.length / self.page {
                         return Err(BoltError::Damaged("its pages lead in a circle"));
                     }
                     let below = self.page(id)?;

@@ -29,7 +29,7 @@ use crate::k3s::{K3sRole, Paths, loopback, place};
 /// Name of the service. It must not begin with `k3s`, or k3s's own scripts would treat it as theirs.
 pub const SERVICE: &str = "muster-drill";
 /// Longest drill, after which systemd ends it.
-const BOUND: Duration = Duration::from_secs(300);
+const DRILL_TIMEOUT: Duration = Duration::from_secs(300);
 /// Memory that must be free, in MiB: a server of 50 MB takes 800.
 const FREE_MIB: u64 = 1_500;
 /// Objects that are counted, by the kind that etcd has and the path of the API.
@@ -150,7 +150,7 @@ async fn attempt(
     };
     let before = failed().await;
     init.start(SERVICE).await.map_err(unfit)?;
-    let until = clock::since_boot() + BOUND;
+    let until = clock::since_boot() + DRILL_TIMEOUT;
     let counted = sandbox.join("counted.json");
     while clock::since_boot() < until {
         if let Known::Yes(text) = fs::known_text(&counted) {
@@ -164,7 +164,7 @@ async fn attempt(
         }
         tokio::time::sleep(Duration::from_millis(250)).await;
     }
-    Err(Attempt::Bad(format!("its API did not answer within {} s", BOUND.as_secs())))
+    Err(Attempt::Bad(format!("its API did not answer within {} s", DRILL_TIMEOUT.as_secs())))
 }
 
 fn lay_out(
@@ -322,7 +322,7 @@ ExecStartPost={muster} backup count {at}
 Restart=no
 ",
         data = unit_path(&paths.data_dir.join("data")),
-        bound = BOUND.as_secs(),
+        bound = DRILL_TIMEOUT.as_secs(),
     )
 }
 
@@ -339,7 +339,7 @@ async fn counted(sandbox: &Path) -> Result<u64, String> {
     let wanted: Expected = serde_json::from_str(text).map_err(|error| error.to_string())?;
     let paths = Paths::new(&sandbox.join("k3s"), sandbox);
     let http = Http::new();
-    let until = clock::since_boot() + BOUND;
+    let until = clock::since_boot() + DRILL_TIMEOUT;
     let api = loop {
         let api = KubeApi::local(&http, K3sRole::Server, &paths, wanted.api);
         if let Known::Yes(api) = api

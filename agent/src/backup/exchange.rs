@@ -28,7 +28,7 @@ pub const AT_MOST: Duration = Duration::from_secs(1_800);
 /// Bytes between two checks of the free disk space.
 const CHECK_EVERY_BYTES: u64 = 64 << 20;
 /// The most bytes per second, because etcd uses the same disk.
-const PACE: u64 = 40 << 20;
+const MAX_BYTES_PER_SECOND: u64 = 40 << 20;
 
 fn signed_text(challenge: &str, id: &str) -> String {
     format!("{challenge} GET {PATH}{id}")
@@ -87,7 +87,7 @@ pub async fn fetch(
         }
         to.write_all(part)?;
         let taken = clock::since_boot().saturating_sub(began);
-        Ok(Duration::from_millis(bytes * 1_000 / PACE).saturating_sub(taken))
+        Ok(Duration::from_millis(bytes * 1_000 / MAX_BYTES_PER_SECOND).saturating_sub(taken))
     };
     let credentials = Credentials::Proof(&proof);
     let ask =

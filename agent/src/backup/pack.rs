@@ -29,7 +29,7 @@ use crate::k3s::passwords::PasswordHistory;
 /// How a backup begins.
 const MAGIC: &str = "muster-backup 1\n";
 /// Longest second line.
-const LINE: u64 = 64 * 1024;
+const MAX_LINE_BYTES: u64 = 64 * 1024;
 const CHUNK: usize = 64 * 1024;
 const TAG: usize = 16;
 /// Name of the snapshot in the archive.
@@ -336,7 +336,7 @@ fn lines(from: &mut impl BufRead) -> Result<(About, String), PackError> {
         })
     };
     line(MAGIC.len() as u64 + 8)?;
-    line(LINE)?;
+    line(MAX_LINE_BYTES)?;
     let Some(rest) = lines.strip_prefix(MAGIC) else {
         return Err(match lines.lines().next().and_then(|line| line.strip_prefix("muster-backup ")) {
             Some(version) => PackError::Newer(format!("format {version}")),
@@ -351,7 +351,7 @@ fn lines(from: &mut impl BufRead) -> Result<(About, String), PackError> {
 }
 
 /// The description of a backup fits into so many bytes.
-pub const START: usize = MAGIC.len() + LINE as usize;
+pub const START: usize = MAGIC.len() + MAX_LINE_BYTES as usize;
 
 /// Reads the description from the beginning of a backup.
 pub fn about_in(mut start: &[u8]) -> Result<About, PackError> {

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 /// The API's port.
-const API: u16 = 6443;
+const API_PORT: u16 = 6443;
 /// The first line of a file that Muster writes.
 pub const KEPT: &str = "# Muster keeps this file: what you write here is overwritten.\n";
 
@@ -15,7 +15,8 @@ const EXAMPLES: [&str; 5] =
 /// Names of nodes are DNS names, which HAProxy takes as they are; so it takes addresses.
 #[must_use]
 pub fn haproxy(servers: &[(String, IpAddr)], bind: &str, port: u16) -> String {
-    let line = |(name, ip): &(String, IpAddr)| format!("    server {name} {}\n", SocketAddr::new(*ip, API));
+    let line =
+        |(name, ip): &(String, IpAddr)| format!("    server {name} {}\n", SocketAddr::new(*ip, API_PORT));
     let lines: String = servers.iter().map(line).collect();
     format!(
         "defaults\n    mode tcp\n    timeout connect 2s\n    timeout check 2s\n\

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use crate::core::lock;
 
 /// After so many failed checks a server gets no more connections.
-const MISSES: u32 = 2;
+const MAX_FAILED_CHECKS: u32 = 2;
 
 /// The result of a health check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,7 +58,7 @@ impl Servers {
             CheckResult::Leaves => server.good = false,
             CheckResult::Silent => {
                 server.misses = server.misses.saturating_add(1);
-                server.good &= server.misses < MISSES;
+                server.good &= server.misses < MAX_FAILED_CHECKS;
             }
         }
     }

@@ -19,27 +19,27 @@ use crate::edge::clock;
 use crate::edge::task::spawn;
 
 /// How long a server may take to accept a connection.
-const DIAL: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A connection is idle when the server sent the last bytes so long ago: a client that has asked waits for an answer, however long that takes.
-const QUIET: Duration = Duration::from_millis(30);
+const SERVER_IDLE_TIME: Duration = Duration::from_millis(30);
 /// A client that has been silent for so long is unlikely to ask just now.
-const RESTING: Duration = Duration::from_millis(500);
+const CLIENT_IDLE_TIME: Duration = Duration::from_millis(500);
 /// After so long a connection moves even if it is busy.
-const BUSY: Duration = Duration::from_secs(2);
+const MOVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often it checks for that.
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// Seconds without a sign of life after which the other side counts as dead.
-const DEAD: u32 = 30;
+const KEEPALIVE_SECONDS: u32 = 30;
 /// Most connections at one time.
-const CONNECTIONS: usize = 20_000;
+const MAX_CONNECTIONS: usize = 20_000;
 /// File descriptors that are reserved for the rest of this program.
-const FILES: u64 = 512;
+const RESERVED_FILES: u64 = 512;
 /// Size of a buffer.
-const PORTION: usize = 64 * 1024;
+const BUFFER_BYTES: usize = 64 * 1024;
 
 thread_local! {
     /// Idle connections need no buffer of their own.
-    static ROOM: RefCell<Vec<u8>> = RefCell::new(vec![0; PORTION]);
+    static ROOM: RefCell<Vec<u8>> = RefCell::new(vec![0; BUFFER_BYTES]);
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,7 +71,7 @@ impl Talk {
 
 /// A request that crosses the close is lost. A client that asks at a steady pace is furthest from its next request just after an answer.
 fn is_safe_to_close(silence: Duration) -> bool {
-    (QUIET..2 * QUIET).contains(&silence) || silence >= RESTING
+    (SERVER_IDLE_TIME..2 * SERVER_IDLE_TIME).contains(&silence) || silence >= CLIENT_IDLE_TIME
 }
 
 /// Counts the traffic of one connection, for itself and for all.
@@ -157,7 +157,9 @@ impl Drop for Proxy {
 /// How many connections are possible: each needs two file descriptors.
 fn room() -> usize {
     let files = getrlimit(Resource::RLIMIT_NOFILE).map_or(1_024, |(soft, _)| soft);
-    usize::try_from(files.saturating_sub(FILES) / 2).unwrap_or(CONNECTIONS).clamp(64, CONNECTIONS)
+    usize::try_from(files.saturating_sub(RESERVED_FILES) / 2)
+        .unwrap_or(MAX_CONNECTIONS)
+        .clamp(64, MAX_CONNECTIONS)
 }
 
 async fn accept(listener: TcpListener, pool: Arc<Pool>, talk: Arc<Talk>, mut ended: oneshot::Receiver<()>) {
@@ -217,7 +219,7 @@ async fn carry(client: &TcpStream, pool: &Arc<Pool>, all: &Talk) {
 async fn dial(pool: &Arc<Pool>) -> Option<(TcpStream, ConnectionSlot)> {
     for at in pool.members() {
         let place = pool.open(at);
-        match tokio::time::timeout(DIAL, TcpStream::connect(at)).await {
+        match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(at)).await {
             Ok(Ok(server)) => return Some((server, place)),
             Ok(Err(_)) | Err(_) => pool.take(at, CheckResult::Silent),
         }
@@ -229,17 +231,17 @@ async fn dial(pool: &Arc<Pool>) -> Option<(TcpStream, ConnectionSlot)> {
 fn prepare(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     setsockopt(stream, sockopt::KeepAlive, &true)?;
-    setsockopt(stream, sockopt::TcpKeepIdle, &(DEAD / 2))?;
-    setsockopt(stream, sockopt::TcpKeepInterval, &(DEAD / 6))?;
+    setsockopt(stream, sockopt::TcpKeepIdle, &(KEEPALIVE_SECONDS / 2))?;
+    setsockopt(stream, sockopt::TcpKeepInterval, &(KEEPALIVE_SECONDS / 6))?;
     setsockopt(stream, sockopt::TcpKeepCount, &3)?;
-    setsockopt(stream, sockopt::TcpUserTimeout, &(DEAD * 1_000))?;
+    setsockopt(stream, sockopt::TcpUserTimeout, &(KEEPALIVE_SECONDS * 1_000))?;
     Ok(())
 }
 
 /// Ends when another server should have the connection, and nobody waits for an answer on it.
 async fn left(place: &ConnectionSlot, talk: &Talk) {
     place.left().await;
-    let until = clock::since_boot() + BUSY;
+    let until = clock::since_boot() + MOVE_TIMEOUT;
     while !talk.is_quiet() && clock::since_boot() < until {
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
@@ -395,7 +397,7 @@ mod tests {
         pool.take(two, CheckResult::Ready);
         pool.take(one, CheckResult::Leaves);
         // Far longer than a connection that waits for nothing stays.
-        tokio::time::sleep(5 * QUIET).await;
+        tokio::time::sleep(5 * SERVER_IDLE_TIME).await;
         serves.write_all(b"told").await.unwrap();
         let mut answer = Vec::new();
         stream.read_to_end(&mut answer).await.unwrap();

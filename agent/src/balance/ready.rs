@@ -15,13 +15,13 @@ pub const BY_MUSTER: &str = "by=muster";
 /// The query of a client that only asks, and sends no connections here.
 pub const LOOKS_ONLY: &str = "by=health";
 /// A balancer that asked so long ago no longer uses this server.
-const LATELY: Duration = Duration::from_secs(60);
+const BALANCER_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long Muster's own balancer needs to move connections away: it checks every second.
-const OWN: Duration = Duration::from_secs(4);
+const OWN_DRAIN_TIME: Duration = Duration::from_secs(4);
 /// How long others need: two checks, 5 s apart.
-const OTHERS: Duration = Duration::from_secs(12);
+const FOREIGN_DRAIN_TIME: Duration = Duration::from_secs(12);
 /// After so long a server that wanted to stop, and still runs, takes requests again.
-const EXPIRES: Duration = Duration::from_secs(30);
+const STOP_REQUEST_LIFETIME: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
 struct ReadyState {
@@ -39,19 +39,19 @@ impl ReadyState {
     fn is_ready(&self, now: Duration) -> bool {
         self.serves == Some(true)
             && self.goes.is_none()
-            && self.leaves.is_none_or(|until| now >= until + EXPIRES)
+            && self.leaves.is_none_or(|until| now >= until + STOP_REQUEST_LIFETIME)
     }
 
     /// Whether it may stop now. The first call announces that it wants to.
     fn may_stop(&mut self, now: Duration) -> bool {
-        if let Some(until) = self.leaves.filter(|until| now < *until + EXPIRES) {
+        if let Some(until) = self.leaves.filter(|until| now < *until + STOP_REQUEST_LIFETIME) {
             return now >= until;
         }
-        let lately = |at: Option<Duration>| at.is_some_and(|at| now.saturating_sub(at) < LATELY);
+        let lately = |at: Option<Duration>| at.is_some_and(|at| now.saturating_sub(at) < BALANCER_TIMEOUT);
         let needed =
             match (self.serves == Some(true), lately(self.asked_by_others), lately(self.asked_by_muster)) {
-                (true, true, _) => OTHERS,
-                (true, false, true) => OWN,
+                (true, true, _) => FOREIGN_DRAIN_TIME,
+                (true, false, true) => OWN_DRAIN_TIME,
                 // No balancer uses this page.
                 _ => return true,
             };

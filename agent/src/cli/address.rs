@@ -18,7 +18,7 @@ use crate::report::Status;
 
 const READY: &str = "https://127.0.0.1:6443/readyz";
 /// How long an API may take to answer.
-const WITHIN: Duration = Duration::from_secs(2);
+const API_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Subcommand)]
 pub(super) enum AddressCommand {
@@ -73,7 +73,7 @@ fn check(flags: &Flags) -> anyhow::Result<u8> {
     ensure!(!is_elsewhere(&run_dir), "another machine has the floating address");
     let http = Http::new();
     let (trust, credentials) = (&Trust::Anyone, Credentials::Nothing);
-    let ask = HttpRequest { url: READY, trust, credentials, deadline: WITHIN, most_bytes: 4_096 };
+    let ask = HttpRequest { url: READY, trust, credentials, deadline: API_TIMEOUT, most_bytes: 4_096 };
     match runtime()?.block_on(http.get(&ask)) {
         Ok(answer) if matches!(answer.status, 200 | 401 | 403) => Ok(DONE),
         Ok(answer) => {

@@ -19,7 +19,7 @@ const DEADLINE: Duration = Duration::from_secs(20);
 /// The first and the longest back-off of a fetch.
 const AGAIN: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 /// How often the watchdog hears from an agent that waits.
-const ALIVE: Duration = Duration::from_secs(2);
+const WATCHDOG_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Fetches what is not there yet, however long it takes.
 pub(super) async fn fetched(flags: &Flags) {
@@ -48,7 +48,7 @@ pub(super) async fn fetched(flags: &Flags) {
             let mut left = pause;
             while !left.is_zero() {
                 ready_and_alive();
-                let part = left.min(ALIVE);
+                let part = left.min(WATCHDOG_INTERVAL);
                 tokio::time::sleep(part).await;
                 left -= part;
             }

@@ -20,7 +20,7 @@ use crate::report::findings::{Finding, FindingContext, FixedBy, findings};
 use crate::report::{Status, headline, span};
 
 /// How long a server may take to answer.
-const ANSWERS: Duration = Duration::from_millis(1_500);
+const SERVER_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// The cluster as this machine knows it.
 pub(super) struct ClusterHealth {
@@ -117,7 +117,7 @@ async fn takes_requests(http: &Http, address: IpAddr, port: u16) -> Option<bool>
         url: &url,
         trust: &Trust::Anyone,
         credentials: Credentials::Nothing,
-        deadline: ANSWERS,
+        deadline: SERVER_TIMEOUT,
         most_bytes: 1_024,
     };
     match http.get(&ask).await.ok()?.status {

@@ -27,25 +27,25 @@ use crate::k3s::{K3sRole, Paths};
 use crate::report::Status;
 
 /// Shortest time for which k3s is off.
-const SHORTEST: u64 = 5;
+const MIN_OUTAGE_SECONDS: u64 = 5;
 /// How long the agent may take to stop k3s.
-const STOPS: Duration = Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long another server may take to have the floating address.
-const MOVES: Duration = Duration::from_secs(30);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the cluster may take to be well again.
-const HEALS: Duration = Duration::from_secs(300);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long the machines of a drill of several wait for each other.
-const GATHERS: Duration = Duration::from_secs(600);
+const GATHER_TIMEOUT: Duration = Duration::from_secs(600);
 /// The delay between the last machine's confirmation and the start, so that every machine has read it.
 const READ_BY_ALL: Duration = Duration::from_secs(4);
 /// How many seconds after the end of a drill systemd starts k3s if the agent has not.
-const LATER: u64 = 10;
+const FALLBACK_START_DELAY: u64 = 10;
 /// How long systemd may take to answer.
-const ASK: Duration = Duration::from_secs(5);
+const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the command checks progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// What the client sees before and after an outage is measured for so long.
-const STEADY: Duration = Duration::from_secs(2);
+const BASELINE_PERIOD: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, clap::Subcommand)]
 pub(super) enum DrillCommand {
@@ -290,7 +290,7 @@ impl Drill<'_> {
         before: &Status,
         stop: &mut Stop,
     ) -> anyhow::Result<bool> {
-        ensure!(!stop.within(STEADY).await, "it was ended before anything stopped");
+        ensure!(!stop.within(BASELINE_PERIOD).await, "it was ended before anything stopped");
         let passed = match command {
             DrillCommand::Server { seconds, .. } => self.pause(Off::K3s, *seconds, stop).await?,
             DrillCommand::Quorum { seconds, .. } => {
@@ -308,7 +308,7 @@ impl Drill<'_> {
             "the servers are not the same as before: {}",
             names(&after).into_iter().collect::<Vec<_>>().join(", ")
         );
-        tokio::time::sleep(STEADY).await;
+        tokio::time::sleep(BASELINE_PERIOD).await;
         Ok(passed)
     }
 
@@ -325,7 +325,8 @@ impl Drill<'_> {
         let path = requests::path::<Hold>(&self.settings.run_dir);
         let began = clock::since_boot();
         while !is_off().await {
-            if clock::since_boot().saturating_sub(began) >= STOPS || fs::known_there(&path).is_absent() {
+            if clock::since_boot().saturating_sub(began) >= STOP_TIMEOUT || fs::known_there(&path).is_absent()
+            {
                 let status = super::status::read(self.flags)?;
                 let said = status.why.iter().find(|why| why.rule == Rule::DrillRefused);
                 let cause = said.map_or("the agent did not stop k3s", |why| &*why.detail).to_owned();
@@ -360,7 +361,7 @@ impl Drill<'_> {
 
     /// Another server takes the floating address.
     async fn let_go(&mut self, before: &Status, stop: &mut Stop) -> anyhow::Result<bool> {
-        let hold = self.hold(Off::Address, MOVES)?;
+        let hold = self.hold(Off::Address, FAILOVER_TIMEOUT)?;
         let paths = Paths::new(&self.settings.k3s.data_dir, &self.settings.state_dir);
         let own = before.node.address.map(server_url).context("this machine has no address")?;
         let http = Http::new();
@@ -373,7 +374,7 @@ impl Drill<'_> {
             let by = before.peers.iter().find(|peer| peer.id == lease.holder);
             let by = by.map_or(lease.holder.as_str(), |peer| &peer.name);
             self.say(format!("{by} has the address now, and keeps it."));
-            tokio::time::sleep(STEADY).await;
+            tokio::time::sleep(BASELINE_PERIOD).await;
             fs::remove(&requests::path::<Hold>(&self.settings.run_dir))?;
             return Ok(true);
         }
@@ -395,7 +396,11 @@ impl Drill<'_> {
                 return Ok(looked.status);
             }
             let cause = hindered.unwrap_or_default();
-            ensure!(waited < HEALS, "the cluster is not healthy {} s later. {cause}", waited.as_secs());
+            ensure!(
+                waited < RECOVERY_TIMEOUT,
+                "the cluster is not healthy {} s later. {cause}",
+                waited.as_secs()
+            );
             ensure!(
                 !stop.within(POLL_INTERVAL).await,
                 "nobody waited until the cluster was healthy. {cause}"
@@ -429,10 +434,10 @@ impl Drill<'_> {
                 let servers = if missing == 1 { "1 more server" } else { &format!("{missing} more servers") };
                 self.say(format!(
                     "Run the same command on {servers} within {} minutes. Nothing stops before that.",
-                    GATHERS.as_secs() / 60
+                    GATHER_TIMEOUT.as_secs() / 60
                 ));
             }
-            let late = clock::since_boot().saturating_sub(began) >= GATHERS;
+            let late = clock::since_boot().saturating_sub(began) >= GATHER_TIMEOUT;
             if late || stop.within(POLL_INTERVAL).await {
                 joined.nodes.remove(name);
                 let left = if joined.nodes.is_empty() { String::new() } else { joined.text() };
@@ -459,10 +464,10 @@ impl Alarm {
     /// Where there is no systemd, the agent alone starts k3s.
     async fn set(seconds: u64) -> Self {
         let unit = format!("muster-drill-end-{}", clock::since_boot().as_millis());
-        let after = format!("--on-active={}", seconds + LATER);
+        let after = format!("--on-active={}", seconds + FALLBACK_START_DELAY);
         let service = K3sRole::Server.service();
         let set = ["--quiet", "--unit", &unit, &after, "systemctl", "--no-block", "start", service];
-        if let Err(error) = exec::run("systemd-run", &set, ASK).await {
+        if let Err(error) = exec::run("systemd-run", &set, SYSTEMD_TIMEOUT).await {
             tracing::debug!(%error, "the agent alone starts k3s after the drill");
         }
         Self(format!("{unit}.timer"))
@@ -471,7 +476,7 @@ impl Alarm {
     /// Cancels the timer once k3s runs again.
     async fn end(self) {
         if !is_off().await {
-            let _ = exec::run("systemctl", &["stop", &self.0], ASK).await;
+            let _ = exec::run("systemctl", &["stop", &self.0], SYSTEMD_TIMEOUT).await;
         }
     }
 }

@@ -16,11 +16,11 @@ use crate::ledger::Data;
 use crate::report::Status;
 
 /// The timeout of systemd's answer.
-const ASK: Duration = Duration::from_secs(10);
+const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the status is read.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a machine that goes down may take to leave: less than its unit's own bound.
-const LEAVES: Duration = Duration::from_secs(220);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(220);
 
 /// Leaves if systemd is on its way to power off or to halt, and waits until the agent says that it is out, or that it stays.
 pub(super) fn leave_on_poweroff(flags: &Flags) -> anyhow::Result<u8> {
@@ -28,7 +28,7 @@ pub(super) fn leave_on_poweroff(flags: &Flags) -> anyhow::Result<u8> {
 }
 
 async fn leaves_on_poweroff(flags: &Flags) -> anyhow::Result<u8> {
-    let jobs = exec::run("systemctl", &["list-jobs", "--no-legend", "--plain"], ASK)
+    let jobs = exec::run("systemctl", &["list-jobs", "--no-legend", "--plain"], SYSTEMD_TIMEOUT)
         .await
         .context("ask systemd what it is about to do")?;
     if !goes_down(&jobs.stdout) {
@@ -38,7 +38,7 @@ async fn leaves_on_poweroff(flags: &Flags) -> anyhow::Result<u8> {
     let run_dir = super::status::path(flags).parent().map(std::path::Path::to_owned).unwrap_or_default();
     // On a file system of this boot: a machine that is powered on again joins.
     requests::leave_for_this_boot(&run_dir, &LeaveRequest { reason: "powered off".to_owned() })?;
-    let end = clock::since_boot() + LEAVES;
+    let end = clock::since_boot() + LEAVE_TIMEOUT;
     while clock::since_boot() < end {
         let status = super::status::read(flags)?;
         let says = |rule: Rule| status.why.iter().find(|why| why.rule == rule);
@@ -57,7 +57,7 @@ async fn leaves_on_poweroff(flags: &Flags) -> anyhow::Result<u8> {
     }
     println!(
         "this machine goes down as a member: it was not out of the cluster after {} s",
-        LEAVES.as_secs()
+        LEAVE_TIMEOUT.as_secs()
     );
     Ok(FAILED)
 }

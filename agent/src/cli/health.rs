@@ -17,7 +17,7 @@ use crate::report::status::StatusSummary;
 /// How often a wait looks again.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Parking for less than this time does not end a wait.
-const BRIEF: Duration = Duration::from_secs(15);
+const PARKING_GRACE: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct HealthQuery {
@@ -81,7 +81,7 @@ async fn awaited(path: &Path, asked: HealthQuery) -> (StatusRead, Health) {
 
 /// Whether to keep waiting after this time.
 fn keeps_waiting(wait: Option<Duration>, waited: Duration, parked: Option<Duration>) -> bool {
-    wait.is_some_and(|wait| waited < wait) && parked.is_none_or(|parked| parked < BRIEF)
+    wait.is_some_and(|wait| waited < wait) && parked.is_none_or(|parked| parked < PARKING_GRACE)
 }
 
 /// Reads the status, and retries once if it is invalid: on a full disk the agent overwrites it in place.

@@ -7,7 +7,7 @@ use crate::backup::store::Store;
 use crate::config::{Flags, FoundingMode, Settings};
 use crate::core::Known;
 use crate::database::{self, Keys};
-use crate::engine::real::permission::{HOLDS, request_opening, today};
+use crate::engine::real::permission::{REQUEST_LIFETIME, request_opening, today};
 use crate::engine::real::start::node_name;
 use crate::founding::{NewestBackup, Permission};
 use crate::k3s::spec::Passwords;
@@ -62,7 +62,7 @@ pub(super) fn open(flags: &Flags, reason: &str, yes: bool) -> anyhow::Result<u8>
             "this machine has a worker token, which creates no cluster. Run this on a machine with the cluster token"
         );
     }
-    let minutes = HOLDS.as_secs() / 60;
+    let minutes = REQUEST_LIFETIME.as_secs() / 60;
     let closed = Permission::of(loaded.founds, &today(), false, &backups(&loaded)?).why();
     let founder = founder_in_database(&loaded)?;
     if closed.is_none() && founder.is_none() {

@@ -29,7 +29,7 @@ use crate::k3s::{K3sRole, Paths, TokenFile, TokenForm, data_mounts, own, probe};
 use crate::ledger::{self, Record};
 
 /// How long a service may take to stop; k3s's own unit allows 90 s.
-const STOP: Duration = Duration::from_secs(95);
+const STOP_TIMEOUT: Duration = Duration::from_secs(95);
 /// What makes a machine the node that it is. Its token, its backups, its log and the journal of its host stay.
 const IDENTITY: &str = "ledger.json";
 
@@ -254,7 +254,7 @@ async fn resets(flags: &Flags, args: ResetArgs) -> anyhow::Result<u8> {
         Known::Absent => bail!("neither systemd nor OpenRC runs here. Nothing was changed"),
         Known::Unknown(unread) => bail!("{unread}. Nothing was changed"),
     };
-    init.stop("muster", STOP).await?;
+    init.stop("muster", STOP_TIMEOUT).await?;
     let done =
         gives_up(&*init, &paths, &mounts, async || judge(&look_again().await, args.give_up_cluster)).await;
     // Whatever happened, Muster continues with what is there now.
@@ -282,7 +282,7 @@ async fn gives_up(
     let mut ran = Vec::new();
     for role in [K3sRole::Server, K3sRole::Agent] {
         if init.states(&[role.service()]).await.first().is_none_or(|state| !state.is_absent()) {
-            init.stop(role.service(), STOP).await?;
+            init.stop(role.service(), STOP_TIMEOUT).await?;
             ran.push(role.service());
         }
     }

@@ -16,7 +16,7 @@ use crate::core::recovery::number;
 use crate::decide::recover::RecoverRequest;
 use crate::edge::clock;
 use crate::edge::http::Http;
-use crate::engine::real::permission::{HOLDS, request_opening};
+use crate::engine::real::permission::{REQUEST_LIFETIME, request_opening};
 use crate::engine::requests;
 use crate::k3s::bootstrap;
 use crate::k3s::etcd::EtcdApi;
@@ -162,7 +162,7 @@ pub(super) fn all_lost(flags: &Flags, id: &str, args: &RecoverArgs, record: &Rec
     request_opening(&settings.run_dir, era, &reason, Some((about.id, replaces)))?;
     println!(
         "\nAll machines that reach this one take part, for the next {} minutes. To follow it: muster why",
-        HOLDS.as_secs() / 60
+        REQUEST_LIFETIME.as_secs() / 60
     );
     if args.wait.is_wanted() { super::arrival::follow_until_ready(flags) } else { Ok(DONE) }
 }

@@ -17,7 +17,7 @@ use crate::identity::successor;
 use crate::report::StatusPeer;
 
 /// How long the command waits for all machines.
-const PATIENCE: Duration = Duration::from_secs(120);
+const ROTATION_TIMEOUT: Duration = Duration::from_secs(120);
 const WORKS_ONLY: &str =
     "this machine has a worker token, and no cluster token. Run this on a server. Nothing was changed";
 
@@ -106,7 +106,7 @@ pub(super) fn rotate(flags: &Flags, args: RotateArgs, json: bool) -> anyhow::Res
     if let Some(cause) = output::lost() {
         eprintln!("The new token could not be printed: {cause}. When the change is over: muster token show");
     }
-    if !server.follow(Rule::TokenChanging, PATIENCE, || unfinished(state_dir, old).is_none())? {
+    if !server.follow(Rule::TokenChanging, ROTATION_TIMEOUT, || unfinished(state_dir, old).is_none())? {
         bail!(
             "the token is not changed everywhere yet. This continues by itself, so keep the new token that was printed. To see what it \
              waits for: muster why"

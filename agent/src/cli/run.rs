@@ -14,7 +14,7 @@ use crate::engine::real::metrics::Metrics;
 use crate::engine::{self, real};
 
 /// How soon a failed start is retried.
-const AGAIN: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 pub(super) fn run(flags: &Flags) -> anyhow::Result<u8> {
     crate::report::log::begin();
@@ -64,7 +64,7 @@ async fn serve(flags: &Flags, made: &mut Option<real::Real>) -> anyhow::Result<(
                     &metrics,
                     &mut shown,
                 );
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(RETRY_DELAY).await;
                 if unwritable {
                     // A service manager's sandbox may show a disk as read-only after it was fixed: only a new
                     // start sees it.
@@ -106,7 +106,7 @@ async fn configured(flags: &Flags) -> Loaded {
                         &Metrics::begin(None),
                         &mut shown,
                     );
-                    tokio::time::sleep(AGAIN).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                     if !errors.fingerprint.holds() {
                         break;
                     }

@@ -23,7 +23,7 @@ use crate::k3s::spec::Passwords;
 use crate::k3s::step::Release;
 use crate::k3s::{K3sRole, Paths, key_file, loopback};
 
-const PATIENCE: Duration = Duration::from_secs(1_800);
+const ROTATION_TIMEOUT: Duration = Duration::from_secs(1_800);
 
 #[derive(Debug, Clone, Copy, clap::Subcommand)]
 pub(super) enum SecretsCommand {
@@ -120,7 +120,7 @@ fn rotate(flags: &Flags, yes: bool) -> anyhow::Result<u8> {
     };
     println!("The servers restart one at a time, in three rounds. Ctrl-C does not stop them.");
     let is_over = || fs::known_there(&requests::path::<KeysRequest>(state_dir)).is_absent();
-    if !server.follow(Rule::SecretsKeyChanging, PATIENCE, is_over)? {
+    if !server.follow(Rule::SecretsKeyChanging, ROTATION_TIMEOUT, is_over)? {
         println!("It is not finished, and continues by itself. To see what it waits for: muster why");
         return Ok(WAITING);
     }

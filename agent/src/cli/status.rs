@@ -19,7 +19,7 @@ pub(super) const NOT_RUNNING: &str = "Muster is not running here. To start it: m
 /// A status older than this is said to be old: the agent writes every few seconds.
 pub(super) const OLD: i64 = 30;
 /// For how many seconds an answer is waited for.
-const ANSWERS: u32 = 10;
+const ANSWER_TIMEOUT_SECONDS: u32 = 10;
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, clap::Args)]
@@ -141,7 +141,7 @@ pub(super) fn read_at(path: &Path) -> anyhow::Result<Status> {
 /// Waits a few seconds for the agent to refuse a new request. An older agent reports no objection in advance.
 pub(super) fn refusal(flags: &Flags, rules: &[Rule]) -> anyhow::Result<Option<Why>> {
     runtime()?.block_on(async {
-        for _ in 0..ANSWERS {
+        for _ in 0..ANSWER_TIMEOUT_SECONDS {
             tokio::time::sleep(Duration::from_secs(1)).await;
             if let Some(why) = read(flags)?.why.into_iter().find(|why| why.is_any(rules)) {
                 return Ok(Some(why));

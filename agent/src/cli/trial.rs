@@ -19,10 +19,10 @@ use crate::k3s::program;
 use crate::report::file::status_path;
 
 /// How long the new program must serve without a break.
-const SOAK: Duration = Duration::from_secs(20);
+const SOAK_PERIOD: Duration = Duration::from_secs(20);
 const DEADLINE: Duration = Duration::from_secs(180);
-const STOP: Duration = Duration::from_secs(10);
-const POLL: Duration = Duration::from_millis(500);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs the trial if one is due. True when the new program is installed, and the service must restart. `alive` feeds the watchdog.
 pub(super) async fn run(settings: &Settings, alive: fn()) -> bool {
@@ -62,7 +62,7 @@ async fn attempt(
     let (began, mut serves_since) = (clock::since_boot(), None);
     let result = loop {
         alive();
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let (now, status) = (clock::since_boot(), read(&status));
         let serves = status["phase"] == Phase::Serving.word() && (hears_peers(&status) || !had_peers);
         serves_since = serves.then(|| serves_since.unwrap_or((now, status["written_unix"].as_i64())));
@@ -73,9 +73,9 @@ async fn attempt(
             None => {}
         }
         // A program that hangs leaves its last status behind.
-        if serves_since
-            .is_some_and(|(at, written)| now - at >= SOAK && written != status["written_unix"].as_i64())
-        {
+        if serves_since.is_some_and(|(at, written)| {
+            now - at >= SOAK_PERIOD && written != status["written_unix"].as_i64()
+        }) {
             break Ok(());
         }
         if now - began >= DEADLINE {
@@ -114,7 +114,7 @@ async fn stop(mut child: Child) -> anyhow::Result<()> {
     if let Some(id) = child.id() {
         kill(Pid::from_raw(id.try_into()?), Signal::SIGTERM)?;
     }
-    if tokio::time::timeout(STOP, child.wait()).await.is_err() {
+    if tokio::time::timeout(STOP_TIMEOUT, child.wait()).await.is_err() {
         child.kill().await?;
     }
     Ok(())

@@ -31,7 +31,7 @@ use crate::ledger::{self, Data};
 /// k3s's own unit allows 90 s.
 const STOP_TIMEOUT: Duration = Duration::from_secs(95);
 /// How long Muster keeps running after it has left, so that the others hear of it.
-const FAREWELL: Duration = Duration::from_secs(3);
+const FAREWELL_PERIOD: Duration = Duration::from_secs(3);
 const K3S_SERVICES: [&str; 2] = ["k3s", "k3s-agent"];
 
 #[derive(Debug, Clone, Copy, clap::Args)]
@@ -131,8 +131,9 @@ fn leave(flags: &Flags, state_dir: &Path) -> anyhow::Result<bool> {
     requests::leave(state_dir, &LeaveRequest { reason: "muster uninstall".to_owned() })?;
     let code = follow(flags, |status| {
         let progress = heal::leaving(status);
-        let ending =
-            progress.ending.map(|ending| if ending.code == DONE { ending.after(FAREWELL) } else { ending });
+        let ending = progress
+            .ending
+            .map(|ending| if ending.code == DONE { ending.after(FAREWELL_PERIOD) } else { ending });
         Progress { ending, ..progress }
     })?;
     if code != DONE && !was_asked {

@@ -22,7 +22,7 @@ const OPENRC_SCRIPT: &str = include_str!("../../../images/openrc/muster");
 /// Where the units look for the binary, as they are shipped.
 const BINARY: &str = "/usr/local/bin/muster";
 /// How long a reason must persist before its advice is printed.
-const ADVICE: Duration = Duration::from_secs(10);
+const ADVICE_DELAY: Duration = Duration::from_secs(10);
 /// Where the settings of the command line are kept for the service.
 const KEPT: &str = "/etc/muster/conf.d/50-up.toml";
 
@@ -177,7 +177,7 @@ async fn print_reasons(path: &Path) -> anyhow::Result<u8> {
             }
             // Most reasons pass by themselves; one that stays needs its advice.
             let next = status.why.first().map_or("", |why| &*why.next);
-            if !advised && !next.is_empty() && now.saturating_sub(since_line) >= ADVICE {
+            if !advised && !next.is_empty() && now.saturating_sub(since_line) >= ADVICE_DELAY {
                 println!("{:9}  {:10} next: {}", "", "", explain::on_this_machine(next));
                 advised = true;
             }

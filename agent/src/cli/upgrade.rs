@@ -138,7 +138,7 @@ fn machines(status: &Status) -> Vec<UpgradeRow<'_>> {
 /// An agent that has been silent for this many seconds is not waited for. It follows when it is back.
 const AGENT_PATIENCE: u64 = 120;
 /// How long all machines must be ready with a release: a report from just before a restart is ready, too.
-const SETTLING: Duration = Duration::from_secs(8);
+const SETTLE_PERIOD: Duration = Duration::from_secs(8);
 
 /// The machines whose upgrade a command waits for.
 pub(super) fn awaited_machines(status: &Status) -> Vec<StatusPeer> {
@@ -170,7 +170,7 @@ fn k3s_progress(status: &Status, release: &str) -> Progress {
     let ending = if steps.iter().all(|step| step.stage == Stage::Done) {
         Some(
             Ending::new(DONE, format!("Done: every machine that answers runs k3s {release}."))
-                .after(SETTLING),
+                .after(SETTLE_PERIOD),
         )
     } else {
         Ending::if_refused(status, &REFUSALS, None)

@@ -12,7 +12,7 @@ use super::sources::Env;
 use crate::core::{Rule, Why};
 
 /// How often the files are looked at.
-const EVERY: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Settings that a cluster keeps for life: k3s or the other machines would not follow.
 const FIXED: [Key; 6] = [
@@ -60,7 +60,7 @@ impl ConfigWatcher {
 
     /// The current warnings about the settings. The files are checked every few seconds.
     pub fn why(&mut self, now: Duration) -> Vec<Why> {
-        if self.looked.is_none_or(|looked| now.saturating_sub(looked) >= EVERY) {
+        if self.looked.is_none_or(|looked| now.saturating_sub(looked) >= CHECK_INTERVAL) {
             self.looked = Some(now);
             self.check();
         }
@@ -144,9 +144,9 @@ mod tests {
         let env = Env::of(&[("MUSTER_TOKEN", "a-token-for-tests-only-0123456789")]);
         let loaded = load(root.path(), &env, &Flags::default()).unwrap_or_else(|errors| panic!("{errors}"));
         let mut watch = ConfigWatcher::of(root.path(), env, &Flags::default(), &loaded);
-        assert_eq!(watch.why(EVERY)[0].rule, "configuration-unprotected");
+        assert_eq!(watch.why(CHECK_INTERVAL)[0].rule, "configuration-unprotected");
         mode(0o644);
-        assert_eq!(watch.why(2 * EVERY), Vec::new());
+        assert_eq!(watch.why(2 * CHECK_INTERVAL), Vec::new());
     }
 
     /// A watcher of valid settings, and a function that replaces them.
@@ -178,7 +178,7 @@ mod tests {
             ("founding = \"never\"\nseeds = [\"10.0.0.1\"]\n", false),
         ] {
             write(text);
-            now += EVERY;
+            now += CHECK_INTERVAL;
             watch.why(now);
             assert_eq!((watch.is_outdated(true), watch.is_outdated(false)), (anew, false), "{text}");
         }
@@ -190,7 +190,7 @@ mod tests {
         let mut now = Duration::ZERO;
         let mut said = |text: Option<&str>| {
             text.into_iter().for_each(&write);
-            now += EVERY;
+            now += CHECK_INTERVAL;
             watch
                 .why(now)
                 .iter()

@@ -7,7 +7,7 @@ use super::{DatabaseAddress, DatabaseKind, Founder};
 use crate::core::Known;
 
 /// How often a statement is repeated that failed because somebody else was faster.
-const TRIES: u32 = 20;
+const MAX_ATTEMPTS: u32 = 20;
 
 /// The statements that differ between PostgreSQL and MySQL.
 struct Dialect {
@@ -62,7 +62,7 @@ pub async fn free(place: &DatabaseAddress, who: &Founder) -> Known<bool> {
 
 async fn claim(session: &mut Session, kind: DatabaseKind, me: &Founder) -> Result<Founder, SqlError> {
     let words = words(kind);
-    for _ in 0..TRIES {
+    for _ in 0..MAX_ATTEMPTS {
         match session.change(words.insert, &[&me.node, &me.name]).await {
             Ok(_) => match founder(session).await? {
                 Some(founder) => return Ok(founder),
@@ -84,7 +84,7 @@ async fn claim(session: &mut Session, kind: DatabaseKind, me: &Founder) -> Resul
 
 /// Signs in; where the database is missing, it is made, as k3s would do.
 async fn open_or_make(place: &DatabaseAddress) -> Result<Session, SqlError> {
-    for _ in 0..TRIES {
+    for _ in 0..MAX_ATTEMPTS {
         match Session::open(place).await {
             Err(sql_error) if sql_error.why == SqlErrorKind::NoDatabase => {}
             other => return other,

@@ -16,7 +16,7 @@ use super::{DatabaseAddress, Fault};
 use crate::core::first_cause;
 
 /// How long a second connection may take.
-const SECOND: Duration = Duration::from_secs(1);
+const SECOND_CONNECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// One connection. It is polled only while a query waits, so it ends with its owner.
 pub(super) struct PostgresSession {
@@ -279,7 +279,7 @@ impl PostgresSession {
             Some(forgets)
         };
         // A pooler that keeps a process for each client may have none left: then it does not share them.
-        tokio::time::timeout(SECOND, look).await.ok().flatten() == Some(true)
+        tokio::time::timeout(SECOND_CONNECTION_TIMEOUT, look).await.ok().flatten() == Some(true)
     }
 
     /// Which process of the server answers to a statement that was prepared.

@@ -10,10 +10,10 @@ use crate::core::Known;
 const DEADLINE: Duration = Duration::from_secs(5);
 
 /// Fewer connections than this are too few: 50 for each of two servers.
-const CONNECTIONS: u64 = 100;
+const MIN_CONNECTIONS: u64 = 100;
 
 /// How often a statement is tried after conflicts.
-const TRIES: u32 = 10;
+const MAX_ATTEMPTS: u32 = 10;
 
 /// The kinds of failure that are handled differently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -104,7 +104,7 @@ pub(super) struct ServerInfo {
 /// The fault of a server that takes so many connections, if those are too few.
 pub(super) fn too_few(takes: Option<i64>) -> Option<Fault> {
     let takes = u64::try_from(takes?).ok()?;
-    (takes < CONNECTIONS).then_some(Fault::Connections { takes })
+    (takes < MIN_CONNECTIONS).then_some(Fault::Connections { takes })
 }
 
 /// What is said where the server refuses the user.
@@ -162,7 +162,7 @@ impl Session {
                 Session::Mysql(session) => session.change(statement, values).await,
             };
             match changed {
-                Err(sql_error) if sql_error.why == SqlErrorKind::Again && tries < TRIES => {
+                Err(sql_error) if sql_error.why == SqlErrorKind::Again && tries < MAX_ATTEMPTS => {
                     tokio::time::sleep(Duration::from_millis(10) * tries).await;
                     tries += 1;
                 }

@@ -13,7 +13,7 @@ use crate::core::lock;
 /// How long an answer replaces failed ones. An outdated address costs only a datagram.
 pub const LONGEST: Duration = Duration::from_secs(24 * 60 * 60);
 /// The most names to remember. A service has more targets only by mistake.
-const MOST: usize = 256;
+const MAX_NAMES: usize = 256;
 
 /// Addresses, and the time of the answer.
 type CachedAnswer = (Vec<SocketAddr>, Instant);
@@ -26,7 +26,7 @@ impl AnswerCache {
     /// Stores a good answer. `since` is the time of its oldest part.
     pub fn keep(&self, name: &str, addresses: &[SocketAddr], since: Instant) {
         let mut answers = lock(&self.0);
-        if answers.len() >= MOST && !answers.contains_key(name) {
+        if answers.len() >= MAX_NAMES && !answers.contains_key(name) {
             let oldest = answers.iter().min_by_key(|(_, (_, since))| *since).map(|(name, _)| name.clone());
             oldest.and_then(|name| answers.remove(&name));
         }
@@ -63,7 +63,7 @@ mod tests {
             tokio::time::sleep(Duration::from_millis(1)).await;
             answers.keep(&n.to_string(), &one, Instant::now());
         }
-        assert_eq!(answers.0.lock().unwrap().len(), MOST);
+        assert_eq!(answers.0.lock().unwrap().len(), MAX_NAMES);
         assert!(answers.last("999").is_some() && answers.last("0").is_none(), "the oldest make room");
     }
 }

@@ -22,7 +22,7 @@ const TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Targets of one SRV name that are resolved.
 const MOST_TARGETS: usize = 64;
 /// The longest time that an answer is used, because a TTL of a day must not hide a new group.
-const LONGEST: Duration = Duration::from_secs(60);
+const MAX_TTL: Duration = Duration::from_secs(60);
 
 /// Aliases followed from one name, as the resolver does it.
 const MOST_ALIASES: usize = 8;
@@ -99,7 +99,7 @@ impl Source for Dns {
         found.addresses.sort_unstable();
         found.addresses.dedup();
         found.addresses.truncate(MOST_OF_ONE);
-        found.good_for = until.map(|until| until.saturating_duration_since(Instant::now()).min(LONGEST));
+        found.good_for = until.map(|until| until.saturating_duration_since(Instant::now()).min(MAX_TTL));
         found.note = (!failed.is_empty()).then_some(failed);
         Ok(found)
     }

@@ -12,7 +12,7 @@ use super::{Failure, Found, LookupContext, Origin, Source};
 use crate::config::Seed;
 
 /// Longest time for one name.
-const LOOKUP: Duration = Duration::from_secs(3);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The most addresses from one name.
 const PER_NAME: usize = 64;
 
@@ -82,10 +82,10 @@ impl Source for Static {
 }
 
 async fn resolve(name: &str, port: u16) -> Result<Vec<SocketAddr>, String> {
-    match tokio::time::timeout(LOOKUP, tokio::net::lookup_host((name, port))).await {
+    match tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host((name, port))).await {
         Ok(Ok(found)) => Ok(found.take(PER_NAME).collect()),
         Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err(format!("no answer within {} s", LOOKUP.as_secs())),
+        Err(_) => Err(format!("no answer within {} s", LOOKUP_TIMEOUT.as_secs())),
     }
 }
 

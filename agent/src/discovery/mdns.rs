@@ -23,9 +23,9 @@ const SERVICE: &str = "_muster._udp.local.";
 /// The property with the encrypted address.
 const PROPERTY: &str = "s";
 /// How long the first lookup waits for answers.
-const WAIT: Duration = Duration::from_millis(1_500);
+const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How often the announcements are read while it waits.
-const EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) struct Mdns {
     pub(super) keys: GossipKeys,
@@ -75,9 +75,9 @@ impl Source for Mdns {
             None => {
                 let begun = self.begin(context.own).map_err(Failure::new)?;
                 let running = self.running.insert(begun);
-                let end = tokio::time::Instant::now() + WAIT;
+                let end = tokio::time::Instant::now() + FIRST_LOOKUP_TIMEOUT;
                 while tokio::time::Instant::now() < end && running.addresses(context.own).is_empty() {
-                    tokio::time::sleep(EVERY).await;
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
                 running
             }

@@ -18,9 +18,9 @@ use crate::decide::{DiscoverySeen, SourceSeen};
 use crate::gossip::PeerView;
 
 /// The most candidates to greet in one round.
-const TOGETHER: usize = 64;
+const GREETINGS_PER_ROUND: usize = 64;
 /// How long a lost peer still counts as a member of the group.
-const LOST: Duration = Duration::from_secs(60 * 60);
+const LOST_PEER_LIFETIME: Duration = Duration::from_secs(60 * 60);
 
 /// The size of a complete group.
 #[derive(Debug, Clone, Copy)]
@@ -302,7 +302,7 @@ impl Greeter {
         }
         // The sort is stable, so candidates with the same count keep their rank.
         due.sort_by_key(count);
-        due.truncate(TOGETHER);
+        due.truncate(GREETINGS_PER_ROUND);
         for address in due {
             *self.greeted.entry(address).or_default() += 1;
             (self.inputs.meet)(address);
@@ -318,7 +318,7 @@ impl Greeter {
             seen.insert(peer.claim.owner.clone(), now);
         }
         drop(view);
-        seen.retain(|_, at| now.duration_since(*at) <= LOST);
+        seen.retain(|_, at| now.duration_since(*at) <= LOST_PEER_LIFETIME);
         let GroupSize { founders, listed, servers } = self.inputs.size;
         // A single listed founder does not need the others, but they need it.
         let founders = if listed { founders.max(2) } else { founders };

@@ -17,13 +17,13 @@ use crate::gossip::Prober;
 /// The multicast group of probes: link-local, of no registered meaning (RFC 4291 2.7: the transient flag).
 pub const GROUP: Ipv6Addr = Ipv6Addr::new(0xff12, 0, 0, 0, 0, 0, 0x6d75, 0x7374);
 /// Probes in one burst. The pauses are between bursts.
-const TOGETHER: u32 = 16;
+const BURST_SIZE: u32 = 16;
 /// How long to wait for answers after the last probe.
-const LINGER: Duration = Duration::from_millis(300);
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(300);
 /// The longest delay that a sweep makes up for.
 const CATCH_UP: Duration = Duration::from_millis(250);
 /// Multicast probes of one sweep.
-const CALLS: u32 = 3;
+const MULTICAST_PROBES: u32 = 3;
 
 /// Facts about the machine.
 pub trait Routes: Send + Sync {
@@ -147,10 +147,10 @@ impl Sweep {
         })?;
         let mut answers = self.prober.answers();
         let mut found = Found::default();
-        for _ in 0..CALLS {
+        for _ in 0..MULTICAST_PROBES {
             let sent = self.prober.probe(source, group).await;
             sent.map_err(|error| Failure::new(format!("multicast to {GROUP}: {error}")))?;
-            let end = Instant::now() + LINGER;
+            let end = Instant::now() + ANSWER_TIMEOUT;
             while let Ok(answer) = tokio::time::timeout_at(end, answers.recv()).await {
                 record(answer, &mut found.addresses, context);
             }
@@ -169,7 +169,7 @@ impl Sweep {
         let check = *context.enough.borrow();
         let Some(order) = &mut self.order else { return Err(Failure::new("no pass")) };
         let mut answers = self.prober.answers();
-        let every = Duration::from_secs(1) * TOGETHER / self.settings.rate.max(TOGETHER);
+        let every = Duration::from_secs(1) * BURST_SIZE / self.settings.rate.max(BURST_SIZE);
         let mut beat = Instant::now();
         let (mut failed, mut sent, mut ended) = (None, 0_u64, false);
         while !ended && (check || !*context.enough.borrow()) {
@@ -177,7 +177,7 @@ impl Sweep {
             // Short delays are made up for, because otherwise a /20 would take too long on a busy machine. A
             // long pause is not, because a flood of probes would follow.
             beat = (beat + every).max(Instant::now().checked_sub(CATCH_UP).unwrap_or(beat));
-            for _ in 0..TOGETHER {
+            for _ in 0..BURST_SIZE {
                 let Some(ip) = order.next() else {
                     ended = true;
                     break;
@@ -199,7 +199,7 @@ impl Sweep {
                 record(Ok(answer), &mut self.met, context);
             }
         }
-        let end = Instant::now() + LINGER;
+        let end = Instant::now() + ANSWER_TIMEOUT;
         while let Ok(answer) = tokio::time::timeout_at(end, answers.recv()).await {
             record(answer, &mut self.met, context);
         }

@@ -149,6 +149,6 @@ fn the_usual_pace_goes_over_a_24_in_a_second_and_over_a_20_in_ten() {
     let rate = 450.0;
     for (prefix, seconds) in [(24, 1.0), (20, 10.0)] {
         let hosts = network("10.0.0.0", prefix).hosts() as f64;
-        assert!(hosts / rate + LINGER.as_secs_f64() < seconds, "/{prefix}");
+        assert!(hosts / rate + ANSWER_TIMEOUT.as_secs_f64() < seconds, "/{prefix}");
     }
 }

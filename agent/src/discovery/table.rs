@@ -117,7 +117,7 @@ fn millis(duration: std::time::Duration) -> u64 {
 }
 
 /// Addresses of one source that a table shows.
-const SHOWN: usize = 8;
+const MAX_SHOWN_ADDRESSES: usize = 8;
 
 #[must_use]
 pub fn report_table(report: &DiscoveryReport) -> String {
@@ -127,8 +127,9 @@ pub fn report_table(report: &DiscoveryReport) -> String {
             None => "unknown".to_owned(),
             Some(addresses) if addresses.is_empty() => "no addresses".to_owned(),
             Some(addresses) => {
-                let shown: Vec<String> = addresses.iter().take(SHOWN).map(ToString::to_string).collect();
-                let more = addresses.len().saturating_sub(SHOWN);
+                let shown: Vec<String> =
+                    addresses.iter().take(MAX_SHOWN_ADDRESSES).map(ToString::to_string).collect();
+                let more = addresses.len().saturating_sub(MAX_SHOWN_ADDRESSES);
                 let more = if more > 0 { format!(" and {more} more") } else { String::new() };
                 format!("{}{more}", shown.join(" "))
             }

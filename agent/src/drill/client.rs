@@ -17,11 +17,11 @@ use crate::k3s::{K3sRole, Paths, lease};
 /// Name of the Lease in `kube-system`.
 const LEASE: &str = "muster-drill";
 /// The pause between two rounds.
-const PAUSE: Duration = Duration::from_millis(200);
+const ROUND_PAUSE: Duration = Duration::from_millis(200);
 /// A holder that has not renewed its Lease for so long is gone: longer than an election of etcd takes.
-const STALE: Duration = Duration::from_secs(10);
+const HOLDER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often every address is tried before a drill begins.
-const TRIES: usize = 3;
+const FIRST_ATTEMPTS: usize = 3;
 
 /// The results of one kind of request.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -111,7 +111,7 @@ impl DrillClient {
     /// Reads who holds the Lease; empty where nobody does. Every address is tried a few times.
     pub async fn read_lease(&mut self) -> Result<Option<lease::LeaseSeen>, String> {
         let mut cause = String::new();
-        for _ in 0..TRIES * self.endpoints.len().max(1) {
+        for _ in 0..FIRST_ATTEMPTS * self.endpoints.len().max(1) {
             let http = Http::new();
             match self.api(&http)?.lease(LEASE).await {
                 Known::Yes(seen) => return Ok(Some(seen)),
@@ -119,7 +119,7 @@ impl DrillClient {
                 Known::Unknown(unread) => cause = unread.to_string(),
             }
             self.next();
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(ROUND_PAUSE).await;
         }
         Err(cause)
     }
@@ -127,7 +127,8 @@ impl DrillClient {
     /// Writes the Lease over what was read. False when somebody else was faster.
     pub async fn write(&mut self, over: Option<&lease::LeaseSeen>, holder: &str) -> Result<bool, String> {
         let http = Http::new();
-        let written = self.api(&http)?.write_lease(LEASE, over, holder, &clock::wall_text(), STALE).await;
+        let written =
+            self.api(&http)?.write_lease(LEASE, over, holder, &clock::wall_text(), HOLDER_TIMEOUT).await;
         match written {
             Ok(()) => Ok(true),
             Err(KubeError::Status { status: 409, .. }) => Ok(false),
@@ -172,9 +173,9 @@ impl DrillClient {
         let Some(before) = first.as_ref().filter(|seen| !seen.holder.is_empty()) else {
             return Ok((first, false));
         };
-        let until = clock::since_boot() + STALE;
+        let until = clock::since_boot() + HOLDER_TIMEOUT;
         while clock::since_boot() < until {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(ROUND_PAUSE).await;
             let seen = self.read_lease().await?;
             if seen.as_ref().is_none_or(|seen| seen.holder.is_empty()) {
                 return Ok((seen, false));
@@ -203,7 +204,7 @@ impl DrillClient {
             if !self.turn(seen).await {
                 self.next();
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(ROUND_PAUSE).await;
         }
     }
 
@@ -220,7 +221,8 @@ impl DrillClient {
         }
         let Some(over) = self.last.as_ref().filter(|last| last.holder == self.holder) else { return answers };
         let sent = clock::since_boot();
-        let written = api.write_lease(LEASE, Some(over), &self.holder, &clock::wall_text(), STALE).await;
+        let written =
+            api.write_lease(LEASE, Some(over), &self.holder, &clock::wall_text(), HOLDER_TIMEOUT).await;
         // An earlier, unanswered write succeeded after all. The next round reads it.
         if !matches!(written, Err(KubeError::Status { status: 409, .. })) {
             seen.writes.take(sent, clock::since_boot(), written.is_ok());

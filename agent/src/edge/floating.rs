@@ -22,8 +22,8 @@ use super::clock;
 use super::neighbour::{self, Hardware};
 
 /// How often the LAN is asked, and how long to wait for an answer after the last request.
-const ASKED: u32 = 3;
-const BETWEEN: Duration = Duration::from_millis(100);
+const PROBE_COUNT: u32 = 3;
+const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The message, and what to do, if a machine outside the cluster has the address.
 #[must_use]
@@ -116,9 +116,9 @@ impl NetworkCard {
         let mut socket = self.frames(address)?;
         setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::milliseconds(20))?;
         let mut frame = [0; 128];
-        for _ in 0..ASKED {
+        for _ in 0..PROBE_COUNT {
             socket.write_all(&neighbour::question(self.hardware, address))?;
-            let until = clock::since_boot() + BETWEEN;
+            let until = clock::since_boot() + PROBE_INTERVAL;
             while clock::since_boot() < until {
                 match socket.read(&mut frame) {
                     Ok(length) => {

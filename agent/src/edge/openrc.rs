@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use super::systemd::{ASK, Init, InitError, InitKind, ORDER, UnitState};
+use super::systemd::{COMMAND_TIMEOUT, Init, InitError, InitKind, QUERY_TIMEOUT, UnitState};
 use crate::core::Known;
 use crate::edge::{exec, fs};
 
@@ -63,7 +63,7 @@ impl OpenRc {
             Known::Unknown(unread) => return Known::Unknown(unread),
         }
         let enabled = fs::known_there(&self.runlevel.join(service)).yes().is_some();
-        match exec::output(&self.service, &[service, "status"], ASK).await {
+        match exec::output(&self.service, &[service, "status"], QUERY_TIMEOUT).await {
             Err(error) => Known::unknown(format!("service {service}"), error.to_string()),
             Ok(out) => match rc_status(out.code) {
                 Some((active, sub)) => Known::Yes(UnitState {
@@ -118,10 +118,10 @@ impl Init for OpenRc {
     async fn start(&self, service: &str) -> Result<(), InitError> {
         // A service whose process has ended stays `started` to OpenRC, and a start of it does nothing: its state is cleared first.
         if self.state(service).await.yes().is_some_and(|state| state.sub == CRASHED) {
-            self.order("clear", &self.service, &[service, "zap"], ORDER).await?;
+            self.order("clear", &self.service, &[service, "zap"], COMMAND_TIMEOUT).await?;
         }
         // Our script runs k3s under supervise-daemon, so that the start returns at once.
-        self.order("start", &self.service, &["--nodeps", service, "start"], ORDER).await
+        self.order("start", &self.service, &["--nodeps", service, "start"], COMMAND_TIMEOUT).await
     }
 
     async fn stop(&self, service: &str, within: Duration) -> Result<(), InitError> {
@@ -129,18 +129,18 @@ impl Init for OpenRc {
     }
 
     async fn reread(&self, service: &str) -> Result<(), InitError> {
-        self.order("reload", &self.service, &[service, "reload"], ORDER).await
+        self.order("reload", &self.service, &[service, "reload"], COMMAND_TIMEOUT).await
     }
 
     async fn enable(&self, service: &str) -> Result<(), InitError> {
-        self.order("enable", "rc-update", &["add", service, "default"], ORDER).await
+        self.order("enable", "rc-update", &["add", service, "default"], COMMAND_TIMEOUT).await
     }
 
     async fn disable(&self, service: &str) -> Result<(), InitError> {
         if fs::known_there(&self.runlevel.join(service)).is_absent() {
             return Ok(());
         }
-        self.order("disable", "rc-update", &["del", service, "default"], ORDER).await
+        self.order("disable", "rc-update", &["del", service, "default"], COMMAND_TIMEOUT).await
     }
 
     async fn tail(&self, service: &str, lines: usize) -> Known<String> {
@@ -158,13 +158,13 @@ impl Init for OpenRc {
 
 /// The last 64 KiB of a log, from the first whole line on: the file may be large.
 fn read_end(path: &Path) -> std::io::Result<String> {
-    const MOST: u64 = 64 * 1024;
+    const MAX_TAIL_BYTES: u64 = 64 * 1024;
     let mut file = File::open(path)?;
     let length = file.metadata()?.len();
-    let skipped = length.saturating_sub(MOST);
+    let skipped = length.saturating_sub(MAX_TAIL_BYTES);
     file.seek(SeekFrom::Start(skipped))?;
     let mut bytes = Vec::new();
-    file.take(MOST).read_to_end(&mut bytes)?;
+    file.take(MAX_TAIL_BYTES).read_to_end(&mut bytes)?;
     let text = String::from_utf8_lossy(&bytes).into_owned();
     Ok(if skipped == 0 {
         text

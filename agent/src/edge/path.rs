@@ -26,7 +26,7 @@ const USUAL_SIZES: [u32; 17] = [
 /// second try comes after that second.
 const TRIES: [Duration; 2] = [Duration::from_millis(1_100), Duration::from_millis(400)];
 /// No new size is tried after this time.
-const LIMIT: Duration = Duration::from_secs(5);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The result for one machine.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
@@ -213,7 +213,7 @@ impl PathProbe for Socket {
     }
 
     fn is_late(&self) -> bool {
-        clock::since_boot().saturating_sub(self.begun) > LIMIT
+        clock::since_boot().saturating_sub(self.begun) > SEARCH_TIMEOUT
     }
 }
 

@@ -17,9 +17,9 @@ use super::web::{Web, WebRequest, WebResponse};
 use crate::core::{Secret, brief, url_encoded};
 
 /// Size of a part: S3 takes 10,000 of them, from 5 MiB on.
-const PART: usize = 16 << 20;
+const PART_BYTES: usize = 16 << 20;
 /// Longest time for a part.
-const PATIENCE: Duration = Duration::from_secs(120);
+const PART_TIMEOUT: Duration = Duration::from_secs(120);
 /// Pauses before a request that may succeed later is repeated.
 const AGAIN: [Duration; 3] = [Duration::ZERO, Duration::from_secs(1), Duration::from_secs(4)];
 /// Pages of one list, of 1,000 names each: a store that never ends one is broken.
@@ -184,8 +184,8 @@ impl Bucket {
                 headers: &[&shown[..], headers].concat(),
                 secrets: &secrets,
                 body: (!body.is_empty()).then(|| body.to_vec()),
-                deadline: PATIENCE,
-                most_bytes: PART + (1 << 20),
+                deadline: PART_TIMEOUT,
+                most_bytes: PART_BYTES + (1 << 20),
             };
             match self.web.call(&call).await {
                 Ok(reply) if may_improve(&method, &reply) => last = refused(&reply),
@@ -217,7 +217,7 @@ impl Bucket {
     pub async fn fetch(&self, key: &str, bytes: u64, to: &mut File) -> Result<(), StoreError> {
         let mut at = 0;
         while at < bytes {
-            let part = self.get(key, at, PART).await?.ok_or_else(|| failed("it is gone"))?;
+            let part = self.get(key, at, PART_BYTES).await?.ok_or_else(|| failed("it is gone"))?;
             if part.body.is_empty() || part.status == 200 && at > 0 {
                 return Err(failed(format!("it ends after {at} of {bytes} bytes")));
             }
@@ -255,7 +255,7 @@ impl Bucket {
     /// As [`Bucket::get`].
     pub async fn upload(&self, key: &str, mut file: File) -> Result<(), StoreError> {
         let length = file.metadata().map_err(failed)?.len();
-        if length <= PART as u64 {
+        if length <= PART_BYTES as u64 {
             let mut body = Vec::new();
             file.read_to_end(&mut body).map_err(failed)?;
             return self.put(key, &body, WriteIf::Always).await.map(drop);
@@ -275,7 +275,7 @@ impl Bucket {
         let mut list = String::new();
         for number in 1.. {
             let mut body = Vec::new();
-            file.take(PART as u64).read_to_end(&mut body).map_err(failed)?;
+            file.take(PART_BYTES as u64).read_to_end(&mut body).map_err(failed)?;
             if body.is_empty() {
                 break;
             }

@@ -20,13 +20,13 @@ use crate::core::lock;
 use crate::edge::task::spawn;
 
 /// Pause before a port that is in use is tried again.
-const AGAIN: Duration = Duration::from_secs(10);
+const BIND_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The longest time for a connection that reads a page.
 pub const AT_MOST: Duration = Duration::from_secs(10);
 /// How long a client may take to send its request.
 const ASKS_WITHIN: Duration = Duration::from_secs(5);
 /// Connections at one time; others wait in the kernel.
-const CONNECTIONS: usize = 32;
+const MAX_CONNECTIONS: usize = 32;
 
 /// The client's address. Each request has it in its extensions.
 #[derive(Debug, Clone, Copy)]
@@ -68,7 +68,7 @@ impl HttpServer {
                     Err(error) => error,
                 };
                 set(&said, Some(format!("{listen}: {error}")));
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(BIND_RETRY_DELAY).await;
             }
         });
         Self { failure, address, task }
@@ -113,7 +113,7 @@ fn set(place: &Mutex<Option<String>>, value: Option<String>) {
 
 /// Serves connections until the listener fails.
 async fn accept(listener: &TcpListener, handler: &Handler, at_most: Duration) -> std::io::Error {
-    let room = Arc::new(Semaphore::new(CONNECTIONS));
+    let room = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
         let Ok(place) = Arc::clone(&room).acquire_owned().await else {
             return std::io::Error::other("no more connections are taken");
@@ -171,7 +171,7 @@ pub(crate) mod tests {
         let at = listener.local_addr().unwrap();
         let task = tokio::spawn(async move { accept(&listener, &page(), AT_MOST).await });
         let mut silent = Vec::new();
-        for _ in 0..CONNECTIONS {
+        for _ in 0..MAX_CONNECTIONS {
             silent.push(TcpStream::connect(at).await.unwrap());
         }
         drop(silent);

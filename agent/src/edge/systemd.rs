@@ -16,11 +16,11 @@ use crate::edge::fs;
 use crate::edge::openrc::OpenRc;
 
 /// How long a question to the init system may take.
-pub(super) const ASK: Duration = Duration::from_secs(5);
+pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long systemd's socket may take before `systemctl` is asked instead.
-const SHORTCUT: Duration = Duration::from_secs(1);
+const SOCKET_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the init system may take to accept a command. Muster does not wait for the work itself.
-pub(super) const ORDER: Duration = Duration::from_secs(15);
+pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Which init system runs this machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -200,13 +200,13 @@ impl Init for Systemd {
 
     async fn states(&self, services: &[&str]) -> Vec<Known<UnitState>> {
         let units: Vec<String> = services.iter().map(|service| unit(service)).collect();
-        if let Ok(Some(text)) = tokio::time::timeout(SHORTCUT, bus::show(&units)).await {
+        if let Ok(Some(text)) = tokio::time::timeout(SOCKET_TIMEOUT, bus::show(&units)).await {
             return parse_show(&text, services.len());
         }
         let properties = format!("--property={}", bus::PROPERTIES.map(|(_, name)| name).join(","));
         let mut args = vec!["show", &properties];
         args.extend(units.iter().map(String::as_str));
-        match exec::run("systemctl", &args, ASK).await {
+        match exec::run("systemctl", &args, QUERY_TIMEOUT).await {
             Ok(out) => parse_show(&out.stdout, services.len()),
             Err(error) => services
                 .iter()
@@ -216,14 +216,14 @@ impl Init for Systemd {
     }
 
     async fn reload(&self) -> Result<(), InitError> {
-        self.order("reload units with", &["daemon-reload"], ORDER).await
+        self.order("reload units with", &["daemon-reload"], COMMAND_TIMEOUT).await
     }
 
     async fn start(&self, service: &str) -> Result<(), InitError> {
         // A unit that failed too often refuses to start, so its state is reset first. That fails for a unit
         // that was never loaded, which the start then reports.
-        let _ = exec::run("systemctl", &["reset-failed", &unit(service)], ASK).await;
-        self.order("start", &["start", "--no-block", &unit(service)], ORDER).await
+        let _ = exec::run("systemctl", &["reset-failed", &unit(service)], QUERY_TIMEOUT).await;
+        self.order("start", &["start", "--no-block", &unit(service)], COMMAND_TIMEOUT).await
     }
 
     async fn stop(&self, service: &str, within: Duration) -> Result<(), InitError> {
@@ -231,15 +231,15 @@ impl Init for Systemd {
     }
 
     async fn reread(&self, service: &str) -> Result<(), InitError> {
-        self.order("reload", &["reload", &unit(service)], ORDER).await
+        self.order("reload", &["reload", &unit(service)], COMMAND_TIMEOUT).await
     }
 
     async fn enable(&self, service: &str) -> Result<(), InitError> {
-        self.order("enable", &["enable", &unit(service)], ORDER).await
+        self.order("enable", &["enable", &unit(service)], COMMAND_TIMEOUT).await
     }
 
     async fn disable(&self, service: &str) -> Result<(), InitError> {
-        self.order("disable", &["disable", &unit(service)], ORDER).await
+        self.order("disable", &["disable", &unit(service)], COMMAND_TIMEOUT).await
     }
 
     async fn tail(&self, service: &str, lines: usize) -> Known<String> {
@@ -249,7 +249,7 @@ impl Init for Systemd {
         let since = format!("--since=@{}", boot.max(0));
         // Backwards: with `--since`, journalctl (seen with systemd 252) takes `-n` for the first lines, not the last.
         let args = ["-u", &unit, "-r", "-n", &lines, "-o", "cat", "--no-pager", "-q", &since];
-        match exec::run("journalctl", &args, ASK).await {
+        match exec::run("journalctl", &args, QUERY_TIMEOUT).await {
             Ok(out) if out.stdout.trim().is_empty() => Known::Absent,
             Ok(out) => {
                 Known::Yes(out.stdout.lines().rev().fold(String::new(), |tail, line| tail + line + "\n"))

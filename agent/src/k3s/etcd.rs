@@ -21,7 +21,7 @@ const PORTS: [u16; 2] = [2382, 2379];
 /// A removal goes through the quorum.
 const DEADLINE: Duration = Duration::from_secs(8);
 /// Half a gigabyte takes half a minute.
-const SNAPSHOT: Duration = Duration::from_secs(600);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// etcd on this machine.
 pub struct EtcdApi<'a> {
@@ -110,7 +110,7 @@ impl<'a> EtcdApi<'a> {
                 url: &url,
                 trust: &self.trust,
                 credentials,
-                deadline: SNAPSHOT,
+                deadline: SNAPSHOT_TIMEOUT,
                 most_bytes: 64 * 1024,
             };
             let mut take = |bytes: &[u8]| parts.take(bytes).map(|()| Duration::ZERO);

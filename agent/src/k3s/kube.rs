@@ -19,9 +19,9 @@ const DEADLINE: Duration = Duration::from_secs(3);
 /// Most bytes of one page of nodes: 50 of them, each some ten kilobytes.
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
 /// Nodes asked for at once, to keep memory small.
-const PAGE: usize = 50;
+const PAGE_SIZE: usize = 50;
 /// Most pages that are read: 5,000 nodes, the size Kubernetes itself is tested to.
-const PAGES: usize = 100;
+const MAX_PAGES: usize = 100;
 
 /// Annotation with the etcd member name of a server.
 pub const ETCD_NAME: &str = "etcd.k3s.cattle.io/node-name";
@@ -366,9 +366,9 @@ impl<'a> KubeApi<'a> {
             format!("&labelSelector={}", url_encoded(selector))
         };
         let (mut nodes, mut next) = (Vec::new(), String::new());
-        for _ in 0..PAGES {
+        for _ in 0..MAX_PAGES {
             let path = format!(
-                "/api/v1/nodes?limit={PAGE}{select}{}{}",
+                "/api/v1/nodes?limit={PAGE_SIZE}{select}{}{}",
                 if next.is_empty() { "" } else { "&continue=" },
                 next
             );
@@ -387,7 +387,7 @@ impl<'a> KubeApi<'a> {
         Err(KubeError::Status {
             what: what.to_owned(),
             status: 200,
-            message: format!("more than {PAGES} pages"),
+            message: format!("more than {MAX_PAGES} pages"),
         })
     }
 

@@ -115,7 +115,7 @@ pub const HAZARDS: &[Hazard] = hazards![
 /// them.
 const PERSISTENT: [u8; 4] = [18, 26, 42, 52];
 /// Other hazards must be recent, because most messages during a start are transient.
-const RECENT: usize = 50;
+const RECENT_LINES: usize = 50;
 /// The start of k3s's first log line, in both roles.
 const BEGIN: &str = "Starting k3s ";
 /// The line that the gate logs when it allows a start. k3s's own first line may follow many seconds later.
@@ -138,7 +138,7 @@ pub fn read_runs(tail: &str, restarted: bool) -> Vec<JournalFinding> {
     let last = &before[last_start(before)..];
     let ended = restarted && run.len() <= last.len();
     let end = last.iter().filter(|line| ended && ends(line));
-    let recent = run.len().saturating_sub(RECENT);
+    let recent = run.len().saturating_sub(RECENT_LINES);
     let persistent = run[..recent].iter().filter(|line| {
         classify(line).is_some_and(|hazard| PERSISTENT.contains(&hazard.number)) || ends(line)
     });
@@ -178,7 +178,7 @@ pub fn classify(line: &str) -> Option<&'static Hazard> {
 
 /// The line for display: truncated, without tokens and without the logger's prefix.
 fn clean(line: &str) -> String {
-    const MOST: usize = 300;
+    const MAX_CHARS: usize = 300;
     let message = line.split_once(" msg=").map_or(line, |(_, message)| message);
     let mut out = String::new();
     let mut rest = message.trim();
@@ -192,7 +192,7 @@ fn clean(line: &str) -> String {
     }
     out.push_str(rest);
     // A journal may hold whatever a program wrote, colours and cursor movements too.
-    out.chars().take(MOST).map(|c| if c.is_control() { ' ' } else { c }).collect()
+    out.chars().take(MAX_CHARS).map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
 
 #[cfg(test)]
@@ -312,8 +312,10 @@ mod tests {
     #[test]
     fn a_wrong_clock_is_named_for_as_long_as_the_start_waits_for_it() {
         let refused = "level=info msg=\"tls: failed to verify certificate: x509: certificate has expired or is not yet valid\"\n";
-        let tail =
-            format!("msg=\"{BEGIN}v1\"\n{refused}{}", "level=info msg=\"Waiting\"\n".repeat(2 * RECENT));
+        let tail = format!(
+            "msg=\"{BEGIN}v1\"\n{refused}{}",
+            "level=info msg=\"Waiting\"\n".repeat(2 * RECENT_LINES)
+        );
         assert_eq!(read_runs(&tail, false)[0].hazard.rule, Rule::K3sCertificateTime);
     }
 

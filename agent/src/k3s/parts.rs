@@ -9,7 +9,7 @@ pub(super) struct Parts<W> {
 }
 
 /// Longest line: etcd sends 32 KiB at a time.
-const LINE: usize = 8 << 20;
+const MAX_LINE_BYTES: usize = 8 << 20;
 
 impl<W: Write> Parts<W> {
     pub(super) fn new(to: W) -> Self {
@@ -23,7 +23,11 @@ impl<W: Write> Parts<W> {
             bytes = &bytes[end + 1..];
         }
         self.line.extend_from_slice(bytes);
-        if self.line.len() > LINE { Err(std::io::Error::other("etcd's answer has no lines")) } else { Ok(()) }
+        if self.line.len() > MAX_LINE_BYTES {
+            Err(std::io::Error::other("etcd's answer has no lines"))
+        } else {
+            Ok(())
+        }
     }
 
     fn part(&mut self) -> std::io::Result<()> {

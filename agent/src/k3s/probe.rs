@@ -29,9 +29,9 @@ use crate::edge::systemd::{Init, UnitState};
 use crate::edge::{clock, fs};
 
 /// Lines of the journal that are read: two starts of k3s, at about 600 lines each.
-const TAIL: usize = 1_500;
+const TAIL_LINES: usize = 1_500;
 /// How long the journal is cached. Reading it costs more than all other probes.
-const JOURNAL_AGAIN: Duration = Duration::from_secs(2);
+const JOURNAL_CACHE_LIFETIME: Duration = Duration::from_secs(2);
 
 /// Ports on loopback.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -292,11 +292,11 @@ impl Probe {
         let now = clock::since_boot();
         if let Some(last) = &*lock(&self.journal)
             && last.of == of
-            && now.saturating_sub(last.at) < JOURNAL_AGAIN
+            && now.saturating_sub(last.at) < JOURNAL_CACHE_LIFETIME
         {
             return last.findings.clone();
         }
-        let findings = match self.init.tail(role.service(), TAIL).await {
+        let findings = match self.init.tail(role.service(), TAIL_LINES).await {
             Known::Yes(tail) => match logtext::read_runs(&tail, of.1.restarts > 0) {
                 findings if findings.is_empty() => Known::Absent,
                 findings => Known::Yes(findings),

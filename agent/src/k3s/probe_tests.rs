@@ -47,7 +47,7 @@ impl Init for Scripted {
         Ok(())
     }
     async fn tail(&self, _: &str, lines: usize) -> Known<String> {
-        assert_eq!(lines, TAIL);
+        assert_eq!(lines, TAIL_LINES);
         Known::Yes(self.tail.to_owned())
     }
 }

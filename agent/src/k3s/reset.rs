@@ -17,7 +17,7 @@ pub const SERVICE: &str = "muster-reset";
 /// What k3s says when it is done.
 pub const DONE: &str = "Managed etcd cluster membership has been reset";
 /// Longest run, in seconds, after which the init system ends it.
-const BOUND: u32 = 300;
+const TIMEOUT_SECONDS: u32 = 300;
 
 /// Files of one reset.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -103,7 +103,7 @@ ExecStart={k3s} server --cluster-reset --config {config}{from}
 StandardOutput=append:{log}
 StandardError=append:{log}
 Restart=no
-RuntimeMaxSec={BOUND}
+RuntimeMaxSec={TIMEOUT_SECONDS}
 TimeoutStopSec=20
 "
     )
@@ -122,7 +122,7 @@ fn script(paths: &Paths, files: &ResetFiles, restores: Option<&Path>) -> String 
 
 description="k3s resets the members of etcd to this server"
 command=/bin/sh
-command_args="-c 'umask 077; unset {UNSET}; exec timeout {BOUND} {k3s} server --cluster-reset --config {config}{from}'"
+command_args="-c 'umask 077; unset {UNSET}; exec timeout {TIMEOUT_SECONDS} {k3s} server --cluster-reset --config {config}{from}'"
 command_background=yes
 output_log="{log}"
 error_log="{log}"

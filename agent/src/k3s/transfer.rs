@@ -12,11 +12,11 @@ use super::release::{ElfError, Sha256, SourceError};
 use crate::edge::http::{plain_builder, why_failed};
 
 /// A transfer is aborted after stalling this long. Its total time is unlimited.
-const STILL: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Most bytes of a binary: several times the largest release.
 const BINARY_BYTES: u64 = 1024 * 1024 * 1024;
 /// How often one attempt resumes a transfer that makes progress.
-const RESUMES: usize = 5;
+const MAX_RESUMES: usize = 5;
 
 /// How far an installation is.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -108,7 +108,7 @@ pub(super) fn write_error(path: &Path, error: &std::io::Error) -> AttemptError {
 }
 
 pub(super) fn read_error(url: &str, error: &reqwest::Error) -> AttemptError {
-    AttemptError::Read { place: url.to_owned(), cause: why_failed(url, STILL, error).to_string() }
+    AttemptError::Read { place: url.to_owned(), cause: why_failed(url, STALL_TIMEOUT, error).to_string() }
 }
 
 /// Copies a file whole, from its beginning.
@@ -165,7 +165,7 @@ pub(super) async fn download(
             Err(error @ AttemptError::Read { .. }) => {
                 let now = part.metadata().map_err(|error| write_error(path, &error))?.len();
                 resumes += 1;
-                if now <= have || resumes > RESUMES {
+                if now <= have || resumes > MAX_RESUMES {
                     return Err(error);
                 }
                 tracing::info!(url, bytes = now, "download interrupted; resuming");
@@ -226,7 +226,7 @@ fn begins_at(response: &reqwest::Response, have: u64) -> bool {
 pub(super) async fn get(url: &str, from: u64) -> Result<reqwest::Response, AttemptError> {
     let secure = url.starts_with("https://");
     let client = plain_builder()
-        .read_timeout(STILL)
+        .read_timeout(STALL_TIMEOUT)
         .https_only(secure)
         .redirect(redirect::Policy::limited(5))
         .build()

@@ -12,9 +12,9 @@ use crate::edge::http::{Credentials, Http, HttpRequest, Trust};
 
 const DEADLINE: Duration = Duration::from_secs(5);
 /// etcd's metrics take a tenth of it.
-const MOST: usize = 4 << 20;
+const MAX_METRICS_BYTES: usize = 4 << 20;
 /// Fewer writes than this say nothing of a disk.
-const WRITES: u64 = 100;
+const MIN_WRITES: u64 = 100;
 
 /// What etcd's own metrics say.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -78,7 +78,7 @@ impl EtcdMetrics {
             .collect::<Option<_>>()?;
         let (_, all) = *since.last()?;
         let enough = all - all / 100;
-        let (at_most, _) = since.iter().find(|(_, count)| all >= WRITES && *count >= enough)?;
+        let (at_most, _) = since.iter().find(|(_, count)| all >= MIN_WRITES && *count >= enough)?;
         // The last bucket has no upper bound, only that of the previous one below it.
         let known = if at_most.is_finite() { *at_most } else { since.iter().rev().nth(1)?.0 };
         Some(Duration::from_secs_f64(known))
@@ -171,7 +171,7 @@ pub async fn etcd_metrics(http: &Http, loopback: IpAddr) -> Known<EtcdMetrics> {
         trust: &Trust::Anyone,
         credentials: Credentials::Nothing,
         deadline: DEADLINE,
-        most_bytes: MOST,
+        most_bytes: MAX_METRICS_BYTES,
     };
     match http.get(&ask).await {
         Ok(answer) if answer.status == 200 => {
@@ -187,7 +187,7 @@ pub async fn system(api: &KubeApi<'_>) -> Known<Vec<Lacking>> {
     let mut all = Vec::new();
     for kind in ["deployment", "daemonset"] {
         let path = format!("/apis/apps/v1/namespaces/kube-system/{kind}s?limit=500");
-        match api.get(&path, MOST).await {
+        match api.get(&path, MAX_METRICS_BYTES).await {
             Ok(answer) if answer.status == 200 => match lacking(kind, &answer.body) {
                 Ok(found) => all.extend(found),
                 Err(error) => return Known::unknown(path, error.to_string()),

@@ -12,15 +12,15 @@ use crate::gossip::Role;
 use crate::profile::{Blocks, row};
 
 /// After how many intervals a missing backup is a finding. After the first one, another server makes it.
-const LATE: u32 = 3;
+const LATE_BACKUP_INTERVALS: u32 = 3;
 /// The database that keeps the cluster does not answer: k3s stops on all servers because of that alone.
 const DATABASE_AWAY: Rule = Rule::DatastoreSilent;
 /// The age at which a cluster without a backup is a finding.
-const SETTLED: Duration = Duration::from_secs(3_600);
+const FIRST_BACKUP_DEADLINE: Duration = Duration::from_secs(3_600);
 /// After this time a silent agent counts as removed.
-const GONE: Duration = Duration::from_secs(86_400);
+const SILENT_AGENT_LIFETIME: Duration = Duration::from_secs(86_400);
 /// A drill is due every week.
-const DRILLED: Duration = Duration::from_secs(15 * 86_400);
+const DRILL_DEADLINE: Duration = Duration::from_secs(15 * 86_400);
 
 /// Who fixes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -240,7 +240,7 @@ fn destroyed(name: &str) -> String {
 /// counts as removed.
 fn away((name, seconds): Silent<'_>) -> Finding {
     let next = format!("start it. {}", destroyed(name));
-    let lately = seconds.is_some_and(|seconds| seconds < GONE.as_secs());
+    let lately = seconds.is_some_and(|seconds| seconds < SILENT_AGENT_LIFETIME.as_secs());
     finding(
         if lately { FixedBy::You } else { FixedBy::Nobody },
         seconds,
@@ -315,7 +315,7 @@ fn database(status: &Status, context: &FindingContext, found: &mut Vec<Finding>)
     let within = datastore.backup_within_seconds;
     let old = datastore.backed_up_unix.map(|at| context.now_unix.saturating_sub(at).max(0).unsigned_abs());
     // A new cluster has nothing to lose.
-    let settled = status.since_seconds >= SETTLED.as_secs_f64();
+    let settled = status.since_seconds >= FIRST_BACKUP_DEADLINE.as_secs_f64();
     if within == 0 || !old.map_or(settled, |old| old > within) {
         return;
     }
@@ -334,7 +334,7 @@ fn backups(status: &Status, context: &FindingContext, found: &mut Vec<Finding>) 
         return;
     }
     let served = Duration::from_secs(status.since_seconds.max(0.0) as u64);
-    let late = every * LATE;
+    let late = every * LATE_BACKUP_INTERVALS;
     let next = "run muster backup now on a server; it names the cause";
     let Some(backup) = &status.backup else {
         if served > late {
@@ -370,7 +370,7 @@ fn backups(status: &Status, context: &FindingContext, found: &mut Vec<Finding>) 
         return;
     }
     let tried = backup.drilled_unix.map_or(served, age);
-    if tried > DRILLED {
+    if tried > DRILL_DEADLINE {
         let detail = format!("no backup has been tested for {}", span(tried.as_secs()));
         let next = "run muster backup drill latest";
         found.push(finding(FixedBy::You, Some(tried.as_secs()), Why::new(Rule::BackupUntried, detail, next)));

@@ -57,7 +57,7 @@ pub fn awaited_founders(status: &Status) -> Option<String> {
 }
 
 /// The most nodes that a sentence names. It counts the others.
-const NAMED: usize = 5;
+const MAX_NAMED_NODES: usize = 5;
 
 /// A node and for how many seconds it has been silent, where that is known.
 pub(super) type Silent<'a> = (&'a str, Option<u64>);
@@ -228,7 +228,7 @@ fn have_not_answered(silent: &[Silent<'_>]) -> Option<String> {
         Some(seconds) => format!("for {}", span(*seconds)),
         None => "since Muster started here".to_owned(),
     };
-    if silent.len() > NAMED {
+    if silent.len() > MAX_NAMED_NODES {
         let longest = silent.iter().max_by_key(|(_, seconds)| seconds.unwrap_or(u64::MAX));
         let (name, seconds) = longest?;
         return Some(format!("{} machines have not answered, {name} {}", silent.len(), since(seconds)));
@@ -243,7 +243,7 @@ fn have_not_answered(silent: &[Silent<'_>]) -> Option<String> {
 /// `node1, node2`; of many the first, and how many more there are.
 #[must_use]
 pub fn listed(all: &[&str]) -> String {
-    let named = &all[..all.len().min(NAMED)];
+    let named = &all[..all.len().min(MAX_NAMED_NODES)];
     match all.len() - named.len() {
         0 => named.join(", "),
         more => format!("{} and {more} more", named.join(", ")),

@@ -22,14 +22,14 @@ use text::{name, sentence, title};
 
 const STYLE: &str = include_str!("page/style.css");
 /// The page loads itself again after so many seconds.
-const AGAIN: u64 = 10;
+const RELOAD_SECONDS: u64 = 10;
 /// An agent writes its status every few seconds. If it is older than this, in seconds, the agent hangs.
 const OLD: i64 = 30;
 /// How far back the changes go.
 const HOUR: i64 = 3_600;
 /// Most findings under one rule, and most changes.
-const SAME: usize = 3;
-const CHANGES: usize = 12;
+const MAX_FINDINGS_PER_RULE: usize = 3;
+const MAX_CHANGES: usize = 12;
 
 /// What the page is allowed to load: its own style sheet, and its icon, which is part of it.
 #[must_use]
@@ -94,7 +94,7 @@ pub fn page(status: &Status, findings: &[Finding], decisions: &[Entry], now: i64
     let _ = writeln!(
         html,
         "</main><footer><p>The same in a terminal: <code>muster health --all</code>, <code>muster status</code>, <code>muster why</code>, \
-         <code>muster log</code></p><p>Muster {}. This page loads itself again every {AGAIN}&nbsp;s.</p></footer></body></html>",
+         <code>muster log</code></p><p>Muster {}. This page loads itself again every {RELOAD_SECONDS}&nbsp;s.</p></footer></body></html>",
         name(&status.version)
     );
     html
@@ -120,7 +120,7 @@ fn head(html: &mut String, status: &Status, level: HealthLevel, age: i64, now: i
         html,
         "<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\">\
          <meta http-equiv=\"Content-Security-Policy\" content=\"{}\">\
-         <meta http-equiv=\"refresh\" content=\"{AGAIN}\">\
+         <meta http-equiv=\"refresh\" content=\"{RELOAD_SECONDS}\">\
          <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\"><meta name=\"color-scheme\" content=\"light dark\">\
          <title>{sign} {word}: {}</title>\
          <link rel=\"icon\" href=\"data:image/svg+xml,%3Csvg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 16 16'%3E%3Crect \
@@ -143,7 +143,7 @@ fn what_to_do(html: &mut String, findings: &[Finding]) {
     while let Some(first) = findings.get(at) {
         let same = |other: &&Finding| (other.fixed_by, &other.why.rule) == (first.fixed_by, &first.why.rule);
         let all = findings[at..].iter().take_while(same).count();
-        for (number, finding) in findings[at..at + all].iter().take(SAME).enumerate() {
+        for (number, finding) in findings[at..at + all].iter().take(MAX_FINDINGS_PER_RULE).enumerate() {
             let (class, sign, who) = match finding.fixed_by {
                 FixedBy::You => ("unwell", "!", "For you"),
                 FixedBy::Muster => ("coming", "…", "Muster does it"),
@@ -158,11 +158,11 @@ fn what_to_do(html: &mut String, findings: &[Finding]) {
                 sentence(&finding.why.detail),
                 sentence(&finding.why.next)
             );
-            if number + 1 == SAME && all > SAME {
+            if number + 1 == MAX_FINDINGS_PER_RULE && all > MAX_FINDINGS_PER_RULE {
                 let _ = write!(
                     html,
                     "<p class=\"more\">and {} more like this: <code>muster health --all</code></p>",
-                    all - SAME
+                    all - MAX_FINDINGS_PER_RULE
                 );
             }
             let _ = write!(html, "</div><code>{}</code></li>", name(&finding.why.rule));
@@ -279,7 +279,7 @@ fn this_machine(html: &mut String, status: &Status) {
     if !reasons.is_empty() {
         let _ = write!(html, "<h3>{heading}</h3>");
     }
-    listed(html, "why", &reasons, SAME, "muster why", |html, (why, next)| {
+    listed(html, "why", &reasons, MAX_FINDINGS_PER_RULE, "muster why", |html, (why, next)| {
         let _ = write!(html, "{} <span>{}</span>", sentence(&why.detail), sentence(next));
     });
     let word = |fact: Option<bool>| match fact {
@@ -306,7 +306,7 @@ fn changes(html: &mut String, status: &Status, decisions: &[Entry], now: i64) {
         let known = !status.decisions.head.is_empty();
         let _ = write!(html, "<p class=\"lead\">{}</p>", if known { "Nothing" } else { "Not known" });
     }
-    listed(html, "log", &newest[..newest.len().min(CHANGES)], CHANGES, "", |html, entry| {
+    listed(html, "log", &newest[..newest.len().min(MAX_CHANGES)], MAX_CHANGES, "", |html, entry| {
         let decision = &entry.decision;
         // Many sentences begin with the name of the subject.
         let subject = if decision.detail.starts_with(&decision.subject) { "" } else { &*decision.subject };
@@ -319,7 +319,7 @@ fn changes(html: &mut String, status: &Status, decisions: &[Entry], now: i64) {
             name(&decision.rule)
         );
     });
-    if newest.len() > CHANGES {
+    if newest.len() > MAX_CHANGES {
         html.push_str("<p class=\"more\">All of them: <code>muster log --since 1h</code></p>");
     }
     html.push_str("</section>");

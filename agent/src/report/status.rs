@@ -337,7 +337,7 @@ pub struct Timeline {
 }
 
 /// Phases kept: a node that flaps for weeks must not grow its status.
-const KEPT: usize = 64;
+const MAX_PHASES: usize = 64;
 
 impl Timeline {
     /// Begins at the start of the agent.
@@ -351,7 +351,7 @@ impl Timeline {
         if self.entered.last().is_some_and(|(last, _)| *last == phase) {
             return false;
         }
-        if self.entered.len() == KEPT {
+        if self.entered.len() == MAX_PHASES {
             self.entered.remove(1);
         }
         self.entered.push((phase, now));

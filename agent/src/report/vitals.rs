@@ -11,11 +11,11 @@ use crate::core::{Rule, Why};
 use crate::gossip::Role;
 
 /// Muster renews certificates 30 days before their end; after half of that it has failed.
-const ENDS: i64 = 15 * 86_400;
+const CERTIFICATE_WARNING_SECONDS: i64 = 15 * 86_400;
 /// Pods are missing for a moment whenever a machine is restarted.
-const LACKS: u64 = 300;
+const MISSING_POD_GRACE_SECONDS: u64 = 300;
 /// How many minor releases an agent may be older than the servers.
-const OLDER: u32 = 3;
+const MAX_MINOR_SKEW: u32 = 3;
 
 /// The health of k3s. Unknown values are left out.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -98,7 +98,7 @@ pub(super) fn findings(status: &Status, now_unix: i64, found: &mut Vec<Finding>)
     if let Some(etcd) = &seen.etcd {
         of_etcd(etcd, found);
     }
-    for one in seen.lacking.iter().filter(|one| one.seconds >= LACKS) {
+    for one in seen.lacking.iter().filter(|one| one.seconds >= MISSING_POD_GRACE_SECONDS) {
         let detail = format!("{} lacks {} of its pods", one.name, one.pods);
         let next = format!("run kubectl -n kube-system describe {}", one.name);
         found.push(finding(FixedBy::You, Some(one.seconds), Why::new(Rule::SystemPodsMissing, detail, next)));
@@ -112,7 +112,7 @@ pub(super) fn findings(status: &Status, now_unix: i64, found: &mut Vec<Finding>)
     }
     if let Some((file, ends)) = seen.certificates.iter().min_by_key(|(_, ends)| **ends) {
         let left = ends - now_unix;
-        if now_unix > 0 && left < ENDS {
+        if now_unix > 0 && left < CERTIFICATE_WARNING_SECONDS {
             let when = if left <= 0 {
                 format!("ended {} ago", span(left.unsigned_abs()))
             } else {
@@ -197,10 +197,9 @@ fn versions(status: &Status, found: &mut Vec<Finding>) {
     } else {
         let newer = agents.iter().filter(|(_, _, role, _)| *role == Role::Agent).max();
         let older = agents.iter().filter(|(_, _, role, _)| *role == Role::Agent).min();
-        newer
-            .filter(|agent| agent.0 > oldest.0)
-            .map(|agent| (agent, oldest))
-            .or_else(|| older.filter(|agent| agent.0 + OLDER < newest.0).map(|agent| (newest, agent)))
+        newer.filter(|agent| agent.0 > oldest.0).map(|agent| (agent, oldest)).or_else(|| {
+            older.filter(|agent| agent.0 + MAX_MINOR_SKEW < newest.0).map(|agent| (newest, agent))
+        })
     };
     if let Some(((_, newer, _, its), (_, older, _, theirs))) = apart {
         let detail =

@@ -11,7 +11,7 @@ use crate::machine::Machine;
 use crate::world::World;
 
 /// How often the Lease is looked at.
-const LOOKS: Duration = Duration::from_millis(500);
+const LEASE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The address on one machine.
 #[derive(Debug, Default)]
@@ -80,7 +80,7 @@ impl World {
             (floating.reached, floating.cluster) = (now, cluster);
         }
         let had = floating.held > now;
-        (floating.works, floating.next) = (Some(memory), Some(now + LOOKS));
+        (floating.works, floating.next) = (Some(memory), Some(now + LEASE_INTERVAL));
         if let Some(until) = until {
             floating.held = now + until;
         }

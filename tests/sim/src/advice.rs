@@ -291,7 +291,7 @@ pub fn commands(next: &str) -> Vec<Command> {
 }
 
 /// How long a word of a person counts.
-const LASTS: Duration = Duration::from_secs(300);
+const REQUEST_LIFETIME: Duration = Duration::from_secs(300);
 
 /// What persons said on a machine, and for how long it has advised what.
 #[derive(Debug, Default)]
@@ -313,7 +313,7 @@ impl Words {
     /// The annulment that was asked for lately, about this era.
     pub fn annulment(&self, now: Duration, record: &Record) -> Option<AnnulRequest> {
         let (at, request) = self.annul.as_ref()?;
-        (now < *at + LASTS && request.era >= record.era).then(|| request.clone())
+        (now < *at + REQUEST_LIFETIME && request.era >= record.era).then(|| request.clone())
     }
 
     /// Whether the latest annulment that was asked for here is about this era.
@@ -334,7 +334,7 @@ impl Words {
     /// The fold that was asked for lately. One that is under way is cleared, as its file is.
     pub fn folding(&mut self, now: Duration, record: &Record) -> Option<FoldRequest> {
         let under_way = |into: &str| record.fold.as_ref().is_some_and(|fold| fold.is(into));
-        self.fold.take_if(|(at, request)| under_way(&request.into) || now >= *at + LASTS);
+        self.fold.take_if(|(at, request)| under_way(&request.into) || now >= *at + REQUEST_LIFETIME);
         self.fold.as_ref().map(|(_, request)| request.clone())
     }
 
@@ -347,7 +347,7 @@ impl Words {
     pub fn recovery(&self, now: Duration, record: &Record) -> Option<RecoverRequest> {
         let known = muster::core::recovery::number(record.recovery.as_ref());
         let (at, request) = self.recover.as_ref()?;
-        (now < *at + LASTS && request.after == known).then(|| request.clone())
+        (now < *at + REQUEST_LIFETIME && request.after == known).then(|| request.clone())
     }
 }
 

@@ -17,9 +17,9 @@ use crate::person::Persons;
 use crate::world::World;
 
 /// For how long nobody can be blamed for not having noticed yet.
-const UNNOTICED: Duration = Duration::from_secs(15);
+const NOTICE_GRACE: Duration = Duration::from_secs(15);
 /// Two clusters that hear each other are named within this time.
-const NAMED: Duration = Duration::from_secs(90);
+const REPORT_DEADLINE: Duration = Duration::from_secs(90);
 /// Reasons that tell of two clusters.
 pub const DISPUTES: &[&str] = &[
     "recovery-against-quorum",
@@ -271,7 +271,7 @@ impl World {
         for (cluster, since) in &recovers.serves {
             for member in self.etcds[*cluster].members.iter().filter(|m| self.serves(*cluster, m)) {
                 let name = &self.machines[usize::from(member.number) - 1].name;
-                if recovers.heard.get(&member.number).is_some_and(|heard| *heard + UNNOTICED < *since) {
+                if recovers.heard.get(&member.number).is_some_and(|heard| *heard + NOTICE_GRACE < *since) {
                     return Some(format!(
                         "{name} heard of a recovery, and votes again in the cluster as it was"
                     ));
@@ -279,9 +279,10 @@ impl World {
                 all.push(member.number);
             }
         }
-        let whole = self.cut.iter().all(|cut| *cut == 0) && now.saturating_sub(recovers.cuts.1) > NAMED;
-        let heard = whole && all.iter().all(|number| lasts(&recovers.up, number, now) > NAMED);
-        let lasting = recovers.serves.values().all(|since| now.saturating_sub(*since) > NAMED);
+        let whole =
+            self.cut.iter().all(|cut| *cut == 0) && now.saturating_sub(recovers.cuts.1) > REPORT_DEADLINE;
+        let heard = whole && all.iter().all(|number| lasts(&recovers.up, number, now) > REPORT_DEADLINE);
+        let lasting = recovers.serves.values().all(|since| now.saturating_sub(*since) > REPORT_DEADLINE);
         let said = |number: &u8| {
             let why = &self.machines[usize::from(*number) - 1].why;
             why.iter().any(|why| DISPUTES.contains(&&*why.rule))
@@ -320,7 +321,7 @@ impl World {
         }
         if let Data::Server { cluster, member } = machine.disk.data
             && gives_up
-            && lasts(&recovers.serves, &cluster, self.now) > UNNOTICED
+            && lasts(&recovers.serves, &cluster, self.now) > NOTICE_GRACE
             && !machine.words.folds()
         {
             let voters = || self.etcds[cluster].members.iter().filter(|one| !one.learner);

@@ -73,15 +73,15 @@ fn nanoseconds(at: Duration) -> u64 {
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Rounds before the interval is over, and rounds earned with each interval: as the agent's own.
 const BURST: u32 = 40;
-const EARNED: u32 = 4;
+const ROUNDS_PER_INTERVAL: u32 = 4;
 /// Peers told in a round.
 const FANOUT: u64 = 5;
 /// A node without a heartbeat for this long is taken for dead.
-const SILENT: Duration = Duration::from_secs(6);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(6);
 /// Own claims remembered.
-const REMEMBERED: usize = 64;
+const MAX_OWN_CLAIMS: usize = 64;
 /// Claims kept for a replay.
-const KEPT: usize = 48;
+const MAX_REPLAY_CLAIMS: usize = 48;
 
 /// What the network does to gossip beside parting it.
 #[derive(Debug, Clone, Copy, Default)]
@@ -104,15 +104,15 @@ impl World {
         let said = Rc::new(Said { owner: machine.disk.identity, claim: Arc::new(claim) });
         machine.counter = said.claim.counter;
         let ears = &mut machine.ears;
-        if ears.said.len() >= REMEMBERED {
+        if ears.said.len() >= MAX_OWN_CLAIMS {
             ears.said.remove(0);
         }
         ears.said.push(Rc::clone(&said));
         ears.hurry(now);
-        if self.old.len() < KEPT {
+        if self.old.len() < MAX_REPLAY_CLAIMS {
             self.old.push(said);
         } else {
-            let at = self.dice.below(KEPT as u64) as usize;
+            let at = self.dice.below(MAX_REPLAY_CLAIMS as u64) as usize;
             self.old[at] = said;
         }
     }
@@ -123,7 +123,7 @@ impl World {
         let ears = &mut self.machine(number).ears;
         ears.round = now + INTERVAL;
         ears.next = ears.round;
-        ears.rounds = ears.rounds.min(BURST - EARNED) + EARNED;
+        ears.rounds = ears.rounds.min(BURST - ROUNDS_PER_INTERVAL) + ROUNDS_PER_INTERVAL;
         self.detect(number);
         self.tell_some(number);
     }
@@ -288,7 +288,7 @@ impl World {
         let machine = self.machine(number);
         let ears = &mut machine.ears;
         for heard in ears.heard.iter_mut().flatten() {
-            if heard.live && now.saturating_sub(Duration::from_nanos(heard.at)) > SILENT {
+            if heard.live && now.saturating_sub(Duration::from_nanos(heard.at)) > HEARTBEAT_TIMEOUT {
                 heard.live = false;
                 if let Some(peer) = Arc::make_mut(&mut ears.view).peers.get_mut(&heard.said.claim.owner) {
                     peer.live = false;

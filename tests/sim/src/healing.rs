@@ -15,13 +15,13 @@ use crate::scene::{Heals, Scene};
 use crate::world::World;
 
 /// How long the cluster may take to form.
-pub const FORMS: Duration = Duration::from_secs(600);
+pub const FORMATION_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long all must be at rest.
-pub const REST: Duration = Duration::from_secs(12);
+pub const STABLE_PERIOD: Duration = Duration::from_secs(12);
 /// How long peace lasts before a person looks.
-const PATIENCE: Duration = Duration::from_secs(420);
+const OPERATOR_DELAY: Duration = Duration::from_secs(420);
 /// How long peace lasts.
-const PEACE: Duration = Duration::from_secs(1_800);
+const PEACE_TIMEOUT: Duration = Duration::from_secs(1_800);
 
 /// Runs a history of healing.
 pub fn run(script: Script) -> History {
@@ -42,7 +42,7 @@ pub fn run(script: Script) -> History {
     let formed = if learner {
         until_learning(&mut world)
     } else {
-        until(&mut world, FORMS, |_| {}, |world| world.is_whole())
+        until(&mut world, FORMATION_TIMEOUT, |_| {}, |world| world.is_whole())
     };
     let mut lost = false;
     let mut rested = None;
@@ -99,7 +99,7 @@ pub fn until(
             each(world);
             if is_so(world) {
                 let since = *since.get_or_insert(world.now);
-                if world.now >= since + REST {
+                if world.now >= since + STABLE_PERIOD {
                     return Some(since.saturating_sub(began));
                 }
             } else {
@@ -116,7 +116,7 @@ pub fn until(
 /// which would be waited for before the rule about learners is asked.
 fn until_learning(world: &mut World) -> Option<Duration> {
     let began = world.now;
-    while world.now < began + FORMS && world.violation.is_none() {
+    while world.now < began + FORMATION_TIMEOUT && world.violation.is_none() {
         let learns = |etcd: &Etcd| {
             let learners = etcd.members.iter().filter(|member| member.learner).count();
             learners == 1 && etcd.members.len() == 4
@@ -197,7 +197,7 @@ fn peace(world: &mut World) -> (Option<f64>, bool) {
     let mut lost_since = None;
     let each = |world: &mut World| {
         world.peace(None);
-        if world.now > began + PATIENCE {
+        if world.now > began + OPERATOR_DELAY {
             // What only a person mends.
             for machine in &mut world.machines {
                 machine.healer.unfit = false;
@@ -208,7 +208,7 @@ fn peace(world: &mut World) -> (Option<f64>, bool) {
     loop {
         let rested = until(world, Duration::from_secs(60), each, World::is_whole);
         if let Some(after) = rested {
-            let before = (world.now - began).saturating_sub(REST).max(after);
+            let before = (world.now - began).saturating_sub(STABLE_PERIOD).max(after);
             return (Some(before.as_secs_f64()), false);
         }
         // New machines that know nobody found nothing by themselves, and a cluster when an operator says so.
@@ -227,7 +227,7 @@ fn peace(world: &mut World) -> (Option<f64>, bool) {
         if !lost {
             lost_since = None;
         }
-        if world.violation.is_some() || world.now > began + PEACE {
+        if world.violation.is_some() || world.now > began + PEACE_TIMEOUT {
             return (None, false);
         }
     }

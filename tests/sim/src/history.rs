@@ -124,9 +124,9 @@ impl History {
 }
 
 /// How long peace lasts before an operator looks.
-const PATIENCE: Duration = Duration::from_secs(300);
+const OPERATOR_DELAY: Duration = Duration::from_secs(300);
 /// How long peace lasts.
-const PEACE: Duration = Duration::from_secs(1_500);
+const PEACE_TIMEOUT: Duration = Duration::from_secs(1_500);
 
 /// Runs a history.
 pub fn run(script: Script) -> History {
@@ -308,7 +308,7 @@ fn peace(
     let mut annulled = None;
     let mut look = world.now;
     let mut rest_since = None;
-    while world.now < began + PEACE && world.violation.is_none() {
+    while world.now < began + PEACE_TIMEOUT && world.violation.is_none() {
         if world.now >= look {
             look = world.now + Duration::from_millis(500);
             if script.calm.is_none() {
@@ -317,16 +317,16 @@ fn peace(
             if starts.is_empty() {
                 world.peace(away);
             }
-            let silent = world.now > began + PATIENCE;
+            let silent = world.now > began + OPERATOR_DELAY;
             // Two words at most: an era whose founder is gone as well needs its own.
-            if silent && annulled.is_none_or(|at| world.now > at + PATIENCE) && world.founder_gone() {
+            if silent && annulled.is_none_or(|at| world.now > at + OPERATOR_DELAY) && world.founder_gone() {
                 annulled = Some(world.now);
                 world.annul();
             }
             if world.now > began + Duration::from_secs(60) {
                 world.end_lies();
                 let identities = &mut budget.identities;
-                world.mend(world.now > began + PATIENCE, || {
+                world.mend(world.now > began + OPERATOR_DELAY, || {
                     identities.checked_sub(1).map(|left| *identities = left).is_some()
                 });
             }
@@ -334,7 +334,7 @@ fn peace(
                 world.say_restorer_is_gone();
             }
             // Whoever was away returns to a group that went on, or waited.
-            if away.is_some() && world.now > began + 2 * PATIENCE {
+            if away.is_some() && world.now > began + 2 * OPERATOR_DELAY {
                 away = None;
                 rest_since = None;
             }

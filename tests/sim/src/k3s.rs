@@ -18,7 +18,7 @@ use crate::world::World;
 const DATA_DIR: &str = "/nowhere/var/lib/rancher/k3s";
 
 /// How long a member that was added has no name in the list: etcd writes it there once the member runs.
-const NAMELESS: Duration = Duration::from_secs(3);
+const NAMELESS_PERIOD: Duration = Duration::from_secs(3);
 
 /// For how long after its start an etcd that learns of its removal takes its k3s's word along.
 const SETTING_UP: Duration = Duration::from_secs(2);
@@ -50,9 +50,9 @@ pub struct Etcd {
 }
 
 /// A learner without progress for this long is removed by the etcd leader, as in k3s.
-const STALLED: Duration = Duration::from_secs(300);
+const LEARNER_TIMEOUT: Duration = Duration::from_secs(300);
 /// systemd's pause before it starts a dead k3s again.
-const AGAIN: Duration = Duration::from_secs(5);
+const RESTART_DELAY: Duration = Duration::from_secs(5);
 
 impl World {
     /// The gate's word: the shipped rule, on this machine's disk.
@@ -164,7 +164,7 @@ impl World {
             let progress = own && self.member_up(number, cluster) && self.quorate(number, cluster);
             if progress {
                 self.etcds[cluster].stalled = None;
-            } else if now.saturating_sub(*self.etcds[cluster].stalled.get_or_insert(now)) > STALLED {
+            } else if now.saturating_sub(*self.etcds[cluster].stalled.get_or_insert(now)) > LEARNER_TIMEOUT {
                 self.etcds[cluster].stalled = None;
                 self.etcds[cluster].members.remove(at);
                 self.say(number, || "its stalled learner is removed by the leader".to_owned());
@@ -276,7 +276,7 @@ impl World {
             self.say(number, || "k3s starts".to_owned());
         } else {
             // A join that fails ends the process; systemd tries again, and so does the agent.
-            self.machine(number).k3s_again = Some(self.now + AGAIN);
+            self.machine(number).k3s_again = Some(self.now + RESTART_DELAY);
         }
     }
 
@@ -317,7 +317,7 @@ impl World {
 
     /// The process ends by itself.
     pub fn kill_k3s(&mut self, number: u8) {
-        let again = self.now + AGAIN;
+        let again = self.now + RESTART_DELAY;
         let machine = self.machine(number);
         machine.k3s_dies = None;
         if machine.k3s.take().is_some() {
@@ -457,7 +457,7 @@ impl World {
     /// Whether a machine's etcd is a learner that has just started.
     fn is_young(&self, machine: &Machine, cluster: usize, member: u64) -> bool {
         let learner = |m: &Member| m.id == member && m.learner;
-        let started = machine.k3s.as_ref().is_some_and(|k3s| self.now < k3s.ready + NAMELESS);
+        let started = machine.k3s.as_ref().is_some_and(|k3s| self.now < k3s.ready + NAMELESS_PERIOD);
         started && self.etcds[cluster].members.iter().any(learner)
     }
 

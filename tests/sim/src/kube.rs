@@ -12,10 +12,10 @@ use crate::machine::{Data, Machine, address};
 use crate::world::World;
 
 /// A Node without its kubelet's word for so long is of unknown condition.
-const SILENT: Duration = Duration::from_secs(40);
+const KUBELET_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// How long a deletion hangs that hangs.
-const HANGS: Duration = Duration::from_secs(600);
+const STUCK_DELETION_TIME: Duration = Duration::from_secs(600);
 
 /// The state of one cluster.
 #[derive(Debug, Clone, Default)]
@@ -70,7 +70,11 @@ pub struct Node {
 impl Node {
     /// The Ready condition.
     pub fn ready(&self) -> NodeReady {
-        if self.silent >= SILENT { NodeReady::Unheard("NodeStatusUnknown".into()) } else { NodeReady::Ready }
+        if self.silent >= KUBELET_TIMEOUT {
+            NodeReady::Unheard("NodeStatusUnknown".into())
+        } else {
+            NodeReady::Ready
+        }
     }
 
     pub fn has_volumes(&self) -> bool {
@@ -217,7 +221,7 @@ impl World {
         if k3s.registered {
             // A kubelet whose Node was deleted registers again only when it starts again.
             if let Some(node) = kube.nodes.get_mut(name).filter(|node| node.number == number) {
-                if node.silent >= SILENT {
+                if node.silent >= KUBELET_TIMEOUT {
                     machine.next = machine.next.min(self.now);
                 }
                 node.silent = Duration::ZERO;
@@ -300,7 +304,7 @@ impl World {
         let hangs = self.heals.is_some() && self.dice.below(50) == 0;
         let takes = if hangs {
             self.coverage.fault("deletion-hangs");
-            HANGS
+            STUCK_DELETION_TIME
         } else {
             Duration::from_millis(200 + self.dice.below(6_000))
         };

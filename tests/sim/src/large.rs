@@ -43,9 +43,9 @@ pub struct Wire {
 }
 
 /// How long a group may take to converge, or to see a death.
-const LIMIT: Duration = Duration::from_secs(120);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long it is left idle and measured.
-const IDLE: Duration = Duration::from_secs(20);
+const IDLE_PERIOD: Duration = Duration::from_secs(20);
 
 /// Measures groups of these sizes.
 pub fn bench(sizes: &[usize], wire: Wire, as_json: bool) -> ExitCode {
@@ -157,7 +157,7 @@ async fn until(nodes: &[Gossip], holds: impl Fn(&PeerView) -> bool) -> (Option<f
     let views: Vec<_> = nodes.iter().map(Gossip::view).collect();
     let mut done = vec![false; nodes.len()];
     let (mut first, mut left) = (None, nodes.len());
-    while began.elapsed() < LIMIT {
+    while began.elapsed() < CONVERGENCE_TIMEOUT {
         for (view, done) in views.iter().zip(&mut done).filter(|(_, done)| !**done) {
             if holds(&view.borrow()) {
                 *done = true;
@@ -227,7 +227,7 @@ async fn group(size: usize, wire: Wire) -> anyhow::Result<Row> {
     // What is left of the burst of the beginning is no idling.
     tokio::time::sleep(Duration::from_secs(15)).await;
     let (before, busy) = (bytes.load(Ordering::Relaxed), processor());
-    let false_deaths = false_deaths(&nodes, IDLE).await;
+    let false_deaths = false_deaths(&nodes, IDLE_PERIOD).await;
     let idle = (bytes.load(Ordering::Relaxed) - before) as f64;
     let busy = (processor() - busy).as_secs_f64();
     greeting.abort();
@@ -241,7 +241,7 @@ async fn group(size: usize, wire: Wire) -> anyhow::Result<Row> {
     for node in nodes {
         node.shutdown().await;
     }
-    let a_node = size as f64 * IDLE.as_secs_f64();
+    let a_node = size as f64 * IDLE_PERIOD.as_secs_f64();
     Ok(Row {
         nodes: size,
         wire,

@@ -17,7 +17,7 @@ use crate::machine::{Data, Token, Writes};
 use crate::world::World;
 
 /// Answers of other machines count this long.
-const RECENT: Duration = Duration::from_secs(5);
+const ANSWER_LIFETIME: Duration = Duration::from_secs(5);
 
 /// The door of one machine.
 pub struct One<'a> {
@@ -178,7 +178,7 @@ impl Door for One<'_> {
         }
         let watch =
             machine.watcher.update(now, &machine.ears.view, &machine.record, &k3s, &k3s.server_data, dice);
-        let recent = |at: &Duration| now.saturating_sub(*at) < RECENT;
+        let recent = |at: &Duration| now.saturating_sub(*at) < ANSWER_LIFETIME;
         let mut checks: BTreeMap<_, _> = machine
             .checks
             .iter()

@@ -15,9 +15,9 @@ use crate::machine::{Data, Machine};
 use crate::world::World;
 
 /// How often persons look.
-const LOOKS: Duration = Duration::from_secs(15);
+const CHECK_INTERVAL: Duration = Duration::from_secs(15);
 /// How long nobody must serve before a person gives a quorum up.
-const DOWN: Duration = Duration::from_secs(60);
+const OUTAGE_BEFORE_RECOVERY: Duration = Duration::from_secs(60);
 
 /// What persons have in mind.
 #[derive(Debug, Default)]
@@ -109,14 +109,14 @@ impl World {
         if now < recovers.persons.next {
             return;
         }
-        recovers.persons.next = now + LOOKS;
+        recovers.persons.next = now + CHECK_INTERVAL;
         let serves = recovers.serving().next().is_some();
         let since = *recovers.persons.down.get_or_insert(now);
         if serves {
             recovers.persons.down = None;
         }
         let keep = recovers.persons.keep;
-        let down = !serves && now >= since + DOWN;
+        let down = !serves && now >= since + OUTAGE_BEFORE_RECOVERY;
         let said: Vec<(u8, Why)> = self
             .machines
             .iter()

@@ -9,16 +9,16 @@ use crate::advice::{Does, does};
 use crate::clusters::DISPUTES;
 use crate::control::Control;
 use crate::dice::Dice;
-use crate::healing::{FORMS, REST, one, tell_ends, until};
+use crate::healing::{FORMATION_TIMEOUT, STABLE_PERIOD, one, tell_ends, until};
 use crate::history::{History, Script};
 use crate::machine::{Crash, Data};
 use crate::scene::Heals;
 use crate::world::World;
 
 /// How long peace lasts before persons delete what is left of machines that never return.
-const PATIENCE: Duration = Duration::from_secs(300);
+const OPERATOR_DELAY: Duration = Duration::from_secs(300);
 /// How long peace lasts.
-const PEACE: Duration = Duration::from_secs(1_800);
+const PEACE_TIMEOUT: Duration = Duration::from_secs(1_800);
 /// Off until somebody says when.
 const AWAY: Duration = Duration::from_secs(1 << 40);
 
@@ -100,7 +100,7 @@ pub fn run(script: Script) -> History {
     let mut rested = None;
     let formed = match case {
         Case::Young => world.until_two_vote(),
-        _ => until(&mut world, FORMS, |_| {}, World::is_whole).is_some(),
+        _ => until(&mut world, FORMATION_TIMEOUT, |_| {}, World::is_whole).is_some(),
     };
     if formed {
         let voters = world.voters().len();
@@ -196,7 +196,7 @@ impl World {
 
     /// Goes on until the founder has a second voter beside it.
     fn until_two_vote(&mut self) -> bool {
-        let end = self.now + FORMS;
+        let end = self.now + FORMATION_TIMEOUT;
         while self.now < end && self.violation.is_none() && self.voters().len() < 2 {
             let event = self.next_event(end).max(self.now);
             self.step(event);
@@ -358,13 +358,13 @@ impl World {
         let each = |world: &mut World| {
             world.peace(None);
             world.persons_look();
-            if world.now > began + PATIENCE {
+            if world.now > began + OPERATOR_DELAY {
                 world.remove_members_without_node();
                 world.delete_left_nodes();
             }
         };
-        let rested = until(self, PEACE, each, World::is_settled)?;
-        Some(rested.saturating_sub(REST).as_secs_f64())
+        let rested = until(self, PEACE_TIMEOUT, each, World::is_settled)?;
+        Some(rested.saturating_sub(STABLE_PERIOD).as_secs_f64())
     }
 
     /// Whether one cluster serves with all its servers, nobody speaks of another, and whoever stands still names a reason that nobody

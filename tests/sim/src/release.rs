@@ -12,7 +12,7 @@ use muster::gossip::Unwell;
 
 use crate::control::Control;
 use crate::dice::Dice;
-use crate::healing::{FORMS, one, tell_ends, until};
+use crate::healing::{FORMATION_TIMEOUT, one, tell_ends, until};
 use crate::history::{History, Script};
 use crate::machine::Data;
 use crate::scene::{Heals, Scene};
@@ -26,7 +26,7 @@ const BAD: &str = RELEASES[2];
 /// When a release gets ready that never does.
 const NEVER: Duration = Duration::from_secs(1 << 40);
 /// How long an upgrade may take after everything was mended.
-const REACHES: Duration = Duration::from_secs(3_600);
+const UPGRADE_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// What is wrong with the last release.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -329,7 +329,7 @@ pub fn run(script: Script) -> History {
     for number in 1..=5 {
         world.start(number);
     }
-    let formed = until(&mut world, FORMS, |_| {}, World::is_whole);
+    let formed = until(&mut world, FORMATION_TIMEOUT, |_| {}, World::is_whole);
     let reached = formed.and_then(|_| {
         if let Some(heals) = &mut world.heals {
             (heals.begun, heals.crash_at) = (true, script.calm.flatten());
@@ -419,28 +419,28 @@ impl World {
                 return others.then_some(Duration::ZERO);
             }
             Way::BadFirst => {
-                until(self, REACHES, peace, World::has_gone_back)?;
+                until(self, UPGRADE_TIMEOUT, peace, World::has_gone_back)?;
                 // The servers work with it, so the operator repairs the agents and asks again.
                 if let Some(releases) =
                     self.releases.as_mut().filter(|releases| releases.flaw == Flaw::StopsAgents)
                 {
                     releases.flaw = Flaw::Repaired;
                     self.say_release(BAD, false);
-                    return until(self, REACHES, peace, |world| world.all_run(BAD));
+                    return until(self, UPGRADE_TIMEOUT, peace, |world| world.all_run(BAD));
                 }
                 self.say_release(NEW, false);
             }
             Way::Reboots => {
                 let rebooted =
                     |world: &World| world.machines.iter().all(|machine| !machine.maintenance.needs_reboot);
-                return until(self, REACHES, peace, |world| rebooted(world) && world.is_whole());
+                return until(self, UPGRADE_TIMEOUT, peace, |world| rebooted(world) && world.is_whole());
             }
             Way::Keys => {
                 let drive = |world: &mut World| {
                     peace(world);
                     world.rotate_keys();
                 };
-                return until(self, REACHES, drive, |world| {
+                return until(self, UPGRADE_TIMEOUT, drive, |world| {
                     world.has_new_key() && world.has_new_passwords() && world.is_whole()
                 });
             }
@@ -450,7 +450,7 @@ impl World {
             }
             Way::Command | Way::Files => {}
         }
-        until(self, REACHES, peace, |world| world.all_run(NEW))
+        until(self, UPGRADE_TIMEOUT, peace, |world| world.all_run(NEW))
     }
 
     /// A person does what the advice says: `muster upgrade k3s RELEASE --yes`. With a release that failed he looks for the cause.

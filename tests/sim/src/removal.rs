@@ -8,7 +8,7 @@ use crate::world::World;
 
 /// For how long nobody can be blamed for not having noticed yet: gossip takes a machine for dead after six seconds, and k3s is looked at
 /// every four.
-const UNNOTICED: Duration = Duration::from_secs(15);
+const NOTICE_GRACE: Duration = Duration::from_secs(15);
 
 /// Why a Node is deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -153,7 +153,7 @@ impl World {
         let now = self.now;
         let lately = |m: &Member| {
             let served = self.machines[usize::from(m.number) - 1].healer.served;
-            served.is_some_and(|at| now.saturating_sub(at) <= UNNOTICED) || self.serves(cluster, m)
+            served.is_some_and(|at| now.saturating_sub(at) <= NOTICE_GRACE) || self.serves(cluster, m)
         };
         let voters: Vec<&Member> = members.iter().filter(|member| !member.learner).collect();
         let mut broken = None;
@@ -180,7 +180,7 @@ impl World {
             let quiet = matches!(kind, Removal::Dead | Removal::Newcomer | Removal::Nodeless);
             let its_own = machine.disk.data == Data::Server { cluster, member: member.id };
             let serves = machine.healer.serves_since.filter(|_| its_own);
-            if quiet && serves.is_some_and(|since| now.saturating_sub(since) > UNNOTICED) {
+            if quiet && serves.is_some_and(|since| now.saturating_sub(since) > NOTICE_GRACE) {
                 broken = Some(format!("{name} is removed as dead, and it serves"));
             }
             let intact = !machine.gone

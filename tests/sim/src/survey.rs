@@ -16,10 +16,10 @@ use crate::machine::{Data, address};
 use crate::world::World;
 
 /// The paces and bounds of the real survey.
-const CALM: Duration = Duration::from_secs(3);
-const ALERT: Duration = Duration::from_secs(1);
-const FRESH: Duration = Duration::from_secs(12);
-const QUESTION: Duration = Duration::from_millis(2_500);
+const STEADY_INTERVAL: Duration = Duration::from_secs(3);
+const ALERT_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_AGE: Duration = Duration::from_secs(12);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 /// What one agent remembers of healing; a restart forgets it all.
 #[derive(Debug, Default)]
@@ -104,7 +104,7 @@ impl Healer {
     pub fn fill(&self, clock: Duration, seen: &mut HealSeen) {
         seen.draining = self.draining.as_ref().map(|(name, _)| name.clone());
         seen.drained.clone_from(&self.drained);
-        if clock.saturating_sub(self.at) > FRESH {
+        if clock.saturating_sub(self.at) > MAX_AGE {
             return;
         }
         if let Some(found) = &self.found {
@@ -217,7 +217,7 @@ impl World {
             .collect();
         // A machine that says nothing is waited for.
         let slow = reach.values().any(|reach| *reach == Reach::Silent);
-        let at = self.now + if slow { QUESTION } else { Duration::ZERO };
+        let at = self.now + if slow { PROBE_TIMEOUT } else { Duration::ZERO };
         let found = Found { lease, turn, nodes, reach };
         if slow {
             let healer = &mut self.machine(number).healer;
@@ -239,7 +239,7 @@ impl World {
         });
         machine.healer.at = clock;
         machine.healer.found = Some(found);
-        machine.healer.next = Some(now + if calm { CALM } else { ALERT });
+        machine.healer.next = Some(now + if calm { STEADY_INTERVAL } else { ALERT_INTERVAL });
         if news {
             machine.next = machine.next.min(now);
         }

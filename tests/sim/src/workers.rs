@@ -15,10 +15,10 @@ use crate::large;
 const SERVERS: usize = 3;
 const MEMBERS: usize = SERVERS + SPARES;
 /// How long all have to find each other.
-const LIMIT: Duration = Duration::from_secs(300);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long a group rests before it is measured, and for how long it is.
-const SETTLE: Duration = Duration::from_secs(180);
-const WATCH: Duration = Duration::from_secs(600);
+const SETTLE_PERIOD: Duration = Duration::from_secs(180);
+const MEASURE_PERIOD: Duration = Duration::from_secs(600);
 /// IP and UDP headers of a datagram.
 const HEADERS: u64 = 28;
 
@@ -110,19 +110,21 @@ async fn group(workers: usize) -> anyhow::Result<serde_json::Value> {
         servers + 1 >= SERVERS
     };
     let mut left: Vec<usize> = (0..nodes.len()).collect();
-    while !left.is_empty() && began.elapsed() < LIMIT {
+    while !left.is_empty() && began.elapsed() < CONVERGENCE_TIMEOUT {
         tokio::time::sleep(Duration::from_millis(100)).await;
         left.retain(|n| !knows(&nodes[*n]));
     }
     anyhow::ensure!(left.is_empty(), "{} machines do not know the servers", left.len());
     greeting.abort();
     let converged = began.elapsed().as_secs_f64();
-    tokio::time::sleep(SETTLE).await;
+    tokio::time::sleep(SETTLE_PERIOD).await;
     let (members, others) = nodes.split_at(MEMBERS);
     let (before, busy) = ((bytes(members), bytes(others)), large::processor());
-    tokio::time::sleep(WATCH).await;
+    tokio::time::sleep(MEASURE_PERIOD).await;
     let busy = (large::processor() - busy).as_secs_f64();
-    let each = |bytes: u64, count: usize| (bytes as f64 / count.max(1) as f64 / WATCH.as_secs_f64()).round();
+    let each = |bytes: u64, count: usize| {
+        (bytes as f64 / count.max(1) as f64 / MEASURE_PERIOD.as_secs_f64()).round()
+    };
     let listed = members[0].view().borrow().peers.values().filter(|peer| peer.live && peer.quiet).count();
     Ok(json!({
         "members": MEMBERS, "workers": workers, "converged_seconds": (converged * 10.0).round() / 10.0,
@@ -131,6 +133,6 @@ async fn group(workers: usize) -> anyhow::Result<serde_json::Value> {
         "bytes_per_worker_second": each(bytes(others) - before.1, workers),
         "bytes_per_member_second": each(bytes(members) - before.0, MEMBERS),
         // All of the process, workers included.
-        "processor_percent_per_member_at_most": (10_000.0 * busy / WATCH.as_secs_f64() / MEMBERS as f64).round() / 100.0,
+        "processor_percent_per_member_at_most": (10_000.0 * busy / MEASURE_PERIOD.as_secs_f64() / MEMBERS as f64).round() / 100.0,
     }))
 }

@@ -1,12 +1,12 @@
 //! Tables for people. [pure]
 
 /// Widest column, in characters: a longer cell pushes the rest of its own line to the right, and no other line's.
-const WIDEST: usize = 80;
+const MAX_COLUMN_WIDTH: usize = 80;
 
 /// Rows in columns, each as wide as its widest cell, up to a bound.
 #[must_use]
 pub fn columns<const N: usize>(rows: &[[String; N]]) -> String {
-    let width = |cell: &String| cell.chars().take(WIDEST).count();
+    let width = |cell: &String| cell.chars().take(MAX_COLUMN_WIDTH).count();
     let mut widths = [0; N];
     for row in rows {
         for (widest, cell) in widths.iter_mut().zip(row) {

@@ -29,14 +29,15 @@ pub struct Unread {
 /// 400 characters.
 #[must_use]
 pub fn brief(text: &str) -> String {
-    const MOST: usize = 400;
+    const MAX_CHARS: usize = 400;
     let text = text.trim();
     // Most texts are short and plain, and need no check per character.
-    if text.len() <= MOST && !text.chars().any(char::is_control) {
+    if text.len() <= MAX_CHARS && !text.chars().any(char::is_control) {
         return text.to_owned();
     }
-    let mut out: String = text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(MOST).collect();
-    if text.chars().nth(MOST).is_some() {
+    let mut out: String =
+        text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(MAX_CHARS).collect();
+    if text.chars().nth(MAX_CHARS).is_some() {
         out.push('…');
     }
     out

@@ -8,10 +8,10 @@ use crate::core::{ClusterId, NodeId, Phase};
 use crate::gossip::{Claim, Role};
 
 /// How long the next server waits for the one before it.
-const TURN: Duration = Duration::from_secs(180);
+const TAKEOVER_DELAY: Duration = Duration::from_secs(180);
 
 /// How far a clock may be ahead. A backup with a later time does not count.
-const AHEAD: i64 = 600;
+const MAX_CLOCK_LEAD: i64 = 600;
 
 /// What a machine, this one included, has to do with backups.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,7 +51,7 @@ impl BackupHolder {
 fn newest(all: &[BackupHolder], now_unix: i64) -> Option<&str> {
     let names = all.iter().filter_map(|one| one.newest.as_deref());
     let made = names.filter_map(|name| Some((made_at(name)?, name)));
-    made.filter(|(at, _)| *at <= now_unix + AHEAD).max().map(|(_, name)| name)
+    made.filter(|(at, _)| *at <= now_unix + MAX_CLOCK_LEAD).max().map(|(_, name)| name)
 }
 
 /// Whether this machine makes a backup now. `all` includes this machine. The servers take turns: if one makes
@@ -62,7 +62,7 @@ pub fn is_due(me: &NodeId, all: &[BackupHolder], every: Duration, now_unix: i64)
     serving.sort();
     let Some(place) = serving.iter().position(|id| *id == me) else { return false };
     let Some(made) = newest(all, now_unix).and_then(made_at) else { return place == 0 };
-    let wait = every.saturating_add(TURN.saturating_mul(place as u32));
+    let wait = every.saturating_add(TAKEOVER_DELAY.saturating_mul(place as u32));
     now_unix.saturating_sub(made) >= i64::try_from(wait.as_secs()).unwrap_or(i64::MAX)
 }
 
@@ -76,7 +76,7 @@ pub fn drills(me: &NodeId, all: &[BackupHolder], since_unix: i64, now_unix: i64)
     let mut order: Vec<&BackupHolder> = all.iter().collect();
     order.sort_by_key(|one| (one.server, &one.id));
     let Some(place) = order.iter().position(|one| one.id == *me) else { return false };
-    let last = all.iter().filter_map(|one| one.drilled).filter(|at| *at <= now_unix + AHEAD).max();
+    let last = all.iter().filter_map(|one| one.drilled).filter(|at| *at <= now_unix + MAX_CLOCK_LEAD).max();
     let due = last.map_or(since_unix + HOUR, |last| last + 7 * DAY);
     now_unix >= due + 6 * HOUR * place as i64
 }

@@ -1,7 +1,7 @@
 //! A person's deliberate act stands: k3s that was stopped by hand stays stopped, and every machine reports it.
 
 use super::observed::Observed;
-use super::plan::{WAITING, waits};
+use super::plan::{WAITING_TICK, waits};
 use super::rules::{Case, Says};
 use crate::core::{Phase, Rule, Why};
 use crate::gossip::Role;
@@ -16,7 +16,7 @@ pub(super) fn stays_stopped(case: &Case<'_>) -> Option<Says> {
     Says::plan(waits(
         phase,
         Why::new(Rule::K3sStopped, "k3s was stopped by hand on this machine", next),
-        WAITING,
+        WAITING_TICK,
     ))
 }
 

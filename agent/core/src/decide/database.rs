@@ -6,9 +6,9 @@
 
 use ring::digest::{SHA256, digest};
 
-use super::heal::VACANT;
+use super::heal::VACANCY_DELAY;
 use super::observed::{Observed, UnitSeen};
-use super::plan::{Act, K3sWanted, Plan, SOON, WAITING, acts, commits, discards, waits};
+use super::plan::{Act, FAST_TICK, K3sWanted, Plan, WAITING_TICK, acts, commits, discards, waits};
 use super::rules::{Case, Says};
 use crate::config::{HealingMode, Settings};
 use crate::core::{ClusterId, Datastore, Known, MemberSeen, Phase, Rule, Why};
@@ -180,16 +180,16 @@ pub(super) fn before_founding(seen: &Observed) -> Option<Plan> {
         let detail = "this machine asks the database whether it may create the cluster there";
         let why =
             Why::new(Rule::DatastoreFounder, detail, "only one machine creates a cluster in a database");
-        acts(Phase::Founding, why, vec![Act::HoldDatabase { instead }], SOON)
+        acts(Phase::Founding, why, vec![Act::HoldDatabase { instead }], FAST_TICK)
     };
     Some(match bar(seen)? {
         Blocker::Free => holds(None),
         Blocker::Taken(why) => match gone(seen) {
             Some(founder) => holds(Some(founder.to_owned())),
-            None => waits(Phase::Founding, why, WAITING),
+            None => waits(Phase::Founding, why, WAITING_TICK),
         },
         Blocker::Silent(why) | Blocker::Wrong(why) | Blocker::Restored(why) => {
-            waits(Phase::Founding, why, WAITING)
+            waits(Phase::Founding, why, WAITING_TICK)
         }
     })
 }
@@ -220,7 +220,7 @@ pub(super) fn gives_way(seen: &Observed) -> Option<Plan> {
         Data::None => {
             let detail = "this machine lets another one create the cluster";
             let why = Why::new(Rule::DatastoreFounder, detail, "the next machine continues");
-            Some(acts(Phase::Electing, why, vec![Act::FreeDatabase], SOON))
+            Some(acts(Phase::Electing, why, vec![Act::FreeDatabase], FAST_TICK))
         }
         _ => None,
     }
@@ -238,13 +238,13 @@ pub(super) fn parked(seen: &Observed) -> Option<Plan> {
     let running = matches!(seen.k3s.server_unit, Known::Yes(UnitSeen::Active | UnitSeen::Starting));
     match bar(seen)? {
         Blocker::Silent(_) if running => None,
-        Blocker::Silent(why) => Some(waits(Phase::Degraded, why, SOON)),
-        Blocker::Wrong(why) if running => Some(acts(Phase::Parked, why, vec![Act::Halt], SOON)),
-        Blocker::Wrong(why) => Some(waits(Phase::Parked, why, SOON)),
+        Blocker::Silent(why) => Some(waits(Phase::Degraded, why, FAST_TICK)),
+        Blocker::Wrong(why) if running => Some(acts(Phase::Parked, why, vec![Act::Halt], FAST_TICK)),
+        Blocker::Wrong(why) => Some(waits(Phase::Parked, why, FAST_TICK)),
         Blocker::Restored(why) => {
             let down = seen.is_stopped(Role::Server);
             let step = if down { Act::RaiseDatabase } else { Act::Halt };
-            Some(acts(Phase::Degraded, why, vec![step], SOON))
+            Some(acts(Phase::Degraded, why, vec![step], FAST_TICK))
         }
         Blocker::Free | Blocker::Taken(_) => None,
     }
@@ -308,7 +308,7 @@ pub(super) fn was_replaced(case: &Case<'_>) -> Option<Says> {
     let members = seen.k3s.members.yes()?;
     let mut others = seen.alive(certificate);
     others.retain(|name| *name != seen.node.name && members.iter().any(|member| member.node == *name));
-    if others.len() < settings.servers || seen.age(since) < VACANT {
+    if others.len() < settings.servers || seen.age(since) < VACANCY_DELAY {
         return None;
     }
     let reason = format!("its Node was removed, and there are {} servers without it", others.len());
@@ -325,7 +325,7 @@ pub(super) fn starts_alone(seen: &Observed, certificate: &Certificate, running: 
     let steps = vec![Act::Configure { wanted }, Act::Start { role: Role::Server }];
     let detail = "no server serves now, and the whole cluster is in the database";
     let mut plan =
-        acts(Phase::Joining, Why::new(Rule::K3sStarting, detail, "k3s starts from it"), steps, SOON);
+        acts(Phase::Joining, Why::new(Rule::K3sStarting, detail, "k3s starts from it"), steps, FAST_TICK);
     plan.why.splice(0..0, seen.k3s.trouble.iter().cloned());
     Some(plan)
 }

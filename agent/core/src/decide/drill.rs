@@ -1,7 +1,7 @@
 //! A drill on this server: k3s stays off until the drill's end, and then starts as usual.
 
 use super::heal::Off;
-use super::plan::{Act, SOON, acts};
+use super::plan::{Act, FAST_TICK, acts};
 use super::rules::{Case, Says};
 use crate::core::{Phase, Rule, Why};
 
@@ -17,7 +17,7 @@ pub(super) fn is_off(case: &Case<'_>) -> Option<Says> {
     let detail = format!("k3s is stopped here for a drill, for {} s more", hold.left(seen.now).as_secs() + 1);
     let why = Why::new(Rule::Drilling, detail, "it then starts by itself");
     let steps = case.runs().then_some(Act::Pause { costs_quorum });
-    Says::plan(acts(Phase::Degraded, why, steps.into_iter().collect(), SOON))
+    Says::plan(acts(Phase::Degraded, why, steps.into_iter().collect(), FAST_TICK))
 }
 
 #[cfg(test)]

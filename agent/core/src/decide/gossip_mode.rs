@@ -13,7 +13,7 @@ use crate::ledger::{Data, Record};
 
 /// How long a machine polls for listed founders, which may boot later. Then it gossips, because members of
 /// the first release do not answer polls.
-const BOOTS: Duration = Duration::from_secs(30);
+const FOUNDER_BOOT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whether this machine gossips before it has heard any peer.
 #[must_use]
@@ -50,7 +50,7 @@ pub fn should_gossip(seen: &Observed, settings: &Settings) -> bool {
             let mut founders = live().filter(|claim| settings.gives_vote(claim.address)).peekable();
             founders.peek().is_some() && founders.all(|claim| claim.answers)
         };
-        let new = seen.age(seen.watch.started) < BOOTS;
+        let new = seen.age(seen.watch.started) < FOUNDER_BOOT_TIMEOUT;
         if new || speaks_now && answer() {
             return false;
         }
@@ -177,7 +177,7 @@ mod tests {
         (view(&mut seen).asks, view(&mut seen).unanswered) = (true, true);
         seen.watch.started = seen.now;
         assert!(!should_gossip(&seen, &settings), "they may boot still");
-        seen.now = seen.watch.started + BOOTS;
+        seen.now = seen.watch.started + FOUNDER_BOOT_TIMEOUT;
         assert!(should_gossip(&seen, &settings), "nobody answered");
         view(&mut seen).asks = false;
         hears(&mut seen, Claim { answers: true, ..claim(4, &settings) }, &settings);

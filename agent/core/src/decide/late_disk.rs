@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::observed::Observed;
-use super::plan::{Plan, WAITING, discards, waits};
+use super::plan::{Plan, WAITING_TICK, discards, waits};
 use super::rules::Says;
 use crate::core::{Phase, Rule};
 use crate::founding::Certificate;
@@ -24,7 +24,7 @@ pub(super) fn waits_for_mount(seen: &Observed) -> Option<Says> {
         return None;
     }
     let phase = if is_member { Phase::Degraded } else { Phase::Preparing };
-    Says::plan(waits(phase, mount.why(), WAITING))
+    Says::plan(waits(phase, mount.why(), WAITING_TICK))
 }
 
 /// Moves aside a server's data of this very cluster that appears after the machine has given it up as lost. A

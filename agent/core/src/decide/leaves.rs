@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use super::heal::quorum::{self, MemberChange};
 use super::heal::{self, Remedy};
-use super::plan::{Act, SOON, WAITING, acts, ask_members, discards, waits};
+use super::plan::{Act, FAST_TICK, WAITING_TICK, acts, ask_members, discards, waits};
 use super::rules::{Case, Says, Step};
 use crate::core::{Datastore, MemberSeen, Phase, Rule, Why};
 use crate::gossip::{Ask, Role};
 
 /// How long an agent that leaves waits for a server that answers, so that its pods can be moved first: longer than k3s's own way to
 /// another server takes, and shorter than the notice of two minutes that clouds give.
-const UNHEARD: Duration = Duration::from_secs(30);
+const SERVER_ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An agent that leaves. The first rule that answers decides.
 const AGENT: &[Step] = &[waits_for_a_server, moves_its_pods, is_free];
@@ -61,11 +61,11 @@ fn waits_for_a_server(case: &Case<'_>) -> Option<Says> {
         return None;
     }
     let asked = seen.age(seen.heal.since.unheard);
-    let left = UNHEARD.checked_sub(asked).filter(|left| !left.is_zero())?;
+    let left = SERVER_ANSWER_TIMEOUT.checked_sub(asked).filter(|left| !left.is_zero())?;
     let detail = format!("this agent leaves ({}), and no server answers for its Node", reason(case));
     let next =
         format!("it retries for {} s more; then it leaves without moving its pods", left.as_secs() + 1);
-    Says::plan(waits(Phase::Degraded, Why::new(Rule::Leaving, detail, next), SOON))
+    Says::plan(waits(Phase::Degraded, Why::new(Rule::Leaving, detail, next), FAST_TICK))
 }
 
 fn moves_its_pods(case: &Case<'_>) -> Option<Says> {
@@ -78,7 +78,7 @@ fn moves_its_pods(case: &Case<'_>) -> Option<Says> {
     let remedy = Remedy::DrainSelf { name: seen.node.name.clone() };
     let idle = seen.heal.draining.as_ref() != Some(&seen.node.name);
     let steps = idle.then(|| Act::Heal { remedy, why: why.clone() });
-    Says::plan(acts(Phase::Degraded, why, steps.into_iter().collect(), WAITING))
+    Says::plan(acts(Phase::Degraded, why, steps.into_iter().collect(), WAITING_TICK))
 }
 
 fn is_free(case: &Case<'_>) -> Option<Says> {
@@ -150,7 +150,7 @@ fn asks_whether_it_was_removed(case: &Case<'_>) -> Option<Says> {
     let server = case.seen.target(case.certificate).filter(|_| case.seen.k3s.members.yes().is_none())?;
     let detail = "asking another server whether this member was removed";
     let why = Why::new(Rule::Leaving, detail, "then k3s is stopped here");
-    Says::plan(acts(Phase::Degraded, why, vec![ask_members(server, case.certificate)], SOON))
+    Says::plan(acts(Phase::Degraded, why, vec![ask_members(server, case.certificate)], FAST_TICK))
 }
 
 /// Its own list does not count: it may be the one that was left behind.
@@ -161,7 +161,7 @@ fn is_not_listed(case: &Case<'_>) -> Option<Says> {
     let ask = case.seen.target(case.certificate).map(|server| ask_members(server, case.certificate));
     let detail = "it is no longer in its own member list";
     let why = Why::new(Rule::Leaving, detail, "another server confirms it");
-    Says::plan(acts(Phase::Degraded, why, ask.into_iter().collect(), SOON))
+    Says::plan(acts(Phase::Degraded, why, ask.into_iter().collect(), FAST_TICK))
 }
 
 /// Two servers that rely on each other must not both leave. One that is already being removed goes first, or
@@ -198,10 +198,10 @@ fn is_removed(case: &Case<'_>) -> Option<Says> {
     let next = "its pods move away, its member is removed, then k3s is stopped here";
     let why = Why::new(Rule::Leaving, detail, next);
     let mine = seen.heal.nodes.yes().into_iter().flatten().find(|node| node.name == seen.node.name);
-    let stuck = mine.is_some_and(|node| seen.heal.going_for(node, seen.now) >= heal::REMOVING);
+    let stuck = mine.is_some_and(|node| seen.heal.going_for(node, seen.now) >= heal::REMOVAL_TIMEOUT);
     let remedy = Remedy::Demote { name: seen.node.name.clone(), uid: String::new(), stuck };
     let ask = seen.target(certificate).map(|server| ask_members(server, certificate));
     let steps = [Act::Heal { remedy, why: why.clone() }].into_iter().chain(ask).collect();
     // Not `serving`: the others must see what its cordon is for.
-    Says::plan(acts(Phase::Degraded, why, steps, WAITING))
+    Says::plan(acts(Phase::Degraded, why, steps, WAITING_TICK))
 }

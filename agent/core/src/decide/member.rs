@@ -3,7 +3,9 @@
 use super::heal::quorum::{self, MemberChange};
 use super::heal::{self, NodeSeen};
 use super::join::{give_up, removed, roles, server};
-use super::plan::{Act, K3sWanted, Plan, SOON, STEADY, WAITING, acts, commits, discards, waits};
+use super::plan::{
+    Act, FAST_TICK, K3sWanted, Plan, STEADY_TICK, WAITING_TICK, acts, commits, discards, waits,
+};
 use super::ready::{starting, waits_to_run};
 use super::rules::{Case, Says, Step, first};
 use super::{by_hand, database, drill, leaves};
@@ -58,7 +60,7 @@ fn has_lost_a_servers_data(case: &Case<'_>) -> Option<Says> {
     if !elsewhere && seen.target(certificate).is_none() {
         let detail = "this server's k3s data is not on its disk, and no other server serves";
         let next = "waits for the data or for a server; if its disk is mounted by hand, mount it";
-        return Says::plan(waits(Phase::Degraded, Why::new(Rule::DataMissing, detail, next), WAITING));
+        return Says::plan(waits(Phase::Degraded, Why::new(Rule::DataMissing, detail, next), WAITING_TICK));
     }
     let then = "k3s is stopped and its data moved aside, not deleted";
     Says::plan(discards(
@@ -96,12 +98,12 @@ fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     }
     if let Some(why) = split(case).or_else(|| by_hand::data_replaced(seen)) {
         // Not `serving`, so that operators and other machines notice.
-        let mut plan = waits(Phase::Degraded, why, STEADY);
+        let mut plan = waits(Phase::Degraded, why, STEADY_TICK);
         plan.why.push(serving(settings, role));
         plan.why.extend(notes);
         return plan;
     }
-    let mut plan = acts(Phase::Serving, serving(settings, role), keeps(case), STEADY);
+    let mut plan = acts(Phase::Serving, serving(settings, role), keeps(case), STEADY_TICK);
     plan.commit = learned(case);
     if case.is_server() {
         plan.acts.extend(heal::marks(seen));
@@ -162,7 +164,7 @@ fn comes_back(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     steps.extend(frees_a_name(case));
     steps.extend(database::takes_its_name(seen).filter(|_| case.is_server()));
     steps.extend(removed::asks(seen, certificate));
-    let mut plan = acts(phase, starting(seen, role), steps, SOON);
+    let mut plan = acts(phase, starting(seen, role), steps, FAST_TICK);
     heal::registers(seen, role, certificate, &mut plan);
     heal::goes_back(seen, role, &mut plan);
     // Report a lost quorum first, because it explains everything else.

@@ -55,7 +55,7 @@ pub use report::{Outcome, Report};
 pub use since::{Since, Watcher};
 
 use founding::{annul, trust};
-use plan::{WAITING, waits};
+use plan::{WAITING_TICK, waits};
 use rules::{Says, first};
 
 use crate::config::Settings;
@@ -104,7 +104,7 @@ pub fn decide(seen: &Observed, settings: &Settings) -> Plan {
     if let Some(next) = &plan.commit
         && let Err(why) = annul::gives_up(seen, settings, next)
     {
-        plan = waits(Phase::Degraded, why, WAITING);
+        plan = waits(Phase::Degraded, why, WAITING_TICK);
     }
     firewall::explain(seen, &mut plan);
     let stalled = progress::stalled(seen, &plan);
@@ -140,7 +140,7 @@ fn keep_node_name(seen: &Observed, plan: &mut Plan) {
 }
 
 /// Most peers kept for a cold start.
-const REMEMBERED: usize = 64;
+const MAX_REMEMBERED_PEERS: usize = 64;
 
 /// Saves live peers and voters in the ledger, along with any other write and once this node serves. A cold
 /// start then works without seeds, and a recovery can be checked against the voters.
@@ -159,7 +159,7 @@ fn remember(seen: &Observed, plan: &mut Plan) {
         kept.is_some_and(|kept| kept.name == peer.claim.name && kept.address == peer.gossip_address)
     };
     let stands = |(id, kept): (&NodeId, &Remembered)| kept.voter == votes(id);
-    if live().take(REMEMBERED).all(is_known) && known.iter().all(stands) {
+    if live().take(MAX_REMEMBERED_PEERS).all(is_known) && known.iter().all(stands) {
         return;
     }
     let one = |peer: &Peer| {
@@ -167,12 +167,12 @@ fn remember(seen: &Observed, plan: &mut Plan) {
         let voter = votes(&claim.owner);
         (claim.owner.clone(), Remembered { name: claim.name.clone(), address: peer.gossip_address, voter })
     };
-    let mut peers: BTreeMap<NodeId, Remembered> = live().take(REMEMBERED).map(one).collect();
+    let mut peers: BTreeMap<NodeId, Remembered> = live().take(MAX_REMEMBERED_PEERS).map(one).collect();
     for (id, peer) in known {
         // A peer that came back under another identity has the same address: only the newer one is kept.
         let superseded = peers.values().any(|newer| newer.address == peer.address);
         let voter = votes(id);
-        if voter || (!superseded && peers.len() < REMEMBERED) {
+        if voter || (!superseded && peers.len() < MAX_REMEMBERED_PEERS) {
             peers.entry(id.clone()).or_insert_with(|| Remembered { voter, ..peer.clone() });
         }
     }

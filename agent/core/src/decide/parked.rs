@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::observed::Observed;
-use super::plan::{Plan, STEADY, WAITING, waits};
+use super::plan::{Plan, STEADY_TICK, WAITING_TICK, waits};
 use super::retired;
 use super::rules::{Check, Says};
 use crate::config::Settings;
@@ -40,7 +40,7 @@ fn cluster_was_renamed(seen: &Observed, settings: &Settings) -> Option<Says> {
         format!("this machine belongs to cluster {old:?}, and the configuration says {:?}", settings.cluster);
     let next = "put the old name back, and restart muster: a cluster keeps its name for life. Only to move this \
                 one machine to another cluster: muster reset";
-    parks(Why::new(Rule::ClusterRenamed, detail, next), STEADY)
+    parks(Why::new(Rule::ClusterRenamed, detail, next), STEADY_TICK)
 }
 
 fn disk_was_rolled_back(seen: &Observed, _: &Settings) -> Option<Says> {
@@ -52,19 +52,19 @@ fn disk_was_rolled_back(seen: &Observed, _: &Settings) -> Option<Says> {
     );
     let next = "another machine runs with a copy of this disk, or this disk was rolled back; make the copy a new \
                 node: run muster reset there";
-    parks(Why::new(Rule::IdentityCloned, detail, next), STEADY)
+    parks(Why::new(Rule::IdentityCloned, detail, next), STEADY_TICK)
 }
 
 fn has_a_twin(seen: &Observed, _: &Settings) -> Option<Says> {
     let detail = seen.peers.twin.then_some("another machine uses this machine's identity")?;
     let next = "a copy of this disk runs elsewhere; make the copy a new node: run muster reset there";
-    parks(Why::new(Rule::IdentityCloned, detail, next), STEADY)
+    parks(Why::new(Rule::IdentityCloned, detail, next), STEADY_TICK)
 }
 
 fn has_left(seen: &Observed, _: &Settings) -> Option<Says> {
     let leave = seen.heal.requests.leave.as_ref().filter(|_| seen.record.data == Data::None)?;
     let next = "it stays out, also after a reboot. To join again: muster leave --cancel";
-    parks(Why::new(Rule::LeftCluster, leave.reason.clone(), next), STEADY)
+    parks(Why::new(Rule::LeftCluster, leave.reason.clone(), next), STEADY_TICK)
 }
 
 /// A machine that is joining and has nothing on its disk counts as new: k3s would refuse it forever.
@@ -76,7 +76,7 @@ fn name_is_taken(seen: &Observed, _: &Settings) -> Option<Says> {
     let other = seen.live().find(|c| c.name == seen.node.name && c.address != seen.node.address)?;
     let detail = format!("{} at {} has the same name as this node", other.name, other.address);
     let next = "give every machine a host name of its own, or set node-name; continues by itself";
-    let mut plan = waits(Phase::Parked, Why::new(Rule::DuplicateName, detail, next), WAITING);
+    let mut plan = waits(Phase::Parked, Why::new(Rule::DuplicateName, detail, next), WAITING_TICK);
     // A name from an earlier membership would overrule the new host name.
     let released = || Box::new(Record { node_name: None, ..Record::clone(&seen.record) });
     plan.commit = seen.record.node_name.is_some().then(released);
@@ -86,11 +86,11 @@ fn name_is_taken(seen: &Observed, _: &Settings) -> Option<Says> {
 /// If two machines have one address, nobody can prove which of them serves a founder's CA.
 fn address_is_shared(seen: &Observed, _: &Settings) -> Option<Says> {
     let shared = seen.host.short.iter().find(|why| why.rule == Rule::AddressShared);
-    parks(shared.filter(|_| seen.record.data == Data::None)?.clone(), WAITING)
+    parks(shared.filter(|_| seen.record.data == Data::None)?.clone(), WAITING_TICK)
 }
 
 fn host_is_unfit(seen: &Observed, _: &Settings) -> Option<Says> {
-    let plan = waits(Phase::Parked, seen.host.blocks_all.first()?.clone(), WAITING);
+    let plan = waits(Phase::Parked, seen.host.blocks_all.first()?.clone(), WAITING_TICK);
     Says::plan(Plan { why: seen.host.blocks_all.clone(), ..plan })
 }
 
@@ -100,7 +100,7 @@ fn has_unclaimed_data(seen: &Observed, _: &Settings) -> Option<Says> {
     let next = "a cluster may depend on it, so nothing is changed here. If Muster ran here before, put its state \
                 directory back as it was last. Only if nobody needs the data any more, make this machine a new \
                 node: muster reset";
-    parks(Why::new(Rule::UnclaimedData, detail, next), STEADY)
+    parks(Why::new(Rule::UnclaimedData, detail, next), STEADY_TICK)
 }
 
 #[cfg(test)]

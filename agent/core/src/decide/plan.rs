@@ -190,11 +190,11 @@ pub struct Plan {
 }
 
 /// The tick interval during local work that does not wake the agent when it ends.
-pub(super) const SOON: Duration = Duration::from_millis(250);
+pub(super) const FAST_TICK: Duration = Duration::from_millis(250);
 /// The tick interval while waiting for peers, whose claims also wake the agent.
-pub(super) const WAITING: Duration = Duration::from_secs(1);
+pub(super) const WAITING_TICK: Duration = Duration::from_secs(1);
 /// The pace of a node that serves.
-pub(super) const STEADY: Duration = Duration::from_secs(5);
+pub(super) const STEADY_TICK: Duration = Duration::from_secs(5);
 
 /// A plan that only waits.
 pub(super) fn waits(phase: Phase, why: Why, wake: Duration) -> Plan {

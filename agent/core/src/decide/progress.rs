@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::observed::Observed;
-use super::plan::{Plan, STEADY, waits};
+use super::plan::{Plan, STEADY_TICK, waits};
 use crate::core::{Phase, ResolvedBy, Rule, Why};
 
 /// Failed attempts to join that follow each other without a pause.
@@ -26,7 +26,7 @@ pub(super) fn backs_off(seen: &Observed) -> Option<Plan> {
     let detail = format!("this machine has moved its data aside {failed} times without becoming Ready");
     let next =
         format!("it pauses for {} s before the next attempt. For the cause: muster log", pause.as_secs());
-    Some(waits(Phase::Joining, Why::new(Rule::NoProgress, detail, next), STEADY))
+    Some(waits(Phase::Joining, Why::new(Rule::NoProgress, detail, next), STEADY_TICK))
 }
 
 /// Asks for a person when a wait that should end by itself has not. The plan's steps stay as they are.

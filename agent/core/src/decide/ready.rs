@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use super::observed::{Binary, Observed};
-use super::plan::{Plan, SOON, WAITING, waits};
+use super::plan::{FAST_TICK, Plan, WAITING_TICK, waits};
 use crate::core::{Datastore, Known, Phase, ResolvedBy, Rule, Why};
 use crate::gossip::{Claim, Role};
 
@@ -29,8 +29,8 @@ pub(super) fn lacks_binary(seen: &Observed) -> Option<Why> {
 
 /// What is waited for before k3s can run at all.
 pub(super) fn waits_to_run(seen: &Observed) -> Option<Plan> {
-    let host = lacks_host(seen).map(|why| waits(Phase::Preparing, why, SOON));
-    host.or_else(|| Some(waits(Phase::Preparing, lacks_binary(seen)?, WAITING)))
+    let host = lacks_host(seen).map(|why| waits(Phase::Preparing, why, FAST_TICK));
+    host.or_else(|| Some(waits(Phase::Preparing, lacks_binary(seen)?, WAITING_TICK)))
 }
 
 /// Names the one fact that k3s has not shown yet.

@@ -12,7 +12,7 @@ use crate::founding::OpenRequest;
 use crate::ledger::Record;
 
 /// How long a request to give data up is valid, in seconds.
-const LASTS: u64 = 300;
+const REQUEST_LIFETIME: u64 = 300;
 
 /// The moment at which a request is read.
 #[derive(Debug, Clone, Copy)]
@@ -26,7 +26,7 @@ pub struct ReadAt {
 impl ReadAt {
     /// A clock that was set back does not make a request last longer.
     fn is_recent(&self, unix: i64) -> bool {
-        self.unix.abs_diff(unix) <= LASTS
+        self.unix.abs_diff(unix) <= REQUEST_LIFETIME
     }
 }
 

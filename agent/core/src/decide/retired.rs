@@ -1,7 +1,7 @@
 //! A machine whose token its cluster does not use any more: it comes from an old image, or was off while the token was changed.
 
 use super::observed::Observed;
-use super::plan::{Plan, STEADY, commits, waits};
+use super::plan::{Plan, STEADY_TICK, commits, waits};
 use crate::config::Settings;
 use crate::core::{Phase, Rule, Why};
 use crate::ledger::Record;
@@ -26,7 +26,7 @@ pub(super) fn parks(seen: &Observed, settings: &Settings) -> Option<Plan> {
     let detail = "the cluster's token was changed, and this machine has the old one. It creates no cluster";
     let why = Why::new(Rule::TokenRetired, detail, NEXT);
     match (noted, heard) {
-        (true, _) => Some(waits(Phase::Parked, why, STEADY)),
+        (true, _) => Some(waits(Phase::Parked, why, STEADY_TICK)),
         (false, true) => {
             let next = Record { retired_token: Some(own), ..Record::clone(record) };
             Some(commits(Phase::Parked, why, next))

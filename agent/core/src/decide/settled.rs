@@ -2,7 +2,7 @@
 
 use super::database;
 use super::observed::Observed;
-use super::plan::{Act, SOON, STEADY, acts, commits, waits};
+use super::plan::{Act, FAST_TICK, STEADY_TICK, acts, commits, waits};
 use super::rules::Says;
 use crate::config::Settings;
 use crate::core::{Phase, Rule, Why};
@@ -23,7 +23,7 @@ pub(super) fn two_clusters(seen: &Observed, settings: &Settings) -> Option<Says>
         record.era
     );
     let next = "Muster changes nothing; decide which cluster stays";
-    Says::plan(waits(Phase::Parked, Why::new(Rule::TwoClusters, detail, next), STEADY))
+    Says::plan(waits(Phase::Parked, Why::new(Rule::TwoClusters, detail, next), STEADY_TICK))
 }
 
 pub(super) fn moves_data_aside(seen: &Observed) -> Option<Says> {
@@ -45,7 +45,7 @@ pub(super) fn moves_data_aside(seen: &Observed) -> Option<Says> {
         return Says::plan(commits(Phase::Joining, why(Rule::ProvisionalDiscarded), next));
     }
     let step = Act::Discard { number: seen.record.next_discarded() };
-    Says::plan(acts(Phase::Joining, why(Rule::Discarding), vec![step], SOON))
+    Says::plan(acts(Phase::Joining, why(Rule::Discarding), vec![step], FAST_TICK))
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ use crate::gossip::{Claim, Role};
 use crate::ledger::{Data, Record};
 
 /// Agents restart one at a time, so that one of them always holds the API's address.
-const APART: Duration = Duration::from_secs(15);
+const RESTART_SPACING: Duration = Duration::from_secs(15);
 
 type TokenRule = fn(&Observed, &Settings, &TokenSeen) -> Option<TokenStep>;
 
@@ -69,7 +69,7 @@ fn advances(seen: &Observed, settings: &Settings, own: &TokenSeen) -> Option<Tok
 fn restarts(seen: &Observed, _: &Settings, own: &TokenSeen) -> Option<TokenStep> {
     let next = own.next.as_ref().filter(|next| next.stage == Stage::Done && next.id != own.began)?;
     let place = awaited(seen, next).iter().filter(|claim| claim.owner < seen.node.id).count();
-    let wait = APART * (1 + u32::try_from(place.min(9)).unwrap_or_default());
+    let wait = RESTART_SPACING * (1 + u32::try_from(place.min(9)).unwrap_or_default());
     (!own.restarts).then_some(TokenStep::RestartAfter(wait))
 }
 

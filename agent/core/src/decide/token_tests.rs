@@ -130,7 +130,7 @@ fn a_server_goes_from_asking_to_its_restart() {
     assert_eq!(step(at(Stage::Known), &[known]), Some(TokenStep::Reach(Stage::Used)));
     assert_eq!(step(at(Stage::Used), &[used, known]), None);
     assert_eq!(step(at(Stage::Used), &[used, used]), Some(TokenStep::Reach(Stage::Done)));
-    assert_eq!(step(at(Stage::Done), &[used, used]), Some(TokenStep::RestartAfter(APART)));
+    assert_eq!(step(at(Stage::Done), &[used, used]), Some(TokenStep::RestartAfter(RESTART_SPACING)));
     assert_eq!(step(TokenSeen { restarts: true, ..at(Stage::Done) }, &[used, used]), None);
 }
 

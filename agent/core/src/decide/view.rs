@@ -25,7 +25,7 @@ const REMOVED: [Rule; 6] = [
 ];
 
 /// How long a member must run without a vote before the others are asked whether it is one: longer than a start takes.
-const VOTELESS: Duration = Duration::from_secs(30);
+const VOTELESS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The others.
 impl Observed {
@@ -247,7 +247,7 @@ impl Observed {
             self.record.data,
             Data::Member { role: Role::Server, .. } | Data::Joining { role: Role::Server, .. }
         );
-        member && self.age(self.watch.voteless_since) >= VOTELESS
+        member && self.age(self.watch.voteless_since) >= VOTELESS_TIMEOUT
     }
 
     /// Whether this member cannot take part: k3s says so, or it has run for long without a vote.

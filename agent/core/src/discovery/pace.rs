@@ -29,7 +29,7 @@ impl Pace {
 }
 
 /// Longest pause that a source can ask for.
-const MOST: Duration = Duration::from_secs(600);
+const MAX_PAUSE: Duration = Duration::from_secs(600);
 
 /// The pause after a request. It doubles each time since the group was last complete; in a complete group it
 /// is `settled`. It varies by a fifth at random, so that machines that start together do not ask together. It
@@ -39,7 +39,7 @@ pub fn pause(pace: &Pace, times: u32, settled: bool, wish: Option<Duration>, dic
     let doubled = pace.first.saturating_mul(1 << times.min(16)).min(pace.longest);
     let base = if settled { pace.settled } else { doubled };
     let jittered = base.saturating_mul(80 + u32::try_from(dice % 41).unwrap_or(20)) / 100;
-    jittered.max(wish.unwrap_or_default().min(MOST))
+    jittered.max(wish.unwrap_or_default().min(MAX_PAUSE))
 }
 
 /// The pause between greetings while too few peers are known: half a second, doubled each time, up to ten
@@ -132,8 +132,8 @@ mod tests {
             let wish = wish.map(Duration::from_secs);
             let paused = pause(&PACE, times, settled, wish, dice);
             let even = pause(&PACE, times, settled, None, 20);
-            prop_assert!(paused >= even * 8 / 10 && paused <= (even * 12 / 10).max(MOST));
-            prop_assert!(paused >= wish.unwrap_or_default().min(MOST));
+            prop_assert!(paused >= even * 8 / 10 && paused <= (even * 12 / 10).max(MAX_PAUSE));
+            prop_assert!(paused >= wish.unwrap_or_default().min(MAX_PAUSE));
         }
 
         /// Two halves that lost each other: if both thought that they are complete, only the slow check would

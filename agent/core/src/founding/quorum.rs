@@ -27,13 +27,13 @@ pub const fn votes_among(identities: usize) -> usize {
 }
 
 /// Machines that may be wiped or replaced before the cluster exists, where three founders or more are listed.
-const REPLACED: usize = 2;
+const REPLACEABLE_FOUNDERS: usize = 2;
 
 /// Votes that a certificate needs where the machines that may vote are listed. A listed machine that is wiped votes as a new identity:
 /// of three machines or more, two may be. Fewer machines all vote, since one alone must not choose.
 #[must_use]
 pub const fn votes_of_list(listed: usize) -> usize {
-    let votes = votes_among(listed + REPLACED);
+    let votes = votes_among(listed + REPLACEABLE_FOUNDERS);
     if votes < listed { votes } else { listed }
 }
 
@@ -125,7 +125,10 @@ mod tests {
         let votes = |listed| votes_of_list(listed);
         assert_eq!([1, 2, 3, 4, 5, 6, 7, 15].map(votes), [1, 2, 3, 4, 4, 5, 5, 9]);
         for listed in 3..=100 {
-            assert!(listed + REPLACED <= most_voters(votes(listed)) && votes(listed) <= listed, "{listed}");
+            assert!(
+                listed + REPLACEABLE_FOUNDERS <= most_voters(votes(listed)) && votes(listed) <= listed,
+                "{listed}"
+            );
         }
         for machines in 1..=500 {
             assert!(machines <= most_voters(votes_among(machines)), "{machines}");

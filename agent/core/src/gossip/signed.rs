@@ -12,8 +12,8 @@ use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 
 use crate::core::NodeId;
 
-const PUBLIC: usize = 43;
-const SIGNATURE: usize = 86;
+const PUBLIC_KEY_CHARS: usize = 43;
+const SIGNATURE_CHARS: usize = 86;
 
 /// Why a value does not count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -50,7 +50,7 @@ impl Signer {
     #[must_use]
     pub fn sign(&self, cluster: &str, key: &str, text: &str) -> String {
         let signature = self.key.sign(&statement(cluster, key, text));
-        let mut value = String::with_capacity(PUBLIC + SIGNATURE + 2 + text.len());
+        let mut value = String::with_capacity(PUBLIC_KEY_CHARS + SIGNATURE_CHARS + 2 + text.len());
         URL_SAFE_NO_PAD.encode_string(self.key.public_key(), &mut value);
         value.push('.');
         URL_SAFE_NO_PAD.encode_string(signature, &mut value);
@@ -75,7 +75,7 @@ pub fn open<'a>(cluster: &str, key: &str, value: &'a str) -> Result<(NodeId, &'a
     let (Some(public), Some(signature), Some(text)) = (parts.next(), parts.next(), parts.next()) else {
         return Err(SignatureError::Malformed);
     };
-    if public.len() != PUBLIC || signature.len() != SIGNATURE {
+    if public.len() != PUBLIC_KEY_CHARS || signature.len() != SIGNATURE_CHARS {
         return Err(SignatureError::Malformed);
     }
     let decode = |part| URL_SAFE_NO_PAD.decode(part).map_err(|_| SignatureError::Malformed);

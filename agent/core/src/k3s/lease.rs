@@ -4,7 +4,7 @@
 //! changed its Lease for a whole duration, by the observer's own monotonic clock, has lost it; a holder stops
 //! acting well before that. Every write carries the version it read, so that of two writers one is refused.
 //!
-//! Servers of different versions share the Lease, each with its own times: `DURATION` never gets shorter and `ACTS` never longer than in
+//! Servers of different versions share the Lease, each with its own times: `DURATION` never gets shorter and `AUTHORITY_PERIOD` never longer than in
 //! version 0.1.0, or two of them would act at one time.
 
 use std::time::Duration;
@@ -18,23 +18,23 @@ pub const FLOATING: &str = "muster-address";
 /// How long a holder keeps it without renewing.
 pub const DURATION: Duration = Duration::from_secs(15);
 /// How often a holder renews.
-pub const RENEW: Duration = Duration::from_secs(3);
+pub const RENEW_INTERVAL: Duration = Duration::from_secs(3);
 /// How long after its last renewal a holder still acts: well before anybody else may take the Lease.
-pub const ACTS: Duration = Duration::from_secs(9);
+pub const AUTHORITY_PERIOD: Duration = Duration::from_secs(9);
 
 /// The times of a Lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Times {
     /// As [`DURATION`].
     pub duration: Duration,
-    /// As [`RENEW`].
+    /// As [`RENEW_INTERVAL`].
     pub renew: Duration,
-    /// As [`ACTS`].
+    /// As [`AUTHORITY_PERIOD`].
     pub acts: Duration,
 }
 
 /// Of healing, and of the turn to restart.
-pub const HEALS: Times = Times { duration: DURATION, renew: RENEW, acts: ACTS };
+pub const HEALS: Times = Times { duration: DURATION, renew: RENEW_INTERVAL, acts: AUTHORITY_PERIOD };
 /// Of the floating address. Its holder's 8 seconds outlast most elections of etcd, so that requests wait instead of failing.
 pub const FLOATS: Times =
     Times { duration: Duration::from_secs(10), renew: Duration::from_secs(1), acts: Duration::from_secs(8) };
@@ -199,10 +199,12 @@ mod tests {
     #[test]
     fn the_holders_last_act_lies_before_the_next_holders_first_in_every_version() {
         let (first_duration, first_acts) = (at(15), at(9));
-        for (acts, duration) in [(ACTS, DURATION), (ACTS, first_duration), (first_acts, DURATION)] {
-            assert!(acts + RENEW < duration, "{acts:?} {duration:?}");
+        for (acts, duration) in
+            [(AUTHORITY_PERIOD, DURATION), (AUTHORITY_PERIOD, first_duration), (first_acts, DURATION)]
+        {
+            assert!(acts + RENEW_INTERVAL < duration, "{acts:?} {duration:?}");
         }
-        assert!(DURATION >= first_duration && ACTS <= first_acts);
+        assert!(DURATION >= first_duration && AUTHORITY_PERIOD <= first_acts);
         // The kernel takes an address away up to 0.3 s late.
         assert!(FLOATS.acts + FLOATS.renew < FLOATS.duration);
     }

@@ -11,9 +11,9 @@ use chitchat::ChitchatId;
 use tokio::time::Instant;
 
 /// Advances of a heartbeat before its node counts as live: the first may be an old copy of a dead node's.
-const ADVANCES: u8 = 2;
+const REQUIRED_HEARTBEATS: u8 = 2;
 /// Times that a member just heard of is greeted to see its heartbeat advance.
-const GREETINGS: u8 = 3;
+const MAX_GREETINGS: u8 = 3;
 /// Intervals without a sign of life after which a node is asked directly: in a group of forty news of a heartbeat takes two rounds, and at 10%
 /// loss one of them is often lost.
 const SUSPECT: f64 = 1.5;
@@ -26,7 +26,7 @@ const ANSWER: f64 = 1.5;
 const PINGS_PER_INTERVAL: u32 = 8;
 
 /// Pings to a node that may be back, each time its heartbeat advances.
-const RETURNS: u8 = 6;
+const RETURN_PINGS: u8 = 6;
 
 struct Heartbeat {
     heartbeat: u64,
@@ -46,11 +46,11 @@ struct Heartbeat {
 
 impl Heartbeat {
     fn is_live(&self, now: Instant, answer: Duration) -> bool {
-        self.advances >= ADVANCES && now <= self.suspect + answer
+        self.advances >= REQUIRED_HEARTBEATS && now <= self.suspect + answer
     }
 
     fn may_return(&self) -> bool {
-        self.returns && self.asked < RETURNS
+        self.returns && self.asked < RETURN_PINGS
     }
 
     fn lives(&mut self, now: Instant) {
@@ -78,7 +78,7 @@ impl FailureDetector {
         match self.beats.get_mut(id) {
             Some(beat) if heartbeat > beat.heartbeat => {
                 // A new node has no stale heartbeats.
-                let may_be_old = may_be_old && beat.advances >= ADVANCES;
+                let may_be_old = may_be_old && beat.advances >= REQUIRED_HEARTBEATS;
                 beat.heartbeat = heartbeat;
                 beat.advances = beat.advances.saturating_add(1);
                 if !may_be_old {
@@ -202,7 +202,7 @@ impl FailureDetector {
 }
 
 fn is_stranger(beat: &Heartbeat) -> bool {
-    beat.advances < ADVANCES && beat.greetings < GREETINGS
+    beat.advances < REQUIRED_HEARTBEATS && beat.greetings < MAX_GREETINGS
 }
 
 #[cfg(test)]
@@ -325,7 +325,10 @@ mod tests {
         detector.beat(later, &id("dead"), 7, true);
         assert!(!detector.is_beating(later, &id("dead")));
         assert_eq!((detector.suspects(later).len(), detector.due(later)), (1, Some(later)), "it may be back");
-        assert_eq!((0..RETURNS).map(|_| detector.count_ping(later, &id("dead"))).last(), Some(RETURNS));
+        assert_eq!(
+            (0..RETURN_PINGS).map(|_| detector.count_ping(later, &id("dead"))).last(),
+            Some(RETURN_PINGS)
+        );
         assert!(detector.suspects(later).is_empty() && detector.due(later).is_none(), "it is not");
         detector.beat(later, &id("dead"), 8, true);
         detector.answered(later, |_| true);

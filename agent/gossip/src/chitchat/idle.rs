@@ -12,9 +12,9 @@ const IDLE_AFTER: u32 = 10;
 /// The number of members that watch each one.
 const WATCHERS: usize = 2;
 /// Unanswered pings after which the alarm is raised and the group stops being idle.
-const ALARM: u8 = 5;
+const ALARM_THRESHOLD: u8 = 5;
 /// Intervals after an idle period in which heartbeats may still be stale.
-const RECENT: u32 = 10;
+const STALE_INTERVALS: u32 = 10;
 
 /// Whether this member is idle.
 pub(super) struct Idle {
@@ -44,16 +44,16 @@ impl Idle {
 
     /// Whether it was idle a moment ago.
     pub(super) fn was_idle_recently(&self, now: Instant) -> bool {
-        self.rested.is_some_and(|rested| now.duration_since(rested) <= self.interval * RECENT)
+        self.rested.is_some_and(|rested| now.duration_since(rested) <= self.interval * STALE_INTERVALS)
     }
 
     /// Records unanswered pings, and returns whether to raise the alarm.
     pub(super) fn unanswered(&mut self, now: Instant, times: u8) -> bool {
-        if times >= ALARM {
+        if times >= ALARM_THRESHOLD {
             self.disturb(now);
         }
         // Raise it twice, in case the first is lost.
-        times == ALARM || times == ALARM + 2
+        times == ALARM_THRESHOLD || times == ALARM_THRESHOLD + 2
     }
 }
 

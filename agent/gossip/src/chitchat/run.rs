@@ -31,14 +31,14 @@ const DEAD_GRACE: Duration = Duration::from_secs(15 * 60);
 const PHI: f64 = 8.0;
 /// Longest time between two heartbeats that chitchat learns from, in intervals, and what it expects at first:
 /// in an idle group news of a heartbeat takes a while.
-const SLOWEST: u32 = 300;
-const USUAL: u32 = 5;
+const MAX_HEARTBEAT_GAP: u32 = 300;
+const USUAL_HEARTBEAT_GAP: u32 = 5;
 /// Samples of the detector for each peer, instead of 1,000: 8 KB less each.
 const SAMPLES: usize = 30;
 /// How long news from others is collected before it is passed on, in milliseconds, at most.
 const FORWARD_MS: u64 = 8;
 /// Time between two greetings of members just heard of.
-const ACQUAINT: Duration = Duration::from_millis(20);
+const GREETING_INTERVAL: Duration = Duration::from_millis(20);
 /// Ticks between two greetings of a member that chitchat has forgotten: a partition may outlast its memory.
 const REMIND_TICKS: u64 = 10;
 /// Time between two log lines about dropped datagrams.
@@ -47,7 +47,7 @@ const LOG_EVERY: Duration = Duration::from_secs(60);
 /// agents that know no pings.
 const PINGS_BEFORE_GREETING: u8 = 4;
 /// Versions above this leave no room to count on: only a hostile member writes them.
-const POISONED: u64 = u64::MAX / 2;
+const MAX_VERSION: u64 = u64::MAX / 2;
 
 pub(crate) struct Run {
     pub(crate) shared: Arc<GossipState>,
@@ -210,8 +210,8 @@ fn config(run: &Run) -> ChitchatConfig {
         failure_detector_config: FailureDetectorConfig::new(
             PHI,
             SAMPLES,
-            interval * SLOWEST,
-            interval * USUAL,
+            interval * MAX_HEARTBEAT_GAP,
+            interval * USUAL_HEARTBEAT_GAP,
             DEAD_GRACE,
         ),
         marked_for_deletion_grace_period: DEAD_GRACE,
@@ -226,7 +226,7 @@ impl Driver {
         let Some(published) = self.run.shared.published() else { return Ok(()) };
         let mut chitchat = self.chitchat.lock().await;
         let state = chitchat.self_node_state();
-        if state.max_version() > POISONED {
+        if state.max_version() > MAX_VERSION {
             return Err(Ended::Poisoned);
         }
         let before = state.max_version();
@@ -287,7 +287,7 @@ impl Driver {
             self.rounds.want(now, Duration::from_millis(1 + self.dice.roll() % FORWARD_MS));
         }
         if self.detector.has_strangers() {
-            self.rounds.want(now, ACQUAINT);
+            self.rounds.want(now, GREETING_INTERVAL);
         }
         let retired = shared.link.is_retired() && !shared.view.borrow().retired;
         if news || changed || retired {
@@ -329,7 +329,7 @@ impl Driver {
         }
         for (id, state) in states {
             if *id == self.own {
-                look.poisoned = state.max_version() > POISONED;
+                look.poisoned = state.max_version() > MAX_VERSION;
             } else {
                 look.heartbeats.push((id.clone(), state.heartbeat().into()));
             }
@@ -399,7 +399,7 @@ impl Driver {
             self.greet(target);
         }
         if self.detector.has_strangers() {
-            self.rounds.want(Instant::now(), ACQUAINT);
+            self.rounds.want(Instant::now(), GREETING_INTERVAL);
         }
     }
 

@@ -27,12 +27,12 @@ use muster_core::core::lock;
 /// Replies waiting to be sent; more are dropped, as a network would.
 const MAX_OUTBOX: usize = 512;
 /// How long a member's last datagram proves its address. Kubernetes takes longer to notice a silent machine.
-const RECENT: Duration = Duration::from_secs(30);
+const ADDRESS_PROOF_LIFETIME: Duration = Duration::from_secs(30);
 /// Receive errors in a row after which the socket is taken for broken.
 const MAX_ERRORS: u32 = 64;
 /// Intervals between two of chitchat's own rounds in an idle group: they repair what was lost of the last
 /// news.
-const REST: u32 = 10;
+const IDLE_ROUND_INTERVALS: u32 = 10;
 /// Compressed blocks in one message. Each may unpack to 64 KiB; chitchat fills a block with 16 KiB, and its largest message holds some
 /// 25 of them. Without a bound one message unpacks to gigabytes.
 const MAX_BLOCKS: usize = 64;
@@ -108,7 +108,8 @@ impl Throttle {
         if !self.live.contains(&to) {
             return true;
         }
-        let (intervals, most) = if self.is_idle { (REST, 1) } else { (1, greetings(self.live.len())) };
+        let (intervals, most) =
+            if self.is_idle { (IDLE_ROUND_INTERVALS, 1) } else { (1, greetings(self.live.len())) };
         let round = self.interval * (2 * intervals - 1) / 2;
         if self.since.is_none_or(|since| now.duration_since(since) >= round) {
             self.since = Some(now);
@@ -237,8 +238,12 @@ impl TransportState {
 
     /// Addresses from which members have spoken recently.
     pub(crate) fn speakers(&self) -> BTreeSet<IpAddr> {
-        let mut speakers = self.sealer().speakers(self.now(), RECENT);
-        speakers.extend(self.clients().into_iter().flat_map(|clients| clients.speakers(self.now(), RECENT)));
+        let mut speakers = self.sealer().speakers(self.now(), ADDRESS_PROOF_LIFETIME);
+        speakers.extend(
+            self.clients()
+                .into_iter()
+                .flat_map(|clients| clients.speakers(self.now(), ADDRESS_PROOF_LIFETIME)),
+        );
         speakers
     }
 

@@ -16,7 +16,7 @@ use muster_core::core::NodeId;
 use muster_core::founding::{Certificate, PermissionClaim};
 
 /// Machines remembered.
-const MOST: usize = 10_000;
+const MAX_CLIENTS: usize = 10_000;
 /// Silent ones remembered.
 const MOST_SILENT: usize = 500;
 /// How long a poll may be overdue before the machine counts as silent.
@@ -134,7 +134,7 @@ impl Clients {
     }
 
     fn has_room(&mut self) -> bool {
-        if self.list.len() < MOST {
+        if self.list.len() < MAX_CLIENTS {
             return true;
         }
         let silent = self.list.iter().find(|(_, client)| !client.live).map(|(id, _)| id.clone());

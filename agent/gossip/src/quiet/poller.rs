@@ -26,13 +26,13 @@ const REPLY_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// polls it.
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// How long a machine that has just started asks before it gossips, if nobody answers: members of the first release do not.
-const NOBODY: Duration = Duration::from_secs(5);
+const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The same after it has had a reply. The first machines to gossip then answer the others.
-const SILENCE: Duration = Duration::from_secs(60);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The most addresses from discovery to remember.
-const MET: usize = 64;
+const MAX_DISCOVERED: usize = 64;
 /// Servers that hear of a new claim at once.
-const NEWS: usize = 5;
+const NEWS_FANOUT: usize = 5;
 /// Most servers that are asked in turn.
 const MAX_SERVERS: usize = 12;
 
@@ -80,7 +80,7 @@ pub(in super::super) async fn run(
         steady: false,
         alone: Instant::now(),
     };
-    asker.alone = Instant::now() + asker.jittered(NOBODY);
+    asker.alone = Instant::now() + asker.jittered(FIRST_ANSWER_TIMEOUT);
     // Servers that knew this machine as a member would miss it until its turn comes.
     asker.tell_news().await;
     loop {
@@ -147,7 +147,7 @@ impl MemberPoller {
             return;
         }
         if !self.met.contains(&address) {
-            self.met.truncate(MET - 1);
+            self.met.truncate(MAX_DISCOVERED - 1);
             self.met.push_front(address);
         }
         // Poll a known address again, because its machine may have booted since.
@@ -228,7 +228,7 @@ impl MemberPoller {
     /// Servers hear at once of what changed here.
     async fn tell_news(&mut self) {
         let targets = self.targets();
-        for at in self.dice.choose(targets, NEWS) {
+        for at in self.dice.choose(targets, NEWS_FANOUT) {
             self.ask(at, true).await;
         }
     }
@@ -253,7 +253,7 @@ impl MemberPoller {
             }
         }
         (self.failed, self.steady) = (0, !changed && !answer.tell);
-        self.alone = Instant::now() + IDLE_INTERVAL + self.jittered(SILENCE);
+        self.alone = Instant::now() + IDLE_INTERVAL + self.jittered(ANSWER_TIMEOUT);
         changed |= self.shared.set_invited(answer.come) | self.shared.set_unanswered(false);
         if changed {
             self.shared.show();
@@ -292,7 +292,7 @@ impl MemberPoller {
     fn hear_of(&mut self, answer: &PollReply) {
         for one in answer.list.iter().filter(|one| !one.quiet) {
             if !self.met.contains(&one.at) {
-                self.met.truncate(MET - 1);
+                self.met.truncate(MAX_DISCOVERED - 1);
                 self.met.push_front(one.at);
             }
         }

@@ -16,11 +16,11 @@ use super::messages::{Heard, Listed, PollReply, PollRequest, name_of, read};
 use muster_core::core::NodeId;
 
 /// Members listed at most, servers first.
-const LISTED: usize = 12;
+const MAX_LISTED_MEMBERS: usize = 12;
 /// Bytes of values in one answer.
-const BYTES: usize = 40_000;
+const MAX_ANSWER_BYTES: usize = 40_000;
 /// How long an invitation stands for a machine that is on its way.
-const INVITED: Duration = Duration::from_secs(20);
+const INVITATION_LIFETIME: Duration = Duration::from_secs(20);
 
 /// Members that were invited recently.
 #[derive(Default)]
@@ -29,7 +29,7 @@ pub(in super::super) struct Invited(Vec<(NodeId, Instant)>);
 impl Invited {
     /// Whether to invite this machine to gossip, given the current spares.
     fn wants(&mut self, now: Instant, who: &NodeId, spares: usize) -> bool {
-        self.0.retain(|(_, at)| now.duration_since(*at) < INVITED);
+        self.0.retain(|(_, at)| now.duration_since(*at) < INVITATION_LIFETIME);
         let known = self.0.iter().any(|(id, _)| id == who);
         if !known && spares + self.0.len() >= SPARES {
             return false;
@@ -127,7 +127,7 @@ impl GossipState {
         let mut members: Vec<_> =
             known.into_iter().filter(|one| !one.quiet && one.claim.owner != *owner).collect();
         members.sort_by_key(|one| (one.claim.role != Role::Server, one.claim.certificate.is_none()));
-        members.truncate(LISTED);
+        members.truncate(MAX_LISTED_MEMBERS);
         let members = members.into_iter().map(|one| (one.value, one.at, false));
         for (value, at, quiet) in members.chain(like.into_iter().map(|(value, at)| (value, at, true))) {
             let said = name_of(&value);
@@ -135,7 +135,7 @@ impl GossipState {
             if question.have.contains(&said) {
                 continue;
             }
-            if values.iter().map(|(_, value)| value.len()).sum::<usize>() + value.len() > BYTES {
+            if values.iter().map(|(_, value)| value.len()).sum::<usize>() + value.len() > MAX_ANSWER_BYTES {
                 answer.more = true;
                 break;
             }
@@ -165,7 +165,7 @@ mod tests {
         };
         assert_eq!(wanted(&mut invited, 2), SPARES - 2);
         assert_eq!(wanted(&mut invited, 2), SPARES - 2, "the same ones, asked again");
-        tokio::time::advance(INVITED).await;
+        tokio::time::advance(INVITATION_LIFETIME).await;
         assert_eq!(wanted(&mut invited, SPARES), 0);
     }
 }

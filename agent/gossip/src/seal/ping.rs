@@ -23,7 +23,7 @@ pub type Incarnation = [u8; 16];
 /// The size of a ping and of its answer.
 const BODY: usize = 16 + 8 + 16;
 /// How long an answer is good for.
-const PATIENCE: Duration = Duration::from_secs(1);
+const ANSWER_LIFETIME: Duration = Duration::from_secs(1);
 
 /// The mark of a node's generation at an address: copies of one disk may share the rest.
 #[must_use]
@@ -104,7 +104,7 @@ impl Sealer {
         let Some((asked, session)) = rest.split_first_chunk::<8>() else { return Opened::Unopened };
         let asked = u64::from_be_bytes(*asked);
         let age = millis(now).checked_sub(asked);
-        let is_late = age.is_none_or(|age| u128::from(age) > PATIENCE.as_millis());
+        let is_late = age.is_none_or(|age| u128::from(age) > ANSWER_LIFETIME.as_millis());
         if *session != self.session || is_late {
             return Opened::Replayed;
         }
@@ -181,7 +181,11 @@ mod tests {
         };
         let (first, second, third) = (pong(&mut a, &mut b), pong(&mut a, &mut b), pong(&mut a, &mut b));
         assert_eq!(open(&mut a, LATER, at(2), &first).0, Opened::Replayed, "held back");
-        assert_eq!(open(&mut a, NOW - PATIENCE, at(2), &second).0, Opened::Replayed, "from what is to come");
+        assert_eq!(
+            open(&mut a, NOW - ANSWER_LIFETIME, at(2), &second).0,
+            Opened::Replayed,
+            "from what is to come"
+        );
         assert_eq!(open(&mut a, NOW, at(9), &third), (Opened::Replayed, vec![]), "from elsewhere");
         // A third node that has met the second, too, hears the answer that was meant for the first.
         let mut c = node(3);

@@ -21,7 +21,7 @@ use super::{
 /// Bytes after the cookie, in a probe as in its answer.
 const BODY: usize = 16 + 16 + 2;
 /// Probes remembered, so that none is answered twice.
-const REMEMBERED: usize = 4_096;
+const MAX_REMEMBERED_PROBES: usize = 4_096;
 /// Answers in a burst, and per second.
 const ANSWERS: f64 = 256.0;
 
@@ -49,7 +49,7 @@ impl Probes {
         }
         self.spent += 1.0;
         self.order.push_back(probe);
-        if self.order.len() > REMEMBERED
+        if self.order.len() > MAX_REMEMBERED_PROBES
             && let Some(oldest) = self.order.pop_front()
         {
             self.seen.remove(&oldest);
@@ -206,7 +206,10 @@ mod tests {
         for second in 2..40 {
             (0..256).for_each(|_| assert!(answered(NOW + Duration::from_secs(second))));
         }
-        assert_eq!((b.probes.seen.len(), b.probes.order.len()), (REMEMBERED, REMEMBERED));
+        assert_eq!(
+            (b.probes.seen.len(), b.probes.order.len()),
+            (MAX_REMEMBERED_PROBES, MAX_REMEMBERED_PROBES)
+        );
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! What a drill says before it begins, and why it may not.
 
-use super::{Drill, DrillCommand, SHORTEST};
+use super::{Drill, DrillCommand, MIN_OUTAGE_SECONDS};
 use crate::cli::cluster::ClusterHealth;
 use crate::core::{Phase, Rule};
 use crate::decide::heal::Off;
@@ -127,15 +127,15 @@ impl Drill<'_> {
             return None;
         };
         let longest = Off::K3s.longest(self.settings.healing.grace).as_secs();
-        if (SHORTEST..=longest).contains(seconds) {
+        if (MIN_OUTAGE_SECONDS..=longest).contains(seconds) {
             return None;
         }
         let grace = self.settings.healing.grace.as_secs();
-        Some(if longest < SHORTEST {
-            format!("healing.grace-s is {grace}: a drill needs at least {}.", 2 * SHORTEST)
+        Some(if longest < MIN_OUTAGE_SECONDS {
+            format!("healing.grace-s is {grace}: a drill needs at least {}.", 2 * MIN_OUTAGE_SECONDS)
         } else {
             format!(
-                "--seconds must be from {SHORTEST} to {longest}: a silent server is replaced after {grace} s."
+                "--seconds must be from {MIN_OUTAGE_SECONDS} to {longest}: a silent server is replaced after {grace} s."
             )
         })
     }

@@ -14,16 +14,16 @@ use crate::edge::clock;
 use crate::edge::web::{Web, WebRequest, WebResponse};
 
 /// Longest time for one exchange with an API, and with the metadata service on the link.
-const PATIENCE: Duration = Duration::from_secs(8);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 const LINK_PATIENCE: Duration = Duration::from_secs(3);
 /// Most bytes of one answer.
 const MOST_BYTES: usize = 8 << 20;
 /// The most pages of one list. A larger group is not supported.
 pub(super) const MOST_PAGES: usize = 20;
 /// A token that expires within this time is not used.
-const MARGIN: Duration = Duration::from_secs(20);
+const TOKEN_EXPIRY_MARGIN: Duration = Duration::from_secs(20);
 /// The pause after "too many requests" if the server names none.
-const THROTTLED: Duration = Duration::from_secs(30);
+const THROTTLE_PAUSE: Duration = Duration::from_secs(30);
 /// Where metadata services are.
 pub(super) const METADATA: &str = "http://169.254.169.254";
 
@@ -62,7 +62,7 @@ impl Api {
             headers: &request.headers,
             secrets: &request.secrets,
             body: request.body.clone(),
-            deadline: if near { LINK_PATIENCE } else { PATIENCE },
+            deadline: if near { LINK_PATIENCE } else { REQUEST_TIMEOUT },
             most_bytes: MOST_BYTES,
         };
         self.web.call(&call).await.map_err(|error| Failure::new(format!("{}: {error}", request.what)))
@@ -96,7 +96,7 @@ pub(super) fn accept(what: &str, reply: WebResponse) -> Result<WebResponse, Fail
         || reason(&reply.body).as_deref() == Some("rateLimitExceeded");
     // A service that is out of order answers 503, too. Both need a pause.
     if throttled || reply.status == 503 {
-        let again = Some(reply.retry_after().unwrap_or(THROTTLED));
+        let again = Some(reply.retry_after().unwrap_or(THROTTLE_PAUSE));
         let cause = if throttled { "asked too often" } else { "out of order, status 503" };
         return Err(Failure { again, ..Failure::new(format!("{what}: {cause}{said}")) });
     }
@@ -134,7 +134,7 @@ pub(super) struct CachedToken(Option<(Secret, Duration)>);
 impl CachedToken {
     pub(super) fn good(&self) -> Option<Secret> {
         let (token, until) = self.0.as_ref()?;
-        (clock::since_boot() + MARGIN < *until).then(|| token.clone())
+        (clock::since_boot() + TOKEN_EXPIRY_MARGIN < *until).then(|| token.clone())
     }
 
     pub(super) fn keep(&mut self, token: Secret, life: Duration) -> Secret {

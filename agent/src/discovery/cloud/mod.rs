@@ -45,18 +45,18 @@ const RESERVE: Duration = Duration::from_secs(2);
 const MISSING_PATIENCE: Duration = Duration::from_secs(5);
 /// Pauses between lists: once enough peers are live, and before that the first one, doubled up to the
 /// longest.
-const SETTLED: Duration = Duration::from_secs(60);
+const SETTLED_PAUSE: Duration = Duration::from_secs(60);
 /// The same for Hetzner and DigitalOcean, which limit the requests per hour of the whole project, including
 /// those for volumes and load balancers.
 const SETTLED_SPARING: Duration = Duration::from_secs(15 * 60);
-const FIRST: Duration = Duration::from_secs(2);
-const LONGEST: Duration = Duration::from_secs(60);
+const FIRST_PAUSE: Duration = Duration::from_secs(2);
+const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 /// Lookups come up to a fifth early, so a list that is due within this time is requested now.
-const SOON: Duration = Duration::from_secs(5);
+const EARLY_LOOKUP_MARGIN: Duration = Duration::from_secs(5);
 /// The longest pause that an API can ask for.
 const MOST_ALONE: Duration = Duration::from_secs(600);
 /// How long an earlier answer stays valid while new requests fail.
-const LASTS: Duration = Duration::from_secs(60 * 60);
+const ANSWER_LIFETIME: Duration = Duration::from_secs(60 * 60);
 
 pub(crate) use aws::role as aws_role;
 
@@ -135,7 +135,7 @@ impl<T: Clone> CachedFact<T> {
     }
 
     fn now(&self) -> Option<T> {
-        self.0.as_ref().filter(|(_, at)| at.elapsed() <= LASTS).map(|(value, _)| value.clone())
+        self.0.as_ref().filter(|(_, at)| at.elapsed() <= ANSWER_LIFETIME).map(|(value, _)| value.clone())
     }
 }
 
@@ -166,9 +166,10 @@ struct ListState {
 
 impl ListState {
     fn is_due(&self, now: Instant, settled: Option<Duration>) -> bool {
-        let doubled = FIRST.saturating_mul(1 << self.times.min(16)).min(LONGEST);
+        let doubled = FIRST_PAUSE.saturating_mul(1 << self.times.min(16)).min(LONGEST_PAUSE);
         let pause = settled.unwrap_or(doubled);
-        self.left_alone.is_none_or(|until| now >= until) && self.at.is_none_or(|at| now + SOON >= at + pause)
+        self.left_alone.is_none_or(|until| now >= until)
+            && self.at.is_none_or(|at| now + EARLY_LOOKUP_MARGIN >= at + pause)
     }
 
     fn back_off(&mut self, failure: &Failure) {
@@ -281,7 +282,7 @@ impl Source for Cloud {
         }
         let mut addresses = None;
         let sparing = matches!(self.settings.kind, CloudKind::Hetzner | CloudKind::DigitalOcean);
-        let pause = if sparing { SETTLED_SPARING } else { SETTLED };
+        let pause = if sparing { SETTLED_SPARING } else { SETTLED_PAUSE };
         if self.list_state.is_due(began, settled.then_some(pause)) {
             self.list_state.at = Some(began);
             self.list_state.times = self.list_state.times.saturating_add(1);

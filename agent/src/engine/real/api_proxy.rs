@@ -19,7 +19,7 @@ use crate::k3s::kube::KubeApi;
 
 /// The interval and the timeout of a server's health check.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-const API: u16 = 6443;
+const API_PORT: u16 = 6443;
 
 #[derive(Clone)]
 pub(super) struct HealthChecker {
@@ -45,9 +45,9 @@ impl ApiProxy {
         checker.set(&pool);
         if let LeaseAccess::Server(_) = checker.who.keeper {
             // Its API has just written the Lease.
-            pool.take(SocketAddr::new(checker.who.own, API), CheckResult::Ready);
+            pool.take(SocketAddr::new(checker.who.own, API_PORT), CheckResult::Ready);
         }
-        let at = SocketAddr::new(address, API);
+        let at = SocketAddr::new(address, API_PORT);
         let failure = Arc::default();
         let proxy = listen(at, &pool, &failure);
         if proxy.is_none() {
@@ -125,7 +125,7 @@ impl HealthChecker {
     }
 
     fn set(&self, pool: &Pool) {
-        let servers: Vec<_> = self.servers().into_iter().map(|ip| SocketAddr::new(ip, API)).collect();
+        let servers: Vec<_> = self.servers().into_iter().map(|ip| SocketAddr::new(ip, API_PORT)).collect();
         pool.set(&servers);
     }
 

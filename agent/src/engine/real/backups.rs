@@ -29,13 +29,13 @@ use crate::report::StatusBackup;
 /// How often the worker checks whether something is due.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long this server must have served before its first backup. A new cluster has nothing to lose.
-const SETTLED: Duration = Duration::from_secs(600);
+const FIRST_BACKUP_DELAY: Duration = Duration::from_secs(600);
 /// The pause after a failure. Another server steps in sooner.
-const AGAIN: Duration = Duration::from_secs(300);
+const RETRY_DELAY: Duration = Duration::from_secs(300);
 /// How often a machine without a cluster asks the store.
 const STORE_INTERVAL: Duration = Duration::from_secs(20);
 /// The pause after an unsuccessful drill, in seconds.
-const DRILLS: i64 = 86_400;
+const DRILL_RETRY_SECONDS: i64 = 86_400;
 /// How often a server writes its heartbeat to the store. New machines may act when the heartbeat stops.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -271,8 +271,10 @@ impl BackupWorker {
         lock(&self.state).drilled = last_good(&self.settings.state_dir);
         let all = self.holders(cluster);
         let own = lock(&self.state).own.as_ref().map(|own| own.owner.clone());
-        let paused =
-            lock(&self.state).undrilled.as_ref().is_some_and(|(at, _)| unix.saturating_sub(*at) < DRILLS);
+        let paused = lock(&self.state)
+            .undrilled
+            .as_ref()
+            .is_some_and(|(at, _)| unix.saturating_sub(*at) < DRILL_RETRY_SECONDS);
         if paused || !own.is_some_and(|me| drills(&me, &all, self.began_unix, unix)) {
             return;
         }
@@ -406,7 +408,7 @@ impl BackupWorker {
         let upload = {
             let mut state = lock(&self.state);
             state.asked = None;
-            let paused = state.unstored.as_ref().is_some_and(|(at, _)| now.saturating_sub(*at) < AGAIN);
+            let paused = state.unstored.as_ref().is_some_and(|(at, _)| now.saturating_sub(*at) < RETRY_DELAY);
             state.upload.clone().filter(|_| !paused)
         };
         let Some(id) = upload else { return };
@@ -443,11 +445,12 @@ impl BackupWorker {
         let (now, unix) = (clock::since_boot(), clock::wall_seconds());
         let (me, settled, k3s) = {
             let state = lock(&self.state);
-            if state.failed.as_ref().is_some_and(|(at, _)| now.saturating_sub(*at) < AGAIN) {
+            if state.failed.as_ref().is_some_and(|(at, _)| now.saturating_sub(*at) < RETRY_DELAY) {
                 return;
             }
             let Some(own) = &state.own else { return };
-            let settled = state.serves_since.is_some_and(|since| now.saturating_sub(since) >= SETTLED);
+            let settled =
+                state.serves_since.is_some_and(|since| now.saturating_sub(since) >= FIRST_BACKUP_DELAY);
             (own.owner.clone(), settled, own.k3s_version.clone().unwrap_or_default())
         };
         let all = self.holders(&certificate.cluster_id);

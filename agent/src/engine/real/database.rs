@@ -17,11 +17,11 @@ use crate::engine::Outcome;
 use crate::report::StatusDatastore;
 
 /// The interval between inspections.
-const EVERY: Duration = Duration::from_secs(3);
+const INSPECTION_INTERVAL: Duration = Duration::from_secs(3);
 /// How often its revision is written to the disk.
-const KEEPS: Duration = Duration::from_secs(60);
+const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 /// An older result is ignored.
-const FRESH: Duration = Duration::from_secs(15);
+const MAX_AGE: Duration = Duration::from_secs(15);
 
 type Latest = Arc<Mutex<Option<(Duration, Known<DatabaseSeen>)>>>;
 
@@ -67,7 +67,7 @@ impl Revision {
     fn keep(&mut self, now: i64) {
         self.known = now;
         let at = clock::since_boot();
-        if self.kept.is_some_and(|(kept, since)| kept == now || at.saturating_sub(since) < KEEPS) {
+        if self.kept.is_some_and(|(kept, since)| kept == now || at.saturating_sub(since) < SAVE_INTERVAL) {
             return;
         }
         let Some(cluster) = &self.cluster else { return };
@@ -125,7 +125,7 @@ impl Database {
                     if changed {
                         wake.notify_one();
                     }
-                    tokio::time::sleep(EVERY).await;
+                    tokio::time::sleep(INSPECTION_INTERVAL).await;
                 }
             }
         });
@@ -149,7 +149,7 @@ impl Database {
             return Known::Absent;
         }
         match &*lock(&self.latest) {
-            Some((at, seen)) if now.saturating_sub(*at) <= FRESH => seen.clone(),
+            Some((at, seen)) if now.saturating_sub(*at) <= MAX_AGE => seen.clone(),
             _ => uninspected(),
         }
     }

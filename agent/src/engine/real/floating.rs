@@ -37,13 +37,13 @@ const ANNOUNCEMENTS: (u32, u32) = (6, 10);
 /// The timeout for releasing the Lease. After it, the Lease is left to expire.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The kernel may remove the address this much early, so clients must be disconnected by then.
-const EARLY: Duration = Duration::from_millis(700);
+const EXPIRY_MARGIN: Duration = Duration::from_millis(700);
 /// A holder counts as live if it renewed within this time. It renews every second.
-const ALIVE: Duration = Duration::from_millis(2_500);
+const HOLDER_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// How often in a row a balancer must fail to reach an API before it leaves the address to others.
-const FAILS: u32 = 3;
+const MAX_FAILURES: u32 = 3;
 /// How long a voluntary release of the address waits for clients to become idle.
-const PATIENCE: Duration = Duration::from_millis(700);
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// The floating address and its background task.
 pub(super) struct Floating {
@@ -195,7 +195,7 @@ impl Floating {
                     address,
                     engine,
                     programs,
-                    failed: AtomicU32::new(FAILS),
+                    failed: AtomicU32::new(MAX_FAILURES),
                     run_dir: self.run_dir.clone(),
                     state,
                 };
@@ -310,7 +310,7 @@ impl AddressHolder {
                 () = tokio::time::sleep(CHECK_INTERVAL) => {}
             }
         }
-        self.leave(&mut held, PATIENCE).await;
+        self.leave(&mut held, DRAIN_TIMEOUT).await;
         self.end_hold().await;
         let mut state = lock(&self.state);
         (state.holder, state.why) = (None, None);
@@ -356,7 +356,8 @@ impl AddressHolder {
             Known::Unknown(unread) => return Some(Known::Unknown(unread)),
         };
         if follows {
-            let other = seen.holder.id != self.who.id && !seen.holder.id.is_empty() && seen.silent < ALIVE;
+            let other =
+                seen.holder.id != self.who.id && !seen.holder.id.is_empty() && seen.silent < HOLDER_TIMEOUT;
             programs::yields(&self.run_dir, other);
         }
         self.note(Some(seen.holder.id.as_str()).filter(|id| !id.is_empty()));
@@ -372,7 +373,7 @@ impl AddressHolder {
             self.failed.store(0, Ordering::Relaxed);
             return true;
         }
-        self.failed.fetch_add(1, Ordering::Relaxed) < FAILS
+        self.failed.fetch_add(1, Ordering::Relaxed) < MAX_FAILURES
     }
 
     /// Whether nobody on the LAN has the address. If the probe fails, the Lease alone decides.
@@ -432,7 +433,7 @@ impl AddressHolder {
                 }
             }
         }
-        let ends = now + Duration::from_secs(seconds.into()).saturating_sub(EARLY);
+        let ends = now + Duration::from_secs(seconds.into()).saturating_sub(EXPIRY_MARGIN);
         *held = Some(AssignedAddress { card, times: times + 1, ends, proxy });
     }
 

@@ -30,7 +30,7 @@ const SALT: &[u8] = b"muster next token v1";
 /// How long a server may take to answer.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The largest reply. It includes the list of machines that get the token.
-const MOST: usize = 128 << 10;
+const MAX_REPLY_BYTES: usize = 128 << 10;
 
 #[derive(Serialize, Deserialize)]
 struct SealedToken {
@@ -156,7 +156,7 @@ impl TokenClient {
             trust: &Trust::Anyone,
             credentials,
             deadline: REPLY_TIMEOUT,
-            most_bytes: MOST,
+            most_bytes: MAX_REPLY_BYTES,
         };
         let answer = self.http.get(&ask).await.map_err(|error| error.to_string())?;
         if answer.status != 200 {
@@ -230,7 +230,7 @@ mod tests {
             trust: &Trust::Anyone,
             credentials,
             deadline: REPLY_TIMEOUT,
-            most_bytes: MOST,
+            most_bytes: MAX_REPLY_BYTES,
         };
         assert_eq!(thief.http.get(&ask).await.unwrap().status, 401);
     }

@@ -30,7 +30,7 @@ use crate::k3s::lease::{FLOATING, FLOATS, LeaseTracker};
 
 const PATH: &str = "/address";
 /// A balancer counts as gone after this silence. It asks each server every two seconds.
-const GONE: Duration = Duration::from_secs(6);
+const BALANCER_TIMEOUT: Duration = Duration::from_secs(6);
 /// How long a server may take to answer.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a balancer trusts a list of servers.
@@ -146,7 +146,7 @@ impl LeaseRelay {
     /// The Lease holder, while balancers compete for it. Servers then leave the address to them.
     pub(super) fn asked(&self) -> Option<String> {
         let state = lock(&self.state);
-        let lately = |at: Duration| clock::since_boot().saturating_sub(at) < GONE;
+        let lately = |at: Duration| clock::since_boot().saturating_sub(at) < BALANCER_TIMEOUT;
         state.asked.is_some_and(lately).then(|| state.holder.clone())
     }
 

@@ -22,7 +22,7 @@ use crate::ledger::Record;
 
 const FILE: &str = "retired-tokens.json";
 /// The most keys to remember. Anyone with the current token can announce any number.
-const MOST: usize = 64;
+const MAX_KEYS: usize = 64;
 
 /// The file's content: gossip keys in hexadecimal. No token can be computed from them.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,7 +90,7 @@ impl OldTokens {
             memory.retired.extend(memory.used.difference(&ring).cloned());
         }
         memory.retired.retain(|key| !ring.contains(key));
-        while memory.retired.len() > MOST {
+        while memory.retired.len() > MAX_KEYS {
             memory.retired.pop_last();
         }
         if memory != before || !self.written {

@@ -12,7 +12,7 @@ use crate::founding::OpenRequest;
 use crate::identity::birth::parse_day;
 
 /// How long an operator's request holds. Machines that take part by then finish the founding.
-pub(crate) const HOLDS: Duration = Duration::from_secs(3_600);
+pub(crate) const REQUEST_LIFETIME: Duration = Duration::from_secs(3_600);
 
 /// A clock that shows an earlier day is wrong: this program did not exist then.
 const FIRST_DAY: &str = "2026-11-28";
@@ -27,7 +27,7 @@ pub(crate) fn request_opening(
     reason: &str,
     restores: Option<(String, Option<String>)>,
 ) -> anyhow::Result<()> {
-    let until = clock::since_boot() + HOLDS;
+    let until = clock::since_boot() + REQUEST_LIFETIME;
     let until_ms = u64::try_from(until.as_millis()).unwrap_or(u64::MAX);
     let (restores, replaces) = restores.map_or((None, None), |(backup, replaces)| (Some(backup), replaces));
     let request = OpenRequest { era, until_ms, reason: reason.to_owned(), restores, replaces };
@@ -81,7 +81,7 @@ mod tests {
         assert_eq!(given(&record).as_deref(), Some("the rack burnt"));
         let until = requests::read::<OpenRequest>(directory.path()).unwrap().unwrap().until_ms;
         let left = Duration::from_millis(until) - clock::since_boot();
-        assert!(HOLDS / 2 < left && left <= HOLDS, "{left:?}");
+        assert!(REQUEST_LIFETIME / 2 < left && left <= REQUEST_LIFETIME, "{left:?}");
 
         request_opening(directory.path(), 1, "again", None).unwrap();
         record.certificate = Some(certificate(1));

@@ -22,9 +22,9 @@ use crate::edge::{clock, exec, fs, netif};
 /// retried.
 const CHECK_INTERVAL: (Duration, u32) = (Duration::from_secs(2), 5);
 /// For how many seconds the note is valid that another machine has the address.
-const COUNTS: u64 = 10;
+const NOTE_LIFETIME_SECONDS: u64 = 10;
 /// How long a program may take to check its file, and to stop.
-const PATIENCE: Duration = Duration::from_secs(20);
+const PROGRAM_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A program whose file Muster keeps.
 #[derive(Clone, Copy)]
@@ -57,7 +57,7 @@ async fn stop(programs: impl Iterator<Item = Program>, init: &Arc<dyn Init>) {
         }
         let state = init.states(&[name]).await.pop().and_then(|state| state.yes().cloned());
         if state.is_some_and(|state| state.enabled || state.is_up()) {
-            for outcome in [init.disable(name).await, init.stop(name, PATIENCE).await] {
+            for outcome in [init.disable(name).await, init.stop(name, PROGRAM_TIMEOUT).await] {
                 if let Err(error) = outcome {
                     tracing::warn!(program = name, "{}", chain(&error));
                 }
@@ -85,7 +85,7 @@ pub(super) fn yields(run_dir: &Path, other: bool) {
 #[must_use]
 pub(crate) fn is_elsewhere(run_dir: &Path) -> bool {
     let at = fs::known_text(&mark(run_dir)).yes().and_then(|text| text.trim().parse::<u64>().ok());
-    at.is_some_and(|at| clock::since_boot().as_secs().saturating_sub(at) < COUNTS)
+    at.is_some_and(|at| clock::since_boot().as_secs().saturating_sub(at) < NOTE_LIFETIME_SECONDS)
 }
 
 /// Maintains the programs' files until it is dropped. The programs keep running.
@@ -232,7 +232,7 @@ impl ProgramWorker {
             failed(format!("{name} is not installed, or its directory cannot be written: {cause}"))
         })?;
         let args: Vec<&str> = checks.iter().copied().chain([new.as_str()]).collect();
-        if let Err(error) = exec::run(name, &args, PATIENCE).await {
+        if let Err(error) = exec::run(name, &args, PROGRAM_TIMEOUT).await {
             let _ = fs::remove(Path::new(&new));
             return Err(failed(chain(&error)));
         }

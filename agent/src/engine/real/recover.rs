@@ -29,7 +29,7 @@ use crate::ledger::{Data, RecoveryStep};
 const LOG_AGAIN: Duration = Duration::from_secs(10);
 
 /// How long a service may take to run after its start was ordered.
-const SHOWS: Duration = Duration::from_secs(15);
+const START_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A reset in progress. Its copies may take minutes.
 #[derive(Default)]
@@ -198,7 +198,7 @@ impl Real {
 pub(super) async fn start(init: &dyn Init, log: &Path) -> Result<(), String> {
     init.reload().await.map_err(|error| chain(&error))?;
     init.start(reset::SERVICE).await.map_err(|error| chain(&error))?;
-    let until = clock::since_boot() + SHOWS;
+    let until = clock::since_boot() + START_TIMEOUT;
     while clock::since_boot() < until {
         let up = matches!(init.states(&[reset::SERVICE]).await.first(), Some(Known::Yes(state)) if !state.is_down());
         // One that has ended already has left its log.
@@ -207,5 +207,5 @@ pub(super) async fn start(init: &dyn Init, log: &Path) -> Result<(), String> {
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    Err(format!("{} did not start within {} s", reset::SERVICE, SHOWS.as_secs()))
+    Err(format!("{} did not start within {} s", reset::SERVICE, START_TIMEOUT.as_secs()))
 }

@@ -135,7 +135,7 @@ fn unit_why(found: Option<&str>, packaged: bool) -> Option<Why> {
 }
 
 /// How often the size of discarded data is measured.
-const COUNTED: Duration = Duration::from_secs(1_800);
+const MEASURE_INTERVAL: Duration = Duration::from_secs(1_800);
 
 /// The size of discarded data, measured in the background because a disk may be slow.
 #[derive(Default)]
@@ -147,7 +147,8 @@ struct DiscardedSize {
 impl DiscardedSize {
     /// The last measurement. Starts another one if it is old or more data was discarded.
     fn seen(&mut self, now: Duration, data: &Path, number: u64) -> Discarded {
-        if self.last.is_none_or(|(at, before)| now.saturating_sub(at) >= COUNTED || before != number) {
+        if self.last.is_none_or(|(at, before)| now.saturating_sub(at) >= MEASURE_INTERVAL || before != number)
+        {
             self.last = Some((now, number));
             let (counted, data) = (Arc::clone(&self.counted), data.to_owned());
             tokio::task::spawn_blocking(move || match discarded::sum(&data) {

@@ -19,7 +19,7 @@ use crate::ledger::Record;
 /// Debian and Ubuntu create the first when an update needs a reboot, SUSE the second. A reboot clears both.
 const REBOOT_FLAGS: [&str; 2] = ["/run/reboot-required", "/run/reboot-needed"];
 /// How long a shutdown may take to reach Muster, while pods end.
-const SHUTDOWN: Duration = Duration::from_secs(300);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(300);
 
 impl Real {
     pub(super) fn observe_restarts(&self, now: Duration, record: &Record) -> RestartSeen {
@@ -91,6 +91,6 @@ impl Real {
     }
 
     pub(super) fn is_rebooting(&self) -> bool {
-        self.reboot_began.is_some_and(|at| clock::since_boot().saturating_sub(at) < SHUTDOWN)
+        self.reboot_began.is_some_and(|at| clock::since_boot().saturating_sub(at) < SHUTDOWN_TIMEOUT)
     }
 }

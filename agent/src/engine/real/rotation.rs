@@ -21,9 +21,9 @@ use crate::gossip::{Signer, TokenClaim};
 use crate::identity::{GroupToken, successor};
 
 /// How long machines that were off get the new token.
-pub(crate) const RETURNS: Duration = Duration::from_secs(30 * 24 * 3_600);
+pub(crate) const HANDOVER_PERIOD: Duration = Duration::from_secs(30 * 24 * 3_600);
 /// Time between two questions.
-const AGAIN: Duration = Duration::from_secs(2);
+const ASK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// This machine's part in a change of the token.
 pub(super) struct Rotation {
@@ -92,7 +92,7 @@ impl Rotation {
             began: self.id(&began),
             next: self.next.as_ref().map(public),
             received: self.received.as_ref().map(|given| (public(given), succeeds(&given.token))),
-            may_ask: !self.job.runs() && now.saturating_sub(self.asked) >= AGAIN,
+            may_ask: !self.job.runs() && now.saturating_sub(self.asked) >= ASK_INTERVAL,
             restarts: self.restarts.is_some(),
         })
     }
@@ -104,7 +104,7 @@ impl Rotation {
     /// Offers the saved token to other machines. Returns the tokens to send and to listen with.
     pub(super) fn offer(&self) -> Option<(Secret, Option<Secret>)> {
         let next = self.next.as_ref()?;
-        let returns = clock::wall_seconds().saturating_sub(next.made_unix) < RETURNS.as_secs() as i64;
+        let returns = clock::wall_seconds().saturating_sub(next.made_unix) < HANDOVER_PERIOD.as_secs() as i64;
         self.handover.offer(returns.then(|| next.clone()));
         Some(next.tokens())
     }

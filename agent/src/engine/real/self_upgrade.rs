@@ -24,7 +24,7 @@ use crate::ledger::Record;
 pub(crate) const LARGEST: usize = 128 << 20;
 const DIRECTORY: &str = "programs";
 const TIMEOUT: Duration = Duration::from_secs(300);
-const RETRY: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(super) struct SelfUpgrade {
@@ -84,7 +84,7 @@ impl Real {
     pub(super) fn fetch_muster(&mut self, release: MusterRelease, from: &[IpAddr]) -> Outcome {
         let (own, now) = (&mut self.self_upgrade, clock::since_boot());
         if let Some(result) = own.job.poll().filter(|result| result.release == release) {
-            own.retry_at = now + RETRY;
+            own.retry_at = now + RETRY_DELAY;
             return self.save_progress(&result);
         }
         if now >= own.retry_at {

@@ -65,7 +65,8 @@ pub async fn begin(settings: &Settings) -> Result<Real, StartFailure> {
     let name = kept_name(settings).map_or_else(|| node_name(settings), Ok)?;
     // Names may take seconds to resolve.
     let told = settings.clone();
-    let chosen = tokio::task::spawn_blocking(move || address_at(&told, clock::since_boot() < SETTLED)).await;
+    let chosen =
+        tokio::task::spawn_blocking(move || address_at(&told, clock::since_boot() < INTERFACE_TIMEOUT)).await;
     let chosen = chosen.unwrap_or_else(|error| Err(AddressError::Unreadable(error.to_string())));
     let chosen = chosen.map_err(|error| no_address(&error))?;
     tracing::info!(address = %chosen, "node address");
@@ -153,9 +154,9 @@ pub async fn begin(settings: &Settings) -> Result<Real, StartFailure> {
 }
 
 /// By this time after boot, every expected interface is up.
-const SETTLED: Duration = Duration::from_secs(60);
+const INTERFACE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Longest time for names to resolve.
-const RESOLVES: Duration = Duration::from_secs(3);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn no_address(error: &AddressError) -> StartFailure {
     match error {
@@ -250,7 +251,7 @@ fn peers_at(settings: &Settings) -> netif::PeerHints {
     let told = settings.discovery.dns.iter().filter(|dns| dns.servers.is_empty()).flat_map(|dns| &dns.names);
     let hosts = told.filter(|name| !name.starts_with('_'));
     names.extend(hosts.map(|name| (name.clone(), settings.gossip_port)));
-    peers.resolved = resolved(&names, RESOLVES);
+    peers.resolved = resolved(&names, RESOLVE_TIMEOUT);
     // If only names lead to peers, waiting for one to resolve costs nothing.
     if settings.founders > 1 && !settings.discovery.looks() {
         peers.names = names.into_iter().map(|(name, _)| name).collect();

@@ -19,7 +19,7 @@ use crate::k3s::supervisor::SupervisorApi;
 use crate::ledger::Record;
 
 /// How long an answer counts, and how often a configured API address is asked while a founding is possible.
-const RECENT: Duration = Duration::from_secs(5);
+const ANSWER_LIFETIME: Duration = Duration::from_secs(5);
 
 /// The latest answers, and when they came.
 pub(super) struct Supervisors {
@@ -53,7 +53,7 @@ impl Supervisors {
 
     /// Asks an address for its CA, unless it was asked recently.
     pub(super) async fn check_again(&mut self, address: IpAddr, own: IpAddr, now: Duration) {
-        if self.checks.get(&address).is_none_or(|(at, _)| now.saturating_sub(*at) >= RECENT) {
+        if self.checks.get(&address).is_none_or(|(at, _)| now.saturating_sub(*at) >= ANSWER_LIFETIME) {
             self.check(address, own).await;
         }
     }
@@ -95,7 +95,7 @@ impl Supervisors {
             return;
         }
         for address in &settings.api_addresses {
-            if self.api.get(address).is_some_and(|(at, _)| now.saturating_sub(*at) < RECENT) {
+            if self.api.get(address).is_some_and(|(at, _)| now.saturating_sub(*at) < ANSWER_LIFETIME) {
                 continue;
             }
             // The servers hold it only while their cluster serves: where nobody on the LAN has it, no cluster answers there.
@@ -114,7 +114,7 @@ impl Supervisors {
         now: Duration,
         kept: Option<&Permanent>,
     ) -> BTreeMap<IpAddr, Known<CaHash>> {
-        self.checks.retain(|_, (at, _)| now.saturating_sub(*at) < RECENT);
+        self.checks.retain(|_, (at, _)| now.saturating_sub(*at) < ANSWER_LIFETIME);
         let hash = |bundle: &CaBundle| {
             let hash = bundle.hash().clone();
             kept.map_or_else(|| hash.clone(), |kept| kept.certified(hash.clone()))
@@ -125,7 +125,7 @@ impl Supervisors {
     /// The members of the cluster, as a server listed them.
     pub(super) fn members(&self, now: Duration) -> Known<Vec<MemberSeen>> {
         match &self.members {
-            Some((at, members)) if now.saturating_sub(*at) < RECENT => members.clone(),
+            Some((at, members)) if now.saturating_sub(*at) < ANSWER_LIFETIME => members.clone(),
             _ => Known::unknown("the members of the cluster", "not asked lately"),
         }
     }

@@ -22,13 +22,13 @@ use crate::k3s::spec::server_url;
 use crate::k3s::{K3sRole, Paths, encryption};
 
 /// The interval while the cluster is healthy.
-const STEADY: Duration = Duration::from_secs(3);
+const STEADY_INTERVAL: Duration = Duration::from_secs(3);
 /// The interval while something is wrong.
-const ALERT: Duration = Duration::from_secs(1);
+const ALERT_INTERVAL: Duration = Duration::from_secs(1);
 /// Findings older than this count as unknown.
-const FRESH: Duration = Duration::from_secs(12);
+const MAX_AGE: Duration = Duration::from_secs(12);
 /// How often all Nodes are listed for their labels.
-const LABELS: Duration = Duration::from_secs(60);
+const LABEL_INTERVAL: Duration = Duration::from_secs(60);
 /// The timeout of a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(2_500);
 
@@ -114,7 +114,7 @@ impl Survey {
         seen.draining.clone_from(&self.draining);
         seen.drained.clone_from(&self.drained);
         let state = lock(&self.state);
-        if now.saturating_sub(state.at) > FRESH {
+        if now.saturating_sub(state.at) > MAX_AGE {
             return;
         }
         seen.turn = state.turn.clone().unwrap_or_default();
@@ -294,7 +294,7 @@ impl Surveyor {
                     self.wake.notify_one();
                 }
             }
-            tokio::time::sleep(if steady { STEADY } else { ALERT }).await;
+            tokio::time::sleep(if steady { STEADY_INTERVAL } else { ALERT_INTERVAL }).await;
         }
     }
 
@@ -432,7 +432,7 @@ impl Surveyor {
     /// All Nodes with their labels: a long list in a large cluster, so once a minute.
     async fn check_labels(&self, state: &Mutex<SurveyState>) {
         let now = clock::since_boot();
-        let due = |at: Duration| now.saturating_sub(at) >= LABELS;
+        let due = |at: Duration| now.saturating_sub(at) >= LABEL_INTERVAL;
         if lock(state).labelled.as_ref().is_some_and(|(at, _)| !due(*at)) {
             return;
         }

@@ -15,7 +15,7 @@ use crate::k3s::vitals::{EtcdMetrics, EtcdState, Lacking, etcd_metrics, system};
 use crate::report::{StatusEtcd, StatusLacking, StatusVitals};
 
 /// The interval between checks.
-const EVERY: Duration = Duration::from_secs(30);
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// The number of checks over which the disk is judged.
 const DISK_SAMPLES: usize = 10;
 /// The holders of these Leases renew them every two seconds.
@@ -93,7 +93,7 @@ impl VitalsSeen {
         });
         // Nothing is known about the time since the last check.
         let idle = self.beats.iter().map(|(part, (_, since))| ((*part).to_owned(), for_seconds(since)));
-        let idle = idle.filter(|(_, seconds)| *seconds >= 2 * EVERY.as_secs());
+        let idle = idle.filter(|(_, seconds)| *seconds >= 2 * CHECK_INTERVAL.as_secs());
         StatusVitals {
             etcd,
             datastore: None,
@@ -165,7 +165,7 @@ async fn run(surveyor: &Surveyor, seen: &Mutex<VitalsSeen>) {
                 seen.take_beat(now, part, renewed);
             }
         }
-        tokio::time::sleep(EVERY).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 

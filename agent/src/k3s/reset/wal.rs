@@ -12,7 +12,7 @@ use crate::core::{Known, LogEnd};
 use crate::edge::fs;
 
 /// Longest record that is read; etcd's own bound on a request is far below it.
-const MOST: u64 = 256 << 20;
+const MAX_RECORD_BYTES: u64 = 256 << 20;
 /// Kinds of records.
 const METADATA: u64 = 1;
 const ENTRY: u64 = 2;
@@ -169,7 +169,7 @@ fn next(file: &mut impl Read) -> std::io::Result<Option<Vec<u8>>> {
     let field = u64::from_le_bytes(field);
     let length = field & (u64::MAX >> 8);
     let padding = if field >> 63 == 1 { (field >> 56) & 7 } else { 0 };
-    if field == 0 || length > MOST {
+    if field == 0 || length > MAX_RECORD_BYTES {
         return Ok(None);
     }
     let mut record = Vec::new();

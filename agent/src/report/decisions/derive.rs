@@ -167,10 +167,10 @@ pub struct DecisionFilter {
 }
 
 /// The most changes of phase or reason that are logged again within a day. After that, one is logged every
-/// [`AGAIN`]. So a node that flaps for months does not push important decisions out of the log. New changes
+/// [`REPEAT_INTERVAL`]. So a node that flaps for months does not push important decisions out of the log. New changes
 /// are always logged.
 const MOST_CHANGES: u32 = 30;
-const AGAIN: Duration = Duration::from_secs(1_200);
+const REPEAT_INTERVAL: Duration = Duration::from_secs(1_200);
 const DAY: Duration = Duration::from_secs(86_400);
 
 /// Reasons why nothing is done about the cluster. They follow a node's own reason, and each is logged when it
@@ -272,7 +272,7 @@ impl DecisionFilter {
     fn has_room(&mut self, now: Duration) -> bool {
         while self.told > 0 && now >= self.forgets_at {
             self.told -= 1;
-            self.forgets_at += AGAIN;
+            self.forgets_at += REPEAT_INTERVAL;
         }
         self.told < MOST_CHANGES
     }
@@ -281,7 +281,7 @@ impl DecisionFilter {
         let may = self.has_room(now);
         if may {
             if self.told == 0 {
-                self.forgets_at = now + AGAIN;
+                self.forgets_at = now + REPEAT_INTERVAL;
             }
             self.told += 1;
         }

@@ -26,13 +26,13 @@ pub const TORN: &str = "log-torn";
 const DAMAGED: &str = "log-damaged";
 
 /// The largest file, in bytes: some 20,000 lines. Two files are kept.
-const LIMIT: u64 = 8 << 20;
+const MAX_FILE_BYTES: u64 = 8 << 20;
 /// The file of torn ends starts again above this size, in bytes.
 const TORN_LIMIT: u64 = 1 << 20;
 /// Where the last whole line is looked for, in bytes from the end: more than any two lines.
 const WINDOW: u64 = 128 << 10;
 /// What is read for [`DecisionLog::recent`], in bytes.
-const RECENT: u64 = 32 << 10;
+const RECENT_BYTES: u64 = 32 << 10;
 const MODE: u32 = 0o600;
 
 /// A decision that is not in the log, or possibly not. The caller decides whether to continue.
@@ -59,7 +59,7 @@ impl DecisionLog {
     /// Opens the log of a state directory, or begins one. An incomplete end after a crash is moved to another
     /// file, and a line says so.
     pub fn open(state_dir: &Path) -> Result<Self, DecisionError> {
-        Self::open_limited(state_dir, LIMIT)
+        Self::open_limited(state_dir, MAX_FILE_BYTES)
     }
 
     pub(super) fn open_limited(state_dir: &Path, limit: u64) -> Result<Self, DecisionError> {
@@ -115,7 +115,7 @@ impl DecisionLog {
 
     /// The last decisions of this file, as many as a page shows.
     pub fn recent(&self) -> Result<Vec<Entry>, DecisionError> {
-        let bytes = self.file.tail(RECENT)?;
+        let bytes = self.file.tail(RECENT_BYTES)?;
         let lines = bytes.split(|&byte| byte == b'\n');
         Ok(lines.filter_map(|line| chain::read(line).ok()).map(|(entry, _)| entry).collect())
     }

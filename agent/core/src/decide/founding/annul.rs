@@ -16,7 +16,7 @@ use super::{restore, trust};
 use crate::config::Settings;
 use crate::core::{Known, NodeId, Phase, Rule, Why};
 use crate::decide::observed::{NodeFacts, Observed};
-use crate::decide::plan::{Act, Plan, SOON, WAITING, acts, commits, waits};
+use crate::decide::plan::{Act, FAST_TICK, Plan, WAITING_TICK, acts, commits, waits};
 use crate::decide::view::{claims_data, claims_it_began};
 use crate::founding::{Annulment, Certificate, Register};
 use crate::gossip::{Claim, Role};
@@ -24,7 +24,7 @@ use crate::ledger::{Data, Record};
 
 /// How long the view must be stable before this machine returns to an annulled cluster that still runs. A
 /// founder that comes back alone gives that cluster up as soon as it hears of the annulment.
-const SETTLED: Duration = Duration::from_secs(15);
+const STABLE_VIEW_PERIOD: Duration = Duration::from_secs(15);
 
 /// Another machine, as far as it matters here.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -318,7 +318,7 @@ pub(in crate::decide) fn goes_on(seen: &Observed) -> Option<Plan> {
     );
     if seen.checks.get(&later.address) != Some(&Known::Yes(theirs.ca_hash.clone())) {
         let why = Why::new(Rule::ClusterRestored, detail, "it must show the certificate's CA");
-        return Some(acts(Phase::Degraded, why, vec![Act::Check { address: later.address }], SOON));
+        return Some(acts(Phase::Degraded, why, vec![Act::Check { address: later.address }], FAST_TICK));
     }
     let mut next = Record::clone(record);
     next.open_next_era(later.annulment.clone().unwrap_or_else(|| Annulment {
@@ -488,11 +488,11 @@ pub(in crate::decide) fn annulled_but_live(seen: &Observed) -> Option<Plan> {
     if !blank {
         let next =
             "no other cluster is created next to it. To join it, make this machine a new node: muster reset";
-        return Some(waits(Phase::Seeking, Why::new(Rule::AnnulledClusterLives, detail, next), WAITING));
+        return Some(waits(Phase::Seeking, Why::new(Rule::AnnulledClusterLives, detail, next), WAITING_TICK));
     }
-    if seen.age(seen.watch.settled_since) < SETTLED {
+    if seen.age(seen.watch.settled_since) < STABLE_VIEW_PERIOD {
         let next = "waits until that cluster gives up its data or continues; then this machine joins";
-        return Some(waits(Phase::Seeking, Why::new(Rule::AnnulledClusterLives, detail, next), WAITING));
+        return Some(waits(Phase::Seeking, Why::new(Rule::AnnulledClusterLives, detail, next), WAITING_TICK));
     }
     let mut next = Record::clone(record);
     next.era = cluster.era;

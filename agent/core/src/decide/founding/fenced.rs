@@ -5,7 +5,7 @@ use super::{api, founders};
 use crate::config::{FoundingMode, Settings};
 use crate::core::{Known, Phase, Rule, Why};
 use crate::decide::observed::{Observed, SourceSeen};
-use crate::decide::plan::{Plan, WAITING, waits};
+use crate::decide::plan::{Plan, WAITING_TICK, waits};
 use crate::decide::ready::{lacks_binary, lacks_host};
 use crate::decide::rules::{Check, Says, first};
 use crate::gossip::{MOST_MEMBERS, WantedRole};
@@ -37,7 +37,7 @@ pub(in crate::decide) fn decide(seen: &Observed, settings: &Settings) -> Option<
 }
 
 fn stays_out(phase: Phase, why: Why) -> Option<Says> {
-    Says::plan(waits(phase, why, WAITING))
+    Says::plan(waits(phase, why, WAITING_TICK))
 }
 
 fn each_machine_could_found(seen: &Observed, settings: &Settings) -> Option<Says> {

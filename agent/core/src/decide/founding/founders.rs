@@ -10,7 +10,7 @@ use crate::decide::observed::Observed;
 use crate::gossip::{Peer, WantedRole};
 
 /// How many founders the advice names. With three, two may be replaced before the cluster exists.
-const NAMED: usize = 3;
+const ADVISED_FOUNDERS: usize = 3;
 
 /// Why this machine has no vote, if the configuration lists others as founders.
 pub(in crate::decide) fn not_listed(seen: &Observed, settings: &Settings) -> Option<Why> {
@@ -106,9 +106,9 @@ pub(in crate::decide) fn lowest(seen: &Observed) -> IpAddr {
 /// The configuration line that lists founders, using live machines where possible.
 fn line(seen: &Observed, settings: &Settings) -> String {
     let mut named: Vec<String> =
-        up(seen).iter().take(NAMED).map(|address| format!("\"{address}\"")).collect();
-    if named.len() < NAMED && settings.servers > 1 {
-        named.resize(NAMED, "\"ADDRESS\"".to_owned());
+        up(seen).iter().take(ADVISED_FOUNDERS).map(|address| format!("\"{address}\"")).collect();
+    if named.len() < ADVISED_FOUNDERS && settings.servers > 1 {
+        named.resize(ADVISED_FOUNDERS, "\"ADDRESS\"".to_owned());
     }
     format!("founders = [{}]", named.join(", "))
 }

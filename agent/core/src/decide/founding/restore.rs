@@ -11,7 +11,7 @@ use crate::founding::NewestBackup;
 use crate::ledger::Data;
 
 /// How long the store's heartbeat must be silent before an automatic restore. Servers write it every minute.
-const SILENT: Duration = Duration::from_secs(300);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The pause between attempts to restore a backup.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
@@ -22,7 +22,7 @@ pub(super) fn automatic<'a>(seen: &'a Observed, settings: &Settings) -> Option<&
     let found = seen.permission.backups.yes()?;
     let restores = settings.backups.store.as_ref().is_some_and(|store| store.restores);
     // A cluster without a heartbeat in the store may still run. Only a person can know.
-    (restores && found.silent_for.yes().is_some_and(|silent| *silent >= SILENT)).then_some(found)
+    (restores && found.silent_for.yes().is_some_and(|silent| *silent >= HEARTBEAT_TIMEOUT)).then_some(found)
 }
 
 /// The era that a restore on this machine ends, and the reason. It tells a server of that era that its data

@@ -9,7 +9,7 @@ use crate::config::Settings;
 use crate::core::{CaHash, Known, Phase, Rule, Why};
 use crate::decide::database;
 use crate::decide::observed::Observed;
-use crate::decide::plan::{Act, K3sWanted, Plan, SOON, WAITING, commits, store, waits};
+use crate::decide::plan::{Act, FAST_TICK, K3sWanted, Plan, WAITING_TICK, commits, store, waits};
 use crate::founding::{Permission, PermissionClaim, Proposal};
 use crate::gossip::Role;
 use crate::ledger::{Data, Record};
@@ -60,7 +60,7 @@ pub(in crate::decide) fn decide(seen: &Observed, settings: &Settings) -> Plan {
     }
     plan.why.extend(large_group(seen, settings));
     if matches!(seen.record.data, Data::Provisional { .. }) {
-        plan.wake = plan.wake.min(SOON);
+        plan.wake = plan.wake.min(FAST_TICK);
         plan.why.splice(0..0, restore::progress(seen));
         // While the machine waits for k3s, k3s's own reasons come first.
         let at = if plan.phase == Phase::Founding { 0 } else { plan.why.len() };
@@ -81,7 +81,7 @@ fn judged(seen: &Observed, settings: &Settings) -> Plan {
     let others: Vec<Other> = voting.map(|peer| other(peer, settings)).collect();
     let terms = terms(seen, settings);
     let judgement = judge(&own, &others, &terms, &Checks(&seen.checks));
-    let mut plan = waits(judgement.phase, Why::named("", "", ""), WAITING);
+    let mut plan = waits(judgement.phase, Why::named("", "", ""), WAITING_TICK);
     plan.why = judgement.why;
     plan.why.iter_mut().for_each(|why| founders::explain(seen, settings, why));
     if let Some(report) = trust::unconfirmed(seen, settings) {
@@ -95,11 +95,11 @@ fn judged(seen: &Observed, settings: &Settings) -> Plan {
         match step {
             Move::Check(address) => {
                 plan.acts.push(Act::Check { address });
-                plan.wake = SOON;
+                plan.wake = FAST_TICK;
                 continue;
             }
             Move::StartProvisional => {
-                plan.wake = SOON;
+                plan.wake = FAST_TICK;
                 let Some(proposal) = &record.proposal else { continue };
                 if matches!(record.data, Data::Provisional { .. }) {
                     continue;

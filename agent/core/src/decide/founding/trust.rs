@@ -13,14 +13,14 @@ use crate::config::Settings;
 use crate::core::{NodeId, Phase, Rule, Why};
 use crate::decide::database;
 use crate::decide::observed::Observed;
-use crate::decide::plan::{Plan, SOON, STEADY, WAITING, store, waits};
+use crate::decide::plan::{FAST_TICK, Plan, STEADY_TICK, WAITING_TICK, store, waits};
 use crate::founding::quorum::most_voters;
 use crate::founding::{Annulment, Ballot, Certificate, Proposal, Register};
 use crate::gossip::Claim;
 use crate::ledger::Record;
 
 /// How long a machine listens before it takes the first certificate that it hears. If others know another one, they are heard by then.
-const LISTENS: Duration = Duration::from_secs(3);
+const LISTEN_PERIOD: Duration = Duration::from_secs(3);
 
 /// The plan of a machine without a certificate, when others claim to know one of this era.
 pub(in crate::decide) fn certificate(seen: &Observed, settings: &Settings) -> Option<Plan> {
@@ -44,15 +44,19 @@ pub(in crate::decide) fn certificate(seen: &Observed, settings: &Settings) -> Op
         let detail = format!("{}, and {}", says(by), says(other));
         let next = "this machine joins neither, and creates none. Decide which one stays (muster founding \
                     show), and make the machines of the other one new nodes: muster reset";
-        return Some(waits(Phase::Parked, Why::new(Rule::CertificateDisputed, detail, next), STEADY));
+        return Some(waits(Phase::Parked, Why::new(Rule::CertificateDisputed, detail, next), STEADY_TICK));
     }
     if record.register == Register::default() {
-        if seen.age(seen.watch.started) < LISTENS {
+        if seen.age(seen.watch.started) < LISTEN_PERIOD {
             let cause = format!(
                 "this machine listens for {} s, in case others know of another cluster",
-                LISTENS.as_secs()
+                LISTEN_PERIOD.as_secs()
             );
-            return Some(waits(Phase::Seeking, unproven(by, certificate, &cause, "then it joins"), SOON));
+            return Some(waits(
+                Phase::Seeking,
+                unproven(by, certificate, &cause, "then it joins"),
+                FAST_TICK,
+            ));
         }
         return Some(store(seen, certificate.clone()));
     }
@@ -65,7 +69,7 @@ pub(in crate::decide) fn certificate(seen: &Observed, settings: &Settings) -> Op
     if is_voted_on(seen, certificate) {
         return None;
     }
-    Some(waits(Phase::Seeking, unconfirmed(seen, settings)?, WAITING))
+    Some(waits(Phase::Seeking, unconfirmed(seen, settings)?, WAITING_TICK))
 }
 
 /// The peers that report a chosen certificate of this era.

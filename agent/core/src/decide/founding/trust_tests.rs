@@ -125,7 +125,7 @@ fn a_new_machine_listens_first_and_joins_neither_of_two() {
     early.watch.started = early.now;
     let plan = decide(&early, &ours);
     assert_eq!((rule(&plan), stored(&plan)), ("certificate-unproven", None));
-    assert!(plan.wake <= LISTENS, "it looks again by itself");
+    assert!(plan.wake <= LISTEN_PERIOD, "it looks again by itself");
     assert!(stored(&decide(&seen, &ours)).is_some());
     comes_later(&mut seen, server(9, &certificate(9), &ours), &ours);
     let plan = decide(&seen, &ours);

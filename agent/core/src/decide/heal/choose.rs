@@ -7,19 +7,19 @@ use super::own::of_old_name;
 use super::quorum::{self, MemberChange};
 use super::remedy::Remedy;
 use super::shape::{surplus, vacancy};
-use super::verdict::{Judged, SPLIT, Verdict};
+use super::verdict::{Judged, SPLIT_DELAY, Verdict};
 use super::{NodeSeen, Order, reboot, volumes};
 use crate::config::HealingMode;
 use crate::core::{Datastore, Known, Rule, Why};
-use crate::decide::plan::{Act, Plan, WAITING};
+use crate::decide::plan::{Act, Plan, WAITING_TICK};
 use crate::decide::rules::Case;
 use crate::gossip::Ask;
 
 /// How long a fact that needs no grace must have lasted: claims and lists are seconds apart.
-pub const SETTLED: Duration = Duration::from_secs(8);
+pub const SETTLE_PERIOD: Duration = Duration::from_secs(8);
 /// How long the deletion of a dead server's Node may take: k3s removes the member first, within seconds, and
 /// retries forever if the Node lacks the metadata for that.
-pub const REMOVING: Duration = Duration::from_secs(60);
+pub const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The healer's rules. The first that answers decides; if none does, a vacancy is filled.
 const HEALING: [fn(&Healer<'_>) -> Option<Advice>; 8] = [
@@ -52,7 +52,7 @@ pub(in crate::decide) fn heals(case: &Case<'_>, plan: &mut Plan) {
         plan.why.push(why.clone());
         // One change at a time: an old list would hide the one that has just begun.
         plan.acts.extend((!seen.heal.predates_remedy).then_some(Act::Heal { remedy, why }));
-        plan.wake = plan.wake.min(WAITING);
+        plan.wake = plan.wake.min(WAITING_TICK);
     }
 }
 
@@ -86,7 +86,7 @@ fn is_draining(healer: &Healer<'_>) -> Option<Advice> {
 fn members_differ(healer: &Healer<'_>) -> Option<Advice> {
     let stranger = healer.judged.iter().find(|one| one.verdict == Verdict::Stranger)?;
     let detail = format!("{} reports that it votes, and this server's etcd does not list it", stranger.name);
-    if healer.age(stranger) >= SPLIT {
+    if healer.age(stranger) >= SPLIT_DELAY {
         let next = "there may be two clusters: nothing is changed until a person has compared their members";
         return Some(Advice::wait(Why::new(Rule::MembersSplit, detail, next)));
     }
@@ -126,8 +126,8 @@ fn has_too_many_servers(healer: &Healer<'_>) -> Option<Advice> {
 /// Whether this verdict leads to a removal.
 fn is_lost(healer: &Healer<'_>, one: &Judged) -> bool {
     match one.verdict {
-        Verdict::Dead => healer.age(one) >= healer.settings.healing.grace.max(SETTLED),
-        Verdict::Gone => healer.age(one) >= SETTLED,
+        Verdict::Dead => healer.age(one) >= healer.settings.healing.grace.max(SETTLE_PERIOD),
+        Verdict::Gone => healer.age(one) >= SETTLE_PERIOD,
         _ => false,
     }
 }
@@ -135,7 +135,7 @@ fn is_lost(healer: &Healer<'_>, one: &Judged) -> bool {
 /// Whether a dead server's Node has been in deletion for so long that k3s will not remove its member.
 fn is_stuck(healer: &Healer<'_>, node: &NodeSeen) -> bool {
     let lost = healer.judged.iter().any(|one| one.name == node.name && is_lost(healer, one));
-    lost && healer.seen.heal.going_for(node, healer.seen.now) >= REMOVING
+    lost && healer.seen.heal.going_for(node, healer.seen.now) >= REMOVAL_TIMEOUT
 }
 
 /// Follows up open orders: completed, overdue or in progress.

@@ -81,14 +81,14 @@ pub(super) fn server_is_missing(seen: &Observed) -> Option<Cow<'static, str>> {
 }
 
 /// How long a restart may take to show.
-pub(super) const SHOWS: Duration = Duration::from_secs(60);
+pub(super) const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The time that an operator gets to finish editing a file, or to restart the servers by hand.
-const BY_HAND: Duration = Duration::from_secs(300);
+const OPERATOR_GRACE: Duration = Duration::from_secs(300);
 
 /// Two servers would be away if a person began at the same moment.
 pub(super) fn leaves_it_to_a_person(seen: &Observed) -> Option<Cow<'static, str>> {
-    let left = BY_HAND.checked_sub(seen.age(seen.heal.restart.ready_since?))?;
+    let left = OPERATOR_GRACE.checked_sub(seen.age(seen.heal.restart.ready_since?))?;
     let text = format!(
         "k3s is restarted for it in {} s, one machine at a time, unless you restart it first",
         left.as_secs()
@@ -98,7 +98,7 @@ pub(super) fn leaves_it_to_a_person(seen: &Observed) -> Option<Cow<'static, str>
 
 /// A restart that has not shown yet is not repeated.
 pub(super) fn just_restarted(seen: &Observed) -> Option<Cow<'static, str>> {
-    restarted_within(seen, SHOWS).then(|| "k3s has just been restarted".into())
+    restarted_within(seen, RESTART_TIMEOUT).then(|| "k3s has just been restarted".into())
 }
 
 pub(super) fn restarted_within(seen: &Observed, time: Duration) -> bool {
@@ -106,10 +106,10 @@ pub(super) fn restarted_within(seen: &Observed, time: Duration) -> bool {
 }
 
 /// The length of an agent's restart slot, in seconds.
-const MOMENT: i64 = 30;
+const SLOT_SECONDS: i64 = 30;
 
 /// The most slots. Agents restart in about this many batches.
-const MOMENTS: usize = 10;
+const MAX_SLOTS: usize = 10;
 
 /// A stable number for this machine.
 pub(super) fn place(id: &NodeId) -> i64 {
@@ -120,9 +120,10 @@ pub(super) fn place(id: &NodeId) -> i64 {
 /// restart at once. In a small group an agent knows all others, so the wait is short.
 pub(super) fn outside_its_slot(seen: &Observed, role: Role) -> Option<Cow<'static, str>> {
     let others = seen.live().filter(|claim| claim.role == Role::Agent).count();
-    let moments = i64::try_from((others + 1).min(MOMENTS)).unwrap_or(1);
-    let now = i64::try_from(seen.now.as_secs()).unwrap_or(0) / MOMENT;
+    let moments = i64::try_from((others + 1).min(MAX_SLOTS)).unwrap_or(1);
+    let now = i64::try_from(seen.now.as_secs()).unwrap_or(0) / SLOT_SECONDS;
     let waits = role == Role::Agent && (now + place(&seen.node.id)) % moments != 0;
-    waits
-        .then(|| format!("agents restart one after the other: this one within {} s", moments * MOMENT).into())
+    waits.then(|| {
+        format!("agents restart one after the other: this one within {} s", moments * SLOT_SECONDS).into()
+    })
 }

@@ -9,7 +9,7 @@ use crate::core::Known;
 /// Longest time for which k3s is off: Kubernetes moves pods away from a silent Node after five minutes.
 const K3S: Duration = Duration::from_secs(150);
 /// Longest time for which a server takes no floating address.
-const ADDRESS: Duration = Duration::from_secs(60);
+const MAX_ADDRESS_HOLD: Duration = Duration::from_secs(60);
 
 /// What is off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,7 +29,7 @@ impl Off {
     pub fn longest(self, grace: Duration) -> Duration {
         match self {
             Off::K3s | Off::Quorum => K3S.min(grace / 2),
-            Off::Address => ADDRESS,
+            Off::Address => MAX_ADDRESS_HOLD,
         }
     }
 }

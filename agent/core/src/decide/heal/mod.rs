@@ -34,7 +34,7 @@ mod upgrade;
 mod verdict;
 mod volumes;
 
-pub use choose::REMOVING;
+pub use choose::REMOVAL_TIMEOUT;
 pub(super) use choose::heals;
 pub(super) use healer::{keeps_place, on_their_way};
 pub use hold::{Hold, Off};
@@ -57,9 +57,9 @@ pub use seen::{
 };
 pub(super) use self_upgrade::fetches_muster;
 pub use self_upgrade::{Installed, after_fetching};
-pub use shape::VACANT;
+pub use shape::VACANCY_DELAY;
 pub use trial::{Check, Trial, Wellness, agents_wait_claim, unwell_claim};
 pub use upgrade::etcd_claim;
 pub(super) use upgrade::{gives_up_release, goes_back, is_back, is_tried, learns};
-pub use verdict::{Evidence, Judged, OwnServer, SPLIT, Seat, Verdict, judge, strangers};
+pub use verdict::{Evidence, Judged, OwnServer, SPLIT_DELAY, Seat, Verdict, judge, strangers};
 pub use volumes::{ended, hold_volumes};

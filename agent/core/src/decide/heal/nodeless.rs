@@ -12,7 +12,7 @@ use crate::gossip::Role;
 /// outage are then the lesser harm.
 pub(in crate::decide) const NODELESS_ALONE: Duration = Duration::from_secs(300);
 /// How long a machine's own Node must be gone before its k3s is restarted: longer than a start takes.
-const NODELESS: Duration = Duration::from_secs(60);
+const NODELESS_TIMEOUT: Duration = Duration::from_secs(60);
 /// A restart that did not bring the Node back is not tried again sooner.
 const NODELESS_AGAIN: Duration = Duration::from_secs(600);
 
@@ -25,7 +25,7 @@ pub(in crate::decide) fn registers(seen: &Observed, role: Role, certificate: &Ce
     let apart = role == Role::Agent || seen.others_keep_quorum(certificate, seen.own_members());
     let needed = match (seen.record.served, apart) {
         (false, _) => NODELESS_AGAIN,
-        (true, true) => NODELESS,
+        (true, true) => NODELESS_TIMEOUT,
         (true, false) => NODELESS_ALONE,
     };
     let lasts = seen.age(since);

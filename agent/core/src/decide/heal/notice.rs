@@ -9,7 +9,7 @@ use crate::gossip::Peer;
 
 /// The delay before a notice is followed. Every machine polls its metadata service every ten seconds and
 /// gossips the result.
-const HEARD: Duration = Duration::from_secs(12);
+const NOTICE_DELAY: Duration = Duration::from_secs(12);
 
 /// Whether this machine follows its notice. At most half of the machines do (two of three): if more have a
 /// notice, a false alarm is the likelier cause.
@@ -28,7 +28,7 @@ pub fn follow(
         let next = "no machine leaves because of a notice while more than half of them have one; if it is true: muster leave --yes";
         return Err(Why::new(Rule::NoticesDoubted, detail, next));
     }
-    match HEARD.checked_sub(lasts).filter(|left| !left.is_zero()) {
+    match NOTICE_DELAY.checked_sub(lasts).filter(|left| !left.is_zero()) {
         Some(left) => {
             let next = format!("leaves in {} s, unless most machines have such a notice", left.as_secs() + 1);
             Err(Why::new(Rule::LeavingWaits, format!("this machine will be taken away: {notice}"), next))
@@ -78,6 +78,6 @@ mod tests {
         // The dead and the machines of other clusters are not counted.
         let mut peers = group(4, 1);
         peers.values_mut().for_each(|peer| peer.live = peer.claim.ending);
-        assert!(follow("spot", HEARD, &born.cluster_id, &peers).is_err());
+        assert!(follow("spot", NOTICE_DELAY, &born.cluster_id, &peers).is_err());
     }
 }

@@ -5,13 +5,13 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::quorum::voters;
-use super::verdict::SPLIT;
+use super::verdict::SPLIT_DELAY;
 use super::{NodeSeen, Order, volumes};
 use crate::config::{HealingMode, Settings};
 use crate::core::{Datastore, Known, Phase, Rule, Why};
 use crate::decide::join::give_up;
 use crate::decide::observed::Observed;
-use crate::decide::plan::{Act, STEADY, commits, discards, waits};
+use crate::decide::plan::{Act, STEADY_TICK, commits, discards, waits};
 use crate::decide::rules::{Case, Says};
 use crate::founding::Certificate;
 use crate::gossip::{Ask, Role, WantedRole};
@@ -27,7 +27,11 @@ pub(in crate::decide) fn was_promoted(case: &Case<'_>) -> Option<Says> {
     if let Some(why) = give_up::unfit(seen) {
         let detail = format!("this machine was told to become a server, and cannot be one: {}", why.detail);
         let next = "another machine is tried soon";
-        return Says::plan(waits(Phase::Serving, Why::new(Rule::HostUnfitForServer, detail, next), STEADY));
+        return Says::plan(waits(
+            Phase::Serving,
+            Why::new(Rule::HostUnfitForServer, detail, next),
+            STEADY_TICK,
+        ));
     }
     let server = seen.target(certificate)?;
     let mut next = Record::clone(&seen.record);
@@ -73,7 +77,8 @@ pub(in crate::decide) fn split(seen: &Observed, certificate: &Certificate) -> Op
     let next = "there may be two clusters, and nothing is changed. Run muster status on both sides, choose \
                 one, and on every machine of the other run muster fold --into NODE";
     let age = |since: &Duration| seen.age(*since);
-    if let Some((name, since)) = seen.heal.since.strangers.iter().find(|(_, since)| age(since) >= SPLIT) {
+    if let Some((name, since)) = seen.heal.since.strangers.iter().find(|(_, since)| age(since) >= SPLIT_DELAY)
+    {
         let detail = format!(
             "{name} reports that it votes, and has been missing in this server's member list for {} s",
             age(since).as_secs()

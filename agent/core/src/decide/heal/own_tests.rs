@@ -168,7 +168,7 @@ fn who_waits_for_its_name_asks_for_it_whatever_else_there_is_to_say() {
 fn a_server_that_sees_two_clusters_says_so_beside_a_lost_quorum() {
     let ours = settings(&[]);
     let (mut seen, _) = member(&ours);
-    let since = seen.now - heal::SPLIT;
+    let since = seen.now - heal::SPLIT_DELAY;
     heal_of(&mut seen).since.strangers = [("node9".to_owned(), since)].into();
     for peer in view(&mut seen).peers.values_mut() {
         peer.live = false;
@@ -278,10 +278,10 @@ fn a_server_that_leaves_and_whose_node_does_not_go_has_its_member_removed_by_etc
             .iter()
             .any(|act| matches!(act, Act::Heal { remedy: Remedy::Demote { stuck: true, .. }, .. }))
     };
-    seen.now += heal::REMOVING;
+    seen.now += heal::REMOVAL_TIMEOUT;
     heal_of(&mut seen).since.going = [("u".to_owned(), seen.now)].into();
     assert!(!stuck(&seen));
-    heal_of(&mut seen).since.going = [("u".to_owned(), seen.now - heal::REMOVING)].into();
+    heal_of(&mut seen).since.going = [("u".to_owned(), seen.now - heal::REMOVAL_TIMEOUT)].into();
     assert!(stuck(&seen));
 }
 

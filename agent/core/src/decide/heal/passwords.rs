@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 use super::due::{Due, Patience, just_restarted};
 use crate::core::{Rule, Why};
 use crate::decide::observed::Observed;
-use crate::decide::plan::{Act, Plan, TokenStep, WAITING};
+use crate::decide::plan::{Act, Plan, TokenStep, WAITING_TICK};
 use crate::founding::Certificate;
 use crate::gossip::{Claim, Role};
 use crate::ledger::Data;
@@ -117,7 +117,7 @@ pub(in crate::decide) fn change(seen: &Observed, certificate: &Certificate, plan
     };
     plan.why.push(why);
     plan.acts.extend(step.map(|step| Act::ChangeToken { step }));
-    plan.wake = plan.wake.min(WAITING);
+    plan.wake = plan.wake.min(WAITING_TICK);
 }
 
 /// The members and joining servers that are not known to run with the wanted password; `None` without a member list.

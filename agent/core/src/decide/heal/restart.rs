@@ -159,11 +159,11 @@ const RENEW_SOON: i64 = 7 * 86_400;
 /// certificates.
 pub(in crate::decide) const RENEW_NOW: i64 = 2 * 86_400;
 /// Agents are usually created on the same day, so they spread their restarts over this time.
-const SPREAD: i64 = 5 * 86_400;
+const RENEWAL_SPREAD: i64 = 5 * 86_400;
 
 fn certificates_end(seen: &Observed, role: Role) -> Option<Due> {
     let left = *seen.heal.restart.leaf_ends.yes()?;
-    let spread = if role == Role::Agent { place(&seen.node.id) % SPREAD } else { 0 };
+    let spread = if role == Role::Agent { place(&seen.node.id) % RENEWAL_SPREAD } else { 0 };
     (left <= RENEW_BEFORE - spread).then(|| Due {
         rule: Rule::CertificateRenewal,
         detail: format!("the first of k3s's certificates on this machine expires in {} days", left / 86_400),

@@ -18,7 +18,7 @@ use crate::decide::plan::Act;
 use crate::gossip::{KeysClaim, Role};
 
 /// k3s writes its files first and the datastore second. It would refuse to start after a stop between the two.
-const SAVED: Duration = Duration::from_secs(5);
+const SAVE_DELAY: Duration = Duration::from_secs(5);
 
 /// How long k3s may rewrite Secrets. It gives up without a sign when one is deleted meanwhile. A restart lets it
 /// begin again, and it skips those that are done.
@@ -243,7 +243,7 @@ pub(super) fn keys_change(seen: &Observed, role: Role) -> Option<Due> {
         _ => "step 1 of 3: the servers get a new key for Secrets",
     };
     if loaded(seen, request).is_none() {
-        let saves = restart.ready_since.is_some_and(|at| seen.age(at) < SAVED);
+        let saves = restart.ready_since.is_some_and(|at| seen.age(at) < SAVE_DELAY);
         let again = just_restarted(seen).filter(|_| restart.restarted > restart.ready_since);
         return Some(due(detail, saves.then_some("k3s saves the keys".into()).or(again), None));
     }

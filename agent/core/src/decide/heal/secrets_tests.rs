@@ -19,7 +19,7 @@ fn servers(count: usize, shown: [&str; 3]) -> Observed {
         hears(&mut seen, server(number, &born, &ours), &ours);
     }
     seen.now += REWRITE_TIMEOUT;
-    let holder = Known::Yes(Holder { id: id(1).as_str().into(), until: Some(seen.now + SAVED) });
+    let holder = Known::Yes(Holder { id: id(1).as_str().into(), until: Some(seen.now + SAVE_DELAY) });
     let heal = heal_of(&mut seen);
     (heal.lease, heal.turn) = (holder.clone(), holder);
     let (on_disk, at_start) = (state(shown[0]), state(shown[0]));

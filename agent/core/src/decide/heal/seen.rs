@@ -11,7 +11,7 @@ use crate::core::labels::Labelled;
 use crate::core::{KeyState, Known, MusterProgress, NodeId, NodeReady, Upgrade, Why};
 use crate::decide::recover::{FoldRequest, RecoverRequest, ResetSeen};
 use crate::decide::since::Since;
-use crate::k3s::lease::{ACTS, DURATION};
+use crate::k3s::lease::{AUTHORITY_PERIOD, DURATION};
 
 /// Who holds the Lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -285,7 +285,8 @@ impl HealSeen {
     #[must_use]
     pub fn is_still_mine(&self, lease: &Known<Holder>, now: Duration) -> bool {
         let until = |lease: &Known<Holder>| lease.yes().and_then(|holder| holder.until);
-        let unbroken = until(&self.lease).is_some_and(|until| now < until + DURATION.saturating_sub(ACTS));
+        let unbroken =
+            until(&self.lease).is_some_and(|until| now < until + DURATION.saturating_sub(AUTHORITY_PERIOD));
         unbroken && until(lease).is_some_and(|until| now < until)
     }
 }
@@ -297,8 +298,9 @@ mod tests {
     #[test]
     fn a_decision_outlasts_slow_questions_only_while_the_lease_is_renewed() {
         let s = Duration::from_secs;
-        let renewed =
-            |at: Option<u64>| Known::Yes(Holder { id: "a".to_owned(), until: at.map(|at| s(at) + ACTS) });
+        let renewed = |at: Option<u64>| {
+            Known::Yes(Holder { id: "a".to_owned(), until: at.map(|at| s(at) + AUTHORITY_PERIOD) })
+        };
         let seen = HealSeen { lease: renewed(Some(100)), ..HealSeen::default() };
         assert!(seen.is_still_mine(&renewed(Some(100)), s(108)));
         assert!(seen.is_still_mine(&renewed(Some(106)), s(111)), "a silent server takes five seconds to ask");

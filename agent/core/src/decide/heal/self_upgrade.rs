@@ -11,7 +11,7 @@ use crate::decide::plan::{Act, Plan};
 use crate::gossip::{Claim, Role};
 
 /// A server is silent while it restarts for its trial. After this time it no longer holds the agents up.
-const GONE: Duration = Duration::from_secs(600);
+const TRIAL_SILENCE_LIMIT: Duration = Duration::from_secs(600);
 
 /// How far another machine is with this release.
 fn stage(claim: &Claim, release: &MusterRelease) -> Option<MusterStage> {
@@ -29,8 +29,9 @@ fn offered(seen: &Observed, role: Role) -> Option<&MusterRelease> {
         seen.other_servers().filter_map(|claim| Some((claim, &claim.restart.muster.as_ref()?.release)));
     let finished = |release| {
         let is_over = |claim| matches!(stage(claim, release), Some(MusterStage::Done | MusterStage::Skipped));
-        let is_gone =
-            |claim: &Claim| seen.heal.since.silent.get(&claim.owner).is_some_and(|at| seen.age(*at) >= GONE);
+        let is_gone = |claim: &Claim| {
+            seen.heal.since.silent.get(&claim.owner).is_some_and(|at| seen.age(*at) >= TRIAL_SILENCE_LIMIT)
+        };
         seen.heard().filter(|claim| claim.role == Role::Server && !is_gone(claim)).all(is_over)
     };
     let trusted = offers.filter(|&(claim, release)| match role {

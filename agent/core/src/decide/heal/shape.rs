@@ -13,10 +13,10 @@ use crate::core::{Rule, Why};
 use crate::gossip::{Claim, Peer, WantedRole};
 
 /// How long there must have been too few servers before an agent is promoted: a list and a claim may be a moment apart.
-pub const VACANT: Duration = Duration::from_secs(2);
+pub const VACANCY_DELAY: Duration = Duration::from_secs(2);
 
 /// How long the number of servers must have been too high before a living one is demoted.
-pub const SURPLUS: Duration = Duration::from_secs(30);
+pub const SURPLUS_DELAY: Duration = Duration::from_secs(30);
 
 /// More voters than wanted, all of them alive.
 pub(super) fn surplus(healer: &Healer<'_>) -> Advice {
@@ -29,8 +29,9 @@ pub(super) fn surplus(healer: &Healer<'_>) -> Advice {
     let nodeless = |name: &str| healer.seen.heal.nodes.yes().is_some() && healer.node(name).is_none();
     let left = |name: &str| nodeless(name) && living.iter().any(|claim| claim.name == name);
     let healthy = healer.judged.iter().all(|one| one.verdict == Verdict::Healthy || left(&one.name));
-    if lasts < SURPLUS || !healthy {
-        let next = format!("one is demoted when all are healthy and this has lasted {} s", SURPLUS.as_secs());
+    if lasts < SURPLUS_DELAY || !healthy {
+        let next =
+            format!("one is demoted when all are healthy and this has lasted {} s", SURPLUS_DELAY.as_secs());
         return Advice::wait(Why::new(Rule::ServersSurplus, detail, next));
     }
     // One without a Node goes first, then an unfit one, then one of the fullest zone, then the least fit; among equals the one with
@@ -89,7 +90,7 @@ pub(super) fn vacancy(healer: &Healer<'_>) -> Advice {
         let next = "no agent can become a server: start a machine, and it joins by itself";
         return Advice::wait(Why::new(Rule::ServersMissing, detail, next));
     };
-    if lasts < VACANT {
+    if lasts < VACANCY_DELAY {
         return Advice::wait(Why::new(Rule::ServersMissing, detail, "a spare is promoted when this lasts"));
     }
     let why = Why::new(

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::RestartSeen;
 use super::due::{
-    Due, Patience, SHOWS, just_restarted, leaves_it_to_a_person, outside_its_slot, restarted_within,
+    Due, Patience, RESTART_TIMEOUT, just_restarted, leaves_it_to_a_person, outside_its_slot, restarted_within,
 };
 use super::quorum::majority;
 use super::quorum::voters;
@@ -165,7 +165,7 @@ pub(in crate::decide) fn gives_up_release(case: &Case<'_>) -> Option<Says> {
 
 /// Restarts a k3s that does not pass its trial, once another binary is in place.
 pub(in crate::decide) fn goes_back(seen: &Observed, role: Role, plan: &mut Plan) {
-    if is_back(seen) && !restarted_within(seen, SHOWS) {
+    if is_back(seen) && !restarted_within(seen, RESTART_TIMEOUT) {
         plan.acts.push(Act::Restart { role, next: true });
     }
 }

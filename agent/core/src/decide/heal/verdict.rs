@@ -14,7 +14,7 @@ use crate::core::{ClusterId, Datastore, Known, MemberSeen, NodeId, NodeReady, Ph
 use crate::gossip::{Ask, Claim, Peer, Role};
 
 /// How long a server must have voted elsewhere before it is called a split and not an old list.
-pub const SPLIT: Duration = Duration::from_secs(30);
+pub const SPLIT_DELAY: Duration = Duration::from_secs(30);
 
 /// The conclusion about a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]

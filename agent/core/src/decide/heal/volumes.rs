@@ -11,7 +11,7 @@ use crate::decide::observed::Observed;
 use crate::gossip::Peer;
 
 /// How long a server's Node is kept for its volumes: Kubernetes frees them within half a minute, and keeps those of a deleted Node for six.
-pub(super) const FREES: Duration = Duration::from_secs(60);
+pub(super) const VOLUME_RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Silent machines that their cloud has terminated. The survey reads their Nodes, too.
 pub fn ended<'a>(
@@ -30,7 +30,7 @@ pub(super) fn gone(seen: &HealSeen, node: &NodeSeen) -> Option<String> {
 
 /// Whether a server's Node must stay for a moment: its volumes are about to be free.
 pub(super) fn keeps(seen: &HealSeen, node: &NodeSeen, age: Duration) -> bool {
-    node.held.volumes && age < FREES && gone(seen, node).is_some()
+    node.held.volumes && age < VOLUME_RELEASE_TIMEOUT && gone(seen, node).is_some()
 }
 
 /// Frees what Kubernetes keeps for a machine that is permanently gone, and takes that back when it is there

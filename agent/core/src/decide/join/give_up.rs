@@ -14,10 +14,10 @@ use crate::gossip::Role;
 use crate::ledger::{Data, Record};
 
 /// Added to the healer's patience, so that the healer takes its order back first.
-const MARGIN: Duration = Duration::from_secs(30);
+const PATIENCE_MARGIN: Duration = Duration::from_secs(30);
 
 /// How long a machine that gave up is not chosen again.
-const AGAIN: Duration = Duration::from_secs(600);
+const RETRY_DELAY: Duration = Duration::from_secs(600);
 
 /// What is said of a machine that gave up.
 const GAVE_UP: &str = "this machine could not become a server";
@@ -26,7 +26,7 @@ const GAVE_UP: &str = "this machine could not become a server";
 pub(in crate::decide) fn is_overdue(seen: &Observed, settings: &Settings) -> bool {
     matches!(seen.record.data, Data::Joining { role: Role::Server, .. })
         && !seen.k3s.votes()
-        && seen.watch.trying_for >= settings.healing.patience + MARGIN
+        && seen.watch.trying_for >= settings.healing.patience + PATIENCE_MARGIN
 }
 
 /// Asks a server whether this machine votes after all, unless the answer is recent.
@@ -63,7 +63,7 @@ pub(in crate::decide) fn cannot_become_a_server(case: &Case<'_>) -> Option<Says>
 /// Why this machine gave up, for as long as it is not chosen again.
 pub(in crate::decide) fn gave_up(seen: &Observed) -> Option<Why> {
     let ago = seen.age(seen.watch.gave_up?);
-    let left = AGAIN.checked_sub(ago).filter(|left| !left.is_zero())?;
+    let left = RETRY_DELAY.checked_sub(ago).filter(|left| !left.is_zero())?;
     let detail = format!("{GAVE_UP}, {} s ago", ago.as_secs());
     let next = format!("it may be tried again in {} s; `muster log` has the cause", left.as_secs());
     Some(Why::new(Rule::ServerStartFailed, detail, next))

@@ -19,7 +19,7 @@ fn trying(ours: &Settings) -> Observed {
     seen.k3s.server_unit = Known::Yes(UnitSeen::Starting);
     seen.k3s.configuration = Known::Yes(());
     seen.k3s.trouble = vec![Why::new(Rule::K3sPortTaken, "another program holds a port", "")];
-    seen.watch.trying_for = ours.healing.patience + MARGIN;
+    seen.watch.trying_for = ours.healing.patience + PATIENCE_MARGIN;
     seen.members = Known::Yes(vec![listed("node2", false, 2), listed("node3", false, 3)]);
     heal_of(&mut seen).own.wal = Known::Absent;
     seen
@@ -36,7 +36,7 @@ fn discards(plan: &Plan) -> Option<&str> {
 /// (`Removed learner … from etcd cluster`), and k3s adds it again.
 #[test]
 fn by_default_it_gives_up_before_its_learner_is_removed() {
-    assert!(settings(&[]).healing.patience + MARGIN < Duration::from_secs(300));
+    assert!(settings(&[]).healing.patience + PATIENCE_MARGIN < Duration::from_secs(300));
 }
 
 #[test]
@@ -110,9 +110,9 @@ fn who_gave_up_is_an_agent_and_no_spare_for_a_while() {
         Some(Data::Joining { role, .. }) => Some(*role),
         _ => None,
     };
-    seen.watch.gave_up = Some(seen.now - AGAIN);
+    seen.watch.gave_up = Some(seen.now - RETRY_DELAY);
     assert_eq!(role(&seen), Some(Role::Server));
-    seen.watch.gave_up = Some(seen.now - AGAIN + Duration::from_secs(1));
+    seen.watch.gave_up = Some(seen.now - RETRY_DELAY + Duration::from_secs(1));
     assert_eq!(role(&seen), Some(Role::Agent));
     // As an agent it says so, and is nobody's choice; then it is again.
     record(&mut seen).data = Data::Member { role: Role::Agent, cluster: born.cluster_id.clone() };
@@ -127,6 +127,6 @@ fn who_gave_up_is_an_agent_and_no_spare_for_a_while() {
     assert_eq!(role(&seen), None, "an order that still stands is not carried out");
     assert_eq!(rule(&decide(&seen, &ours)), "host-unfit-for-server");
     heal_of(&mut seen).own.order = None;
-    seen.watch.gave_up = Some(seen.now - AGAIN);
+    seen.watch.gave_up = Some(seen.now - RETRY_DELAY);
     assert!(decide(&seen, &ours).eligible);
 }

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use super::{give_up, removed, roles, server};
 use crate::core::{Datastore, Known, Phase, Rule, Why};
-use crate::decide::plan::{Act, K3sWanted, Plan, SOON, WAITING, acts, ask_members, commits, discards, waits};
+use crate::decide::plan::{
+    Act, FAST_TICK, K3sWanted, Plan, WAITING_TICK, acts, ask_members, commits, discards, waits,
+};
 use crate::decide::ready::{starting, waits_to_run};
 use crate::decide::rules::{Case, Says, Step, first};
 use crate::decide::{by_hand, database, heal};
@@ -60,7 +62,7 @@ fn stops_its_old_role(case: &Case<'_>) -> Option<Says> {
     }
     let detail = "k3s stops in its old role before it starts in the new one";
     let why = Why::new(Rule::ChangingRole, detail, "continues by itself");
-    Says::plan(acts(Phase::Joining, why, vec![Act::Retire { role: other }], SOON))
+    Says::plan(acts(Phase::Joining, why, vec![Act::Retire { role: other }], FAST_TICK))
 }
 
 /// The cluster may be lost before this agent sees its member vote. If etcd's log shows a vote, this disk has
@@ -124,7 +126,7 @@ fn lets_k3s_start(case: &Case<'_>) -> Option<Says> {
         return None;
     }
     let steps = removed::asks(seen, certificate).into_iter().collect();
-    let mut plan = acts(Phase::Joining, starting(seen, role), steps, SOON);
+    let mut plan = acts(Phase::Joining, starting(seen, role), steps, FAST_TICK);
     if seen.target(certificate).is_none() {
         plan.why.insert(0, server::no_server(seen, certificate));
     }
@@ -133,12 +135,15 @@ fn lets_k3s_start(case: &Case<'_>) -> Option<Says> {
 
 fn leaves_a_server_that_is_gone(case: &Case<'_>) -> Option<Says> {
     let stop = || vec![Act::Stop { role: case.role }];
-    is_left(case).then(|| Says::Plan(acts(Phase::Joining, server::gone(case.seen), stop(), SOON)))
+    is_left(case).then(|| Says::Plan(acts(Phase::Joining, server::gone(case.seen), stop(), FAST_TICK)))
 }
 
 fn takes_its_name(case: &Case<'_>) -> Option<Says> {
     let step = database::takes_its_name(case.seen).filter(|_| case.is_server() && case.runs())?;
-    Says::plan(after_trouble(case, acts(Phase::Joining, starting(case.seen, case.role), vec![step], SOON)))
+    Says::plan(after_trouble(
+        case,
+        acts(Phase::Joining, starting(case.seen, case.role), vec![step], FAST_TICK),
+    ))
 }
 
 fn has_data_of_another_cluster(case: &Case<'_>) -> Option<Says> {
@@ -156,7 +161,7 @@ fn starts_on_its_own_data(case: &Case<'_>) -> Option<Says> {
     }
     let start = vec![Act::Start { role: case.role }];
     // A member that the cluster has removed waits for a person here.
-    Says::plan(after_trouble(case, acts(Phase::Joining, starting(case.seen, case.role), start, SOON)))
+    Says::plan(after_trouble(case, acts(Phase::Joining, starting(case.seen, case.role), start, FAST_TICK)))
 }
 
 fn waits_for_its_turn(case: &Case<'_>) -> Option<Says> {
@@ -168,7 +173,7 @@ fn waits_for_its_turn(case: &Case<'_>) -> Option<Says> {
     let first = roles::ahead(seen, certificate)?;
     let detail = format!("{} joins first: etcd takes one new server at a time", first.name);
     let why = Why::new(Rule::JoinsSerialised, detail, "continues when that one votes or is gone");
-    Says::plan(acts(Phase::Joining, why, vec![ask_members(server, certificate)], WAITING))
+    Says::plan(acts(Phase::Joining, why, vec![ask_members(server, certificate)], WAITING_TICK))
 }
 
 /// A machine that tried to join before and has no data may still be a member under its name. k3s refuses a
@@ -180,10 +185,10 @@ fn waits_for_its_name(case: &Case<'_>) -> Option<Says> {
         return None;
     }
     let (why, wake) = match &seen.members {
-        Known::Yes(members) => (roles::name_held(seen, members)?, WAITING),
+        Known::Yes(members) => (roles::name_held(seen, members)?, WAITING_TICK),
         Known::Absent | Known::Unknown(_) => {
             let detail = format!("asking {} for the cluster's members", server.name);
-            (Why::new(Rule::AskingMembers, detail, "joins when its name is free"), SOON)
+            (Why::new(Rule::AskingMembers, detail, "joins when its name is free"), FAST_TICK)
         }
     };
     let mut plan = acts(Phase::Joining, why, vec![ask_members(server, certificate)], wake);
@@ -201,7 +206,7 @@ fn joins_a_proven_server(case: &Case<'_>) -> Option<Says> {
                 K3sWanted::InCluster { role, server: Some(server.address), ca: certificate.ca_hash.clone() };
             let start = (!case.runs()).then_some(Act::Start { role });
             let steps = [Act::Configure { wanted }].into_iter().chain(start).collect();
-            acts(Phase::Joining, starting(seen, role), steps, SOON)
+            acts(Phase::Joining, starting(seen, role), steps, FAST_TICK)
         }
         Some(Known::Yes(ca)) => {
             let detail = format!(
@@ -212,12 +217,12 @@ fn joins_a_proven_server(case: &Case<'_>) -> Option<Says> {
                 certificate.ca_hash.short()
             );
             let next = "this machine does not join there. Run muster why on that one";
-            acts(Phase::Joining, Why::new(Rule::WrongCa, detail, next), vec![check], WAITING)
+            acts(Phase::Joining, Why::new(Rule::WrongCa, detail, next), vec![check], WAITING_TICK)
         }
         _ => {
             let detail = format!("asking {} at {} for its CA", server.name, server.address);
             let next = "joins when it shows the certificate's CA";
-            acts(Phase::Joining, Why::new(Rule::ServerUnproven, detail, next), vec![check], SOON)
+            acts(Phase::Joining, Why::new(Rule::ServerUnproven, detail, next), vec![check], FAST_TICK)
         }
     };
     Says::plan(after_trouble(case, plan))
@@ -229,7 +234,7 @@ fn finds_no_server(case: &Case<'_>) -> Plan {
         return plan;
     }
     let why = database::nobody_serves(seen).unwrap_or_else(|| server::no_server(seen, certificate));
-    let mut plan = waits(Phase::Joining, why, WAITING);
+    let mut plan = waits(Phase::Joining, why, WAITING_TICK);
     plan.why.extend(seen.k3s.trouble.iter().cloned());
     plan
 }

@@ -7,7 +7,7 @@ pub(super) mod roles;
 pub(super) mod server;
 
 use super::observed::Observed;
-use super::plan::{Plan, SOON, STEADY, WAITING, acts, ask_members, commits, discards, waits};
+use super::plan::{FAST_TICK, Plan, STEADY_TICK, WAITING_TICK, acts, ask_members, commits, discards, waits};
 use super::ready::waits_to_run;
 use super::rules::Case;
 use super::{database, late_disk, member, progress};
@@ -40,11 +40,11 @@ pub(super) fn decide(seen: &Observed, settings: &Settings, certificate: &Certifi
         // The parking rules handle this earlier, unless something else took precedence.
         Data::Recovering { number, .. } => {
             let detail = format!("recovery {number} waits");
-            waits(Phase::Degraded, Why::new(Rule::Recovering, detail, "continues by itself"), WAITING)
+            waits(Phase::Degraded, Why::new(Rule::Recovering, detail, "continues by itself"), WAITING_TICK)
         }
         // Handled before: kept so that a new state cannot be forgotten here.
         Data::Discarding { reason } => {
-            waits(Phase::Joining, Why::new(Rule::Discarding, reason.clone(), ""), SOON)
+            waits(Phase::Joining, Why::new(Rule::Discarding, reason.clone(), ""), FAST_TICK)
         }
     }
 }
@@ -89,9 +89,11 @@ fn provisional(seen: &Observed, certificate: &Certificate) -> Plan {
         Known::Yes(_) | Known::Absent => {
             discard(seen, "the CA on this disk is not the one on the certificate".to_owned())
         }
-        Known::Unknown(unread) => {
-            waits(Phase::Founding, Why::new(Rule::DataUnknown, unread.to_string(), "checked again"), WAITING)
-        }
+        Known::Unknown(unread) => waits(
+            Phase::Founding,
+            Why::new(Rule::DataUnknown, unread.to_string(), "checked again"),
+            WAITING_TICK,
+        ),
     }
 }
 
@@ -110,20 +112,20 @@ fn newcomer(seen: &Observed, settings: &Settings, certificate: &Certificate) -> 
                     format!("this machine has data of a k3s {what}, and Muster has no record of its cluster");
                 let next = "a cluster may depend on it, so nothing is changed here. Only if nobody needs the \
                             data any more, make this machine a new node: muster reset";
-                return waits(Phase::Parked, Why::new(Rule::ForeignData, detail, next), STEADY);
+                return waits(Phase::Parked, Why::new(Rule::ForeignData, detail, next), STEADY_TICK);
             }
             Known::Unknown(unread) => {
                 return waits(
                     Phase::Joining,
                     Why::new(Rule::DataUnknown, unread.to_string(), "checked again"),
-                    WAITING,
+                    WAITING_TICK,
                 );
             }
         }
     }
     if settings.balances {
         let detail = format!("balancer of cluster {}", settings.cluster);
-        return waits(Phase::Serving, Why::new(Rule::Serving, detail, "nothing to do"), STEADY);
+        return waits(Phase::Serving, Why::new(Rule::Serving, detail, "nothing to do"), STEADY_TICK);
     }
     if let Some(plan) = waits_to_run(seen).or_else(|| progress::backs_off(seen)) {
         return plan;
@@ -139,13 +141,13 @@ fn newcomer(seen: &Observed, settings: &Settings, certificate: &Certificate) -> 
                 let detail = format!("asking {} for the cluster's members", server.name);
                 let step = ask_members(server, certificate);
                 let why = Why::new(Rule::AskingMembers, detail, "the role follows from the answer");
-                acts(Phase::Joining, why, vec![step], WAITING)
+                acts(Phase::Joining, why, vec![step], WAITING_TICK)
             }
-            None => waits(Phase::Joining, server::no_server(seen, certificate), WAITING),
+            None => waits(Phase::Joining, server::no_server(seen, certificate), WAITING_TICK),
         },
         Choice::Wait(why) => {
             let step = seen.target(certificate).map(|server| ask_members(server, certificate));
-            acts(Phase::Joining, why, step.into_iter().collect(), WAITING)
+            acts(Phase::Joining, why, step.into_iter().collect(), WAITING_TICK)
         }
     }
 }

@@ -6,7 +6,7 @@ use crate::core::{Datastore, Known, Phase, Rule, Why};
 use crate::decide::heal::quorum::{majority, voters};
 use crate::decide::heal::quorum_lost;
 use crate::decide::observed::Observed;
-use crate::decide::plan::{Act, WAITING, acts, ask_members, discards, waits};
+use crate::decide::plan::{Act, WAITING_TICK, acts, ask_members, discards, waits};
 use crate::decide::recover;
 use crate::decide::rules::{Case, Says};
 use crate::founding::Certificate;
@@ -14,7 +14,7 @@ use crate::gossip::{Claim, Role};
 
 /// How long k3s must say so without a break. The lists that are asked for are up to some seconds old, and a member that was added a
 /// moment ago says the same until etcd has written its name into the list.
-const OUT: Duration = Duration::from_secs(10);
+const REMOVAL_NOTICE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Asks a working server for the members, if this one runs without a vote and has no recent answer.
 pub(in crate::decide) fn asks(seen: &Observed, certificate: &Certificate) -> Option<Act> {
@@ -41,7 +41,7 @@ pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<Says> {
         // The others may still reach a machine that kept its address.
         let stands = seen.is_stopped(Role::Server);
         let start = stands.then_some(Act::Start { role: Role::Server });
-        return Says::plan(acts(Phase::Degraded, why, start.into_iter().collect(), WAITING));
+        return Says::plan(acts(Phase::Degraded, why, start.into_iter().collect(), WAITING_TICK));
     }
     let says = seen.k3s.removal_notice();
     let tombstone = seen.has_tombstone();
@@ -69,7 +69,7 @@ pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<Says> {
     let Some(server) = seen.target(certificate) else {
         let detail = format!("{said}; no working server can be asked");
         let next = "continues when one answers: its member list decides";
-        let mut plan = waits(Phase::Degraded, Why::new(Rule::RemovalUnverified, detail, next), WAITING);
+        let mut plan = waits(Phase::Degraded, Why::new(Rule::RemovalUnverified, detail, next), WAITING_TICK);
         // Without a quorum none will answer. A removed server's list of voters is out of date.
         plan.why.splice(0..0, quorum_lost(seen).filter(|_| !tombstone));
         return Says::plan(plan);
@@ -86,7 +86,7 @@ fn by_member_list(case: &Case<'_>, server: &Claim, said: &str, shown_here: bool)
         let why = Why::new(Rule::RemovalUnverified, detail, next);
         Says::plan(acts(Phase::Degraded, why, vec![ask.clone()], wake))
     };
-    let asking = |detail: String| asking_within(WAITING, detail);
+    let asking = |detail: String| asking_within(WAITING_TICK, detail);
     let Known::Yes(members) = &seen.members else {
         return asking(format!("{said}; asking {} for the cluster's members", server.name));
     };
@@ -95,7 +95,9 @@ fn by_member_list(case: &Case<'_>, server: &Claim, said: &str, shown_here: bool)
         return asking(format!("{said}; {} lists no voters", server.name));
     }
     let reason = match members.iter().find(|member| seen.is_this(member)) {
-        None if !shown_here && seen.watch.out_since.is_none_or(|since| seen.age(since) < OUT) => {
+        None if !shown_here
+            && seen.watch.out_since.is_none_or(|since| seen.age(since) < REMOVAL_NOTICE_PERIOD) =>
+        {
             return asking(format!("{said}; {} lists {}", server.name, names(members)));
         }
         None => format!("the cluster has removed this member, and {} lists {}", server.name, names(members)),

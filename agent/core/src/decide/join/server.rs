@@ -8,13 +8,13 @@ use std::time::Duration;
 use crate::core::{Known, Phase, Rule, Why};
 use crate::decide::founding::annul;
 use crate::decide::observed::Observed;
-use crate::decide::plan::{Act, K3sWanted, SOON, acts};
+use crate::decide::plan::{Act, FAST_TICK, K3sWanted, acts};
 use crate::decide::rules::{Case, Says};
 use crate::founding::Certificate;
 use crate::gossip::{Claim, Peer, Role};
 
 /// How long a server must be gone before k3s is sent to another one.
-const LEFT: Duration = Duration::from_secs(60);
+const SERVER_GONE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Whether k3s joins through a machine that is no server any more, while there is a server.
 pub(in crate::decide) fn is_left(seen: &Observed, role: Role, certificate: &Certificate) -> bool {
@@ -23,7 +23,7 @@ pub(in crate::decide) fn is_left(seen: &Observed, role: Role, certificate: &Cert
     let Known::Yes(through) = &seen.k3s.configured_server else { return false };
     // A server that is silent for seconds only is waited for. If k3s is stopped after it asked to become a learner and before it ran as
     // one, that learner stays and no other machine can join until etcd's leader removes it.
-    let for_long = seen.age(seen.watch.settled_since) >= LEFT;
+    let for_long = seen.age(seen.watch.settled_since) >= SERVER_GONE_TIMEOUT;
     for_long && fresh && !serves(seen, *through) && seen.target(certificate).is_some()
 }
 
@@ -41,7 +41,8 @@ pub(in crate::decide) fn is_cut_off(case: &Case<'_>) -> Option<Says> {
     let Case { seen, certificate, role, .. } = *case;
     let Known::Yes(through) = &seen.k3s.configured_server else { return None };
     let well = seen.k3s.ready == Known::Yes(true);
-    if role != Role::Agent || well || serves(seen, *through) || gone_for(seen, *through) < LEFT {
+    if role != Role::Agent || well || serves(seen, *through) || gone_for(seen, *through) < SERVER_GONE_TIMEOUT
+    {
         return None;
     }
     let server = seen.target(certificate)?;
@@ -58,7 +59,7 @@ pub(in crate::decide) fn is_cut_off(case: &Case<'_>) -> Option<Says> {
         gone_for(seen, *through).as_secs()
     );
     let next = format!("k3s restarts with {} at {}; pods keep running", server.name, server.address);
-    Says::plan(acts(Phase::Degraded, Why::new(Rule::ServerGone, detail, next), steps, SOON))
+    Says::plan(acts(Phase::Degraded, Why::new(Rule::ServerGone, detail, next), steps, FAST_TICK))
 }
 
 /// The server that a running agent was started with. Its file names that server, even if it is gone, until the agent is sent to another

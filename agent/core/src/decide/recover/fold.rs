@@ -6,7 +6,7 @@ use super::EXPIRES;
 use crate::core::recovery::number;
 use crate::core::{Known, Phase, Rule, Why};
 use crate::decide::observed::Observed;
-use crate::decide::plan::{Act, SOON, WAITING, acts, ask_members, commits};
+use crate::decide::plan::{Act, FAST_TICK, WAITING_TICK, acts, ask_members, commits};
 use crate::decide::rules::Says;
 use crate::decide::view::is_server;
 use crate::founding::{Annulment, Certificate};
@@ -71,7 +71,7 @@ fn unproven(
         }
         _ => {
             let why = Why::new(Rule::FoldAsks, format!("asking {} for its CA", server.name), next);
-            Says::plan(acts(Phase::Degraded, why, vec![Act::Check { address: server.address }], SOON))
+            Says::plan(acts(Phase::Degraded, why, vec![Act::Check { address: server.address }], FAST_TICK))
         }
     }
 }
@@ -81,7 +81,7 @@ fn into_same(seen: &Observed, server: &Claim, certificate: &Certificate, next: &
     let Known::Yes(theirs) = &seen.members else {
         let ask = ask_members(server, certificate);
         let why = Why::new(Rule::FoldAsks, format!("asking {} for its members", server.name), next);
-        return Says::plan(acts(Phase::Degraded, why, vec![ask], WAITING));
+        return Says::plan(acts(Phase::Degraded, why, vec![ask], WAITING_TICK));
     };
     if is_server(&seen.record) && !matches!(seen.record.data, Data::Provisional { .. }) {
         // The two are separate clusters only if this server's own list lacks the other server.

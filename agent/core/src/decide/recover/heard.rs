@@ -10,7 +10,7 @@ use super::ResetSeen;
 use crate::core::recovery::number;
 use crate::core::{Known, Phase, Recovery, Rule, Why};
 use crate::decide::observed::Observed;
-use crate::decide::plan::{Plan, STEADY, WAITING, commits, waits};
+use crate::decide::plan::{Plan, STEADY_TICK, WAITING_TICK, commits, waits};
 use crate::decide::rules::Says;
 use crate::decide::view::is_server;
 use crate::founding::Certificate;
@@ -19,7 +19,7 @@ use crate::gossip::{Claim, Role};
 use crate::ledger::{Data, Record, RecoveryStep};
 
 /// A higher number must be forged. Adopting it could leave no number for a real decision.
-const MOST: u64 = 1 << 32;
+const MAX_RECOVERY_NUMBER: u64 = 1 << 32;
 
 /// A decision and the machines that announce it.
 struct Announced<'a> {
@@ -36,7 +36,7 @@ fn announced<'a>(seen: &'a Observed, certificate: &'a Certificate) -> Vec<Announ
     for (claim, live) in seen.claims() {
         let Some(recovery) = claim.recovery.as_ref().filter(|_| counts(claim)) else { continue };
         let news = recovery.number >= number(own).max(1) && own.is_none_or(|own| !own.is(recovery));
-        if recovery.cluster != certificate.cluster_id || !news || recovery.number >= MOST {
+        if recovery.cluster != certificate.cluster_id || !news || recovery.number >= MAX_RECOVERY_NUMBER {
             continue;
         }
         match found.iter_mut().find(|announced| announced.recovery.is(recovery)) {
@@ -135,7 +135,11 @@ pub(in crate::decide) fn judge(seen: &Observed, certificate: &Certificate) -> Op
                 );
                 let next = "nothing is changed here; keep one of them: on every machine of the other, muster fold --into the one that \
                             stays";
-                return Says::plan(waits(Phase::Parked, Why::new(Rule::TwoRecoveries, detail, next), STEADY));
+                return Says::plan(waits(
+                    Phase::Parked,
+                    Why::new(Rule::TwoRecoveries, detail, next),
+                    STEADY_TICK,
+                ));
             }
         }
     } else if highest <= number(own) {
@@ -287,7 +291,7 @@ fn take(seen: &Observed, recovery: &Recovery) -> Plan {
             "others know of recovery {highest}, in which this server survived, and this disk does not: it is older than that"
         );
         let next = "a disk that was rolled back; make this machine a new node: muster reset";
-        return waits(Phase::Parked, Why::new(Rule::RecoveryRolledBack, detail, next), STEADY);
+        return waits(Phase::Parked, Why::new(Rule::RecoveryRolledBack, detail, next), STEADY_TICK);
     }
     let is_server = is_server(&seen.record);
     let mut next = Record::clone(&seen.record);
@@ -328,7 +332,7 @@ fn has_quorum(seen: &Observed, recovery: &Recovery) -> Option<Plan> {
     }
     let (name, own) = (&recovery.name, &seen.node.name);
     let told = |detail: String, next: String| {
-        Some(waits(Phase::Parked, Why::new(Rule::RecoveryAgainstQuorum, detail, next), WAITING))
+        Some(waits(Phase::Parked, Why::new(Rule::RecoveryAgainstQuorum, detail, next), WAITING_TICK))
     };
     let has = seen.k3s.votes();
     let kept = seen.record.kept_against.is_some_and(|kept| kept > number(seen.record.recovery.as_ref()));

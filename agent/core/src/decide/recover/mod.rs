@@ -17,7 +17,7 @@ use std::time::Duration;
 use super::heal::quorum::majority;
 use super::observed::Observed;
 use super::parked;
-use super::plan::{Act, Plan, SOON, WAITING, acts, commits, waits};
+use super::plan::{Act, FAST_TICK, Plan, WAITING_TICK, acts, commits, waits};
 use super::rules::Says;
 use super::view::{claims_data, claims_it_began};
 pub use lost::{FoldRequest, Outlook, RecoverRequest, ResetSeen};
@@ -31,7 +31,7 @@ use crate::gossip::{Claim, NoVote, Role};
 use crate::ledger::{Data, Record, RecoveryStep};
 
 /// How long the agent must listen before it considers a machine silent.
-const HEARD: Duration = Duration::from_secs(15);
+const LISTEN_PERIOD: Duration = Duration::from_secs(15);
 
 const EXPIRES: &str = "nothing was changed; the request expires after 5 minutes";
 
@@ -152,7 +152,7 @@ pub(super) fn may_be_a_copy(
         None => {
             let why =
                 Why::new(rule, detail.to_owned(), "asks the old address first: this disk may be a copy");
-            Some(acts(Phase::Degraded, why, vec![Act::Check { address: was }], SOON))
+            Some(acts(Phase::Degraded, why, vec![Act::Check { address: was }], FAST_TICK))
         }
         Some(Known::Yes(ca)) if *ca == certificate.ca_hash => {
             let now = seen.node.address;
@@ -161,7 +161,7 @@ pub(super) fn may_be_a_copy(
             );
             let next = "if this machine is the copy, make it a new node: muster reset. If the other one is, \
                         switch it off, and this one continues by itself";
-            Some(waits(Phase::Parked, Why::new(Rule::IdentityCloned, detail, next), WAITING))
+            Some(waits(Phase::Parked, Why::new(Rule::IdentityCloned, detail, next), WAITING_TICK))
         }
         Some(_) => None,
     }
@@ -171,7 +171,7 @@ pub(super) fn may_be_a_copy(
 fn moved_alone(seen: &Observed, certificate: &Certificate) -> Option<Says> {
     let voters = &seen.record.voters;
     let alone = voters.len() == 1 && is_member(seen, certificate) && seen.k3s.server_data.yes().is_some();
-    let listened = seen.age(seen.watch.started) >= HEARD;
+    let listened = seen.age(seen.watch.started) >= LISTEN_PERIOD;
     if !alone || !listened || !seen.is_out() || is_shared(seen, certificate) {
         return None;
     }
@@ -207,8 +207,8 @@ fn was_asked_to_recover(seen: &Observed, certificate: &Certificate) -> Option<Sa
             Ok(lost) => lost,
             Err(reason) => return refused(reason.to_string()),
         };
-    if seen.age(seen.watch.started) < HEARD {
-        let next = format!("continues when the agent has listened for {} s", HEARD.as_secs());
+    if seen.age(seen.watch.started) < LISTEN_PERIOD {
+        let next = format!("continues when the agent has listened for {} s", LISTEN_PERIOD.as_secs());
         let detail = "it is not known yet which servers are silent";
         return Says::note(Why::new(Rule::RecoveryWaitsForGossip, detail, next));
     }

@@ -3,20 +3,20 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{HEARD, ResetSeen};
+use super::{LISTEN_PERIOD, ResetSeen};
 use crate::core::{Known, Phase, Rule, Why};
 use crate::decide::observed::{Observed, UnitSeen};
-use crate::decide::plan::{Act, K3sWanted, Plan, SOON, STEADY, WAITING, acts, commits, waits};
+use crate::decide::plan::{Act, FAST_TICK, K3sWanted, Plan, STEADY_TICK, WAITING_TICK, acts, commits, waits};
 use crate::decide::rules::Says;
 use crate::founding::Certificate;
 use crate::gossip::{Claim, Role};
 use crate::ledger::{Data, Record, RecoveryStep};
 
 /// How soon a reset that failed is tried again.
-const AGAIN: Duration = Duration::from_secs(30);
+const RESET_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// How many resets may fail to give a cluster of one before an operator is needed.
-const ATTEMPTS: u32 = 3;
+const MAX_RESET_ATTEMPTS: u32 = 3;
 
 pub(super) fn survives(seen: &Observed, certificate: &Certificate) -> Option<Says> {
     let Data::Recovering { number, attempt, step, .. } = seen.record.data else { return None };
@@ -47,10 +47,10 @@ fn survive(
         Known::Yes(UnitSeen::Inactive | UnitSeen::Failed) => {}
         Known::Yes(UnitSeen::Active | UnitSeen::Starting) => {
             let stop = Act::Stop { role: Role::Server };
-            return acts(Phase::Degraded, at(1, "k3s is stopped"), vec![stop], SOON);
+            return acts(Phase::Degraded, at(1, "k3s is stopped"), vec![stop], FAST_TICK);
         }
         Known::Absent | Known::Unknown(_) => {
-            return waits(Phase::Degraded, at(1, "Muster cannot tell whether k3s runs"), WAITING);
+            return waits(Phase::Degraded, at(1, "Muster cannot tell whether k3s runs"), WAITING_TICK);
         }
     }
     // Finish a reset that has begun. A machine that arrives now learns of the decision, which came first.
@@ -63,11 +63,11 @@ fn survive(
             if other.why.is_empty() { "nothing" } else { &*other.why }
         );
         let next = "continues when it has, or when it is switched off";
-        return waits(Phase::Degraded, Why::new(Rule::RecoveryWaitsForFence, detail, next), WAITING);
+        return waits(Phase::Degraded, Why::new(Rule::RecoveryWaitsForFence, detail, next), WAITING_TICK);
     }
-    if !begun && seen.age(seen.watch.started) < HEARD {
+    if !begun && seen.age(seen.watch.started) < LISTEN_PERIOD {
         let why = at(1, "listening for other servers first");
-        return waits(Phase::Degraded, why, WAITING);
+        return waits(Phase::Degraded, why, WAITING_TICK);
     }
     if step == RecoveryStep::Fencing {
         return moved(attempt, RecoveryStep::Resetting, at(2, "k3s resets the members of etcd to this one"));
@@ -75,21 +75,24 @@ fn survive(
     let reset = Act::ResetEtcd { number, attempt };
     let doing = at(2, "k3s resets the members of etcd to this one");
     match &seen.heal.restore.reset {
-        ResetSeen::NotRun => acts(Phase::Degraded, doing, vec![reset], SOON),
-        ResetSeen::Running => waits(Phase::Degraded, doing, SOON),
+        ResetSeen::NotRun => acts(Phase::Degraded, doing, vec![reset], FAST_TICK),
+        ResetSeen::Running => waits(Phase::Degraded, doing, FAST_TICK),
         ResetSeen::Succeeded => {
             moved(attempt, RecoveryStep::Starting, at(3, "the membership has been reset"))
         }
         ResetSeen::Failed(cause, since) => {
-            let next = format!("tried again every {} s; its log is in the state directory", AGAIN.as_secs());
+            let next = format!(
+                "tried again every {} s; its log is in the state directory",
+                RESET_RETRY_DELAY.as_secs()
+            );
             let why = Why::new(Rule::RecoveryResetFailed, cause.clone(), next);
-            let due = since.is_none_or(|since| since >= AGAIN);
-            acts(Phase::Degraded, why, if due { vec![reset] } else { Vec::new() }, WAITING)
+            let due = since.is_none_or(|since| since >= RESET_RETRY_DELAY);
+            acts(Phase::Degraded, why, if due { vec![reset] } else { Vec::new() }, WAITING_TICK)
         }
         ResetSeen::Unknown(cause) => {
             let next = "Muster changes nothing while it cannot tell, and looks again";
             let why = Why::new(Rule::RecoveryResetFailed, format!("Muster cannot tell: {cause}"), next);
-            waits(Phase::Degraded, why, WAITING)
+            waits(Phase::Degraded, why, WAITING_TICK)
         }
     }
 }
@@ -112,9 +115,9 @@ fn starts(
             .collect();
         if !others.is_empty() {
             let detail = format!("etcd still lists {} after the reset", others.join(", "));
-            if attempt >= ATTEMPTS {
+            if attempt >= MAX_RESET_ATTEMPTS {
                 let next = "read its logs in the state directory. Every copy of the data is kept";
-                return waits(Phase::Degraded, Why::new(Rule::RecoveryNotAlone, detail, next), STEADY);
+                return waits(Phase::Degraded, Why::new(Rule::RecoveryNotAlone, detail, next), STEADY_TICK);
             }
             let why = Why::new(Rule::RecoveryNotAlone, detail, "the reset is run again");
             return moved(attempt.saturating_add(1), RecoveryStep::Resetting, why);
@@ -138,7 +141,7 @@ fn starts(
     if seen.is_stopped(Role::Server) {
         steps.push(Act::Start { role: Role::Server });
     }
-    let mut plan = acts(Phase::Degraded, why.clone(), steps, SOON);
+    let mut plan = acts(Phase::Degraded, why.clone(), steps, FAST_TICK);
     plan.why.extend(seen.k3s.trouble.iter().cloned());
     plan
 }

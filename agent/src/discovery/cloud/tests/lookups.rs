@@ -128,7 +128,7 @@ async fn notice_zone_and_largest_size_stand_while_the_questions_for_them_fail_an
     assert_eq!(failure.cause, "the list did not come to its end in time");
     assert_eq!(facts(failure.facts.as_ref().unwrap()), all);
     // A notice expires; the zone does not change.
-    pass(LASTS.as_secs()).await;
+    pass(ANSWER_LIFETIME.as_secs()).await;
     script.lock().unwrap().own_instance = Some(Err(broken("metadata")));
     script.lock().unwrap().list = Some(Err(broken("list")));
     let late = lookup(&mut cloud).await.unwrap_err().facts.unwrap();

@@ -41,12 +41,12 @@ use crate::ledger::{Data, Record};
 pub(super) use seen::member;
 
 /// How often k3s's certificates are read.
-const CERTIFICATES: Duration = Duration::from_secs(3_600);
+const CERTIFICATE_INTERVAL: Duration = Duration::from_secs(3_600);
 /// The interval while a certificate is about to expire. After a restart, k3s takes a while to write all the
 /// new ones.
-const ENDING: Duration = Duration::from_secs(15);
+const EXPIRING_CERTIFICATE_INTERVAL: Duration = Duration::from_secs(15);
 /// A wall clock before this moment, in 2024, was never set.
-const SET: i64 = 1_704_067_200;
+const EARLIEST_VALID_TIME: i64 = 1_704_067_200;
 
 pub(super) struct K3s {
     pub(super) paths: Paths,
@@ -326,7 +326,7 @@ impl K3s {
     /// Reads the certificates now and then: they change only when k3s restarts.
     pub(super) fn check_certificates(&mut self, now: Duration) {
         let ending = self.leaf_ends().yes().is_none_or(|left| *left < RENEW_BEFORE);
-        let often = if ending { ENDING } else { CERTIFICATES };
+        let often = if ending { EXPIRING_CERTIFICATE_INTERVAL } else { CERTIFICATE_INTERVAL };
         if self.certificates.as_ref().is_some_and(|(at, _)| now.saturating_sub(*at) < often) {
             return;
         }
@@ -342,7 +342,7 @@ impl K3s {
     pub(super) fn leaf_ends(&self) -> Known<i64> {
         let wall = clock::wall_seconds();
         match &self.certificates {
-            _ if wall < SET => Known::unknown("k3s's certificates", "the clock is not set"),
+            _ if wall < EARLIEST_VALID_TIME => Known::unknown("k3s's certificates", "the clock is not set"),
             Some((_, seen)) => seen
                 .as_ref()
                 .map(|seen| seen.iter().map(|one| one.ends).min().map_or(i64::MAX, |ends| ends - wall)),

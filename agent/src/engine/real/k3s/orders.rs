@@ -15,13 +15,13 @@ use crate::k3s::{K3sRole, foreign_service, kept, loopback, own, place, render};
 use crate::profile::LOGIND_FILE;
 
 /// How long k3s may take to stop; its own unit allows 90 s.
-const STOP: Duration = Duration::from_secs(95);
+const STOP_TIMEOUT: Duration = Duration::from_secs(95);
 
 /// How soon a start is ordered again when the unit still does not run.
-const START_AGAIN: Duration = Duration::from_secs(2);
+const START_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// How long a step towards a new key takes to show on the Nodes.
-const KEY_STEP_AGAIN: Duration = Duration::from_secs(15);
+const KEY_STEP_RETRY_DELAY: Duration = Duration::from_secs(15);
 
 impl K3s {
     /// Writes its configuration and its unit.
@@ -78,7 +78,7 @@ impl K3s {
     pub(crate) async fn start(&mut self, role: K3sRole) -> Outcome {
         // The effect of an order shows only after a moment.
         let now = clock::since_boot();
-        if self.ordered.is_some_and(|at| now.saturating_sub(at) < START_AGAIN) {
+        if self.ordered.is_some_and(|at| now.saturating_sub(at) < START_RETRY_DELAY) {
             return Outcome::AlreadySo;
         }
         self.ordered = Some(now);
@@ -91,7 +91,7 @@ impl K3s {
         self.ordered = None;
         self.forget();
         self.last_run.forget();
-        done([self.init.stop(role.service(), STOP).await])
+        done([self.init.stop(role.service(), STOP_TIMEOUT).await])
     }
 
     /// Stops and disables the service of a former role. The data stays for the new role.
@@ -99,7 +99,7 @@ impl K3s {
         self.ordered = None;
         self.forget();
         self.last_run.forget();
-        done([self.init.disable(role.service()).await, self.init.stop(role.service(), STOP).await])
+        done([self.init.disable(role.service()).await, self.init.stop(role.service(), STOP_TIMEOUT).await])
     }
 
     /// Stops and starts it; the gate is asked again before it starts.
@@ -122,7 +122,7 @@ impl K3s {
         }
         self.forget();
         self.last_run.forget();
-        done([self.init.stop(role.service(), STOP).await, self.init.start(role.service()).await])
+        done([self.init.stop(role.service(), STOP_TIMEOUT).await, self.init.start(role.service()).await])
     }
 
     /// Brings the images of the next release, if this machine takes its images from an archive.
@@ -141,7 +141,7 @@ impl K3s {
 
     pub(crate) async fn change_keys(&mut self, http: &Http, step: KeyStep) -> Outcome {
         match &self.key_step {
-            Some((at, _)) if clock::since_boot().saturating_sub(*at) >= KEY_STEP_AGAIN => {}
+            Some((at, _)) if clock::since_boot().saturating_sub(*at) >= KEY_STEP_RETRY_DELAY => {}
             Some((_, Outcome::Done)) => return Outcome::Begun,
             Some((_, failed)) => return failed.clone(),
             None => {}
@@ -180,7 +180,8 @@ impl K3s {
             if !installed {
                 continue;
             }
-            let stopped = done([self.init.stop(service, STOP).await, self.init.disable(service).await]);
+            let stopped =
+                done([self.init.stop(service, STOP_TIMEOUT).await, self.init.disable(service).await]);
             if stopped != Outcome::Done {
                 return stopped;
             }
