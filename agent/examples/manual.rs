@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use clap_complete::Shell;
-use muster::core::{SECTIONS, plain};
+use muster::types::{SECTIONS, plain};
 
 #[expect(clippy::disallowed_methods, reason = "it makes directories of a build, not of a host")]
 fn main() -> anyhow::Result<()> {

@@ -26,5 +26,5 @@ mod manual;
 pub mod profile;
 pub mod report;
 
-pub use muster_core::{core, decide, founding, identity};
+pub use muster_core::{decide, founding, identity, types};
 pub use muster_gossip as gossip;

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
 
-use crate::core::SECTIONS;
 use crate::edge::fs;
+use crate::types::SECTIONS;
 
 /// Checks that the page has this text between the marks of this name. With `MUSTER_BLESS` set it is written there.
 pub(crate) fn stands(page: &str, name: &str, wanted: &str) {

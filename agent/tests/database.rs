@@ -11,11 +11,11 @@ use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use muster::core::{Known, Secret};
 use muster::database::{
     DatabaseAddress, DatabaseKind, DatabaseSeen, DatabaseTrust, Fault, Founder, Keys, free, hold, inspect,
     is_restored, note_backup, raise,
 };
+use muster::types::{Known, Secret};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, Uid};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};

@@ -19,7 +19,6 @@
 
 pub mod backup;
 pub mod config;
-pub mod core;
 pub mod database;
 pub mod decide;
 pub mod discovery;
@@ -29,3 +28,4 @@ pub mod gossip;
 pub mod identity;
 pub mod k3s;
 pub mod ledger;
+pub mod types;

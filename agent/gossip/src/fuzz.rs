@@ -16,8 +16,8 @@ use super::network::Wire;
 use super::seal::{Datagram, Opened, Sealer};
 use super::testing::{claim, parameters, signer};
 use super::{Gossip, GossipConfig, GossipKeys, MemoryNetwork, Network, reassembly, seal, signed};
-use muster_core::core::NodeId;
 use muster_core::founding::Parameters;
+use muster_core::types::NodeId;
 
 pub fn datagram(data: &[u8]) {
     seal::fuzz::datagram(data);

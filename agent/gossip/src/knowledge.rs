@@ -11,8 +11,8 @@ use super::Claim;
 use super::quiet::messages::{Listed, name_of};
 use super::signed;
 use super::{Echo, MOST_MEMBERS, Peer, PeerView};
-use muster_core::core::NodeId;
 use muster_core::founding::Parameters;
+use muster_core::types::NodeId;
 
 /// Key of the claim in a node's gossip state.
 pub(super) const CLAIM: &str = "c";

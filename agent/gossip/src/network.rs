@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use tokio::sync::mpsc;
 
 use crate::system::spawn;
-use muster_core::core::lock;
+use muster_core::types::lock;
 
 /// Sends and receives datagrams.
 #[async_trait]

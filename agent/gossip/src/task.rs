@@ -24,8 +24,8 @@ use super::signed::Signer;
 use super::{GossipCounters, PeerView};
 use crate::system;
 use crate::system::spawn;
-use muster_core::core::{NodeId, Phase, lock};
 use muster_core::founding::Parameters;
+use muster_core::types::{NodeId, Phase, lock};
 
 /// The first and the longest back-off between restarts.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));

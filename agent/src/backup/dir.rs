@@ -8,8 +8,8 @@ use tempfile::TempDir;
 
 use super::pack::{self, About, PackError};
 use super::rule;
-use crate::core::{ClusterId, Known};
 use crate::edge::fs::{self, FsError};
+use crate::types::{ClusterId, Known};
 
 /// File extension of a backup.
 const END: &str = ".muster-backup";

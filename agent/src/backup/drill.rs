@@ -15,7 +15,6 @@ use serde_json::{Value, json};
 use super::pack::{self, SNAPSHOT};
 use super::{Finder, snapshot};
 use crate::config::Settings;
-use crate::core::{Known, Secret};
 use crate::edge::http::Http;
 use crate::edge::systemd::{Init, InitKind};
 use crate::edge::{clock, fs};
@@ -25,6 +24,7 @@ use crate::k3s::passwords::PasswordHistory;
 use crate::k3s::render::{UNSET, WantedFile, unit_path};
 use crate::k3s::spec::SUPERVISOR_PORT;
 use crate::k3s::{K3sRole, Paths, loopback, place};
+use crate::types::{Known, Secret};
 
 /// Name of the service. It must not begin with `k3s`, or k3s's own scripts would treat it as theirs.
 pub const SERVICE: &str = "muster-drill";

@@ -8,7 +8,6 @@ use super::dir::proven;
 use super::pack::{self, About, Manifest, Reason};
 use super::{BackupDir, rule, snapshot};
 use crate::config::{DatastoreSettings, Settings};
-use crate::core::{Known, Secret};
 use crate::database::DatabaseAddress;
 use crate::edge::http::Http;
 use crate::edge::{clock, fs};
@@ -18,6 +17,7 @@ use crate::identity::successor::ages;
 use crate::k3s::Paths;
 use crate::k3s::etcd::EtcdApi;
 use crate::k3s::passwords::PasswordHistory;
+use crate::types::{Known, Secret};
 
 /// Limits for configuration files: size and number.
 const MOST: (u64, usize) = (1 << 20, 500);

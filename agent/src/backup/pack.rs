@@ -21,10 +21,10 @@ use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 
-use crate::core::{CaHash, ClusterId};
 use crate::edge::fs;
 use crate::identity::BackupKey;
 use crate::k3s::passwords::PasswordHistory;
+use crate::types::{CaHash, ClusterId};
 
 /// How a backup begins.
 const MAGIC: &str = "muster-backup 1\n";
@@ -440,7 +440,7 @@ pub(crate) fn fuzz(input: &[u8]) {
 #[expect(clippy::disallowed_methods, reason = "the tests write files that are none")]
 pub(crate) mod testing {
     use super::*;
-    use crate::core::Secret;
+    use crate::types::Secret;
 
     pub fn key(token: &str) -> BackupKey {
         BackupKey::derive("muster", &Secret::new(token.to_owned()))
@@ -499,7 +499,7 @@ pub(crate) mod testing {
 mod tests {
     use super::testing::{about as said, backup, key};
     use super::*;
-    use crate::core::Secret;
+    use crate::types::Secret;
 
     const TOKEN: &str = "correct-horse-battery-staple";
 

@@ -19,13 +19,13 @@ pub use muster_core::backup::Restorer;
 use super::pack::{self, About, Reason};
 use super::rule;
 use crate::config::{CloudKind, CloudSettings, Settings, StoreSettings, TokenText, is_variable, read_token};
-use crate::core::{ClusterId, Known, Secret};
 use crate::discovery::cloud::aws_role;
 use crate::edge::fs;
 pub use crate::edge::s3::StoreError;
 use crate::edge::s3::{AccessKey, Bucket, KeyProvider, PutResult, WriteIf, failed};
 use crate::edge::web::Web;
 use crate::identity::BackupKey;
+use crate::types::{ClusterId, Known, Secret};
 
 /// How much older than a backup the mark of its cluster may be: a store takes requests from clocks that are wrong by up to 15 minutes.
 const MARK_LAGS: Duration = Duration::from_secs(20 * 60);

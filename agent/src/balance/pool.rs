@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use tokio::sync::watch;
 
-use crate::core::lock;
+use crate::types::lock;
 
 /// After so many failed checks a server gets no more connections.
 const MAX_FAILED_CHECKS: u32 = 2;

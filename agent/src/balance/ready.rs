@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use hyper::{Method, Request, Response, StatusCode};
 
-use crate::core::lock;
 use crate::edge::clock;
 use crate::edge::serve::Body;
+use crate::types::lock;
 
 const PATH: &str = "/ready";
 /// The query by which the balancer of another Muster is known.

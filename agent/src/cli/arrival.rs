@@ -5,11 +5,11 @@ use std::time::Duration;
 use super::follow::{Ending, Progress, Step, follow, reason};
 use super::{DONE, status};
 use crate::config::Flags;
-use crate::core::{Phase, Rule, columns};
 use crate::edge::clock;
 use crate::gossip::Role;
 use crate::report::findings::{FindingContext, FixedBy, findings};
 use crate::report::{Status, awaited_founders};
+use crate::types::{Phase, Rule, columns};
 
 const STEPS: [&str; 5] = [
     "Install Muster as a service",
@@ -109,8 +109,8 @@ fn next_steps(status: &Status) -> String {
 mod tests {
     use super::*;
     use crate::cli::follow::Stage;
-    use crate::core::Why;
     use crate::report::testing::cluster;
+    use crate::types::Why;
 
     fn in_phase(phase: Phase, rule: Rule) -> Status {
         Status { phase, why: vec![Why::new(rule, "a detail", "a step")], ..cluster() }

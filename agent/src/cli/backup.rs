@@ -12,7 +12,6 @@ use crate::backup::drill::DrillResult;
 use crate::backup::store::Store;
 use crate::backup::{About, BackupDir, BackupMaker, Finder, Manifest, Reason, drill, pack, snapshot};
 use crate::config::{Flags, Settings};
-use crate::core::{Known, columns};
 use crate::database;
 use crate::decide::cluster_of;
 use crate::edge::http::Http;
@@ -21,6 +20,7 @@ use crate::identity::BackupKey;
 use crate::k3s::spec::Passwords;
 use crate::ledger;
 use crate::report::span;
+use crate::types::{Known, columns};
 
 #[derive(Debug, Clone, clap::Subcommand)]
 pub(super) enum BackupCommand {

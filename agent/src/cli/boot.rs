@@ -10,9 +10,9 @@ use reqwest::redirect;
 
 use super::parked::{park, ready_and_alive};
 use crate::config::{Flags, ToFetch, to_fetch};
-use crate::core::{Known, Rule, Why};
 use crate::edge::{fs, http};
 use crate::engine::real::metrics::Metrics;
+use crate::types::{Known, Rule, Why};
 
 /// The timeout of one exchange.
 const DEADLINE: Duration = Duration::from_secs(20);

@@ -4,7 +4,6 @@ use anyhow::{Context, bail};
 
 use super::{DONE, FAILED, print_json};
 use crate::config::{ConfigError, Env, Flags, FoundingMode, Settings, load, load_without_token, table};
-use crate::core::{Known, Why, url_host};
 use crate::edge::clock;
 use crate::engine::real::permission::today;
 use crate::gossip::WantedRole;
@@ -15,6 +14,7 @@ use crate::k3s::permanent::Permanent;
 use crate::k3s::unsettled::blocks_founding;
 use crate::k3s::{K3sRole, Paths, encryption, held, release};
 use crate::ledger::Data;
+use crate::types::{Known, Why, url_host};
 
 pub(super) fn show(flags: &Flags, verbose: bool, json: bool) -> anyhow::Result<u8> {
     let (shown, problems) = match load(std::path::Path::new("/"), &Env::of_process(), flags) {

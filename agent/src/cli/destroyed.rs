@@ -9,12 +9,12 @@ use super::args::RecoverArgs;
 use super::follow::{Ending, Progress, Stage, Step, follow};
 use super::{DONE, FAILED, local_k3s, runtime, screen, state_dir, status};
 use crate::config::Flags;
-use crate::core::labels::{DESTROYED, OUT_OF_SERVICE};
-use crate::core::{Known, Rule};
 use crate::edge::http::Http;
 use crate::k3s::kube::{KubeApi, NodeInfo};
 use crate::k3s::{K3sRole, Paths};
 use crate::report::{Status, span};
+use crate::types::labels::{DESTROYED, OUT_OF_SERVICE};
+use crate::types::{Known, Rule};
 
 /// Returns `None` if this machine reaches no API with a quorum.
 pub(super) fn say(flags: &Flags, args: &RecoverArgs) -> anyhow::Result<Option<u8>> {
@@ -108,7 +108,7 @@ async fn declare(flags: &Flags, args: &RecoverArgs, api: &KubeApi<'_>) -> anyhow
 
 /// The evidence that a machine is not destroyed. Kubernetes takes up to a minute to notice a silent one.
 pub(super) fn lives(node: &NodeInfo, live: bool) -> Option<&'static str> {
-    use crate::core::NodeReady::Unheard;
+    use crate::types::NodeReady::Unheard;
     match &node.ready {
         _ if live => Some("its Muster answers"),
         Known::Yes(Unheard(_)) => None,

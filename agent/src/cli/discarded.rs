@@ -6,12 +6,12 @@ use anyhow::{Context, bail};
 
 use super::{DONE, FAILED, print_json, record, settings_here, state_dir, status};
 use crate::config::Flags;
-use crate::core::Phase;
 use crate::edge::{clock, fs};
 use crate::gossip::Role;
 use crate::ledger::Data;
 use crate::report::Status;
 use crate::report::discarded::{DiscardedDir, list, words};
+use crate::types::Phase;
 
 /// What is wanted.
 #[derive(Debug, Clone, Copy, Default, clap::Args)]

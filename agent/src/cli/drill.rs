@@ -13,7 +13,6 @@ use before::hindered;
 use super::cluster::check_cluster;
 use super::{DONE, FAILED, backup, print_json, runtime, settings_here, state_dir};
 use crate::config::{Flags, Settings};
-use crate::core::{Known, Phase, Rule};
 use crate::decide::heal::{Hold, Off};
 use crate::drill::{ClientReport, DrillClient, DrillOutcome, DrillRecord, Gathering, shortfall};
 use crate::edge::http::Http;
@@ -25,6 +24,7 @@ use crate::k3s::lease::FLOATING;
 use crate::k3s::spec::server_url;
 use crate::k3s::{K3sRole, Paths};
 use crate::report::Status;
+use crate::types::{Known, Phase, Rule};
 
 /// Shortest time for which k3s is off.
 const MIN_OUTAGE_SECONDS: u64 = 5;

@@ -5,8 +5,8 @@ use std::path::Path;
 use anyhow::bail;
 
 use super::{DONE, print_json};
-use crate::core::{Rule, SECTIONS, plain, plain_with_places};
 use crate::edge::fs;
+use crate::types::{Rule, SECTIONS, plain, plain_with_places};
 
 /// The page that has these texts.
 const PAGE: &str = "troubleshooting.md";

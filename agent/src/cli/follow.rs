@@ -12,9 +12,9 @@ use console::Term;
 use super::screen::{self, Screen, without_counters};
 use super::{DONE, FAILED, PARKED, explain, runtime, status};
 use crate::config::Flags;
-use crate::core::{Phase, Rule, Why, brief};
 use crate::edge::clock;
 use crate::report::{Status, span, wrap};
+use crate::types::{Phase, Rule, Why, brief};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long Muster may be without a fresh status. It restarts during some kinds of work.

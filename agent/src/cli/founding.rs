@@ -6,12 +6,12 @@ use anyhow::{Context, bail};
 
 use super::{DONE, FAILED, print_json, record, settings, state_dir, status};
 use crate::config::Flags;
-use crate::core::Rule;
 use crate::decide::AnnulRequest;
 use crate::decide::founding::annul::Objectors;
 use crate::edge::clock;
 use crate::engine::requests;
 use crate::ledger::{Data, Record};
+use crate::types::Rule;
 
 pub(super) fn show(flags: &Flags, json: bool) -> anyhow::Result<u8> {
     let record = record(&state_dir(flags))?;

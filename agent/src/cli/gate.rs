@@ -6,13 +6,13 @@ use std::path::PathBuf;
 use super::args::GateRole;
 use super::{DONE, FAILED, settings};
 use crate::config::Flags;
-use crate::core::Known;
 use crate::decide::gate::may_start;
 use crate::k3s::gate::GateLedger;
 use crate::k3s::logtext::GATE_OPENED;
 use crate::k3s::started::Started;
 use crate::k3s::{K3sRole, Paths, probe};
 use crate::ledger;
+use crate::types::Known;
 
 pub(super) fn gate(flags: &Flags, role: GateRole, data_dir: Option<PathBuf>) -> anyhow::Result<u8> {
     // The unit names both directories: an existing member must start even if the configuration is

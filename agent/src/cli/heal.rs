@@ -7,13 +7,13 @@ use anyhow::Context;
 use super::follow::{Ending, Progress, Step, Wait, follow};
 use super::{DONE, FAILED, record, runtime, settings, state_dir};
 use crate::config::Flags;
-use crate::core::{Phase, Rule};
 use crate::decide::heal::LeaveRequest;
 use crate::edge::{clock, exec};
 use crate::engine::requests;
 use crate::gossip::Role;
 use crate::ledger::Data;
 use crate::report::Status;
+use crate::types::{Phase, Rule};
 
 /// The timeout of systemd's answer.
 const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -150,7 +150,7 @@ pub(super) fn leaving(status: &Status) -> Progress {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::Why;
+    use crate::types::Why;
 
     #[test]
     fn leaving_ends_with_its_result() {

@@ -10,9 +10,9 @@ use std::time::Duration;
 use super::status::{NOT_RUNNING, OLD, code, path};
 use super::{DONE, FAILED, PARKED, WAITING, print_json, runtime};
 use crate::config::Flags;
-use crate::core::Phase;
 use crate::edge::{clock, fs};
 use crate::report::status::StatusSummary;
+use crate::types::Phase;
 
 /// How often a wait looks again.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

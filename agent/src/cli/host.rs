@@ -7,7 +7,6 @@ use anyhow::{anyhow, bail};
 
 use super::{AGENT_ONLY, DONE, FAILED, NEITHER, print_json, runtime};
 use crate::config::{ConfigError, ConfigErrors, Env, Flags, Settings, load, load_without_token};
-use crate::core::{Known, chain};
 use crate::edge::floating::{NetworkCard, address_in_use};
 use crate::edge::http::Http;
 use crate::edge::netif::AddressError;
@@ -19,6 +18,7 @@ use crate::k3s::spec::server_url;
 use crate::k3s::supervisor::SupervisorApi;
 use crate::ledger::{self, Data};
 use crate::report::discarded;
+use crate::types::{Known, chain};
 
 const LIVE_ROOT: &str = "/";
 

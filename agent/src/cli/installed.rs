@@ -4,12 +4,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::bail;
 
-use crate::core::Known;
 use crate::edge::fs;
 use crate::edge::mounts::Mounts;
 use crate::k3s::Paths;
 use crate::k3s::render::is_musters_service;
 use crate::report::discarded;
+use crate::types::Known;
 
 /// Where k3s keeps local volumes, in its data directory.
 pub(super) const VOLUMES: &str = "storage";

@@ -14,10 +14,10 @@ use super::rollout::{ServingServer, refuse_old_machines};
 use super::up::METADATA_UNIT;
 use super::{DONE, FAILED, output, settings};
 use crate::config::{Env, ExplicitSetting, Flags, explicit_settings};
-use crate::core::Secret;
 use crate::edge::fs;
 use crate::engine::real::self_upgrade::store;
 use crate::gossip::Role;
+use crate::types::Secret;
 
 const SCRIPT: &str = include_str!("invite.sh");
 const CONFIG_FILE: &str = "/etc/muster/muster.toml";

@@ -20,8 +20,8 @@ use x509_parser::pem::Pem;
 
 use super::{DONE, settings, status};
 use crate::config::Flags;
-use crate::core::url_host;
 use crate::edge::{clock, fs};
+use crate::types::url_host;
 
 /// The group that Kubernetes lets do everything.
 const MASTERS: &str = "system:masters";

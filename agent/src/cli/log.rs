@@ -8,12 +8,12 @@ use anyhow::bail;
 
 use super::{DONE, FAILED, print_json, runtime, state_dir, status};
 use crate::config::Flags;
-use crate::core::brief;
-use crate::core::columns;
 use crate::edge::{clock, fs, lines};
 use crate::report::Status;
 use crate::report::decisions::chain::{ChainFault, ChainFile, CheckedLog, Entry, read, walk};
 use crate::report::decisions::{Kind, files};
+use crate::types::brief;
+use crate::types::columns;
 
 /// What is wanted.
 #[derive(Debug, Clone, Default, clap::Args)]

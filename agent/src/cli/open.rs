@@ -5,12 +5,12 @@ use anyhow::{anyhow, bail};
 use super::{DONE, FAILED, record, runtime, settings, state_dir};
 use crate::backup::store::Store;
 use crate::config::{Flags, FoundingMode, Settings};
-use crate::core::Known;
 use crate::database::{self, Keys};
 use crate::engine::real::permission::{REQUEST_LIFETIME, request_opening, today};
 use crate::engine::real::start::node_name;
 use crate::founding::{NewestBackup, Permission};
 use crate::k3s::spec::Passwords;
+use crate::types::Known;
 
 /// The store's newest backup. If one exists, only an operator may allow an empty cluster.
 fn backups(settings: &Settings) -> anyhow::Result<Known<NewestBackup>> {

@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::core::Why;
 use crate::edge::clock;
 use crate::engine::real::metrics::Metrics;
 use crate::report::status::stuck;
+use crate::types::Why;
 
 /// What a node that cannot tick has shown.
 pub(super) struct ShownFailure {
@@ -54,8 +54,8 @@ pub(super) fn ready_and_alive() {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::Rule;
     use crate::edge::fs;
+    use crate::types::Rule;
 
     #[test]
     fn a_node_that_cannot_tick_says_for_how_long() {

@@ -14,8 +14,6 @@ use super::{
     DONE, FAILED, backup, destroyed, local_k3s, record, restore, runtime, settings, state_dir, status,
 };
 use crate::config::Flags;
-use crate::core::recovery::number;
-use crate::core::{Known, Phase, Rule};
 use crate::decide::heal::quorum::majority;
 use crate::decide::recover::{FoldRequest, Outlook, RecoverRequest};
 use crate::edge::http::Http;
@@ -27,6 +25,8 @@ use crate::k3s::reset::wal;
 use crate::k3s::{K3sRole, Paths};
 use crate::ledger::{Data, Record};
 use crate::report::{Status, StatusPeer, listed};
+use crate::types::recovery::number;
+use crate::types::{Known, Phase, Rule};
 
 /// How long `muster fold` waits for the machine that stays, and how often it looks.
 const HEARD_WITHIN: Duration = Duration::from_secs(30);

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use serde_json::Value as Json;
 
 use crate::config::{Env, ExplicitSetting, Flags, explicit_settings, load, next_token_file};
-use crate::core::Secret;
 use crate::edge::fs;
 use crate::k3s::spec::Passwords;
+use crate::types::Secret;
 
 const MASK: &str = "***";
 /// A shorter text would match ordinary words.

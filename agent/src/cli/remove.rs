@@ -12,14 +12,14 @@ use super::follow::{Ending, Progress, Step, Wait, follow};
 use super::rollout::ServingServer;
 use super::{DONE, FAILED, heal, runtime, screen};
 use crate::config::Flags;
-use crate::core::labels::OUT_OF_SERVICE;
-use crate::core::{Known, Phase, Rule};
 use crate::edge::clock;
 use crate::edge::http::Http;
 use crate::engine::real::leave_order;
 use crate::gossip::Role;
 use crate::k3s::kube::NodeInfo;
 use crate::report::{Status, StatusPeer};
+use crate::types::labels::OUT_OF_SERVICE;
+use crate::types::{Known, Phase, Rule};
 
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct RemoveArgs {
@@ -170,8 +170,8 @@ fn progress(status: &Status, name: &str, identity: &str) -> Progress {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::NodeReady;
     use crate::report::testing::cluster;
+    use crate::types::NodeReady;
 
     fn node(number: u8, ready: NodeReady) -> NodeInfo {
         NodeInfo {

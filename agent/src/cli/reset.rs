@@ -13,7 +13,6 @@ use anyhow::bail;
 
 use super::{DONE, FAILED, runtime, status};
 use crate::config::{Env, Flags, FoundingMode, Settings, load};
-use crate::core::{CaHash, Datastore, Known, Secret, url_host};
 use crate::decide::heal::quorum::majority;
 use crate::edge::http::Http;
 use crate::edge::mounts::Mounts;
@@ -27,6 +26,7 @@ use crate::k3s::spec::{Passwords, server_url};
 use crate::k3s::supervisor::SupervisorApi;
 use crate::k3s::{K3sRole, Paths, TokenFile, TokenForm, data_mounts, own, probe};
 use crate::ledger::{self, Record};
+use crate::types::{CaHash, Datastore, Known, Secret, url_host};
 
 /// How long a service may take to stop; k3s's own unit allows 90 s.
 const STOP_TIMEOUT: Duration = Duration::from_secs(95);

@@ -1,7 +1,7 @@
 use std::path::PathBuf;
 
 use super::*;
-use crate::core::CaHash;
+use crate::types::CaHash;
 
 fn seen(data: bool, others: usize, voters: Option<usize>, alive: usize) -> ResetFacts {
     ResetFacts {

@@ -11,8 +11,6 @@ use crate::backup::pack::SNAPSHOT;
 use crate::backup::store::Store;
 use crate::backup::{rule, snapshot};
 use crate::config::Flags;
-use crate::core::Known;
-use crate::core::recovery::number;
 use crate::decide::recover::RecoverRequest;
 use crate::edge::clock;
 use crate::edge::http::Http;
@@ -25,6 +23,8 @@ use crate::k3s::reset::restored;
 use crate::k3s::{Paths, step};
 use crate::ledger::Record;
 use crate::report::{Status, span};
+use crate::types::Known;
+use crate::types::recovery::number;
 
 /// `muster recover --from`: the cluster as it was when a backup was made.
 pub(super) fn living(

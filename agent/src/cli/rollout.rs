@@ -7,12 +7,12 @@ use anyhow::{Context, bail};
 use super::follow::{Ending, Progress, Step, follow};
 use super::{DONE, WAITING, backup, record, screen, settings, status};
 use crate::config::{Flags, Settings};
-use crate::core::{ClusterId, Phase, Rule};
 use crate::edge::clock;
 use crate::gossip::Role;
 use crate::ledger::{Data, Record};
 use crate::report::status::FIRST_VERSION;
 use crate::report::{Status, StatusPeer, listed};
+use crate::types::{ClusterId, Phase, Rule};
 
 pub(super) struct ServingServer<'a> {
     flags: &'a Flags,

@@ -10,11 +10,11 @@ use super::config::print_token;
 use super::rollout::{ServingServer, refuse_old_machines};
 use super::{DONE, FAILED, backup, output, rotate_passwords, settings};
 use crate::config::{Flags, NextToken, Stage, next_token_file};
-use crate::core::{Rule, Secret};
 use crate::edge::clock;
 use crate::gossip::Role;
 use crate::identity::successor;
 use crate::report::StatusPeer;
+use crate::types::{Rule, Secret};
 
 /// How long the command waits for all machines.
 const ROTATION_TIMEOUT: Duration = Duration::from_secs(120);

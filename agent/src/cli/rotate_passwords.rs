@@ -5,12 +5,12 @@ use std::time::Duration;
 use super::rollout::ServingServer;
 use super::runtime;
 use crate::config::Settings;
-use crate::core::{Known, Rule};
 use crate::edge::http::Http;
 use crate::k3s::Paths;
 use crate::k3s::etcd::EtcdApi;
 use crate::k3s::passwords::PasswordHistory;
 use crate::report::{StatusPeer, listed};
+use crate::types::{Known, Rule};
 
 /// Enough for the restarts of seven slow servers.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(1_200);

@@ -8,10 +8,10 @@ use tokio::signal::unix::{SignalKind, signal};
 use super::DONE;
 use super::parked::{park, ready_and_alive};
 use crate::config::{ConfigWatcher, Env, Flags, Loaded, Settings, load_making_token};
-use crate::core::Rule;
 use crate::edge::clock;
 use crate::engine::real::metrics::Metrics;
 use crate::engine::{self, real};
+use crate::types::Rule;
 
 /// How soon a failed start is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(2);

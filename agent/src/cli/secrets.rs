@@ -8,7 +8,6 @@ use anyhow::{Context, bail};
 use super::rollout::ServingServer;
 use super::{DONE, FAILED, WAITING, record, runtime, settings_here, status};
 use crate::config::Flags;
-use crate::core::{Known, Rule};
 use crate::decide::heal::KeysRequest;
 use crate::edge::fs;
 use crate::edge::http::Http;
@@ -22,6 +21,7 @@ use crate::k3s::own::with_users_keys;
 use crate::k3s::spec::Passwords;
 use crate::k3s::step::Release;
 use crate::k3s::{K3sRole, Paths, key_file, loopback};
+use crate::types::{Known, Rule};
 
 const ROTATION_TIMEOUT: Duration = Duration::from_secs(1_800);
 

@@ -11,13 +11,13 @@ use super::rollout::{ServingServer, refuse_old_machines};
 use super::upgrade::awaited_machines;
 use super::{DONE, FAILED, runtime, screen};
 use crate::config::Flags;
-use crate::core::{MusterRelease, MusterStage};
 use crate::edge::{exec, fs};
 use crate::engine::real::self_upgrade::{LARGEST, progress, store};
 use crate::engine::requests;
 use crate::gossip::Role;
 use crate::k3s::release::{Arch, check_elf};
 use crate::report::{Status, StatusPeer, listed};
+use crate::types::{MusterRelease, MusterStage};
 
 pub(super) fn begin(flags: &Flags, files: &[PathBuf], wait: Wait) -> anyhow::Result<u8> {
     let server = ServingServer::here(flags, "muster upgrade muster")?;
@@ -134,8 +134,8 @@ fn version_of(file: &Path) -> anyhow::Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::ClusterId;
     use crate::report::testing::cluster;
+    use crate::types::ClusterId;
 
     /// The exit code when node1 to node4 are at these stages of request 2. `None` is a machine that has finished request 1.
     fn code(stages: [Option<MusterStage>; 4]) -> Option<u8> {

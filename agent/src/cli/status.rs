@@ -9,10 +9,10 @@ use console::Term;
 use super::screen::{self, Detail, Screen, without_counters};
 use super::{DONE, FAILED, PARKED, WAITING, explain, print_json, runtime, settings};
 use crate::config::Flags;
-use crate::core::{Phase, Rule, Why};
 use crate::edge::{clock, fs};
 use crate::report::status::StatusSummary;
 use crate::report::{Status, headline, span, status_table, summary, why_text, wrap};
+use crate::types::{Phase, Rule, Why};
 
 pub(super) const NOT_RUNNING: &str = "Muster is not running here. To start it: muster up";
 

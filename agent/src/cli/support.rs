@@ -10,9 +10,9 @@ use flate2::write::GzEncoder;
 use super::redact::Redactor;
 use super::{DONE, print_json, runtime, screen};
 use crate::config::{Env, Flags};
-use crate::core::{Known, chain};
 use crate::edge::systemd::{self, InitKind};
 use crate::edge::{clock, exec, fs};
+use crate::types::{Known, chain};
 
 /// The files of the archive that this program prints itself. Each runs alone, so one that fails or hangs costs only its file.
 const COMMANDS: [(&str, &[&str]); 7] = [
@@ -116,9 +116,9 @@ mod tests {
 
     use super::*;
     use crate::config::{NextToken, Stage, load};
-    use crate::core::Secret;
     use crate::identity::successor;
     use crate::k3s::spec::Passwords;
+    use crate::types::Secret;
 
     const TOKEN: &str = "planted-cluster-token-0123456789";
     const CONFIG: &str = "token-file = \"/etc/muster/token\"\nprevious-token-file = \"/etc/muster/previous\"\n\

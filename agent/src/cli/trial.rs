@@ -11,12 +11,12 @@ use serde_json::Value;
 use tokio::process::{Child, Command};
 
 use crate::config::Settings;
-use crate::core::{MusterProgress, MusterRelease, MusterStage, Phase};
 use crate::edge::{clock, fs};
 use crate::engine::real::self_upgrade::stored;
 use crate::engine::requests;
 use crate::k3s::program;
 use crate::report::file::status_path;
+use crate::types::{MusterProgress, MusterRelease, MusterStage, Phase};
 
 /// How long the new program must serve without a break.
 const SOAK_PERIOD: Duration = Duration::from_secs(20);

@@ -17,7 +17,6 @@ use super::follow::{Progress, follow};
 use super::installed::{self, VOLUMES};
 use super::{DONE, FAILED, heal, reset, runtime, screen, state_dir, status};
 use crate::config::{Env, Flags, explicit_settings};
-use crate::core::{Known, Phase};
 use crate::decide::heal::LeaveRequest;
 use crate::edge::fs;
 use crate::edge::mounts::Mounts;
@@ -27,6 +26,7 @@ use crate::gossip::Role;
 use crate::host::{self, LocalMachine, StepReport, Tree};
 use crate::k3s::{PACKAGED, Paths, leftovers};
 use crate::ledger::{self, Data};
+use crate::types::{Known, Phase};
 
 /// k3s's own unit allows 90 s.
 const STOP_TIMEOUT: Duration = Duration::from_secs(95);

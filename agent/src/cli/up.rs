@@ -8,11 +8,11 @@ use anyhow::{Context, bail};
 use super::screen::Detail;
 use super::{FAILED, arrival, explain, kept, run, runtime, status};
 use crate::config::{Env, Flags, load_making_token};
-use crate::core::{Known, Phase};
 use crate::edge::systemd::{self, InitKind};
 use crate::edge::{clock, fs, text};
 use crate::k3s::{PACKAGED, program};
 use crate::report::Status;
+use crate::types::{Known, Phase};
 
 /// The units, as the image builds ship them.
 const SYSTEMD_UNIT: &str = include_str!("../../../images/systemd/muster.service");

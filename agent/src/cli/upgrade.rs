@@ -10,12 +10,12 @@ use super::follow::{Ending, Progress, Stage, Step, Wait, follow};
 use super::rollout::ServingServer;
 use super::{DONE, print_json, screen, self_upgrade, state_dir, status};
 use crate::config::{Flags, K3sSettings, k3s_version};
-use crate::core::{MusterProgress, Rule, Upgrade, Why, brief, columns};
 use crate::engine::requests;
 use crate::gossip::Role;
 use crate::k3s::release::{Arch, Sha256, self_verified};
 use crate::k3s::step::{Release, upgrades};
 use crate::report::{Status, StatusPeer};
+use crate::types::{MusterProgress, Rule, Upgrade, Why, brief, columns};
 
 #[derive(Debug, Clone, clap::Subcommand)]
 pub(super) enum UpgradeCommand {
@@ -309,8 +309,8 @@ fn k3s(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::{ClusterId, Phase};
     use crate::report::testing::cluster;
+    use crate::types::{ClusterId, Phase};
 
     const NEW: &str = "v1.37.3+k3s1";
 

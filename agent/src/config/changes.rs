@@ -9,7 +9,7 @@ use super::keys::Key;
 use super::load::{Loaded, load};
 use super::show::ShownSetting;
 use super::sources::Env;
-use crate::core::{Rule, Why};
+use crate::types::{Rule, Why};
 
 /// How often the files are looked at.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);

@@ -14,14 +14,14 @@ use super::settings::{
 };
 use super::show::{key_of, masked_text};
 use super::{k3s_keys, names, node_labels};
-use crate::core::Secret;
-use crate::core::labels::{self, WantedLabels};
 use crate::founding::FoundingDays;
 use crate::gossip::WantedRole;
 use crate::identity::birth::parse_day;
 use crate::identity::successor::follows;
 use crate::identity::{Birth, GroupToken};
 use crate::profile::{ROWS, nearest_row, row};
+use crate::types::Secret;
+use crate::types::labels::{self, WantedLabels};
 
 /// The secrets that were read along with the values.
 #[derive(Debug, Clone)]
@@ -219,7 +219,7 @@ impl Checker<'_> {
         let mut api_addresses = self.list(Key::ApiAddresses, |text| names::url(text, &["https"]));
         let floating_address = self.text(Key::ApiFloatingAddress, names::floating_address);
         if let Some(address) = floating_address {
-            api_addresses.insert(0, crate::core::server_url(address));
+            api_addresses.insert(0, crate::types::server_url(address));
             if node_ips.contains(&address) {
                 let reason = "this is the node's own address (node-ip). A floating address must be free";
                 self.refuse(Key::ApiFloatingAddress, &address.to_string(), reason.into());
@@ -389,7 +389,7 @@ impl Checker<'_> {
             self.refuse(Key::K3sSources, "[]", "at least one path or URL is needed to get k3s from".into());
         }
         let checksums = self.text(Key::K3sChecksums, names::source);
-        let sha256 = self.text(Key::K3sSha256, |text| match crate::core::Sha256::parse(text.trim()) {
+        let sha256 = self.text(Key::K3sSha256, |text| match crate::types::Sha256::parse(text.trim()) {
             Some(sum) => Ok(sum.to_string()),
             None => Err("it must be the 64 hexadecimal characters that sha256sum prints".into()),
         });

@@ -2,8 +2,8 @@
 
 use super::DatastoreSettings;
 use super::token_file::{TokenText, read_token};
-use crate::core::Secret;
 use crate::database::DatabaseAddress;
+use crate::types::Secret;
 
 /// The address of the database, with the password that its file holds now.
 pub fn database_address(settings: &DatastoreSettings) -> Result<DatabaseAddress, String> {

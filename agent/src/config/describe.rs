@@ -4,7 +4,7 @@
 use std::fmt::Write;
 
 use super::keys::{Key, Value};
-use crate::core::plain;
+use crate::types::plain;
 
 impl Key {
     /// Its text without Markdown.

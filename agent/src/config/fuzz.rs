@@ -8,9 +8,9 @@ use super::fragment;
 use super::keys::{Key, Value};
 use super::merge::Merged;
 use super::show;
-use crate::core::Secret;
 use crate::fuzz::check_line;
 use crate::identity::GroupToken;
+use crate::types::Secret;
 
 const CANARY: &str = "canary-0123456789abcdef";
 /// First lines that put a secret where it does not belong, or where it must be masked.

@@ -9,8 +9,8 @@ use serde_json::Value;
 use super::k3s_flags::{group_setting, plain_key};
 use super::names::{self, Cidr};
 use super::settings::{DatastoreSettings, K3sSettings};
-use crate::core::url_host;
 use crate::database::DatabaseKind;
+use crate::types::url_host;
 
 /// A key of k3s's that Muster's settings do not have, or have with another value.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -13,8 +13,8 @@ use super::keys::{Key, Value, ValueKind};
 use super::merge::SetBy;
 use super::names;
 use super::problem::ConfigError;
-use crate::core::url_host;
 use crate::identity::GroupToken;
+use crate::types::url_host;
 
 /// Where the kernel shows its command line.
 pub(super) const COMMAND_LINE: &str = "/proc/cmdline";

@@ -19,11 +19,11 @@ use super::show::{ShownSetting, masked_text, shown, token_row};
 use super::sources::{CREDENTIAL, Env, Places, SourceValues};
 use super::token_file::{self, TokenUnread, around};
 use super::trust::Loose;
-use crate::core::{Rule, Secret, Why};
 use crate::edge::fs;
 use crate::identity::GroupToken;
 use crate::identity::token::{self, K3sUser, TokenError};
 use crate::k3s::permanent::Permanent;
+use crate::types::{Rule, Secret, Why};
 
 /// Where the cluster token came from: the name of the source, never its content.
 #[derive(Debug, Clone, PartialEq, Eq)]

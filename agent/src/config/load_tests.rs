@@ -454,7 +454,7 @@ fn of_two_processes_that_make_a_token_the_first_one_holds() {
     token_file::keep(&path, &Secret::new("first-token-of-this-machine".into())).unwrap();
     token_file::keep(&path, &Secret::new("second-token-of-this-machine".into())).unwrap();
     assert_eq!(fs::read_text(&path).unwrap().as_deref(), Some("first-token-of-this-machine\n"));
-    assert_eq!(fs::known_names(path.parent().unwrap()), crate::core::Known::Yes(vec!["token".into()]));
+    assert_eq!(fs::known_names(path.parent().unwrap()), crate::types::Known::Yes(vec!["token".into()]));
 }
 
 #[test]

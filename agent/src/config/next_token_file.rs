@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use zeroize::Zeroizing;
 
 use super::NextToken;
-use crate::core::Known;
 use crate::edge::fs::{self, FsError};
+use crate::types::Known;
 
 pub fn path(state_dir: &Path) -> PathBuf {
     state_dir.join("next-token.json")
@@ -32,9 +32,9 @@ mod tests {
 
     use super::*;
     use crate::config::Stage;
-    use crate::core::Secret;
     use crate::founding::testing::id;
     use crate::identity::successor;
+    use crate::types::Secret;
 
     #[test]
     fn a_saved_token_is_read_back_and_only_its_owner_can_read_it() {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use crate::core::labels;
+use crate::types::labels;
 
 /// Labels of Kubernetes's own domains that a kubelet may set on its own Node.
 const ALLOWED: [&str; 11] = [

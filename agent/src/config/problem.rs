@@ -9,8 +9,8 @@ use super::merge::SetBy;
 use super::show::ShownSetting;
 use super::token_file::Around;
 use super::trust::Loose;
-use crate::core::{Rule, Why, chain};
 use crate::identity::token::TokenError;
+use crate::types::{Rule, Why, chain};
 
 /// One error in the configuration. Nothing was changed; a person must correct the source that is named.
 #[derive(Debug, thiserror::Error)]

@@ -16,8 +16,8 @@ use super::keys::{Key, Value, ValueKind};
 use super::merge::{Merged, SetBy};
 use super::problem::ConfigError;
 use super::trust::Trusted;
-use crate::core::{Known, Secret};
 use crate::edge::{fs, text};
+use crate::types::{Known, Secret};
 
 /// Name of the systemd credential that holds the cluster token.
 pub(super) const CREDENTIAL: &str = "muster.token";

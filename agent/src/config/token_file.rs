@@ -8,9 +8,9 @@ use std::path::Path;
 use zeroize::Zeroizing;
 
 use super::trust::{Loose, Trusted};
-use crate::core::Secret;
 use crate::edge::{fs, text};
 use crate::identity::token;
+use crate::types::Secret;
 
 /// The content of a token file.
 pub(crate) enum TokenText {

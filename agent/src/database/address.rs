@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::PathBuf;
 
 use super::{DatabaseKind, DatabaseTrust, authority};
-use crate::core::Secret;
+use crate::types::Secret;
 
 /// A database as k3s and Muster reach it.
 #[derive(Debug, Clone, PartialEq, Eq)]

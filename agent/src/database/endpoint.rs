@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use super::{DatabaseAddress, DatabaseKind, DatabaseTrust};
-use crate::core::{Secret, url_encoded};
+use crate::types::{Secret, url_encoded};
 
 /// Where distributions keep the authorities that the system trusts, in the order in which Go looks.
 const SYSTEM: [&str; 6] = [

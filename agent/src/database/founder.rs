@@ -4,7 +4,7 @@
 use super::inspect::founder;
 use super::session::{Session, SqlError, SqlErrorKind, within};
 use super::{DatabaseAddress, DatabaseKind, Founder};
-use crate::core::Known;
+use crate::types::Known;
 
 /// How often a statement is repeated that failed because somebody else was faster.
 const MAX_ATTEMPTS: u32 = 20;

@@ -5,7 +5,7 @@ use super::keys;
 use super::revision::{highest, last_raised};
 use super::session::{ServerInfo, Session, SqlError, SqlErrorKind, within};
 use super::{DatabaseAddress, DatabaseSeen, Fault, Founder, Keys, namespace};
-use crate::core::Known;
+use crate::types::Known;
 
 /// The last row of each name with keys. The bounds hold under every collation, so that an index finds them in any table.
 const KEYS: &str = "

@@ -9,7 +9,7 @@ use mysql_async::{ClientIdentity, Conn, DriverError, OptsBuilder, Params, SslOpt
 use super::session::{self, Cell, ServerInfo, SqlError, SqlErrorKind, SqlRow};
 use super::{DatabaseAddress, Fault, tls};
 
-use crate::core::first_cause;
+use crate::types::first_cause;
 
 /// One connection.
 pub(super) struct MysqlSession {

@@ -13,7 +13,7 @@ use super::session::{self, Cell, ServerInfo, SqlError, SqlErrorKind, SqlRow};
 use super::tls::{self, Connector, Encrypted};
 use super::{DatabaseAddress, Fault};
 
-use crate::core::first_cause;
+use crate::types::first_cause;
 
 /// How long a second connection may take.
 const SECOND_CONNECTION_TIMEOUT: Duration = Duration::from_secs(1);

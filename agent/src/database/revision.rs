@@ -3,7 +3,7 @@
 
 use super::session::{Session, SqlError, SqlErrorKind, within};
 use super::{DatabaseAddress, DatabaseKind};
-use crate::core::Known;
+use crate::types::Known;
 
 /// How far it is raised above the highest that was seen: more than a cluster writes between two inspections.
 const RAISE: i64 = 1_000_000;

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::{DatabaseAddress, DatabaseKind, Fault, mysql, postgres};
-use crate::core::Known;
+use crate::types::Known;
 
 /// How long a whole call may take.
 const DEADLINE: Duration = Duration::from_secs(5);

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::core::lock;
+use crate::types::lock;
 
 /// How long an answer replaces failed ones. An outdated address costs only a datagram.
 pub const LONGEST: Duration = Duration::from_secs(24 * 60 * 60);

@@ -91,7 +91,7 @@ impl Source for Dns {
             }
         }
         failed.sort_unstable();
-        let failed = crate::core::brief(&failed.join("; "));
+        let failed = crate::types::brief(&failed.join("; "));
         // Earlier answers alone are not a new answer, so they keep their age.
         if !fresh {
             return Err(Failure::new(failed));

@@ -72,7 +72,7 @@ impl Source for Static {
             }
         }
         failed.sort_unstable();
-        let failed = crate::core::brief(&failed.join("; "));
+        let failed = crate::types::brief(&failed.join("; "));
         if addresses.is_empty() {
             return Err(Failure::new(failed));
         }

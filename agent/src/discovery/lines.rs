@@ -39,7 +39,7 @@ pub fn parse(text: &str, port: u16) -> Result<Found, Failure> {
     let left = (left > 0)
         .then(|| format!("only the first {MOST_OF_ONE} addresses are used, {left} more are left out"));
     let notes: Vec<String> = [refusal, left].into_iter().flatten().collect();
-    let note = (!notes.is_empty()).then(|| crate::core::brief(&notes.join("; ")));
+    let note = (!notes.is_empty()).then(|| crate::types::brief(&notes.join("; ")));
     Ok(Found { addresses, note, ..Found::default() })
 }
 

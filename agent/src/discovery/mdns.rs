@@ -14,10 +14,10 @@ use mdns_sd::{IfKind, ServiceDaemon, ServiceEvent, ServiceInfo};
 
 use super::pace::Pace;
 use super::{Failure, Found, LookupContext, MOST_OF_ONE, Origin, Source};
-use crate::core::lock;
 use crate::edge::clock;
 use crate::gossip::GossipKeys;
 use crate::gossip::note::{open_note, seal_note};
+use crate::types::lock;
 
 const SERVICE: &str = "_muster._udp.local.";
 /// The property with the encrypted address.

@@ -84,7 +84,7 @@ pub struct Failure {
 impl Failure {
     /// A failure with its text, shortened.
     pub fn new(cause: impl AsRef<str>) -> Self {
-        Self { cause: crate::core::brief(cause.as_ref()), ..Self::default() }
+        Self { cause: crate::types::brief(cause.as_ref()), ..Self::default() }
     }
 }
 

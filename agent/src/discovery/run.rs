@@ -13,9 +13,9 @@ use tokio::time::Instant;
 use super::merge::{self, SourceAnswer};
 use super::pace::{self, PeerCounts};
 use super::{Facts, Failure, Found, LookupContext, MOST_OF_ONE, Origin, Source};
-use crate::core::{NodeId, lock};
 use crate::decide::{DiscoverySeen, SourceSeen};
 use crate::gossip::PeerView;
+use crate::types::{NodeId, lock};
 
 /// The most candidates to greet in one round.
 const GREETINGS_PER_ROUND: usize = 64;

@@ -138,7 +138,7 @@ pub fn report_table(report: &DiscoveryReport) -> String {
         let age = lookup.age_ms.map_or("-".to_owned(), |age| format!("{:.1} s", age as f64 / 1_000.0));
         rows.push([lookup.source.clone(), answer, age, lookup.error.clone().unwrap_or_default()]);
     }
-    let mut text = crate::core::columns(&rows);
+    let mut text = crate::types::columns(&rows);
     if let Some(zone) = &report.zone {
         let _ = writeln!(text, "zone: {zone}");
     }

@@ -8,11 +8,11 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::Gathering;
-use crate::core::Known;
 use crate::edge::clock;
 use crate::edge::http::Http;
 use crate::k3s::kube::{KubeApi, KubeError};
 use crate::k3s::{K3sRole, Paths, lease};
+use crate::types::Known;
 
 /// Name of the Lease in `kube-system`.
 const LEASE: &str = "muster-drill";

@@ -15,7 +15,7 @@ use hyper::{Request, Response, StatusCode};
 use super::clock;
 use super::http::{Credentials, Http, HttpRequest, Trust};
 use super::serve::Body;
-use crate::core::lock;
+use crate::types::lock;
 
 /// How long a challenge is valid, and how many are valid at one time.
 const COUNTS: (Duration, usize) = (Duration::from_secs(60), 64);

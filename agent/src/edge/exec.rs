@@ -174,7 +174,7 @@ pub async fn bounded(
     // The process is reaped and its output is closed: another process may soon have its number.
     group.0 = None;
     if !status.success() {
-        let stderr = crate::core::brief(&String::from_utf8_lossy(&err));
+        let stderr = crate::types::brief(&String::from_utf8_lossy(&err));
         let said = if stderr.is_empty() { String::new() } else { format!(": {stderr}") };
         return Err(BoundedError::Status(format!("{status}{said}")));
     }

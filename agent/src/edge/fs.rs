@@ -5,7 +5,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use crate::core::Known;
+use crate::types::Known;
 
 /// A file operation that failed. Each variant says what state the file is in.
 #[derive(Debug, thiserror::Error)]

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use reqwest::{Certificate, Client, ClientBuilder, Identity, Method, RequestBuilder, Response, redirect};
 
-use crate::core::{Secret, brief, first_cause, lock};
+use crate::types::{Secret, brief, first_cause, lock};
 
 /// Clients kept at once; a node talks to itself and to a handful of peers.
 const MOST_CLIENTS: usize = 16;

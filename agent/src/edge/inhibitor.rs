@@ -6,7 +6,7 @@ use std::path::Path;
 use nix::fcntl::{FcntlArg, fcntl};
 
 use super::fs;
-use crate::core::brief;
+use crate::types::brief;
 
 /// The files that dpkg, APT and RPM lock while they change packages. Updates ask for a reboot before they end.
 const PACKAGE_LOCKS: [&str; 4] = [

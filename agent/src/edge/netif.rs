@@ -8,7 +8,7 @@ use std::path::Path;
 
 use super::fs;
 use super::link::{LinkKind, kind_of};
-use crate::core::Known;
+use crate::types::Known;
 use routes::{RouteTable, default_interface};
 
 /// An address of an interface of this machine.

@@ -8,8 +8,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use super::systemd::{COMMAND_TIMEOUT, Init, InitError, InitKind, QUERY_TIMEOUT, UnitState};
-use crate::core::Known;
 use crate::edge::{exec, fs};
+use crate::types::Known;
 
 /// OpenRC, by `rc-service` and `rc-update`; logs are the files that our init scripts write.
 #[derive(Debug, Clone)]

@@ -8,7 +8,7 @@ use std::os::fd::AsRawFd;
 use std::time::Duration;
 
 use super::clock;
-use crate::core::Known;
+use crate::types::Known;
 
 /// The first port of traceroute: closed on nearly every machine, and allowed by many firewalls.
 const PORT: u16 = 33_434;

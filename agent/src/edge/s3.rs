@@ -14,7 +14,7 @@ use roxmltree::Document;
 use super::clock;
 use super::sigv4::{self, RequestSigner, SignedRequest};
 use super::web::{Web, WebRequest, WebResponse};
-use crate::core::{Secret, brief, url_encoded};
+use crate::types::{Secret, brief, url_encoded};
 
 /// Size of a part: S3 takes 10,000 of them, from 5 MiB on.
 const PART_BYTES: usize = 16 << 20;

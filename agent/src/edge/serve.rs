@@ -16,8 +16,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 
-use crate::core::lock;
 use crate::edge::task::spawn;
+use crate::types::lock;
 
 /// Pause before a port that is in use is tried again.
 const BIND_RETRY_DELAY: Duration = Duration::from_secs(10);

@@ -2,8 +2,8 @@
 
 use ring::{digest, hmac};
 
-use crate::core::{Secret, url_encoded};
 use crate::edge::clock;
+use crate::types::{Secret, url_encoded};
 
 /// Who signs, for what, when.
 pub struct RequestSigner<'a> {

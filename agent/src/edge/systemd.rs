@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use crate::core::Known;
 use crate::edge::clock;
 use crate::edge::exec::{self, ExecError};
 use crate::edge::fs;
 use crate::edge::openrc::OpenRc;
+use crate::types::Known;
 
 /// How long a question to the init system may take.
 pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(5);

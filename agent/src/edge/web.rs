@@ -8,7 +8,7 @@ use reqwest::header::{CONTENT_LENGTH, HeaderMap, HeaderName, HeaderValue};
 use reqwest::{Client, Method, Proxy, redirect};
 
 use super::http::{HttpError, plain_builder, read_body, why_failed};
-use crate::core::Secret;
+use crate::types::Secret;
 
 pub struct WebRequest<'a> {
     pub method: Method,

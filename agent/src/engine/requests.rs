@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::core::{Known, MusterProgress, Rule, Upgrade, Why, chain};
 use crate::decide::AnnulRequest;
 use crate::decide::heal::{Hold, KeysRequest, LeaveRequest};
 use crate::decide::recover::{FoldRequest, RecoverRequest};
@@ -17,6 +16,7 @@ use crate::edge::clock;
 use crate::edge::fs::{self, FsError};
 use crate::founding::OpenRequest;
 use crate::ledger::Record;
+use crate::types::{Known, MusterProgress, Rule, Upgrade, Why, chain};
 
 pub(crate) trait Request: Serialize + DeserializeOwned {
     const FILE: &'static str;

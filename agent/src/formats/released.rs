@@ -13,7 +13,7 @@ use crate::k3s::gate::GateLedger;
 use crate::ledger::{Data, Ledger, peek};
 use crate::report::decisions::chain::{ChainFile, walk};
 use crate::report::status::StatusSummary;
-use crate::{core, host, report};
+use crate::{host, report, types};
 
 fn put(directory: &Path, name: &str, text: &str, mode: u32) {
     fs::create_directory(directory, 0o755).unwrap();
@@ -51,7 +51,7 @@ fn a_released_ledger_opens_means_the_same_and_can_be_given_back() {
         let gate = GateLedger::of(&record);
         assert!(gate.member && gate.fenced.is_none() && !gate.annulled, "{name}: {gate:?}");
         assert_eq!(gate.certificate.unwrap(), certificate.ca_hash);
-        assert_eq!(core::recovery::number(record.recovery.as_ref()), u64::from(name.contains("recovered")));
+        assert_eq!(types::recovery::number(record.recovery.as_ref()), u64::from(name.contains("recovered")));
 
         // As long as nothing new is in it, the program that wrote it reads what this one writes.
         let generation = ledger.next_generation().unwrap();
@@ -172,11 +172,14 @@ fn a_released_status_is_read() {
     for (release, written) in [(FIRST, 1_797_535_098), (SECOND, 1_798_111_961)] {
         let text = sample(release, "status.json");
         let status: report::Status = serde_json::from_str(&text).unwrap();
-        assert_eq!((status.phase, status.peers.len(), status.k3s.voters.len()), (core::Phase::Serving, 4, 3));
+        assert_eq!(
+            (status.phase, status.peers.len(), status.k3s.voters.len()),
+            (types::Phase::Serving, 4, 3)
+        );
         let summary = StatusSummary::read(&text).unwrap();
         assert_eq!(
             (&*summary.name, summary.phase, summary.written_unix),
-            ("node1", core::Phase::Serving, Some(written))
+            ("node1", types::Phase::Serving, Some(written))
         );
     }
 }

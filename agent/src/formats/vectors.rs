@@ -4,13 +4,13 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::core::Secret;
 use crate::founding::Parameters;
 use crate::gossip::seal::Sealer;
 use crate::gossip::{GossipKeys, signed, testing};
 use crate::identity::hashes::IdentityHashKey;
 use crate::identity::keys::ClusterKeys;
 use crate::identity::{Fingerprint, IdentityHashes};
+use crate::types::Secret;
 
 fn token() -> Secret {
     Secret::new("correct-horse-battery-staple".into())

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use crate::core::{Known, chain};
 use crate::edge::clock;
 use crate::host::change_state::{ChangeState, change_state};
 use crate::host::facts::kernel;
@@ -15,6 +14,7 @@ use crate::host::{
     Change, HostAct, HostError, HostPlan, HostStep, HostWanted, JournalRecord, Machine, Reload, Tree, plan,
 };
 use crate::profile::{Level, ROWS, RowKind, row};
+use crate::types::{Known, chain};
 
 /// The outcome of one step.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

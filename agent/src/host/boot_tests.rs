@@ -4,9 +4,9 @@ use std::path::Path;
 
 use super::testing::{PlayedMachine, copy_of, differences, put, snapshot};
 use super::*;
-use crate::core::Known;
 use crate::edge::fs;
 use crate::profile::{Blocks, SYSCTL_FILE};
+use crate::types::Known;
 
 const VM: &str = "debian-12.cloud-vm.by-hand";
 const NONE: Vec<String> = Vec::new();

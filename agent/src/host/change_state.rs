@@ -1,11 +1,11 @@
 //! Reads from the host how far a change got, so that Muster can continue after a crash.
 
-use crate::core::{Known, chain};
 use crate::host::facts::firewall::parse_ufw;
 use crate::host::facts::sysctl::{key_path, plain};
 use crate::host::facts::{kernel, swap};
 use crate::host::probe::package_there;
 use crate::host::{Change, Tree};
+use crate::types::{Known, chain};
 
 /// How far a change got.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -4,9 +4,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::core::Known;
 use crate::edge::clock::{Discipline, discipline};
 use crate::edge::{exec, fs};
+use crate::types::Known;
 
 /// Starting one small process by way of systemd takes a tenth of a second; a machine that boots may be slow.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);

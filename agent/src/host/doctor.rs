@@ -4,7 +4,6 @@ use std::fmt::Write;
 
 use serde::Serialize;
 
-use crate::core::{Why, columns};
 use crate::gossip::WantedRole;
 use crate::host::table::blocks;
 use crate::host::{
@@ -12,6 +11,7 @@ use crate::host::{
 };
 use crate::profile::{Blocks, Level, RowKind, row};
 use crate::report::wrap;
+use crate::types::{Why, columns};
 
 /// The roles that a machine can take.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -270,11 +270,11 @@ pub fn render_diagnosis(diagnosis: &Diagnosis, verbose: bool) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::Rule;
-    use crate::core::{Known, Why};
     use crate::edge::clock::Discipline;
     use crate::host::testing::{copy_of, put};
     use crate::host::{Measured, PeerAnswer, PortAnswer, Scope, Tree, probe_as};
+    use crate::types::Rule;
+    use crate::types::{Known, Why};
 
     fn seen(root: &std::path::Path) -> HostFacts {
         let mut facts = probe_as(&Tree::new(root), Scope::Live);

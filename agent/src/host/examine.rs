@@ -9,7 +9,6 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::core::{Known, Why};
 use crate::edge::path::{self, PathMtu};
 use crate::edge::{clock, fs};
 use crate::host::facts::examined::{
@@ -17,6 +16,7 @@ use crate::host::facts::examined::{
 };
 use crate::host::{HostFacts, HostFinding, HostVerdict, HostWanted, Scope, Tree, measure, plan, probe_with};
 use crate::profile::Blocks;
+use crate::types::{Known, Why};
 
 /// The TCP ports that k3s's nodes need to reach on each other.
 pub const PEER_PORTS: [u16; 4] = [6443, 2379, 2380, 10250];

@@ -13,12 +13,12 @@ pub mod template;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::core::Known;
 use crate::edge::mounts::Mount;
 use crate::edge::netif::Address;
 use crate::edge::netif::routes::Route;
 use crate::host::FileState;
 use crate::profile::{Manager, Package};
+use crate::types::Known;
 
 pub use examined::{CertificateSeen, Examined, PathSeen, PeerAnswer, PortAnswer};
 pub use kernel::{Cgroups, OsRelease};

@@ -1,10 +1,10 @@
 //! The journal with its file. It is written before the host is changed. After a crash, the state of the host
 //! completes it.
 
-use crate::core::{Known, chain};
 use crate::host::change_state::{ChangeState, change_state};
 use crate::host::journal::line;
 use crate::host::{Change, HostError, Journal, JournalRecord, Machine, Scope};
+use crate::types::{Known, chain};
 
 pub(super) struct JournalFile {
     pub(super) journal: Journal,

@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::core::Known;
 use crate::edge::{exec, fs};
 use crate::host::facts::sysctl::key_path;
 use crate::host::{FileState, HostError, JOURNAL_NAME, Scope, Tree};
 use crate::profile::Manager;
+use crate::types::Known;
 
 /// Programs that must reload their files after a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::core::Known;
 use crate::edge::{clock, fs};
 use crate::host::facts::kernel::{parse_cpu_list, parse_memory_kib};
+use crate::types::Known;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Measured {

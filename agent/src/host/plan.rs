@@ -28,7 +28,6 @@ use networks::ClusterNetworks;
 pub use step::{HostAct, HostStep};
 
 use crate::config::{Engine, Limits, Settings};
-use crate::core::{Rule, Why};
 use crate::gossip::WantedRole;
 use crate::host::facts::Scope;
 use crate::host::{HostFacts, K3sOptions, OpenPorts};
@@ -36,6 +35,7 @@ use crate::k3s::Paths;
 use crate::k3s::own::{users_config, with_users_keys};
 use crate::ledger;
 use crate::profile::{Blocks, IPV6_FORWARDING, Level, Need, Package, ROWS, Row, RowKind, nearest_row, row};
+use crate::types::{Rule, Why};
 
 /// The wanted state of the host, and facts that the caller knows.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -298,7 +298,7 @@ impl RowResult {
         }
     }
 
-    fn unknown(unread: &crate::core::Unread) -> Self {
+    fn unknown(unread: &crate::types::Unread) -> Self {
         let detail = unread.to_string();
         let next = FIX_OR_SKIP.to_owned();
         Self {

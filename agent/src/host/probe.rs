@@ -7,13 +7,13 @@ mod services;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use crate::core::Known;
 use crate::host::facts::{firewall, kernel, swap, sysctl};
 use crate::host::{
     FIREWALLD_FILES, FSTAB, FileFacts, FileState, HostFacts, HostUnit, Listener, LiveFacts, Scope,
     SysctlFile, Tree, ZramConfig,
 };
 use crate::profile::{LOGIND_FILE, MODULES_FILE, Manager, NETWORK_MANAGER_FILE, Package, SYSCTL_FILE};
+use crate::types::Known;
 
 pub use live::{container, k3s_process};
 pub(super) use live::{default_route, effect_seen, forwarding as switches, is_bridge_of_pods, routes};

@@ -1,12 +1,12 @@
 //! Undoes exactly what Muster changed, by reading the journal backwards. What somebody else changed since is
 //! reported and left alone.
 
-use crate::core::chain;
 use crate::host::apply::reload_owed;
 use crate::host::change_state::{ChangeState, change_state};
 use crate::host::journal_file::JournalFile;
 use crate::host::{Change, HostError, JournalEntry, JournalRecord, Machine, StepOutcome, StepReport};
 use crate::profile::{Level, row};
+use crate::types::chain;
 
 /// Undoes every change in the journal, the latest first; the journal goes when nothing is left in it.
 ///

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use super::Examined;
 use super::examine::disk_free;
 use crate::config::Limits;
-use crate::core::Known;
 use crate::edge::fs;
+use crate::types::Known;
 
 /// The directories that usually grow on a machine with k3s: images and containers, volumes, the database, logs.
 const IN_DATA: [&str; 6] =

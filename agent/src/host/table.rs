@@ -2,9 +2,9 @@
 
 use std::fmt::Write;
 
-use crate::core::columns;
 use crate::host::{HostAct, HostPlan, HostVerdict, Scope, StepOutcome, StepReport};
 use crate::profile::{Applies, Blocks, Level, Need, ROWS};
+use crate::types::columns;
 
 fn level(level: Level) -> &'static str {
     match level {

@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 
 use tempfile::TempDir;
 
-use crate::core::Known;
 use crate::edge::exec::ExecError;
 use crate::edge::fs;
 use crate::host::facts::swap::{FstabLine, fstab_line, parse_swaps, swap_unit};
 use crate::host::facts::sysctl::key_path;
 use crate::host::{FSTAB, FileState, HostError, JOURNAL_NAME, Machine, Reload, Scope, Tree};
 use crate::profile::{Manager, Package};
+use crate::types::Known;
 
 /// What happens at the n-th change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -6,10 +6,10 @@ use proptest::prelude::*;
 
 use super::testing::{Fault, PlayedMachine, copy, copy_of, differences, put, snapshot, temporary};
 use super::*;
-use crate::core::{Known, Unread, chain};
 use crate::edge::fs;
 use crate::gossip::WantedRole;
 use crate::profile::{Blocks, Level, MODULES_FILE, ROWS, SYSCTL_FILE};
+use crate::types::{Known, Unread, chain};
 
 const NONE: Vec<String> = Vec::new();
 const VM: &str = "debian-12.cloud-vm.by-hand";

@@ -4,9 +4,9 @@ use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use crate::core::{Known, first_cause};
 use crate::edge::fs;
 use crate::host::{Content, FileState, HostError};
+use crate::types::{Known, first_cause};
 
 /// The root that every path of the host is looked up under.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::core::{Known, Why};
 use crate::edge::netif::routes::RouteTable;
 use crate::host::facts::swap::parse_swaps;
 use crate::host::facts::sysctl::{key_path, plain};
 use crate::host::probe::{default_route, routes, switches};
 use crate::host::{HostError, HostWanted, Machine, StepOutcome, StepReport, Tree, apply, plan, probe_with};
 use crate::profile::{FORWARDING, IPV6_FORWARDING, Level, ROWS, Row, RowKind, Wish, row};
+use crate::types::{Known, Why};
 
 /// The pause between checks. Each reads some twenty small files of the kernel.
 pub const UPKEEP_INTERVAL: Duration = Duration::from_secs(20);

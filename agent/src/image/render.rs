@@ -2,8 +2,8 @@
 
 use std::fmt::Write;
 
-use crate::core::brief;
 use crate::image::{ImageFinding, SealReport, Verified};
+use crate::types::brief;
 
 pub fn render_verified(verified: &Verified) -> String {
     let mut text = String::new();

@@ -15,8 +15,8 @@ use zeroize::Zeroizing;
 
 use super::passwords::PasswordHistory;
 use super::spec::Passwords;
-use crate::core::Secret;
 use crate::edge::clock;
+use crate::types::Secret;
 
 pub const PREFIX: &str = "/bootstrap/";
 const ROUNDS: NonZeroU32 = NonZeroU32::new(4_096).unwrap();

@@ -12,7 +12,7 @@ use x509_parser::extensions::ParsedExtension;
 use x509_parser::pem::Pem;
 use x509_parser::prelude::FromDer;
 
-use crate::core::CaHash;
+use crate::types::CaHash;
 
 /// Longest chain that is followed.
 const LONGEST_CHAIN: usize = 8;

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::own::is_musters;
 use crate::config::{deciding_argument, plain_key};
-use crate::core::{Datastore, lock};
+use crate::types::{Datastore, lock};
 
 /// A configuration file that k3s could not read either: half-written, or no mapping.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

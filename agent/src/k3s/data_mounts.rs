@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 
 use super::facts::MissingMount;
 use super::{Paths, discard};
-use crate::core::chain;
 use crate::edge::fs;
 use crate::edge::mounts::{Mounts, unescaped};
+use crate::types::chain;
 
 /// The record's name in the state directory.
 pub const FILE: &str = "data-mounts.json";

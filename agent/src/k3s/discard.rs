@@ -18,9 +18,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::Paths;
-use crate::core::{Known, Unread};
 use crate::edge::fs::{self, FsError};
 use crate::edge::mounts::Mounts;
+use crate::types::{Known, Unread};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rename {

@@ -22,9 +22,9 @@ use super::spec::server_url;
 use super::step::Release;
 use super::{CaBundle, Paths};
 use crate::config::{K3sSettings, plain_key};
-use crate::core::{KeyState, KeyStep, Known, Rule, Secret, Why};
 use crate::edge::fs;
 use crate::edge::http::{Credentials, Http, HttpRequest, Trust, WriteMode};
+use crate::types::{KeyState, KeyStep, Known, Rule, Secret, Why};
 
 /// The annotation with a server's [`KeyState`].
 pub const ANNOTATION: &str = "k3s.io/encryption-config-hash";

@@ -11,9 +11,9 @@ use super::Paths;
 use super::bootstrap::{self, Entries};
 use super::parts::Parts;
 use super::vitals::EtcdState;
-use crate::core::{Known, Secret};
 use crate::edge::fs;
 use crate::edge::http::{ClientCertificate, Credentials, Http, HttpError, HttpRequest, Trust, WriteMode};
+use crate::types::{Known, Secret};
 
 /// k3s serves etcd's HTTP gateway on a separate port (`listen-client-http-urls`). The second port is for an
 /// etcd that serves both on one.

@@ -12,8 +12,8 @@ use super::render::UNSET;
 use super::token::TokenFile;
 use super::{K3sRole, kube::NodeInfo};
 use crate::config::decides_cluster;
-use crate::core::{CaHash, Datastore, Known, NodeReady, brief};
 use crate::edge::systemd::UnitState;
+use crate::types::{CaHash, Datastore, Known, NodeReady, brief};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InstalledBinary {

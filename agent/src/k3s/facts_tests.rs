@@ -1,8 +1,8 @@
 //! Parsers over samples, and what follows from facts that are not known.
 
 use super::*;
-use crate::core::{Datastore, NodeReady};
 use crate::edge::systemd::UnitState;
+use crate::types::{Datastore, NodeReady};
 
 fn unread<T>() -> Known<T> {
     Known::unknown("a thing", "I/O error")
@@ -189,8 +189,8 @@ fn a_k3s_of_somebody_elses_is_told_from_leftovers() {
 #[test]
 fn what_a_server_keeps_is_not_gone_while_its_configuration_is_unread() {
     let config = |text: &str| Known::Yes(crate::k3s::parse_config(text).unwrap());
-    let keys = || Known::Yes(crate::core::CaHash::from_digest(&[1; 32]));
-    let on_disk = |config: Known<ConfigFile>, wal: Known<()>, ca: Known<crate::core::CaHash>| {
+    let keys = || Known::Yes(crate::types::CaHash::from_digest(&[1; 32]));
+    let on_disk = |config: Known<ConfigFile>, wal: Known<()>, ca: Known<crate::types::CaHash>| {
         let facts = serving();
         K3sFacts { config, disk: DiskFacts { wal, ca, ..facts.disk.clone() }, ..facts }.kept()
     };

@@ -21,9 +21,9 @@ use super::release::{Arch, Download, Location, Sha256, candidate, check_elf, sum
 pub use super::transfer::{AttemptError, Progress};
 use super::transfer::{blocking, copy, download, get, read_error, write_error};
 use crate::config::{BinarySource, K3sSettings};
-use crate::core::chain;
 use crate::edge::exec::{self, ExecError};
 use crate::edge::fs::{self, FsError};
+use crate::types::chain;
 
 /// How long a binary may take to tell its version.
 const VERSION: Duration = Duration::from_secs(20);

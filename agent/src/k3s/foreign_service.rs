@@ -5,9 +5,9 @@ use std::path::PathBuf;
 
 use super::render::{WantedFile, is_musters_service};
 use super::{K3sRole, Paths};
-use crate::core::{Known, Rule, Why, brief};
 use crate::edge::fs::{self, FsError};
 use crate::edge::systemd::UnitState;
+use crate::types::{Known, Rule, Why, brief};
 
 /// The role of a foreign service that is in use next to Muster's own service of the other role.
 pub fn beside_ours(

@@ -13,10 +13,10 @@ use super::spec::K3sSpec;
 use super::token::{TokenFile, TokenForm, check_password};
 use super::{K3sRole, kube, logtext};
 use crate::config::{can_be_flag, is_flag};
-use crate::core::{Known, NodeReady, Secret};
 use crate::edge::http::HttpResponse;
 use crate::edge::systemd::parse_show;
 use crate::fuzz::{check_line, check_quotes_nothing};
+use crate::types::{Known, NodeReady, Secret};
 
 const CANARY: &str = "canary-0123456789abcdef";
 /// Beginnings of a config.yaml that holds a secret, whole and broken.
@@ -133,7 +133,7 @@ fn token(text: &str) {
         // What may be a password is read back from each form as itself.
         Ok(()) => {
             assert_eq!(file.form, TokenForm::Short);
-            let ca = crate::core::CaHash::from_digest(&[0xab; 32]);
+            let ca = crate::types::CaHash::from_digest(&[0xab; 32]);
             let full = TokenFile::parse(super::full_server_token(&ca, &password).expose());
             assert_eq!(full.form, TokenForm::Full { ca, user: "server".into() });
             assert_eq!(full.password_hash12, file.password_hash12);

@@ -5,8 +5,8 @@ use std::path::Path;
 use super::facts::{DiskFacts, Foreign, ForeignKind};
 use super::gate::{GateFacts, GateLedger};
 use super::{ConfigFile, K3sRole, TokenFile, full_agent_token, full_server_token};
-use crate::core::{CaHash, Known, Secret};
 use crate::decide::gate::may_start;
+use crate::types::{CaHash, Known, Secret};
 
 fn ca() -> CaHash {
     CaHash::from_digest(&[1; 32])

@@ -9,8 +9,8 @@ use super::config_file::{is_false, items, read_mapping};
 use super::own::{OperatorsFile, drop_ins, is_musters};
 use super::{K3sRole, Paths};
 use crate::config::{K3sSettings, Procedure, argument_name, is_for_agents, plain_key, procedures};
-use crate::core::{Rule, Why};
 use crate::edge::fs;
+use crate::types::{Rule, Why};
 
 /// The values of flags and arguments, by name. An empty list is k3s's default.
 pub type FlagValues = BTreeMap<String, Vec<String>>;

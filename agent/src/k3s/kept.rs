@@ -7,8 +7,8 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::core::Known;
 use crate::edge::fs::{self, FsError};
+use crate::types::Known;
 
 /// The prefix of kept binaries.
 const KEPT: &str = ".muster-k3s-v";

@@ -13,8 +13,8 @@ use ring::digest::{SHA256, digest};
 use serde_json::Value;
 
 use super::Paths;
-use crate::core::{KeyState, Known};
 use crate::edge::fs::{self, FsError};
+use crate::types::{KeyState, Known};
 
 /// Secrets are read and written unencrypted. k3s compares the hash of these bytes between servers.
 const WITHOUT_KEYS: &str = r#"{"kind":"EncryptionConfiguration","apiVersion":"apiserver.config.k8s.io/v1","resources":[{"resources":["secrets"],"providers":[{"identity":{}}]}]}"#;

@@ -14,9 +14,9 @@ use super::encryption::{self, ANNOTATION, EncryptionApi};
 use super::etcd::EtcdApi;
 use super::key_file::{self, ENCRYPTED, KeyFile};
 use super::kube::{KubeApi, refused};
-use crate::core::Known;
 use crate::edge::http::WriteMode;
 use crate::edge::{clock, fs};
+use crate::types::Known;
 
 /// The port of the API server itself. It answers while k3s is not ready because of a Secret that it cannot read.
 pub const API_SERVER_PORT: u16 = 6444;

@@ -10,9 +10,9 @@ use std::time::Duration;
 use serde::Deserialize;
 
 use super::{K3sRole, Paths};
-use crate::core::{Known, NodeReady, Secret, brief, url_encoded};
 use crate::edge::fs;
 use crate::edge::http::{ClientCertificate, Credentials, Http, HttpError, HttpRequest, HttpResponse, Trust};
+use crate::types::{Known, NodeReady, Secret, brief, url_encoded};
 
 /// The timeout of one call.
 const DEADLINE: Duration = Duration::from_secs(3);

@@ -7,9 +7,9 @@ use serde_json::{Value, json};
 
 use super::kube::{KubeApi, KubeError, refused, says_not_found};
 use super::lease::LeaseSeen;
-use crate::core::labels::{CORDONED, DESTROYED, ORDER, OUT_OF_SERVICE};
-use crate::core::{Known, chain, url_encoded};
 use crate::edge::http::WriteMode;
+use crate::types::labels::{CORDONED, DESTROYED, ORDER, OUT_OF_SERVICE};
+use crate::types::{Known, chain, url_encoded};
 
 /// Path of Leases in the namespace of the system.
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";

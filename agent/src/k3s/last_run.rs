@@ -11,9 +11,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::K3sRole;
-use crate::core::{Known, chain};
 use crate::edge::fs;
 use crate::edge::systemd::UnitState;
+use crate::types::{Known, chain};
 
 /// A stop that lasted this long was not part of `systemctl stop muster k3s`.
 const CONFIRM_DELAY: Duration = Duration::from_secs(2);

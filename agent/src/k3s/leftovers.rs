@@ -8,9 +8,9 @@ use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use crate::core::{Known, chain};
 use crate::edge::mounts::Mounts;
 use crate::edge::{clock, exec, fs};
+use crate::types::{Known, chain};
 
 /// How long the processes of pods get to end by themselves.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);

@@ -5,7 +5,7 @@
 //! Specific rows come before general ones: k3s wraps one message in another, and the first row that matches a
 //! line names it.
 
-use crate::core::{Rule, Why, plain};
+use crate::types::{Rule, Why, plain};
 
 /// A row of the table.
 #[derive(Debug, PartialEq, Eq)]

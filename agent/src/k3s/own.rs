@@ -13,8 +13,8 @@ use super::probe::{extra_config_files, text_for_k3s};
 use crate::config::{
     K3sSettings, is_for_agents, is_for_group, is_permanent, plain_key, refused_k3s_keys, texts, unsettled,
 };
-use crate::core::{Known, Rule, Why, brief};
 use crate::edge::fs::{self, FsError};
+use crate::types::{Known, Rule, Why, brief};
 
 /// The start of every configuration that any release of Muster writes.
 pub(crate) const MARK: &str = "# Written by muster";
@@ -322,7 +322,7 @@ pub(super) mod tests {
     use super::super::render::WantedFile;
     use super::super::testing::settings;
     use super::*;
-    use crate::core::Secret;
+    use crate::types::Secret;
 
     const WRITTEN: &str = "write-kubeconfig-mode: \"0644\"\ntls-san:\n  - k3s.example.org\nkubelet-arg:\n  - max-pods=250\n\
         node-taint:\n  - CriticalAddonsOnly=true:NoExecute\netcd-snapshot-retention: 9\ntoken: hunter2\n";

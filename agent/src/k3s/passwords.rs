@@ -3,9 +3,9 @@
 use super::spec::Passwords;
 use super::{K3sRole, Paths, TokenFile};
 use crate::config::Settings;
-use crate::core::Secret;
 use crate::edge::fs;
 use crate::identity::{ClusterKeys, successor};
+use crate::types::Secret;
 
 /// The newest set first.
 #[derive(Clone)]

@@ -16,8 +16,8 @@ use super::own::{drop_ins, is_musters};
 use super::started::Started;
 use super::{CaBundle, K3sRole, Paths};
 use crate::config::{Cidr, K3sSettings, is_kept_for_life};
-use crate::core::{CaHash, Rule, Why};
 use crate::edge::fs::{self, FsError};
+use crate::types::{CaHash, Rule, Why};
 
 /// Name of the file in the state directory.
 pub(crate) const FILE: &str = "k3s-cluster.json";
@@ -251,7 +251,7 @@ mod tests {
     use super::super::probe::gate_facts;
     use super::super::testing::settings;
     use super::*;
-    use crate::core::Known;
+    use crate::types::Known;
 
     const FOUNDED: &str = "# Written by muster for k3s server; changes are overwritten.\ncluster-cidr: \"10.42.0.0/16\"\n\
         service-cidr: \"10.43.0.0/16\"\ncluster-domain: \"cluster.local\"\n";

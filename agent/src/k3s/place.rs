@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use super::own;
 use super::render::WantedFile;
-use crate::core::{Known, Secret};
 use crate::edge::fs::{self, FsError};
+use crate::types::{Known, Secret};
 
 /// Whether a file is known to have the wanted content and mode.
 fn stands(file: &WantedFile) -> bool {

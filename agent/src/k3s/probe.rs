@@ -23,10 +23,10 @@ use super::permit;
 use super::render::is_musters_service;
 use super::supervisor::{DEADLINE, SupervisorApi};
 use super::{ConfigFile, K3sRole, Paths, TokenFile, data_mounts, discard, foreign_service};
-use crate::core::{Datastore, Known, Secret, lock, server_url};
 use crate::edge::http::{Credentials, Http, HttpError, HttpRequest, Trust};
 use crate::edge::systemd::{Init, UnitState};
 use crate::edge::{clock, fs};
+use crate::types::{Datastore, Known, Secret, lock, server_url};
 
 /// Lines of the journal that are read: two starts of k3s, at about 600 lines each.
 const TAIL_LINES: usize = 1_500;

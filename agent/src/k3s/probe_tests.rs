@@ -6,12 +6,12 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use super::*;
-use crate::core::NodeReady;
 use crate::edge::exec::ExecError;
 use crate::edge::fs::{create_directory, write_atomic};
 use crate::edge::systemd::{InitError, InitKind};
 use crate::k3s::kube::KubeError;
 use crate::k3s::testing::{Authority, Reply, Seen, Server, closed_port, reply};
+use crate::types::NodeReady;
 
 struct Scripted {
     server: Known<UnitState>,

@@ -8,7 +8,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use crate::config::{BinarySource, K3sSettings};
-pub use crate::core::Sha256;
+pub use crate::types::Sha256;
 
 /// A processor architecture that k3s is released for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

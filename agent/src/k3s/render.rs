@@ -8,8 +8,8 @@ use serde_json::Value;
 
 use super::spec::K3sSpec;
 use super::{K3sRole, Paths, encryption};
-use crate::core::Secret;
 use crate::edge::systemd::InitKind;
+use crate::types::Secret;
 
 /// A file as it should be on disk. Its content is never printed: configuration may hold an operator's
 /// secrets.

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::super::spec::{NodeNames, Passwords, SpecError};
 use super::*;
 use crate::config::K3sSettings;
-use crate::core::CaHash;
+use crate::types::CaHash;
 
 fn node() -> NodeNames {
     NodeNames {

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use super::render::{UNSET, WantedFile, config_text, unit_path};
 use super::spec::K3sSpec;
 use super::{Paths, discard};
-use crate::core::{Known, Secret};
 use crate::edge::fs::{self, FsError};
 use crate::edge::systemd::InitKind;
+use crate::types::{Known, Secret};
 
 /// Name of the service that runs it: not beginning with `k3s`, which k3s's own scripts take for one of theirs.
 pub const SERVICE: &str = "muster-reset";

@@ -15,9 +15,9 @@ use super::token::{PasswordError, check_password, full_agent_token, full_server_
 use super::{K3sRole, Paths, encryption};
 use crate::config::Settings;
 use crate::config::{K3sSettings, key_of, node_name, plain_key, refused_k3s_keys};
-use crate::core::{CaHash, Secret};
-pub use crate::core::{SUPERVISOR_PORT, server_url};
 use crate::database::DatabaseAddress;
+use crate::types::{CaHash, Secret};
+pub use crate::types::{SUPERVISOR_PORT, server_url};
 
 /// Who the node is.
 #[derive(Debug, Clone, PartialEq, Eq)]

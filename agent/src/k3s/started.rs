@@ -14,8 +14,8 @@ use super::Paths;
 use super::config_file::{items, read_mapping};
 use super::facts::ForeignKind;
 use super::probe::extra_config_files;
-use crate::core::{KeyState, Known, chain};
 use crate::edge::fs;
+use crate::types::{KeyState, Known, chain};
 
 /// Keys of `config.yaml` that only serve joining or identify the machine. Other rules handle a new address.
 const NOT_SETTINGS: [&str; 7] =

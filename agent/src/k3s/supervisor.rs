@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use super::ca::CaBundle;
 use super::facts::{ListedMember, parse_members};
-use crate::core::{CaHash, Known, Secret};
 use crate::edge::http::{Credentials, Http, HttpError, HttpRequest, HttpResponse, Trust};
+use crate::types::{CaHash, Known, Secret};
 
 /// The timeout of one call.
 pub const DEADLINE: Duration = Duration::from_secs(3);

@@ -7,8 +7,8 @@ use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use crate::core::Known;
 use crate::edge::fs::{self, FsError};
+use crate::types::Known;
 
 /// A directory is renamed with this prefix before deletion, so that k3s never finds half of one.
 const GOING: &str = "muster-removed-";

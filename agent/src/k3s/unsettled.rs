@@ -12,8 +12,8 @@ use super::probe::{extra_config_files, text_for_k3s};
 use super::render::is_musters_service;
 use super::{K3sRole, Paths};
 use crate::config::{K3sSettings, Unsettled, is_permanent, plain_key, refused_k3s_keys, unsettled};
-use crate::core::{Known, Rule, Why, url_host};
 use crate::ledger::{Data, Record};
+use crate::types::{Known, Rule, Why, url_host};
 
 /// Why no cluster may be created here. The datastore is permanent, and its password needs a file of its own; another
 /// installer's service is about to be replaced; and a file that names a server may mean another cluster. `is_ours` says whether a host is

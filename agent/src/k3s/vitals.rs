@@ -7,8 +7,8 @@ use std::time::Duration;
 use serde::Deserialize;
 
 use super::kube::KubeApi;
-use crate::core::Known;
 use crate::edge::http::{Credentials, Http, HttpRequest, Trust};
+use crate::types::Known;
 
 const DEADLINE: Duration = Duration::from_secs(5);
 /// etcd's metrics take a tenth of it.

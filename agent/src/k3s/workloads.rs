@@ -7,7 +7,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 
 use super::K3sRole;
 use super::kube::{KubeApi, KubeError, refused};
-use crate::core::{chain, url_encoded};
+use crate::types::{chain, url_encoded};
 
 /// The longest list that is read, in bytes.
 const LIST_BYTES: usize = 16 * 1024 * 1024;

@@ -44,7 +44,7 @@ pub(crate) fn ledger(data: &[u8]) {
     record.open_next_era(crate::founding::Annulment {
         era: record.era,
         cluster_id: None,
-        by: crate::core::NodeId::from_digest(&[1; 32]),
+        by: crate::types::NodeId::from_digest(&[1; 32]),
         reason: String::new(),
     });
     assert!(record.certificate.is_none() && record.proposal.is_none());

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 pub use store::{DecisionError, DecisionLog, TORN, files};
 
-use crate::core::brief;
+use crate::types::brief;
 
 /// Most texts of evidence that one line holds.
 const MOST_EVIDENCE: usize = 16;

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::core::{Known, Unread};
 use crate::edge::fs;
+use crate::types::{Known, Unread};
 
 /// The suffix of such a directory, followed by its number.
 const MARK: &str = "discarded-";

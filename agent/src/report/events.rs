@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use super::Status;
 use crate::config::Stage;
-use crate::core::{MusterStage, Phase, Rule, brief};
 use crate::decide::heal::Remedy;
 use crate::decide::{Act, Outcome, Report, TokenStep};
+use crate::types::{MusterStage, Phase, Rule, brief};
 
 /// The most Events that one machine creates in an hour.
 const MOST_PER_HOUR: usize = 60;

@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use super::Status;
-use crate::core::chain;
 use crate::edge::fs;
+use crate::types::chain;
 
 #[must_use]
 pub(crate) fn status_path(run_dir: &Path) -> PathBuf {
@@ -32,8 +32,8 @@ pub(crate) fn write_status(path: &Path, status: &Status) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::{Rule, Why};
     use crate::report::status::{StatusSummary, stuck};
+    use crate::types::{Rule, Why};
 
     #[test]
     fn a_status_without_room_is_written_over_the_old_one() {

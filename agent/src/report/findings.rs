@@ -7,9 +7,9 @@ use serde::Serialize;
 
 use super::headline::{Cluster, Silent};
 use super::{Status, span, vitals};
-use crate::core::{Phase, ResolvedBy, Rule, Why};
 use crate::gossip::Role;
 use crate::profile::{Blocks, row};
+use crate::types::{Phase, ResolvedBy, Rule, Why};
 
 /// After how many intervals a missing backup is a finding. After the first one, another server makes it.
 const LATE_BACKUP_INTERVALS: u32 = 3;

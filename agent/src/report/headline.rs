@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::Status;
-use crate::core::{Phase, Rule};
 use crate::gossip::Role;
+use crate::types::{Phase, Rule};
 
 /// One sentence about the cluster, or about what keeps this machine out of it.
 #[must_use]

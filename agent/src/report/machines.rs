@@ -2,8 +2,8 @@
 
 use super::headline::{Cluster, live_names};
 use super::{Status, StatusPeer};
-use crate::core::{Phase, Rule};
 use crate::gossip::Role;
+use crate::types::{Phase, Rule};
 
 impl Status {
     /// This machine, the live ones, and the silent ones that are missed: servers first, then by name.

@@ -7,7 +7,7 @@ use std::fmt::{Display, Write};
 use super::decisions::Kind;
 use super::findings::{self, FindingContext};
 use super::{Status, StatusVitals};
-use crate::core::{Phase, Rule};
+use crate::types::{Phase, Rule};
 
 /// Rules under which this node changes nothing, because there may be two clusters.
 pub const FROZEN: [Rule; 6] = [
@@ -265,9 +265,9 @@ fn escaped(value: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::Why;
     use crate::founding::testing::certificate;
     use crate::report::status::stuck;
+    use crate::types::Why;
 
     fn status() -> Status {
         stuck("lab", "node1", vec![Why::new(Rule::TwoClusters, "secret-words-of-a-detail", "do")], 17)

@@ -16,8 +16,8 @@ use ring::digest::{SHA256, digest};
 use super::decisions::chain::Entry;
 use super::findings::{Finding, FixedBy};
 use super::{Status, headline, span};
-use crate::core::Phase;
 use crate::gossip::Role;
+use crate::types::Phase;
 use text::{name, sentence, title};
 
 const STYLE: &str = include_str!("page/style.css");

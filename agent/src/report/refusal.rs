@@ -1,8 +1,8 @@
 //! Chooses the refusal that a machine publishes, so that the command that asked for the work can show it anywhere.
 
-use crate::core::{Rule, Why, brief};
 use crate::decide::{Act, Outcome, Report};
 use crate::gossip::RefusalClaim;
+use crate::types::{Rule, Why, brief};
 
 /// The rules by which a machine does not do what a command asked for. Their texts count no seconds, so the claim stays the same.
 const REFUSALS: [Rule; 4] =

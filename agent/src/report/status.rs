@@ -14,7 +14,6 @@ use serde_json::{Value, json};
 
 use super::discarded::Discarded;
 use super::vitals::StatusVitals;
-use crate::core::{Known, LogEnd, MusterProgress, Phase, Upgrade, Why, brief};
 use crate::decide::founding::annul::{self, Objectors};
 use crate::decide::recover::{Outlook, outlook};
 use crate::decide::{Observed, Plan, SourceSeen, UnitSeen};
@@ -22,6 +21,7 @@ use crate::founding::Certificate;
 use crate::gossip::{Claim, GossipCounters, RefusalClaim, Role, WantedRole, role_or_unknown};
 use crate::ledger::{Data, Record};
 use crate::report::decisions::Kind;
+use crate::types::{Known, LogEnd, MusterProgress, Phase, Upgrade, Why, brief};
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Status {

@@ -5,8 +5,8 @@ use std::fmt::Write;
 use super::findings::{Finding, FindingContext, FixedBy, findings};
 use super::table::{LISTED, backup_line, datastore_line, holder, is_about, is_well};
 use super::{Status, StatusPeer, awaited_founders, headline, listed, span, wrap};
-use crate::core::{Phase, Rule, brief, columns, server_url};
 use crate::gossip::Role;
+use crate::types::{Phase, Rule, brief, columns, server_url};
 
 /// The most problems that are shown in full.
 const MOST_PROBLEMS: usize = 5;
@@ -129,9 +129,9 @@ fn entry(problem: &Finding, width: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::Why;
     use crate::report::status_table;
     use crate::report::testing::cluster;
+    use crate::types::Why;
 
     /// The healer counts from its verdict, which comes later than the silence.
     fn server_down() -> Status {

@@ -7,8 +7,8 @@ use super::discarded::words;
 use super::findings::{self, FindingContext};
 use super::headline::live_names;
 use super::{Status, StatusFloating, StatusPeer, listed, span};
-use crate::core::{Phase, Rule, Why, brief, columns};
 use crate::gossip::Role;
+use crate::types::{Phase, Rule, Why, brief, columns};
 
 /// With more machines than this, healthy agents are counted and not listed.
 pub(super) const LISTED: usize = 24;

@@ -2,8 +2,8 @@
 
 use super::status::stuck;
 use super::{Status, StatusPeer};
-use crate::core::{Phase, Rule, Why};
 use crate::gossip::Role;
+use crate::types::{Phase, Rule, Why};
 
 pub(crate) const K3S: &str = "v1.36.3+k3s1";
 

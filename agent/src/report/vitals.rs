@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 use super::discarded::mebibytes;
 use super::findings::{Finding, FixedBy, finding};
 use super::{Status, span};
-use crate::core::{Rule, Why};
 use crate::gossip::Role;
+use crate::types::{Rule, Why};
 
 /// Muster renews certificates 30 days before their end; after half of that it has failed.
 const CERTIFICATE_WARNING_SECONDS: i64 = 15 * 86_400;

@@ -11,8 +11,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 use base64::Engine;
-use muster::core::Secret;
 use muster::edge::sigv4::{self, RequestSigner, SignedRequest};
+use muster::types::Secret;
 
 use crate::net::{GATEWAY, Net};
 use crate::wire::on_switch;
@@ -431,9 +431,9 @@ mod tests {
     use muster::backup::store::{ClaimResult, Restorer, Store, StoreError, StoredBackup, folder};
     use muster::backup::{About, Reason};
     use muster::config::StoreSettings;
-    use muster::core::{CaHash, ClusterId};
     use muster::edge::web::Web;
     use muster::identity::BackupKey;
+    use muster::types::{CaHash, ClusterId};
 
     use super::*;
 

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use muster::core::lock;
+use muster::types::lock;
 
 use crate::host::Host;
 use crate::probe;

@@ -7,12 +7,12 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use muster::core::{NodeId, ParametersHash, Phase, Secret};
 use muster::founding::{Certificate, Parameters};
 use muster::gossip::{
     Claim, DirectoryKeys, Fitness, Gossip, GossipConfig, GossipKeys, Role, Signer, UdpNetwork, WantedRole,
 };
 use muster::identity::keys::ClusterKeys;
+use muster::types::{NodeId, ParametersHash, Phase, Secret};
 use ring::rand::SystemRandom;
 use ring::signature::Ed25519KeyPair;
 

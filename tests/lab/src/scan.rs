@@ -9,8 +9,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use muster::core::Secret;
 use muster::identity::keys::ClusterKeys;
+use muster::types::Secret;
 
 use crate::conf;
 use crate::host::Host;

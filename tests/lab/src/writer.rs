@@ -7,9 +7,9 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow};
-use muster::core::Secret;
 use muster::edge::http::{ClientCertificate, Http};
 use muster::k3s::kube::KubeApi;
+use muster::types::Secret;
 use serde_json::json;
 
 use crate::host::Host;

@@ -7,10 +7,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use ahash::{HashMap, HashMapExt};
-use muster::config::{Settings, testing};
-use muster::core::{CaHash, ClusterId, Known, NodeId};
-use muster::decide::founding::{Judgement, LiveCheck, Move, Other, Own, Terms, judge};
-use muster::founding::{self, Certificate, Parameters, Permission};
+use muster_core::config::{Settings, testing};
+use muster_core::decide::founding::{Judgement, LiveCheck, Move, Other, Own, Terms, judge};
+use muster_core::founding::{self, Certificate, Parameters, Permission};
+use muster_core::types::{CaHash, ClusterId, Known, NodeId};
 
 use crate::models::{Control, Founding};
 use crate::state::{Ballot, Claim, Node, Step, Value};

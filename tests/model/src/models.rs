@@ -1,6 +1,6 @@
 //! The models: how many identities, what may fail, which control, and what must come out.
 
-use muster::founding::quorum::{votes_among, votes_of_list};
+use muster_core::founding::quorum::{votes_among, votes_of_list};
 
 /// One thing broken on purpose, outside the shipped code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

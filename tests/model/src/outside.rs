@@ -4,10 +4,10 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use muster::core::Known;
-use muster::database::{DatabaseSeen, Founder, Keys};
-use muster::decide::{Act, Observed, UnitSeen, complete_by_database};
-use muster::ledger::Data;
+use muster_core::database::{DatabaseSeen, Founder, Keys};
+use muster_core::decide::{Act, Observed, UnitSeen, complete_by_database};
+use muster_core::ledger::Data;
+use muster_core::types::Known;
 use stateright::{Model, Property};
 
 use crate::models::{OVER, Result, is_over};
@@ -292,7 +292,8 @@ impl Model for Outside {
             }),
             Property::always("the certificate is of the cluster in the database", |_, s: &State| {
                 let certificates = s.group.machines.iter().filter_map(|m| m.record.certificate.as_ref());
-                let saved = |of: &muster::core::CaHash| matches!(s.row, Row::Saved(by) if ca(by) == *of);
+                let saved =
+                    |of: &muster_core::types::CaHash| matches!(s.row, Row::Saved(by) if ca(by) == *of);
                 certificates.into_iter().all(|certificate| saved(&certificate.ca_hash))
             }),
             Property::sometimes(OVER, |m: &Outside, _| is_over(m.until)),

@@ -6,20 +6,20 @@ use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use muster::config::{Settings, testing};
-use muster::core::{CaHash, ClusterId, Datastore, Known, MemberSeen, NodeId, Phase};
-use muster::decide::gate::may_start;
-use muster::decide::{
+use muster_core::config::{Settings, testing};
+use muster_core::decide::gate::may_start;
+use muster_core::decide::{
     AnnulRequest, Binary, DiscoverySeen, HostSeen, K3sSeen, K3sWanted, NodeFacts, Observed, Plan, UnitSeen,
     Watch, decide,
 };
-use muster::engine::ClaimInput;
-use muster::founding::{Annulment, HashedParameters, Register};
-use muster::gossip::{Claim, Peer, PeerView, Role};
-use muster::k3s::facts::DiskFacts;
-use muster::k3s::gate::{GateFacts, GateLedger};
-use muster::k3s::{ConfigFile, K3sRole, TokenFile, TokenForm};
-use muster::ledger::Record;
+use muster_core::engine::ClaimInput;
+use muster_core::founding::{Annulment, HashedParameters, Register};
+use muster_core::gossip::{Claim, Peer, PeerView, Role};
+use muster_core::k3s::facts::DiskFacts;
+use muster_core::k3s::gate::{GateFacts, GateLedger};
+use muster_core::k3s::{ConfigFile, K3sRole, TokenFile, TokenForm};
+use muster_core::ledger::Record;
+use muster_core::types::{CaHash, ClusterId, Datastore, Known, MemberSeen, NodeId, Phase};
 
 use crate::models::Result;
 
@@ -345,7 +345,7 @@ impl State {
                 reason: "asked".to_owned(),
                 ..AnnulRequest::default()
             }),
-            permission: muster::founding::PermissionSeen::default(),
+            permission: muster_core::founding::PermissionSeen::default(),
             host: HostSeen { prepared: true, ..HostSeen::default() },
             address: None,
             peers: Arc::new(peers),
@@ -373,9 +373,9 @@ impl State {
             members_are_fresh: true,
             api: BTreeMap::new(),
             k3s: self.k3s_seen(n),
-            heal: Arc::new(muster::decide::heal::HealSeen {
+            heal: Arc::new(muster_core::decide::heal::HealSeen {
                 nodes: Known::Yes(Vec::new()),
-                ..muster::decide::heal::HealSeen::default()
+                ..muster_core::decide::heal::HealSeen::default()
             }),
             discovery: DiscoverySeen::default(),
         }
@@ -481,7 +481,7 @@ impl State {
             record.heard.clone_from(&bare(self.machines.len()).heard);
         }
         if model.keeps && record.era > self.machines[n].record.era {
-            record.data = muster::ledger::Data::None;
+            record.data = muster_core::ledger::Data::None;
         }
         if model.credulous && record.certificate.is_none() {
             record.certificate = self.lie(n, usize::from(view >> LIES)).and_then(|claim| claim.certificate);

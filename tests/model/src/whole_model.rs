@@ -1,7 +1,7 @@
 //! What can happen to whole agents, and what must hold.
 
-use muster::decide::{Act, K3sWanted};
-use muster::ledger::Data;
+use muster_core::decide::{Act, K3sWanted};
+use muster_core::ledger::Data;
 use stateright::{Model, Property};
 
 use crate::models::{OVER, is_over};

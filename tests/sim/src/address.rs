@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use muster::core::Known;
-use muster::decide::{AddressSeen, address};
-use muster::k3s::lease::{FLOATS, LeaseTracker};
+use muster_core::decide::{AddressSeen, address};
+use muster_core::k3s::lease::{FLOATS, LeaseTracker};
+use muster_core::types::Known;
 
 use crate::control::Control;
 use crate::machine::Machine;

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use muster::core::{Phase, Rule, Why};
-use muster::decide::AnnulRequest;
-use muster::decide::recover::{FoldRequest, RecoverRequest};
-use muster::ledger::{Data as Kept, Record};
+use muster_core::decide::AnnulRequest;
+use muster_core::decide::recover::{FoldRequest, RecoverRequest};
+use muster_core::ledger::{Data as Kept, Record};
+use muster_core::types::{Phase, Rule, Why};
 
 use crate::k3s::Member;
 use crate::machine::{Data, Machine};
@@ -345,7 +345,7 @@ impl Words {
 
     /// The recovery that was asked for lately.
     pub fn recovery(&self, now: Duration, record: &Record) -> Option<RecoverRequest> {
-        let known = muster::core::recovery::number(record.recovery.as_ref());
+        let known = muster_core::types::recovery::number(record.recovery.as_ref());
         let (at, request) = self.recover.as_ref()?;
         (now < *at + REQUEST_LIFETIME && request.after == known).then(|| request.clone())
     }
@@ -463,7 +463,7 @@ impl World {
             |listed: &String| voters().any(|voter| name(voter) == listed && self.keeps(cluster, voter));
         let destroyed = machine.record.voters.keys().filter(|listed| !kept(listed)).cloned().collect();
         let request = RecoverRequest {
-            after: muster::core::recovery::number(machine.record.recovery.as_ref()),
+            after: muster_core::types::recovery::number(machine.record.recovery.as_ref()),
             survivor: machine.name.clone(),
             reason: "a majority burnt".to_owned(),
             destroyed,
@@ -518,7 +518,7 @@ impl World {
 
 #[cfg(test)]
 mod tests {
-    use muster::core::SECTIONS;
+    use muster_core::types::SECTIONS;
 
     use super::*;
 

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use muster::core::{CaHash, ClusterId, NodeId, Rule};
-use muster::decide::{K3sWanted, Plan};
-use muster::founding::{Ballot, Certificate, Register};
-use muster::ledger::{Data as Kept, Record};
+use muster_core::decide::{K3sWanted, Plan};
+use muster_core::founding::{Ballot, Certificate, Register};
+use muster_core::ledger::{Data as Kept, Record};
+use muster_core::types::{CaHash, ClusterId, NodeId, Rule};
 
 use crate::machine::{Data, Machine};
 use crate::world::World;
@@ -208,7 +208,7 @@ impl World {
     }
 
     /// What a machine says must be on its disk, and never behind what it said before.
-    pub fn spoken(&mut self, number: u8, claim: &muster::gossip::Claim) {
+    pub fn spoken(&mut self, number: u8, claim: &muster_core::gossip::Claim) {
         let machine = &self.machines[usize::from(number) - 1];
         let voter = machine.voter;
         let Some(register) = &claim.register else { return };
@@ -337,14 +337,14 @@ impl World {
         let mut broken = None;
         for machine in self.machines.iter().filter(|machine| machine.up) {
             let Some(data) = cluster_of(machine) else { continue };
-            let serving = machine.phase == Some(muster::core::Phase::Serving);
+            let serving = machine.phase == Some(muster_core::types::Phase::Serving);
             if serving && machine.disk.config == Some(K3sWanted::Provisional) {
                 broken = Some(format!("{} serves and is still armed to found", machine.name));
             }
             if serving && !clusters.contains(&data) {
                 clusters.push(data);
             }
-            let parked = machine.phase == Some(muster::core::Phase::Parked);
+            let parked = machine.phase == Some(muster_core::types::Phase::Parked);
             if !serving && !parked && machine.k3s.is_some() && !self.truth.is_chosen(&self.etcds[data].ca) {
                 broken = Some(format!("{} still runs a cluster that was not chosen", machine.name));
             }

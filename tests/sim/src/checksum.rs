@@ -3,7 +3,7 @@
 use std::hash::{DefaultHasher, Hasher};
 use std::process::ExitCode;
 
-use muster::decide::Report;
+use muster_core::decide::Report;
 
 use crate::history::{History, Kind, Script};
 use crate::run::run_all;

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use muster::core::recovery::number as number_of;
-use muster::core::{LogEnd, NodeId, Recovery};
-use muster::decide::Observed;
-use muster::gossip::recovery_signature;
-use muster::gossip::{Claim, Role, Signer};
-use muster::ledger::{Data as Kept, Record};
+use muster_core::decide::Observed;
+use muster_core::gossip::recovery_signature;
+use muster_core::gossip::{Claim, Role, Signer};
+use muster_core::ledger::{Data as Kept, Record};
+use muster_core::types::recovery::number as number_of;
+use muster_core::types::{LogEnd, NodeId, Recovery};
 use ring::signature::Ed25519KeyPair;
 
 use crate::control::Control;

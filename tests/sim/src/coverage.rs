@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use muster::core::{Phase, Why};
+use muster_core::types::{Phase, Why};
 use serde_json::json;
 
 /// Counts by name.

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use muster::core::CaHash;
+use muster_core::types::CaHash;
 use serde_json::json;
 
 use crate::history::Script;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use muster::core::Known;
-use muster::founding::{FoundingDays, OpenRequest, PermissionSeen};
-use muster::identity::{Birth, birth};
+use muster_core::founding::{FoundingDays, OpenRequest, PermissionSeen};
+use muster_core::identity::{Birth, birth};
+use muster_core::types::Known;
 
 use crate::control::Control;
 use crate::machine::Crash;

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use muster::core::{Datastore, Known, MemberSeen};
-use muster::decide::Observed;
-use muster::decide::guard::{GuardFacts, Question, Quorum};
-use muster::decide::heal::{NodeSeen, Reach};
-use muster::gossip::Role;
+use muster_core::decide::Observed;
+use muster_core::decide::guard::{GuardFacts, Question, Quorum};
+use muster_core::decide::heal::{NodeSeen, Reach};
+use muster_core::gossip::Role;
+use muster_core::types::{Datastore, Known, MemberSeen};
 
 use crate::control::Control;
 use crate::one::One;

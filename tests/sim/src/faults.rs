@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use muster::gossip::WantedRole;
+use muster_core::gossip::WantedRole;
 
 use crate::control::Control;
 use crate::machine::{Crash, Lie, Writes};

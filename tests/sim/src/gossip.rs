@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster::gossip::{Claim, Echo, Peer, PeerView};
+use muster_core::gossip::{Claim, Echo, Peer, PeerView};
 
 use crate::liar::may_hear_lies;
 use crate::world::World;
@@ -329,7 +329,7 @@ impl Ears {
         said: &Rc<Said>,
         beat: u64,
         now: u64,
-        parameters: &muster::founding::HashedParameters,
+        parameters: &muster_core::founding::HashedParameters,
     ) -> bool {
         if at == usize::from(own) {
             return self.hear_own(said);

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use muster::core::{Known, NodeId, NodeReady};
-use muster::decide::heal::{HealSeen, Holder, NodeSeen, Remedy, ended, keys_are_rotated, wants_turn};
-use muster::decide::{K3sSeen, Observed};
-use muster::engine::{ClusterOps, EtcdMember, NodeChange, Outcome, carry_out};
-use muster::gossip::Role;
-use muster::ledger::Data as Kept;
+use muster_core::decide::heal::{HealSeen, Holder, NodeSeen, Remedy, ended, keys_are_rotated, wants_turn};
+use muster_core::decide::{K3sSeen, Observed};
+use muster_core::engine::{ClusterOps, EtcdMember, NodeChange, Outcome, carry_out};
+use muster_core::gossip::Role;
+use muster_core::ledger::Data as Kept;
+use muster_core::types::{Known, NodeId, NodeReady};
 
 use crate::control::Control;
 use crate::kube::Node;
@@ -331,7 +331,7 @@ impl ClusterOps for InMemory<'_, '_> {
         }
     }
 
-    async fn drain(&mut self, node: &NodeSeen, _: muster::engine::DrainFor) -> Outcome {
+    async fn drain(&mut self, node: &NodeSeen, _: muster_core::engine::DrainFor) -> Outcome {
         let Some(cluster) = self.cluster() else { return Outcome::Failed("no answer".to_owned()) };
         let (world, number) = (&mut *self.one.world, self.one.number);
         let most = world.settings[usize::from(number) - 1].healing.drain;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use muster::config::Settings;
-use muster::core::Phase;
-use muster::gossip::WantedRole;
+use muster_core::config::Settings;
+use muster_core::gossip::WantedRole;
+use muster_core::types::Phase;
 
 use crate::control::Control;
 use crate::dice::Dice;

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use muster::config::{
+use muster_core::config::{
     BinarySource, FoundingMode, Healing, HostSettings, K3sSettings, Seed, Settings, Timing,
 };
-use muster::core::{Phase, Secret};
-use muster::founding::quorum::votes_of_list;
-use muster::gossip::WantedRole;
-use muster::identity::GroupToken;
+use muster_core::founding::quorum::votes_of_list;
+use muster_core::gossip::WantedRole;
+use muster_core::identity::GroupToken;
+use muster_core::types::{Phase, Secret};
 
 use crate::checksum::Turns;
 use crate::control::Control;
@@ -395,7 +395,7 @@ pub fn settings(at: usize, founders: usize, dice: &mut Dice) -> Settings {
         listed_founders: BTreeSet::new(),
         role,
         balances: false,
-        engine: muster::config::Engine::Muster,
+        engine: muster_core::config::Engine::Muster,
         zone: None,
         founding: FoundingMode::Auto,
         founds: crate::door::window(),
@@ -435,7 +435,7 @@ pub fn settings(at: usize, founders: usize, dice: &mut Dice) -> Settings {
         floating_address: None,
         timing: Timing { nominee_patience_ms: 60_000, ..Timing::default() },
         healing: Healing::default(),
-        backups: muster::config::BackupSettings::default(),
+        backups: muster_core::config::BackupSettings::default(),
         discovery: Default::default(),
         labels: Default::default(),
     }

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use muster::core::{CaHash, Datastore, Known, MemberSeen, Rule, Why};
-use muster::decide::gate::may_start;
-use muster::decide::{Binary, K3sSeen, K3sWanted, UnitSeen};
-use muster::gossip::Role;
-use muster::k3s::facts::DiskFacts;
-use muster::k3s::gate::{GateFacts, GateLedger};
-use muster::k3s::{ConfigFile, K3sRole, TokenFile, TokenForm};
+use muster_core::decide::gate::may_start;
+use muster_core::decide::{Binary, K3sSeen, K3sWanted, UnitSeen};
+use muster_core::gossip::Role;
+use muster_core::k3s::facts::DiskFacts;
+use muster_core::k3s::gate::{GateFacts, GateLedger};
+use muster_core::k3s::{ConfigFile, K3sRole, TokenFile, TokenForm};
+use muster_core::types::{CaHash, Datastore, Known, MemberSeen, Rule, Why};
 
 use crate::control::Control;
 use crate::kube::Kube;
@@ -330,8 +330,9 @@ impl World {
     pub fn remake_ca(&mut self, number: u8) -> bool {
         let Data::Server { cluster, .. } = self.machine(number).disk.data else { return false };
         let machine = &self.machines[usize::from(number) - 1];
-        let provisional =
-            |record: &muster::ledger::Record| matches!(record.data, muster::ledger::Data::Provisional { .. });
+        let provisional = |record: &muster_core::ledger::Record| {
+            matches!(record.data, muster_core::ledger::Data::Provisional { .. })
+        };
         let unused = self.etcds[cluster].members.len() == 1;
         if !unused || !provisional(&machine.disk.record) || !provisional(&machine.record) {
             return false;

@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use muster::core::{Known, NodeReady};
-use muster::decide::heal::{Held, NodeSeen, Order};
-use muster::k3s::lease::LeaseSeen;
+use muster_core::decide::heal::{Held, NodeSeen, Order};
+use muster_core::k3s::lease::LeaseSeen;
+use muster_core::types::{Known, NodeReady};
 
 use crate::machine::{Data, Machine, address};
 use crate::world::World;

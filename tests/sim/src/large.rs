@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use muster::config::Timing;
-use muster::discovery::pace;
-use muster::founding::Parameters;
+use muster_core::config::Timing;
+use muster_core::discovery::pace;
+use muster_core::founding::Parameters;
 use muster_gossip::{Claim, Gossip, GossipConfig, GossipKeys, MemoryNetwork, PeerView, Signer};
 use ring::signature::Ed25519KeyPair;
 use serde_json::json;
@@ -104,7 +104,7 @@ pub fn address(n: usize) -> SocketAddr {
     SocketAddr::from(([10, 0, (n / 250) as u8, (n % 250) as u8 + 1], 7846))
 }
 
-pub fn claim(owner: &muster::core::NodeId, n: usize, parameters: &Parameters) -> Claim {
+pub fn claim(owner: &muster_core::types::NodeId, n: usize, parameters: &Parameters) -> Claim {
     Claim {
         answers: true,
         ..Claim::new(owner.clone(), format!("node{n}"), address(n).ip(), parameters.hash())
@@ -112,7 +112,7 @@ pub fn claim(owner: &muster::core::NodeId, n: usize, parameters: &Parameters) ->
 }
 
 /// A node and its address.
-pub type Named = (muster::core::NodeId, std::net::IpAddr);
+pub type Named = (muster_core::types::NodeId, std::net::IpAddr);
 
 fn signer(n: usize) -> anyhow::Result<Signer> {
     let mut seed = [7; 32];

@@ -7,10 +7,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster::core::Phase;
-use muster::founding::{Annulment, Certificate, Register};
-use muster::gossip::{Claim, Role};
-use muster::ledger::Record;
+use muster_core::founding::{Annulment, Certificate, Register};
+use muster_core::gossip::{Claim, Role};
+use muster_core::ledger::Record;
+use muster_core::types::Phase;
 
 use crate::gossip::Said;
 use crate::machine::{address, identity};

@@ -4,10 +4,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster::core::{CaHash, Known, MemberSeen, NodeId, Phase, Why};
-use muster::decide::K3sWanted;
-use muster::engine::Watcher;
-use muster::ledger::Record;
+use muster_core::decide::K3sWanted;
+use muster_core::engine::Watcher;
+use muster_core::ledger::Record;
+use muster_core::types::{CaHash, Known, MemberSeen, NodeId, Phase, Why};
 
 use crate::advice::Words;
 use crate::gossip::Ears;

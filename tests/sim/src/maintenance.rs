@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use muster::core::{KeyState, KeyStep};
-use muster::decide::heal::{HealSeen, KeysRequest, KeysSeen, Order};
-use muster::engine::Outcome;
+use muster_core::decide::heal::{HealSeen, KeysRequest, KeysSeen, Order};
+use muster_core::engine::Outcome;
+use muster_core::types::{KeyState, KeyStep};
 
 use crate::control::Control;
 use crate::machine::{Crash, Data};

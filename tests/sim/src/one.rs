@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster::core::{ClusterId, Known, Rule, Why};
-use muster::decide::guard::{GuardFacts, Question};
-use muster::decide::recover::ResetSeen;
-use muster::decide::{Act, DiscoverySeen, HostSeen, K3sWanted, NodeFacts, Observed};
-use muster::engine::{ClaimInput, Outcome, Report, World as Door};
-use muster::gossip::Role;
-use muster::ledger::{Data as Kept, Record};
+use muster_core::decide::guard::{GuardFacts, Question};
+use muster_core::decide::recover::ResetSeen;
+use muster_core::decide::{Act, DiscoverySeen, HostSeen, K3sWanted, NodeFacts, Observed};
+use muster_core::engine::{ClaimInput, Outcome, Report, World as Door};
+use muster_core::gossip::Role;
+use muster_core::ledger::{Data as Kept, Record};
+use muster_core::types::{ClusterId, Known, Rule, Why};
 
 use crate::control::Control;
 use crate::machine::{Data, Token, Writes};
@@ -170,7 +170,7 @@ impl Door for One<'_> {
         let machine = &mut world.machines[usize::from(self.number) - 1];
         let id = world.identities[usize::from(machine.disk.identity)].clone();
         if world.decision.quorate.is_none() {
-            let may = |peer: &&muster::gossip::Peer| peer.live && peer.claim.eligible;
+            let may = |peer: &&muster_core::gossip::Peer| peer.live && peer.claim.eligible;
             let others = machine.ears.view.peers.values().filter(may).count();
             if others + 1 >= world.settings[usize::from(self.number) - 1].founders {
                 world.decision.quorate = Some(world.now);

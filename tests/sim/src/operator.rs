@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster::core::{Phase, Rule};
-use muster::founding::Certificate;
-use muster::ledger::{Data as Kept, Record};
+use muster_core::founding::Certificate;
+use muster_core::ledger::{Data as Kept, Record};
+use muster_core::types::{Phase, Rule};
 
 use crate::control::Control;
 use crate::machine::{Crash, Data, Machine};
@@ -212,17 +212,17 @@ impl World {
         if !takes {
             return;
         }
-        let ca = muster::core::CaHash::from_digest(&self.dice.bytes());
+        let ca = muster_core::types::CaHash::from_digest(&self.dice.bytes());
         let machine = self.machine(number);
-        let certificate = muster::founding::Certificate {
-            cluster_id: muster::core::ClusterId::from_digest(ca.as_str().as_bytes()),
+        let certificate = muster_core::founding::Certificate {
+            cluster_id: muster_core::types::ClusterId::from_digest(ca.as_str().as_bytes()),
             era: 1,
             ca_hash: ca,
             founder: me.clone(),
             founder_name: machine.name.clone(),
             founder_address: machine.address(),
             first_servers: vec![me],
-            parameters_hash: muster::founding::Parameters::default().hash(),
+            parameters_hash: muster_core::founding::Parameters::default().hash(),
         };
         let record = Record {
             certificate: Some(certificate.into()),

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use muster::decide::heal::HealSeen;
-use muster::decide::heal::passwords::{PasswordsSeen, to_configure};
-use muster::decide::{Observed, TokenStep};
-use muster::engine::Outcome;
+use muster_core::decide::heal::HealSeen;
+use muster_core::decide::heal::passwords::{PasswordsSeen, to_configure};
+use muster_core::decide::{Observed, TokenStep};
+use muster_core::engine::Outcome;
 
 use crate::machine::Data;
 use crate::world::World;

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use muster::core::Why;
-use muster::core::recovery::number as number_of;
-use muster::decide::recover::{FoldRequest, RecoverRequest};
-use muster::gossip::Role;
-use muster::ledger::Data as Kept;
+use muster_core::decide::recover::{FoldRequest, RecoverRequest};
+use muster_core::gossip::Role;
+use muster_core::ledger::Data as Kept;
+use muster_core::types::Why;
+use muster_core::types::recovery::number as number_of;
 
 use crate::advice::{Does, does};
 use crate::clusters::DISPUTES;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster::core::{Phase, Rule, Why};
-use muster::engine::Watcher;
+use muster_core::engine::Watcher;
+use muster_core::types::{Phase, Rule, Why};
 
 use crate::advice::Words;
 use crate::control::Control;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use muster::core::{Phase, Recovery};
+use muster_core::types::{Phase, Recovery};
 
 use crate::advice::{Does, does};
 use crate::clusters::DISPUTES;

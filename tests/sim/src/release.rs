@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use muster::config::Settings;
-use muster::core::Upgrade;
-use muster::decide::Observed;
-use muster::decide::heal::{HealSeen, ReleaseSeen, Wellness};
-use muster::decide::release::{Aim, OwnRelease, choose};
-use muster::gossip::Unwell;
+use muster_core::config::Settings;
+use muster_core::decide::Observed;
+use muster_core::decide::heal::{HealSeen, ReleaseSeen, Wellness};
+use muster_core::decide::release::{Aim, OwnRelease, choose};
+use muster_core::gossip::Unwell;
+use muster_core::types::Upgrade;
 
 use crate::control::Control;
 use crate::dice::Dice;

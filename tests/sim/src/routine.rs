@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use muster::core::{Known, Rule, Why};
-use muster::decide::{Act, K3sSeen};
-use muster::k3s::facts::MissingMount;
-use muster::ledger::{Data as Kept, Record};
+use muster_core::decide::{Act, K3sSeen};
+use muster_core::k3s::facts::MissingMount;
+use muster_core::ledger::{Data as Kept, Record};
+use muster_core::types::{Known, Rule, Why};
 
 use crate::machine::{Crash, Machine};
 use crate::world::World;

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use muster::config::Settings;
-use muster::decide::heal::LeaveRequest;
+use muster_core::config::Settings;
+use muster_core::decide::heal::LeaveRequest;
 
 use crate::kube::Node;
 use crate::machine::{Crash, Data};

@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster::backup::Restorer;
-use muster::config::{Settings, StoreSettings};
-use muster::core::{CaHash, Known};
-use muster::decide::Observed;
-use muster::decide::recover::ResetSeen;
-use muster::engine::Outcome;
-use muster::founding::{NewestBackup, OpenRequest, PermissionSeen};
-use muster::ledger::Data as Kept;
+use muster_core::backup::Restorer;
+use muster_core::config::{Settings, StoreSettings};
+use muster_core::decide::Observed;
+use muster_core::decide::recover::ResetSeen;
+use muster_core::engine::Outcome;
+use muster_core::founding::{NewestBackup, OpenRequest, PermissionSeen};
+use muster_core::ledger::Data as Kept;
+use muster_core::types::{CaHash, Known};
 
 use crate::control::Control;
 use crate::machine::Data;

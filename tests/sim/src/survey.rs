@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use muster::core::Known;
-use muster::decide::heal::{HealSeen, Holder, LeaveRequest, NodeSeen, Reach};
-use muster::decide::{K3sSeen, Since};
-use muster::k3s::lease::{LeaseAction, LeaseSeen, LeaseTracker};
+use muster_core::decide::heal::{HealSeen, Holder, LeaveRequest, NodeSeen, Reach};
+use muster_core::decide::{K3sSeen, Since};
+use muster_core::k3s::lease::{LeaseAction, LeaseSeen, LeaseTracker};
+use muster_core::types::Known;
 
 use crate::address::Floating;
 use crate::kube::Kube;

@@ -4,8 +4,8 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster::core::{CaHash, ClusterId, Phase};
-use muster::founding::{Certificate, Parameters};
+use muster_core::founding::{Certificate, Parameters};
+use muster_core::types::{CaHash, ClusterId, Phase};
 use muster_gossip::{Claim, DirectoryKeys, Gossip, GossipConfig, GossipKeys, MemoryNetwork, Role, SPARES};
 use serde_json::json;
 use tokio::time::Instant;

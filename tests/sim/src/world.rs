@@ -4,12 +4,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster::config::Settings;
-use muster::core::{Known, NodeId};
-use muster::decide::heal::HealSeen;
-use muster::engine::{Watcher, tick};
-use muster::founding::HashedParameters;
-use muster::ledger::Record;
+use muster_core::config::Settings;
+use muster_core::decide::heal::HealSeen;
+use muster_core::engine::{Watcher, tick};
+use muster_core::founding::HashedParameters;
+use muster_core::ledger::Record;
+use muster_core::types::{Known, NodeId};
 
 use crate::advice::Words;
 use crate::checks::Truth;

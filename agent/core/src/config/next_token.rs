@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-use crate::core::{NodeId, Secret};
 use crate::identity::{successor, token};
+use crate::types::{NodeId, Secret};
 
 /// This machine's progress in the change. This list never grows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

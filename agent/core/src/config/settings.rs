@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use super::discovery::DiscoverySettings;
 use super::k3s_flags::{Whose, whose};
-use crate::core::labels::WantedLabels;
-use crate::core::{Secret, url_host};
 use crate::database::{DatabaseKind, DatabaseTrust, authority};
 use crate::founding::{FoundingDays, Parameters};
 use crate::gossip::WantedRole;
 use crate::identity::{BackupKey, ClusterKeys, GroupToken, WorkerKeys};
+use crate::types::labels::WantedLabels;
+use crate::types::{Secret, url_host};
 
 /// What carries connections on a machine that only balances.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -3,12 +3,12 @@
 use std::net::SocketAddr;
 
 use super::*;
-use crate::core::Secret;
 use crate::founding::FoundingDays;
 use crate::founding::quorum::votes_of_list;
 use crate::gossip::WantedRole;
 use crate::identity::GroupToken;
 use crate::identity::birth::Birth;
+use crate::types::Secret;
 
 /// The variables that [`settings`] starts from.
 pub const VARIABLES: [(&str, &str); 2] =

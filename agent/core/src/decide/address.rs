@@ -6,9 +6,9 @@ use super::heal::{Holder, Off};
 use super::observed::{AddressSeen, Observed, UnitSeen};
 use super::plan::Act;
 use crate::config::Settings;
-use crate::core::Known;
 use crate::gossip::Role;
 use crate::ledger::Data;
+use crate::types::Known;
 
 /// Starts or stops competing for the address when needed.
 pub(super) fn hold(seen: &Observed, settings: &Settings) -> Option<Act> {

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::backup::{DAY, HOUR, made_at};
-use crate::core::{ClusterId, NodeId, Phase};
 use crate::gossip::{Claim, Role};
+use crate::types::{ClusterId, NodeId, Phase};
 
 /// How long the next server waits for the one before it.
 const TAKEOVER_DELAY: Duration = Duration::from_secs(180);

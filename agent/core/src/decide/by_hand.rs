@@ -3,8 +3,8 @@
 use super::observed::Observed;
 use super::plan::{WAITING_TICK, waits};
 use super::rules::{Case, Says};
-use crate::core::{Phase, Rule, Why};
 use crate::gossip::Role;
+use crate::types::{Phase, Rule, Why};
 
 /// Plans no step at all: the person may be moving k3s's files, so missing data means nothing.
 pub(super) fn stays_stopped(case: &Case<'_>) -> Option<Says> {

@@ -11,11 +11,11 @@ use super::observed::{Observed, UnitSeen};
 use super::plan::{Act, FAST_TICK, K3sWanted, Plan, WAITING_TICK, acts, commits, discards, waits};
 use super::rules::{Case, Says};
 use crate::config::{HealingMode, Settings};
-use crate::core::{ClusterId, Datastore, Known, MemberSeen, Phase, Rule, Why};
 use crate::database::{DatabaseSeen, Fault, Keys};
 use crate::founding::Certificate;
 use crate::gossip::{Ask, Role, WantedRole};
 use crate::ledger::{Data, Record};
+use crate::types::{ClusterId, Datastore, Known, MemberSeen, Phase, Rule, Why};
 
 /// The id of the cluster whose `kube-system` has this UID.
 #[must_use]

@@ -1,6 +1,5 @@
 use super::*;
 use crate::config::Settings;
-use crate::core::{CaHash, Datastore, MemberSeen, NodeReady, Rule};
 use crate::database::Founder;
 use crate::decide::K3sWanted;
 use crate::decide::guard::{GuardFacts, Quorum, holds};
@@ -11,6 +10,7 @@ use crate::decide::tests::{
 use crate::founding::testing::{ballot, id};
 use crate::founding::{OpenRequest, Proposal};
 use crate::gossip::Claim;
+use crate::types::{CaHash, Datastore, MemberSeen, NodeReady, Rule};
 
 fn database(keys: Keys, founder: Option<u8>) -> Known<DatabaseSeen> {
     Known::Yes(DatabaseSeen {

@@ -3,7 +3,7 @@
 use super::heal::Off;
 use super::plan::{Act, FAST_TICK, acts};
 use super::rules::{Case, Says};
-use crate::core::{Phase, Rule, Why};
+use crate::types::{Phase, Rule, Why};
 
 /// The plan of a member during a drill that stops k3s.
 pub(super) fn is_off(case: &Case<'_>) -> Option<Says> {
@@ -25,12 +25,12 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::core::Known;
     use crate::decide::heal::Hold;
     use crate::decide::tests::{certified, heal_of, record, settings};
     use crate::decide::{Observed, UnitSeen, decide};
     use crate::gossip::Role;
     use crate::ledger::Data;
+    use crate::types::Known;
 
     #[test]
     fn a_server_in_a_drill_starts_nothing_before_its_end() {

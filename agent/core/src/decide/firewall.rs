@@ -2,7 +2,7 @@
 
 use super::observed::Observed;
 use super::plan::Plan;
-use crate::core::{Rule, Why};
+use crate::types::{Rule, Why};
 
 /// Rules that indicate a connection problem between machines.
 const APART: [Rule; 6] = [
@@ -48,12 +48,12 @@ fn named(seen: &Observed, plan: &Plan) -> Option<Why> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::Known;
     use crate::decide::decide;
     use crate::decide::tests::{address, alone, claim, hears, record, settings};
     use crate::founding::testing::{ballot, certificate};
     use crate::founding::{Certificate, Proposal, Register};
     use crate::gossip::Claim;
+    use crate::types::Known;
 
     #[test]
     fn a_firewall_is_named_while_a_machine_cannot_be_reached_and_only_then() {

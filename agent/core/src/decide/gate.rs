@@ -11,10 +11,10 @@ use std::path::Path;
 
 use std::borrow::Cow;
 
-use crate::core::{CaHash, Datastore, Known, Rule, Unread, Why};
 use crate::k3s::facts::ForeignKind;
 use crate::k3s::gate::{GateFacts, GateLedger};
 use crate::k3s::{ConfigFile, K3sRole, TokenFile, TokenForm};
+use crate::types::{CaHash, Datastore, Known, Rule, Unread, Why};
 
 const PARKED: &str = "nothing starts until a person has looked; see `muster why`";
 const UNRECORDED: &str = "if this machine is a member that ran without Muster, let it: systemctl edit k3s, with the lines [Service] and \

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use super::observed::Observed;
 use crate::config::Settings;
-use crate::core::NodeId;
-use crate::core::zones::Zones;
 use crate::gossip::{Claim, Role, SPARES, WantedRole};
 use crate::ledger::{Data, Record};
+use crate::types::NodeId;
+use crate::types::zones::Zones;
 
 /// How long a machine polls for listed founders, which may boot later. Then it gossips, because members of
 /// the first release do not answer polls.

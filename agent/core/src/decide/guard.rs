@@ -12,10 +12,10 @@ use super::heal::quorum::{MemberChange, needed as needed_of, voters};
 use super::heal::{NODELESS_ALONE, NodeSeen, RENEW_NOW, Reach, guard as remedy, is_back};
 use super::observed::Observed;
 use super::plan::{Act, K3sWanted};
-use crate::core::{Datastore, Known};
 pub use crate::decide::heal::guard::{Question, Quorum, Refusal};
 use crate::gossip::Role;
 use crate::ledger::{Data, Record, RecoveryStep};
+use crate::types::{Datastore, Known};
 
 /// The facts just before a step. A fact that was not fetched is unknown, and makes the guard refuse.
 #[derive(Debug, Clone, PartialEq, Eq)]

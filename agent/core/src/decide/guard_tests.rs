@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::core::{CaHash, Datastore, MemberSeen, NodeReady, Why};
 use crate::decide::heal::{Held, Remedy};
 use crate::decide::tests::{alone, settings};
 use crate::founding::testing::{ballot, certificate, id};
+use crate::types::{CaHash, Datastore, MemberSeen, NodeReady, Why};
 
 const OTHER: [u8; 4] = [10, 0, 0, 3];
 

@@ -5,10 +5,10 @@ use std::time::Duration;
 use super::observed::Observed;
 use super::plan::{Plan, WAITING_TICK, discards, waits};
 use super::rules::Says;
-use crate::core::{Phase, Rule};
 use crate::founding::Certificate;
 use crate::gossip::Role;
 use crate::ledger::Data;
+use crate::types::{Phase, Rule};
 
 /// The wait for a disk that has never held k3s's data. systemd gives a device 90 s to appear.
 const NEW_DISK_TIMEOUT: Duration = Duration::from_secs(120);

@@ -6,8 +6,8 @@ use super::heal::quorum::{self, MemberChange};
 use super::heal::{self, Remedy};
 use super::plan::{Act, FAST_TICK, WAITING_TICK, acts, ask_members, discards, waits};
 use super::rules::{Case, Says, Step};
-use crate::core::{Datastore, MemberSeen, Phase, Rule, Why};
 use crate::gossip::{Ask, Role};
+use crate::types::{Datastore, MemberSeen, Phase, Rule, Why};
 
 /// How long an agent that leaves waits for a server that answers, so that its pods can be moved first: longer than k3s's own way to
 /// another server takes, and shorter than the notice of two minutes that clouds give.

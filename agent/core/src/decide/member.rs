@@ -10,9 +10,9 @@ use super::ready::{starting, waits_to_run};
 use super::rules::{Case, Says, Step, first};
 use super::{by_hand, database, drill, leaves};
 use crate::config::Settings;
-use crate::core::{Phase, Rule, Why};
 use crate::gossip::{Role, WantedRole};
 use crate::ledger::{Data, Record};
+use crate::types::{Phase, Rule, Why};
 
 /// What ends or interrupts a membership. The first plan decides; where there is none, the member serves, or is on its way back.
 const MEMBER: &[Step] = &[

@@ -59,10 +59,10 @@ use plan::{WAITING_TICK, waits};
 use rules::{Says, first};
 
 use crate::config::Settings;
-use crate::core::{NodeId, Phase};
 use crate::founding::Annulment;
 use crate::gossip::{Peer, Role, WantedRole};
 use crate::ledger::{Data, Record, Remembered};
+use crate::types::{NodeId, Phase};
 
 /// A rule for every machine, with the annulment that it follows.
 type First = fn(&Observed, &Settings, Option<&Annulment>) -> Option<Says>;

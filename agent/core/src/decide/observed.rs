@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::heal::HealSeen;
-use crate::core::{CaHash, ClusterId, Datastore, Known, MemberSeen, NodeId, Why};
 use crate::database::DatabaseSeen;
 use crate::founding::{HashedParameters, PermissionSeen};
 use crate::gossip::PeerView;
 use crate::k3s::facts::MissingMount;
 use crate::ledger::Record;
+use crate::types::{CaHash, ClusterId, Datastore, Known, MemberSeen, NodeId, Why};
 
 /// One observation of the world.
 #[derive(Debug, Clone)]

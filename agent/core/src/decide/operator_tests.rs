@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::tests::{address, certified, hears, record, rule, server, settings};
 use super::*;
-use crate::core::{Datastore, Known, MemberSeen, Rule, Why};
+use crate::types::{Datastore, Known, MemberSeen, Rule, Why};
 
 /// Node 1, a server that has served, with its data. Its k3s does not run, and node 2 serves.
 fn stopped_server(ours: &Settings) -> Observed {
@@ -184,7 +184,7 @@ fn returning_data_is_moved_aside_only_if_it_is_of_this_cluster_and_a_server_serv
     (record(&mut returned).data, record(&mut returned).discarded) = (Data::None, 1);
     assert!(discards(&decide(&returned, &ours)));
     let (mut foreign, mut alone) = (returned.clone(), returned);
-    foreign.k3s.disk_ca = Known::Yes(crate::core::CaHash::from_digest(&[77; 32]));
+    foreign.k3s.disk_ca = Known::Yes(crate::types::CaHash::from_digest(&[77; 32]));
     alone.peers = Default::default();
     for seen in [foreign, alone] {
         assert_eq!(rule(&decide(&seen, &ours)), "foreign-data");

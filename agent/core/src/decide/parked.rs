@@ -7,8 +7,8 @@ use super::plan::{Plan, STEADY_TICK, WAITING_TICK, waits};
 use super::retired;
 use super::rules::{Check, Says};
 use crate::config::Settings;
-use crate::core::{Phase, Rule, Why};
 use crate::ledger::{Data, Record};
+use crate::types::{Phase, Rule, Why};
 
 /// The first rule that answers decides. Each of them stops everything, so the order only chooses what people read.
 const PARKED: &[Check] = &[

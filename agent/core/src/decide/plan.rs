@@ -10,10 +10,10 @@ use serde::Serialize;
 use super::heal::Remedy;
 use super::observed::Observed;
 use crate::config::Stage;
-use crate::core::{CaHash, Datastore, KeyStep, MusterRelease, NodeId, Phase, Rule, Why};
 use crate::founding::Certificate;
 use crate::gossip::{Claim, Role};
 use crate::ledger::{Data, Record};
+use crate::types::{CaHash, Datastore, KeyStep, MusterRelease, NodeId, Phase, Rule, Why};
 
 /// How k3s should be configured.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize)]

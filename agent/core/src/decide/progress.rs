@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::observed::Observed;
 use super::plan::{Plan, STEADY_TICK, waits};
-use crate::core::{Phase, ResolvedBy, Rule, Why};
+use crate::types::{Phase, ResolvedBy, Rule, Why};
 
 /// Failed attempts to join that follow each other without a pause.
 const FREE_ATTEMPTS: u32 = 3;

@@ -4,8 +4,8 @@ use std::borrow::Cow;
 
 use super::observed::{Binary, Observed};
 use super::plan::{FAST_TICK, Plan, WAITING_TICK, waits};
-use crate::core::{Datastore, Known, Phase, ResolvedBy, Rule, Why};
 use crate::gossip::{Claim, Role};
+use crate::types::{Datastore, Known, Phase, ResolvedBy, Rule, Why};
 
 /// Why the host is not ready, if so.
 pub(super) fn lacks_host(seen: &Observed) -> Option<Why> {

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::core::{Datastore, LogEnd, MemberSeen, NodeReady, Recovery, Rule};
 use crate::decide::heal::{Held, NodeSeen};
 use crate::decide::recover::{FoldRequest, RecoverRequest, ResetSeen};
 use crate::gossip::{NoVote, recovery_signature};
 use crate::identity::NodeKey;
 use crate::k3s::gate::GateLedger;
 use crate::ledger::{Fold, RecoveryStep, Remembered};
+use crate::types::{Datastore, LogEnd, MemberSeen, NodeReady, Recovery, Rule};
 
 fn recovery(number: u64, survivor: u8) -> Recovery {
     Recovery {

@@ -6,10 +6,10 @@
 use std::net::IpAddr;
 
 use super::heal::ReleaseSeen;
-use crate::core::{Rule, Upgrade, Why};
 use crate::gossip::{PeerView, Role};
 use crate::k3s::step::{Release, may_go_back, step, upgrades};
 use crate::ledger::{Data, Record};
+use crate::types::{Rule, Upgrade, Why};
 
 /// What Muster 0.1.0 installed where the configuration named nothing. Its agents do not say which k3s they have.
 pub const FIRST_DEFAULT: &str = "v1.33.1+k3s1";

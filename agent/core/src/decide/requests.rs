@@ -6,10 +6,10 @@ use std::time::Duration;
 use super::AnnulRequest;
 use super::heal::KeysRequest;
 use super::recover::{FoldRequest, RecoverRequest};
-use crate::core::recovery::number;
-use crate::core::{MusterProgress, Upgrade};
 use crate::founding::OpenRequest;
 use crate::ledger::Record;
+use crate::types::recovery::number;
+use crate::types::{MusterProgress, Upgrade};
 
 /// How long a request to give data up is valid, in seconds.
 const REQUEST_LIFETIME: u64 = 300;

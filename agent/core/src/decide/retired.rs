@@ -3,8 +3,8 @@
 use super::observed::Observed;
 use super::plan::{Plan, STEADY_TICK, commits, waits};
 use crate::config::Settings;
-use crate::core::{Phase, Rule, Why};
 use crate::ledger::Record;
+use crate::types::{Phase, Rule, Why};
 
 const NEXT: &str = "write the new token into this machine's token file, then: systemctl restart muster. \
                     On a server of the cluster, muster token show prints it. Change the image or template \

@@ -3,9 +3,9 @@
 use super::observed::Observed;
 use super::plan::Plan;
 use crate::config::Settings;
-use crate::core::Why;
 use crate::founding::Certificate;
 use crate::gossip::Role;
+use crate::types::Why;
 
 /// The answer of a rule that applies.
 pub(super) enum Says {

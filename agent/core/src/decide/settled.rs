@@ -5,8 +5,8 @@ use super::observed::Observed;
 use super::plan::{Act, FAST_TICK, STEADY_TICK, acts, commits, waits};
 use super::rules::Says;
 use crate::config::Settings;
-use crate::core::{Phase, Rule, Why};
 use crate::ledger::{Data, Record};
+use crate::types::{Phase, Rule, Why};
 
 /// One era has one certificate, so two of them need a person.
 pub(super) fn two_clusters(seen: &Observed, settings: &Settings) -> Option<Says> {

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use super::*;
 pub(super) use crate::config::testing::settings;
-use crate::core::{CaHash, ClusterId, Datastore, Known, MemberSeen, Rule, Why};
 use crate::founding::testing::{ballot, certificate, id};
 use crate::founding::{Annulment, Certificate};
 use crate::gossip::{Claim, Echo, Peer, PeerView};
+use crate::types::{CaHash, ClusterId, Datastore, Known, MemberSeen, Rule, Why};
 
 pub(super) fn address(n: u8) -> IpAddr {
     [10, 0, 0, n].into()
@@ -803,7 +803,7 @@ fn an_agent_whose_server_is_gone_is_sent_through_another() {
     assert!(!sent(&seen), "not for long");
     // Its file keeps naming that server meanwhile, also when a recovery has made it nobody's: what runs knows no other.
     let mut recovered = seen.clone();
-    let recovery = crate::core::Recovery {
+    let recovery = crate::types::Recovery {
         number: 1,
         cluster: born.cluster_id.clone(),
         survivor: id(2),

@@ -18,9 +18,9 @@ use super::observed::Observed;
 use super::plan::{Act, TokenStep};
 use super::view::is_server;
 use crate::config::{Settings, Stage};
-use crate::core::{NodeId, Rule, Why};
 use crate::gossip::{Claim, Role};
 use crate::ledger::{Data, Record};
+use crate::types::{NodeId, Rule, Why};
 
 /// Agents restart one at a time, so that one of them always holds the API's address.
 const RESTART_SPACING: Duration = Duration::from_secs(15);

@@ -8,11 +8,11 @@ use std::time::Duration;
 use super::heal::quorum::{self, has_vote, voters};
 use super::observed::{K3sSeen, Observed, UnitSeen};
 use crate::config::Settings;
-use crate::core::recovery::number;
-use crate::core::{Datastore, Known, MemberSeen, NodeId, Phase, Rule, Why};
 use crate::founding::Certificate;
 use crate::gossip::{Claim, NoVote, Role};
 use crate::ledger::{Data, Record};
+use crate::types::recovery::number;
+use crate::types::{Datastore, Known, MemberSeen, NodeId, Phase, Rule, Why};
 
 /// What k3s says when the cluster has removed this member, or never took it in.
 const REMOVED: [Rule; 6] = [
@@ -173,7 +173,7 @@ impl Observed {
     /// The failure domain, from the configuration or a cloud's metadata. Empty if it is unknown or not a
     /// valid label value.
     pub fn zone<'a>(&'a self, settings: &'a Settings) -> &'a str {
-        let found = || self.discovery.zone.as_deref().filter(|zone| crate::core::labels::zone(zone).is_ok());
+        let found = || self.discovery.zone.as_deref().filter(|zone| crate::types::labels::zone(zone).is_ok());
         settings.zone.as_deref().or_else(found).unwrap_or_default()
     }
 

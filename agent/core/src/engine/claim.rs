@@ -4,12 +4,12 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use crate::config::Settings;
-use crate::core::{Known, Phase, Rule};
 use crate::decide::{Observed, Plan, heal, permission_claim, release, requested_backup};
 use crate::founding::HashedParameters;
 use crate::gossip::{Ask, Claim, Fitness, RestartClaim, Role, TokenClaim};
 use crate::identity::IdentityHashes;
 use crate::ledger::{Data, Record};
+use crate::types::{Known, Phase, Rule};
 
 /// A claim without generation and counter, which its publisher adds when the content has changed.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -14,10 +14,10 @@ pub use claim::ClaimInput;
 pub use remedy::{ClusterOps, DrainFor, EtcdMember, NodeChange, carry_out};
 
 use crate::config::Settings;
-use crate::core::{Rule, Why};
 use crate::decide::guard::{self, GuardFacts, Question};
 use crate::decide::{Act, Observed, decide};
 use crate::ledger::Record;
+use crate::types::{Rule, Why};
 
 /// The engine's only access to the outside. The agent and the simulator each implement it.
 #[expect(async_fn_in_trait, reason = "both implementations are ours and run on one task")]

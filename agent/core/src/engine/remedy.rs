@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use super::Outcome;
-use crate::core::{Known, MemberSeen};
 use crate::decide::heal::{NodeSeen, Order, Remedy};
+use crate::types::{Known, MemberSeen};
 
 /// A member of etcd, with the number by which it is removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -136,8 +136,8 @@ mod tests {
     use std::task::{Context, Poll, Waker};
 
     use super::*;
-    use crate::core::{Datastore, NodeReady};
     use crate::decide::heal::Held;
+    use crate::types::{Datastore, NodeReady};
 
     /// A cluster in which every step is written down.
     struct Written {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::core::{CaHash, ClusterId, NodeId, ParametersHash};
+use crate::types::{CaHash, ClusterId, NodeId, ParametersHash};
 
 /// A ballot number of single-decree Paxos: unique because it names its proposer, ordered by counter first. The counter is
 /// incremented and synced before use, so that a proposer that restarts never reuses one.

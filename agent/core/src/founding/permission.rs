@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use time::Date;
 
-use crate::core::{Known, Rule, Why};
 use crate::identity::Birth;
+use crate::types::{Known, Rule, Why};
 
 /// The days on which a token can create a cluster, in UTC.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{Accepted, Ballot, Certificate, Register};
-use crate::core::NodeId;
+use crate::types::NodeId;
 
 /// Registers by owner: this node's own from its disk, the others' as their owners signed them.
 pub type Registers<'a> = BTreeMap<&'a NodeId, &'a Register>;

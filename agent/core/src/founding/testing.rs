@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{Ballot, Certificate, Parameters};
-use crate::core::{CaHash, ClusterId, NodeId};
+use crate::types::{CaHash, ClusterId, NodeId};
 
 pub fn id(n: u8) -> NodeId {
     NodeId::from_digest(&[n; 32])

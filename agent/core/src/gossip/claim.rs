@@ -7,11 +7,11 @@ use std::sync::Arc;
 use serde::de::value::{Error as ValueError, StrDeserializer};
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::core::{
-    ClusterId, KeyState, MusterProgress, NodeId, ParametersHash, Phase, Recovery, Rule, Upgrade,
-};
 use crate::founding::{Annulment, Certificate, PermissionClaim, Proposal, Register};
 use crate::identity::IdentityHashes;
+use crate::types::{
+    ClusterId, KeyState, MusterProgress, NodeId, ParametersHash, Phase, Recovery, Rule, Upgrade,
+};
 
 /// The role asked for in the configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Default)]
@@ -278,7 +278,7 @@ pub struct Claim {
     pub certificate: Option<Arc<Certificate>>,
     /// How far etcd's log on its disk reaches, while it is a server whose member does not vote.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub log: Option<crate::core::LogEnd>,
+    pub log: Option<crate::types::LogEnd>,
     /// Why this server would not vote even if the others returned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub no_vote: Option<NoVote>,

@@ -3,8 +3,8 @@
 use ring::signature::Ed25519KeyPair;
 
 use super::signed::{Signer, open};
-use crate::core::Recovery;
 use crate::identity::NodeKey;
+use crate::types::Recovery;
 
 /// The signature's context. It differs from gossip's keys, so a claim cannot pass for a decision.
 const KEY: &str = "recovery";
@@ -40,7 +40,7 @@ pub fn is_signed(recovery: &Recovery, cluster: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::ClusterId;
+    use crate::types::ClusterId;
 
     fn decision(key: &NodeKey) -> Recovery {
         Recovery {

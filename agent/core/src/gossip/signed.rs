@@ -10,7 +10,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::digest::{SHA256, digest};
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 
-use crate::core::NodeId;
+use crate::types::NodeId;
 
 const PUBLIC_KEY_CHARS: usize = 43;
 const SIGNATURE_CHARS: usize = 86;

@@ -4,8 +4,8 @@ use ring::signature::Ed25519KeyPair;
 
 use super::claim::Claim;
 use super::signed::Signer;
-use crate::core::NodeId;
 use crate::founding::Parameters;
+use crate::types::NodeId;
 
 pub fn signer(seed: u8) -> Signer {
     Signer::new(Ed25519KeyPair::from_seed_unchecked(&[seed; 32]).expect("32 bytes"))

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::core::{ClusterId, NodeId};
 use crate::founding::Parameters;
 use crate::gossip::Claim;
+use crate::types::{ClusterId, NodeId};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {

@@ -6,7 +6,7 @@
 use time::{Date, Month};
 use zeroize::Zeroize;
 
-use crate::core::Secret;
+use crate::types::Secret;
 
 const PREFIX: &str = "muster-";
 const DIGITS: usize = 64;

@@ -3,7 +3,7 @@
 
 use super::keys::{BackupKey, ClusterKeys, KeyRing, WorkerKeys};
 use super::token::{self, TokenError, WorkerToken};
-use crate::core::Secret;
+use crate::types::Secret;
 
 /// Which of its group's secrets a machine has.
 #[derive(Debug, Clone, PartialEq, Eq)]

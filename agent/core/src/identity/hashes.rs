@@ -7,7 +7,7 @@ use ring::hmac;
 use serde::{Deserialize, Serialize};
 
 use super::{Fingerprint, successor};
-use crate::core::Secret;
+use crate::types::Secret;
 
 /// The key of the hashes: it comes from the cluster token, so that one machine has other hashes in another cluster.
 #[derive(Clone)]

@@ -34,7 +34,7 @@ use zeroize::{Zeroize, Zeroizing};
 
 use super::token::{WORKER_PREFIX, WorkerToken};
 use super::{GroupToken, id_of, successor};
-use crate::core::{NodeId, Secret};
+use crate::types::{NodeId, Secret};
 
 const SALT: &[u8] = b"muster/v1";
 

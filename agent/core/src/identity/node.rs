@@ -8,7 +8,7 @@ use ring::signature::{Ed25519KeyPair, KeyPair};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-use crate::core::NodeId;
+use crate::types::NodeId;
 
 /// The key could not be made or read; nothing changed.
 #[derive(Debug, thiserror::Error)]

@@ -13,7 +13,7 @@
 use zeroize::Zeroize;
 
 use super::token::{self, LONGEST, is_lower_hex};
-use crate::core::Secret;
+use crate::types::Secret;
 
 const PREFIX: &str = "muster-next-";
 const DIGITS: usize = 64;

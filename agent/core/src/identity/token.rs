@@ -8,7 +8,7 @@ use std::fmt;
 
 use zeroize::Zeroize;
 
-use crate::core::{NodeId, Secret};
+use crate::types::{NodeId, Secret};
 
 /// Shortest cluster token, in characters. Datagrams sealed with a key from the token can be collected and tried against
 /// guesses, so the token itself must be out of reach of guessing.

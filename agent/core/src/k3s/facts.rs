@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use ring::digest::{SHA256, digest};
 
-use crate::core::{CaHash, Datastore, Known, Rule, Why};
+use crate::types::{CaHash, Datastore, Known, Rule, Why};
 
 /// Where a key or variable that is not ours was found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -2,8 +2,8 @@
 
 use super::facts::{DiskFacts, Foreign, MissingMount};
 use super::{ConfigFile, K3sRole, TokenFile};
-use crate::core::{CaHash, Known};
 use crate::ledger::{Data, Record, RecoveryStep};
+use crate::types::{CaHash, Known};
 
 /// What the ledger says about this node, as far as a start goes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

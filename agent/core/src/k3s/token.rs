@@ -2,8 +2,8 @@
 
 use ring::digest::{SHA256, digest};
 
-use crate::core::{CaHash, Secret};
 use crate::identity::token::is_bootstrap;
+use crate::types::{CaHash, Secret};
 
 /// A password that k3s would take for something else.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

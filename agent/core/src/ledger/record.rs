@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::core::{ClusterId, NodeId, ParametersHash, Recovery, Upgrade};
 use crate::founding::{Annulment, Ballot, Certificate, Proposal, Register};
 use crate::gossip::Role;
+use crate::types::{ClusterId, NodeId, ParametersHash, Recovery, Upgrade};
 
 /// The state of k3s's data on this machine, as this node recorded it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -20,7 +20,7 @@ use crate::seal::ping::{Incarnation, mark};
 use crate::system;
 use crate::task::{GossipCommand, GossipState};
 use crate::{GossipCounters, MOST_MEMBERS};
-use muster_core::core::NodeId;
+use muster_core::types::NodeId;
 
 /// The same for everybody: clusters are told apart by their keys, not by this.
 const CLUSTER_ID: &str = "muster";

@@ -22,7 +22,7 @@ use crate::seal::ping::Incarnation;
 use crate::seal::{Datagram, MAX_DATAGRAM, Opened, Sealer};
 use crate::system;
 use crate::{GossipCounters, MOST_MEMBERS};
-use muster_core::core::lock;
+use muster_core::types::lock;
 
 /// Replies waiting to be sent; more are dropped, as a network would.
 const MAX_OUTBOX: usize = 512;

@@ -12,8 +12,8 @@ use super::super::signed;
 use super::super::{Claim, Role, WantedRole};
 use super::super::{Peer, PeerView};
 use super::messages::{PollRequest, name_of};
-use muster_core::core::NodeId;
 use muster_core::founding::{Certificate, PermissionClaim};
+use muster_core::types::NodeId;
 
 /// Machines remembered.
 const MAX_CLIENTS: usize = 10_000;

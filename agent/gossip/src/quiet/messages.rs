@@ -13,7 +13,7 @@ use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
 use super::super::signed::{self, Signer};
-use muster_core::core::NodeId;
+use muster_core::types::NodeId;
 
 const ASKS: &[u8] = b"muster?1";
 const ANSWERS: &[u8] = b"muster!1";

@@ -18,7 +18,7 @@ use ring::signature::Ed25519KeyPair;
 use super::keys::GossipKeys;
 use super::signed::Signer;
 use crate::SPARES;
-use muster_core::core::NodeId;
+use muster_core::types::NodeId;
 
 /// The keys for polls and their replies.
 pub struct DirectoryKeys {

@@ -13,7 +13,7 @@ use super::super::{Claim, Role, WantedRole};
 use super::SPARES;
 use super::clients::Recognition;
 use super::messages::{Heard, Listed, PollReply, PollRequest, name_of, read};
-use muster_core::core::NodeId;
+use muster_core::types::NodeId;
 
 /// Members listed at most, servers first.
 const MAX_LISTED_MEMBERS: usize = 12;

@@ -10,8 +10,8 @@ use tokio::time::Instant;
 use super::super::testing::{claim, parameters, signer};
 use super::super::{Claim, Gossip, GossipConfig, GossipKeys, MemoryNetwork, PeerView, Role};
 use super::{DirectoryKeys, SPARES};
-use muster_core::core::Phase;
 use muster_core::founding::testing::certificate;
+use muster_core::types::Phase;
 
 fn at(seed: u8) -> SocketAddr {
     ([10, 0, 0, seed], 7846).into()

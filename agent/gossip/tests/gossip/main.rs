@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use muster_core::core::{NodeId, lock};
+use muster_core::types::{NodeId, lock};
 use muster_gossip::network::Wire;
 use muster_gossip::seal::{Datagram, Opened, Sealer};
 use muster_gossip::testing::{Dice, MAX_VALUE, claim, parameters, signer};

@@ -2,13 +2,13 @@
 
 use super::{Drill, DrillCommand, MIN_OUTAGE_SECONDS};
 use crate::cli::cluster::ClusterHealth;
-use crate::core::{Phase, Rule};
 use crate::decide::heal::Off;
 use crate::decide::heal::quorum::majority;
 use crate::drill::shortfall;
 use crate::gossip::Role;
 use crate::report::Status;
 use crate::report::findings::FixedBy;
+use crate::types::{Phase, Rule};
 
 /// Why the cluster is not healthy enough for a drill. Findings that need no action do not count.
 pub(super) fn hindered(looked: &ClusterHealth, command: &DrillCommand) -> Option<String> {
@@ -144,8 +144,8 @@ impl Drill<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::Why;
     use crate::report::findings::Finding;
+    use crate::types::Why;
 
     #[test]
     fn a_drill_needs_a_cluster_in_which_nothing_is_to_be_fixed() {

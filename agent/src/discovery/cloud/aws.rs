@@ -15,11 +15,11 @@ use super::{
     OwnInstance, Provider, accept, base, endless, is_host_part, read_json, text,
 };
 use crate::config::{CloudKind, CloudSettings, Find};
-use crate::core::{Secret, url_encoded};
 use crate::edge::clock;
 use crate::edge::s3::aws_domain;
 use crate::edge::sigv4::{self, RequestSigner, SignedRequest};
 use crate::edge::web::{Web, WebResponse};
+use crate::types::{Secret, url_encoded};
 
 /// The requested lifetime of a token for the metadata service.
 const TOKEN_LIFE: Duration = Duration::from_secs(300);

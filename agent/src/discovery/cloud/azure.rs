@@ -11,8 +11,8 @@ use super::{
     OwnInstance, Provider, accept, base, bearer, endless, ip, items, next_page, read_json, text,
 };
 use crate::config::{CloudSettings, Find};
-use crate::core::{Secret, url_encoded};
 use crate::edge::web::WebResponse;
+use crate::types::{Secret, url_encoded};
 
 const API: &str = "https://management.azure.com";
 

@@ -11,7 +11,7 @@ use super::{
     OwnInstance, Provider, accept, base, bearer, endless, ip, items, read_json, text,
 };
 use crate::config::{CloudSettings, Find};
-use crate::core::{Secret, url_encoded};
+use crate::types::{Secret, url_encoded};
 
 const API: &str = "https://compute.googleapis.com";
 /// What is read of a list.

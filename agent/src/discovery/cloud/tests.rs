@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::sync::{mpsc, watch};
 
 use super::*;
-use crate::core::{Secret, url_encoded};
 use crate::edge::sigv4;
 use crate::k3s::testing::{Reply as Answer, Seen, Server, reply};
+use crate::types::{Secret, url_encoded};
 
 mod lookups;
 mod matrix;

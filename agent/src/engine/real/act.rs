@@ -1,7 +1,6 @@
 //! Carries out the steps of a plan. Each may be repeated without harm.
 
 use super::{Real, pods};
-use crate::core::{CaHash, Known, chain, lock, url_host};
 use crate::decide::{Act, K3sWanted, TokenStep, token};
 use crate::edge::netif;
 use crate::engine::Outcome;
@@ -9,6 +8,7 @@ use crate::gossip::Role;
 use crate::k3s::K3sRole;
 use crate::k3s::spec::{K3sSpec, NodeNames, SpecError};
 use crate::ledger::Data;
+use crate::types::{CaHash, Known, chain, lock, url_host};
 
 impl Real {
     pub(super) async fn act(&mut self, act: Act) -> Outcome {

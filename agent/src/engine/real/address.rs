@@ -8,10 +8,10 @@ use super::Real;
 use super::floating::{AddressCandidate, LeaseAccess};
 use super::lease_relay::ApiMachines;
 use super::survey::Surveyor;
-use crate::core::lock;
 use crate::decide::{AddressSeen, Observed};
 use crate::engine::Outcome;
 use crate::ledger::Data;
+use crate::types::lock;
 
 impl Real {
     pub(super) fn observe_address(&self, seen: &Observed) -> Option<AddressSeen> {

@@ -11,11 +11,11 @@ use tokio::task::{JoinHandle, JoinSet};
 
 use super::floating::{AddressCandidate, LeaseAccess};
 use crate::balance::{BY_MUSTER, CheckResult, Pool, Proxy};
-use crate::core::{Known, lock};
 use crate::edge::http::{Credentials, HttpRequest, Trust};
 use crate::edge::task::spawn;
 use crate::k3s::K3sRole;
 use crate::k3s::kube::KubeApi;
+use crate::types::{Known, lock};
 
 /// The interval and the timeout of a server's health check.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

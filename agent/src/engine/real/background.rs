@@ -9,7 +9,6 @@ use tokio::sync::{Notify, watch};
 use super::path_mtu::{NarrowPaths, watch_paths};
 use super::peer_ports::{self, PeerPorts};
 use crate::config::{Limits, Settings};
-use crate::core::{Known, Rule, Why, chain, lock};
 use crate::decide::HostSeen;
 use crate::edge::clock;
 use crate::edge::task::spawn;
@@ -18,6 +17,7 @@ use crate::host::{self, Examined, HostPlan, HostWanted, LocalMachine, Machine, O
 use crate::k3s::unpacked;
 use crate::ledger::{self, Data, Record};
 use crate::profile::{Blocks, row};
+use crate::types::{Known, Rule, Why, chain, lock};
 
 /// How soon a host with a blocking fault is checked again. A fix must show within seconds.
 const HOST_INTERVAL: Duration = Duration::from_secs(2);

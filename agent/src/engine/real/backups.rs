@@ -15,7 +15,6 @@ use crate::backup::rule;
 use crate::backup::store::{Store, StoreError};
 use crate::backup::{BackupDir, BackupMaker, Finder, Reason, drill};
 use crate::config::{BackupSettings as Wanted, Settings};
-use crate::core::{ClusterId, Known, NodeId, Rule, Why, lock};
 use crate::decide::backups::{BackupHolder, drills, fetches, is_due};
 use crate::edge::http::Http;
 use crate::edge::serve::HttpServer;
@@ -25,6 +24,7 @@ use crate::founding::{Certificate, NewestBackup};
 use crate::gossip::{BackupClaim, Claim, PeerView};
 use crate::host::HELD_BY_K3S;
 use crate::report::StatusBackup;
+use crate::types::{ClusterId, Known, NodeId, Rule, Why, lock};
 
 /// How often the worker checks whether something is due.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);

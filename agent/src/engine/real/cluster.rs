@@ -6,8 +6,6 @@ use serde_json::json;
 
 use super::Real;
 use super::survey::{Surveyor, node_seen};
-use crate::core::labels::{IDENTITY, ORDER};
-use crate::core::{Known, MemberSeen, Why, chain, lock};
 use crate::decide::Observed;
 use crate::decide::guard::{GuardFacts, Question, Quorum};
 use crate::decide::heal::{NodeSeen, Reach, Remedy};
@@ -17,6 +15,8 @@ use crate::gossip::Role;
 use crate::k3s::etcd::EtcdApi;
 use crate::k3s::{K3sRole, own, taints};
 use crate::ledger::Data;
+use crate::types::labels::{IDENTITY, ORDER};
+use crate::types::{Known, MemberSeen, Why, chain, lock};
 
 impl Real {
     pub(super) async fn answers(&mut self, questions: &[Question], seen: &Observed) -> GuardFacts {

@@ -9,12 +9,12 @@ use tokio::sync::Notify;
 use super::Real;
 use super::tasks::Periodic;
 use crate::config::DatastoreSettings;
-use crate::core::{ClusterId, Known, Secret, chain, lock};
 use crate::database::{self, DatabaseAddress, DatabaseSeen, Founder};
 use crate::decide::{Observed, cluster_of, complete_by_database, tasks};
 use crate::edge::{clock, fs};
 use crate::engine::Outcome;
 use crate::report::StatusDatastore;
+use crate::types::{ClusterId, Known, Secret, chain, lock};
 
 /// The interval between inspections.
 const INSPECTION_INTERVAL: Duration = Duration::from_secs(3);

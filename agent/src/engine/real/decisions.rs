@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::core::{Rule, Why, chain};
 use crate::decide::Act;
 use crate::decide::heal::{Judged, Verdict};
 use crate::engine::Report;
@@ -13,6 +12,7 @@ use crate::report::StatusDecisions;
 use crate::report::decisions::chain::Entry;
 use crate::report::decisions::derive::DecisionFilter;
 use crate::report::decisions::{Decision, DecisionError, DecisionLog, Kind, files};
+use crate::types::{Rule, Why, chain};
 
 /// The rule that the status shows when the log cannot be written.
 const UNWRITABLE_RULE: Rule = Rule::DecisionLogUnwritable;

@@ -4,11 +4,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::Real;
-use crate::core::chain;
 use crate::decide::heal::{Hold, Off};
 use crate::edge::{clock, fs};
 use crate::engine::requests;
 use crate::k3s::K3sRole;
+use crate::types::chain;
 
 /// How often the agent checks for a drill request.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -5,12 +5,12 @@ use std::path::Path;
 
 use super::start::fingerprint;
 use crate::config::Settings;
-use crate::core::{Rule, Why};
 use crate::edge::fs;
 use crate::gossip::{Peer, PeerView};
 use crate::host::{Tree, container};
 use crate::identity::hashes::UniqueFact;
 use crate::identity::{Fingerprint, IdentityHashKey, IdentityHashes};
+use crate::types::{Rule, Why};
 
 /// This machine's identity hashes, and the duplicates that were already reported.
 pub(super) struct Duplicates {

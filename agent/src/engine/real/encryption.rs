@@ -2,13 +2,13 @@
 
 use super::Real;
 use crate::config::K3sSettings;
-use crate::core::{chain, lock, server_url};
 use crate::decide::K3sWanted;
 use crate::gossip::Role;
 use crate::k3s::spec::K3sSpec;
 use crate::k3s::supervisor::SupervisorApi;
 use crate::k3s::{K3sRole, encryption, key_file, own};
 use crate::ledger::Data;
+use crate::types::{chain, lock, server_url};
 
 impl Real {
     /// The settings for k3s: with the operator's `config.yaml`, and without the changes that are held back.

@@ -8,7 +8,6 @@ use serde_json::{Value, json};
 
 use super::survey::Surveyor;
 use super::tasks::Job;
-use crate::core::{Known, Why, chain};
 use crate::edge::clock;
 use crate::edge::http::WriteMode;
 use crate::engine::Report;
@@ -16,6 +15,7 @@ use crate::k3s::kube::KubeError;
 use crate::report::Status;
 use crate::report::events::{Event, EventQueue};
 use crate::report::findings::person_needed;
+use crate::types::{Known, Why, chain};
 
 const CONDITION: &str = "MusterNeedsPerson";
 /// The pause after a request that failed, and between two writes of the condition.

@@ -7,7 +7,6 @@ use tokio::sync::{Notify, watch};
 
 use super::tasks::Job;
 use crate::config::{BinarySource, K3sSettings};
-use crate::core::{Upgrade, Why, chain};
 use crate::decide::Binary;
 use crate::decide::release::Aim;
 use crate::edge::clock;
@@ -16,6 +15,7 @@ use crate::k3s::Paths;
 use crate::k3s::fetch::{self, AskVersion, Progress, RunBinary, WantedBinary};
 use crate::k3s::kept;
 use crate::k3s::release::{Arch, self_verified};
+use crate::types::{Upgrade, Why, chain};
 
 /// The first and the longest back-off after a failed fetch. Local sources are cheap to retry; mirrors are
 /// not.
@@ -250,7 +250,7 @@ fn text(progress: &Progress) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::Rule;
+    use crate::types::Rule;
 
     /// The host is judged by it, before anything is downloaded.
     #[test]
@@ -310,7 +310,7 @@ mod tests {
     fn another_release_is_verified_by_the_sum_of_its_request() {
         let ours = K3sSettings { sha256: Some("configured".into()), ..crate::k3s::testing::settings() };
         let mut fetch = Fetch::new(Arc::default());
-        let mut request = Upgrade::new(1, "v1.34.1+k3s1", crate::core::ClusterId::from_digest(&[1; 32]));
+        let mut request = Upgrade::new(1, "v1.34.1+k3s1", crate::types::ClusterId::from_digest(&[1; 32]));
         request.sums.insert(Arch::here().unwrap().to_string(), "requested".into());
         fetch.note_request(Some(&request));
         let sum = |release: &str| fetch.settings_for(&ours, release).sha256;

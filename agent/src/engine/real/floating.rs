@@ -17,7 +17,6 @@ use super::lease_relay::{LeaseRelay, RelayClient};
 use super::programs::{self, Programs};
 use super::survey::Surveyor;
 use crate::config::{Engine, Settings};
-use crate::core::{Known, Rule, Why, lock};
 use crate::decide::address;
 use crate::decide::heal::Holder as LeaseHolder;
 use crate::edge::floating::{NetworkCard, address_in_use};
@@ -28,6 +27,7 @@ use crate::edge::task::spawn;
 use crate::edge::{clock, netif};
 use crate::k3s::lease::{FLOATING, FLOATS, LeaseTracker};
 use crate::report::StatusFloating;
+use crate::types::{Known, Rule, Why, lock};
 
 /// How often the Lease is read.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

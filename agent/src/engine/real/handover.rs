@@ -19,11 +19,11 @@ use ring::rand::SystemRandom;
 use serde::{Deserialize, Serialize};
 
 use crate::config::NextToken;
-use crate::core::{NodeId, lock};
 use crate::edge::challenge::{Challenges, challenge};
 use crate::edge::http::{Credentials, Http, HttpRequest, Trust};
 use crate::edge::serve::Body;
 use crate::gossip::{Signer, signed};
+use crate::types::{NodeId, lock};
 
 const PATH: &str = "/token";
 const SALT: &[u8] = b"muster next token v1";
@@ -182,10 +182,10 @@ impl TokenClient {
 mod tests {
     use super::*;
     use crate::config::Stage;
-    use crate::core::Secret;
     use crate::edge::serve::{AT_MOST, HttpServer, now};
     use crate::gossip::testing::signer;
     use crate::identity::successor;
+    use crate::types::Secret;
 
     fn client(seed: u8, trusted: u8) -> TokenClient {
         let trusted = [signer(trusted).node_id().clone()].into();

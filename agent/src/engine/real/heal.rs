@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use super::Real;
 use super::survey::Surveyor;
-use crate::core::labels::{IDENTITY, ORDER};
-use crate::core::{Known, NodeId};
 use crate::decide::heal::{HealSeen, Order, Requests};
 use crate::decide::{Observed, tasks};
 use crate::k3s::kube::NodeInfo;
 use crate::k3s::{K3sRole, loopback};
 use crate::report::StatusVitals;
+use crate::types::labels::{IDENTITY, ORDER};
+use crate::types::{Known, NodeId};
 
 impl Real {
     pub(super) fn surveyor(&self) -> Surveyor {

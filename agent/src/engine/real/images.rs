@@ -9,10 +9,10 @@ use tokio::sync::{Notify, watch};
 use super::fetch::INSTALL_LOCK;
 use super::tasks::Job;
 use crate::config::K3sSettings;
-use crate::core::{Rule, Why, chain};
 use crate::k3s::fetch::{self, Progress, RunBinary, WantedBinary};
 use crate::k3s::release::Arch;
 use crate::k3s::{Paths, archive};
+use crate::types::{Rule, Why, chain};
 
 /// The time between two attempts.
 const RETRY_AFTER: Duration = Duration::from_secs(30);

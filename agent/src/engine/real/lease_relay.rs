@@ -18,7 +18,6 @@ use serde::{Deserialize, Serialize};
 
 use super::survey::Surveyor;
 use crate::config::Settings;
-use crate::core::{Known, NodeId, lock};
 use crate::decide::heal::Holder;
 use crate::edge::challenge::{Challenges, challenge};
 use crate::edge::clock;
@@ -27,6 +26,7 @@ use crate::edge::serve::{Body, PendingResponse, now};
 use crate::gossip::{Signer, signed};
 use crate::identity::keys::ProofKey;
 use crate::k3s::lease::{FLOATING, FLOATS, LeaseTracker};
+use crate::types::{Known, NodeId, lock};
 
 const PATH: &str = "/address";
 /// A balancer counts as gone after this silence. It asks each server every two seconds.

@@ -3,11 +3,11 @@
 
 use std::path::Path;
 
-use crate::core::NodeId;
 use crate::decide::heal::LeaveRequest;
 use crate::edge::fs;
 use crate::engine::requests;
 use crate::k3s::kube::NodeInfo;
+use crate::types::NodeId;
 
 /// The Node annotation with the order.
 pub(crate) const ANNOTATION: &str = "muster.internal/leave";
@@ -32,7 +32,7 @@ fn take_order(order: &str, own: &str, state_dir: &Path) -> anyhow::Result<()> {
     }
     requests::leave(
         state_dir,
-        &LeaveRequest { reason: format!("muster remove on {}", crate::core::brief(by)) },
+        &LeaveRequest { reason: format!("muster remove on {}", crate::types::brief(by)) },
     )?;
     Ok(fs::write_atomic(&taken, order.as_bytes(), 0o600)?)
 }

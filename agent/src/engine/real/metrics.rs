@@ -9,12 +9,12 @@ use hyper::{Method, Request, Response, StatusCode};
 use tokio::sync::watch;
 
 use super::page;
-use crate::core::{Rule, Why};
 use crate::edge::clock;
 use crate::edge::serve::{AT_MOST, Body, Handler, HttpServer, now};
 use crate::report::decisions::chain::Entry;
 use crate::report::findings::{FindingContext, findings};
 use crate::report::{Status, metrics};
+use crate::types::{Rule, Why};
 
 const PATH: &str = "/metrics";
 

@@ -60,7 +60,6 @@ pub(crate) use tasks::record_panics;
 use super::{ClaimInput, Outcome, Report, Watcher, World};
 use crate::balance::Ready;
 use crate::config::Settings;
-use crate::core::{Rule, Why, chain, lock};
 use crate::decide::guard::{GuardFacts, Question};
 use crate::decide::{Act, Observed, Since, should_gossip};
 use crate::discovery::Discovery;
@@ -69,6 +68,7 @@ use crate::founding::HashedParameters;
 use crate::gossip::{Claim, Gossip, PeerView, TokenClaim};
 use crate::ledger::{Ledger, Record};
 use crate::report::decisions::derive::of_record;
+use crate::types::{Rule, Why, chain, lock};
 
 /// The ledger is shared with gossip, which takes a new generation from it when its task must be restarted.
 pub(crate) type SharedLedger = Arc<Mutex<Ledger>>;

@@ -4,10 +4,10 @@ use std::net::IpAddr;
 
 use super::Real;
 use crate::config::Settings;
-use crate::core::NodeId;
 use crate::database::Founder;
 use crate::edge::netif;
 use crate::ledger::{Data, Record};
+use crate::types::NodeId;
 
 pub(super) struct Node {
     pub(super) id: NodeId,

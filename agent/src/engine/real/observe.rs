@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use super::Real;
 use crate::config::other_networks;
-use crate::core::{ClusterId, Known, MusterProgress, Rule, Why, lock};
 use crate::decide::heal::{LeaveRequest, Requests};
 use crate::decide::{HostSeen, NodeFacts, Observed};
 use crate::edge::clock;
@@ -15,6 +14,7 @@ use crate::founding::PermissionSeen;
 use crate::gossip::{PeerView, Role};
 use crate::k3s::facts::K3sFacts;
 use crate::ledger::{Data, Record};
+use crate::types::{ClusterId, Known, MusterProgress, Rule, Why, lock};
 
 impl Real {
     pub(super) async fn observe_all(&mut self) -> Observed {

@@ -12,13 +12,13 @@ use serde::{Deserialize, Serialize};
 
 use super::start::gossip_keys;
 use crate::config::Settings;
-use crate::core::{ClusterId, Secret, chain};
 use crate::edge::fs;
 use crate::gossip::past::{self, Raw};
 use crate::gossip::{GossipKeys, PeerView, Role};
 use crate::identity::GroupToken;
 use crate::identity::keys::KeyRing;
 use crate::ledger::Record;
+use crate::types::{ClusterId, Secret, chain};
 
 const FILE: &str = "retired-tokens.json";
 /// The most keys to remember. Anyone with the current token can announce any number.

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
 
-use crate::core::{Why, lock};
 use crate::gossip::PeerView;
 use crate::host::{self, PathSeen};
+use crate::types::{Why, lock};
 
 /// The delay before the first measurement and between tries without peers; then the interval with peers. A
 /// path changes only with cables and tunnels.
@@ -88,9 +88,9 @@ pub(super) async fn watch_paths<S, F>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::Known;
     use crate::edge::path::PathMtu;
     use crate::gossip::testing::peer;
+    use crate::types::Known;
 
     /// When, in seconds, and who.
     type Asked = Vec<(u64, Vec<String>)>;

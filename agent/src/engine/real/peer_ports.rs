@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::core::{Phase, Why};
 use crate::gossip::{PeerView, Role};
 use crate::host::PortAnswer;
+use crate::types::{Phase, Why};
 
 /// The pause between two tests of a port that has not been reached.
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_secs(5);

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use time::{Date, OffsetDateTime};
 
-use crate::core::Known;
 use crate::edge::clock;
 use crate::engine::requests;
 use crate::founding::OpenRequest;
 use crate::identity::birth::parse_day;
+use crate::types::Known;
 
 /// How long an operator's request holds. Machines that take part by then finish the founding.
 pub(crate) const REQUEST_LIFETIME: Duration = Duration::from_secs(3_600);

@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use crate::config::K3sSettings;
-use crate::core::{Rule, Why};
 use crate::gossip::{Claim, Role};
 use crate::k3s::kube::FLANNEL_ADDRESSES;
+use crate::types::{Rule, Why};
 
 /// The interface to configure in k3s. `own` is that of the node's address. `before` says whether the existing
 /// configuration names one; without a configuration, the cluster's claims decide.

@@ -13,10 +13,10 @@ use super::api_proxy::HealthChecker;
 use super::lease_relay::RelayClient;
 use crate::balance::config::{KEPT, Keepalived, haproxy_of_balancer, may_replace};
 use crate::config::{Engine, Settings};
-use crate::core::{Rule, Why, chain, lock};
 use crate::edge::systemd::Init;
 use crate::edge::task::spawn;
 use crate::edge::{clock, exec, fs, netif};
+use crate::types::{Rule, Why, chain, lock};
 
 /// How often the server list is checked, and after how many checks the programs are checked and failures
 /// retried.

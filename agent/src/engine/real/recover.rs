@@ -14,7 +14,6 @@ use super::Real;
 use super::k3s::K3s;
 use super::restore::{Stopped, restore_files, stopped};
 use super::tasks::Job;
-use crate::core::{Known, LogEnd, brief, chain, lock};
 use crate::decide::recover::ResetSeen;
 use crate::decide::{K3sWanted, Observed};
 use crate::edge::systemd::Init;
@@ -24,6 +23,7 @@ use crate::gossip::Role;
 use crate::k3s::place;
 use crate::k3s::reset::{self, ResetFiles, wal};
 use crate::ledger::{Data, RecoveryStep};
+use crate::types::{Known, LogEnd, brief, chain, lock};
 
 /// How often etcd's log is read while its member does not vote.
 const LOG_AGAIN: Duration = Duration::from_secs(10);

@@ -11,7 +11,6 @@ use super::decisions::Decisions;
 use super::events::EventWriter;
 use super::metrics::Metrics;
 use crate::config::{ConfigWatcher, FoundingMode, HealingMode};
-use crate::core::{Phase, Rule, Why, lock};
 use crate::decide::Observed;
 use crate::edge::{clock, fs};
 use crate::engine::{Outcome, Report};
@@ -20,6 +19,7 @@ use crate::ledger::{Data, Record};
 use crate::report::discarded::{self, Discarded};
 use crate::report::file::{status_path, write_status};
 use crate::report::{Status, StatusInputs, StatusWanted, Timeline, status};
+use crate::types::{Phase, Rule, Why, lock};
 
 /// The status is written again at least this often, so that its age tells whether the agent lives.
 const AT_LEAST: Duration = Duration::from_secs(5);

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use super::{Real, self_upgrade};
 use crate::config::Reboots;
-use crate::core::{Rule, chain};
 use crate::decide::Observed;
 use crate::decide::heal::RestartSeen;
 use crate::decide::release::upcoming;
@@ -15,6 +14,7 @@ use crate::engine::Outcome;
 use crate::gossip::Role;
 use crate::k3s::K3sRole;
 use crate::ledger::Record;
+use crate::types::{Rule, chain};
 
 /// Debian and Ubuntu create the first when an update needs a reboot, SUSE the second. A reboot clears both.
 const REBOOT_FLAGS: [&str; 2] = ["/run/reboot-required", "/run/reboot-needed"];

@@ -10,7 +10,6 @@ use super::recover::start;
 use crate::backup::pack::{self, SNAPSHOT};
 use crate::backup::store::{ClaimResult, Restorer, Store};
 use crate::backup::{Finder, snapshot};
-use crate::core::{Secret, chain, lock};
 use crate::decide::K3sWanted;
 use crate::edge::fs;
 use crate::engine::{Outcome, requests};
@@ -21,6 +20,7 @@ use crate::k3s::render::WantedFile;
 use crate::k3s::reset::{self, ResetFiles, restored};
 use crate::k3s::spec::Passwords;
 use crate::k3s::{Paths, place};
+use crate::types::{Secret, chain, lock};
 
 /// The files of the reset under this ballot. A recovery has numbers from 1.
 pub(super) fn restore_files(paths: &Paths, ballot: u64) -> ResetFiles {

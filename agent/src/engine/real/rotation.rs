@@ -11,7 +11,6 @@ use tokio::sync::Notify;
 use super::handover::{Handover, TokenClient};
 use super::tasks::Job;
 use crate::config::{NextToken, Settings, Stage, next_token_file};
-use crate::core::{NodeId, Secret, chain};
 use crate::decide::TokenStep;
 use crate::decide::heal::{TokenChange, TokenSeen};
 use crate::edge::clock;
@@ -19,6 +18,7 @@ use crate::edge::http::Http;
 use crate::engine::Outcome;
 use crate::gossip::{Signer, TokenClaim};
 use crate::identity::{GroupToken, successor};
+use crate::types::{NodeId, Secret, chain};
 
 /// How long machines that were off get the new token.
 pub(crate) const HANDOVER_PERIOD: Duration = Duration::from_secs(30 * 24 * 3_600);

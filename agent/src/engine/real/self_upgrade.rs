@@ -10,7 +10,6 @@ use hyper::{Request, Response};
 
 use super::Real;
 use super::tasks::Job;
-use crate::core::{MusterProgress, MusterRelease, MusterStage, Sha256, chain};
 use crate::decide::heal::{Installed, after_fetching};
 use crate::edge::http::{Credentials, Http, HttpRequest, Trust};
 use crate::edge::serve::Body;
@@ -19,6 +18,7 @@ use crate::engine::{Outcome, requests};
 use crate::k3s::release::Arch;
 use crate::k3s::{PACKAGED, is_read_only, program};
 use crate::ledger::Record;
+use crate::types::{MusterProgress, MusterRelease, MusterStage, Sha256, chain};
 
 /// The largest program, in bytes.
 pub(crate) const LARGEST: usize = 128 << 20;

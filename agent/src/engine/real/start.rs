@@ -28,7 +28,6 @@ use super::survey::Survey;
 use super::vitals::Vitals;
 use super::{Real, SharedLedger, background, listen};
 use crate::config::{Seed, Settings, SweepNetwork};
-use crate::core::{Known, Rule, Why, chain, lock};
 use crate::decide::{Since, gossips_at_start};
 use crate::discovery::{self, Discovery, DiscoveryInputs, GroupSize, SourceInputs};
 use crate::edge::http::Http;
@@ -45,6 +44,7 @@ use crate::identity::keys::{ClusterKeys, KeyRing};
 use crate::k3s::{ConfigFile, Paths, own};
 use crate::ledger::{Data, Ledger, LedgerError};
 use crate::report::decisions::derive::of_start;
+use crate::types::{Known, Rule, Why, chain, lock};
 
 /// Why the start failed. The caller reports it and retries.
 #[derive(Debug)]

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use super::k3s::member;
 use crate::config::Settings;
-use crate::core::{CaHash, Known, MemberSeen, Secret};
 use crate::edge::clock;
 use crate::edge::http::Http;
 use crate::edge::netif;
@@ -17,6 +16,7 @@ use crate::k3s::permanent::Permanent;
 use crate::k3s::spec::server_url;
 use crate::k3s::supervisor::SupervisorApi;
 use crate::ledger::Record;
+use crate::types::{CaHash, Known, MemberSeen, Secret};
 
 /// How long an answer counts, and how often a configured API address is asked while a founding is possible.
 const ANSWER_LIFETIME: Duration = Duration::from_secs(5);

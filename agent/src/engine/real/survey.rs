@@ -9,8 +9,6 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use super::tasks::{Job, Periodic};
-use crate::core::labels::{CORDONED, DESTROYED, IDENTITY, Labelled, ORDER, OUT_OF_SERVICE};
-use crate::core::{KeyState, Known, Secret, chain, lock};
 use crate::decide::heal::{HealSeen, Held, Holder, NodeSeen, Order, Reach, RebootHeld};
 use crate::edge::http::{ClientCertificate, Credentials, Http, HttpError, HttpRequest, Trust};
 use crate::edge::{clock, fs};
@@ -20,6 +18,8 @@ use crate::k3s::kube_heal::holds_reboot;
 use crate::k3s::lease::{self, LeaseAction, LeaseTracker};
 use crate::k3s::spec::server_url;
 use crate::k3s::{K3sRole, Paths, encryption};
+use crate::types::labels::{CORDONED, DESTROYED, IDENTITY, Labelled, ORDER, OUT_OF_SERVICE};
+use crate::types::{KeyState, Known, Secret, chain, lock};
 
 /// The interval while the cluster is healthy.
 const STEADY_INTERVAL: Duration = Duration::from_secs(3);

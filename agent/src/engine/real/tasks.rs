@@ -7,9 +7,9 @@ use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinHandle;
 
-use crate::core::{Rule, Why, lock};
 use crate::edge::clock;
 use crate::edge::task::spawn;
+use crate::types::{Rule, Why, lock};
 
 const RESTART_DELAY: Duration = Duration::from_secs(5);
 /// How long a panic is reported.

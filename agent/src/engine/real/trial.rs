@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use super::Real;
 use super::survey::Surveyor;
 use super::tasks::Job;
-use crate::core::{Known, chain};
 use crate::decide::Observed;
 use crate::decide::heal::{Check, HealSeen, Trial};
 use crate::edge::{clock, fs};
 use crate::k3s::{K3sRole, workloads};
+use crate::types::{Known, chain};
 
 /// The file in the state directory with the workloads that ran at the last check outside a trial. It is read at
 /// every check, because an operator may delete it.

@@ -2,11 +2,11 @@
 
 use super::Real;
 use super::survey::Questions;
-use crate::core::chain;
 use crate::decide::heal::{KeysRequest, ended, first_key_request, keys_are_rotated, passwords, wants_turn};
 use crate::decide::{Observed, bar, tasks, token};
 use crate::engine::requests;
 use crate::k3s::permit;
+use crate::types::chain;
 
 impl Real {
     pub(super) fn save_facts(&mut self, seen: &Observed) {

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use super::survey::Surveyor;
 use super::tasks::Periodic;
-use crate::core::{Known, lock};
 use crate::edge::clock;
 use crate::k3s::etcd::EtcdApi;
 use crate::k3s::facts::ListedMember;
 use crate::k3s::vitals::{EtcdMetrics, EtcdState, Lacking, etcd_metrics, system};
 use crate::report::{StatusEtcd, StatusLacking, StatusVitals};
+use crate::types::{Known, lock};
 
 /// The interval between checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use crate::core::Known;
+use crate::types::Known;
 
 /// An interface of the machine itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

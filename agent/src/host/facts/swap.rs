@@ -2,9 +2,9 @@
 
 use std::borrow::Cow;
 
-use crate::core::Known;
 use crate::edge::mounts::unescaped;
 use crate::host::FileState;
+use crate::types::Known;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ActiveSwap {

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use super::{AS_ROOT, HostVerdict, HostWanted, RowResult, machine, measured, networks, runtime};
-use crate::core::{Known, Rule};
 use crate::host::facts::network::reaches_pods;
 use crate::host::{
     ADD_A_ROUTE, Cgroups, FileFacts, HostFacts, Listener, LiveFacts, NAME_THE_NODE, unfit_name,
 };
 use crate::profile::{Check, Protocol};
+use crate::types::{Known, Rule};
 
 /// 1980-01-01T00:00:00Z: k3s exits when its clock is before it.
 const EARLIEST_CLOCK: i64 = 315_532_800;

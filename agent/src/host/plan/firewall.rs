@@ -4,11 +4,11 @@ use ipnet::IpNet;
 
 use super::managed_file::managed_file;
 use super::{HostAct, HostWanted, RowResult};
-use crate::core::Known;
 use crate::host::facts::SavedRules;
 use crate::host::facts::iptables::ClosedChain;
 use crate::host::{FIREWALLD_FILES, HostFacts, OpenPorts, render};
 use crate::profile::Protocol;
+use crate::types::Known;
 
 /// There is no row if no firewall starts, unless the settings ask to open one.
 pub(super) fn judge(facts: &HostFacts, wanted: &HostWanted) -> Option<RowResult> {

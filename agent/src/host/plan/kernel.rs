@@ -5,13 +5,13 @@ use std::path::Path;
 use super::forwarding::{closed, off_at_boot};
 use super::managed_file::managed_file;
 use super::{HostAct, HostVerdict, HostWanted, RowResult, few};
-use crate::core::{Known, Unread};
 use crate::edge::mounts::Mount;
 use crate::host::facts::sysctl::{key_path, plain};
 use crate::host::{FileFacts, FileState, HostFacts, LiveFacts, SysctlFile, render};
 use crate::profile::{
     FORWARDING, IPV6_FORWARDING, MODULES_FILE, NETWORK_MANAGER_FILE, ROWS, RowKind, SYSCTL_FILE, Wish,
 };
+use crate::types::{Known, Unread};
 
 pub(super) fn module(name: &'static str, files: &FileFacts, live: &LiveFacts) -> Option<RowResult> {
     Some(match live.effects.get(name)? {

@@ -2,10 +2,10 @@
 
 use super::managed_file::managed_file;
 use super::{HostWanted, RowResult};
-use crate::core::{Known, Unread};
 use crate::host::{HostAct, HostFacts, Link, LiveFacts, render};
 use crate::identity::hashes::tells_nothing;
 use crate::profile::{LOGIND_FILE, Package};
+use crate::types::{Known, Unread};
 
 /// The limit of open files in k3s's unit.
 const OPEN_FILES: u64 = 1_048_576;

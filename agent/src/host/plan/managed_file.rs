@@ -1,8 +1,8 @@
 //! Small files that belong to Muster.
 
 use super::{HostAct, HostVerdict, RowResult};
-use crate::core::Unread;
 use crate::host::{Content, FileState};
+use crate::types::Unread;
 
 /// A file of Muster: it must have this text, or not exist.
 pub(super) fn managed_file(

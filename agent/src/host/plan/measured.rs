@@ -2,10 +2,10 @@
 //! after these checks.
 
 use super::{HostVerdict, HostWanted, RowResult};
-use crate::core::{Known, Why};
 use crate::host::facts::examined::{free_space, latency, offset};
 use crate::host::{CertificateSeen, Examined, LiveFacts, PEER_PORTS, PathSeen, PeerAnswer, PortAnswer};
 use crate::profile::Check;
+use crate::types::{Known, Why};
 
 /// At its start k3s renews certificates that end within 120 days (90 in older releases). So less than this
 /// remains only if k3s has not restarted for most of a year.

@@ -8,10 +8,10 @@ use ipnet::IpNet;
 use super::machine::interface_name;
 use super::{HostWanted, RowResult, few};
 use crate::config::{Seed, Settings};
-use crate::core::Known;
 use crate::edge::link::{LinkKind, kind_of};
 use crate::edge::netif::routes::Route;
 use crate::host::LiveFacts;
+use crate::types::Known;
 
 /// Name prefixes of the bridges that other container engines and hypervisors create.
 const FOREIGN_BRIDGES: [&str; 7] = ["docker", "br-", "podman", "nerdctl", "virbr", "lxdbr", "lxcbr"];

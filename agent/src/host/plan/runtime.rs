@@ -2,9 +2,9 @@
 
 use super::checks::minor;
 use super::{HostWanted, RowResult};
-use crate::core::Known;
 use crate::host::{FileFacts, LiveFacts};
 use crate::profile::Package;
+use crate::types::Known;
 
 /// The oldest minor release that is known to lack the old flannel fields of a containerd template.
 const MINOR_WITHOUT_FLANNEL_FIELDS: u32 = 36;

@@ -5,9 +5,9 @@ use std::fmt;
 use serde::ser::SerializeStruct;
 use serde::{Serialize, Serializer};
 
-use crate::core::Why;
 use crate::host::FileState;
 use crate::profile::{Level, Manager, Package};
+use crate::types::Why;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HostAct {

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use super::{FIX_OR_SKIP, HostAct, HostVerdict, RowResult, few};
-use crate::core::Known;
 use crate::host::facts::swap::{FstabLine, device_of, fstab_line, fstab_lines, swap_unit};
 use crate::host::{Content, FSTAB, FileFacts, FileState, HostFacts, LiveFacts, render};
+use crate::types::Known;
 
 pub(super) fn judge(facts: &HostFacts) -> RowResult {
     let mut said: Vec<String> = Vec::new();
@@ -36,7 +36,7 @@ pub(super) fn judge(facts: &HostFacts) -> RowResult {
     judged
 }
 
-fn unknown(unread: &crate::core::Unread, judged: &mut RowResult) {
+fn unknown(unread: &crate::types::Unread, judged: &mut RowResult) {
     let next = FIX_OR_SKIP.to_owned();
     judged.findings.push((HostVerdict::Unknown, unread.to_string(), next));
 }

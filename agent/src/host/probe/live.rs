@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use super::parsed;
-use crate::core::Known;
 use crate::edge::clock;
 use crate::edge::link::{LinkKind, kind_of};
 use crate::edge::mounts::Mount;
@@ -16,6 +15,7 @@ use crate::host::facts::template::ContainerdTemplate;
 use crate::host::facts::{kernel, network, swap, sysctl};
 use crate::host::{Cgroups, FileState, Listener, LiveFacts, Tree};
 use crate::profile::{Effect, Protocol, ROWS, RowKind};
+use crate::types::Known;
 
 pub(super) fn live(tree: &Tree, heard: Option<Known<Vec<Listener>>>) -> LiveFacts {
     // Without `sock_diag` the kernel walks its whole table of sockets, which takes long. So this runs in parallel.

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::core::Known;
 use crate::host::facts::{SavedRules, firewall, iptables, multipath};
 use crate::host::{FileFacts, Tree};
+use crate::types::Known;
 
 /// The rule files of nftables on Debian and SUSE, on RHEL, and on Alpine.
 const NFTABLES: [&str; 3] = ["/etc/nftables.conf", "/etc/sysconfig/nftables.conf", "/etc/nftables.nft"];

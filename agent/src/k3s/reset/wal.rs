@@ -8,8 +8,8 @@ use std::fs::File;
 use std::io::{BufReader, ErrorKind, Read};
 use std::path::Path;
 
-use crate::core::{Known, LogEnd};
 use crate::edge::fs;
+use crate::types::{Known, LogEnd};
 
 /// Longest record that is read; etcd's own bound on a request is far below it.
 const MAX_RECORD_BYTES: u64 = 256 << 20;

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::{Decision, Kind};
-use crate::core::{NodeId, Phase, Rule};
 use crate::decide::{Act, Outcome, Report};
 use crate::founding::{Ballot, Certificate};
 use crate::gossip::Role;
 use crate::ledger::{Data, Record};
+use crate::types::{NodeId, Phase, Rule};
 
 /// The decisions in a commit of the ledger: `new` is on the disk, `old` was there before.
 #[must_use]

@@ -5,10 +5,10 @@ use std::fmt::Write;
 
 use super::text::{name, sentence};
 use super::{listed, time};
-use crate::core::Phase;
 use crate::gossip::Role;
 use crate::report::headline::{Cluster, live_names};
 use crate::report::{Status, StatusPeer};
+use crate::types::Phase;
 
 /// The most machines that are shown as cards.
 const CARDS: usize = 30;

@@ -1,11 +1,11 @@
 use serde_json::json;
 
 use super::*;
-use crate::core::{Rule, Why};
 use crate::report::decisions::{Decision, Kind};
 use crate::report::findings::{FindingContext, findings};
 use crate::report::status::stuck;
 use crate::report::{StatusBackup, StatusEtcd, StatusFloating, StatusPeer};
+use crate::types::{Rule, Why};
 
 const NOW: i64 = 2_000_000_000;
 

@@ -7,12 +7,12 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use muster::core::{Phase, Secret};
 use muster::founding::Parameters;
 use muster::gossip::{
     Claim, DirectoryKeys, Gossip, GossipConfig, GossipKeys, Role, Signer, UdpNetwork, WantedRole,
 };
 use muster::identity::keys::ClusterKeys;
+use muster::types::{Phase, Secret};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 use crate::member;

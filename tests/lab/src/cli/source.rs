@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail, ensure};
 use clap::Args;
-use muster::core::Sha256;
+use muster::types::Sha256;
 
 use crate::paths;
 use crate::setup::binaries::{self, Binaries, Profile, Release};

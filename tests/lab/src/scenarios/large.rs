@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use muster::core::Secret;
 use muster::founding::Parameters;
 use muster::identity::keys::ClusterKeys;
+use muster::types::Secret;
 
 use super::Scenario;
 use super::context::Context;

@@ -5,8 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use muster::core::{CaHash, ClusterId};
 use muster::founding::Certificate;
+use muster::types::{CaHash, ClusterId};
 use serde_json::json;
 
 use super::Scenario;

@@ -7,7 +7,7 @@ use std::sync::Mutex;
 use std::time::Instant;
 
 use anyhow::{Context as _, Result};
-use muster::core::lock;
+use muster::types::lock;
 use serde_json::{Map, Value, json};
 
 use super::{Context, Scenario, by_cluster};

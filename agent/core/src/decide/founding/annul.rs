@@ -14,13 +14,13 @@ use serde::{Deserialize, Serialize};
 
 use super::{restore, trust};
 use crate::config::Settings;
-use crate::core::{Known, NodeId, Phase, Rule, Why};
 use crate::decide::observed::{NodeFacts, Observed};
 use crate::decide::plan::{Act, FAST_TICK, Plan, WAITING_TICK, acts, commits, waits};
 use crate::decide::view::{claims_data, claims_it_began};
 use crate::founding::{Annulment, Certificate, Register};
 use crate::gossip::{Claim, Role};
 use crate::ledger::{Data, Record};
+use crate::types::{Known, NodeId, Phase, Rule, Why};
 
 /// How long the view must be stable before this machine returns to an annulled cluster that still runs. A
 /// founder that comes back alone gives that cluster up as soon as it hears of the annulment.

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::core::{CaHash, Datastore, Known, MemberSeen};
 use crate::decide::tests::{
     address, alone, certified, claim, heal_of, hears, record, rule, server, settings, view,
 };
@@ -11,6 +10,7 @@ use crate::decide::{AnnulRequest, decide};
 use crate::founding::testing::{ballot, certificate, id};
 use crate::gossip::Claim;
 use crate::ledger::Remembered;
+use crate::types::{CaHash, Datastore, Known, MemberSeen};
 
 fn asks(seen: &mut Observed, destroyed: &[&str]) {
     let destroyed = destroyed.iter().map(|name| (*name).to_owned()).collect();
@@ -332,7 +332,7 @@ fn what_others_annulled_is_given_up_by_a_lone_founder_alone() {
             &many,
             |seen, _| {
                 let cluster = certificate(1).cluster_id.clone();
-                let recovery = crate::core::Recovery {
+                let recovery = crate::types::Recovery {
                     number: 1,
                     cluster,
                     survivor: id(1),
@@ -513,7 +513,7 @@ fn no_plan_discards_data_that_nobody_else_holds() {
     assert_eq!(super::gives_up(&seen, &ours, &next).unwrap_err().rule, "data-in-use");
     let annulled = Record { era: 2, ..next.clone() };
     assert!(!gives_up(&seen, &annulled), "an annulment is no excuse");
-    let recovery = crate::core::Recovery {
+    let recovery = crate::types::Recovery {
         number: 1,
         cluster: born.cluster_id.clone(),
         survivor: id(2),
@@ -524,12 +524,12 @@ fn no_plan_discards_data_that_nobody_else_holds() {
         signature: String::new(),
     };
     assert!(gives_up(&seen, &Record { recovery: Some(recovery.clone()), ..next.clone() }), "node2 survives");
-    let own = crate::core::Recovery { survivor: id(1), ..recovery };
+    let own = crate::types::Recovery { survivor: id(1), ..recovery };
     assert!(!gives_up(&seen, &Record { recovery: Some(own), ..next.clone() }), "this machine survives");
     for nothing in [
         (|seen| seen.k3s.server_data = Known::Absent) as fn(&mut Observed),
         |seen| heal_of(seen).own.wal = Known::Absent,
-        |seen| seen.k3s.disk_ca = Known::Yes(crate::core::CaHash::from_digest(&[77; 32])),
+        |seen| seen.k3s.disk_ca = Known::Yes(crate::types::CaHash::from_digest(&[77; 32])),
         |seen| record(seen).data = Data::Provisional { ballot: ballot(1, 1), restores: None },
     ] {
         let mut seen = seen.clone();

@@ -2,11 +2,11 @@
 
 use super::founders;
 use crate::config::Settings;
-use crate::core::{CaHash, Known, Rule, Why};
 use crate::decide::observed::Observed;
 use crate::decide::plan::Act;
 use crate::gossip::Claim;
 use crate::ledger::Data;
+use crate::types::{CaHash, Known, Rule, Why};
 
 /// Why an API address keeps this machine from voting and from creating a cluster.
 ///

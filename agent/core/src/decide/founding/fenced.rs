@@ -3,12 +3,12 @@
 
 use super::{api, founders};
 use crate::config::{FoundingMode, Settings};
-use crate::core::{Known, Phase, Rule, Why};
 use crate::decide::observed::{Observed, SourceSeen};
 use crate::decide::plan::{Plan, WAITING_TICK, waits};
 use crate::decide::ready::{lacks_binary, lacks_host};
 use crate::decide::rules::{Check, Says, first};
 use crate::gossip::{MOST_MEMBERS, WantedRole};
+use crate::types::{Known, Phase, Rule, Why};
 
 /// The most peers with other parameters to name, so that the message fits on one line.
 const MOST_NAMED: usize = 4;

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use crate::config::Settings;
-use crate::core::{NodeId, Rule, Why};
 use crate::decide::observed::Observed;
 use crate::gossip::{Peer, WantedRole};
+use crate::types::{NodeId, Rule, Why};
 
 /// How many founders the advice names. With three, two may be replaced before the cluster exists.
 const ADVISED_FOUNDERS: usize = 3;

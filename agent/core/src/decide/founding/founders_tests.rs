@@ -1,9 +1,9 @@
 use crate::config::Settings;
-use crate::core::Phase;
 use crate::decide::tests::{address, alone, claim, hears, record, settings, view};
 use crate::decide::{AnnulRequest, Observed, decide};
 use crate::founding::testing::id;
 use crate::gossip::{Claim, WantedRole};
+use crate::types::Phase;
 
 /// Nodes 1, 2 and 3 found.
 fn listed() -> Settings {

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use crate::config::Settings;
-use crate::core::{Rule, Why};
 use crate::decide::observed::Observed;
 use crate::decide::plan::Act;
 use crate::decide::recover::ResetSeen;
 use crate::founding::NewestBackup;
 use crate::ledger::Data;
+use crate::types::{Rule, Why};
 
 /// How long the store's heartbeat must be silent before an automatic restore. Servers write it every minute.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(300);

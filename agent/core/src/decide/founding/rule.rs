@@ -8,10 +8,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::{Judgement, LiveCheck, Move, Other, Own, Terms};
-use crate::core::zones::Zones;
-use crate::core::{Known, NodeId, Phase, Rule, Why};
 use crate::founding::quorum::{self, Free, Registers};
 use crate::founding::{Accepted, Ballot, Certificate, Proposal, Register};
+use crate::types::zones::Zones;
+use crate::types::{Known, NodeId, Phase, Rule, Why};
 
 /// Judges the founding for a node that knows no certificate and whose own checks (host, ledger, fence) have passed.
 #[must_use]

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use super::{LiveCheck, Move, Other, Own, Terms, api, fenced, founders, judge, restore, trust};
 use crate::config::Settings;
-use crate::core::{CaHash, Known, Phase, Rule, Why};
 use crate::decide::database;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, FAST_TICK, K3sWanted, Plan, WAITING_TICK, commits, store, waits};
 use crate::founding::{Permission, PermissionClaim, Proposal};
 use crate::gossip::Role;
 use crate::ledger::{Data, Record};
+use crate::types::{CaHash, Known, Phase, Rule, Why};
 
 /// The reasons of a founding that waits for more voters.
 const LACKS_VOTERS: [Rule; 3] = [Rule::WaitingForFounders, Rule::WaitingForPromises, Rule::WaitingForVotes];

@@ -1,11 +1,11 @@
 use super::*;
-use crate::core::Known;
 use crate::decide::decide;
 use crate::decide::recover::ResetSeen;
 use crate::decide::tests::{alone, claim, heal_of, hears, record, rule, settings};
 use crate::founding::testing::{ballot, certificate};
 use crate::founding::{NewestBackup, OpenRequest};
 use crate::identity::birth::parse_day;
+use crate::types::Known;
 
 /// Three machines with a token of 17 December that founds for three days, on this day.
 fn group(today: &str) -> (Observed, Settings) {

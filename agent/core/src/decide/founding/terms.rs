@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::core::{CaHash, ClusterId, Known, NodeId, ParametersHash, Phase, Rule, Why};
 use crate::founding::{Accepted, Ballot, Certificate, Permission, Proposal, Register};
+use crate::types::{CaHash, ClusterId, Known, NodeId, ParametersHash, Phase, Rule, Why};
 
 /// What this node has on its own disk. Never taken from gossip.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -10,7 +10,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::config::Settings;
-use crate::core::{NodeId, Phase, Rule, Why};
 use crate::decide::database;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{FAST_TICK, Plan, STEADY_TICK, WAITING_TICK, store, waits};
@@ -18,6 +17,7 @@ use crate::founding::quorum::most_voters;
 use crate::founding::{Annulment, Ballot, Certificate, Proposal, Register};
 use crate::gossip::Claim;
 use crate::ledger::Record;
+use crate::types::{NodeId, Phase, Rule, Why};
 
 /// How long a machine listens before it takes the first certificate that it hears. If others know another one, they are heard by then.
 const LISTEN_PERIOD: Duration = Duration::from_secs(3);

@@ -10,10 +10,10 @@ use super::shape::{surplus, vacancy};
 use super::verdict::{Judged, SPLIT_DELAY, Verdict};
 use super::{NodeSeen, Order, reboot, volumes};
 use crate::config::HealingMode;
-use crate::core::{Datastore, Known, Rule, Why};
 use crate::decide::plan::{Act, Plan, WAITING_TICK};
 use crate::decide::rules::Case;
 use crate::gossip::Ask;
+use crate::types::{Datastore, Known, Rule, Why};
 
 /// How long a fact that needs no grace must have lasted: claims and lists are seconds apart.
 pub const SETTLE_PERIOD: Duration = Duration::from_secs(8);

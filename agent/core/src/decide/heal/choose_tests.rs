@@ -2,11 +2,11 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use super::*;
-use crate::core::{Datastore, Known, MemberSeen, NodeId, NodeReady, ParametersHash, Phase};
 use crate::decide::heal::{Evidence, HealSeen, Held, OwnServer, Reach, Seat};
 use crate::decide::tests::{alone, settings, view};
 use crate::founding::testing::{certificate, id};
 use crate::gossip::{Claim, Fitness, Peer, Role, WantedRole};
+use crate::types::{Datastore, Known, MemberSeen, NodeId, NodeReady, ParametersHash, Phase};
 
 /// A cluster that servers 1, 2 and 3 form, seen by server 1, which holds the Lease. Agents have higher numbers.
 struct World {
@@ -228,7 +228,7 @@ fn a_terminated_or_replaced_machine_needs_no_grace() {
     three.hears(lost.clone(), true);
     assert_eq!(three.says(7), waits("server-silent"), "claims and lists are seconds apart");
     assert_eq!(three.says(8), acts("server-removed", 3));
-    let recovery = crate::core::Recovery {
+    let recovery = crate::types::Recovery {
         number: 1,
         cluster: certificate(1).cluster_id.clone(),
         survivor: id(3),
@@ -450,7 +450,7 @@ fn servers_are_spread_over_zones() {
     // And the Nodes are told, when there is nothing else to do.
     let mut told = zoned(3, 1, &[(4, "b")]);
     let done = [("tier".to_owned(), "work".to_owned())].into();
-    let agent = crate::core::labels::Labelled { name: name(4), server: false, labels: done };
+    let agent = crate::types::labels::Labelled { name: name(4), server: false, labels: done };
     told.seen.labelled = Some(vec![agent]);
     assert_eq!(told.says(10), acts("labels-set", 4));
 }
@@ -624,7 +624,7 @@ fn a_server_that_votes_elsewhere_stops_all_healing() {
 
 #[test]
 fn labels_are_set_when_there_is_nothing_else_to_do() {
-    let agent = crate::core::labels::Labelled { name: name(4), server: false, labels: BTreeMap::new() };
+    let agent = crate::types::labels::Labelled { name: name(4), server: false, labels: BTreeMap::new() };
     let mut world = world(3, 1);
     world.seen.labelled = Some(vec![agent]);
     assert_eq!(world.says(10), acts("labels-set", 4));

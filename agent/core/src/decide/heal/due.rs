@@ -3,10 +3,10 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use crate::core::{NodeId, Rule, Upgrade, Why};
 use crate::decide::observed::Observed;
 use crate::decide::plan::Act;
 use crate::gossip::Role;
+use crate::types::{NodeId, Rule, Upgrade, Why};
 
 /// A restart that is due.
 pub(super) struct Due {

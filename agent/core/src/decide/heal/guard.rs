@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use super::quorum::{self, MemberChange};
 use super::{NodeSeen, Reach, Remedy};
-use crate::core::{Known, MemberSeen, Unread};
+use crate::types::{Known, MemberSeen, Unread};
 
 /// A fact to fetch again before an irreversible step.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -152,7 +152,7 @@ pub fn holds(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::{Datastore, NodeReady};
+    use crate::types::{Datastore, NodeReady};
 
     fn quorum(voters: &[&str], alive: &[&str]) -> Known<Quorum> {
         let member = |name: &&str| MemberSeen {

@@ -9,12 +9,12 @@ use super::quorum::voters;
 use super::remedy::Remedy;
 use super::verdict::Judged;
 use crate::config::Settings;
-use crate::core::zones::Zones;
-use crate::core::{MemberSeen, NodeId, Phase, Why};
 use crate::decide::observed::Observed;
 use crate::decide::view::is_to_be_a_server;
 use crate::founding::Certificate;
 use crate::gossip::{Ask, Claim, Peer, Role, WantedRole};
+use crate::types::zones::Zones;
+use crate::types::{MemberSeen, NodeId, Phase, Why};
 
 /// The server that holds the Lease, once it knows the members and their Nodes.
 #[derive(Clone, Copy)]

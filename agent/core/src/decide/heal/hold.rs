@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::core::Known;
+use crate::types::Known;
 
 /// Longest time for which k3s is off: Kubernetes moves pods away from a silent Node after five minutes.
 const K3S: Duration = Duration::from_secs(150);

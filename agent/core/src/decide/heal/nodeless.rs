@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use crate::core::{Rule, Why};
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan};
 use crate::founding::Certificate;
 use crate::gossip::Role;
+use crate::types::{Rule, Why};
 
 /// How long a server that the quorum needs runs without a Node before k3s is restarted. A few seconds of
 /// outage are then the lesser harm.

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::core::{ClusterId, NodeId, Rule, Why};
 use crate::gossip::Peer;
+use crate::types::{ClusterId, NodeId, Rule, Why};
 
 /// The delay before a notice is followed. Every machine polls its metadata service every ten seconds and
 /// gossips the result.

@@ -8,7 +8,6 @@ use super::quorum::voters;
 use super::verdict::SPLIT_DELAY;
 use super::{NodeSeen, Order, volumes};
 use crate::config::{HealingMode, Settings};
-use crate::core::{Datastore, Known, Phase, Rule, Why};
 use crate::decide::join::give_up;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, STEADY_TICK, commits, discards, waits};
@@ -16,6 +15,7 @@ use crate::decide::rules::{Case, Says};
 use crate::founding::Certificate;
 use crate::gossip::{Ask, Role, WantedRole};
 use crate::ledger::{Data, Record};
+use crate::types::{Datastore, Known, Phase, Rule, Why};
 
 /// An agent that was ordered to become a server.
 pub(in crate::decide) fn was_promoted(case: &Case<'_>) -> Option<Says> {

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::core::{Datastore, MemberSeen, NodeReady};
 use crate::decide::Plan;
 use crate::decide::UnitSeen;
 use crate::decide::heal::{self, HealSeen, Held, Holder, LeaveRequest, NodeSeen, Reach, Remedy};
@@ -12,6 +11,7 @@ use crate::decide::tests::{
 };
 use crate::founding::testing::id;
 use crate::gossip::Claim;
+use crate::types::{Datastore, MemberSeen, NodeReady};
 
 fn listed(n: u8, at: u8) -> MemberSeen {
     MemberSeen {

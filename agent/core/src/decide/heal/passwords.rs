@@ -16,12 +16,12 @@
 use std::collections::BTreeSet;
 
 use super::due::{Due, Patience, just_restarted};
-use crate::core::{Rule, Why};
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan, TokenStep, WAITING_TICK};
 use crate::founding::Certificate;
 use crate::gossip::{Claim, Role};
 use crate::ledger::Data;
+use crate::types::{Rule, Why};
 
 /// Server passwords by their ids. Each has an agent password with it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -142,10 +142,10 @@ mod tests {
 
     use super::*;
     use crate::config::Settings;
-    use crate::core::{Datastore, Known, MemberSeen};
     use crate::decide::decide;
     use crate::decide::tests::{address, certified, heal_of, hears, record, server, settings, view};
     use crate::founding::testing::id;
+    use crate::types::{Datastore, Known, MemberSeen};
 
     /// Node 1 of three servers. `running` has the password of each.
     fn cluster(ours: &Settings, running: [&str; 3], stored: &[&str]) -> Observed {

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use crate::core::{Datastore, MemberSeen};
+use crate::types::{Datastore, MemberSeen};
 
 /// A change of the members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -5,10 +5,10 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::quorum::majority;
-use crate::core::{Datastore, Known, Rule, Why};
 use crate::decide::observed::Observed;
 use crate::founding::Certificate;
 use crate::gossip::{Claim, NoVote, Role};
+use crate::types::{Datastore, Known, Rule, Why};
 
 /// Names the missing servers, how long they have been silent, and what would restore the quorum.
 pub(in crate::decide) fn quorum_lost(seen: &Observed) -> Option<Why> {

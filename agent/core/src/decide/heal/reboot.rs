@@ -15,11 +15,11 @@ use super::due::{Due, Patience, is_barred, server_is_missing};
 use super::healer::{Advice, Healer};
 use super::quorum::voters;
 use super::{HealSeen, NodeSeen, Order, Remedy, Verdict, trial};
-use crate::core::{Phase, Rule, Why, brief};
 use crate::decide::observed::Observed;
 use crate::decide::plan::Act;
 use crate::gossip::{Claim, Role};
 use crate::ledger::Data;
+use crate::types::{Phase, Rule, Why, brief};
 
 /// How long a drained machine may take to go down. Then it gets its pods back.
 const DEADLINE: Duration = Duration::from_secs(600);

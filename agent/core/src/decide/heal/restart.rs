@@ -23,13 +23,13 @@ use super::secrets::keys_change;
 use super::self_upgrade::other_muster;
 use super::trial;
 use super::upgrade::{goes_back, has_given_up, is_back, other_release};
-use crate::core::{Known, Rule, Why, brief};
 use crate::decide::observed::{Binary, Observed};
 use crate::decide::plan::{Act, Plan};
 use crate::decide::ready::lacks_binary;
 use crate::founding::Certificate;
 use crate::gossip::{Claim, Role};
 use crate::ledger::Data;
+use crate::types::{Known, Rule, Why, brief};
 
 /// Why a restart is due, in the order in which people read it.
 const REASONS: &[fn(&Observed, Role) -> Option<Due>] = &[

@@ -7,12 +7,12 @@ use super::{
     HealSeen, Holder, KeysRequest, KeysSeen, NodeSeen, Order, RebootHeld, RebootOrder, Remedy,
     keys_are_rotated,
 };
-use crate::core::{KeyState, KeyStep, Known, MusterProgress, MusterRelease, MusterStage, Phase, Rule};
 use crate::decide::tests::{decide, heal_of, hears, record, server, settings, view};
 use crate::decide::{Act, Observed, UnitSeen};
 use crate::founding::testing::id;
 use crate::gossip::{Claim, KeysClaim, Role};
 use crate::ledger::Data;
+use crate::types::{KeyState, KeyStep, Known, MusterProgress, MusterRelease, MusterStage, Phase, Rule};
 
 type Obstacle = (&'static str, fn(&mut Observed));
 
@@ -186,7 +186,7 @@ fn a_harmful_drop_in_is_neither_applied_nor_advised() {
     heal_of(&mut seen).restart.changed = vec!["10.yaml".into()];
     let now = seen.now;
     heal_of(&mut seen).restart.ready_since = Some(now);
-    seen.host.short.push(crate::core::Why::new(crate::core::Rule::K3sFileContradicts, "", ""));
+    seen.host.short.push(crate::types::Why::new(crate::types::Rule::K3sFileContradicts, "", ""));
     let plan = decide(&seen, &settings(&[]));
     let why = plan.why.iter().find(|why| why.rule == "k3s-settings-changed").unwrap();
     assert!(why.next.starts_with("waits until k3s-file-contradicts is settled"), "{why:?}");

@@ -12,10 +12,10 @@ use serde::{Deserialize, Serialize};
 use super::HealSeen;
 use super::due::{Due, Patience, just_restarted};
 use super::quorum::voters;
-use crate::core::{KeyState, KeyStep, Phase, Rule, Why};
 use crate::decide::observed::Observed;
 use crate::decide::plan::Act;
 use crate::gossip::{KeysClaim, Role};
+use crate::types::{KeyState, KeyStep, Phase, Rule, Why};
 
 /// k3s writes its files first and the datastore second. It would refuse to start after a stop between the two.
 const SAVE_DELAY: Duration = Duration::from_secs(5);

@@ -3,9 +3,9 @@
 use super::super::tests::{healer, node};
 use super::super::{Holder, NodeSeen};
 use super::*;
-use crate::core::Known;
 use crate::decide::tests::{decide, heal_of, hears, rule, server, settings, view};
 use crate::founding::testing::id;
+use crate::types::Known;
 
 fn state(text: &str) -> Option<KeyState> {
     (!text.is_empty()).then(|| KeyState(text.to_owned()))

@@ -7,11 +7,11 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::config::Stage;
-use crate::core::labels::Labelled;
-use crate::core::{KeyState, Known, MusterProgress, NodeId, NodeReady, Upgrade, Why};
 use crate::decide::recover::{FoldRequest, RecoverRequest, ResetSeen};
 use crate::decide::since::Since;
 use crate::k3s::lease::{AUTHORITY_PERIOD, DURATION};
+use crate::types::labels::Labelled;
+use crate::types::{KeyState, Known, MusterProgress, NodeId, NodeReady, Upgrade, Why};
 
 /// Who holds the Lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -173,7 +173,7 @@ pub struct OwnSeen {
     /// The identity that its Node names.
     pub marked: Known<NodeId>,
     /// The end of etcd's log, while its member does not vote.
-    pub log: Option<crate::core::LogEnd>,
+    pub log: Option<crate::types::LogEnd>,
     /// Whether that log lists its member as a voter. Read while it joins and no server answers.
     pub votes_by_log: bool,
     pub wal: Known<()>,

@@ -5,10 +5,10 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use super::due::{Due, Patience, outside_its_slot};
-use crate::core::{MusterProgress, MusterRelease, MusterStage, Rule, Why};
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan};
 use crate::gossip::{Claim, Role};
+use crate::types::{MusterProgress, MusterRelease, MusterStage, Rule, Why};
 
 /// A server is silent while it restarts for its trial. After this time it no longer holds the agents up.
 const TRIAL_SILENCE_LIMIT: Duration = Duration::from_secs(600);

@@ -8,9 +8,9 @@ use super::healer::{Advice, Healer, keeps_place};
 use super::quorum::{self, MemberChange};
 use super::remedy::Remedy;
 use super::verdict::Verdict;
-use crate::core::labels::missing;
-use crate::core::{Rule, Why};
 use crate::gossip::{Claim, Peer, WantedRole};
+use crate::types::labels::missing;
+use crate::types::{Rule, Why};
 
 /// How long there must have been too few servers before an agent is promoted: a list and a claim may be a moment apart.
 pub const VACANCY_DELAY: Duration = Duration::from_secs(2);

@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::{HealSeen, Order};
-use crate::core::{Rule, Why, brief};
 use crate::decide::observed::Observed;
 use crate::gossip::{AgentsWait, Claim, Role, Unwell};
 use crate::k3s::step::Release;
 use crate::ledger::Data;
+use crate::types::{Rule, Why, brief};
 
 /// How long checks must succeed to end a trial. k3s applies a release's manifests only after it is ready.
 const SETTLING_TIME: Duration = Duration::from_secs(15);

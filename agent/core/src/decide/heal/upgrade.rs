@@ -13,7 +13,6 @@ use super::due::{
 };
 use super::quorum::majority;
 use super::quorum::voters;
-use crate::core::{Phase, Rule, Upgrade, Why};
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan, commits};
 use crate::decide::release::{halted, requested};
@@ -22,6 +21,7 @@ use crate::founding::Certificate;
 use crate::gossip::{Claim, Role};
 use crate::k3s::step::Release;
 use crate::ledger::{Data, Record};
+use crate::types::{Phase, Rule, Upgrade, Why};
 
 /// How long a machine may take to be ready and well with another release.
 const READY_WITHIN: Duration = Duration::from_secs(300);

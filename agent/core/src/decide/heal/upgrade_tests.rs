@@ -2,12 +2,12 @@
 
 use super::*;
 use crate::config::Settings;
-use crate::core::Known;
 use crate::decide::heal::tests::healer;
 use crate::decide::heal::{Holder, ReleaseSeen};
 use crate::decide::tests::{decide, heal_of, hears, record, rule, server, settings, view};
 use crate::founding::testing::id;
 use crate::gossip::{Claim, Unwell};
+use crate::types::Known;
 
 const OLD: &str = "v1.36.4+k3s1";
 const NEW: &str = "v1.37.1+k3s1";
@@ -126,7 +126,7 @@ fn with_one_server_a_person_accepts_the_outage() {
     let ours = settings(&[]);
     let mut seen = all_ready(&ours);
     view(&mut seen).peers.clear();
-    let own = |members: &Vec<crate::core::MemberSeen>| members[..1].to_vec();
+    let own = |members: &Vec<crate::types::MemberSeen>| members[..1].to_vec();
     seen.k3s.members = Known::Yes(own(seen.k3s.members.yes().unwrap()));
     assert!(!restarts(&seen, &ours));
     record(&mut seen).upgrade = Some(wanted(&seen, 1, true));

@@ -9,9 +9,9 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::{HealSeen, NodeSeen, Reach, volumes};
-use crate::core::recovery::number;
-use crate::core::{ClusterId, Datastore, Known, MemberSeen, NodeId, NodeReady, Phase};
 use crate::gossip::{Ask, Claim, Peer, Role};
+use crate::types::recovery::number;
+use crate::types::{ClusterId, Datastore, Known, MemberSeen, NodeId, NodeReady, Phase};
 
 /// How long a server must have voted elsewhere before it is called a split and not an old list.
 pub const SPLIT_DELAY: Duration = Duration::from_secs(30);

@@ -6,9 +6,9 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::{HealSeen, NodeSeen, Remedy};
-use crate::core::{NodeId, Rule, Why};
 use crate::decide::observed::Observed;
 use crate::gossip::Peer;
+use crate::types::{NodeId, Rule, Why};
 
 /// How long a server's Node is kept for its volumes: Kubernetes frees them within half a minute, and keeps those of a deleted Node for six.
 pub(super) const VOLUME_RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -78,9 +78,9 @@ pub fn hold_volumes(seen: &Observed) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::{Known, NodeReady};
     use crate::decide::heal::{Held, tests::node};
     use crate::decide::tests::{certified, heal_of, settings};
+    use crate::types::{Known, NodeReady};
 
     fn silent(n: u8, held: Held) -> NodeSeen {
         let ready = Known::Yes(NodeReady::Unheard("NodeStatusUnknown".into()));

@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use crate::config::Settings;
-use crate::core::{Rule, Why};
 use crate::decide::heal::quorum::voters;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, ask_members, discards};
@@ -12,6 +11,7 @@ use crate::decide::rules::{Case, Says};
 use crate::founding::Certificate;
 use crate::gossip::Role;
 use crate::ledger::{Data, Record};
+use crate::types::{Rule, Why};
 
 /// Added to the healer's patience, so that the healer takes its order back first.
 const PATIENCE_MARGIN: Duration = Duration::from_secs(30);

@@ -1,11 +1,11 @@
 //! A machine that was to become a server and cannot.
 
 use super::*;
-use crate::core::Known;
-use crate::core::{Datastore, MemberSeen};
 use crate::decide::tests::{address, certified, heal_of, hears, record, rule, server, settings};
 use crate::decide::{Plan, UnitSeen, decide};
 use crate::ledger::Data;
+use crate::types::Known;
+use crate::types::{Datastore, MemberSeen};
 
 fn listed(node: &str, learner: bool, at: u8) -> MemberSeen {
     MemberSeen { node: node.into(), learner, address: Some(address(at)), datastore: Datastore::Etcd }

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use super::{give_up, removed, roles, server};
-use crate::core::{Datastore, Known, Phase, Rule, Why};
 use crate::decide::plan::{
     Act, FAST_TICK, K3sWanted, Plan, WAITING_TICK, acts, ask_members, commits, discards, waits,
 };
@@ -12,6 +11,7 @@ use crate::decide::rules::{Case, Says, Step, first};
 use crate::decide::{by_hand, database, heal};
 use crate::gossip::Role;
 use crate::ledger::{Data, Record};
+use crate::types::{Datastore, Known, Phase, Rule, Why};
 
 /// The first rule that answers decides. Their order makes it safe.
 const JOINING: &[Step] = &[

@@ -14,10 +14,10 @@ use super::{database, late_disk, member, progress};
 use roles::Choice;
 
 use crate::config::Settings;
-use crate::core::{Datastore, Known, Phase, Rule, Why};
 use crate::founding::Certificate;
 use crate::gossip::{Claim, Role};
 use crate::ledger::{Data, Record};
+use crate::types::{Datastore, Known, Phase, Rule, Why};
 
 pub(super) fn decide(seen: &Observed, settings: &Settings, certificate: &Certificate) -> Plan {
     if let Some(plan) = database::parked(seen) {

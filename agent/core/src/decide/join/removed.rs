@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use crate::core::{Datastore, Known, Phase, Rule, Why};
 use crate::decide::heal::quorum::{majority, voters};
 use crate::decide::heal::quorum_lost;
 use crate::decide::observed::Observed;
@@ -11,6 +10,7 @@ use crate::decide::recover;
 use crate::decide::rules::{Case, Says};
 use crate::founding::Certificate;
 use crate::gossip::{Claim, Role};
+use crate::types::{Datastore, Known, Phase, Rule, Why};
 
 /// How long k3s must say so without a break. The lists that are asked for are up to some seconds old, and a member that was added a
 /// moment ago says the same until etcd has written its name into the list.
@@ -131,6 +131,6 @@ fn by_member_list(case: &Case<'_>, server: &Claim, said: &str, shown_here: bool)
     Says::plan(discards(&seen.record, Rule::Rejoining, reason, then))
 }
 
-fn names(members: &[crate::core::MemberSeen]) -> String {
+fn names(members: &[crate::types::MemberSeen]) -> String {
     members.iter().map(|member| member.node.as_str()).collect::<Vec<_>>().join(", ")
 }

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use super::give_up;
 use crate::config::Settings;
-use crate::core::zones::Zones;
-use crate::core::{Known, MemberSeen, NodeId, Phase, Rule, Why};
 use crate::decide::database;
 use crate::decide::heal::quorum::has_vote;
 use crate::decide::observed::Observed;
 use crate::decide::view::is_to_be_a_server;
 use crate::founding::Certificate;
 use crate::gossip::{Ask, Claim, Role, WantedRole};
+use crate::types::zones::Zones;
+use crate::types::{Known, MemberSeen, NodeId, Phase, Rule, Why};
 
 /// How long the view must be unchanged before the place of a silent first server is given away.
 const PLACE_KEPT: Duration = Duration::from_secs(15);

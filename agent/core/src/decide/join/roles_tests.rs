@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::core::{Datastore, MemberSeen};
 use crate::decide::tests::{address, alone, claim, hears, record, server, settings, view};
 use crate::founding::testing::{certificate, id};
 use crate::gossip::Fitness;
+use crate::types::{Datastore, MemberSeen};
 
 /// What differs from a look at node 2 alone, which serves, a while after the view last changed.
 #[derive(Clone, Copy)]

@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::core::{Known, Phase, Rule, Why};
 use crate::decide::founding::annul;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, FAST_TICK, K3sWanted, acts};
 use crate::decide::rules::{Case, Says};
 use crate::founding::Certificate;
 use crate::gossip::{Claim, Peer, Role};
+use crate::types::{Known, Phase, Rule, Why};
 
 /// How long a server must be gone before k3s is sent to another one.
 const SERVER_GONE_TIMEOUT: Duration = Duration::from_secs(60);

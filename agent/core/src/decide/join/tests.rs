@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::core::{CaHash, ClusterId};
 use crate::decide::heal::LeaveRequest;
 use crate::decide::ready::starting;
 use crate::decide::tests::{address, certified, decide, hears, record, rule, server, settings, view};
 use crate::decide::{Act, Binary, UnitSeen};
 use crate::founding::testing::{ballot, certificate, id};
+use crate::types::{CaHash, ClusterId};
 
 #[test]
 fn a_provisional_cluster_becomes_the_one_only_under_its_founder_and_its_ca() {
@@ -273,7 +273,7 @@ fn a_server_is_a_member_from_its_first_vote_on_and_says_when_it_is_left_alone() 
     seen.k3s.server_unit = Known::Yes(UnitSeen::Active);
     (seen.k3s.server_data, seen.k3s.disk_ca) = (Known::Yes(()), Known::Yes(born.ca_hash.clone()));
     (seen.k3s.voter, seen.k3s.api, seen.k3s.ready) = (Known::Yes(true), Known::Yes(true), Known::Yes(false));
-    let listed = |n: u8| crate::core::MemberSeen {
+    let listed = |n: u8| crate::types::MemberSeen {
         node: format!("node{n}"),
         learner: false,
         address: Some(address(n)),

@@ -3,8 +3,6 @@
 use std::sync::Arc;
 
 use super::EXPIRES;
-use crate::core::recovery::number;
-use crate::core::{Known, Phase, Rule, Why};
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, FAST_TICK, WAITING_TICK, acts, ask_members, commits};
 use crate::decide::rules::Says;
@@ -12,6 +10,8 @@ use crate::decide::view::is_server;
 use crate::founding::{Annulment, Certificate};
 use crate::gossip::Claim;
 use crate::ledger::{Data, Fold, Record};
+use crate::types::recovery::number;
+use crate::types::{Known, Phase, Rule, Why};
 
 /// What `muster fold` asked for: a plan, or why it is not done.
 pub(in crate::decide) fn decide(seen: &Observed, certificate: &Certificate) -> Option<Says> {

@@ -7,8 +7,6 @@
 use std::cmp::Reverse;
 
 use super::ResetSeen;
-use crate::core::recovery::number;
-use crate::core::{Known, Phase, Recovery, Rule, Why};
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Plan, STEADY_TICK, WAITING_TICK, commits, waits};
 use crate::decide::rules::Says;
@@ -17,6 +15,8 @@ use crate::founding::Certificate;
 use crate::gossip::recovery_signature::is_signed;
 use crate::gossip::{Claim, Role};
 use crate::ledger::{Data, Record, RecoveryStep};
+use crate::types::recovery::number;
+use crate::types::{Known, Phase, Recovery, Rule, Why};
 
 /// A higher number must be forged. Adopting it could leave no number for a real decision.
 const MAX_RECOVERY_NUMBER: u64 = 1 << 32;

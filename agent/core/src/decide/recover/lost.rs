@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::core::LogEnd;
 use crate::decide::heal::quorum::majority;
+use crate::types::LogEnd;
 
 /// What `muster recover` left for the agent. What a later version adds to it is ignored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

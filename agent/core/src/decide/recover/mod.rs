@@ -24,11 +24,11 @@ pub use lost::{FoldRequest, Outlook, RecoverRequest, ResetSeen};
 use lost::{Lost, NotLost, Witness, lost, moved, newest};
 
 use crate::config::Settings;
-use crate::core::recovery::{REASON, number};
-use crate::core::{Known, Phase, Recovery, Rule, Why};
 use crate::founding::Certificate;
 use crate::gossip::{Claim, NoVote, Role};
 use crate::ledger::{Data, Record, RecoveryStep};
+use crate::types::recovery::{REASON, number};
+use crate::types::{Known, Phase, Recovery, Rule, Why};
 
 /// How long the agent must listen before it considers a machine silent.
 const LISTEN_PERIOD: Duration = Duration::from_secs(15);

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::{LISTEN_PERIOD, ResetSeen};
-use crate::core::{Known, Phase, Rule, Why};
 use crate::decide::observed::{Observed, UnitSeen};
 use crate::decide::plan::{Act, FAST_TICK, K3sWanted, Plan, STEADY_TICK, WAITING_TICK, acts, commits, waits};
 use crate::decide::rules::Says;
 use crate::founding::Certificate;
 use crate::gossip::{Claim, Role};
 use crate::ledger::{Data, Record, RecoveryStep};
+use crate::types::{Known, Phase, Rule, Why};
 
 /// How soon a reset that failed is tried again.
 const RESET_RETRY_DELAY: Duration = Duration::from_secs(30);

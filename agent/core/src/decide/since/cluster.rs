@@ -4,8 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::{follow, lasts};
-use crate::core::recovery::number;
-use crate::core::{Known, NodeId};
 use crate::decide::heal::quorum::voters;
 use crate::decide::heal::{
     HealSeen, LeaveRequest, Order, OwnServer, RebootOrder, Verdict, is_tried, judge, keeps_place,
@@ -14,6 +12,8 @@ use crate::decide::heal::{
 use crate::decide::observed::Observed;
 use crate::gossip::Peer;
 use crate::ledger::Data;
+use crate::types::recovery::number;
+use crate::types::{Known, NodeId};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Since {

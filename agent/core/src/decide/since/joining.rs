@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::lasts;
-use crate::core::{Known, NodeId};
 use crate::decide::observed::{K3sSeen, UnitSeen, Watch};
 use crate::founding::Ballot;
 use crate::gossip::{PeerView, Role};
 use crate::ledger::{Data, Record};
+use crate::types::{Known, NodeId};
 
 /// Follows the view from tick to tick.
 #[derive(Debug, Clone, Default)]

@@ -4,10 +4,10 @@ use std::mem::{Discriminant, discriminant};
 use std::time::Duration;
 
 use super::lasts;
-use crate::core::Known;
 use crate::decide::observed::{Binary, K3sSeen, Watch};
 use crate::gossip::PeerView;
 use crate::ledger::{Data, Record};
+use crate::types::Known;
 
 /// The facts of the previous tick.
 #[derive(Debug, Clone, Default)]

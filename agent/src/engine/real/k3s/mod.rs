@@ -15,7 +15,6 @@ use super::fetch::Fetch;
 use super::images::Images;
 use super::pods;
 use crate::config::{K3sSettings, Settings};
-use crate::core::{Known, Rule, Why};
 use crate::decide::heal::{KeysSeen, RENEW_BEFORE, ReleaseSeen};
 use crate::decide::release::{OwnRelease, choose, requested};
 use crate::edge::http::Http;
@@ -37,6 +36,7 @@ use crate::k3s::started::Started;
 use crate::k3s::step::Release;
 use crate::k3s::{K3sRole, Paths, data_mounts, encryption, foreign_service, key_file, own, unsettled};
 use crate::ledger::{Data, Record};
+use crate::types::{Known, Rule, Why};
 
 pub(super) use seen::member;
 

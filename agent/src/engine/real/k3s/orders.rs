@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use super::K3s;
-use crate::core::{KeyStep, Known, chain};
 use crate::edge::http::Http;
 use crate::edge::systemd::InitError;
 use crate::edge::{clock, fs};
@@ -13,6 +12,7 @@ use crate::k3s::fetch::{AskVersion, RunBinary};
 use crate::k3s::spec::K3sSpec;
 use crate::k3s::{K3sRole, foreign_service, kept, loopback, own, place, render};
 use crate::profile::LOGIND_FILE;
+use crate::types::{KeyStep, Known, chain};
 
 /// How long k3s may take to stop; its own unit allows 90 s.
 const STOP_TIMEOUT: Duration = Duration::from_secs(95);

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::K3s;
-use crate::core::Known;
 use crate::decide::TokenStep;
 use crate::decide::heal::passwords::PasswordsSeen;
 use crate::edge::clock;
@@ -13,6 +12,7 @@ use crate::engine::Outcome;
 use crate::k3s::bootstrap;
 use crate::k3s::etcd::EtcdApi;
 use crate::k3s::spec::Passwords;
+use crate::types::Known;
 
 /// The pause between two readings during a change. etcd writes its database file every 100 ms, and k3s reads that
 /// file at its start. So an entry that two readings have shown outlasts a power cut.

@@ -5,13 +5,13 @@ use std::path::Path;
 
 use super::K3s;
 use crate::config::K3sSettings;
-use crate::core::{CaHash, Known, Rule, Why, chain};
 use crate::edge::fs;
 use crate::k3s::held::{self, FlagValues};
 use crate::k3s::permanent::Permanent;
 use crate::k3s::probe::ca_of_servers;
 use crate::k3s::{CaBundle, K3sRole, TokenFile};
 use crate::ledger::{Data, Record};
+use crate::types::{CaHash, Known, Rule, Why, chain};
 
 impl K3s {
     /// Learns from the last probe and from the CAs of other servers.

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use super::K3s;
-use crate::core::{Datastore, Known, MemberSeen, Rule, Why, url_host};
 use crate::decide::gate::may_start;
 use crate::decide::{Binary, HostSeen, K3sSeen, UnitSeen};
 use crate::edge::systemd::UnitState;
@@ -14,6 +13,7 @@ use crate::k3s::kube::NodeInfo;
 use crate::k3s::logtext::JournalFinding;
 use crate::k3s::probe::gate_facts;
 use crate::ledger::{Data, Record};
+use crate::types::{Datastore, Known, MemberSeen, Rule, Why, url_host};
 
 impl K3s {
     pub(crate) fn seen(&mut self, now: Duration, record: &Record) -> K3sSeen {
@@ -245,8 +245,8 @@ fn reason(finding: &JournalFinding) -> Why {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::NodeReady;
     use crate::k3s::probe::server;
+    use crate::types::NodeReady;
 
     fn node(address: &str) -> NodeInfo {
         NodeInfo {

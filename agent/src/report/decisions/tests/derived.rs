@@ -1,7 +1,6 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-use crate::core::{NodeId, Phase, Rule, Why};
 use crate::decide::{Act, Plan};
 use crate::engine::{Outcome, Report};
 use crate::founding::testing::{ballot, certificate, id};
@@ -10,6 +9,7 @@ use crate::gossip::Role;
 use crate::ledger::{Data, Record, Remembered};
 use crate::report::decisions::derive::{DecisionFilter, of_record, of_start};
 use crate::report::decisions::{Decision, Kind};
+use crate::types::{NodeId, Phase, Rule, Why};
 
 fn own() -> NodeId {
     id(1)

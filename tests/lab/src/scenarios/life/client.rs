@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use muster::core::{Secret, lock};
 use muster::edge::http::{ClientCertificate, Credentials, Http, HttpRequest, HttpResponse, Trust, WriteMode};
+use muster::types::{Secret, lock};
 use serde_json::{Value, json};
 
 use super::verdict::{Listing, Observation, ServerView, Writes};

@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
-use muster::core::lock;
+use muster::types::lock;
 use serde_json::json;
 
 use self::client::Client;

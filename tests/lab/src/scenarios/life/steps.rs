@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use muster::core::lock;
+use muster::types::lock;
 use serde_json::Value;
 
 use super::client::{WEB_PODS, budget};

@@ -5,10 +5,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::core::{CaHash, ClusterId, Known, Phase};
 use crate::decide::founding::{Judgement, LiveCheck, Move, Other, Own, Terms, judge};
 use crate::founding::testing::{ballot, certificate, id};
 use crate::founding::{Accepted, Ballot, Certificate, Parameters, Permission, Proposal, Register};
+use crate::types::{CaHash, ClusterId, Known, Phase};
 
 /// What addresses serve; whatever is not named was not asked.
 #[derive(Default)]

@@ -4,9 +4,9 @@ use std::cmp::Reverse;
 
 use super::checker::Violation;
 use super::world::{Rules, World};
-use crate::core::{CaHash, ClusterId, Phase, Why};
 use crate::decide::founding::{Judgement, LiveCheck, Move, Other, Own, Terms, judge};
 use crate::founding::{Accepted, Certificate, Proposal};
+use crate::types::{CaHash, ClusterId, Phase, Why};
 
 const HISTORIES: u64 = 5_000;
 

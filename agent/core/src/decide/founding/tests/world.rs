@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::checker::{Checker, Violation};
-use crate::core::{CaHash, ClusterId, Known, NodeId, ParametersHash};
 use crate::decide::founding::{Judgement, LiveCheck, Move, Other, Own, Terms, judge};
 use crate::founding::testing::id;
 use crate::founding::{Ballot, Certificate, Parameters, Permission, Proposal, Register};
+use crate::types::{CaHash, ClusterId, Known, NodeId, ParametersHash};
 
 pub(super) const SETTLE: u64 = 2;
 pub(super) const PATIENCE: u64 = 8;
