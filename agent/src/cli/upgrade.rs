@@ -165,7 +165,8 @@ fn k3s_step(machine: &StatusPeer, release: &str) -> Step {
 }
 
 fn k3s_progress(status: &Status, release: &str) -> Progress {
-    const REFUSALS: [Rule; 3] = [Rule::K3sUpgradeRefused, Rule::K3sUpgradeHalted, Rule::K3sUnavailable];
+    const REFUSALS: [Rule; 4] =
+        [Rule::K3sUpgradeRefused, Rule::K3sUpgradeHalted, Rule::K3sUnavailable, Rule::K3sImagesMissing];
     let steps: Vec<Step> = awaited_machines(status).iter().map(|one| k3s_step(one, release)).collect();
     let ending = if steps.iter().all(|step| step.stage == Stage::Done) {
         Some(
@@ -175,7 +176,7 @@ fn k3s_progress(status: &Status, release: &str) -> Progress {
     } else {
         Ending::if_refused(status, &REFUSALS, None)
     };
-    let waits = status.why.iter().filter(|why| why.rule == Rule::K3sUpgrade);
+    let waits = status.why.iter().filter(|why| why.is_any(&[Rule::K3sUpgrade, Rule::MachineUnwell]));
     Progress {
         steps,
         notes: waits.map(|why| format!("{}: {}", status.node.name, why.next)).collect(),

@@ -5,8 +5,13 @@ use crate::gossip::RefusalClaim;
 use crate::types::{Rule, Why, brief};
 
 /// The rules by which a machine does not do what a command asked for. Their texts count no seconds, so the claim stays the same.
-const REFUSALS: [Rule; 4] =
-    [Rule::LeaveRefused, Rule::K3sUpgradeRefused, Rule::K3sUpgradeHalted, Rule::K3sUnavailable];
+const REFUSALS: [Rule; 5] = [
+    Rule::LeaveRefused,
+    Rule::K3sUpgradeRefused,
+    Rule::K3sUpgradeHalted,
+    Rule::K3sUnavailable,
+    Rule::K3sImagesMissing,
+];
 
 /// What this machine refused in a tick. `host` has the problems that block nothing.
 #[must_use]
