@@ -51,6 +51,7 @@ muster_join() (
     room=$(mktemp -d /var/lib/muster-invite.XXXXXX)
     trap 'rm -rf "$room"' EXIT
     program=$room/muster
+    echo "Downloading Muster from $host" >&2
     download >"$program" ||
       fail "cannot download Muster from $host. Nothing was changed. Open TCP port $port there, or make a new invitation on a running server"
     [ "$(sha256sum <"$program" | cut -d ' ' -f 1)" = "$sum" ] ||
