@@ -110,6 +110,12 @@ mod tests {
     use crate::scene::Scene;
 
     #[test]
+    fn a_spare_whose_place_is_taken_stays_an_agent() {
+        let history = run(Script { kind: Kind::Healing, tell: true, ..Script::of(2309) });
+        assert!(history.violation.is_none() && !history.stuck, "{:#?}", history.story);
+    }
+
+    #[test]
     fn neither_a_stop_by_hand_nor_a_late_disk_costs_a_server() {
         for (scene, rule) in [(Scene::StoppedByHand, "k3s-stopped"), (Scene::DiskLate, "mount-missing")] {
             for seed in 1..=6 {

@@ -24,6 +24,10 @@ pub(in crate::decide) fn was_promoted(case: &Case<'_>) -> Option<Says> {
     {
         return None;
     }
+    // Another machine has taken the place. The healer withdraws the order.
+    if seen.other_servers().filter(|claim| claim.voter == Some(true)).count() >= settings.servers {
+        return None;
+    }
     if let Some(why) = give_up::unfit(seen) {
         let detail = format!("this machine was told to become a server, and cannot be one: {}", why.detail);
         let next = "another machine is tried soon";

@@ -9,10 +9,14 @@ use crate::gossip::PeerView;
 use crate::ledger::{Data, Record};
 use crate::types::Known;
 
+/// A machine that is Ready for less than this has not ended a series of failed joins.
+const SETTLE_PERIOD: Duration = Duration::from_secs(60);
+
 /// The facts of the previous tick.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Progress {
     discarded: Option<u64>,
+    ready_since: Option<Duration>,
     /// The state of the data, and whether another server serves. A change of either begins a new wait.
     stage: Option<(Discriminant<Data>, bool)>,
 }
@@ -32,7 +36,9 @@ impl Progress {
         }
         let ready = k3s.ready == Known::Yes(true) && k3s.voter != Known::Yes(false);
         let joins = record.certificate.is_some() && !ready;
-        if !joins {
+        lasts(&mut self.ready_since, now, ready);
+        if record.certificate.is_none() || self.ready_since.is_some_and(|since| now >= since + SETTLE_PERIOD)
+        {
             watch.failed_joins = 0;
         }
         let stage = (discriminant(&record.data), view.live().any(|claim| claim.serves()));
@@ -68,8 +74,14 @@ mod tests {
     }
 
     #[test]
-    fn being_ready_is_progress() {
+    fn a_moment_of_being_ready_ends_the_wait_but_not_the_series() {
         let watch = watched(&[(0, false), (1, false), (1, true), (1, false), (1, false)]);
-        assert_eq!((watch.failed_joins, watch.stalled_since), (0, Some(Duration::from_secs(3))));
+        assert_eq!((watch.failed_joins, watch.stalled_since), (1, Some(Duration::from_secs(3))));
+    }
+
+    #[test]
+    fn a_minute_of_being_ready_ends_the_series() {
+        let ticks = [[(0, false), (1, false)].as_slice(), &[(1, true); 61]].concat();
+        assert_eq!(watched(&ticks).failed_joins, 0);
     }
 }
