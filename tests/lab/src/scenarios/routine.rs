@@ -11,7 +11,7 @@ use crate::host::Host;
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("routine-move-data", "k3s is stopped by hand, its data moves to a disk that mounts late, and the server loses nothing", move_data).stand_in_only(super::DATA_MOUNT),
-    Scenario::new("routine-data-replaced", "the data is replaced under a running k3s: Muster reports it, and the manual's way out loses no write", data_replaced).long(),
+    Scenario::new("routine-data-replaced", "the data is replaced under a running k3s: Muster reports it, and on a real k3s the manual's way out loses no write", data_replaced).long(),
     Scenario::new("routine-restore-name", "a renamed host keeps its Node through a restore", restore_name).long(),
     Scenario::new("routine-installer", "k3s's installer leaves a server unit on a worker: it is named, and the worker serves", installer).long(),
     Scenario::new("routine-taints", "a promoted worker gets the taints of a server", taints).long(),
@@ -93,6 +93,10 @@ fn data_replaced(ctx: &mut Context) -> Result<()> {
     write(one, "after-the-move")?;
     ctx.says(one, "data-replaced", 30)?;
     ensure!(one.shell("muster health --all").is_err(), "the server is called well");
+    // The stand-in's older etcd reads a snapshot from the path, where the stale copy now is.
+    if !ctx.binaries.real {
+        return Ok(());
+    }
     one.shell("muster backup now")?;
     restore(ctx, one)?;
     ensure!(has(one, "after-the-move"), "the write after the move is lost");
