@@ -21,7 +21,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "secrets-repair",
         "servers that each made a key of their own ask for a person, and muster secrets repair loses no Secret",
         repair,
-    ),
+    ).long(),
 ];
 
 const DROP_IN: &str = "/etc/rancher/k3s/config.yaml.d/50-secrets.yaml";
@@ -120,7 +120,8 @@ fn repair(ctx: &mut Context) -> Result<()> {
         let done = run(server)?;
         ensure!(done.success(), "{}{}", done.stdout, done.stderr);
     }
-    all_read(&lab.hosts, &names)?;
+    // The servers already restart for their first common key.
+    ctx.until("every server reads every Secret", 60, || Ok(all_read(&lab.hosts, &names).ok()))?;
     ctx.until("every server has the one key", 600, || Ok(have_one_key(&lab.hosts).then_some(())))?;
     ctx.formed(&lab, &lab.hosts, 3, 90)?;
     all_read(&lab.hosts, &names)

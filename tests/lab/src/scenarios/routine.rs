@@ -135,7 +135,11 @@ fn installer(ctx: &mut Context) -> Result<()> {
 }
 
 fn taints(ctx: &mut Context) -> Result<()> {
-    let tainted = "[k3s.server-config]\nnode-taint = [\"dedicated=servers:NoSchedule\"]\n";
+    // This table replaces the lab's own.
+    let kubelet = serde_json::json!(ctx.conf().kubelet_args);
+    let tainted = format!(
+        "[k3s.server-config]\nnode-taint = [\"dedicated=servers:NoSchedule\"]\nkubelet-arg = {kubelet}\n"
+    );
     let lab = ctx.cluster().servers(3).agents(1).file("/etc/muster/conf.d/90-taint.toml", tainted).up()?;
     let (servers, worker): (Vec<&Host>, Vec<&Host>) =
         lab.hosts.iter().partition(|host| host.shell("systemctl is-active k3s").is_ok());
