@@ -322,5 +322,4 @@ fn hash(text: &str) -> [u8; 32] {
 }
 
 #[cfg(test)]
-#[path = "knowledge_tests.rs"]
 mod tests;

@@ -194,7 +194,6 @@ impl<K: Copy + Eq + std::hash::Hash> Reassembly<K> {
 }
 
 #[cfg(any(test, feature = "fuzz"))]
-#[path = "reassembly_fuzz.rs"]
 pub(super) mod fuzz;
 
 #[cfg(test)]

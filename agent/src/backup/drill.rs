@@ -18,12 +18,13 @@ use crate::config::Settings;
 use crate::edge::http::Http;
 use crate::edge::systemd::{Init, InitKind};
 use crate::edge::{clock, fs};
-use crate::k3s::bootstrap;
+use crate::k3s::config::place;
+use crate::k3s::config::render::{UNSET, WantedFile, unit_path};
+use crate::k3s::config::spec::SUPERVISOR_PORT;
+use crate::k3s::etcd::bootstrap;
 use crate::k3s::kube::KubeApi;
 use crate::k3s::passwords::PasswordHistory;
-use crate::k3s::render::{UNSET, WantedFile, unit_path};
-use crate::k3s::spec::SUPERVISOR_PORT;
-use crate::k3s::{K3sRole, Paths, loopback, place};
+use crate::k3s::{K3sRole, Paths, loopback};
 use crate::types::{Known, Secret};
 
 /// Name of the service. It must not begin with `k3s`, or k3s's own scripts would treat it as theirs.

@@ -15,10 +15,10 @@ use std::time::Duration;
 use hyper::{Method, Request, Response, StatusCode};
 
 use super::BackupDir;
-use crate::edge::challenge::{self, Challenges};
 use crate::edge::clock;
+use crate::edge::http::challenge::{self, Challenges};
+use crate::edge::http::serve::{Body, Handler, now};
 use crate::edge::http::{Credentials, Http, HttpRequest, Trust};
-use crate::edge::serve::{Body, Handler, now};
 use crate::identity::BackupKey;
 
 /// Where they are.
@@ -105,7 +105,7 @@ mod tests {
     use super::super::{dir::proven, rule};
     use super::*;
     use crate::edge::fs;
-    use crate::edge::serve::HttpServer;
+    use crate::edge::http::serve::HttpServer;
 
     #[tokio::test]
     async fn a_machine_with_the_token_gets_the_backup_and_nobody_else() {

@@ -13,7 +13,7 @@ use ring::digest::{Context, SHA256};
 
 use super::bolt::{Bolt, BoltError, Writer};
 use crate::edge::fs::{self, FsError};
-use crate::k3s::bootstrap::{self, Entries};
+use crate::k3s::etcd::bootstrap::{self, Entries};
 
 /// Length of the checksum at the end.
 const SUM: u64 = 32;

@@ -21,9 +21,9 @@ use super::rule;
 use crate::config::{CloudKind, CloudSettings, Settings, StoreSettings, TokenText, is_variable, read_token};
 use crate::discovery::cloud::aws_role;
 use crate::edge::fs;
-pub use crate::edge::s3::StoreError;
-use crate::edge::s3::{AccessKey, Bucket, KeyProvider, PutResult, WriteIf, failed};
-use crate::edge::web::Web;
+pub use crate::edge::http::s3::StoreError;
+use crate::edge::http::s3::{AccessKey, Bucket, KeyProvider, PutResult, WriteIf, failed};
+use crate::edge::http::web::Web;
 use crate::identity::BackupKey;
 use crate::types::{ClusterId, Known, Secret};
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use hyper::{Method, Request, Response, StatusCode};
 
 use crate::edge::clock;
-use crate::edge::serve::Body;
+use crate::edge::http::serve::Body;
 use crate::types::lock;
 
 const PATH: &str = "/ready";

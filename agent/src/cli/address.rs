@@ -12,7 +12,7 @@ use super::{DONE, runtime, settings, status};
 use crate::balance::config::haproxy;
 use crate::config::Flags;
 use crate::edge::http::{Credentials, Http, HttpRequest, Trust};
-use crate::engine::real::programs::is_elsewhere;
+use crate::engine::address::programs::is_elsewhere;
 use crate::gossip::Role;
 use crate::report::Status;
 

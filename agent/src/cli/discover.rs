@@ -7,7 +7,7 @@ use anyhow::Context;
 use super::{DONE, WAITING, print_json, runtime, settings};
 use crate::config::Flags;
 use crate::discovery::{self, SourceInputs};
-use crate::engine::real::start::{gossip_keys, node_address};
+use crate::engine::start::{gossip_keys, node_address};
 use crate::gossip::Prober;
 use crate::ledger;
 

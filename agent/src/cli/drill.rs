@@ -10,7 +10,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use before::hindered;
 
-use super::cluster::check_cluster;
+use super::status::cluster::check_cluster;
 use super::{DONE, FAILED, backup, print_json, runtime, settings_here, state_dir};
 use crate::config::{Flags, Settings};
 use crate::decide::heal::{Hold, Off};
@@ -19,9 +19,9 @@ use crate::edge::http::Http;
 use crate::edge::{clock, exec, fs, systemd};
 use crate::engine::requests;
 use crate::gossip::Role;
+use crate::k3s::config::spec::server_url;
 use crate::k3s::kube::KubeApi;
 use crate::k3s::lease::FLOATING;
-use crate::k3s::spec::server_url;
 use crate::k3s::{K3sRole, Paths};
 use crate::report::Status;
 use crate::types::{Known, Phase, Rule};

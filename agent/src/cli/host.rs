@@ -7,14 +7,14 @@ use anyhow::{anyhow, bail};
 
 use super::{AGENT_ONLY, DONE, FAILED, NEITHER, print_json, runtime};
 use crate::config::{ConfigError, ConfigErrors, Env, Flags, Settings, load, load_without_token};
-use crate::edge::floating::{NetworkCard, address_in_use};
+use crate::edge::address::floating::{NetworkCard, address_in_use};
 use crate::edge::http::Http;
-use crate::edge::netif::AddressError;
-use crate::engine::real::start::node_address;
+use crate::edge::net::netif::AddressError;
+use crate::engine::start::node_address;
 use crate::host::{
     self, Fit, HostFacts, HostWanted, LocalMachine, Prepared, ProbeTarget, Scope, StepReport, Tree,
 };
-use crate::k3s::spec::server_url;
+use crate::k3s::config::spec::server_url;
 use crate::k3s::supervisor::SupervisorApi;
 use crate::ledger::{self, Data};
 use crate::report::discarded;

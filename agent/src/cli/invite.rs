@@ -15,7 +15,7 @@ use super::up::METADATA_UNIT;
 use super::{DONE, FAILED, output, settings};
 use crate::config::{Env, ExplicitSetting, Flags, explicit_settings};
 use crate::edge::fs;
-use crate::engine::real::self_upgrade::store;
+use crate::engine::upgrade::self_upgrade::store;
 use crate::gossip::Role;
 use crate::types::Secret;
 

@@ -5,51 +5,25 @@ mod output;
 
 mod address;
 mod args;
-mod arrival;
 mod backup;
-mod boot;
-mod cluster;
 mod config;
-mod destroyed;
-mod discarded;
 mod discover;
 mod drill;
-mod explain;
-mod follow;
 mod founding;
-mod gate;
-mod heal;
-mod health;
-mod help;
 mod host;
 mod image;
-mod installed;
 mod invite;
-mod kept;
 mod kubeconfig;
-mod log;
-mod metrics;
-mod open;
-#[cfg(test)]
-mod page;
-mod parked;
 mod recover;
-mod redact;
 mod remove;
-mod reset;
-mod restore;
 mod rollout;
-mod rotate;
-mod rotate_passwords;
-mod run;
-mod screen;
 mod secrets;
-mod self_upgrade;
+mod service;
 mod status;
 mod support;
-mod trial;
+mod terminal;
+mod token;
 mod uninstall;
-mod unknown;
 mod up;
 mod upgrade;
 
@@ -91,7 +65,8 @@ pub fn command() -> clap::Command {
         let more = "All others join it. Or a number: how many machines must agree. Same on all machines.";
         arg.hide_short_help(false).help(HELP).long_help(format!("{HELP}. {more}"))
     };
-    let command = help::grouped(with_texts(<Cli as clap::CommandFactory>::command()).mut_args(founders));
+    let command =
+        args::help::grouped(with_texts(<Cli as clap::CommandFactory>::command()).mut_args(founders));
     let settings: Vec<clap::Arg> = command
         .get_arguments()
         .filter(|arg| arg.is_global_set() && arg.get_long() != Some("output"))
@@ -115,7 +90,7 @@ fn with_settings(command: clap::Command, settings: &[clap::Arg]) -> clap::Comman
 
 /// The command line of this process; or the exit code of one that is wrong, or asks for help alone.
 fn parsed() -> Result<Cli, ExitCode> {
-    let matches = command().try_get_matches().map_err(|error| match unknown::instead(&error) {
+    let matches = command().try_get_matches().map_err(|error| match args::unknown::instead(&error) {
         Some(instead) => {
             eprintln!("muster: {instead}");
             ExitCode::from(USAGE)
@@ -165,29 +140,31 @@ pub fn main() -> ExitCode {
         sigpipe::reset();
     }
     let code = match cli.command {
-        Command::Run => run::run(&flags),
+        Command::Run => service::run::run(&flags),
         Command::Up(detail) => up::up(&flags, detail),
         Command::Plan(args) => host::plan(&flags, &args.root, json),
         Command::Apply(args) => host::apply(&flags, &args.root, json),
         Command::Revert { host: args, yes } => host::revert(&flags, &args.root, yes, json),
         Command::Doctor { peers, verbose } => host::doctor(&flags, &peers, verbose, json),
         Command::Status(args) => status::status(&flags, args, json),
-        Command::Why { explain: Some(Some(rule)) } => explain::explain(&rule, json),
-        Command::Why { explain: Some(None) } => explain::all(json),
+        Command::Why { explain: Some(Some(rule)) } => status::explain::explain(&rule, json),
+        Command::Why { explain: Some(None) } => status::explain::all(json),
         Command::Why { explain: None } => status::why(&flags, json),
-        Command::Leave { on_poweroff: true, .. } => heal::leave_on_poweroff(&flags),
-        Command::Leave { reason, yes, cancel, wait, .. } => heal::leave(&flags, &reason, yes, cancel, wait),
+        Command::Leave { on_poweroff: true, .. } => remove::leave::leave_on_poweroff(&flags),
+        Command::Leave { reason, yes, cancel, wait, .. } => {
+            remove::leave::leave(&flags, &reason, yes, cancel, wait)
+        }
         Command::Invite(args) => invite::invite(&flags, args),
         Command::Remove(args) => remove::remove(&flags, &args),
         Command::Uninstall(args) => uninstall::uninstall(&flags, args),
         Command::Support(args) => support::support(&flags, args, json),
-        Command::Log(args) => log::log(&flags, &args, json),
-        Command::Discarded(args) => discarded::discarded(&flags, args, json),
+        Command::Log(args) => status::log::log(&flags, &args, json),
+        Command::Discarded(args) => remove::discarded::discarded(&flags, args, json),
         Command::Discover => discover::discover(&flags, json),
-        Command::Health { all: true, .. } => cluster::cluster(&flags, json),
+        Command::Health { all: true, .. } => status::cluster::cluster(&flags, json),
         Command::Health { ready, wait, .. } => {
             let wait = wait.map(std::time::Duration::from_secs);
-            health::health(&flags, health::HealthQuery { ready, wait }, json)
+            status::health::health(&flags, status::health::HealthQuery { ready, wait }, json)
         }
         Command::Recover { survivor, destroyed, although_they_may_return, reason, from, yes, wait } => {
             let may_return = although_they_may_return;
@@ -196,9 +173,9 @@ pub fn main() -> ExitCode {
                 args::RecoverArgs { survivor, destroyed, may_return, reason, yes, from, wait },
             )
         }
-        Command::Reset { args, wait } => match reset::reset(&flags, args) {
+        Command::Reset { args, wait } => match remove::reset::reset(&flags, args) {
             Ok(DONE) if wait.is_wanted() && status::read(&flags).is_ok() => {
-                arrival::follow_until_ready(&flags)
+                up::arrival::follow_until_ready(&flags)
             }
             other => other,
         },
@@ -207,7 +184,9 @@ pub fn main() -> ExitCode {
         Command::Upgrade { command } => upgrade::upgrade(&flags, command, json),
         Command::Fold { into, yes } => recover::fold(&flags, &into, yes),
         Command::Founding(FoundingCommand::Show) => founding::show(&flags, json),
-        Command::Founding(FoundingCommand::Open { reason, yes }) => open::open(&flags, &reason, yes),
+        Command::Founding(FoundingCommand::Open { reason, yes }) => {
+            founding::open::open(&flags, &reason, yes)
+        }
         Command::Founding(FoundingCommand::Annul { reason, destroyed, yes }) => {
             founding::annul(&flags, &reason, destroyed, yes)
         }
@@ -215,17 +194,17 @@ pub fn main() -> ExitCode {
         Command::Config(ConfigCommand::Check) => config::check(&flags, json),
         Command::Token(TokenCommand::New { founds_for }) => config::new_token(founds_for, json),
         Command::Token(TokenCommand::Worker) => config::worker_token(&flags, json),
-        Command::Token(TokenCommand::Rotate(args)) => rotate::rotate(&flags, args, json),
+        Command::Token(TokenCommand::Rotate(args)) => token::rotate(&flags, args, json),
         Command::Secrets(command) => secrets::secrets(&flags, command),
-        Command::Token(TokenCommand::Show) => rotate::show(&flags, json),
+        Command::Token(TokenCommand::Show) => token::show(&flags, json),
         Command::Kubeconfig(args) => kubeconfig::kubeconfig(&flags, &args),
         Command::Address(command) => address::address(&flags, &command),
-        Command::Metrics(command) => metrics::metrics(&flags, command),
-        Command::Gate { role, k3s_data_dir } => gate::gate(&flags, role, k3s_data_dir),
+        Command::Metrics(command) => status::metrics::metrics(&flags, command),
+        Command::Gate { role, k3s_data_dir } => service::gate::gate(&flags, role, k3s_data_dir),
         Command::Clock => host::clock(),
         Command::Image(ImageCommand::Seal { image, this_machine }) => image::seal(&image, this_machine, json),
         Command::Image(ImageCommand::Verify { image }) => image::verify(&image, json),
-        Command::Completion { shell } => help::completion(shell),
+        Command::Completion { shell } => args::help::completion(shell),
         Command::Version => version(json),
     };
     match code {
@@ -236,7 +215,7 @@ pub fn main() -> ExitCode {
         }
         Ok(code) => ExitCode::from(code),
         Err(error) => {
-            screen::error(&with_advice(format!("{error:#}"), nix::unistd::geteuid().is_root()));
+            terminal::screen::error(&with_advice(format!("{error:#}"), nix::unistd::geteuid().is_root()));
             ExitCode::from(FAILED)
         }
     }

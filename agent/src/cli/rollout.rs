@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 
-use super::follow::{Ending, Progress, Step, follow};
-use super::{DONE, WAITING, backup, record, screen, settings, status};
+use super::terminal::follow::{Ending, Progress, Step, follow};
+use super::terminal::screen;
+use super::{DONE, WAITING, backup, record, settings, status};
 use crate::config::{Flags, Settings};
 use crate::edge::clock;
 use crate::gossip::Role;

@@ -3,12 +3,12 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::fingerprint::SourceStamps;
-use super::flags::Flags;
 use super::keys::Key;
 use super::load::{Loaded, load};
 use super::show::ShownSetting;
 use super::sources::Env;
+use super::sources::fingerprint::SourceStamps;
+use super::sources::flags::Flags;
 use crate::types::{Rule, Why};
 
 /// How often the files are looked at.

@@ -1,7 +1,7 @@
 //! Reads the password of an external database.
 
 use super::DatastoreSettings;
-use super::token_file::{TokenText, read_token};
+use super::token::token_file::{TokenText, read_token};
 use crate::database::DatabaseAddress;
 use crate::types::Secret;
 

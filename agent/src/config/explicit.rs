@@ -4,11 +4,11 @@ use std::path::Path;
 
 use serde_json::Value as Json;
 
-use super::adopted::Adopted;
-use super::flags::Flags;
 use super::keys::{Key, Value};
 use super::merge::SetBy;
 use super::show::shown;
+use super::sources::adopted::Adopted;
+use super::sources::flags::Flags;
 use super::sources::{Env, Places};
 
 /// One setting. It has no `Debug`, because its value may be a secret.

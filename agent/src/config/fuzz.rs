@@ -4,10 +4,10 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 use super::check::{self, Secrets};
-use super::fragment;
 use super::keys::{Key, Value};
 use super::merge::Merged;
 use super::show;
+use super::sources::fragment;
 use crate::fuzz::check_line;
 use crate::identity::GroupToken;
 use crate::types::Secret;

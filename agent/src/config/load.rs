@@ -5,24 +5,24 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::adopted::{self, Adopted};
 use super::check::{self, Secrets};
-use super::fingerprint::SourceStamps;
-use super::flags::Flags;
 use super::keys::Key;
 use super::keys::Value;
 use super::merge::{Merged, SetBy};
-use super::next_token_file;
 use super::problem::{ConfigError, ConfigErrors, shortened};
 use super::settings::Settings;
 use super::show::{ShownSetting, masked_text, shown, token_row};
+use super::sources::adopted::{self, Adopted};
+use super::sources::fingerprint::SourceStamps;
+use super::sources::flags::Flags;
+use super::sources::trust::Loose;
 use super::sources::{CREDENTIAL, Env, Places, SourceValues};
-use super::token_file::{self, TokenUnread, around};
-use super::trust::Loose;
+use super::token::next_token_file;
+use super::token::token_file::{self, TokenUnread, around};
 use crate::edge::fs;
 use crate::identity::GroupToken;
 use crate::identity::token::{self, K3sUser, TokenError};
-use crate::k3s::permanent::Permanent;
+use crate::k3s::config::permanent::Permanent;
 use crate::types::{Rule, Secret, Why};
 
 /// Where the cluster token came from: the name of the source, never its content.
@@ -498,5 +498,4 @@ enum Read<T> {
 }
 
 #[cfg(test)]
-#[path = "load_tests.rs"]
 mod tests;

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use super::fragment::Fragment;
+use super::check::words::spelt;
 use super::keys::{Key, Value};
-use super::words::spelt;
+use super::sources::fragment::Fragment;
 
 /// Who set a value.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,7 +44,7 @@ pub(super) struct Set {
 }
 
 #[derive(Clone, PartialEq)]
-pub(super) struct Merged(BTreeMap<Key, Set>);
+pub(crate) struct Merged(BTreeMap<Key, Set>);
 
 impl Merged {
     /// Built in.

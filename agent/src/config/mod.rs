@@ -16,64 +16,47 @@
 //! [`load`] is the whole of it. What it refuses, it refuses in one line for each file, with the place and what is allowed; an
 //! agent that is running parks with that reason and loads again when the [`SourceStamps`] has changed.
 
-pub(crate) mod adopted;
 mod changes;
 mod check;
 mod datastore;
-mod describe;
 mod explicit;
-mod fingerprint;
-mod flags;
-mod fragment;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
-mod group_keys;
-mod k3s_keys;
-mod kernel;
 mod keys;
 mod load;
 mod merge;
 #[cfg(test)]
 mod mistakes_tests;
-mod names;
-mod networks;
-pub mod next_token_file;
-mod node_labels;
 mod problem;
 mod show;
-mod sources;
-mod syntax;
-mod token_file;
-mod trust;
-mod words;
+pub(crate) mod sources;
+pub mod token;
 
 #[cfg(test)]
 pub(crate) use muster_core::config::testing;
 use muster_core::config::{discovery, k3s_changes, k3s_flags, next_token, settings};
 
 pub use changes::ConfigWatcher;
+#[cfg(any(test, fuzzing))]
+pub(crate) use check::k3s_keys::can_be_flag;
+pub(crate) use check::k3s_keys::{argument_name, deciding_argument, refused as refused_k3s_keys};
+#[cfg(any(test, fuzzing))]
+pub(crate) use check::names::is_flag;
+pub(crate) use check::names::{k3s_version, node_name};
+pub(crate) use check::networks::other_networks;
+pub(crate) use check::words::is_variable;
 pub use datastore::database_address;
-pub use describe::{all_keys, key_of_flag, with_texts};
 pub use discovery::{
     Cidr, CloudKind, CloudSettings, DiscoverySettings, DnsSettings, ExecSettings, Find, SweepNetwork,
     SweepSettings,
 };
 pub(crate) use explicit::{ExplicitSetting, explicit_settings};
-pub use fingerprint::SourceStamps;
-pub use flags::Flags;
-pub(crate) use group_keys::{Unsettled, is_for_group, is_permanent, texts, unsettled};
 pub(crate) use k3s_changes::{Procedure, is_kept_for_life, procedures};
 pub(crate) use k3s_flags::{decides_cluster, is_for_agents, plain_key};
-#[cfg(any(test, fuzzing))]
-pub(crate) use k3s_keys::can_be_flag;
-pub(crate) use k3s_keys::{argument_name, deciding_argument, refused as refused_k3s_keys};
-pub use kernel::{BootUrl, ToFetch};
+pub use keys::describe::{all_keys, key_of_flag, with_texts};
+pub(crate) use keys::group_keys::{Unsettled, is_for_group, is_permanent, texts, unsettled};
 pub use load::{Loaded, TokenSource, load, load_making_token, load_without_token};
 pub use merge::SetBy;
-#[cfg(any(test, fuzzing))]
-pub(crate) use names::is_flag;
-pub(crate) use names::{k3s_version, node_name};
-pub(crate) use networks::other_networks;
 pub use next_token::{NextToken, Stage};
 pub use problem::{ConfigError, ConfigErrors};
 pub use settings::{
@@ -82,6 +65,8 @@ pub use settings::{
 };
 pub(crate) use show::key_of;
 pub use show::{ShownSetting, table};
+pub use sources::fingerprint::SourceStamps;
+pub use sources::flags::Flags;
+pub use sources::kernel::{BootUrl, ToFetch};
 pub use sources::{Env, to_fetch};
-pub(crate) use token_file::{TokenText, read_token};
-pub(crate) use words::is_variable;
+pub(crate) use token::token_file::{TokenText, read_token};

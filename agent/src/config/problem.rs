@@ -4,11 +4,11 @@ use std::error::Error;
 use std::fmt;
 use std::path::PathBuf;
 
-use super::fingerprint::SourceStamps;
 use super::merge::SetBy;
 use super::show::ShownSetting;
-use super::token_file::Around;
-use super::trust::Loose;
+use super::sources::fingerprint::SourceStamps;
+use super::sources::trust::Loose;
+use super::token::token_file::Around;
 use crate::identity::token::TokenError;
 use crate::types::{Rule, Why, chain};
 

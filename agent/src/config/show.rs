@@ -4,10 +4,10 @@ use serde::Serialize;
 use serde_json::Value as Json;
 
 use super::check::founders;
+use super::check::names::{flag_begin, is_flag, masked_url};
 use super::k3s_flags::plain_key;
 use super::keys::{Key, Value};
 use super::merge::Merged;
-use super::names::{flag_begin, is_flag, masked_url};
 use super::problem::escaped;
 use crate::identity::GroupToken;
 

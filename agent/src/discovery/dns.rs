@@ -270,5 +270,4 @@ fn absolute(name: &str) -> String {
 }
 
 #[cfg(test)]
-#[path = "dns_tests.rs"]
 mod tests;

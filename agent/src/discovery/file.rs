@@ -6,7 +6,7 @@ use async_trait::async_trait;
 
 use super::pace::Pace;
 use super::{Failure, Found, LookupContext, Origin, Source, lines};
-use crate::edge::text;
+use crate::edge::fs::text;
 
 pub(super) struct File {
     pub(super) path: PathBuf,

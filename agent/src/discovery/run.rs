@@ -338,5 +338,4 @@ impl Greeter {
 }
 
 #[cfg(test)]
-#[path = "run_tests.rs"]
 mod tests;

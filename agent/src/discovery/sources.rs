@@ -8,7 +8,7 @@ use super::fixed::LedgerSource;
 use super::{Source, dns, exec, file, fixed, mdns, sweep};
 use crate::config::Settings;
 use crate::edge::clock;
-use crate::edge::web::Web;
+use crate::edge::http::web::Web;
 use crate::gossip::{GossipKeys, Prober};
 
 /// What sources need in addition to the settings.

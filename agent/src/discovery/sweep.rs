@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::pace::Pace;
 use super::{Failure, Found, LookupContext, MOST_OF_ONE, Origin, Source};
 use crate::config::{Cidr, SweepNetwork, SweepSettings};
-use crate::edge::netif;
+use crate::edge::net::netif;
 use crate::gossip::Prober;
 
 /// The multicast group of probes: link-local, of no registered meaning (RFC 4291 2.7: the transient flag).
@@ -247,5 +247,4 @@ fn record(
 }
 
 #[cfg(test)]
-#[path = "sweep_tests.rs"]
 mod tests;

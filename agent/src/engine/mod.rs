@@ -1,6 +1,205 @@
-//! The real world behind the loop of [`muster_core::engine`].
+//! The real world: the ledger on disk, gossip on the wire, k3s through systemd, all behind the one trait of the engine.
+//!
+//! [`Real`] owns everything. `observe` reads, `act` performs steps, `tasks` runs slow work in the background,
+//! and `start` builds it all from the configuration.
 
-pub mod real;
+mod act;
+pub(crate) mod address;
+mod backup;
+mod database;
+pub(crate) mod drill;
+pub(crate) mod heal;
+mod host;
+mod k3s;
+mod listen;
+mod node;
+mod observe;
+pub(crate) mod permission;
+mod recover;
+pub(crate) mod report;
 pub(crate) mod requests;
+mod restart;
+mod secrets;
+pub mod start;
+mod tasks;
+mod token;
+pub(crate) mod upgrade;
+mod upkeep;
+
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::sync::{Notify, watch};
 
 pub use muster_core::engine::*;
+pub use start::{StartFailure, begin};
+pub(crate) use tasks::record_panics;
+
+use crate::balance::Ready;
+use crate::config::Settings;
+use crate::decide::guard::{GuardFacts, Question};
+use crate::decide::{Act, Observed, Since, should_gossip};
+use crate::discovery::Discovery;
+use crate::edge::http::Http;
+use crate::founding::HashedParameters;
+use crate::gossip::{Claim, Gossip, PeerView, TokenClaim};
+use crate::ledger::{Ledger, Record};
+use crate::report::decisions::derive::of_record;
+use crate::types::{Rule, Why, chain, lock};
+
+/// The ledger is shared with gossip, which takes a new generation from it when its task must be restarted.
+pub(crate) type SharedLedger = Arc<Mutex<Ledger>>;
+
+pub struct Real {
+    settings: Settings,
+    shared: Arc<HashedParameters>,
+    node: node::Node,
+    duplicates: host::duplicates::Duplicates,
+    ledger: SharedLedger,
+    gossip: Gossip,
+    old_tokens: token::old_tokens::OldTokens,
+    rotation: token::rotation::Rotation,
+    self_upgrade: upgrade::self_upgrade::SelfUpgrade,
+    reboot_began: Option<Duration>,
+    view: watch::Receiver<Arc<PeerView>>,
+    /// The last published claim.
+    claim: Option<Claim>,
+    wake: Arc<Notify>,
+    http: Arc<Http>,
+    host: host::Host,
+    discovery: Discovery,
+    k3s: k3s::K3s,
+    supervisors: k3s::supervisors::Supervisors,
+    database: database::Database,
+    watcher: Watcher,
+    survey: heal::survey::Survey,
+    healing: Since,
+    reset: recover::Reset,
+    backups: backup::Backups,
+    floating: address::floating::Floating,
+    ready: Arc<Ready>,
+    vitals: report::vitals::Vitals,
+    checks: restart::trial::Checks,
+    decisions: report::decisions::Decisions,
+    reporter: report::reporter::Reporter,
+}
+
+impl Real {
+    /// Stops the background tasks. k3s keeps running: the cluster outlives the agent.
+    pub async fn shut_down(mut self) {
+        self.k3s.last_run.stop_watching();
+        self.end_drill().await;
+        drop(self.discovery);
+        self.floating.stop().await;
+        self.backups.stop();
+        self.survey.stop();
+        self.vitals.stop();
+        self.database.stop();
+        self.gossip.shutdown().await;
+    }
+
+    /// Where gossip is reached.
+    #[must_use]
+    pub fn gossip_address(&self) -> SocketAddr {
+        self.gossip.address()
+    }
+}
+
+impl World for Real {
+    async fn observe(&mut self) -> Observed {
+        self.observe_all().await
+    }
+
+    fn keep_up(&mut self, seen: &Observed) {
+        self.save_facts(seen);
+        self.steer_tasks(seen);
+    }
+
+    async fn answer(&mut self, questions: &[Question], seen: &Observed) -> GuardFacts {
+        self.answers(questions, seen).await
+    }
+
+    async fn commit(&mut self, record: Record) -> Result<Record, Why> {
+        let (old, new) = {
+            let mut ledger = lock(&self.ledger);
+            let old = ledger.record().clone();
+            ledger.commit(record).map_err(|error| {
+                let next =
+                    "nothing is promised, started or changed before it can be written; make the disk writable";
+                Why::new(Rule::LedgerUnwritable, chain(&error), next)
+            })?;
+            (old, ledger.record().clone())
+        };
+        // Log after the ledger is written, so that the log reports only what is on disk. After a crash in
+        // between, the next start logs it.
+        for decision in of_record(&self.node.id, &old, &new) {
+            self.decisions.note(&decision);
+        }
+        Ok(new)
+    }
+
+    fn is_ledger_in_doubt(&self) -> bool {
+        lock(&self.ledger).is_in_doubt()
+    }
+
+    async fn publish(&mut self, input: ClaimInput) {
+        let generation = lock(&self.ledger).record().generation;
+        let mut claim = input.claim;
+        let counter =
+            self.claim.as_ref().filter(|last| last.generation == generation).map_or(0, |last| last.counter);
+        claim.generation = generation;
+        claim.identity_hashes = self.duplicates.hashes;
+        claim.k3s_version = Some(self.k3s.version());
+        claim.muster_version = Some(env!("CARGO_PKG_VERSION").to_owned());
+        claim.refusal.clone_from(&self.reporter.refusal);
+        claim.pods_by_route = self.k3s.pods_by_route;
+        claim.backup = self.backups.said();
+        claim.token = TokenClaim {
+            retired: claim.token.retired,
+            password: claim.token.password.take(),
+            past: self.old_tokens.said(claim.role),
+            ..self.rotation.said()
+        };
+        claim.counter = counter;
+        self.ready.set(claim.takes_requests(), claim.asks().is_some() || claim.ending || self.is_rebooting());
+        self.backups.note(&claim);
+        if self.claim.as_ref() == Some(&claim) {
+            return;
+        }
+        claim.counter = counter + 1;
+        match self.gossip.publish(&claim, &input.shared.values) {
+            Ok(()) => self.claim = Some(claim),
+            Err(error) => tracing::warn!(%error, "this machine's state could not be published to the others"),
+        }
+    }
+
+    async fn perform(&mut self, act: Act) -> Outcome {
+        self.decisions.before(&act);
+        self.act(act).await
+    }
+
+    async fn report(&mut self, seen: &Observed, report: &Report) {
+        self.show(seen, report);
+        self.gossip.speak(should_gossip(seen, &self.settings));
+    }
+
+    async fn wait(&mut self, at_most: Duration) {
+        let at_most = at_most.max(Duration::from_millis(20));
+        tokio::select! {
+            () = self.wake.notified() => {}
+            // A closed channel means that gossip has ended for good; the deadline still wakes the loop.
+            changed = self.view.changed() => if changed.is_err() { tokio::time::sleep(at_most).await },
+            () = tokio::time::sleep(at_most) => {}
+            () = drill::begins(&self.settings.run_dir) => {}
+        }
+    }
+
+    fn is_outdated(&self) -> bool {
+        let record = lock(&self.ledger).record().clone();
+        self.self_upgrade.begins_trial
+            || self.rotation.is_over()
+            || self.reporter.is_outdated(&record)
+            || self.has_listed_address(&record)
+    }
+}

@@ -118,7 +118,7 @@ fn ipv6_forwarding_is_asked_for_by_ipv6_and_waits_until_the_default_route_would_
     // A default route that a router advertised: the last but one column has RTF_ADDRCONF and RTF_DEFAULT.
     let route = include_str!("../../testdata/host/proc-net-ipv6_route.ra.by-hand.txt");
     put(root, "/proc/net/ipv6_route", route);
-    let interface = crate::edge::netif::routes::RouteTable::V6.parse(route).unwrap();
+    let interface = crate::edge::net::netif::routes::RouteTable::V6.parse(route).unwrap();
     let interface = &interface.iter().find(|route| route.advertised).unwrap().interface;
     let accept = format!("/proc/sys/net/ipv6/conf/{interface}/accept_ra");
     put(root, &accept, "1\n");

@@ -9,7 +9,7 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::edge::path::{self, PathMtu};
+use crate::edge::net::path::{self, PathMtu};
 use crate::edge::{clock, fs};
 use crate::host::facts::examined::{
     CertificateSeen, Examined, PathSeen, PeerAnswer, PortAnswer, parse_validity,

@@ -13,9 +13,9 @@ pub mod template;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::edge::mounts::Mount;
-use crate::edge::netif::Address;
-use crate::edge::netif::routes::Route;
+use crate::edge::fs::mounts::Mount;
+use crate::edge::net::netif::Address;
+use crate::edge::net::netif::routes::Route;
 use crate::host::FileState;
 use crate::profile::{Manager, Package};
 use crate::types::Known;

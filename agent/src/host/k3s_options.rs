@@ -8,7 +8,7 @@ use crate::config::{K3sSettings, Settings, plain_key};
 use crate::edge::fs;
 use crate::gossip::WantedRole;
 use crate::k3s::Paths;
-use crate::k3s::config_file::read_mapping;
+use crate::k3s::config::config_file::read_mapping;
 
 type Options = BTreeMap<String, Value>;
 

@@ -32,7 +32,7 @@ use crate::gossip::WantedRole;
 use crate::host::facts::Scope;
 use crate::host::{HostFacts, K3sOptions, OpenPorts};
 use crate::k3s::Paths;
-use crate::k3s::own::{users_config, with_users_keys};
+use crate::k3s::config::own::{users_config, with_users_keys};
 use crate::ledger;
 use crate::profile::{Blocks, IPV6_FORWARDING, Level, Need, Package, ROWS, Row, RowKind, nearest_row, row};
 use crate::types::{Rule, Why};

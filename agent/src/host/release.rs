@@ -8,7 +8,7 @@ use nix::sys::memfd::{MFdFlags, memfd_create};
 
 use crate::config::{BinarySource, K3sSettings};
 use crate::k3s::facts::parse_version;
-use crate::k3s::fetch::{AskVersion, RunBinary, sum_of_file, wanted_sum};
+use crate::k3s::release::fetch::{AskVersion, RunBinary, sum_of_file, wanted_sum};
 use crate::k3s::release::{Arch, Location, candidate};
 
 /// The configured release. If none is configured: that of the first usable source, as the agent chooses it.

@@ -42,7 +42,7 @@ pub fn network_manager_file() -> String {
 
 /// logind.conf(5): as long as the kubelet may ask for.
 pub fn logind_file() -> String {
-    format!("{HEAD}[Login]\nInhibitDelayMaxSec={}\n", crate::k3s::render::GRACE.as_secs())
+    format!("{HEAD}[Login]\nInhibitDelayMaxSec={}\n", crate::k3s::config::render::GRACE.as_secs())
 }
 
 /// firewalld policies (firewalld.policy(5), since 0.9): one opens ports towards the host and trusts the networks of pods and

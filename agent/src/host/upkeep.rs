@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::edge::netif::routes::RouteTable;
+use crate::edge::net::netif::routes::RouteTable;
 use crate::host::facts::swap::parse_swaps;
 use crate::host::facts::sysctl::{key_path, plain};
 use crate::host::probe::{default_route, routes, switches};

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use crate::image::rows::{Class, ImageRow, K3S_STAYS, PathPattern, ROWS};
 use crate::image::secrets::{self, Configured};
 use crate::image::{EntryKind, ImageMounts, ImageTree, TreeError};
-use crate::k3s::own::MARK;
+use crate::k3s::config::own::MARK;
 
 /// Largest file that is searched for the text of a token.
 const TOKEN_SEARCH_BYTES: u64 = 4 << 20;
@@ -430,8 +430,8 @@ impl Scanner<'_> {
                         "token",
                         "annul.json",
                         "host.lock",
-                        crate::k3s::permanent::FILE,
-                        crate::config::adopted::FILE,
+                        crate::k3s::config::permanent::FILE,
+                        crate::config::sources::adopted::FILE,
                     ]
                     .contains(&&*name)
                 {

@@ -6,9 +6,9 @@ pub use muster_core::k3s::facts::{DiskFacts, Foreign, ForeignKind, MissingMount}
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
-use super::config_file::{ConfigFile, deciding, read_mapping};
-use super::logtext::JournalFinding;
-use super::render::UNSET;
+use super::config::config_file::{ConfigFile, deciding, read_mapping};
+use super::config::render::UNSET;
+use super::service::logtext::JournalFinding;
 use super::token::TokenFile;
 use super::{K3sRole, kube::NodeInfo};
 use crate::config::decides_cluster;
@@ -298,5 +298,4 @@ impl K3sFacts {
 }
 
 #[cfg(test)]
-#[path = "facts_tests.rs"]
 mod tests;

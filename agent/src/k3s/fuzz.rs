@@ -5,13 +5,14 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 
 use super::ca::{CaBundle, CaError};
-use super::config_file::read_mapping;
+use super::config::config_file::read_mapping;
+use super::config::render::config_text;
+use super::config::spec::K3sSpec;
 use super::facts::{critical_keys_of, own_member, parse_health, parse_members, parse_version, variables_of};
 use super::release::{Arch, Sha256, check_elf, sum_of};
-use super::render::config_text;
-use super::spec::K3sSpec;
+use super::service::logtext;
 use super::token::{TokenFile, TokenForm, check_password};
-use super::{K3sRole, kube, logtext};
+use super::{K3sRole, kube};
 use crate::config::{can_be_flag, is_flag};
 use crate::edge::http::HttpResponse;
 use crate::edge::systemd::parse_show;

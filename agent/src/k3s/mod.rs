@@ -10,52 +10,27 @@
 //!
 //! k3s is never a child of the agent: units run it, and each start asks `muster gate` first.
 
-pub mod archive;
-pub mod bootstrap;
 mod ca;
-pub(crate) mod config_file;
-pub mod data_mounts;
-pub mod discard;
-pub mod encryption;
-pub mod etcd;
 pub mod facts;
-pub mod fetch;
-pub mod foreign_service;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
 #[cfg(test)]
 mod gate_tests;
-pub mod held;
-pub mod kept;
-pub mod key_file;
-pub mod key_repair;
-pub mod kube;
-pub mod kube_heal;
-pub mod last_run;
-pub mod leftovers;
-pub mod logtext;
-pub mod own;
-mod parts;
 pub mod passwords;
-pub mod permanent;
-pub mod permit;
-pub mod place;
 pub mod probe;
-pub mod release;
-pub mod render;
-pub mod reset;
-pub mod spec;
-pub mod started;
 pub mod supervisor;
-pub mod taints;
 #[cfg(test)]
 pub(crate) mod testing;
-mod transfer;
-pub mod unpacked;
-pub mod unsettled;
 
+pub mod config;
+pub mod data;
+pub mod etcd;
+pub mod kube;
+pub mod release;
+pub mod secrets;
+pub mod service;
+pub mod upgrade;
 pub mod vitals;
-pub mod workloads;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
@@ -63,7 +38,7 @@ use std::path::{Path, PathBuf};
 use nix::sys::statvfs::{FsFlags, statvfs};
 
 pub use ca::{CaBundle, CaError};
-pub use config_file::{ConfigFileError, parse_config};
+pub use config::config_file::{ConfigFileError, parse_config};
 use muster_core::k3s::token;
 pub use muster_core::k3s::{ConfigFile, K3sRole, balancer, gate, lease, step};
 pub use token::{PasswordError, TokenFile, TokenForm, full_agent_token, full_server_token};

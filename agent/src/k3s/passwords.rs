@@ -1,6 +1,6 @@
 //! k3s's passwords: every set that the token has, and the one that k3s's files name.
 
-use super::spec::Passwords;
+use super::config::spec::Passwords;
 use super::{K3sRole, Paths, TokenFile};
 use crate::config::Settings;
 use crate::edge::fs;

@@ -10,19 +10,21 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use super::ca::CaBundle;
+use super::config::permanent::Permanent;
+use super::config::render::is_musters_service;
+use super::data::{data_mounts, discard};
 use super::facts::{
     DiskFacts, EndpointFacts, Foreign, ForeignKind, InstalledBinary, K3sFacts, ListedMember,
     critical_keys_of, parse_health, parse_version, variables_of,
 };
-use super::fetch::{AskVersion, sum_of_file};
 use super::gate::{GateFacts, GateLedger};
 use super::kube::{KubeApi, NodeInfo};
-use super::logtext::{self, JournalFinding};
-use super::permanent::Permanent;
-use super::permit;
-use super::render::is_musters_service;
+use super::release::fetch::{AskVersion, sum_of_file};
+use super::service::foreign_service;
+use super::service::logtext::{self, JournalFinding};
+use super::service::permit;
 use super::supervisor::{DEADLINE, SupervisorApi};
-use super::{ConfigFile, K3sRole, Paths, TokenFile, data_mounts, discard, foreign_service};
+use super::{ConfigFile, K3sRole, Paths, TokenFile};
 use crate::edge::http::{Credentials, Http, HttpError, HttpRequest, Trust};
 use crate::edge::systemd::{Init, UnitState};
 use crate::edge::{clock, fs};
@@ -558,5 +560,4 @@ pub fn gate_facts(paths: &Paths, ledger: Known<GateLedger>) -> GateFacts {
 }
 
 #[cfg(test)]
-#[path = "probe_tests.rs"]
 mod tests;

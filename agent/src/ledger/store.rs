@@ -284,7 +284,6 @@ fn digest(text: &str) -> String {
 }
 
 #[cfg(any(test, fuzzing))]
-#[path = "fuzz.rs"]
 pub(super) mod fuzz;
 
 /// A part that could not be read when the ledger was made is learnt later; a known part stays.

@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 use base64::Engine;
-use muster::edge::sigv4::{self, RequestSigner, SignedRequest};
+use muster::edge::http::sigv4::{self, RequestSigner, SignedRequest};
 use muster::types::Secret;
 
 use crate::net::{GATEWAY, Net};
@@ -431,7 +431,7 @@ mod tests {
     use muster::backup::store::{ClaimResult, Restorer, Store, StoreError, StoredBackup, folder};
     use muster::backup::{About, Reason};
     use muster::config::StoreSettings;
-    use muster::edge::web::Web;
+    use muster::edge::http::web::Web;
     use muster::identity::BackupKey;
     use muster::types::{CaHash, ClusterId};
 

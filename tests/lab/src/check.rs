@@ -328,5 +328,4 @@ fn sample(host: &Host, asked: &mut BTreeMap<u8, Instant>) -> Sample {
 }
 
 #[cfg(test)]
-#[path = "check_tests.rs"]
 mod tests;

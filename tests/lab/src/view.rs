@@ -238,5 +238,4 @@ fn or_dash(text: &str) -> String {
 }
 
 #[cfg(test)]
-#[path = "view_tests.rs"]
 mod tests;

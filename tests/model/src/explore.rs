@@ -362,5 +362,4 @@ fn chosen(model: &Founding, state: &State) -> Option<Value> {
 }
 
 #[cfg(test)]
-#[path = "explore_tests.rs"]
 mod tests;

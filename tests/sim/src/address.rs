@@ -1,4 +1,4 @@
-//! The floating address: who works for its Lease beside the loop, and whose card has it, as `engine/real/floating.rs` does it.
+//! The floating address: who works for its Lease beside the loop, and whose card has it, as `engine/address/floating.rs` does it.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What the agent does beside its loop for healing, as `engine/real/survey.rs` does it: the Lease, the Nodes and direct questions;
+//! What the agent does beside its loop for healing, as `engine/heal/survey.rs` does it: the Lease, the Nodes and direct questions;
 //! and the pods of a machine that are moved away.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -203,5 +203,4 @@ fn read_arguments(table: &[Flag], all: &[String], parsed: &mut Parsed) -> Result
 }
 
 #[cfg(test)]
-#[path = "args_tests.rs"]
 mod tests;

@@ -368,5 +368,4 @@ pub(super) fn is_saved(database: &DatabaseSeen) -> bool {
 }
 
 #[cfg(test)]
-#[path = "database_tests.rs"]
 mod tests;

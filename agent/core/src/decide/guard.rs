@@ -289,5 +289,4 @@ fn removes(name: &str, address: IpAddr, seen_dead: bool, facts: &GuardFacts) -> 
 }
 
 #[cfg(test)]
-#[path = "guard_tests.rs"]
 mod tests;

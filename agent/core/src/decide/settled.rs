@@ -49,5 +49,4 @@ pub(super) fn moves_data_aside(seen: &Observed) -> Option<Says> {
 }
 
 #[cfg(test)]
-#[path = "settled_tests.rs"]
 mod tests;

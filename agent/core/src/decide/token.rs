@@ -171,5 +171,4 @@ fn is_awaited(claim: &Claim, next: &TokenChange, record: &Record) -> bool {
 }
 
 #[cfg(test)]
-#[path = "token_tests.rs"]
 mod tests;

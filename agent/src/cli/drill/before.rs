@@ -1,7 +1,7 @@
 //! What a drill says before it begins, and why it may not.
 
 use super::{Drill, DrillCommand, MIN_OUTAGE_SECONDS};
-use crate::cli::cluster::ClusterHealth;
+use crate::cli::status::cluster::ClusterHealth;
 use crate::decide::heal::Off;
 use crate::decide::heal::quorum::majority;
 use crate::drill::shortfall;

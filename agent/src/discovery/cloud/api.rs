@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::{Failure, Wall};
 use crate::config::{CloudSettings, TokenText, is_variable, read_token};
 use crate::edge::clock;
-use crate::edge::web::{Web, WebRequest, WebResponse};
+use crate::edge::http::web::{Web, WebRequest, WebResponse};
 use crate::types::{Secret, brief};
 
 /// Longest time for one exchange with an API, and with the metadata service on the link.

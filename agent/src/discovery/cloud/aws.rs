@@ -16,9 +16,9 @@ use super::{
 };
 use crate::config::{CloudKind, CloudSettings, Find};
 use crate::edge::clock;
-use crate::edge::s3::aws_domain;
-use crate::edge::sigv4::{self, RequestSigner, SignedRequest};
-use crate::edge::web::{Web, WebResponse};
+use crate::edge::http::s3::aws_domain;
+use crate::edge::http::sigv4::{self, RequestSigner, SignedRequest};
+use crate::edge::http::web::{Web, WebResponse};
 use crate::types::{Secret, url_encoded};
 
 /// The requested lifetime of a token for the metadata service.

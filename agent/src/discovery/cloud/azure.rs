@@ -11,7 +11,7 @@ use super::{
     OwnInstance, Provider, accept, base, bearer, endless, ip, items, next_page, read_json, text,
 };
 use crate::config::{CloudSettings, Find};
-use crate::edge::web::WebResponse;
+use crate::edge::http::web::WebResponse;
 use crate::types::{Secret, url_encoded};
 
 const API: &str = "https://management.azure.com";

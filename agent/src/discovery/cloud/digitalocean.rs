@@ -8,7 +8,7 @@ use super::{
     Provider, accept, base, bearer, endless, ip, items, read_json, secret_file, text,
 };
 use crate::config::{CloudSettings, Find};
-use crate::edge::web::WebResponse;
+use crate::edge::http::web::WebResponse;
 use crate::types::url_encoded;
 
 const API: &str = "https://api.digitalocean.com";

@@ -61,7 +61,7 @@ impl Gcp {
         api: &Api,
         what: &str,
         path: &str,
-    ) -> Result<crate::edge::web::WebResponse, Failure> {
+    ) -> Result<crate::edge::http::web::WebResponse, Failure> {
         let url = format!("{}/compute/v1/{path}", base(&self.settings.endpoint, API));
         let mut again = true;
         loop {

@@ -33,7 +33,7 @@ use super::pace::Pace;
 use super::{Facts, Failure, Found, LookupContext, MOST_OF_ONE, Origin, Source};
 use crate::config::{CloudKind, CloudSettings, Find};
 use crate::edge::clock;
-use crate::edge::web::Web;
+use crate::edge::http::web::Web;
 
 /// Time limits: for a lookup, for the metadata service within it, and the part reserved for the work after
 /// the list.

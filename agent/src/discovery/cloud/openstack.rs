@@ -12,7 +12,7 @@ use super::{
     OwnInstance, Provider, accept, base, endless, ip, items, read_json, secret_file, text,
 };
 use crate::config::{CloudSettings, Find};
-use crate::edge::web::WebResponse;
+use crate::edge::http::web::WebResponse;
 use crate::types::{Secret, url_encoded};
 
 /// Minimum life of a Keystone token. Its own expiry is by a clock that may differ from ours, so a refused token is renewed.

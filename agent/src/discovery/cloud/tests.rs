@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::sync::{mpsc, watch};
 
 use super::*;
-use crate::edge::sigv4;
+use crate::edge::http::sigv4;
 use crate::k3s::testing::{Reply as Answer, Seen, Server, reply};
 use crate::types::{Secret, url_encoded};
 

@@ -6,7 +6,7 @@ use x509_parser::pem::Pem;
 use super::super::Measured;
 use crate::config::Limits;
 use crate::edge::clock::Discipline;
-use crate::edge::path::PathMtu;
+use crate::edge::net::path::PathMtu;
 use crate::types::{Known, Why};
 
 /// The results of these checks. Only checks that were made are judged.

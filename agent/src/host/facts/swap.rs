@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use crate::edge::mounts::unescaped;
+use crate::edge::fs::mounts::unescaped;
 use crate::host::FileState;
 use crate::types::Known;
 

@@ -5,7 +5,7 @@ use std::path::Path;
 use super::forwarding::{closed, off_at_boot};
 use super::managed_file::managed_file;
 use super::{HostAct, HostVerdict, HostWanted, RowResult, few};
-use crate::edge::mounts::Mount;
+use crate::edge::fs::mounts::Mount;
 use crate::host::facts::sysctl::{key_path, plain};
 use crate::host::{FileFacts, FileState, HostFacts, LiveFacts, SysctlFile, render};
 use crate::profile::{

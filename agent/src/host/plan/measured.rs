@@ -216,7 +216,7 @@ pub fn narrow(seen: &PathSeen) -> Option<Why> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::edge::path::PathMtu;
+    use crate::edge::net::path::PathMtu;
 
     fn answer(peer: &str, port: u16, answer: PortAnswer) -> PeerAnswer {
         PeerAnswer { peer: peer.into(), port, answer }

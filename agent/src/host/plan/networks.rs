@@ -8,8 +8,8 @@ use ipnet::IpNet;
 use super::machine::interface_name;
 use super::{HostWanted, RowResult, few};
 use crate::config::{Seed, Settings};
-use crate::edge::link::{LinkKind, kind_of};
-use crate::edge::netif::routes::Route;
+use crate::edge::net::link::{LinkKind, kind_of};
+use crate::edge::net::netif::routes::Route;
 use crate::host::LiveFacts;
 use crate::types::Known;
 
@@ -251,7 +251,7 @@ fn report(found: &[Conflict], wanted: &HostWanted, row: &str) -> RowResult {
 mod tests {
     use super::*;
     use crate::config::testing::settings;
-    use crate::edge::netif::Address;
+    use crate::edge::net::netif::Address;
     use crate::host::testing::copy_of;
     use crate::host::{HostFacts, HostFinding, K3sOptions, Scope, Tree, plan, probe_as};
     use crate::profile::Blocks;

@@ -5,11 +5,11 @@ use std::path::Path;
 
 use super::parsed;
 use crate::edge::clock;
-use crate::edge::link::{LinkKind, kind_of};
-use crate::edge::mounts::Mount;
-use crate::edge::netif::routes::{Route, RouteTable, default_interface};
-use crate::edge::netif::{self, Address};
-use crate::edge::sockets::{self, ListeningSocket};
+use crate::edge::fs::mounts::Mount;
+use crate::edge::net::link::{LinkKind, kind_of};
+use crate::edge::net::netif::routes::{Route, RouteTable, default_interface};
+use crate::edge::net::netif::{self, Address};
+use crate::edge::net::sockets::{self, ListeningSocket};
 use crate::host::facts::links::{InitLimits, Link, parse_init_limits};
 use crate::host::facts::template::ContainerdTemplate;
 use crate::host::facts::{kernel, network, swap, sysctl};

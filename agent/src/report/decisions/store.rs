@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use super::chain::{self, Entry, Head};
 use super::{Decision, Kind};
-use crate::edge::lines::LineFile;
+use crate::edge::fs::lines::LineFile;
 use crate::edge::{clock, fs};
 
 /// The names in the state directory.

@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow};
 use muster::config::{BinarySource, Env, Flags, K3sSettings, load_without_token};
-use muster::k3s::fetch::{self, AttemptError, InstallError, Progress, RunBinary, WantedBinary};
 use muster::k3s::release::Arch;
+use muster::k3s::release::fetch::{self, AttemptError, InstallError, Progress, RunBinary, WantedBinary};
 
 /// The result of a download that did not fail on this machine or on its content.
 #[derive(Debug, PartialEq, Eq)]

@@ -295,5 +295,4 @@ fn json_body(request: &Request<'_>) -> Result<Value, Failure> {
 }
 
 #[cfg(test)]
-#[path = "rest_tests.rs"]
 mod tests;

@@ -542,5 +542,4 @@ pub(in crate::decide) fn gives_up(seen: &Observed, settings: &Settings, next: &R
 }
 
 #[cfg(test)]
-#[path = "annul_tests.rs"]
 mod tests;

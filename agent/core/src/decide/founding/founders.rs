@@ -124,5 +124,4 @@ pub(in crate::decide) fn words(addresses: &[IpAddr]) -> String {
 }
 
 #[cfg(test)]
-#[path = "founders_tests.rs"]
 mod tests;

@@ -295,5 +295,4 @@ fn keep_provisional(seen: &Observed) -> Vec<Act> {
 }
 
 #[cfg(test)]
-#[path = "seek_tests.rs"]
 mod tests;

@@ -181,5 +181,4 @@ fn was_there(record: &Record, id: &NodeId) -> bool {
 }
 
 #[cfg(test)]
-#[path = "trust_tests.rs"]
 mod tests;

@@ -272,5 +272,4 @@ fn removal(healer: &Healer<'_>, one: &Judged, said: String) -> Result<Advice, Wh
 }
 
 #[cfg(test)]
-#[path = "choose_tests.rs"]
 mod tests;

@@ -255,5 +255,4 @@ pub(super) fn keys_change(seen: &Observed, role: Role) -> Option<Due> {
 }
 
 #[cfg(test)]
-#[path = "secrets_tests.rs"]
 mod tests;

@@ -1,5 +1,5 @@
 //! A new Muster on every machine. All servers fetch it, then they try it one at a time, and the agents follow. The first failure stops
-//! the others. `cli/trial.rs` has the trial and the rollback.
+//! the others. `cli/upgrade/trial.rs` has the trial and the rollback.
 
 use std::borrow::Cow;
 use std::time::Duration;

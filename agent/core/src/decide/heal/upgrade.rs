@@ -177,5 +177,4 @@ pub(in crate::decide) fn is_back(seen: &Observed) -> bool {
 }
 
 #[cfg(test)]
-#[path = "upgrade_tests.rs"]
 mod tests;

@@ -75,5 +75,4 @@ pub(in crate::decide) fn unfit(seen: &Observed) -> Option<Why> {
 }
 
 #[cfg(test)]
-#[path = "give_up_tests.rs"]
 mod tests;

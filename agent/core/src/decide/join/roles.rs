@@ -201,5 +201,4 @@ pub(in crate::decide) fn reimaged(seen: &Observed) -> Option<(&Claim, bool)> {
 }
 
 #[cfg(test)]
-#[path = "roles_tests.rs"]
 mod tests;

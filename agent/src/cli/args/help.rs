@@ -1,0 +1,123 @@
+//! The first page of the help, with the commands grouped by task, and the completions for shells.
+
+use std::fmt::Write;
+
+use crate::cli::DONE;
+
+/// Each task with its commands. The texts fit 80 columns; `muster COMMAND --help` has the full ones.
+const TASKS: &[(&str, &[(&str, &str)])] = &[
+    (
+        "Create and grow a cluster",
+        &[
+            ("up", "Create or join a cluster on this machine"),
+            ("invite", "Print a script that makes another machine a member"),
+            ("kubeconfig", "Print a kubeconfig that expires"),
+            ("token", "Make, show or change the cluster token"),
+            ("doctor", "Check whether this machine can run k3s"),
+        ],
+    ),
+    (
+        "Watch it",
+        &[
+            ("status", "Show the machines and their problems"),
+            ("why", "Show what this machine waits for, and what to do"),
+            ("health", "Check this machine or the cluster, with an exit code"),
+            ("log", "Show what this machine decided, and when"),
+            ("metrics", "Print metrics, alert rules and a dashboard"),
+            ("support", "Write one archive for a bug report"),
+        ],
+    ),
+    (
+        "Maintain it",
+        &[
+            ("upgrade", "Upgrade k3s or Muster on all machines"),
+            ("backup", "Make, list and check backups"),
+            ("secrets", "Replace the key that encrypts Secrets"),
+            ("address", "Configure a load balancer for the API"),
+            ("drill", "Simulate a failure, and measure what clients notice"),
+        ],
+    ),
+    (
+        "Remove machines",
+        &[
+            ("remove", "Take any machine out of the cluster"),
+            ("leave", "Take this machine out of the cluster"),
+            ("uninstall", "Remove Muster and k3s from this machine"),
+        ],
+    ),
+    (
+        "Repair it",
+        &[
+            ("recover", "Recover from a lost quorum, or go back to a backup"),
+            ("reset", "Make this machine a new node"),
+            ("fold", "Repair a split cluster"),
+            ("founding", "Show who created the cluster, or start again"),
+            ("discover", "Show which other machines answer"),
+            ("discarded", "List or delete data that was moved aside"),
+        ],
+    ),
+    (
+        "Hosts, images and settings",
+        &[
+            ("config", "Show or check the settings"),
+            ("plan", "Show what apply would change on this host"),
+            ("apply", "Prepare this host for k3s"),
+            ("revert", "Undo what Muster changed on this host"),
+            ("image", "Prepare or check a machine image"),
+            ("run", "Run Muster in the foreground, as its service does"),
+            ("completion", "Print the completions for a shell"),
+            ("version", "Print the version"),
+        ],
+    ),
+];
+
+/// Replaces the one list of commands by the groups.
+pub(crate) fn grouped(command: clap::Command) -> clap::Command {
+    let styles = command.get_styles();
+    let (header, literal) = (*styles.get_header(), *styles.get_literal());
+    let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
+    for (task, commands) in TASKS {
+        let _ = write!(template, "\n{header}{task}:{header:#}\n");
+        for (name, text) in *commands {
+            let _ = writeln!(template, "  {literal}{name:<12}{literal:#}{text}");
+        }
+    }
+    let _ = write!(template, "\n{header}Options:{header:#}\n{{options}}{{after-help}}");
+    command.help_template(template)
+}
+
+pub(crate) fn completion(shell: clap_complete::Shell) -> anyhow::Result<u8> {
+    // The generator panics when it cannot write.
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut crate::cli::command(), "muster", &mut script);
+    print!("{}", String::from_utf8_lossy(&script));
+    Ok(DONE)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_command_is_in_exactly_one_group() {
+        let root = crate::cli::command();
+        let mut shown: Vec<&str> =
+            root.get_subcommands().filter(|one| !one.is_hide_set()).map(clap::Command::get_name).collect();
+        let mut grouped: Vec<&str> =
+            TASKS.iter().flat_map(|(_, commands)| *commands).map(|(name, _)| *name).collect();
+        shown.sort_unstable();
+        grouped.sort_unstable();
+        assert_eq!(grouped, shown);
+    }
+
+    #[test]
+    fn the_help_of_founders_shows_a_form_that_the_flag_takes() {
+        for help in [crate::cli::command().render_help(), crate::cli::command().render_long_help()] {
+            let help = help.to_string();
+            assert!(
+                help.contains("10.0.0.11,10.0.0.12,10.0.0.13") && !help.contains("[\"10.0.0.11\""),
+                "{help}"
+            );
+        }
+    }
+}

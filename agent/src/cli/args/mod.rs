@@ -1,0 +1,579 @@
+//! The command line: its words, their help, and what they take.
+
+pub(super) mod help;
+#[cfg(test)]
+pub(super) mod page;
+pub(super) mod unknown;
+
+use std::path::PathBuf;
+
+use clap::{Args, Parser, Subcommand, ValueEnum};
+
+use super::address::AddressCommand;
+use super::backup::BackupCommand;
+use super::drill::DrillCommand;
+use super::remove::{self, discarded, reset};
+use super::secrets::SecretsCommand;
+use super::status::metrics::MetricsCommand;
+use super::status::{self, log};
+use super::terminal::follow::Wait;
+use super::terminal::screen::Detail;
+use super::upgrade::UpgradeCommand;
+use super::{invite, kubeconfig, support, uninstall};
+use crate::config::Flags;
+
+/// Turns a group of machines into one highly available k3s cluster, and keeps it running.
+#[derive(Parser)]
+#[command(
+    name = "muster",
+    version,
+    after_help = "Examples:\n  \
+                  muster up --servers 1                  make this machine a cluster\n  \
+                  muster invite | ssh root@ADDRESS sh    add a machine\n  \
+                  muster status                          is the cluster healthy?\n\n\
+                  Exit codes: 0 done, 1 failed, 2 wrong command line, 3 waiting,\n\
+                  4 a person must act. Some commands have more: see their own help."
+)]
+pub(super) struct Cli {
+    #[command(flatten)]
+    pub(super) settings: Flags,
+    /// How to print: for people or for programs. The variable MUSTER_OUTPUT sets it for all commands.
+    #[arg(long, global = true, value_enum, ignore_case = true)]
+    pub(super) output: Option<OutputKind>,
+    #[command(subcommand)]
+    pub(super) command: Command,
+}
+
+/// How to print.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(super) enum OutputKind {
+    /// For people.
+    Table,
+    /// For programs.
+    Json,
+}
+
+#[derive(Subcommand)]
+pub(super) enum Command {
+    /// Run Muster in the foreground. The service runs this. To start Muster, use muster up.
+    Run,
+    /// Create or join a cluster: install Muster as a service on this machine, start it, and show what happens until k3s serves.
+    ///
+    /// The settings of this command line are added to /etc/muster/conf.d/50-up.toml, and stay in force after a reboot.
+    #[command(
+        after_help = "Examples:\n  muster up --servers 1                                     a cluster of this machine alone\n  \
+                      muster up --founders 10.0.0.11,10.0.0.12,10.0.0.13 --token-file /etc/muster/token\n\n\
+                      Exit codes: 0 it serves, 1 failed, 3 it waits, 4 a person must act."
+    )]
+    Up(Detail),
+    /// Print a script that makes a bare machine a member of this cluster. Run it on a server, as root.
+    ///
+    /// The script downloads Muster from this server, checks it, writes the settings and the token, and runs muster up. It contains the
+    /// token: treat it as a secret.
+    #[command(
+        after_help = "Examples:\n  muster invite | ssh root@10.0.0.12 sh\n  muster invite --worker | ssh admin@10.0.0.14 sudo sh\n  \
+                            (umask 077; muster invite --cloud-init > user-data)"
+    )]
+    Invite(invite::InviteArgs),
+    /// Show what muster apply would change on this host. Changes nothing.
+    #[command(after_help = "Example:\n  muster plan")]
+    Plan(HostArgs),
+    /// Prepare this host for k3s. Undo it with muster revert.
+    #[command(
+        after_help = "Examples:\n  muster apply\n  muster apply --root /mnt/image\n\nExit codes: 0 done, 1 this host cannot run k3s, or a step failed."
+    )]
+    Apply(HostArgs),
+    /// Undo what Muster changed on this host. Refused while k3s runs here: its pods need it.
+    #[command(after_help = "Example:\n  muster revert")]
+    Revert {
+        #[command(flatten)]
+        host: HostArgs,
+        /// Do it although this machine is a member of a cluster, and k3s will start here again without these settings.
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Check whether this machine can run k3s, as a server or as an agent, and say what to fix first. Run it as root.
+    ///
+    /// It changes nothing. To measure the disk it writes a few kilobytes where etcd will live, and removes them.
+    #[command(after_help = "Example:\n  muster doctor --peer 10.0.0.12 --peer 10.0.0.13:6443\n\n\
+                      Exit codes: 0 it can do what it is configured for, 5 it can be an agent only, 6 neither.")]
+    Doctor {
+        /// Also test whether the ports of this other machine can be reached: 6443, 2379, 2380 and 10250, or the one given.
+        #[arg(long = "peer", value_name = "ADDR[:PORT]", value_delimiter = ',')]
+        peers: Vec<crate::host::ProbeTarget>,
+        /// Also list the checks that passed.
+        #[arg(short, long)]
+        verbose: bool,
+    },
+    /// Show the state of the cluster and of this machine.
+    #[command(
+        after_help = "Examples:\n  muster status\n  muster status --watch\n  muster status --output json"
+    )]
+    Status(status::StatusArgs),
+    /// Show what this machine waits for, what Muster does about it, and what you can do.
+    #[command(
+        after_help = "Examples:\n  muster why\n  muster why --explain founder-silent\n  muster why --explain                  every rule that needs a person\n\n\
+                      Exit codes: 0 it serves, 1 Muster does not run, 3 it waits, 4 a person must act."
+    )]
+    Why {
+        /// Explain a rule: the word before the colon. Without a name: list all rules that need a person.
+        #[arg(long, value_name = "RULE")]
+        explain: Option<Option<String>>,
+    },
+    /// Take this machine out of its cluster. Its pods move to other machines first, and its data is moved aside.
+    ///
+    /// It stays out, even after a reboot, until muster leave --cancel. If the cluster would lose its quorum, the machine remains a member.
+    #[command(
+        after_help = "Examples:\n  muster leave --reason \"goes to the workshop\" --yes\n  muster leave --cancel"
+    )]
+    Leave {
+        /// Why, for the log.
+        #[arg(long, default_value = "muster leave")]
+        reason: String,
+        /// Do it. Without --yes the command only says what it would do.
+        #[arg(long)]
+        yes: bool,
+        /// Take the request back: the machine stays, or joins again.
+        #[arg(long, conflicts_with = "yes")]
+        cancel: bool,
+        /// For muster-leave.service: leave if the machine is being powered off, and do nothing if it reboots.
+        #[arg(long, hide = true, conflicts_with_all = ["yes", "cancel"])]
+        on_poweroff: bool,
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// Take any machine out of the cluster: move its pods away, stop k3s there, and delete its Node. Run it on a server, as root.
+    ///
+    /// The machine stays out until muster leave --cancel is run there. If the cluster would lose its quorum, it remains a member.
+    #[command(after_help = "Example:\n  muster remove node4")]
+    Remove(remove::RemoveArgs),
+    /// Remove Muster and k3s from this machine: leave the cluster, end the pods, undo the changes to the host, and delete the files.
+    ///
+    /// k3s's data, the token and the backups on this machine are deleted. Local volumes stay. Refused where this machine may have the only
+    /// copy of the cluster's data, or the other servers need it.
+    #[command(
+        after_help = "Examples:\n  muster uninstall\n  muster uninstall --give-up-cluster    on the last server"
+    )]
+    Uninstall(uninstall::UninstallArgs),
+    /// Write one archive for a bug report, without secrets. Run it as root.
+    ///
+    /// It has the status, the settings, the decision log, the host checks, and the end of the journals of Muster and k3s.
+    #[command(after_help = "Example:\n  muster support")]
+    Support(support::SupportArgs),
+    /// Show what this machine decided, and when. Needs root.
+    ///
+    /// For the messages of the service: journalctl -u muster
+    #[command(
+        after_help = "Examples:\n  muster log --since 2h\n  muster log --kind remedy,refusal\n  muster log --verify"
+    )]
+    Log(log::LogArgs),
+    /// List data that was moved aside on this machine, and delete it when you say so.
+    #[command(after_help = "Examples:\n  muster discarded\n  muster discarded --remove --yes")]
+    Discarded(discarded::DiscardedArgs),
+    /// Show which other machines answer, and how they are found. It works without the service, and changes nothing.
+    #[command(
+        after_help = "Exit codes: 0 some were found, 3 none.\n\nExample:\n  muster discover --output json"
+    )]
+    Discover,
+    /// Check this machine, or with --all the whole cluster. The result is the exit code, for load balancers and scripts.
+    #[command(
+        after_help = "Exit codes: 0 healthy; 1 Muster does not run, or hangs; 3 with --ready: it waits, or something is missing;\n\
+                      4 a person must act. With --all: 3 Muster fixes what is wrong; 4 a person must.\n\n\
+                      Examples:\n  muster health --ready --wait 600\n  muster health --all"
+    )]
+    Health {
+        /// Require that it serves. Without this, a machine that waits or is degraded counts as healthy.
+        #[arg(long)]
+        ready: bool,
+        /// Wait up to this many seconds until it is healthy. Ends early if the machine has needed a person for 15 seconds.
+        #[arg(long, value_name = "SECONDS")]
+        wait: Option<u64>,
+        /// Check the whole cluster: list everything that is wrong, for how long, and what to do. It works while the API is down.
+        #[arg(long, conflicts_with_all = ["ready", "wait"])]
+        all: bool,
+    },
+    /// Recover from a lost quorum: keep this server's data; the others rejoin empty.
+    ///
+    /// Data that only the lost servers had is gone. Refused if it is enough to start the missing servers.
+    ///
+    /// While the cluster has its quorum, --destroyed alone lets the pods of dead machines start elsewhere, with their volumes.
+    #[command(
+        after_help = "Examples:\n  muster recover\n  muster recover --destroyed node2,node3 --survivor node1 --reason \"rack burnt\" --yes\n  \
+                      muster recover --destroyed node4 --yes"
+    )]
+    Recover {
+        /// This server's node name, as a confirmation.
+        #[arg(long, value_name = "NAME")]
+        survivor: Option<String>,
+        /// Machines that will never start again with their disks.
+        #[arg(long, value_name = "NAME", value_delimiter = ',')]
+        destroyed: Vec<String>,
+        /// Continue although silent servers may still have their disks. Danger: if most of them start without reaching this server,
+        /// you have two clusters.
+        #[arg(long)]
+        although_they_may_return: bool,
+        /// The reason. All machines keep it in their log.
+        #[arg(long, default_value = "muster recover")]
+        reason: String,
+        /// Go back to a backup on this server: its name, or latest. Everything written after it is lost.
+        #[arg(long, value_name = "BACKUP", conflicts_with_all = ["destroyed", "although_they_may_return"])]
+        from: Option<String>,
+        /// Do it. Without --yes the command only says what it would do.
+        #[arg(long)]
+        yes: bool,
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// Repair a split cluster: move this machine into the other half. Data that only this half has is lost.
+    #[command(after_help = "Example:\n  muster fold --into node2 --yes")]
+    Fold {
+        /// Node name or address of a server of the cluster that stays.
+        #[arg(long, value_name = "NODE")]
+        into: String,
+        /// Do it. Without --yes the command only says what it would do.
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Make this machine a new node: it forgets which node it was, and joins the cluster again.
+    ///
+    /// For a copied disk, a damaged ledger, or data of another cluster. What it gives up is moved aside, not deleted. Refused where this
+    /// machine may have the only copy of the cluster's data, or the other servers need it.
+    #[command(
+        after_help = "Examples:\n  muster reset          shows what would happen\n  muster reset --yes"
+    )]
+    Reset {
+        #[command(flatten)]
+        args: reset::ResetArgs,
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// Make, list and check backups of the cluster. Muster makes one every hour.
+    #[command(subcommand)]
+    Backup(BackupCommand),
+    /// Replace the key with which k3s encrypts Secrets.
+    #[command(subcommand)]
+    Secrets(SecretsCommand),
+    /// Upgrade k3s or Muster in the whole cluster. Without a release: show what runs, what is wanted, and what it waits for.
+    #[command(after_help = "Examples:\n  muster upgrade\n  muster upgrade k3s v1.37.1")]
+    Upgrade {
+        #[command(subcommand)]
+        command: Option<UpgradeCommand>,
+    },
+    /// Simulate a failure, and measure what clients notice. Muster undoes it afterwards.
+    #[command(subcommand)]
+    Drill(DrillCommand),
+    /// Show who created the cluster, or start again when the machine that was creating it is destroyed.
+    #[command(subcommand)]
+    Founding(FoundingCommand),
+    /// Show or check the settings.
+    #[command(subcommand)]
+    Config(ConfigCommand),
+    /// Make a cluster token, or a token for workers.
+    #[command(subcommand)]
+    Token(TokenCommand),
+    /// Print a kubeconfig that expires. Run this on a server, as root.
+    #[command(
+        after_help = "Examples:\n  (umask 077; muster kubeconfig > admin.yaml)\n  (umask 077; muster kubeconfig --user ci --group deployers --days 7 > ci.yaml)"
+    )]
+    Kubeconfig(kubeconfig::KubeconfigArgs),
+    /// Configure a load balancer for the API.
+    #[command(subcommand)]
+    Address(AddressCommand),
+    /// Print metrics and alert rules for Prometheus, and a dashboard for Grafana.
+    #[command(subcommand)]
+    Metrics(MetricsCommand),
+    /// Say whether k3s may start on this machine. k3s's own service calls this before every start.
+    #[command(hide = true)]
+    Gate {
+        /// How k3s should start.
+        #[arg(id = "start_as", value_name = "ROLE")]
+        role: GateRole,
+        /// Directory of k3s's data. With this and --state-dir no configuration is read.
+        #[arg(long)]
+        k3s_data_dir: Option<PathBuf>,
+    },
+    /// Print how the kernel keeps the wall clock, as JSON: the service calls this to look outside its sandbox.
+    #[command(hide = true)]
+    Clock,
+    /// Prepare or check a machine image before it is copied.
+    #[command(subcommand)]
+    Image(ImageCommand),
+    /// Print the completions of the commands and flags for a shell.
+    #[command(after_help = "Example:\n  muster completion bash > /etc/bash_completion.d/muster")]
+    Completion {
+        /// The shell.
+        shell: clap_complete::Shell,
+    },
+    /// Print the version.
+    Version,
+}
+
+#[derive(Subcommand)]
+pub(super) enum ImageCommand {
+    /// Remove identity, tokens, k3s's data and traces from an image, and say what is left. It can be run again at any time.
+    #[command(
+        after_help = "Exit codes: 0 the image may be copied, 1 something is left or it could not be sealed.\n\n\
+                            Example:\n  muster image seal --root /mnt/image"
+    )]
+    Seal {
+        #[command(flatten)]
+        image: ImageArgs,
+        /// With --root /: this machine becomes the image. Refused while k3s or Muster runs.
+        #[arg(long)]
+        this_machine: bool,
+    },
+    /// Refuse an image that carries a token, an identity or k3s's data. Changes nothing.
+    #[command(
+        after_help = "Exit codes: 0 the image may be copied, 1 it is refused, or could not be read.\n\n\
+                            Example:\n  muster image verify --root /mnt/image --secret-file ~/cluster-token"
+    )]
+    Verify {
+        #[command(flatten)]
+        image: ImageArgs,
+    },
+}
+
+#[derive(Args)]
+pub(super) struct ImageArgs {
+    /// The root of the image: a directory, or where its file system is mounted.
+    #[arg(long, value_name = "DIR")]
+    pub(super) root: PathBuf,
+    /// Leave this row alone. Only for rows of the kind trace: see docs/images.md. May be given several times.
+    #[arg(long, value_name = "ROW")]
+    pub(super) keep: Vec<String>,
+    /// File with a secret that must not be in the image, such as the token. Every file is searched for it.
+    #[arg(long, value_name = "FILE")]
+    pub(super) secret_file: Option<PathBuf>,
+}
+
+#[derive(Args)]
+pub(super) struct HostArgs {
+    /// Prepare a mounted image instead of this machine: files only, no running kernel.
+    #[arg(long, value_name = "DIR", default_value = "/")]
+    pub(super) root: PathBuf,
+}
+
+#[derive(Subcommand)]
+pub(super) enum FoundingCommand {
+    /// Show who created the cluster, and how this machine voted.
+    Show,
+    /// Create a new, empty cluster with an expired token. Only when every server of the old cluster is destroyed.
+    #[command(
+        after_help = "Example:\n  muster founding open --reason \"all old servers were deleted\" --yes"
+    )]
+    Open {
+        /// The reason, shown by muster why.
+        #[arg(long, default_value = "muster founding open")]
+        reason: String,
+        /// Do it. Without --yes the command only says what it would allow.
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Start again when the machine that was creating the cluster was destroyed before another one joined. The others create a new one.
+    #[command(after_help = "Example:\n  muster founding annul --reason \"node2 burnt\" --yes")]
+    Annul {
+        /// The reason. All machines keep it in their log.
+        #[arg(long, default_value = "muster founding annul")]
+        reason: String,
+        /// Silent machines that will never start again with their disks.
+        #[arg(long, value_name = "NAME", value_delimiter = ',')]
+        destroyed: Vec<String>,
+        /// Do it. Without --yes the command only says what it would end.
+        #[arg(long)]
+        yes: bool,
+    },
+}
+
+#[derive(Subcommand)]
+pub(super) enum ConfigCommand {
+    /// Show the settings, and who set them. Secrets are masked.
+    #[command(after_help = "Example:\n  muster config show", after_long_help = crate::config::all_keys())]
+    Show(Detail),
+    /// Check the settings and the token without starting anything.
+    #[command(
+        after_help = "Example:\n  muster config check --config-dir ./conf\n\nExit codes: 0 Muster would take them, 1 it would not."
+    )]
+    Check,
+}
+
+#[derive(Subcommand)]
+pub(super) enum TokenCommand {
+    /// Print a new random cluster token. Give the same one to every machine.
+    ///
+    /// It can create a cluster only in its first days. Machines can join with it at any time.
+    #[command(
+        after_help = "Examples:\n  mkdir -p /etc/muster && (umask 077; muster token new > /etc/muster/token)\n  \
+                      muster token new --founds-for 90d     for images that are switched on later"
+    )]
+    New {
+        /// For how many days after today it can create a cluster, such as 90d.
+        #[arg(long, value_name = "DAYS", default_value = "3d", value_parser = crate::identity::birth::parse_days)]
+        founds_for: u16,
+    },
+    /// Give the cluster a new token, and print it at once. Run it on a server, as root.
+    ///
+    /// Every machine gets the new token by itself, and k3s is not restarted. New machines need the new one. Machines that are off get it when
+    /// they are back, for 30 days. k3s's own passwords and the worker token change only with --passwords or --leaked.
+    #[command(after_help = "Example:\n  (umask 077; muster token rotate > new-token)\n\n\
+                            Exit codes: 0 every machine that runs has it, 1 it was refused, or some do not have it yet.")]
+    Rotate(super::token::RotateArgs),
+    /// Print this machine's cluster token, to copy it to a new machine.
+    #[command(after_help = "Example:\n  (umask 077; muster token show > token)")]
+    Show,
+    /// Print the worker token, for machines that you trust less.
+    ///
+    /// A machine with this token can become an agent or a balancer, never a server. It cannot read the cluster's keys or backups.
+    #[command(after_help = "Examples:\n  (umask 077; muster token worker > worker-token)\n  \
+                      muster token worker --cluster lab --token-file ./token > worker-token")]
+    Worker,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+pub(super) enum GateRole {
+    /// `k3s server`.
+    Server,
+    /// `k3s agent`.
+    Agent,
+}
+
+impl Command {
+    /// Whether a variable that is set wrongly must not keep it from its work: nobody is there to read about it.
+    pub(super) fn is_of_a_service(&self) -> bool {
+        matches!(self, Self::Run | Self::Gate { .. } | Self::Clock)
+    }
+
+    /// Whether it changes nothing, and may be ended at any moment.
+    pub(super) fn only_shows(&self) -> bool {
+        match self {
+            Self::Plan(_)
+            | Self::Doctor { .. }
+            | Self::Status(_)
+            | Self::Why { .. }
+            | Self::Log(_)
+            | Self::Kubeconfig(_)
+            | Self::Address(_)
+            | Self::Metrics(
+                MetricsCommand::Show { to: None } | MetricsCommand::Rules { .. } | MetricsCommand::Dashboard,
+            )
+            | Self::Discover
+            | Self::Health { .. }
+            | Self::Founding(FoundingCommand::Show)
+            | Self::Backup(BackupCommand::List | BackupCommand::Show { .. } | BackupCommand::Verify { .. })
+            | Self::Config(ConfigCommand::Show(_) | ConfigCommand::Check)
+            | Self::Token(_)
+            | Self::Drill(DrillCommand::Last)
+            | Self::Upgrade { command: None }
+            | Self::Clock
+            | Self::Image(ImageCommand::Verify { .. })
+            | Self::Completion { .. }
+            | Self::Version => true,
+            Self::Run
+            | Self::Metrics(MetricsCommand::Show { to: Some(_) })
+            | Self::Up(_)
+            | Self::Apply(_)
+            | Self::Drill(_)
+            | Self::Upgrade { command: Some(_) }
+            | Self::Secrets(_)
+            | Self::Discarded(_)
+            | Self::Revert { .. }
+            | Self::Founding(FoundingCommand::Annul { .. } | FoundingCommand::Open { .. })
+            | Self::Leave { .. }
+            | Self::Invite(_)
+            | Self::Remove(_)
+            | Self::Uninstall(_)
+            | Self::Support(_)
+            | Self::Image(ImageCommand::Seal { .. })
+            | Self::Recover { .. }
+            | Self::Fold { .. }
+            | Self::Reset { .. }
+            | Self::Backup(
+                BackupCommand::Now
+                | BackupCommand::Note
+                | BackupCommand::Get { .. }
+                | BackupCommand::Drill { .. }
+                | BackupCommand::Count { .. },
+            )
+            | Self::Gate { .. } => false,
+        }
+    }
+}
+
+/// What the operator says to `muster recover`.
+pub(super) struct RecoverArgs {
+    pub(super) survivor: Option<String>,
+    pub(super) destroyed: Vec<String>,
+    pub(super) may_return: bool,
+    pub(super) reason: String,
+    pub(super) yes: bool,
+    pub(super) from: Option<String>,
+    pub(super) wait: Wait,
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    use super::*;
+
+    #[test]
+    fn a_new_token_founds_for_the_days_that_the_docs_say() {
+        let cli = Cli::try_parse_from(["muster", "token", "new"]).unwrap();
+        let Command::Token(TokenCommand::New { founds_for }) = cli.command else { panic!("another command") };
+        assert_eq!(founds_for, crate::identity::birth::FOUNDS_FOR);
+    }
+
+    /// clap finds clashing names only when it runs.
+    #[test]
+    fn the_command_tree_is_sound() {
+        Cli::command().debug_assert();
+        for line in [
+            "muster gate server",
+            "muster address config haproxy",
+            "muster gate agent",
+            "muster up --servers 1",
+            "muster discover --output json",
+            "muster discarded --remove --all --yes",
+            "muster log -n 20 -f",
+            "muster plan --root /mnt",
+            "muster log --kind remedy,refusal --since 2h",
+            "muster log --verify --output json",
+            "muster token new --founds-for 90d",
+            "muster upgrade",
+            "muster upgrade k3s v1.37.1 --yes",
+            "muster founding open --yes",
+            "muster image seal --root / --this-machine --keep logs --keep temporary",
+            "muster image verify --root /mnt --secret-file /root/token",
+            "muster doctor --peer 10.0.0.2,node3:6443 --peer [fd00::4]",
+        ] {
+            assert!(Cli::try_parse_from(line.split(' ')).is_ok(), "{line}");
+        }
+    }
+
+    /// Of every command and flag that is shown: a page that names it without a word helps nobody.
+    fn undescribed(command: &clap::Command, path: &str, found: &mut Vec<String>) {
+        for arg in command.get_arguments().filter(|arg| !arg.is_hide_set()) {
+            if arg.get_long_help().or(arg.get_help()).is_none() {
+                found.push(format!("{path} --{}", arg.get_id()));
+            }
+            if arg.is_hide_short_help_set() && arg.get_long_help().is_none() {
+                found.push(format!("{path} --{} in the manual page", arg.get_id()));
+            }
+        }
+        for inner in command.get_subcommands().filter(|inner| !inner.is_hide_set()) {
+            let path = format!("{path} {}", inner.get_name());
+            if inner.get_about().is_none() {
+                found.push(path.clone());
+            }
+            undescribed(inner, &path, found);
+        }
+    }
+
+    #[test]
+    fn every_command_and_every_setting_has_its_text() {
+        let mut found = Vec::new();
+        undescribed(&crate::cli::command(), "muster", &mut found);
+        assert_eq!(found, Vec::<String>::new());
+        let help = crate::cli::command().render_long_help().to_string();
+        assert!(help.contains("Name of the cluster") && !help.contains('`'), "{help}");
+    }
+}

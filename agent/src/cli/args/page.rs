@@ -1,0 +1,79 @@
+//! The list in `docs/commands.md` is made from the command line itself, and so is `tests/commands.txt`, from which
+//! `tests/scripts/check-docs` knows which commands in the pages this program takes. The test here compares both, and writes them with
+//! `MUSTER_BLESS=1`.
+
+use std::fmt::Write;
+use std::path::Path;
+
+use clap::{Arg, Command};
+
+use crate::edge::fs;
+use crate::manual;
+
+fn generated() -> String {
+    let root = crate::cli::command();
+    let mut text = String::from("| command | what it does |\n|---|---|\n");
+    for command in root.get_subcommands().filter(|command| !command.is_hide_set()) {
+        let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+        let first = about.split_once(". ").map_or(about.as_str(), |(first, _)| first);
+        let parts = command.get_subcommands().filter(|inner| !inner.is_hide_set());
+        let parts: Vec<&str> = parts.map(Command::get_name).collect();
+        let name = [&[command.get_name()][..], parts.get(..1).unwrap_or_default()].concat().join(" ");
+        let more: String = parts.iter().skip(1).map(|part| format!(", `{part}`")).collect();
+        let _ = writeln!(text, "| `muster {name}`{more} | {} |", first.trim_end_matches('.'));
+    }
+    text
+}
+
+/// What each command takes, a line for each: flags, `=` behind those with a value, and `VALUE` for a value without a flag. The first line
+/// has what all of them take.
+fn grammar() -> String {
+    let root = crate::cli::command();
+    let mut commands = vec![("muster".to_owned(), &root)];
+    collect(&root, "muster", &mut commands);
+    let settings: Vec<_> = root.get_arguments().filter_map(Arg::get_long).collect();
+    let mut text = String::new();
+    for (path, command) in &commands {
+        text.push_str(path);
+        let own =
+            |arg: &&Arg| path == "muster" || arg.get_long().is_none_or(|long| !settings.contains(&long));
+        for arg in command.get_arguments().filter(own) {
+            let value = if arg.get_action().takes_values() { "=" } else { "" };
+            let long = arg.get_long().map(|long| format!("--{long}{value}"));
+            let short = arg.get_short().map(|short| format!("-{short}{value}"));
+            let names = [short, long].into_iter().flatten().collect::<Vec<_>>();
+            let _ = write!(text, " {}", if names.is_empty() { "VALUE".to_owned() } else { names.join(" ") });
+        }
+        text.push('\n');
+    }
+    text
+}
+
+/// The commands that do something, each with its words.
+fn collect<'a>(command: &'a Command, path: &str, into: &mut Vec<(String, &'a Command)>) {
+    for inner in command.get_subcommands() {
+        let path = format!("{path} {}", inner.get_name());
+        if inner.has_subcommands() {
+            if !inner.is_subcommand_required_set() {
+                into.push((path.clone(), inner));
+            }
+            collect(inner, &path, into);
+        } else {
+            into.push((path, inner));
+        }
+    }
+}
+
+#[test]
+fn the_page_of_commands_is_what_the_program_takes() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    manual::stands("commands.md", "commands", &generated());
+    let path = root.join("tests/commands.txt");
+    if std::env::var_os("MUSTER_BLESS").is_some() {
+        fs::write_volatile(&path, grammar().as_bytes(), 0o644).unwrap();
+    }
+    assert!(
+        fs::read_text(&path).unwrap() == Some(grammar()),
+        "tests/commands.txt is not generated; run with MUSTER_BLESS=1"
+    );
+}

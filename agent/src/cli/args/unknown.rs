@@ -1,0 +1,111 @@
+//! Maps commands of other tools to their equivalents here.
+
+use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
+
+use crate::config::key_of_flag;
+
+const KNOWN: [(&[&str], &str); 15] = [
+    (
+        &["init", "create", "install", "bootstrap"],
+        "To form a cluster on this machine, or join one: muster up",
+    ),
+    (
+        &["join", "add"],
+        "To add a machine, on a server: muster invite | ssh root@ADDRESS sh. A machine that has the settings and the token joins with: muster up",
+    ),
+    (&["start", "enable"], "To start Muster on this machine: muster up"),
+    (
+        &["stop", "disable", "down"],
+        "To stop Muster: systemctl stop muster (k3s keeps running). To take this machine out of its cluster: muster leave",
+    ),
+    (&["restart", "reload"], "To restart Muster: systemctl restart muster (k3s keeps running)"),
+    (&["update"], "To upgrade k3s or Muster in the whole cluster: muster upgrade"),
+    (
+        &["delete", "destroy", "rm", "purge"],
+        "To take a machine out of the cluster: muster remove NAME. To remove Muster and k3s from this one: muster uninstall",
+    ),
+    (
+        &["logs", "journal"],
+        "What this machine decided: muster log. What the service says: journalctl -u muster",
+    ),
+    (
+        &["info", "nodes", "members", "peers", "list", "ps"],
+        "To see the cluster and this machine: muster status",
+    ),
+    (
+        &["check", "validate", "test"],
+        "To check the settings: muster config check. To check the machine: muster doctor",
+    ),
+    (
+        &["restore"],
+        "To go back to a backup: muster recover --from latest. To recover from a lost quorum: muster recover",
+    ),
+    (
+        &["bugreport", "bug-report", "diagnose", "debug"],
+        "To write an archive for a bug report: muster support",
+    ),
+    (&["snapshot", "save"], "To make a backup now: muster backup now"),
+    (&["kubectl", "get"], "On a server: k3s kubectl get nodes. The kubeconfig is /etc/rancher/k3s/k3s.yaml"),
+    (&["drain"], "To move the pods away and take this machine out of its cluster: muster leave"),
+];
+
+/// What the unknown word of this error was probably meant for, where clap does not know it.
+pub(crate) fn instead(error: &Error) -> Option<String> {
+    let named = |kind| match error.get(kind) {
+        Some(ContextValue::String(name)) => Some(name.as_str()),
+        _ => None,
+    };
+    match error.kind() {
+        ErrorKind::InvalidSubcommand => {
+            let name = named(ContextKind::InvalidSubcommand)?;
+            let known = |(names, _): &&(&[&str], &str)| names.contains(&name.to_ascii_lowercase().as_str());
+            let instead = match KNOWN.iter().find(known) {
+                Some((_, instead)) => (*instead).to_owned(),
+                None if error.get(ContextKind::SuggestedSubcommand).is_some() => return None,
+                None => format!("Did you mean muster {}?", nearly(name)?),
+            };
+            Some(format!("there is no command {name}. {instead}"))
+        }
+        ErrorKind::UnknownArgument => {
+            let flag = named(ContextKind::InvalidArg)?;
+            let key = key_of_flag(flag)?;
+            Some(format!("there is no flag {flag}. Set {key} in /etc/muster/muster.toml"))
+        }
+        _ => None,
+    }
+}
+
+/// The command that differs from this word by one typo.
+fn nearly(name: &str) -> Option<String> {
+    let slip = |command: &&clap::Command| strsim::damerau_levenshtein(command.get_name(), name) == 1;
+    crate::cli::command().get_subcommands().find(slip).map(|command| command.get_name().to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_of_another_tool_leads_to_the_one_that_does_it() {
+        let said = |line: &str| {
+            let parsed = crate::cli::command().try_get_matches_from(line.split(' '));
+            instead(&parsed.expect_err("no such command"))
+        };
+        for name in ["init", "join", "start", "stop", "update", "logs"] {
+            let said = said(&format!("muster {name}")).expect("a way");
+            assert!(said.starts_with(&format!("there is no command {name}. ")), "{said}");
+        }
+        assert!(said("muster join 10.0.0.1 --token x").is_some());
+        assert_eq!(said("muster wyh").as_deref(), Some("there is no command wyh. Did you mean muster why?"));
+        // Longer words are clap's business.
+        assert_eq!(said("muster statsu"), None);
+        let zone = "there is no flag --zone. Set zone in /etc/muster/muster.toml";
+        assert_eq!(said("muster up --zone a").as_deref(), Some(zone));
+        assert_eq!(said("muster status --nothing"), None);
+        let known: Vec<String> =
+            crate::cli::command().get_subcommands().map(|c| c.get_name().to_owned()).collect();
+        assert!(
+            KNOWN.iter().flat_map(|(names, _)| *names).all(|name| !known.iter().any(|known| known == name))
+        );
+    }
+}

@@ -1,0 +1,433 @@
+//! `muster backup`: take one, list them, look into one, get one.
+
+pub(super) mod restore;
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::{Context, anyhow, bail};
+use serde::Serialize;
+
+use super::{DONE, FAILED, print_json, record, runtime, settings_here, status};
+use crate::backup::drill::DrillResult;
+use crate::backup::store::Store;
+use crate::backup::{About, BackupDir, BackupMaker, Finder, Manifest, Reason, drill, pack, snapshot};
+use crate::config::{Flags, Settings};
+use crate::database;
+use crate::decide::cluster_of;
+use crate::edge::http::Http;
+use crate::edge::{clock, systemd};
+use crate::identity::BackupKey;
+use crate::k3s::config::spec::Passwords;
+use crate::ledger;
+use crate::report::span;
+use crate::types::{Known, columns};
+
+#[derive(Debug, Clone, clap::Subcommand)]
+pub(super) enum BackupCommand {
+    /// Make a backup now, on a server. Others copy it within seconds.
+    #[command(after_help = "Example:\n  muster backup now")]
+    Now,
+    /// Report that the external database was backed up. Run this at the end of the job that does it.
+    #[command(after_help = "Example:\n  pg_dump ... && muster backup note")]
+    Note,
+    /// List the backups on this machine and in the store, and who has the newest.
+    #[command(after_help = "Example:\n  muster backup list")]
+    List,
+    /// Show what is in a backup.
+    #[command(after_help = "Example:\n  muster backup show latest")]
+    Show {
+        /// Its name, or latest.
+        id: String,
+    },
+    /// Check that a backup is complete and readable.
+    #[command(
+        after_help = "Example:\n  muster backup verify latest\n\nExit codes: 0 it is intact, 1 it is not."
+    )]
+    Verify {
+        /// Its name, or latest.
+        id: String,
+    },
+    /// Test a backup: restore it in a sandbox on this machine, and count its objects. Muster does so every week.
+    #[command(
+        after_help = "Example:\n  muster backup drill latest\n\nExit codes: 0 it can be restored, 1 it cannot."
+    )]
+    Drill {
+        /// Its name, or latest.
+        id: String,
+    },
+    /// Count the objects of the sandbox that this runs in.
+    #[command(hide = true)]
+    Count {
+        /// The sandbox's directory.
+        room: PathBuf,
+    },
+    /// Unpack a backup into a directory: the database, the configuration and a list. These files are secrets.
+    #[command(after_help = "Example:\n  muster backup get latest --to ./backup")]
+    Get {
+        /// Its name, or latest.
+        id: String,
+        /// A directory that is not there yet.
+        #[arg(long, value_name = "DIRECTORY")]
+        to: PathBuf,
+    },
+}
+
+#[derive(Serialize)]
+struct BackupRow<'a> {
+    #[serde(flatten)]
+    about: &'a About,
+    bytes: u64,
+    on: Vec<String>,
+}
+
+pub(super) fn backup(flags: &Flags, command: BackupCommand, json: bool) -> anyhow::Result<u8> {
+    // In the sandbox there is neither a configuration nor a token.
+    if let BackupCommand::Count { room } = &command {
+        runtime()?.block_on(drill::count(room)).map_err(|cause| anyhow!(cause))?;
+        return Ok(DONE);
+    }
+    let settings = settings_here(flags)?.settings;
+    match command {
+        BackupCommand::Now => now(flags, &settings, json),
+        BackupCommand::Note => note(&settings),
+        BackupCommand::List => list(flags, &settings, json),
+        BackupCommand::Show { id } => {
+            let found = LocalBackup::get(flags, &settings, &id)?;
+            let (about, manifest) = found.open(None)?;
+            if json {
+                print_json(&serde_json::json!({ "about": about, "manifest": manifest }))?;
+            } else {
+                describe(&about, &manifest);
+                for (kind, count) in &manifest.objects {
+                    println!("{count:>8}  {}", kind_name(kind));
+                }
+            }
+            Ok(DONE)
+        }
+        BackupCommand::Verify { id } => verify(flags, &settings, &id, json),
+        BackupCommand::Drill { id } => tried(flags, &settings, &id),
+        BackupCommand::Count { .. } => Ok(FAILED),
+        BackupCommand::Get { id, to } => {
+            let found = LocalBackup::get(flags, &settings, &id)?;
+            std::fs::DirBuilder::new()
+                .create(&to)
+                .with_context(|| format!("cannot create {}", to.display()))?;
+            let closed = std::os::unix::fs::PermissionsExt::from_mode(0o700);
+            std::fs::set_permissions(&to, closed)?;
+            let (about, manifest) = found.open(Some(&to))?;
+            describe(&about, &manifest);
+            println!(
+                "It is in {}. It holds every secret of the cluster: delete it when you are done.",
+                to.display()
+            );
+            Ok(DONE)
+        }
+    }
+}
+
+/// Why Muster neither backs up nor restores a cluster in an external database.
+pub(super) fn outside(settings: &Settings) -> Option<&'static str> {
+    settings.k3s.datastore.is_some().then_some(
+        "the cluster is in an external database, which is backed up and restored with its own tools: see docs/databases.md. \
+         Nothing was done",
+    )
+}
+
+/// What a machine with a worker token says of backups.
+pub(super) const WORKS_ONLY: &str = "this machine has a worker token, which cannot open backups. Run this on a machine with the cluster token";
+
+fn note(settings: &Settings) -> anyhow::Result<u8> {
+    let Some(datastore) = &settings.k3s.datastore else {
+        bail!("the cluster is in k3s's own etcd, which Muster backs up by itself: see muster backup list");
+    };
+    let record = ledger::peek(&settings.state_dir)?;
+    let certificate = record.and_then(|record| record.certificate);
+    let certificate = certificate.context("this machine is in no cluster yet: see muster why")?;
+    let place = crate::config::database_address(datastore).map_err(|cause| anyhow!(cause))?;
+    let noted = runtime()?.block_on(async {
+        // Nothing is written into the database of somebody else.
+        match database::inspect(&place, Passwords::of(settings).server.expose()).await {
+            Known::Unknown(unread) => Known::Unknown(unread),
+            Known::Yes(seen)
+                if seen.cluster.as_deref().is_some_and(|uid| cluster_of(uid) == certificate.cluster_id) =>
+            {
+                database::note_backup(&place, clock::wall_seconds()).await
+            }
+            Known::Yes(_) | Known::Absent => Known::Absent,
+        }
+    });
+    match noted {
+        Known::Yes(()) => println!("Noted: {place} was backed up now. muster status shows the age of that."),
+        Known::Absent => bail!("{place} does not hold the cluster of this machine. Nothing was noted"),
+        Known::Unknown(unread) => bail!("{unread}. Nothing was noted"),
+    }
+    Ok(DONE)
+}
+
+/// Makes a backup.
+pub(super) fn taken(flags: &Flags, settings: &Settings) -> anyhow::Result<About> {
+    let record = record(&settings.state_dir)?;
+    let certificate = record.certificate.context("this machine is in no cluster yet: see muster why")?;
+    let status = status::read(flags)?;
+    let maker = BackupMaker::new(settings, &status.node.name).context(WORKS_ONLY)?;
+    let taken =
+        runtime()?.block_on(maker.make(&Http::new(), &certificate, &status.k3s.version, Reason::Hand));
+    taken.map_err(|cause| anyhow!("no backup was made: {cause}"))
+}
+
+fn now(flags: &Flags, settings: &Settings, json: bool) -> anyhow::Result<u8> {
+    let about = taken(flags, settings)?;
+    if json {
+        print_json(&about)?;
+        return Ok(DONE);
+    }
+    if settings.k3s.datastore.is_some() {
+        println!("Backup {} was made and checked. It holds the configuration alone.", about.id);
+        println!("The cluster is in the database. Back that up with its own tools, then: muster backup note");
+    } else {
+        println!("Backup {} was made and checked: revision {}.", about.id, about.revision);
+    }
+    if settings.backups.on && settings.backups.copies > 0 {
+        println!("Other machines copy it now. To see who has it: muster backup list");
+    }
+    println!("Keep the cluster token in another place, too: no backup opens without it.");
+    Ok(DONE)
+}
+
+fn list(flags: &Flags, settings: &Settings, json: bool) -> anyhow::Result<u8> {
+    let found = BackupDir::new(&settings.state_dir).list();
+    let found = match found {
+        Known::Yes(found) => found,
+        Known::Absent => Vec::new(),
+        Known::Unknown(unread) => bail!("{unread}"),
+    };
+    let newest = status::read(flags).ok().and_then(|status| status.backup);
+    let on =
+        |id: &str| newest.as_ref().filter(|one| one.id == id).map(|one| one.on.clone()).unwrap_or_default();
+    let rows: Vec<BackupRow> = found
+        .iter()
+        .rev()
+        .map(|(about, bytes)| BackupRow { about, bytes: *bytes, on: on(&about.id) })
+        .collect();
+    if json {
+        print_json(&rows)?;
+        return Ok(DONE);
+    }
+    if rows.is_empty() {
+        println!("There is no backup on this machine.");
+    } else {
+        let head = ["BACKUP", "AGE", "REVISION", "MIB", "MADE BY", "COPIES ON"].map(str::to_owned);
+        let cells = rows.iter().map(|row| {
+            [
+                row.about.id.clone(),
+                age(row.about.taken_unix),
+                // A backup of only files has none.
+                if row.about.revision == 0 { "-".to_owned() } else { row.about.revision.to_string() },
+                row.bytes.div_ceil(1 << 20).to_string(),
+                row.about.by.clone(),
+                row.on.join(", "),
+            ]
+        });
+        print!("{}", columns(&std::iter::once(head).chain(cells).collect::<Vec<_>>()));
+    }
+    if let Some(other) = newest.filter(|newest| rows.iter().all(|row| row.about.id != newest.id)) {
+        println!("The newest is {}, on {}. muster backup get fetches it.", other.id, other.on.join(", "));
+    }
+    if let Some(store) = store(settings)? {
+        match runtime()?.block_on(store.list()) {
+            Ok(all) => {
+                println!("In the store: {}", counted(all.len()));
+                for one in all.iter().rev() {
+                    println!("  {}  {} MiB", one.id, one.bytes.div_ceil(1 << 20));
+                }
+            }
+            Err(error) => println!("The store cannot be listed: {error}."),
+        }
+    }
+    Ok(DONE)
+}
+
+/// etcd keeps some objects under historical names.
+fn kind_name(key: &str) -> &str {
+    match key {
+        "minions" => "nodes",
+        "masterleases" => "leases of API servers",
+        other => other,
+    }
+}
+
+fn counted(count: usize) -> String {
+    match count {
+        0 => "none".to_owned(),
+        1 => "1 backup".to_owned(),
+        count => format!("{count} backups"),
+    }
+}
+
+fn age(taken_unix: i64) -> String {
+    span(clock::wall_seconds().saturating_sub(taken_unix).max(0).unsigned_abs())
+}
+
+pub(super) fn describe(about: &About, manifest: &Manifest) {
+    if !manifest.has_cluster() {
+        println!(
+            "Backup {} of cluster {}: made {} ago by {}. It holds {} files of configuration; the cluster is in a database.",
+            about.id,
+            about.cluster,
+            age(about.taken_unix),
+            about.by,
+            manifest.files.len()
+        );
+        return;
+    }
+    println!(
+        "Backup {} of cluster {}: made {} ago by {}, k3s {}, revision {}, {} objects.",
+        about.id,
+        about.cluster,
+        age(about.taken_unix),
+        about.by,
+        about.k3s,
+        about.revision,
+        manifest.objects.values().sum::<u64>()
+    );
+}
+
+fn tried(flags: &Flags, settings: &Settings, id: &str) -> anyhow::Result<u8> {
+    let drilled = bring_back(flags, settings, id, |id| {
+        println!(
+            "Muster restores backup {id} in a sandbox, which takes a minute. Nothing in it reaches the \
+             cluster."
+        );
+    })?;
+    println!("{}", drilled_text(&drilled));
+    Ok(if drilled.failed.is_none() { DONE } else { FAILED })
+}
+
+/// What came of a drill, in a sentence.
+pub(super) fn drilled_text(drilled: &DrillResult) -> String {
+    let DrillResult { objects, seconds, failed, .. } = drilled;
+    match failed {
+        None => format!("It can be restored: its API counted {objects} objects, after {seconds} s."),
+        Some(cause) => format!("It cannot be restored: {cause}."),
+    }
+}
+
+/// Names a backup, then restores it in a local sandbox.
+pub(super) fn bring_back(
+    flags: &Flags,
+    settings: &Settings,
+    id: &str,
+    say: impl FnOnce(&str),
+) -> anyhow::Result<DrillResult> {
+    if let Some(cause) = outside(settings) {
+        bail!(cause);
+    }
+    let key = settings.backup_key().context(WORKS_ONLY)?;
+    let (id, peers) = place(flags, settings, id)?;
+    let Known::Yes(init) = systemd::detect() else { bail!("the sandbox needs systemd") };
+    say(&id);
+    let backup_dir = BackupDir::new(&settings.state_dir);
+    let finder = Finder { backup_dir, key, store: store(settings)?, http: Arc::new(Http::new()) };
+    let drilled = runtime()?.block_on(drill::run(settings, &finder, &id, &peers, init.as_ref()));
+    drilled.map_err(|cause| anyhow!("backup {id} cannot be tested on this machine: {cause}"))
+}
+
+fn verify(flags: &Flags, settings: &Settings, id: &str, json: bool) -> anyhow::Result<u8> {
+    let found = LocalBackup::get(flags, settings, id)?;
+    let room = found.backup_dir.scratch_dir()?;
+    let checked = found.open(Some(room.path())).and_then(|(about, manifest)| {
+        if !manifest.has_cluster() {
+            return Ok((about, manifest));
+        }
+        let file = room.path().join(pack::SNAPSHOT);
+        let seen = snapshot::summary(&file, snapshot::checked(&file)?)?;
+        if (seen.revision, &seen.objects) != (about.revision, &manifest.objects) {
+            bail!("the snapshot does not hold what the backup says");
+        }
+        Ok((about, manifest))
+    });
+    match checked {
+        Ok((about, manifest)) if json => {
+            print_json(&serde_json::json!({ "intact": true, "about": about, "manifest": manifest }))?;
+            Ok(DONE)
+        }
+        Err(error) if json => {
+            print_json(&serde_json::json!({ "intact": false, "problem": format!("{error:#}") }))?;
+            Ok(FAILED)
+        }
+        Ok((about, manifest)) => {
+            describe(&about, &manifest);
+            println!("It is intact, and it opens with this machine's token.");
+            Ok(DONE)
+        }
+        Err(error) => {
+            println!("Backup {id} cannot be used: {error:#}.");
+            Ok(FAILED)
+        }
+    }
+}
+
+/// A backup that is on this machine, at least for now.
+pub(super) struct LocalBackup {
+    pub(super) backup_dir: BackupDir,
+    id: String,
+    path: PathBuf,
+    key: BackupKey,
+    /// Keeps what was fetched for this command alone.
+    _scratch: tempfile::TempDir,
+}
+
+impl LocalBackup {
+    /// Finds it here, or fetches it from a machine that has it, or from the store.
+    pub(super) fn get(flags: &Flags, settings: &Settings, id: &str) -> anyhow::Result<Self> {
+        let backup_dir = BackupDir::new(&settings.state_dir);
+        let key = settings.backup_key().context(WORKS_ONLY)?;
+        let (runtime, store) = (runtime()?, store(settings)?);
+        let (id, peers) = place(flags, settings, id)?;
+        let scratch = backup_dir.scratch_dir()?;
+        let finder =
+            Finder { backup_dir: backup_dir.clone(), key: key.clone(), store, http: Arc::new(Http::new()) };
+        let path = runtime.block_on(finder.find(&id, &peers, scratch.path())).map_err(|cause| {
+            anyhow!("backup {id} is not on this machine, and could not be fetched: {cause}; see muster backup list")
+        })?;
+        Ok(Self { backup_dir, id, path, key, _scratch: scratch })
+    }
+
+    /// Opens it, and puts what is in it into a directory.
+    pub(super) fn open(&self, into: Option<&Path>) -> anyhow::Result<(About, Manifest)> {
+        let (about, manifest) = pack::open(&self.path, &self.key, into)?;
+        if about.id != self.id {
+            bail!("the file of backup {} holds {}", self.id, about.id);
+        }
+        Ok((about, manifest))
+    }
+}
+
+/// The whole name of a backup, and the machines that have it.
+fn place(flags: &Flags, settings: &Settings, id: &str) -> anyhow::Result<(String, Vec<SocketAddr>)> {
+    let status = status::read(flags).ok();
+    let newest = status.as_ref().and_then(|status| status.backup.as_ref());
+    let here = BackupDir::new(&settings.state_dir).list().yes().cloned().unwrap_or_default();
+    let id = match (id, newest, here.last(), store(settings)?) {
+        ("latest", Some(newest), ..) => newest.id.clone(),
+        ("latest", None, Some((about, _)), _) => about.id.clone(),
+        ("latest", None, None, Some(store)) => {
+            let last = runtime()?.block_on(store.list())?.pop();
+            last.context("there is no backup yet, and none in the store")?.id
+        }
+        ("latest", None, None, None) => {
+            bail!("there is no backup yet; to take one on a server: muster backup now")
+        }
+        (id, ..) => id.to_owned(),
+    };
+    let on = newest.filter(|newest| newest.id == id).map(|newest| newest.on.clone()).unwrap_or_default();
+    let peers = status.iter().flat_map(|status| &status.peers);
+    let peers = peers.filter(|peer| peer.live && on.contains(&peer.name));
+    Ok((id, peers.map(|peer| SocketAddr::new(peer.address, settings.gossip_port)).collect()))
+}
+
+fn store(settings: &Settings) -> anyhow::Result<Option<Arc<Store>>> {
+    Ok(Store::new(settings).map_err(|cause| anyhow!(cause))?.map(Arc::new))
+}

@@ -1,0 +1,168 @@
+//! `muster recover --from`: a cluster as it was when a backup was made, on its servers or after the loss of every machine.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context, anyhow, bail};
+
+use super::{LocalBackup, WORKS_ONLY, describe};
+use crate::backup::pack::SNAPSHOT;
+use crate::backup::store::Store;
+use crate::backup::{rule, snapshot};
+use crate::cli::args::RecoverArgs;
+use crate::cli::{DONE, FAILED, runtime};
+use crate::config::Flags;
+use crate::decide::recover::RecoverRequest;
+use crate::edge::clock;
+use crate::edge::http::Http;
+use crate::engine::permission::{REQUEST_LIFETIME, request_opening};
+use crate::engine::requests;
+use crate::k3s::data::reset::restored;
+use crate::k3s::etcd::EtcdApi;
+use crate::k3s::etcd::bootstrap;
+use crate::k3s::passwords::PasswordHistory;
+use crate::k3s::{Paths, step};
+use crate::ledger::Record;
+use crate::report::{Status, span};
+use crate::types::Known;
+use crate::types::recovery::number;
+
+/// `muster recover --from`: the cluster as it was when a backup was made.
+pub(crate) fn living(
+    flags: &Flags,
+    id: &str,
+    args: &RecoverArgs,
+    record: &Record,
+    status: &Status,
+) -> anyhow::Result<u8> {
+    let settings = crate::cli::settings(flags)?.settings;
+    let own = &status.node.name;
+    if let Some(name) = args.survivor.as_ref().filter(|name| *name != own) {
+        bail!("--survivor {name}: this machine is {own}; run it there");
+    }
+    let found = LocalBackup::get(flags, &settings, id)?;
+    let room = found.backup_dir.scratch_dir()?;
+    let (about, manifest) = found.open(Some(room.path()))?;
+    let certificate = record.certificate.as_ref().context("no certificate is known here")?;
+    if about.cluster_id != certificate.cluster_id {
+        bail!("backup {} is of another cluster: {}", about.id, about.cluster_id.short());
+    }
+    describe(&about, &manifest);
+    let passwords = PasswordHistory::of(&settings);
+    if !manifest.opens_with(&passwords) {
+        bail!("backup {} needs the k3s token that it was made with, and this machine has another", about.id);
+    }
+    step::step(&about.k3s, &status.k3s.version).map_err(|cause| anyhow!(cause))?;
+    let paths = Paths::new(&settings.k3s.data_dir, &settings.state_dir);
+    let now = runtime()?.block_on(async {
+        let http = Http::new();
+        match EtcdApi::local(&http, &paths) {
+            Known::Yes(etcd) => etcd.revision().await.ok(),
+            Known::Absent | Known::Unknown(_) => None,
+        }
+    });
+    let age = span(clock::wall_seconds().saturating_sub(about.taken_unix).max(0).unsigned_abs());
+    match now {
+        Some(now) => println!(
+            "\nWhat is lost: everything that was written in the last {age}, which is {} changes.",
+            now.saturating_sub(about.revision)
+        ),
+        None => println!("\nWhat is lost: everything that was written in the last {age}."),
+    }
+    println!("The current data is moved aside on every server, not deleted.");
+    println!("What happens, in this order:");
+    println!("  1  all machines are informed; the other servers move their data aside; k3s stops here");
+    println!("  2  k3s restores the backup on this server alone");
+    println!("  3  k3s starts; when it serves, the others join one at a time");
+    println!("The API is down for a minute or two. Agents and their pods keep running.");
+    if !args.yes {
+        println!("\nNothing was done. To do it: muster recover --from {} --yes", about.id);
+        return Ok(FAILED);
+    }
+    // The machines live, and keep their Nodes.
+    // During a change of the passwords, this server may switch before the restore begins.
+    let rekey = |entries| {
+        bootstrap::for_restore(entries, &[passwords.in_use(&paths), passwords.newest()], &passwords)
+    };
+    snapshot::prepare(&room.path().join(SNAPSHOT), &restored(&paths, &about.id), &|_| false, &rekey)?;
+    let request = RecoverRequest {
+        after: number(record.recovery.as_ref()),
+        survivor: own.clone(),
+        reason: format!("back to the backup of {age} ago"),
+        destroyed: BTreeSet::new(),
+        may_return: true,
+        restores: Some(about.id),
+        asked_unix: clock::wall_seconds(),
+    };
+    requests::leave(&settings.state_dir, &request)?;
+    println!("\nMuster carries it out.");
+    crate::cli::recover::follow_recovery(flags, args, request.after)
+}
+
+/// On a machine that knows no cluster: the group creates one from a backup in the store.
+pub(crate) fn all_lost(flags: &Flags, id: &str, args: &RecoverArgs, record: &Record) -> anyhow::Result<u8> {
+    let settings = crate::cli::settings(flags)?.settings;
+    settings.backup_key().context(WORKS_ONLY)?;
+    let store = Store::new(&settings).map_err(|cause| anyhow!(cause))?;
+    let store = store.with_context(|| {
+        let anew = match record.certificate {
+            Some(_) => "muster founding annul",
+            None => "muster founding open",
+        };
+        format!(
+            "no store of backups is configured here. If there is one, set backup.bucket and restart muster. If there is none, the \
+             cluster's data is lost with its servers; to begin with an empty cluster: {anew}"
+        )
+    })?;
+    let runtime = runtime()?;
+    let all = runtime.block_on(store.list())?;
+    let found = if id == "latest" { all.last() } else { all.iter().rev().find(|one| one.id == id) };
+    let Some(found) = found else {
+        bail!(
+            "there is no such backup in the store: {} of this cluster's name and token are there",
+            all.len()
+        )
+    };
+    let (about, before) = runtime.block_on(async {
+        Ok::<_, anyhow::Error>((store.about(found).await?, store.restorer(&found.cluster).await?))
+    })?;
+    let age = span(clock::wall_seconds().saturating_sub(about.taken_unix).max(0).unsigned_abs());
+    println!(
+        "Backup {} of cluster {}: made {age} ago by {}, k3s {}, revision {}, {} MiB.",
+        about.id,
+        about.cluster,
+        about.by,
+        about.k3s,
+        about.revision,
+        found.bytes.div_ceil(1 << 20)
+    );
+    step::restores(&about.k3s, &settings.k3s.version).map_err(|cause| anyhow!(cause))?;
+    if let Some(newer) = all.last().filter(|last| last.id != found.id && rule::made_at(&last.id).is_some()) {
+        println!("A newer one is there: {}.", newer.id);
+    }
+    if let Some(before) = &before {
+        println!(
+            "{} restored this cluster before. Continue only if that machine is destroyed, too.",
+            before.name
+        );
+    }
+    println!("\nWhat is lost: everything that was written after it.");
+    println!("The waiting machines restore the cluster from it, and join one at a time.");
+    println!(
+        "First try to switch on a server of the old cluster: this machine then joins it, and nothing is \
+         lost. If one returns later, there are two clusters."
+    );
+    if !args.yes {
+        println!("\nNothing was done. To do it: muster recover --from {} --yes", about.id);
+        return Ok(FAILED);
+    }
+    let replaces = before.map(|before| before.node);
+    let reason = format!("back to backup {}", about.id);
+    // The restored cluster has a later era, which tells an old server that its own is over.
+    let era = record.era.max(about.era.saturating_add(1));
+    request_opening(&settings.run_dir, era, &reason, Some((about.id, replaces)))?;
+    println!(
+        "\nAll machines that reach this one take part, for the next {} minutes. To follow it: muster why",
+        REQUEST_LIFETIME.as_secs() / 60
+    );
+    if args.wait.is_wanted() { crate::cli::up::arrival::follow_until_ready(flags) } else { Ok(DONE) }
+}

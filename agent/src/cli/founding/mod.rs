@@ -1,0 +1,161 @@
+//! `muster founding show` and `annul`.
+
+pub(super) mod open;
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context, bail};
+
+use super::{DONE, FAILED, print_json, record, settings, state_dir, status};
+use crate::config::Flags;
+use crate::decide::AnnulRequest;
+use crate::decide::founding::annul::Objectors;
+use crate::edge::clock;
+use crate::engine::requests;
+use crate::ledger::{Data, Record};
+use crate::types::Rule;
+
+pub(super) fn show(flags: &Flags, json: bool) -> anyhow::Result<u8> {
+    let record = record(&state_dir(flags))?;
+    if json {
+        print_json(&record)?;
+        return Ok(DONE);
+    }
+    println!("era {}", record.era);
+    match &record.certificate {
+        Some(certificate) => {
+            println!("certificate: cluster {}, CA {}", certificate.cluster_id, certificate.ca_hash);
+            println!(
+                "  founder {} at {} ({})",
+                certificate.founder_name,
+                certificate.founder_address,
+                certificate.founder.short()
+            );
+            let servers: Vec<&str> = certificate.first_servers.iter().map(|id| id.short()).collect();
+            println!("  first servers {}", servers.join(", "));
+        }
+        None => println!("certificate: none known"),
+    }
+    let ballot = |ballot: &crate::founding::Ballot| format!("{} of {}", ballot.counter, ballot.node.short());
+    println!("promised: {}", record.register.promised.as_ref().map_or_else(|| "nothing".to_owned(), ballot));
+    let accepted = record.register.accepted.as_ref();
+    println!(
+        "voted: {}",
+        accepted.map_or_else(
+            || "never".to_owned(),
+            |a| format!("{} under ballot {}", a.certificate.founder_name, ballot(&a.ballot))
+        )
+    );
+    let heard: Vec<&str> = record.heard.iter().map(|id| id.short()).collect();
+    match settings(flags) {
+        Ok(loaded) => {
+            let most = crate::founding::quorum::most_voters(loaded.settings.founders);
+            println!("voters heard: {} ({}), safe for at most {most}", heard.len(), heard.join(", "));
+        }
+        Err(_) => println!("voters heard: {} ({})", heard.len(), heard.join(", ")),
+    }
+    if let Some(annulment) = &record.annulment {
+        println!("era {} was annulled by {}: {}", annulment.era, annulment.by.short(), annulment.reason);
+    }
+    Ok(DONE)
+}
+
+pub(super) fn annul(flags: &Flags, reason: &str, destroyed: Vec<String>, yes: bool) -> anyhow::Result<u8> {
+    let state_dir = state_dir(flags);
+    let record = record(&state_dir)?;
+    if reason.trim().is_empty() {
+        bail!("an annulment needs a reason: it is kept in the ledger of every node");
+    }
+    match &record.certificate {
+        Some(c) => println!(
+            "Era {}: cluster {}, created by {} at {}.",
+            record.era,
+            c.cluster_id.short(),
+            c.founder_name,
+            c.founder_address
+        ),
+        None => println!("Era {}: no certificate is known here.", record.era),
+    }
+    let destroyed: BTreeSet<String> = destroyed.into_iter().collect();
+    let against = against(flags, &record, &destroyed)?;
+    if let Some(against) = against.as_ref().filter(|against| !against.is_nobody()) {
+        println!("Refused: {against}.");
+        println!(
+            "Nothing was changed. This would create a second cluster next to this one, or an empty one in its place."
+        );
+        for line in next_steps(against, &destroyed) {
+            println!("{line}");
+        }
+        return Ok(FAILED);
+    }
+    if !yes {
+        println!(
+            "This would end era {} on all machines: nobody joins its cluster any more, and they create a new one.",
+            record.era
+        );
+        println!("Do it only if the founder is destroyed. Nothing was changed. To do it, add --yes.");
+        return Ok(FAILED);
+    }
+    // This request also allows creating the next era's cluster, whatever the token's age.
+    let run_dir = status::path(flags).parent().map(std::path::Path::to_owned).unwrap_or_default();
+    crate::engine::permission::request_opening(&run_dir, record.era.saturating_add(1), reason.trim(), None)?;
+    let request = AnnulRequest { era: record.era, reason: reason.trim().to_owned(), destroyed };
+    requests::leave(&state_dir, &request)?;
+    if against.is_none()
+        && let Some(why) = status::refusal(flags, &[Rule::AnnulmentRefused])?
+    {
+        println!("Refused: {}; {}.", why.detail, why.next);
+        return Ok(FAILED);
+    }
+    println!("The agent of this machine ends era {} within seconds. To see it: muster why", record.era);
+    Ok(DONE)
+}
+
+/// What the operator can do after a refusal.
+fn next_steps(against: &Objectors, destroyed: &BTreeSet<String>) -> Vec<String> {
+    let Some(command) = against.command(destroyed) else {
+        let place = match against.live.iter().map(String::as_str).collect::<Vec<_>>().join(" and on ") {
+            _ if against.own => "here".to_owned(),
+            names => format!("on {names}"),
+        };
+        return vec![format!(
+            "Keep that data. If the cluster does not serve, run muster why {place}: it names the next step."
+        )];
+    };
+    let mut steps = Vec::new();
+    if !against.silent.is_empty() {
+        steps.push("Start the silent machines: the cluster then continues.".to_owned());
+    }
+    if !against.agents.is_empty() {
+        let agents = against.agents.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
+        steps.push(format!(
+            "Only if no server of the cluster is left, take its agents out first, which ends their pods. On {agents}: muster leave --yes, and \
+             when muster why says left-cluster: muster leave --cancel"
+        ));
+    }
+    steps.push(format!("Only if the disks of all its servers are destroyed, run: {command}"));
+    steps
+}
+
+/// The objectors that the agent reports, without those declared destroyed. `None` for an older agent, which
+/// judges only when it gets the request.
+fn against(
+    flags: &Flags,
+    record: &Record,
+    destroyed: &BTreeSet<String>,
+) -> anyhow::Result<Option<Objectors>> {
+    // What this machine's own ledger says needs no agent.
+    let in_use = matches!(record.data, Data::Member { .. }) && record.served;
+    if in_use || matches!(record.data, Data::Recovering { .. }) {
+        return Ok(Some(Objectors { own: true, ..Objectors::default() }));
+    }
+    let start = "nobody can tell who holds the cluster's data; nothing was changed. Start Muster first: systemctl start muster";
+    let status = status::read(flags).context(start)?;
+    if clock::wall_seconds().saturating_sub(status.written_unix) > status::OLD {
+        bail!("the agent does not run, so {start}");
+    }
+    Ok(status.against.map(|mut against| {
+        against.annulment.silent.retain(|name| !destroyed.contains(name));
+        against.annulment
+    }))
+}

@@ -1,0 +1,118 @@
+//! `muster recover --destroyed` in a cluster with a quorum: an operator declares machines destroyed, so that
+//! their pods start elsewhere. The declaration is written on the Node, where the healer reads it.
+
+use std::net::SocketAddr;
+
+use anyhow::bail;
+
+use crate::cli::args::RecoverArgs;
+use crate::cli::terminal::follow::{Ending, Progress, Stage, Step, follow};
+use crate::cli::terminal::screen;
+use crate::cli::{DONE, FAILED, local_k3s, runtime, state_dir, status};
+use crate::config::Flags;
+use crate::edge::http::Http;
+use crate::k3s::kube::{KubeApi, NodeInfo};
+use crate::k3s::{K3sRole, Paths};
+use crate::report::{Status, span};
+use crate::types::labels::{DESTROYED, OUT_OF_SERVICE};
+use crate::types::{Known, Rule};
+
+/// Returns `None` if this machine reaches no API with a quorum.
+pub(crate) fn say(flags: &Flags, args: &RecoverArgs) -> anyhow::Result<Option<u8>> {
+    let (http, runtime) = (Http::new(), runtime()?);
+    let Some(api) = runtime.block_on(ready_api(flags, &http)) else { return Ok(None) };
+    if !runtime.block_on(declare(flags, args, &api))? {
+        return Ok(Some(FAILED));
+    }
+    if !args.wait.is_wanted() {
+        println!(
+            "\nA server carries it out within a minute, unless a machine still answers at that address."
+        );
+        println!("To see whether it did: muster status");
+        return Ok(Some(DONE));
+    }
+    let is_free = |name: &str| match runtime.block_on(api.node(name)) {
+        Known::Yes(node) => node.taints.iter().any(|taint| taint == OUT_OF_SERVICE),
+        Known::Absent => true,
+        Known::Unknown(_) => false,
+    };
+    let progress = |status: &Status| {
+        let step =
+            |name: &String| Step::new(is_free(name), &format!("Free the pods and volumes of {name}"), "");
+        let steps: Vec<Step> = args.destroyed.iter().map(step).collect();
+        let refused = |name: &String| Ending::if_refused(status, &[Rule::RemedyFailed], Some(name));
+        let is_back = |name: &&String| status.peers.iter().any(|peer| peer.live && peer.name == **name);
+        let back =
+            |name: &String| Ending::new(FAILED, format!("{name} answers again, so nothing is taken from it"));
+        let ending = match steps.iter().all(|step| step.stage == Stage::Done) {
+            true => Some(Ending::new(DONE, "Done. Kubernetes starts the pods on other machines.")),
+            false => args
+                .destroyed
+                .iter()
+                .find(is_back)
+                .map(back)
+                .or_else(|| args.destroyed.iter().find_map(refused)),
+        };
+        Progress { steps, notes: Vec::new(), ending }
+    };
+    follow(flags, progress).map(Some)
+}
+
+/// The API of this server, if it takes requests.
+pub(crate) async fn ready_api<'a>(flags: &Flags, http: &'a Http) -> Option<KubeApi<'a>> {
+    let (data_dir, loopback) = local_k3s(flags);
+    let (paths, at) = (Paths::new(&data_dir, &state_dir(flags)), SocketAddr::new(loopback, 6443));
+    let Known::Yes(api) = KubeApi::local(http, K3sRole::Server, &paths, at) else { return None };
+    (api.ready().await == Known::Yes(true)).then_some(api)
+}
+
+/// Marks the Nodes as destroyed. False if `--yes` is missing.
+async fn declare(flags: &Flags, args: &RecoverArgs, api: &KubeApi<'_>) -> anyhow::Result<bool> {
+    let peers = status::read(flags).map(|status| status.peers).unwrap_or_default();
+    let mut nodes = Vec::new();
+    for name in &args.destroyed {
+        let live = peers.iter().any(|peer| peer.live && peer.name == *name);
+        let node = match api.node(name).await {
+            Known::Yes(node) => node,
+            Known::Absent => {
+                bail!("There is no Node {name}. Nothing was changed. To see their names: muster status")
+            }
+            Known::Unknown(unread) => bail!("{unread}. Nothing was changed"),
+        };
+        if let Some(cause) = lives(&node, live) {
+            bail!(
+                "{name} is there: {cause}. Nothing was changed. To take it out of the cluster: muster remove {name}"
+            );
+        }
+        let silent =
+            peers.iter().filter(|peer| peer.name == *name).filter_map(|peer| peer.silent_seconds).min();
+        let silent = silent.map_or_else(String::new, |seconds| format!(" for {}", span(seconds)));
+        println!("{name} has not answered{silent}.");
+        nodes.push(node);
+    }
+    screen::paragraph(
+        "Its pods are deleted and its volumes freed, so that the pods start on other machines. A server is replaced at once.",
+    );
+    screen::paragraph(
+        "Danger: if it still runs, cut off from the others, two pods write to one volume and damage its data.",
+    );
+    if !args.yes {
+        println!("\nNothing was done. If it is destroyed, or switched off for good: add --yes.");
+        return Ok(false);
+    }
+    for node in &nodes {
+        let word = serde_json::json!({ "metadata": { "labels": { DESTROYED: "true" } } });
+        api.merge_node(&node.name, word, Some(&node.uid)).await?;
+    }
+    Ok(true)
+}
+
+/// The evidence that a machine is not destroyed. Kubernetes takes up to a minute to notice a silent one.
+pub(crate) fn lives(node: &NodeInfo, live: bool) -> Option<&'static str> {
+    use crate::types::NodeReady::Unheard;
+    match &node.ready {
+        _ if live => Some("its Muster answers"),
+        Known::Yes(Unheard(_)) => None,
+        _ => Some("its kubelet still reports to Kubernetes, or did so less than a minute ago"),
+    }
+}

@@ -1,0 +1,462 @@
+//! `muster recover` and `muster fold`: the evidence, what would be lost, and the request that the agent carries out.
+
+pub(super) mod destroyed;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::bail;
+
+use super::args::RecoverArgs;
+use super::backup::{self, restore};
+use super::terminal::follow::{Ending, Progress, Step, follow};
+use super::{DONE, FAILED, local_k3s, record, runtime, settings, state_dir, status};
+use crate::config::Flags;
+use crate::decide::heal::quorum::majority;
+use crate::decide::recover::{FoldRequest, Outlook, RecoverRequest};
+use crate::edge::http::Http;
+use crate::edge::{clock, fs};
+use crate::engine::requests;
+use crate::gossip::Role;
+use crate::k3s::data::reset::wal;
+use crate::k3s::kube::KubeApi;
+use crate::k3s::{K3sRole, Paths};
+use crate::ledger::{Data, Record};
+use crate::report::{Status, StatusPeer, listed};
+use crate::types::recovery::number;
+use crate::types::{Known, Phase, Rule};
+
+/// How long `muster fold` waits for the machine that stays, and how often it looks.
+const HEARD_WITHIN: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Reasons that indicate a second cluster.
+const DISPUTES: [Rule; 3] = [Rule::RecoveryAgainstQuorum, Rule::RecoveryUnproven, Rule::RecoveryDisputed];
+
+pub(super) fn recover(flags: &Flags, args: RecoverArgs) -> anyhow::Result<u8> {
+    // With a quorum, only the pods of those machines need recovering.
+    if !args.destroyed.is_empty()
+        && args.survivor.is_none()
+        && !args.may_return
+        && let Some(code) = destroyed::say(flags, &args)?
+    {
+        return Ok(code);
+    }
+    // A recovery works even with broken settings.
+    if let Some(cause) = settings(flags).ok().and_then(|loaded| backup::outside(&loaded.settings)) {
+        bail!(cause);
+    }
+    let state_dir = state_dir(flags);
+    let record = record(&state_dir)?;
+    let status = status::read(flags)?;
+    status::warn_if_old(&status);
+    let Some(certificate) = &record.certificate else {
+        if let Some(backup) = &args.from {
+            return restore::all_lost(flags, backup, &args, &record);
+        }
+        bail!(
+            "no certificate is known here: there is no cluster to recover; see muster why. To restore a \
+             cluster from its backups: muster recover --from latest"
+        )
+    };
+    match &record.data {
+        Data::Recovering { number, .. } => {
+            println!("Recovery {number} is under way on this machine: muster why");
+            return Ok(DONE);
+        }
+        Data::Member { role: Role::Server, .. } => {}
+        // New machines that heard of the lost cluster from its agents have nothing of it.
+        Data::None | Data::Joining { .. } if args.from.is_some() && !serves(&status) => {
+            return restore::all_lost(flags, args.from.as_deref().unwrap_or("latest"), &args, &record);
+        }
+        _ => bail!(
+            "this machine has no data of a server of the cluster. Nothing was changed. {}",
+            elsewhere(&status)
+        ),
+    }
+    let paths = Paths::new(&data_dir(flags), &state_dir);
+    if let Some(backup) = &args.from {
+        return restore::living(flags, backup, &args, &record, &status);
+    }
+    println!(
+        "Cluster {}, created by {}; recoveries so far: {}.",
+        certificate.cluster_id.short(),
+        certificate.founder_name,
+        number(record.recovery.as_ref())
+    );
+    evidence(&record, &status, &paths);
+    survive(flags, &args, &record, status)
+}
+
+/// Prints the agent's judgement, and asks it to make this server the survivor.
+fn survive(flags: &Flags, args: &RecoverArgs, record: &Record, status: Status) -> anyhow::Result<u8> {
+    let own = &status.node.name;
+    let voters = &record.voters;
+    let destroyed: BTreeSet<String> = args.destroyed.iter().cloned().collect();
+    if let Some(stranger) = destroyed.iter().find(|name| !voters.contains_key(*name)) {
+        bail!("--destroyed {stranger}: the voters are {}", names(voters));
+    }
+    let outlook = status.against.and_then(|against| against.recovery);
+    if status.k3s.voter == Some(true) && status.why.iter().any(|why| why.is_any(&DISPUTES)) {
+        println!(
+            "\nAnother cluster claims to be this one: see muster why. The cluster that serves here stays as \
+             it is, and earlier recoveries are void. No data is moved, here or elsewhere."
+        );
+    } else if let Some(outlook) = &outlook {
+        if let Some(reason) = outlook.against(&destroyed, args.may_return) {
+            println!("\nNothing was changed: {reason}.");
+            return Ok(FAILED);
+        }
+        explain(outlook, voters.len(), &destroyed);
+    }
+    match &args.survivor {
+        Some(name) if name != own => bail!("--survivor {name}: this machine is {own}; run it there"),
+        Some(_) if args.yes => {}
+        _ => {
+            println!("\nNothing was done. To do it: {}", command(own, args));
+            return Ok(FAILED);
+        }
+    }
+    let request = RecoverRequest {
+        after: number(record.recovery.as_ref()),
+        survivor: own.clone(),
+        reason: args.reason.trim().to_owned(),
+        destroyed,
+        may_return: args.may_return,
+        restores: None,
+        asked_unix: clock::wall_seconds(),
+    };
+    requests::leave(&state_dir(flags), &request)?;
+    // An older agent judges when it is asked.
+    if outlook.is_none()
+        && let Some(why) = status::refusal(flags, &[Rule::RecoveryRefused])?
+    {
+        println!("\nNothing was changed: {}.", why.detail);
+        return Ok(FAILED);
+    }
+    println!("\nMuster carries it out, and refuses if a server serves again.");
+    follow_recovery(flags, args, request.after)
+}
+
+/// Follows the recovery after the one of this number, if the operator waits for it.
+pub(super) fn follow_recovery(flags: &Flags, args: &RecoverArgs, after: u64) -> anyhow::Result<u8> {
+    if !args.wait.is_wanted() {
+        println!("To follow it: muster why");
+        return Ok(DONE);
+    }
+    let state_dir = state_dir(flags);
+    follow(flags, |status| {
+        let record = record(&state_dir).ok().filter(|record| number(record.recovery.as_ref()) > after);
+        recovery_progress(status, record.map(|record| record.is_member_server()))
+    })
+}
+
+/// `is_member` is none until the recovery is in the ledger, and true when this server has its own cluster again.
+fn recovery_progress(status: &Status, is_member: Option<bool>) -> Progress {
+    const STEPS: [&str; 3] =
+        ["Inform the other machines", "Start the cluster on this server", "Let the others join"];
+    let says = |rules: &[Rule]| status.why.iter().find(|why| why.is_any(rules));
+    let machines = status.machines();
+    let is_late = |one: &&StatusPeer| one.live && !one.serves() && one.phase != Phase::Parked;
+    let late: Vec<&str> = machines.iter().filter(is_late).map(|one| &*one.name).collect();
+    let first = status.why.first().filter(|why| why.rule != Rule::Serving);
+    let detail = first.map(|why| why.detail.to_string()).unwrap_or_default();
+    let (step, note) = match is_member {
+        None => (0, String::new()),
+        Some(false) if says(&[Rule::RecoveryWaitsForFence]).is_some() => (0, detail),
+        Some(true) if status.phase == Phase::Serving && late.is_empty() => (STEPS.len(), String::new()),
+        Some(true) if status.phase == Phase::Serving => (2, format!("waiting for {}", listed(&late))),
+        Some(_) => (1, detail),
+    };
+    let ending = match says(&[Rule::RecoveryRefused, Rule::RecoveryResetFailed]) {
+        _ if step == STEPS.len() => {
+            Some(Ending::new(DONE, "Done: the cluster serves. To check it: muster status"))
+        }
+        Some(why) => Some(Ending::because(FAILED, why)),
+        None => Ending::if_parked(status),
+    };
+    let waits = says(&[Rule::RecoveryWaitsForFence, Rule::RecoveryNotAlone]).map(|why| why.next.to_string());
+    Progress { steps: Step::sequence(&STEPS, step, &note), notes: waits.into_iter().collect(), ending }
+}
+
+/// The advice for a machine that has nothing to recover.
+fn elsewhere(status: &Status) -> String {
+    let servers = status.peers.iter().filter(|peer| peer.role == Role::Server);
+    let names: BTreeSet<&str> = servers.map(|peer| peer.name.as_str()).collect();
+    if names.is_empty() {
+        return "No server is known here. With a backup: muster recover --from latest. Without one: muster founding annul".to_owned();
+    }
+    let names: Vec<&str> = names.into_iter().collect();
+    format!("Run this on the server whose data you want to keep: {}", names.join(" or "))
+}
+
+/// Whether a server of the cluster lives and votes.
+fn serves(status: &Status) -> bool {
+    status.peers.iter().any(|peer| peer.live && peer.role == Role::Server && peer.voter == Some(true))
+}
+
+/// The whole command that does what was shown.
+fn command(own: &str, args: &RecoverArgs) -> String {
+    let mut line = format!("muster recover --survivor {own}");
+    if !args.destroyed.is_empty() {
+        line.push_str(&format!(" --destroyed {}", args.destroyed.join(",")));
+    }
+    if args.may_return {
+        line.push_str(" --although-they-may-return");
+    }
+    line.push_str(" --yes");
+    line
+}
+
+/// What would be lost, and what would be done.
+fn explain(outlook: &Outlook, voters: usize, destroyed: &BTreeSet<String>) {
+    let Outlook { silent, living, .. } = outlook;
+    for (name, (was, now)) in &outlook.moved {
+        println!("{name} has a new address: it was {was} and is {now}. etcd looks for it at the old one.");
+    }
+    let compared = voters.saturating_sub(silent.len());
+    if outlook.newest && compared >= majority(voters) {
+        println!(
+            "\nWhat is lost: nothing that the cluster acknowledged. Of the {compared} voters that are alive, none has newer data than this one."
+        );
+    } else {
+        let names: Vec<&str> = silent.iter().chain(living).map(String::as_str).collect();
+        let who = if names.is_empty() { "the other servers".to_owned() } else { names.join(", ") };
+        println!("\nWhat is lost: everything that {who} wrote and this server's log does not hold.");
+    }
+    println!("The others' data is moved aside on their own disks, not deleted, and never used again.");
+    println!("What happens, in this order:");
+    println!("  1  all machines are informed; live servers move their data aside; k3s stops here");
+    println!(
+        "  2  the snapshots are copied aside; k3s server --cluster-reset makes etcd a cluster of this server alone"
+    );
+    println!("  3  k3s starts; when it serves, the others join one at a time");
+    println!("Agents and their pods keep running.");
+    if silent.iter().any(|name| !destroyed.contains(name)) {
+        println!(
+            "If most of the old servers start again without reaching this machine, they serve the old cluster, and you have two. Keep them off, or start them one at a time where they reach this machine."
+        );
+    }
+}
+
+fn names(voters: &BTreeMap<String, IpAddr>) -> String {
+    voters.keys().map(String::as_str).collect::<Vec<_>>().join(", ")
+}
+
+fn evidence(record: &Record, status: &Status, paths: &Paths) {
+    println!(
+        "Voters last listed here: {}; {} of them are needed for any write.",
+        record.voters.len(),
+        majority(record.voters.len())
+    );
+    for (name, address) in &record.voters {
+        let peer = status
+            .peers
+            .iter()
+            .filter(|peer| peer.name == *name)
+            .max_by_key(|peer| (peer.live, peer.silent_seconds.is_some()));
+        let said = match peer {
+            _ if *name == status.node.name => {
+                format!("this machine; its member votes: {}", word(status.k3s.voter))
+            }
+            Some(peer) if peer.live && peer.role == Role::Server => {
+                format!("live; its member votes: {}; it says {:?}", word(peer.voter), peer.why)
+            }
+            Some(peer) if peer.live => "live, but no longer a server".to_owned(),
+            Some(peer) => match peer.silent_seconds {
+                Some(seconds) => format!("silent for {seconds} s"),
+                None => "silent".to_owned(),
+            },
+            None => "not heard since Muster started here".to_owned(),
+        };
+        println!("  {name:<20} {address:<16} {said}");
+    }
+    let db = paths.data_dir.join("server/db");
+    let wal = newest_file(&db.join("etcd/member/wal"));
+    let size = std::fs::metadata(db.join("etcd/member/snap/db")).map(|data| data.len()).ok();
+    match (&wal, size) {
+        (Some((_, age)), Some(size)) => {
+            let end = match wal::end(&db.join("etcd/member/wal")) {
+                Known::Yes(end) => format!("ends with {end}"),
+                Known::Absent => "is missing".to_owned(),
+                Known::Unknown(unread) => format!("cannot be read ({unread})"),
+            };
+            println!(
+                "Data here: etcd's log {end}; it was last written {age} s ago, and the database has {} MiB. \
+                 If another server does not report how far its log reaches, compare these figures there: the \
+                 higher term is newer, then the higher entry.",
+                size.div_ceil(1 << 20)
+            );
+        }
+        _ => println!("Data here: etcd's files cannot be read completely under {}.", db.display()),
+    }
+    match newest_file(&db.join("snapshots")) {
+        Some((name, age)) => {
+            println!("Newest snapshot here: {name}, {age} s old; copied aside before the reset.")
+        }
+        None => println!(
+            "k3s has no snapshots under {}. For Muster's backups: muster backup list",
+            db.join("snapshots").display()
+        ),
+    }
+}
+
+fn word(fact: Option<bool>) -> &'static str {
+    match fact {
+        Some(true) => "yes",
+        Some(false) => "no",
+        None => "unknown",
+    }
+}
+
+/// The newest file of a directory with its age in seconds.
+fn newest_file(directory: &Path) -> Option<(String, i64)> {
+    let names = fs::known_names(directory);
+    let times = names
+        .yes()?
+        .iter()
+        .filter_map(|name| Some((std::fs::metadata(directory.join(name)).ok()?.mtime(), name.clone())));
+    let (at, name) = times.max()?;
+    Some((name, clock::wall_seconds().saturating_sub(at).max(0)))
+}
+
+fn data_dir(flags: &Flags) -> std::path::PathBuf {
+    local_k3s(flags).0
+}
+
+pub(super) fn fold(flags: &Flags, into: &str, yes: bool) -> anyhow::Result<u8> {
+    let state_dir = state_dir(flags);
+    let record = record(&state_dir)?;
+    let status = status::read(flags)?;
+    status::warn_if_old(&status);
+    let Some(certificate) = &record.certificate else {
+        bail!("no certificate is known here: this machine is in no cluster; see muster why")
+    };
+    let Some(peer) = heard(flags, status, into)? else {
+        bail!(
+            "{into} has not answered for {} s. To see which machines answer: muster status",
+            HEARD_WITHIN.as_secs()
+        )
+    };
+    println!(
+        "This machine belongs to cluster {}, CA {}.",
+        certificate.cluster_id.short(),
+        certificate.ca_hash.short()
+    );
+    let server = record.is_member_server();
+    if server {
+        println!("Members of its side, as last listed here: {}.", names(&record.voters));
+        let paths = Paths::new(&data_dir(flags), &state_dir);
+        println!(
+            "What its side has, and the other may not have: {}.",
+            runtime()?.block_on(holdings(&paths, local_k3s(flags).1))
+        );
+    }
+    println!(
+        "{} at {} stays; its role: {:?}, its member votes: {}.",
+        peer.name,
+        peer.address,
+        peer.role,
+        word(peer.voter)
+    );
+    println!(
+        "k3s is stopped here, its data moved aside, not deleted, and this machine joins through {} as a new node.",
+        peer.name
+    );
+    println!(
+        "This happens only if that server proves that it has the same CA. Run this on every machine of this \
+         side."
+    );
+    if !yes {
+        println!("Nothing was done. To do it, add --yes.");
+        return Ok(FAILED);
+    }
+    let request = FoldRequest { into: peer.address.to_string(), asked_unix: clock::wall_seconds() };
+    requests::leave(&state_dir, &request)?;
+    println!("Muster carries it out. To follow it: muster why");
+    Ok(DONE)
+}
+
+/// Waits until the target machine is live in gossip. After a partition heals, the advice to fold can appear
+/// before that machine is heard directly.
+fn heard(flags: &Flags, mut status: Status, into: &str) -> anyhow::Result<Option<StatusPeer>> {
+    let (runtime, began) = (runtime()?, clock::since_boot());
+    loop {
+        let waited = clock::since_boot().saturating_sub(began);
+        let named = |peer: &StatusPeer| peer.name == into || peer.address.to_string() == into;
+        if let Some(peer) = status.peers.into_iter().find(|peer| peer.live && named(peer)) {
+            return Ok(Some(peer));
+        }
+        if waited >= HEARD_WITHIN {
+            return Ok(None);
+        }
+        if waited < POLL_INTERVAL {
+            println!(
+                "{into} is not live in gossip yet. Waiting for it, {} s at most.",
+                HEARD_WITHIN.as_secs()
+            );
+        }
+        // Within the runtime: a sleep that is made outside of one panics.
+        runtime.block_on(async { tokio::time::sleep(POLL_INTERVAL).await });
+        status = status::read(flags)?;
+    }
+}
+
+/// What the API of this side counts, as far as it answers.
+async fn holdings(paths: &Paths, loopback: IpAddr) -> String {
+    let http = Http::new();
+    let at = SocketAddr::new(loopback, 6443);
+    let api = match KubeApi::local(&http, K3sRole::Server, paths, at) {
+        Known::Yes(api) => api,
+        Known::Absent => return "it cannot be asked, there is no admin certificate".to_owned(),
+        Known::Unknown(unread) => return unread.to_string(),
+    };
+    let mut said = Vec::new();
+    for what in ["namespaces", "nodes", "pods"] {
+        said.push(match api.count(&format!("/api/v1/{what}")).await {
+            Known::Yes(count) => format!("{count} {what}"),
+            Known::Absent => format!("{what}: the API does not answer"),
+            Known::Unknown(unread) => format!("{what}: {}", unread.cause),
+        });
+    }
+    said.join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::report::file::{status_path, write_status};
+    use crate::report::status::stuck;
+
+    #[test]
+    fn a_recovery_is_done_only_when_it_has_begun_and_the_others_are_back() {
+        let code = |status: &Status, is_member| {
+            recovery_progress(status, is_member).ending.map(|ending| ending.code)
+        };
+        let mut status = crate::report::testing::cluster();
+        assert_eq!(
+            [None, Some(false), Some(true)].map(|is_member| code(&status, is_member)),
+            [None, None, Some(DONE)]
+        );
+        status.peers[0].phase = Phase::Joining;
+        assert_eq!(code(&status, Some(true)), None);
+    }
+
+    #[test]
+    fn a_machine_that_is_not_heard_yet_is_waited_for() {
+        let run_dir = tempfile::tempdir().unwrap();
+        let flags = Flags { run_dir: Some(run_dir.path().display().to_string()), ..Flags::default() };
+        let alone = stuck("lab", "node1", Vec::new(), 0);
+        let mut later = alone.clone();
+        let node2 = serde_json::json!({
+            "id": "2", "name": "node2", "address": "10.0.0.2", "role": "server", "phase": "serving", "voter": true, "ready": true,
+            "live": true, "why": "",
+        });
+        later.peers.push(serde_json::from_value(node2).unwrap());
+        write_status(&status_path(run_dir.path()), &later);
+        let found = heard(&flags, alone, "node2").unwrap();
+        assert_eq!(found.map(|peer| peer.name).as_deref(), Some("node2"));
+    }
+}

@@ -1,0 +1,181 @@
+//! `muster leave`.
+
+use std::time::Duration;
+
+use anyhow::Context;
+
+use crate::cli::terminal::follow::{Ending, Progress, Step, Wait, follow};
+use crate::cli::{DONE, FAILED, record, runtime, settings, state_dir};
+use crate::config::Flags;
+use crate::decide::heal::LeaveRequest;
+use crate::edge::{clock, exec};
+use crate::engine::requests;
+use crate::gossip::Role;
+use crate::ledger::Data;
+use crate::report::Status;
+use crate::types::{Phase, Rule};
+
+/// The timeout of systemd's answer.
+const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often the status is read.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a machine that goes down may take to leave: less than its unit's own bound.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(220);
+
+/// Leaves if systemd is on its way to power off or to halt, and waits until the agent says that it is out, or that it stays.
+pub(crate) fn leave_on_poweroff(flags: &Flags) -> anyhow::Result<u8> {
+    runtime()?.block_on(leaves_on_poweroff(flags))
+}
+
+async fn leaves_on_poweroff(flags: &Flags) -> anyhow::Result<u8> {
+    let jobs = exec::run("systemctl", &["list-jobs", "--no-legend", "--plain"], SYSTEMD_TIMEOUT)
+        .await
+        .context("ask systemd what it is about to do")?;
+    if !goes_down(&jobs.stdout) {
+        println!("this machine is not being powered off: it stays a member");
+        return Ok(DONE);
+    }
+    let run_dir = crate::cli::status::path(flags).parent().map(std::path::Path::to_owned).unwrap_or_default();
+    // On a file system of this boot: a machine that is powered on again joins.
+    requests::leave_for_this_boot(&run_dir, &LeaveRequest { reason: "powered off".to_owned() })?;
+    let end = clock::since_boot() + LEAVE_TIMEOUT;
+    while clock::since_boot() < end {
+        let status = crate::cli::status::read(flags)?;
+        let says = |rule: Rule| status.why.iter().find(|why| why.rule == rule);
+        if let Some(why) = says(Rule::LeaveRefused) {
+            println!("this machine goes down as a member: {}", why.detail);
+            return Ok(FAILED);
+        }
+        // Another server has confirmed the removal. Moving the data aside needs k3s to stop, which waits for
+        // this command, so it happens at the next start.
+        let out = says(Rule::Leaving).is_some() && status.phase == Phase::Joining;
+        if out || says(Rule::LeftCluster).is_some() {
+            println!("this machine has left the cluster");
+            return Ok(DONE);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    println!(
+        "this machine goes down as a member: it was not out of the cluster after {} s",
+        LEAVE_TIMEOUT.as_secs()
+    );
+    Ok(FAILED)
+}
+
+/// Whether a list of jobs is one of a machine that is powered off or halted, and does not start again.
+fn goes_down(jobs: &str) -> bool {
+    let starts = |unit: &str| {
+        jobs.lines().any(|line| {
+            let mut words = line.split_whitespace().skip(1);
+            words.next() == Some(unit) && words.next() == Some("start")
+        })
+    };
+    starts("poweroff.target") || starts("halt.target")
+}
+
+pub(crate) fn leave(flags: &Flags, reason: &str, yes: bool, cancel: bool, wait: Wait) -> anyhow::Result<u8> {
+    let state_dir = state_dir(flags);
+    if cancel {
+        if !requests::withdraw::<LeaveRequest>(&state_dir)? {
+            println!("this machine was not told to leave, so there is nothing to take back");
+            return Ok(DONE);
+        }
+        println!(
+            "Taken back. This machine remains a member, or joins again by itself. To follow it: muster why"
+        );
+        return Ok(DONE);
+    }
+    let record = record(&state_dir)?;
+    match &record.data {
+        Data::Member { role: Role::Server, .. } => {
+            // A machine can leave even with broken settings.
+            let outside = settings(flags).is_ok_and(|loaded| loaded.settings.k3s.datastore.is_some());
+            match record.voters.len().saturating_sub(1) {
+                _ if outside => {
+                    println!("This machine is a server.");
+                    println!("Its pods are moved away, its Node is removed, then k3s is stopped here.");
+                    println!("It stays if there is no other server. To see that: muster why.");
+                }
+                0 => println!("This machine is the only server. It stays until another server has joined."),
+                others => {
+                    println!("This machine is one of {} servers; {others} would be left.", others + 1);
+                    println!(
+                        "Its pods are moved away, its etcd member is removed, then k3s is stopped here."
+                    );
+                    println!("It stays if the cluster would lose its quorum. To see that: muster why.");
+                }
+            }
+        }
+        Data::Member { .. } => {
+            println!("This machine is an agent. Its pods are moved away, then k3s is stopped here.")
+        }
+        _ => println!("This machine is in no cluster now; it will not join one."),
+    }
+    if !yes {
+        println!("Nothing was done. To do it, add --yes.");
+        return Ok(FAILED);
+    }
+    requests::leave(&state_dir, &LeaveRequest { reason: reason.trim().to_owned() })?;
+    if !wait.is_wanted() {
+        println!("Muster carries it out. To follow it: muster why. To take it back: muster leave --cancel");
+        return Ok(DONE);
+    }
+    let code = follow(flags, leaving)?;
+    if code == DONE {
+        println!("This machine has left. To join again: muster leave --cancel");
+        if matches!(record.data, Data::Member { role: Role::Agent, .. }) {
+            println!(
+                "To delete its Node, on a server: muster remove {}",
+                crate::cli::status::read(flags)?.node.name
+            );
+        }
+    }
+    Ok(code)
+}
+
+/// How far this machine is on its way out.
+pub(crate) fn leaving(status: &Status) -> Progress {
+    let says = |rules: &[Rule]| status.why.iter().find(|why| why.is_any(rules));
+    let is_out = says(&[Rule::LeftCluster]).is_some();
+    let ending = match says(&[Rule::LeaveRefused]) {
+        _ if is_out => Some(Ending::new(DONE, "")),
+        Some(why) => Some(Ending::because(FAILED, why)),
+        None => Ending::if_parked(status),
+    };
+    let note = says(&[Rule::Leaving, Rule::LeavingWaits]).map(|why| why.next.to_string());
+    let steps = vec![Step::new(is_out, "Leave the cluster", note.unwrap_or_default())];
+    Progress { steps, notes: Vec::new(), ending }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::Why;
+
+    #[test]
+    fn leaving_ends_with_its_result() {
+        let code = |phase, rule| {
+            let status =
+                Status { phase, why: vec![Why::new(rule, "", "")], ..crate::report::testing::cluster() };
+            leaving(&status).ending.map(|ending| ending.code)
+        };
+        assert_eq!(code(Phase::Degraded, Rule::Leaving), None);
+        assert_eq!(code(Phase::Parked, Rule::LeftCluster), Some(DONE));
+        assert_eq!(code(Phase::Serving, Rule::LeaveRefused), Some(FAILED));
+    }
+
+    #[test]
+    fn only_a_machine_that_does_not_start_again_leaves() {
+        let jobs = |target: &str| {
+            format!(
+                "  1 {target} start waiting\n 12 muster-leave.service stop running\n 13 k3s.service stop waiting\n"
+            )
+        };
+        assert!(goes_down(&jobs("poweroff.target")) && goes_down(&jobs("halt.target")));
+        for target in ["reboot.target", "kexec.target", "soft-reboot.target", "rescue.target"] {
+            assert!(!goes_down(&jobs(target)), "{target}");
+        }
+        assert!(!goes_down("7 poweroff.target stop waiting"));
+        assert!(!goes_down("No jobs running.\n"));
+    }
+}

@@ -1,0 +1,52 @@
+//! `muster gate`: asked by k3s's unit before every start. Local facts only, and quick.
+
+use std::io::IsTerminal;
+use std::path::PathBuf;
+
+use crate::cli::args::GateRole;
+use crate::cli::{DONE, FAILED, settings};
+use crate::config::Flags;
+use crate::decide::gate::may_start;
+use crate::k3s::config::started::Started;
+use crate::k3s::gate::GateLedger;
+use crate::k3s::service::logtext::GATE_OPENED;
+use crate::k3s::{K3sRole, Paths, probe};
+use crate::ledger;
+use crate::types::Known;
+
+pub(crate) fn gate(flags: &Flags, role: GateRole, data_dir: Option<PathBuf>) -> anyhow::Result<u8> {
+    // The unit names both directories: an existing member must start even if the configuration is
+    // half-written.
+    let (state_dir, data_dir) = match (&flags.state_dir, data_dir) {
+        (Some(state_dir), Some(data_dir)) => (PathBuf::from(state_dir), data_dir),
+        _ => {
+            let settings = settings(flags)?.settings;
+            (settings.state_dir, settings.k3s.data_dir)
+        }
+    };
+    let paths = Paths::new(&data_dir, &state_dir);
+    let ledger = match ledger::peek(&state_dir) {
+        Ok(Some(record)) => Known::Yes(GateLedger::of(&record)),
+        Ok(None) => Known::Absent,
+        Err(error) => Known::unknown("the ledger", error.to_string()),
+    };
+    let facts = probe::gate_facts(&paths, ledger);
+    let role = match role {
+        GateRole::Server => K3sRole::Server,
+        GateRole::Agent => K3sRole::Agent,
+    };
+    match may_start(role, &facts, &paths.data_dir) {
+        Ok(()) => {
+            // At a terminal somebody only asks, and k3s does not start.
+            if !std::io::stdin().is_terminal() {
+                Started::note(&paths);
+                eprintln!("{GATE_OPENED}");
+            }
+            Ok(DONE)
+        }
+        Err(why) => {
+            eprintln!("muster gate: {}: {}; {}", why.rule, why.detail, why.next);
+            Ok(FAILED)
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! The service: brings the world up, whatever it takes, and runs the engine until it is told to stop.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tokio::signal::unix::{SignalKind, signal};
+
+use super::parked::{park, ready_and_alive};
+use crate::cli::DONE;
+use crate::config::{ConfigWatcher, Env, Flags, Loaded, Settings, load_making_token};
+use crate::edge::clock;
+use crate::engine;
+use crate::engine::report::metrics::Metrics;
+use crate::types::Rule;
+
+/// How soon a failed start is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+
+pub(crate) fn run(flags: &Flags) -> anyhow::Result<u8> {
+    crate::report::log::begin();
+    engine::record_panics();
+    crate::cli::runtime()?.block_on(async {
+        let mut terminate = signal(SignalKind::terminate())?;
+        let mut interrupt = signal(SignalKind::interrupt())?;
+        let mut world = None;
+        tokio::select! {
+            ended = serve(flags, &mut world) => ended?,
+            _ = terminate.recv() => tracing::info!("told to stop; k3s keeps running"),
+            _ = interrupt.recv() => tracing::info!("interrupted; k3s keeps running"),
+        }
+        let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
+        if let Some(world) = world {
+            world.shut_down().await;
+        }
+        Ok(DONE)
+    })
+}
+
+/// Runs the agent. The world it made is left behind when this ends.
+async fn serve(flags: &Flags, made: &mut Option<engine::Real>) -> anyhow::Result<()> {
+    super::boot::fetched(flags).await;
+    let loaded = configured(flags).await;
+    let watch = ConfigWatcher::of(Path::new("/"), Env::of_process(), flags, &loaded);
+    for why in loaded.why() {
+        tracing::warn!(rule = %why.rule, next = %why.next, "{}", why.detail);
+    }
+    let settings = loaded.settings;
+    if crate::cli::upgrade::trial::run(&settings, ready_and_alive).await {
+        return Ok(());
+    }
+    tracing::info!(cluster = %settings.cluster, servers = settings.servers, token = %loaded.token_source, kind = settings.token.kind(), "configuration read");
+    let metrics = Metrics::begin(settings.metrics_listen);
+    let mut shown = None;
+    let world = loop {
+        match engine::begin(&settings).await {
+            Ok(world) => break world,
+            Err(failure) => {
+                let unwritable = failure.why.rule == Rule::LedgerUnwritable;
+                park(
+                    &settings.run_dir,
+                    &settings.cluster,
+                    settings.node_name.as_deref(),
+                    &[failure.why],
+                    &metrics,
+                    &mut shown,
+                );
+                tokio::time::sleep(RETRY_DELAY).await;
+                if unwritable {
+                    // A service manager's sandbox may show a disk as read-only after it was fixed: only a new
+                    // start sees it.
+                    anyhow::bail!("the ledger cannot be written; the next start checks again");
+                }
+            }
+        }
+    };
+    let world = made.insert(world);
+    world.show_in(metrics);
+    world.watch(watch);
+    tracing::info!(address = %world.gossip_address(), "gossip listens");
+    engine::run(world, &settings).await;
+    tracing::info!(
+        "the service restarts to take up a new token, a new Muster, or other settings or addresses"
+    );
+    Ok(())
+}
+
+/// Reads the configuration until it is valid. A half-written file causes one clear message and a retry, never
+/// an exit.
+async fn configured(flags: &Flags) -> Loaded {
+    let env = Env::of_process();
+    let mut shown = None;
+    loop {
+        match load_making_token(Path::new("/"), &env, flags, clock::random) {
+            Ok(loaded) => return loaded,
+            Err(errors) => {
+                let run_dir =
+                    flags.run_dir.as_ref().map_or_else(|| PathBuf::from("/run/muster"), PathBuf::from);
+                let (cluster, why) = (flags.cluster.as_deref().unwrap_or(""), [errors.why()]);
+                loop {
+                    // Write it every time: an old status would look like a hung agent.
+                    park(
+                        &run_dir,
+                        cluster,
+                        flags.node_name.as_deref(),
+                        &why,
+                        &Metrics::begin(None),
+                        &mut shown,
+                    );
+                    tokio::time::sleep(RETRY_DELAY).await;
+                    if !errors.fingerprint.holds() {
+                        break;
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// The path of the status file for these settings.
+pub(crate) fn status_file(settings: &Settings) -> PathBuf {
+    crate::report::file::status_path(&settings.run_dir)
+}

@@ -1,0 +1,128 @@
+//! `muster health --all`: everything that is wrong with the cluster, since when, and what to do.
+//!
+//! It reads what the agent last wrote, and asks each server whether its API takes requests: so it answers while the API is down.
+
+use std::collections::BTreeMap;
+use std::fmt::Write;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+
+use crate::balance::LOOKS_ONLY;
+use crate::cli::{DONE, FAILED, PARKED, WAITING, print_json, runtime, settings, status};
+use crate::config::Flags;
+use crate::edge::clock;
+use crate::edge::http::{Credentials, Http, HttpRequest, Trust};
+use crate::gossip::Role;
+use crate::report::findings::{Finding, FindingContext, FixedBy, findings};
+use crate::report::{Status, headline, span};
+
+/// How long a server may take to answer.
+const SERVER_TIMEOUT: Duration = Duration::from_millis(1_500);
+
+/// The cluster as this machine knows it.
+pub(crate) struct ClusterHealth {
+    pub(crate) status: Status,
+    /// Whether the agent has written nothing for long.
+    pub(crate) old: bool,
+    pub(crate) found: Vec<Finding>,
+    /// Live servers that do not confirm that their API accepts requests.
+    pub(crate) unsure: Vec<String>,
+}
+
+/// Looks for everything that is wrong.
+pub(crate) async fn check_cluster(flags: &Flags) -> anyhow::Result<ClusterHealth> {
+    let status = status::read(flags)?;
+    let now_unix = clock::wall_seconds();
+    let old = now_unix.saturating_sub(status.written_unix).abs() > status::OLD;
+    // A user who may not read the settings does not know the port, but still gets the other findings.
+    let takes_requests = match settings(flags) {
+        Ok(loaded) if !old => asked(&status, loaded.settings.gossip_port).await,
+        _ => BTreeMap::new(),
+    };
+    let servers = status.peers.iter().filter(|peer| peer.live && peer.role == Role::Server);
+    let unsure = servers.map(|peer| peer.name.clone());
+    let unsure = unsure.filter(|name| takes_requests.get(name) != Some(&true)).collect();
+    let found = findings(&status, &FindingContext { now_unix, takes_requests });
+    Ok(ClusterHealth { status, old, found, unsure })
+}
+
+pub(crate) fn cluster(flags: &Flags, json: bool) -> anyhow::Result<u8> {
+    let ClusterHealth { status, old, found, .. } = runtime()?.block_on(check_cluster(flags))?;
+    let now_unix = clock::wall_seconds();
+    let code = if old { FAILED } else { code(&found) };
+    if json {
+        let line = headline(&status);
+        print_json(&serde_json::json!({
+            "healthy": code == DONE, "code": code, "line": line, "age_seconds": now_unix - status.written_unix, "findings": found
+        }))?;
+    } else {
+        if !status::warn_if_old(&status) {
+            println!("{}", headline(&status));
+        }
+        print!("{}", text(&found));
+    }
+    Ok(code)
+}
+
+fn code(found: &[Finding]) -> u8 {
+    match found.iter().map(|finding| finding.fixed_by).min() {
+        None | Some(FixedBy::Nobody) => DONE,
+        Some(FixedBy::Muster) => WAITING,
+        Some(FixedBy::You) => PARKED,
+    }
+}
+
+fn text(found: &[Finding]) -> String {
+    let well = code(found) == DONE;
+    let mut text = if well { "Nothing is wrong.\n".to_owned() } else { String::new() };
+    for Finding { why, since_seconds, fixed_by } in found {
+        let since = since_seconds.filter(|seconds| *seconds > 0);
+        let since = since.map_or_else(String::new, |seconds| format!(" (for {})", span(seconds)));
+        let who = match fixed_by {
+            FixedBy::You => "what to do",
+            FixedBy::Muster => "by itself",
+            FixedBy::Nobody => "good to know",
+        };
+        let _ = writeln!(text, "  {}: {}{since}\n      {who}: {}", why.rule, why.detail, why.next);
+    }
+    text
+}
+
+/// Probes every live server. Those without a clear answer are left out: version 0.1.0 has no readiness page.
+async fn asked(status: &Status, port: u16) -> BTreeMap<String, bool> {
+    let own = (status.node.role == Role::Server).then_some(status.node.address).flatten();
+    let own = own.map(|address| (status.node.name.clone(), address));
+    let peers = status.peers.iter().filter(|peer| peer.live && peer.role == Role::Server);
+    let http = Arc::new(Http::new());
+    let mut looks = JoinSet::new();
+    for (name, address) in peers.map(|peer| (peer.name.clone(), peer.address)).chain(own) {
+        let http = Arc::clone(&http);
+        looks.spawn(async move { (name, takes_requests(&http, address, port).await) });
+    }
+    let mut answers = BTreeMap::new();
+    while let Some(looked) = looks.join_next().await {
+        if let Ok((name, Some(takes))) = looked {
+            answers.insert(name, takes);
+        }
+    }
+    answers
+}
+
+async fn takes_requests(http: &Http, address: IpAddr, port: u16) -> Option<bool> {
+    let url = format!("http://{}/ready?{LOOKS_ONLY}", SocketAddr::new(address, port));
+    let ask = HttpRequest {
+        url: &url,
+        trust: &Trust::Anyone,
+        credentials: Credentials::Nothing,
+        deadline: SERVER_TIMEOUT,
+        most_bytes: 1_024,
+    };
+    match http.get(&ask).await.ok()?.status {
+        200 => Some(true),
+        503 => Some(false),
+        _ => None,
+    }
+}

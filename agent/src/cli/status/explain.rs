@@ -1,0 +1,107 @@
+//! `muster why --explain`: what a rule means, and which rules need a person.
+
+use std::path::Path;
+
+use anyhow::bail;
+
+use crate::cli::{DONE, print_json};
+use crate::edge::fs;
+use crate::types::{Rule, SECTIONS, plain, plain_with_places};
+
+/// The page that has these texts.
+const PAGE: &str = "troubleshooting.md";
+/// What is known of a row of the host that has no line of its own on that page.
+const ROW: &str = "why Muster looks at it";
+/// Where packages and the archive put the manual.
+const MANUALS: [&str; 2] = ["/usr/share/doc/muster", "/usr/local/share/doc/muster"];
+
+/// Replaces page names with their local paths, if the manual is installed.
+pub(crate) fn on_this_machine(text: &str) -> String {
+    match MANUALS.iter().find(|at| fs::known_there(&Path::new(at).join("docs")).yes().is_some()) {
+        Some(at) => text.replace("docs/", &format!("{at}/docs/")),
+        None => text.to_owned(),
+    }
+}
+
+/// Every rule about which a person must do something.
+pub(crate) fn all(json: bool) -> anyhow::Result<u8> {
+    let mut found = Vec::new();
+    for section in SECTIONS {
+        let rules = section.rules.iter().filter_map(|rule| Some((rule, rule.advice()?))).collect::<Vec<_>>();
+        if !json && !rules.is_empty() {
+            println!("{}\n", section.title.to_uppercase());
+        }
+        for (rule, advice) in rules {
+            let happened = plain(rule.texts().first().copied().unwrap_or_default());
+            let advice = on_this_machine(&plain_with_places(advice, PAGE));
+            if json {
+                found
+                    .push(serde_json::json!({ "rule": rule.name(), "happened": happened, "advice": advice }));
+            } else {
+                println!("{rule}\n  {happened}\n  -> {advice}\n");
+            }
+        }
+    }
+    if json {
+        print_json(&found)?;
+    }
+    Ok(DONE)
+}
+
+pub(crate) fn explain(rule: &str, json: bool) -> anyhow::Result<u8> {
+    // Accept the name as it is copied from the output.
+    let name = rule.trim().trim_end_matches(':').to_ascii_lowercase();
+    let name = name.as_str();
+    let Some(said) = said(name) else {
+        bail!("Muster has no rule \"{name}\". The nearest one is {}", nearest(name));
+    };
+    if json {
+        let said: serde_json::Map<_, _> = said
+            .into_iter()
+            .map(|(about, text)| (about.to_lowercase().replace(' ', "_"), text.into()))
+            .collect();
+        print_json(&serde_json::json!({ "rule": name, "said": said }))?;
+    } else {
+        println!("{name}");
+        for (about, text) in said {
+            println!("  {about}: {}", on_this_machine(&text));
+        }
+    }
+    Ok(DONE)
+}
+
+/// What each text is about, with the text.
+fn said(name: &str) -> Option<Vec<(&'static str, String)>> {
+    if let Some((rule, section)) = Rule::named(name) {
+        let texts = rule
+            .texts()
+            .iter()
+            .map(|text| if text.is_empty() { "nothing".to_owned() } else { plain_with_places(text, PAGE) });
+        return Some(section.columns.iter().copied().zip(texts).collect());
+    }
+    let row = crate::profile::row(name.strip_prefix("host.")?)?;
+    Some(vec![(ROW, plain(row.reason))])
+}
+
+fn nearest(name: &str) -> &'static str {
+    let near = |other: &&str| (strsim::normalized_damerau_levenshtein(other, name) * 1000.0) as u32;
+    SECTIONS.iter().flat_map(|section| section.rules).map(|rule| rule.name()).max_by_key(near).unwrap_or("")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rule_is_explained_without_the_page() {
+        let said = said("founder-silent").unwrap();
+        let about: Vec<&str> = said.iter().map(|(about, _)| *about).collect();
+        assert_eq!(about, ["what happened", "what Muster does", "what you do"]);
+        assert_eq!(said[1].1, "waits");
+        assert!(super::said("etcd-full").unwrap()[2].1.contains("docs/troubleshooting.md#a-full-database"));
+        assert!(super::said("host.swap").unwrap()[0].1.contains("swap"), "a row without a line of its own");
+        assert!(super::said("host.port.6444").unwrap().len() == 3);
+        assert_eq!(super::said("host.no-such-row").or_else(|| super::said("founder-silence")), None);
+        assert_eq!(nearest("founder-silence"), "founder-silent");
+    }
+}

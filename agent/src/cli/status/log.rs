@@ -1,0 +1,370 @@
+//! `muster log`: reads the decision log, with or without a running agent.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::bail;
+
+use crate::cli::{DONE, FAILED, print_json, runtime, state_dir, status};
+use crate::config::Flags;
+use crate::edge::clock;
+use crate::edge::fs::{self, lines};
+use crate::report::Status;
+use crate::report::decisions::chain::{ChainFault, ChainFile, CheckedLog, Entry, read, walk};
+use crate::report::decisions::{Kind, files};
+use crate::types::brief;
+use crate::types::columns;
+
+/// What is wanted.
+#[derive(Debug, Clone, Default, clap::Args)]
+pub(crate) struct LogArgs {
+    /// Only decisions of this kind. Several with commas.
+    #[arg(long, value_enum, value_delimiter = ',')]
+    kind: Vec<KindArg>,
+    /// Only decisions of the last 90s, 30m, 2h or 7d.
+    #[arg(long, value_name = "TIME", value_parser = milliseconds)]
+    since: Option<i64>,
+    /// Only the last COUNT decisions.
+    #[arg(short = 'n', long, value_name = "COUNT")]
+    lines: Option<usize>,
+    /// Print new decisions as they come, until Ctrl-C.
+    #[arg(short, long)]
+    follow: bool,
+    /// Check whether entries were changed or are missing.
+    #[arg(long, conflicts_with_all = ["kind", "since", "lines", "follow"])]
+    verify: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum KindArg {
+    /// Which machines are live or dead.
+    Verdict,
+    /// Votes about who creates the cluster.
+    Vote,
+    /// Repairs.
+    Remedy,
+    /// What was not done, because it was not safe.
+    Refusal,
+    /// Changes of this machine's phase.
+    Phase,
+    /// Commands of a person.
+    Operator,
+}
+
+impl KindArg {
+    fn kind(self) -> Kind {
+        match self {
+            KindArg::Verdict => Kind::Verdict,
+            KindArg::Vote => Kind::Vote,
+            KindArg::Remedy => Kind::Remedy,
+            KindArg::Refusal => Kind::Refusal,
+            KindArg::Phase => Kind::Phase,
+            KindArg::Operator => Kind::Operator,
+        }
+    }
+}
+
+pub(crate) fn log(flags: &Flags, args: &LogArgs, json: bool) -> anyhow::Result<u8> {
+    let directory = state_dir(flags);
+    // Read the status first, so that the log contains everything it mentions.
+    let told = fs::read_text(&status::path(flags)).ok().flatten();
+    let told: Option<Status> = told.and_then(|text| serde_json::from_str(&text).ok());
+    let [older, newer] = read_files(&directory)?;
+    if older.is_none() && newer.is_none() {
+        bail!("there is no decision log in {}: Muster has not run here", directory.display());
+    }
+    let older = older.as_deref().map(|bytes| ChainFile { name: files::OLDER, bytes });
+    let newer = ChainFile { name: files::NEWER, bytes: newer.as_deref().unwrap_or_default() };
+    if args.verify {
+        return verify(older, newer, told.as_ref(), json);
+    }
+    let since = args.since.map_or(i64::MIN, |since| clock::wall_milliseconds().saturating_sub(since));
+    let wanted = |entry: &Entry| {
+        let kind = entry.decision.kind;
+        entry.unix_ms >= since && (args.kind.is_empty() || args.kind.iter().any(|arg| arg.kind() == kind))
+    };
+    let (mut shown, walked) = select(older, newer, 0, wanted);
+    if let Some(lines) = args.lines {
+        shown.drain(..shown.len().saturating_sub(lines));
+    }
+    if json {
+        for one in &shown {
+            println!("{}", one.line);
+        }
+    } else {
+        let head = ["TIME (UTC)", "N", "KIND", "SUBJECT", "RULE", "DETAIL"].map(str::to_owned);
+        let rows: Vec<_> = std::iter::once(head).chain(shown.into_iter().map(|one| one.row)).collect();
+        print!("{}", columns(&rows));
+    }
+    if let Some(fault) = walked.faults.first() {
+        eprintln!("muster: the log is not whole: {fault}; muster log --verify names everything");
+    }
+    if args.follow {
+        return runtime()?.block_on(follow(&directory, walked.head.n, wanted, json));
+    }
+    Ok(DONE)
+}
+
+struct ShownDecision {
+    line: String,
+    row: [String; 6],
+}
+
+/// The matching decisions after a sequence number.
+fn select(
+    older: Option<ChainFile<'_>>,
+    newer: ChainFile<'_>,
+    behind: u64,
+    wanted: impl Fn(&Entry) -> bool,
+) -> (Vec<ShownDecision>, CheckedLog) {
+    let mut shown = Vec::new();
+    let walked = walk(older, newer, |line, entry| {
+        if entry.n > behind && wanted(&entry) {
+            shown.push(ShownDecision {
+                line: String::from_utf8_lossy(line).into_owned(),
+                row: row(&entry, line),
+            });
+        }
+    });
+    (shown, walked)
+}
+
+/// How often a log that is followed is looked at.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Prints new decisions. Sequence numbers keep the position when files rotate.
+async fn follow(
+    directory: &Path,
+    mut last: u64,
+    wanted: impl Fn(&Entry) -> bool,
+    json: bool,
+) -> anyhow::Result<u8> {
+    let mut seen = None;
+    loop {
+        let state = std::fs::metadata(directory.join(files::NEWER)).ok().map(|file| (file.ino(), file.len()));
+        if state != seen {
+            seen = state;
+            let [older, newer] = read_files(directory)?;
+            let older = older.as_deref().map(|bytes| ChainFile { name: files::OLDER, bytes });
+            let newer = ChainFile { name: files::NEWER, bytes: newer.as_deref().unwrap_or_default() };
+            let (shown, walked) = select(older, newer, last, &wanted);
+            for one in shown {
+                if json {
+                    println!("{}", one.line);
+                } else {
+                    println!("{}", one.row.join("  "));
+                }
+            }
+            last = walked.head.n;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn read_files(directory: &Path) -> anyhow::Result<[Option<Vec<u8>>; 2]> {
+    let newer = directory.join(files::NEWER);
+    match lines::read_pair(&directory.join(files::OLDER), &newer) {
+        Err(error) if error.io().kind() == std::io::ErrorKind::PermissionDenied => {
+            bail!("{} is for root alone: run muster log as root", newer.display());
+        }
+        other => Ok(other?),
+    }
+}
+
+/// What `--verify` found.
+#[derive(Debug, PartialEq, Eq, serde::Serialize)]
+struct VerifyResult {
+    whole: bool,
+    lines: u64,
+    first: Option<u64>,
+    last: u64,
+    head: String,
+    /// Bytes of a last line without its end.
+    unfinished_bytes: usize,
+    faults: Vec<ChainFault>,
+}
+
+fn verify(
+    older: Option<ChainFile<'_>>,
+    newer: ChainFile<'_>,
+    told: Option<&Status>,
+    json: bool,
+) -> anyhow::Result<u8> {
+    let verdict = judged(older, newer, told);
+    if json {
+        print_json(&verdict)?;
+    } else {
+        for fault in &verdict.faults {
+            println!("{fault}");
+        }
+        let first = verdict.first.unwrap_or(0);
+        let VerifyResult { lines, last, head, .. } = &verdict;
+        if verdict.whole {
+            println!("whole: {lines} lines, numbers {first} to {last}, the last hash is {head}");
+        } else {
+            println!(
+                "not whole (faults: {}): {lines} good lines, numbers {first} to {last}",
+                verdict.faults.len()
+            );
+        }
+        if verdict.unfinished_bytes > 0 {
+            let bytes = verdict.unfinished_bytes;
+            println!(
+                "{bytes} bytes at the end are an incomplete line: a crash cut it off, or Muster is writing it"
+            );
+        }
+    }
+    Ok(if verdict.whole { DONE } else { FAILED })
+}
+
+/// Verifies the chain, and compares its end with the one that a running agent reports.
+fn judged(older: Option<ChainFile<'_>>, newer: ChainFile<'_>, told: Option<&Status>) -> VerifyResult {
+    let told = told.map(|status| &status.decisions).filter(|told| told.last > 0);
+    let mut said = None;
+    let CheckedLog { lines, first, head, torn, mut faults } = walk(older, newer, |line, entry| {
+        if told.is_some_and(|told| told.last == entry.n) {
+            said = read(line).ok().map(|(_, head)| head.hash);
+        }
+    });
+    let end = newer.bytes.iter().filter(|&&byte| byte == b'\n').count();
+    let fault = |what| ChainFault { file: newer.name.to_owned(), line: end, what };
+    match (told, said) {
+        (Some(told), None) if told.last > head.n => faults.push(fault(format!(
+            "(number {}) is the last, and the agent wrote number {}: lines at the end are missing",
+            head.n, told.last
+        ))),
+        (Some(told), Some(said)) if told.head != said => {
+            faults.push(fault(format!("and before: number {} is not the one the agent wrote", told.last)));
+        }
+        _ => {}
+    }
+    VerifyResult {
+        whole: faults.is_empty(),
+        lines,
+        first,
+        last: head.n,
+        head: head.hash,
+        unfinished_bytes: torn,
+        faults,
+    }
+}
+
+/// The name of a kind, or the line's own text if this version does not know it.
+fn kind(entry: &Entry, line: &[u8]) -> String {
+    let written = || serde_json::from_slice::<serde_json::Value>(line).ok()?["kind"].as_str().map(brief);
+    match entry.decision.kind {
+        Kind::Other => written().unwrap_or_else(|| Kind::Other.word().to_owned()),
+        known => known.word().to_owned(),
+    }
+}
+
+fn row(entry: &Entry, line: &[u8]) -> [String; 6] {
+    let decision = &entry.decision;
+    let mut detail = decision.detail.clone();
+    if decision.kind == Kind::Phase || decision.kind == Kind::Remedy {
+        // Show what readers scan for: the phase, and the subject of the action.
+        if let Some(first) = decision.evidence.first() {
+            detail = format!("{detail} ({first})");
+        }
+    }
+    [
+        utc(entry.unix_ms),
+        entry.n.to_string(),
+        kind(entry, line),
+        decision.subject.clone(),
+        decision.rule.clone(),
+        detail,
+    ]
+}
+
+/// `2026-07-29 12:34:56`.
+fn utc(unix_ms: i64) -> String {
+    clock::utc(unix_ms.div_euclid(1_000)).replace('T', " ")
+}
+
+fn milliseconds(text: &str) -> Result<i64, String> {
+    let wrong = || "give a number and its unit: 90s, 30m, 2h, 7d".to_owned();
+    let (unit, factor) = [("s", 1_000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)]
+        .into_iter()
+        .find(|(unit, _)| text.ends_with(unit))
+        .ok_or_else(wrong)?;
+    let number: u32 = text.strip_suffix(unit).unwrap_or_default().parse().map_err(|_| wrong())?;
+    Ok(i64::from(number) * factor)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::report::decisions::{Decision, DecisionLog};
+    use crate::report::status::stuck;
+
+    #[test]
+    fn times_are_read_and_written() {
+        for (text, wanted) in [
+            ("90s", Some(90_000)),
+            ("2h", Some(7_200_000)),
+            ("7d", Some(604_800_000)),
+            ("2", None),
+            ("h", None),
+            ("-1h", None),
+        ] {
+            assert_eq!(milliseconds(text).ok(), wanted, "{text}");
+        }
+        for (unix, wanted) in [
+            (0, "1970-01-01 00:00:00"),
+            (-1, "1969-12-31 23:59:59"),
+            (951_782_400_000, "2000-02-29 00:00:00"),
+            (1_772_323_199_999, "2026-02-28 23:59:59"),
+            (1_772_323_200_000, "2026-03-01 00:00:00"),
+            (4_107_542_399_000, "2100-02-28 23:59:59"),
+            (4_107_542_400_000, "2100-03-01 00:00:00"),
+        ] {
+            assert_eq!(utc(unix), wanted);
+        }
+    }
+
+    #[test]
+    fn what_is_new_behind_a_number_is_shown_once() {
+        let state = tempfile::tempdir().unwrap();
+        let mut log = DecisionLog::open(state.path()).unwrap();
+        for rule in ["one", "two", "three", "four"] {
+            let kind = if rule == "three" { Kind::Vote } else { Kind::Verdict };
+            log.append(&Decision::new(kind, "x", rule, ""), false).unwrap();
+        }
+        let bytes = fs::read(&state.path().join(files::NEWER)).unwrap().unwrap();
+        let rules = |behind| {
+            let part = ChainFile { name: files::NEWER, bytes: &bytes };
+            let (shown, walked) = select(None, part, behind, |entry| entry.decision.kind == Kind::Verdict);
+            assert_eq!(walked.head.n, 4);
+            shown.into_iter().map(|one| one.row[4].clone()).collect::<Vec<_>>()
+        };
+        assert_eq!(
+            (rules(0), rules(1), rules(4)),
+            (vec!["one".into(), "two".into(), "four".into()], vec!["two".into(), "four".into()], vec![])
+        );
+    }
+
+    #[test]
+    fn a_missing_end_is_found_with_the_word_of_a_running_agent_alone() {
+        let state = tempfile::tempdir().unwrap();
+        let mut log = DecisionLog::open(state.path()).unwrap();
+        for rule in ["one", "two", "three"] {
+            log.append(&Decision::new(Kind::Verdict, "x", rule, ""), false).unwrap();
+        }
+        let mut status = stuck("lab", "node1", Vec::new(), 0);
+        (status.decisions.last, status.decisions.head) = (log.head().n, log.head().hash.clone());
+        let whole = fs::read(&state.path().join(files::NEWER)).unwrap().unwrap();
+        let part = |bytes| ChainFile { name: files::NEWER, bytes };
+        assert!(judged(None, part(&whole), Some(&status)).whole);
+        let cut = whole[..whole.len() - 1].iter().rposition(|&byte| byte == b'\n').unwrap() + 1;
+        assert!(judged(None, part(&whole[..cut]), None).whole);
+        let verdict = judged(None, part(&whole[..cut]), Some(&status));
+        assert_eq!(
+            verdict.faults[0].to_string(),
+            "line 2 of decisions.jsonl (number 2) is the last, and the agent wrote number 3: lines at the end are missing"
+        );
+        status.decisions.head = "0".repeat(64);
+        assert!(!judged(None, part(&whole), Some(&status)).whole);
+    }
+}

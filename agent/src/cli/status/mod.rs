@@ -1,0 +1,325 @@
+//! `muster status` and `muster why`: read what the agent last wrote.
+
+pub(super) mod cluster;
+pub(super) mod explain;
+pub(super) mod health;
+pub(super) mod log;
+pub(super) mod metrics;
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::Context;
+use console::Term;
+
+use super::terminal::screen::{self, Detail, Screen, without_counters};
+use super::{DONE, FAILED, PARKED, WAITING, print_json, runtime, settings};
+use crate::config::Flags;
+use crate::edge::{clock, fs};
+use crate::report::status::StatusSummary;
+use crate::report::{Status, headline, span, status_table, summary, why_text, wrap};
+use crate::types::{Phase, Rule, Why};
+
+pub(super) const NOT_RUNNING: &str = "Muster is not running here. To start it: muster up";
+
+/// A status older than this is said to be old: the agent writes every few seconds.
+pub(super) const OLD: i64 = 30;
+/// For how many seconds an answer is waited for.
+const ANSWER_TIMEOUT_SECONDS: u32 = 10;
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Clone, Copy, clap::Args)]
+pub(super) struct StatusArgs {
+    /// Show the status again whenever it changes, until Ctrl-C.
+    #[arg(short, long)]
+    watch: bool,
+    #[command(flatten)]
+    detail: Detail,
+}
+
+pub(super) fn status(flags: &Flags, args: StatusArgs, json: bool) -> anyhow::Result<u8> {
+    let path = path(flags);
+    let shown = || {
+        let status = read_at(&path)?;
+        Ok(if json {
+            serde_json::to_string(&status)? + "\n"
+        } else {
+            text(&status, args.detail.is_verbose())
+        })
+    };
+    if args.watch {
+        return watch(json, shown);
+    }
+    print!("{}", shown()?);
+    Ok(DONE)
+}
+
+pub(super) fn text(status: &Status, verbose: bool) -> String {
+    let warning = is_old(status).then(|| silent(status, age(status)));
+    let text = match warning {
+        None if verbose => format!("{}\n\n{}", headline(status), status_table(status)),
+        Some(warning) if verbose => format!("{warning}\n\n{}", status_table(status)),
+        None => summary(status, screen::width()),
+        Some(warning) => {
+            format!("{}\n{}", wrap(&warning, "", "", screen::width()), summary(status, screen::width()))
+        }
+    };
+    explain::on_this_machine(&text)
+}
+
+/// Redraws a terminal. Elsewhere it prints each status that says something new.
+fn watch(json: bool, shown: impl Fn() -> anyhow::Result<String>) -> anyhow::Result<u8> {
+    let mut screen = Screen::of(Term::buffered_stdout()).filter(|_| !json);
+    let (runtime, mut last) = (runtime()?, String::new());
+    while super::output::lost().is_none() {
+        // Muster may be restarting. A program gets only statuses.
+        let text = shown().unwrap_or_else(|error| if json { last.clone() } else { format!("{error:#}\n") });
+        match &mut screen {
+            Some(screen) => screen.draw(&text),
+            None if json && text != last => print!("{text}"),
+            None if without_counters(&text) != without_counters(&last) => println!("{text}"),
+            None => {}
+        }
+        last = text;
+        runtime.block_on(async { tokio::time::sleep(WATCH_INTERVAL).await });
+    }
+    Ok(DONE)
+}
+
+fn age(status: &Status) -> i64 {
+    clock::wall_seconds().saturating_sub(status.written_unix)
+}
+
+/// Whether Muster has ended or hangs since it wrote this status.
+pub(super) fn is_old(status: &Status) -> bool {
+    age(status) > OLD
+}
+
+pub(super) fn why(flags: &Flags, json: bool) -> anyhow::Result<u8> {
+    let status = read(flags)?;
+    if json {
+        let Status { phase, why, host, notes, .. } = &status;
+        print_json(&serde_json::json!({ "phase": phase, "why": why, "host": host, "notes": notes }))?;
+    } else {
+        warn_if_old(&status);
+        println!("{}: {}", status.node.name, status.phase);
+        print!("{}", explain::on_this_machine(&why_text(&status)));
+    }
+    // An old status says nothing of now: the agent has ended since, or hangs.
+    let old = clock::wall_seconds().saturating_sub(status.written_unix).abs() > OLD;
+    Ok(if old { FAILED } else { code(status.phase) })
+}
+
+/// The exit code for a node's phase.
+pub(super) fn code(phase: Phase) -> u8 {
+    match phase {
+        Phase::Serving => DONE,
+        Phase::Parked => PARKED,
+        _ => WAITING,
+    }
+}
+
+pub(super) fn read(flags: &Flags) -> anyhow::Result<Status> {
+    read_at(&path(flags))
+}
+
+pub(super) fn read_at(path: &Path) -> anyhow::Result<Status> {
+    let text = fs::read_text(path)?.context(NOT_RUNNING)?;
+    serde_json::from_str(&text).with_context(|| match StatusSummary::read(&text) {
+        Some(summary) if summary.short => format!(
+            "{}: {}. The status is incomplete, because there is no space in {}: free some",
+            summary.name,
+            summary.phase_name,
+            path.parent().unwrap_or(Path::new("/")).display()
+        ),
+        Some(summary) => format!(
+            "{}: {}. The service runs Muster {}. This program is {}, and cannot read the rest of {}: use the version of the service, or restart it",
+            summary.name,
+            summary.phase_name,
+            summary.version,
+            env!("CARGO_PKG_VERSION"),
+            path.display()
+        ),
+        None => format!("{} is not a status", path.display()),
+    })
+}
+
+/// Waits a few seconds for the agent to refuse a new request. An older agent reports no objection in advance.
+pub(super) fn refusal(flags: &Flags, rules: &[Rule]) -> anyhow::Result<Option<Why>> {
+    runtime()?.block_on(async {
+        for _ in 0..ANSWER_TIMEOUT_SECONDS {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            if let Some(why) = read(flags)?.why.into_iter().find(|why| why.is_any(rules)) {
+                return Ok(Some(why));
+            }
+        }
+        Ok(None)
+    })
+}
+
+/// The status file, also when the configuration cannot be read: then it is in the usual place, with the reason in it.
+pub(super) fn path(flags: &Flags) -> PathBuf {
+    let run_dir = flags.run_dir.clone().map(PathBuf::from);
+    let run_dir = run_dir.or_else(|| settings(flags).ok().map(|loaded| loaded.settings.run_dir));
+    crate::report::file::status_path(&run_dir.unwrap_or_else(|| PathBuf::from("/run/muster")))
+}
+
+/// A running agent's warnings about this machine, and the number of voters that it knows.
+pub(super) fn host_warnings(flags: &Flags) -> (Vec<Why>, Option<usize>) {
+    let Ok(status) = read(flags) else { return (Vec::new(), None) };
+    if clock::wall_seconds().saturating_sub(status.written_unix) > OLD {
+        return (Vec::new(), None);
+    }
+    (status.host, Some(status.k3s.voters.len()).filter(|voters| *voters > 0))
+}
+
+/// The current or wanted k3s release, from the agent's last status.
+pub(super) fn k3s_release(flags: &Flags) -> Option<String> {
+    read(flags).ok().map(|status| status.k3s.version).filter(|version| !version.is_empty())
+}
+
+/// Says so when the agent has written nothing for long, and tells whether it did.
+pub(super) fn warn_if_old(status: &Status) -> bool {
+    let age = clock::wall_seconds().saturating_sub(status.written_unix);
+    if age > OLD {
+        println!("{}\n", silent(status, age));
+    }
+    age > OLD
+}
+
+fn silent(status: &Status, age: i64) -> String {
+    format!(
+        "Muster on {} does not run, or hangs: it last wrote its status {} ago. Look at: systemctl status muster\n\
+         This is what it said then:",
+        status.node.name,
+        span(age.unsigned_abs())
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A node as `muster status` tells of it: name, role, and what it says of itself.
+    fn peer(name: &str, role: &str, phase: &str, silent: Option<u64>) -> serde_json::Value {
+        let number = name.trim_start_matches("node");
+        serde_json::json!({
+            "id": format!("{number}{number}{number}"), "name": name, "address": format!("10.0.0.{number}"),
+            "role": role, "phase": phase, "voter": (role == "server").then_some(phase == "serving"),
+            "ready": phase == "serving", "live": silent.is_none(), "silent_seconds": silent, "why": "",
+            "k3s_version": "v1.36.3+k3s1", "version": "0.2.0",
+        })
+    }
+
+    fn status(role: &str, phase: &str, peers: Vec<serde_json::Value>) -> Status {
+        let mut value =
+            serde_json::to_value(crate::report::status::stuck("muster", "node3", Vec::new(), 0)).unwrap();
+        let serves = phase == "serving";
+        value["node"]["address"] = "10.0.0.3".into();
+        value["node"]["role"] = role.into();
+        value["version"] = "0.2.0".into();
+        value["k3s"]["version"] = "v1.36.3+k3s1".into();
+        value["phase"] = phase.into();
+        value["since_seconds"] = 754.2.into();
+        value["wanted"] = serde_json::json!({ "servers": 3, "heals": true, "grace_seconds": 300, "spares": 1, "backup_seconds": 3_600 });
+        value["k3s"]["ready"] = serves.into();
+        if role == "server" {
+            value["k3s"]["voter"] = serves.into();
+            value["k3s"]["voters"] =
+                serde_json::json!({ "node1": "10.0.0.1", "node2": "10.0.0.2", "node3": "10.0.0.3" });
+        }
+        value["peers"] = peers.into();
+        serde_json::from_value(value).unwrap()
+    }
+
+    fn whole() -> Vec<serde_json::Value> {
+        let server = |name| peer(name, "server", "serving", None);
+        let agent = |name| peer(name, "agent", "serving", None);
+        vec![server("node1"), server("node2"), agent("node4"), agent("node5")]
+    }
+
+    fn cases() -> Vec<(&'static str, String)> {
+        let show = |status: &Status| {
+            format!("{}--- verbose\n{}\n\n{}", summary(status, 79), headline(status), status_table(status))
+        };
+        let why = |rule: &'static str, detail: &'static str, next: &'static str| {
+            vec![Why::named(rule, detail, next)]
+        };
+        let mut silent = whole();
+        silent[0] = peer("node1", "server", "serving", Some(55));
+        let mut no_spare = status("server", "serving", silent.clone());
+        no_spare.wanted.spares = 0;
+        let mut late = silent.clone();
+        late[0]["silent_seconds"] = 302.into();
+        let mut agent = status("agent", "serving", whole());
+        agent.node.name = "node6".to_owned();
+        agent.peers.push(serde_json::from_value(peer("node3", "server", "serving", None)).unwrap());
+        let mut no_quorum = status("server", "degraded", {
+            let mut peers = whole();
+            peers[0] = peer("node1", "server", "serving", Some(55));
+            peers[1] = peer("node2", "server", "serving", Some(70));
+            peers
+        });
+        no_quorum.why = why(
+            "quorum-lost",
+            "1 of 3 servers alive, 2 needed; missing: node1 at 10.0.0.1, silent for 55 s; node2 at 10.0.0.2, \
+             silent for 70 s",
+            "start 1 of them",
+        );
+        let mut forming = status("undecided", "seeking", vec![peer("node1", "undecided", "seeking", None)]);
+        forming.why = why("waiting-for-founders", "2 of 3 machines that found together are up", "start them");
+        (forming.k3s.ready, forming.peers[0].ready) = (None, None);
+        let mut alone = status("server", "serving", Vec::new());
+        alone.wanted.servers = 1;
+        alone.k3s.voters.retain(|name, _| name == "node3");
+        let mut slow = status("agent", "serving", vec![peer("node1", "server", "degraded", None)]);
+        (slow.wanted.servers, slow.peers[0].ready) = (1, Some(true));
+        let mut worker = whole();
+        worker[3] = peer("node5", "agent", "serving", Some(240));
+        let mut parked = crate::report::status::stuck(
+            "muster",
+            "node3",
+            why(
+                "configuration-refused",
+                "/etc/muster/muster.toml:2: servers must be a number, such as 3",
+                "correct it",
+            ),
+            0,
+        );
+        parked.version = "0.2.0".to_owned();
+        let healthy = status("server", "serving", whole());
+        vec![
+            ("healthy", show(&healthy)),
+            ("seen by an agent", show(&agent)),
+            ("one server is silent", show(&status("server", "serving", silent))),
+            ("the same, and nobody can take over", show(&no_spare)),
+            ("the same, after the grace", show(&status("server", "serving", late))),
+            ("an agent is silent", show(&status("server", "serving", worker))),
+            ("no quorum", show(&no_quorum)),
+            ("still forming", show(&forming)),
+            ("parked", show(&parked)),
+            ("one machine", show(&alone)),
+            ("the only server does not vote for a moment, seen by an agent", show(&slow)),
+            ("the agent hangs", format!("{}\n", silent_line(&healthy))),
+            ("the agent is not running", format!("muster: {NOT_RUNNING}\n")),
+        ]
+    }
+
+    fn silent_line(status: &Status) -> String {
+        super::silent(status, 95)
+    }
+
+    #[test]
+    fn the_first_line_answers_whether_the_cluster_is_well() {
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/status.txt");
+        let text: String = cases().iter().map(|(name, shown)| format!("=== {name}\n{shown}\n")).collect();
+        if std::env::var_os("MUSTER_BLESS").is_some() {
+            fs::write_volatile(&path, text.as_bytes(), 0o644).unwrap();
+        }
+        let kept = fs::read_text(&path).unwrap().unwrap_or_default();
+        assert!(
+            text == kept,
+            "testdata/status.txt has another text; run with MUSTER_BLESS=1 and read it:\n{text}"
+        );
+    }
+}

@@ -1,0 +1,222 @@
+//! `muster support`: one archive with what a bug report needs, and no secret.
+
+pub(super) mod redact;
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use flate2::Compression;
+use flate2::write::GzEncoder;
+
+use super::terminal::screen;
+use super::{DONE, print_json, runtime};
+use crate::config::{Env, Flags};
+use crate::edge::systemd::{self, InitKind};
+use crate::edge::{clock, exec, fs};
+use crate::types::{Known, chain};
+use redact::Redactor;
+
+/// The files of the archive that this program prints itself. Each runs alone, so one that fails or hangs costs only its file.
+const COMMANDS: [(&str, &[&str]); 7] = [
+    ("version.txt", &["version", "--output", "table"]),
+    ("status.txt", &["status", "--verbose", "--output", "table"]),
+    ("status.json", &["status", "--output", "json"]),
+    ("health.txt", &["health", "--all", "--output", "table"]),
+    ("settings.txt", &["config", "show", "--output", "table"]),
+    ("host.txt", &["doctor", "--verbose", "--output", "table"]),
+    ("decisions.jsonl", &["log", "--lines", "5000", "--output", "json"]),
+];
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
+const SERVICES: [&str; 3] = ["muster", "k3s", "k3s-agent"];
+const JOURNAL_LINES: usize = 3_000;
+
+#[derive(Debug, Clone, clap::Args)]
+pub(super) struct SupportArgs {
+    /// Where to write the archive. Without this: muster-support-TIME.tar.gz in the current directory.
+    #[arg(long, value_name = "FILE")]
+    to: Option<PathBuf>,
+}
+
+pub(super) fn support(flags: &Flags, args: SupportArgs, json: bool) -> anyhow::Result<u8> {
+    if !nix::unistd::geteuid().is_root() {
+        bail!("muster support must read this machine's secrets in order to leave them out. Run it as root");
+    }
+    let name = format!("muster-support-{}", clock::utc(clock::wall_seconds()).replace([':', '-'], ""));
+    let to = std::path::absolute(args.to.unwrap_or_else(|| format!("{name}.tar.gz").into()))?;
+    if !fs::known_there(&to).is_absent() {
+        bail!("{} exists already. Name another file with --to", to.display());
+    }
+    let root = Path::new("/");
+    let redactor = Redactor::of_machine(root, &Env::of_process().with_credentials_of_the_unit(root), flags);
+    let files = runtime()?.block_on(collect(flags))?;
+    fs::write_atomic(&to, &pack(&name, &files, &redactor)?, 0o600)?;
+    if json {
+        print_json(&serde_json::json!({ "archive": to }))?;
+        return Ok(DONE);
+    }
+    println!("Wrote {}", to.display());
+    screen::paragraph(
+        "It has the status, the settings, the decision log, the host checks, and the end of the journals of Muster and k3s. Tokens, \
+         passwords and keys are masked. Names and addresses are not: read it before you share it.",
+    );
+    Ok(DONE)
+}
+
+async fn collect(flags: &Flags) -> anyhow::Result<Vec<(String, String)>> {
+    let program = std::env::current_exe().context("cannot find this program")?.display().to_string();
+    let config_dir = flags.config_dir.as_ref().map(|path| path.display().to_string());
+    let places =
+        [("--config-dir", &config_dir), ("--state-dir", &flags.state_dir), ("--run-dir", &flags.run_dir)];
+    let places: Vec<&str> =
+        places.iter().filter_map(|(flag, value)| Some([*flag, value.as_deref()?])).flatten().collect();
+    let mut files = Vec::new();
+    for (name, args) in COMMANDS {
+        let output = exec::output(&program, &[args, &places[..]].concat(), COMMAND_TIMEOUT).await;
+        files.push((
+            name.to_owned(),
+            output.map_or_else(|error| chain(&error), |output| output.stdout + &output.stderr),
+        ));
+    }
+    for path in ["/etc/os-release", "/proc/version"] {
+        let text = fs::read_text(Path::new(path)).ok().flatten();
+        files.extend(text.map(|text| (format!("{}.txt", path[1..].replace('/', "-")), text)));
+    }
+    let Known::Yes(init) = systemd::detect() else { return Ok(files) };
+    for service in SERVICES {
+        // Unlike `tail`, this has the times and reaches into earlier boots.
+        let args = ["-u", service, "-n", &JOURNAL_LINES.to_string(), "-o", "short-iso", "--no-pager", "-q"];
+        let text = match init.kind() {
+            InitKind::Systemd => exec::run("journalctl", &args, COMMAND_TIMEOUT)
+                .await
+                .map_or_else(|error| chain(&error), |output| output.stdout),
+            InitKind::OpenRc => match init.tail(service, JOURNAL_LINES).await {
+                Known::Yes(text) => text,
+                Known::Absent => String::new(),
+                Known::Unknown(unread) => unread.to_string(),
+            },
+        };
+        files.push((format!("journal-{service}.txt"), text));
+    }
+    Ok(files)
+}
+
+fn pack(directory: &str, files: &[(String, String)], redactor: &Redactor) -> std::io::Result<Vec<u8>> {
+    let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::default()));
+    for (name, text) in files {
+        let (text, mut header) = (redactor.redact(text), tar::Header::new_gnu());
+        header.set_size(text.len() as u64);
+        header.set_mode(0o600);
+        header.set_mtime(clock::wall_seconds().max(0).unsigned_abs());
+        archive.append_data(&mut header, format!("{directory}/{name}"), text.as_bytes())?;
+    }
+    archive.into_inner()?.finish()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read;
+
+    use super::*;
+    use crate::config::{NextToken, Stage, load};
+    use crate::identity::successor;
+    use crate::k3s::config::spec::Passwords;
+    use crate::types::Secret;
+
+    const TOKEN: &str = "planted-cluster-token-0123456789";
+    const CONFIG: &str = "token-file = \"/etc/muster/token\"\nprevious-token-file = \"/etc/muster/previous\"\n\
+        [k3s.datastore]\nkind = \"postgres\"\nhost = \"db.example.org\"\npassword-file = \"/etc/muster/database\"\n\
+        [k3s.server-config]\nkube-apiserver-arg = [\"oidc-client-secret=planted-argument\"]\n\
+        [backup]\nbucket = \"backups\"\nregion = \"eu-west-1\"\ncredentials-file = \"/etc/muster/store\"\n\
+        [discovery.hetzner]\nfind = \"label:muster=shop\"\ntoken-file = \"/etc/muster/cloud\"\n";
+    /// Each file, its text, and the secret in it.
+    const FILES: [(&str, &str, &str); 8] = [
+        ("etc/muster/token", "{}\n", TOKEN),
+        ("etc/muster/previous", "{}\n", "planted-previous-token-0123456789"),
+        ("etc/muster/database", "{}\n", "planted database password"),
+        (
+            "etc/muster/store",
+            "[default]\naws_access_key_id = AKIAEXAMPLE\naws_secret_access_key = {}\n",
+            "planted/store+key",
+        ),
+        ("etc/muster/cloud", "{}", "planted-cloud"),
+        ("etc/rancher/node/password", "{}\n", "planted-node"),
+        ("etc/rancher/k3s/muster-agent-token", "K10abc::node:{}\n", "planted-agent"),
+        ("var/lib/rancher/k3s/server/token", "K10abc::server:{}\n", "planted-server"),
+    ];
+    /// Secrets of other programs, which are in no file of Muster.
+    const STRANGERS: &str = "Authorization: Bearer planted-bearer\nk3s server --token planted-argv\nHTTPS_PROXY=http://me:planted-proxy@proxy:3128\n\
+        msg=\"join\" password=\"planted-quoted\" K10ffff::server:planted-full\nurl=https://s3.example.org/a?X-Amz-Signature=planted-signed\n\
+        jwt eyJplanted.planted.planted\n-----BEGIN EC PRIVATE KEY-----\nplanted-pem\n-----END EC PRIVATE KEY-----\nthe last line\n";
+
+    fn put(root: &Path, path: &str, text: &str) {
+        let path = root.join(path);
+        fs::create_directory(path.parent().unwrap(), 0o755).unwrap();
+        fs::write_atomic(&path, text.as_bytes(), 0o600).unwrap();
+    }
+
+    /// A machine with every kind of secret, and these secrets.
+    fn machine() -> (tempfile::TempDir, Vec<String>) {
+        let root = tempfile::tempdir().unwrap();
+        put(root.path(), "etc/muster/muster.toml", CONFIG);
+        let mut secrets = vec!["planted-argument".to_owned()];
+        for (path, text, secret) in FILES {
+            put(root.path(), path, &text.replace("{}", secret));
+            secrets.push(secret.to_owned());
+        }
+        let token = successor::next(&Secret::new(TOKEN.to_owned()), [7; 32]).unwrap();
+        secrets.push(token.expose().to_owned());
+        let next = NextToken {
+            token,
+            stage: Stage::Known,
+            members: Default::default(),
+            made_unix: 0,
+            leaked: false,
+        };
+        put(root.path(), "var/lib/muster/next-token.json", std::str::from_utf8(&next.text()).unwrap());
+        (root, secrets)
+    }
+
+    fn assert_left_out(root: &Path, secrets: &[String]) {
+        let journal: String =
+            secrets.iter().map(|secret| format!("a program has logged {secret} by mistake\n")).collect();
+        let files = [("journal-k3s.txt".to_owned(), journal + STRANGERS)];
+        let redactor = Redactor::of_machine(root, &Env::default(), &Flags::default());
+        let mut archive = Vec::new();
+        flate2::read::GzDecoder::new(&*pack("report", &files, &redactor).unwrap())
+            .read_to_end(&mut archive)
+            .unwrap();
+        let archive = String::from_utf8_lossy(&archive).replace('\0', "");
+        assert!(
+            !archive.contains("planted") && secrets.iter().all(|secret| !archive.contains(secret)),
+            "{archive}"
+        );
+        assert_eq!(
+            archive.matches("a program has logged *** by mistake").count(),
+            secrets.len(),
+            "{archive}"
+        );
+        assert!(archive.contains("the last line"), "{archive}");
+    }
+
+    #[test]
+    fn no_planted_secret_is_in_the_archive() {
+        let (root, mut secrets) = machine();
+        let settings = load(root.path(), &Env::default(), &Flags::default()).unwrap().settings;
+        let Passwords { server, agent } = Passwords::of(&settings);
+        let worker = settings.cluster_keys().unwrap().worker_token;
+        secrets.extend([server.expose(), agent.expose(), worker.expose()].map(str::to_owned));
+        assert_left_out(root.path(), &secrets);
+    }
+
+    #[test]
+    fn a_configuration_with_an_error_reveals_no_secret_either() {
+        let (root, mut secrets) = machine();
+        let refused = "[k3s]\nsources = [\"https://user:planted-mirror@mirror.example.org/k3s\"]\ntoken-file = \"planted-for-a-path\"\n\
+            [k3s.agent-config]\netcd-s3-secret-key = \"planted-flag\"\n";
+        put(root.path(), "etc/muster/conf.d/10-wrong.toml", refused);
+        secrets.extend(["planted-mirror", "planted-for-a-path", "planted-flag"].map(str::to_owned));
+        assert!(load(root.path(), &Env::default(), &Flags::default()).is_err());
+        assert_left_out(root.path(), &secrets);
+    }
+}

@@ -1,0 +1,100 @@
+//! What depends on whether a person looks at a terminal: how much is printed, how wide, and whether it is redrawn.
+
+use std::io::{self, IsTerminal};
+
+use console::Term;
+
+/// Longer lines are hard to read, also on a wide screen.
+const WIDEST: usize = 100;
+
+/// How much a command prints. Without a flag a terminal gets the short form, and a script the long one.
+#[derive(Debug, Clone, Copy, Default, clap::Args)]
+pub(crate) struct Detail {
+    /// Print the long form. This is the default where the output is not a terminal.
+    #[arg(short, long)]
+    verbose: bool,
+    /// Print the short form, also where the output is not a terminal.
+    #[arg(long, conflicts_with = "verbose")]
+    brief: bool,
+}
+
+impl Detail {
+    pub(crate) fn is_verbose(self) -> bool {
+        self.verbose || !self.brief && !io::stdout().is_terminal()
+    }
+}
+
+/// The width to which text is broken.
+pub(crate) fn width() -> usize {
+    let size = Term::stdout().size_checked().or_else(|| Term::stderr().size_checked());
+    size.map_or(80, |(_, columns)| usize::from(columns)).clamp(20, WIDEST) - 1
+}
+
+/// Prints a paragraph. It is broken into lines only on a terminal.
+pub(crate) fn paragraph(text: &str) {
+    if io::stdout().is_terminal() {
+        print!("{}", crate::report::wrap(text, "", "", width()));
+    } else {
+        println!("{text}");
+    }
+}
+
+/// Prints an error. It is broken into lines only on a terminal.
+pub(crate) fn error(text: &str) {
+    let text = format!("muster: {text}");
+    if io::stderr().is_terminal() {
+        eprintln!("{}", crate::report::wrap(&text, "", "", width()).trim_end());
+    } else {
+        eprintln!("{text}");
+    }
+}
+
+/// Whether to do what was just described: by `--yes`, or by the answer of a person at a terminal.
+pub(crate) fn is_confirmed(yes: bool) -> bool {
+    if yes {
+        return true;
+    }
+    if !io::stdin().is_terminal() || !io::stdout().is_terminal() {
+        println!("Nothing was done. To do it, add --yes.");
+        return false;
+    }
+    print!("Continue? [y/N] ");
+    crate::cli::output::lost();
+    let mut answer = String::new();
+    let agreed = io::stdin().read_line(&mut answer).is_ok() && matches!(answer.trim(), "y" | "Y" | "yes");
+    if !agreed {
+        println!("Nothing was done.");
+    }
+    agreed
+}
+
+/// The last lines of a terminal, which are drawn again and again.
+pub(crate) struct Screen {
+    term: Term,
+    drawn: usize,
+}
+
+impl Screen {
+    /// None if the stream is not a terminal.
+    pub(crate) fn of(term: Term) -> Option<Self> {
+        term.is_term().then_some(Self { term, drawn: 0 })
+    }
+
+    /// Replaces the text that was drawn last. What does not fit is cut off, because a line that has scrolled cannot be erased.
+    pub(crate) fn draw(&mut self, text: &str) {
+        let (rows, columns) = self.term.size();
+        let lines = text.lines().take(usize::from(rows).saturating_sub(1));
+        let cut = |line: &str| line.chars().take(usize::from(columns).saturating_sub(1)).collect();
+        let lines: Vec<String> = lines.map(cut).collect();
+        // A terminal that has gone must not end the work.
+        let _ = self.term.clear_last_lines(self.drawn);
+        let _ = lines.iter().try_for_each(|line| self.term.write_line(line));
+        let _ = self.term.flush();
+        self.drawn = lines.len();
+    }
+}
+
+/// A text without its digits. Output that is not redrawn repeats nothing just because a counter has moved.
+pub(crate) fn without_counters(text: &str) -> String {
+    text.chars().filter(|c| !c.is_ascii_digit()).collect()
+}

@@ -1,0 +1,147 @@
+//! `muster token rotate` and `muster token show`.
+
+pub(super) mod passwords;
+
+use std::io::{self, IsTerminal};
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+
+use super::config::print_token;
+use super::rollout::{ServingServer, refuse_old_machines};
+use super::{DONE, FAILED, backup, output, settings};
+use crate::config::token::next_token_file;
+use crate::config::{Flags, NextToken, Stage};
+use crate::edge::clock;
+use crate::gossip::Role;
+use crate::identity::successor;
+use crate::report::StatusPeer;
+use crate::types::{Rule, Secret};
+
+/// How long the command waits for all machines.
+const ROTATION_TIMEOUT: Duration = Duration::from_secs(120);
+const WORKS_ONLY: &str =
+    "this machine has a worker token, and no cluster token. Run this on a server. Nothing was changed";
+
+#[derive(Debug, Clone, Copy, clap::Args)]
+pub(super) struct RotateArgs {
+    /// Somebody else has the token: change k3s's passwords too, give the new token to no machine that is off, and list what else to do.
+    #[arg(long)]
+    leaked: bool,
+    /// Also change k3s's passwords and the worker token. The servers restart k3s one at a time.
+    #[arg(long)]
+    passwords: bool,
+    /// Stay until k3s's passwords are changed. This is the default on a terminal.
+    #[arg(long)]
+    wait: bool,
+}
+
+/// Prints the cluster token.
+pub(super) fn show(flags: &Flags, json: bool) -> anyhow::Result<u8> {
+    let settings = settings(flags)?.settings;
+    let token = settings.token.cluster().context(WORKS_ONLY)?;
+    if unfinished(&settings.state_dir, token).is_some_and(|next| next.stage == Stage::Known) {
+        eprintln!(
+            "A change of the token has begun, and this is the old one. For the new one: muster token rotate"
+        );
+    }
+    print_token(token.expose(), json)
+}
+
+fn unfinished(state_dir: &Path, token: &Secret) -> Option<NextToken> {
+    next_token_file::read(state_dir).filter(|next| next.stage != Stage::Done && next.follows(token))
+}
+
+/// Begins the change, or finds the one that has begun. Returns the new token.
+fn begin(server: &ServingServer<'_>, token: &Secret, args: RotateArgs) -> anyhow::Result<Secret> {
+    let leaked = args.leaked;
+    let (settings, state_dir) = (&server.settings, &server.settings.state_dir);
+    if let Some(next) = unfinished(state_dir, token) {
+        if leaked && !next.leaked {
+            next_token_file::save(state_dir, &NextToken { leaked, ..next.clone() })?;
+        }
+        eprintln!("A change of the token has begun already. It continues.");
+        return Ok(next.token);
+    }
+    if settings.previous_token.is_some() {
+        bail!(
+            "previous-token-file is set here, so somebody changes the token by hand. Finish that first, and remove the key. Nothing was changed"
+        );
+    }
+    // After a leak the change waits only for the real servers, and a thief's machine must not be able to prevent it.
+    let voters = &server.status.k3s.voters;
+    let is_voter =
+        |one: &StatusPeer| one.role == Role::Server && (voters.is_empty() || voters.contains_key(&one.name));
+    refuse_old_machines(&server.status, "take a new token", |one| !leaked || is_voter(one))?;
+    let random = clock::random().context("cannot generate a token")?;
+    let next = match passwords::obstacle(server, is_voter) {
+        Some(obstacle) if args.passwords => {
+            bail!("k3s's passwords cannot be changed: {obstacle}. Nothing was changed")
+        }
+        // After a leak, half a change is better than none.
+        Some(obstacle) if leaked => {
+            eprintln!("k3s's passwords cannot be changed: {obstacle}.");
+            successor::next
+        }
+        None if leaked || args.passwords => successor::next_with_passwords,
+        _ => successor::next,
+    };
+    let token = next(token, random)
+        .context("the first token of this cluster is too long to be followed by another one")?;
+    let (members, made_unix) = (Default::default(), clock::wall_seconds());
+    next_token_file::save(
+        state_dir,
+        &NextToken { token: token.clone(), stage: Stage::Known, members, made_unix, leaked },
+    )?;
+    eprintln!("Every machine gets the new token. k3s keeps running meanwhile.");
+    Ok(token)
+}
+
+/// Gives the cluster another token, and waits until every machine that runs uses it.
+pub(super) fn rotate(flags: &Flags, args: RotateArgs, json: bool) -> anyhow::Result<u8> {
+    let server = ServingServer::here(flags, "muster token rotate")?;
+    let state_dir = &server.settings.state_dir;
+    let old = server.settings.token.cluster().context(WORKS_ONLY)?;
+    let new = begin(&server, old, args)?;
+    // The change continues without this command, so the token is printed before anything can interrupt it.
+    print_token(new.expose(), json)?;
+    if let Some(cause) = output::lost() {
+        eprintln!("The new token could not be printed: {cause}. When the change is over: muster token show");
+    }
+    if !server.follow(Rule::TokenChanging, ROTATION_TIMEOUT, || unfinished(state_dir, old).is_none())? {
+        bail!(
+            "the token is not changed everywhere yet. This continues by itself, so keep the new token that was printed. To see what it \
+             waits for: muster why"
+        );
+    }
+    let settings = super::settings(flags)?.settings;
+    if settings.token.cluster() != Some(&new) {
+        bail!(
+            "another server changed the token at the same time, and its token won. Discard the one that was printed, and run: muster token show"
+        );
+    }
+    if backup::outside(&settings).is_none() {
+        match backup::taken(flags, &settings) {
+            Ok(about) => eprintln!("Backup {} was made. It opens with the new token alone.", about.id),
+            Err(error) => eprintln!("No backup was made: {error:#}. Run: muster backup now"),
+        }
+    }
+    eprintln!("The token is changed. Your token files still have the old one.");
+    eprintln!("Keep the new token outside the cluster, too. It also opens the older backups.");
+    let has_passwords = successor::password_sources(&new).first() == Some(&successor::own(&new));
+    let changed =
+        has_passwords && passwords::follow(&server, &settings, args.wait || io::stderr().is_terminal())?;
+    if args.passwords && !has_passwords {
+        bail!("the change that had begun keeps k3s's passwords. To change them, run this command again");
+    }
+    if args.leaked {
+        let given = next_token_file::read(state_dir).map(|next| next.members).unwrap_or_default();
+        let others =
+            server.status.peers.iter().filter(|peer| peer.id.parse().is_ok_and(|id| given.contains(&id)));
+        eprintln!("\nThese other machines get it. If one is not yours, switch it off and run this again:");
+        others.for_each(|peer| eprintln!("  {}  {}", peer.name, peer.address));
+        eprintln!("{}", passwords::after_a_leak(has_passwords, changed));
+    }
+    Ok(if args.wait && has_passwords && !changed { FAILED } else { DONE })
+}

@@ -1,0 +1,86 @@
+//! The part of `muster token rotate` about k3s's passwords: whether they can change, the wait, and the result.
+
+use std::time::Duration;
+
+use crate::cli::rollout::ServingServer;
+use crate::cli::runtime;
+use crate::config::Settings;
+use crate::edge::http::Http;
+use crate::k3s::Paths;
+use crate::k3s::etcd::EtcdApi;
+use crate::k3s::passwords::PasswordHistory;
+use crate::report::{StatusPeer, listed};
+use crate::types::{Known, Rule};
+
+/// Enough for the restarts of seven slow servers.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(1_200);
+
+/// Why k3s's passwords cannot be changed in this cluster.
+pub(crate) fn obstacle(server: &ServingServer<'_>, is_voter: impl Fn(&StatusPeer) -> bool) -> Option<String> {
+    let k3s = &server.settings.k3s;
+    if k3s.datastore.is_some() {
+        return Some("the cluster is in an external database".to_owned());
+    }
+    if k3s.token.is_some() || k3s.agent_token.is_some() {
+        return Some("they come from k3s.token-file and k3s.agent-token-file".to_owned());
+    }
+    let old = server.status.peers.iter().filter(|peer| peer.live && peer.ignores_remove && is_voter(peer));
+    let old: Vec<&str> = old.map(|peer| &*peer.name).collect();
+    (!old.is_empty()).then(|| format!("Muster is too old on {}", listed(&old)))
+}
+
+/// Reports the change, and follows it if `waits`. Returns whether it is over.
+pub(crate) fn follow(server: &ServingServer<'_>, settings: &Settings, waits: bool) -> anyhow::Result<bool> {
+    eprintln!("\nThe servers now restart k3s with new passwords, one at a time. Pods keep running.");
+    if server.restart_stops_api() {
+        eprintln!("With fewer than three servers, the API is down for some seconds meanwhile.");
+    }
+    eprintln!("Machines with a worker token need the new one. To print it: muster token worker");
+    let changed = waits && {
+        let (runtime, http) = (runtime()?, Http::new());
+        let paths = Paths::new(&settings.k3s.data_dir, &settings.state_dir);
+        let wanted = PasswordHistory::of(settings).newest().id();
+        // The old entry is deleted only when every server runs with the new password.
+        let is_over = || match EtcdApi::local(&http, &paths) {
+            Known::Yes(etcd) => {
+                runtime.block_on(etcd.bootstrap_entries()).is_ok_and(|all| all.keys().eq([&wanted]))
+            }
+            Known::Absent | Known::Unknown(_) => false,
+        };
+        server.follow(Rule::K3sPasswordsChanging, CHANGE_TIMEOUT, is_over)?
+    };
+    if !changed {
+        eprintln!("This takes some minutes. Until it is over, muster why reports k3s-passwords-changing.");
+    }
+    Ok(changed)
+}
+
+/// What the old token no longer opens, what it still does, and the next step for each.
+pub(crate) fn after_a_leak(has_passwords: bool, changed: bool) -> String {
+    let k3s = match (has_passwords, changed) {
+        (true, true) => {
+            "The old token and the old worker token no longer open Muster or k3s.\n\nThe old token still opens:"
+        }
+        (true, false) => {
+            "The old token still opens:
+  k3s, until every server has restarted with the new passwords. Give a server
+  that is off the new token, or let it be replaced: the restarts wait for it."
+        }
+        (false, _) => {
+            "The old token still opens:
+  k3s itself, and it gives the worker token. Let only your machines reach TCP
+  port 6443 of the servers."
+        }
+    };
+    format!(
+        "
+{k3s}
+  Every backup from before now. Change the credentials of your store.
+
+Somebody who has used it may have copied:
+  The keys of k3s's CAs, which make an administrator. Only a new cluster ends
+  that. Until then, let only your machines reach TCP ports 6443, 2379 and 2380.
+  The key for service accounts. Replace it: docs/security.md#after-a-leak
+  Every Secret. Change the passwords in them, and run: muster secrets rotate"
+    )
+}

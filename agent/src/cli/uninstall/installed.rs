@@ -1,0 +1,173 @@
+//! The files of Muster and of its k3s on a machine, and their deletion.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::bail;
+
+use crate::edge::fs;
+use crate::edge::fs::mounts::Mounts;
+use crate::k3s::Paths;
+use crate::k3s::config::render::is_musters_service;
+use crate::report::discarded;
+use crate::types::Known;
+
+/// Where k3s keeps local volumes, in its data directory.
+pub(crate) const VOLUMES: &str = "storage";
+/// What k3s makes in its data directory. Anything else there belongs to somebody else.
+const IN_DATA_DIR: [&str; 3] = ["server", "agent", "data"];
+const OF_K3S: [&str; 9] = [
+    "etc/rancher/k3s",
+    "etc/rancher/node",
+    "var/lib/kubelet",
+    "var/lib/cni",
+    "var/log/pods",
+    "var/log/containers",
+    "run/k3s",
+    "run/flannel",
+    "etc/logrotate.d/k3s",
+];
+const K3S_UNITS: [&str; 4] = [
+    "etc/systemd/system/k3s.service",
+    "etc/systemd/system/k3s-agent.service",
+    "etc/init.d/k3s",
+    "etc/init.d/k3s-agent",
+];
+const OF_MUSTER: [&str; 8] = [
+    "etc/systemd/system/muster.service",
+    "etc/systemd/system/muster.service.d",
+    "etc/systemd/system/muster-leave.service",
+    "etc/systemd/system/muster-metadata.service",
+    "etc/init.d/muster",
+    "usr/local/share/doc/muster",
+    "run/muster",
+    "etc/muster",
+];
+
+/// Whether k3s is Muster's by its unit; none if it has no unit.
+pub(crate) fn has_musters_unit(root: &Path) -> Option<bool> {
+    let units =
+        K3S_UNITS.iter().map(|unit| fs::known_text(&root.join(unit))).filter(|text| !text.is_absent());
+    units.map(|text| text.yes().is_some_and(|text| is_musters_service(text))).reduce(|all, one| all && one)
+}
+
+/// The files of k3s. Its units come last, because they show a second attempt that this k3s is Muster's.
+pub(crate) fn of_k3s(paths: &Paths, with_volumes: bool) -> anyhow::Result<Vec<PathBuf>> {
+    let aside = discarded::list(&paths.data_dir).map_err(|unread| anyhow::anyhow!("{unread}"))?;
+    let mut files: Vec<PathBuf> = aside.into_iter().map(|aside| aside.path).collect();
+    files.extend(
+        IN_DATA_DIR.iter().chain(with_volumes.then_some(&VOLUMES)).map(|name| paths.data_dir.join(name)),
+    );
+    files.extend(OF_K3S.map(|path| paths.root.join(path)));
+    let links = ["kubectl", "crictl", "ctr"].map(|name| paths.binary.with_file_name(name));
+    files.extend(
+        links.into_iter().filter(|link| std::fs::read_link(link).is_ok_and(|to| to.ends_with("k3s"))),
+    );
+    files.push(paths.binary.clone());
+    for unit in K3S_UNITS.map(|unit| paths.root.join(unit)) {
+        files.extend([unit.with_extension("service.d"), unit.with_extension("service.env"), unit]);
+    }
+    Ok(existing(files))
+}
+
+/// The files of Muster. The program comes last, so that the command can be run again.
+pub(crate) fn of_muster(paths: &Paths) -> Vec<PathBuf> {
+    // A directory of another name may be shared with other programs.
+    let is_own = paths.state_dir.file_name().is_some_and(|name| name.to_string_lossy().contains("muster"));
+    let mut files: Vec<PathBuf> = is_own.then(|| paths.state_dir.clone()).into_iter().collect();
+    files.extend(OF_MUSTER.map(|path| paths.root.join(path)));
+    let programs = paths.muster.parent().unwrap_or(&paths.root);
+    let names = fs::known_names(programs);
+    files.extend(
+        names
+            .yes()
+            .into_iter()
+            .flatten()
+            .filter(|name| name.starts_with(".muster-"))
+            .map(|name| programs.join(name)),
+    );
+    files.push(paths.muster.clone());
+    existing(files)
+}
+
+fn existing(files: Vec<PathBuf>) -> Vec<PathBuf> {
+    files.into_iter().filter(|path| path.symlink_metadata().is_ok()).collect()
+}
+
+/// Deletes a file or a directory. A directory that is a mount point is emptied.
+///
+/// # Errors
+/// When something is mounted inside it, which may be a volume with data. Nothing of it is deleted then.
+pub(crate) fn delete(path: &Path, mounts: &Mounts) -> anyhow::Result<()> {
+    if !path.symlink_metadata().is_ok_and(|about| about.is_dir()) {
+        return Ok(fs::remove(path)?);
+    }
+    let path = &std::fs::canonicalize(path)?;
+    if let Some(point) = mounts.points().find(|point| point != path && point.starts_with(path)) {
+        bail!(
+            "{} is a mounted file system, so {} was not deleted. Unmount it",
+            point.display(),
+            path.display()
+        );
+    }
+    if !mounts.begins(path) {
+        return Ok(fs::remove_tree(path)?);
+    }
+    match fs::known_names(path) {
+        Known::Yes(names) => names.iter().try_for_each(|name| delete(&path.join(name), mounts)),
+        Known::Absent => Ok(()),
+        Known::Unknown(unread) => bail!("{unread}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn host(files: &[&str]) -> (tempfile::TempDir, Paths) {
+        let root = tempfile::tempdir().unwrap();
+        for file in files.iter().map(|file| root.path().join(file)) {
+            fs::create_directory(file.parent().unwrap(), 0o755).unwrap();
+            fs::write_atomic(&file, b"ExecStart=/usr/local/bin/k3s server", 0o600).unwrap();
+        }
+        let paths = Paths::under(root.path());
+        (root, paths)
+    }
+
+    #[test]
+    fn volumes_and_the_files_of_others_stay() {
+        let goes = [
+            "var/lib/rancher/k3s/server/token",
+            "var/lib/rancher/k3s-discarded-1/db",
+            "etc/muster/token",
+            "var/lib/muster/ledger.json",
+            "usr/local/bin/k3s",
+        ];
+        let stays = [
+            "var/lib/rancher/k3s/storage/pvc-1/data",
+            "var/lib/rancher/k3s/notes",
+            "usr/local/bin/kubectl",
+            "etc/rancher/rke2/config.yaml",
+        ];
+        let (root, paths) = host(&[&goes[..], &stays[..]].concat());
+        for file in [of_k3s(&paths, false).unwrap(), of_muster(&paths)].concat() {
+            delete(&file, &Mounts::default()).unwrap();
+        }
+        assert!(goes.iter().all(|file| !root.path().join(file).exists()));
+        assert!(stays.iter().all(|file| root.path().join(file).exists()));
+        assert_eq!(of_k3s(&paths, true).unwrap(), [paths.data_dir.join(VOLUMES)]);
+    }
+
+    #[test]
+    fn nothing_is_deleted_through_a_mount() {
+        let (root, _) = host(&["kubelet/pods/one/volume/data"]);
+        let kubelet = std::fs::canonicalize(root.path().join("kubelet")).unwrap();
+        let mounts = Mounts::parse(format!("1 0 0:1 / {}/pods/one/volume rw", kubelet.display()).as_bytes());
+        assert!(delete(&kubelet, &mounts).is_err() && kubelet.join("pods/one/volume/data").exists());
+    }
+
+    #[test]
+    fn the_unit_of_another_installer_is_recognised() {
+        assert_eq!(has_musters_unit(host(&[]).0.path()), None);
+        assert_eq!(has_musters_unit(host(&["etc/systemd/system/k3s.service"]).0.path()), Some(false));
+    }
+}

@@ -1,0 +1,146 @@
+//! The way of this machine into a cluster in five steps, and what a person can do when it has arrived.
+
+use std::time::Duration;
+
+use crate::cli::terminal::follow::{Ending, Progress, Step, follow, reason};
+use crate::cli::{DONE, status};
+use crate::config::Flags;
+use crate::edge::clock;
+use crate::gossip::Role;
+use crate::report::findings::{FindingContext, FixedBy, findings};
+use crate::report::{Status, awaited_founders};
+use crate::types::{Phase, Rule, columns};
+
+const STEPS: [&str; 5] = [
+    "Install Muster as a service",
+    "Prepare this host",
+    "Look for other machines",
+    "Create or join the cluster",
+    "Start k3s and wait until this machine is Ready",
+];
+/// How long each step may last before its reason is shown. Until then the reasons are ordinary, even those that quote an error of k3s.
+const USUAL_SECONDS: [u64; 5] = [0, 20, 15, 45, 75];
+
+/// Follows this machine until it serves, and says what to do next.
+pub(crate) fn follow_until_ready(flags: &Flags) -> anyhow::Result<u8> {
+    let (mut arrival, began) = (Arrival::default(), clock::wall_seconds());
+    let code = follow(flags, |status| {
+        // Muster has just been restarted, and the file may still be the one of its last run.
+        if status.written_unix < began {
+            Progress::default()
+        } else {
+            arrival.progress(status, clock::since_boot())
+        }
+    })?;
+    if code == DONE {
+        print!("\n{}", next_steps(&status::read(flags)?));
+    }
+    Ok(code)
+}
+
+/// The step that was reached, and when. It never goes back, although the phases do.
+#[derive(Default)]
+struct Arrival {
+    step: usize,
+    since: Duration,
+}
+
+impl Arrival {
+    fn progress(&mut self, status: &Status, now: Duration) -> Progress {
+        let step = match status.phase {
+            Phase::Preparing | Phase::Parked | Phase::Unknown => 1,
+            Phase::Seeking => 2,
+            Phase::Electing => 3,
+            Phase::Founding | Phase::Joining
+                if status.certificate.is_none() || status.k3s.unit == "inactive" =>
+            {
+                3
+            }
+            Phase::Founding | Phase::Joining | Phase::Degraded => 4,
+            Phase::Serving => STEPS.len(),
+        };
+        if step > self.step {
+            (self.step, self.since) = (step, now);
+        }
+        if status.phase == Phase::Serving {
+            return Progress {
+                steps: Step::sequence(&STEPS, step, ""),
+                notes: Vec::new(),
+                ending: Some(Ending::new(DONE, "")),
+            };
+        }
+        let ending = Ending::if_parked(status);
+        let first = status.why.first().filter(|_| ending.is_none());
+        let fetching = first.filter(|why| why.rule == Rule::FetchingK3s).map(|why| why.detail.to_string());
+        let note = awaited_founders(status).or(fetching);
+        let is_late = USUAL_SECONDS
+            .get(self.step)
+            .is_none_or(|usual| now.saturating_sub(self.since).as_secs() >= *usual);
+        let found = findings(status, &FindingContext::default());
+        let needs_person = found.iter().any(|one| Some(&one.why) == first && one.fixed_by == FixedBy::You);
+        let shown = first
+            .filter(|why| note.is_none() && (is_late || needs_person || why.rule == Rule::K3sUnavailable));
+        let steps = Step::sequence(&STEPS, self.step, &note.unwrap_or_default());
+        Progress { steps, notes: shown.map(reason).into_iter().collect(), ending }
+    }
+}
+
+fn next_steps(status: &Status) -> String {
+    let (name, cluster) = (&status.node.name, &status.cluster);
+    let row = |what: &str, command: &str| [format!("  {what}"), command.to_owned()];
+    let mut rows = vec![row("See the machines", "muster status")];
+    let role = match status.node.role {
+        Role::Server => "a server",
+        _ if status.node.balances => "a balancer",
+        _ => "an agent",
+    };
+    if status.node.role == Role::Server {
+        rows.push(row("Use the cluster here", "k3s kubectl get nodes"));
+        rows.push(row("Use it from elsewhere", "(umask 077; muster kubeconfig > admin.yaml)"));
+        if status.wanted.servers == 1 {
+            rows.push(row("Allow three servers", "muster up --servers 3"));
+        }
+        rows.push(row("Add a machine", "muster invite | ssh root@ADDRESS sh"));
+    }
+    format!("{name} is {role} of cluster {cluster}, and ready.\n\n{}", columns(&rows))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::terminal::follow::Stage;
+    use crate::report::testing::cluster;
+    use crate::types::Why;
+
+    fn in_phase(phase: Phase, rule: Rule) -> Status {
+        Status { phase, why: vec![Why::new(rule, "a detail", "a step")], ..cluster() }
+    }
+
+    #[test]
+    fn an_ordinary_reason_is_shown_only_when_its_step_is_late() {
+        let (mut arrival, status) = (Arrival::default(), in_phase(Phase::Founding, Rule::FounderUnproven));
+        assert_eq!(arrival.progress(&status, Duration::from_secs(100)).notes, [""; 0]);
+        let late = arrival.progress(&status, Duration::from_secs(145)).notes;
+        assert_eq!(late, ["founder-unproven: a detail. Next: a step"]);
+    }
+
+    #[test]
+    fn a_finished_step_stays_finished() {
+        let mut arrival = Arrival::default();
+        arrival.progress(&in_phase(Phase::Electing, Rule::FounderUnproven), Duration::ZERO);
+        let steps = arrival.progress(&in_phase(Phase::Preparing, Rule::FetchingK3s), Duration::ZERO).steps;
+        assert_eq!(
+            (steps[2].stage, steps[3].stage, &*steps[3].note),
+            (Stage::Done, Stage::Running, "a detail")
+        );
+    }
+
+    #[test]
+    fn it_ends_with_the_exit_codes_of_up() {
+        let code =
+            |status: &Status| Arrival::default().progress(status, Duration::ZERO).ending.map(|end| end.code);
+        assert_eq!(code(&cluster()), Some(0));
+        assert_eq!(code(&in_phase(Phase::Parked, Rule::DuplicateName)), Some(4));
+        assert_eq!(code(&in_phase(Phase::Joining, Rule::K3sStarting)), None);
+    }
+}

@@ -1,0 +1,222 @@
+//! `muster up`: installs the agent as a service of this machine, starts it, and follows it until it serves.
+
+pub(super) mod arrival;
+pub(super) mod kept;
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+
+use super::service::run;
+use super::status::{self, explain};
+use super::terminal::screen::Detail;
+use super::{FAILED, runtime};
+use crate::config::{Env, Flags, load_making_token};
+use crate::edge::clock;
+use crate::edge::fs::{self, text};
+use crate::edge::systemd::{self, InitKind};
+use crate::k3s::{PACKAGED, program};
+use crate::report::Status;
+use crate::types::{Known, Phase};
+
+/// The units, as the image builds ship them.
+const SYSTEMD_UNIT: &str = include_str!("../../../../images/systemd/muster.service");
+const LEAVE_UNIT: &str = include_str!("../../../../images/systemd/muster-leave.service");
+pub(super) const METADATA_UNIT: &str = include_str!("../../../../images/systemd/muster-metadata.service");
+const OPENRC_SCRIPT: &str = include_str!("../../../../images/openrc/muster");
+/// Where the units look for the binary, as they are shipped.
+const BINARY: &str = "/usr/local/bin/muster";
+/// How long a reason must persist before its advice is printed.
+const ADVICE_DELAY: Duration = Duration::from_secs(10);
+/// Where the settings of the command line are kept for the service.
+const KEPT: &str = "/etc/muster/conf.d/50-up.toml";
+
+pub(super) fn up(flags: &Flags, detail: Detail) -> anyhow::Result<u8> {
+    if !nix::unistd::geteuid().is_root() {
+        bail!("muster up installs a service. Run it as root");
+    }
+    let loaded = load_making_token(Path::new("/"), &Env::of_process(), flags, clock::random)
+        .map_err(|errors| anyhow::anyhow!("{errors}"))?;
+    let settings = loaded.settings;
+    if flags.config_dir.is_some() {
+        bail!(
+            "the service reads /etc/muster: copy the files of --config-dir there, and run muster up without it"
+        );
+    }
+    let verbose = detail.is_verbose();
+    keep(flags, verbose)?;
+    install_binary(verbose)?;
+    let status_file = run::status_file(&settings);
+    // An old status must not be taken for the new agent's.
+    fs::remove(&status_file)?;
+    let runtime = runtime()?;
+    runtime.block_on(start_service(verbose))?;
+    if !verbose {
+        return arrival::follow_until_ready(flags);
+    }
+    println!("Muster runs as a service. This shows what it does; Ctrl-C does not stop it");
+    runtime.block_on(print_reasons(&status_file))
+}
+
+/// Saves the flags for later boots, and keeps those saved earlier.
+fn keep(flags: &Flags, verbose: bool) -> anyhow::Result<()> {
+    fs::create_directory(Path::new("/etc/muster/conf.d"), 0o755)?;
+    let set = flags.settings();
+    if set.is_empty() {
+        return Ok(());
+    }
+    let old = text::read(Path::new(KEPT), text::MOST).with_context(|| format!("cannot read {KEPT}"))?;
+    let old = old.unwrap_or_default();
+    let new = kept::over(&old, &set).with_context(|| format!("cannot change {KEPT}; nothing was changed"))?;
+    if new != old {
+        fs::write_atomic(Path::new(KEPT), new.as_bytes(), 0o644)?;
+    }
+    if verbose {
+        println!("saved these flags in {KEPT}");
+    }
+    let others = kept::others(&old, &set);
+    if !others.is_empty() {
+        println!("still in force from earlier calls: {}", others.join(", "));
+    }
+    Ok(())
+}
+
+fn install_binary(verbose: bool) -> anyhow::Result<()> {
+    // A package's binary stays where it is: its unit calls it there.
+    if std::env::current_exe().is_ok_and(|program| program == Path::new(PACKAGED)) {
+        return Ok(());
+    }
+    let own = PathBuf::from("/proc/self/exe");
+    let bytes = fs::read(&own)?.context("this program cannot be read")?;
+    if let Some(theirs) = packaged_program()? {
+        if fs::read(&theirs)?.as_deref() != Some(bytes.as_slice()) {
+            println!(
+                "the service runs {}, which its package installed, and not this program. To upgrade Muster here, install the new package",
+                theirs.display()
+            );
+        }
+        return Ok(());
+    }
+    let target = program("muster");
+    if fs::read(&target)?.as_deref() == Some(bytes.as_slice()) {
+        return Ok(());
+    }
+    if let Some(directory) = target.parent() {
+        fs::create_directory(directory, 0o755)?;
+    }
+    fs::write_atomic(&target, &bytes, 0o755)?;
+    if verbose {
+        println!("installed {}", target.display());
+    }
+    Ok(())
+}
+
+/// The program that a package's service runs.
+fn packaged_program() -> anyhow::Result<Option<PathBuf>> {
+    for unit in ["/etc/systemd/system/muster.service", "/usr/lib/systemd/system/muster.service"] {
+        if let Some(unit) = fs::read_text(Path::new(unit))? {
+            return Ok(program_of(&unit).map(PathBuf::from).filter(|program| program == Path::new(PACKAGED)));
+        }
+    }
+    Ok(None)
+}
+
+/// The program that a unit runs.
+fn program_of(unit: &str) -> Option<&str> {
+    let line = unit.lines().find_map(|line| line.trim().strip_prefix("ExecStart="))?;
+    line.split_whitespace().next()
+}
+
+async fn start_service(verbose: bool) -> anyhow::Result<()> {
+    let init = match systemd::detect() {
+        Known::Yes(init) => init,
+        Known::Absent => {
+            bail!("neither systemd nor OpenRC runs here: start `muster run` under your own supervisor")
+        }
+        Known::Unknown(unread) => bail!("{unread}"),
+    };
+    let files: &[(&str, &str, u32)] = match init.kind() {
+        // The others are there to be enabled, and are not enabled here.
+        InitKind::Systemd => &[
+            ("/etc/systemd/system/muster.service", SYSTEMD_UNIT, 0o644),
+            ("/etc/systemd/system/muster-leave.service", LEAVE_UNIT, 0o644),
+            ("/etc/systemd/system/muster-metadata.service", METADATA_UNIT, 0o644),
+        ],
+        InitKind::OpenRc => &[("/etc/init.d/muster", OPENRC_SCRIPT, 0o755)],
+    };
+    // Keep a unit that an image or a package put in /usr/lib.
+    let packaged = fs::known_there(Path::new("/usr/lib/systemd/system/muster.service")).yes().is_some();
+    let binary = program("muster").display().to_string();
+    for (path, text, mode) in files {
+        let text = text.replace(BINARY, &binary);
+        if !packaged && fs::read_text(Path::new(path))?.as_deref() != Some(&*text) {
+            fs::write_atomic(Path::new(path), text.as_bytes(), *mode)?;
+            if verbose {
+                println!("installed {path}");
+            }
+        }
+    }
+    init.reload().await?;
+    init.enable("muster").await?;
+    // A running agent of an older binary or configuration is replaced; k3s is not touched by that.
+    init.stop("muster", Duration::from_secs(30)).await?;
+    init.start("muster").await?;
+    Ok(())
+}
+
+/// Prints each phase and reason as it comes, until the node serves or is parked.
+async fn print_reasons(path: &Path) -> anyhow::Result<u8> {
+    let started = clock::since_boot();
+    let (mut last, mut since_line, mut advised) = (None, started, false);
+    let mut parked_since = None;
+    loop {
+        let now = clock::since_boot();
+        let status: Option<Status> = fs::read_text(path)?.and_then(|text| serde_json::from_str(&text).ok());
+        if let Some(status) = status {
+            let why =
+                status.why.first().map(|why| (why.rule.clone(), why.detail.clone())).unwrap_or_default();
+            let line = (status.phase, why.clone());
+            if last.as_ref() != Some(&line) {
+                println!("{:7.1} s  {:10} {}: {}", (now - started).as_secs_f64(), status.phase, why.0, why.1);
+                (last, since_line, advised) = (Some(line), now, false);
+            }
+            // Most reasons pass by themselves; one that stays needs its advice.
+            let next = status.why.first().map_or("", |why| &*why.next);
+            if !advised && !next.is_empty() && now.saturating_sub(since_line) >= ADVICE_DELAY {
+                println!("{:9}  {:10} next: {}", "", "", explain::on_this_machine(next));
+                advised = true;
+            }
+            if status.phase == Phase::Serving {
+                return Ok(status::code(status.phase));
+            }
+            // Do not fail the command for a cause that clears within seconds.
+            let since = *parked_since.get_or_insert(now);
+            if status.phase != Phase::Parked {
+                parked_since = None;
+            } else if now.saturating_sub(since) > Duration::from_secs(15) {
+                eprintln!(
+                    "muster: this machine waits until you act. The service keeps looking; muster why says more"
+                );
+                return Ok(status::code(status.phase));
+            }
+        } else if now.saturating_sub(started) > Duration::from_secs(60) {
+            eprintln!("muster: the service has reported nothing for a minute. See: systemctl status muster");
+            return Ok(FAILED);
+        }
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_program_of_a_service_is_known_by_its_unit() {
+        assert_eq!(program_of(SYSTEMD_UNIT), Some(BINARY));
+        let packaged = SYSTEMD_UNIT.replace(BINARY, PACKAGED);
+        assert_eq!(program_of(&packaged), Some(PACKAGED));
+        assert_eq!(program_of("[Service]\nType=notify\n"), None);
+    }
+}

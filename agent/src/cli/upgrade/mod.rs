@@ -1,0 +1,370 @@
+//! `muster upgrade`: the release of k3s for the whole cluster.
+
+pub(super) mod self_upgrade;
+pub(super) mod trial;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::bail;
+use serde::Serialize;
+
+use super::rollout::ServingServer;
+use super::terminal::follow::{Ending, Progress, Stage, Step, Wait, follow};
+use super::terminal::screen;
+use super::{DONE, print_json, state_dir, status};
+use crate::config::{Flags, K3sSettings, k3s_version};
+use crate::engine::requests;
+use crate::gossip::Role;
+use crate::k3s::release::{Arch, Sha256, self_verified};
+use crate::k3s::step::{Release, upgrades};
+use crate::report::{Status, StatusPeer};
+use crate::types::{MusterProgress, Rule, Upgrade, Why, brief, columns};
+
+#[derive(Debug, Clone, clap::Subcommand)]
+pub(super) enum UpgradeCommand {
+    /// Upgrade k3s on every machine: the servers one at a time, then the agents. Run it on a server, as root.
+    ///
+    /// Every server downloads the release first. A server that does not become ready with it goes back to the previous release, and no
+    /// other one begins.
+    #[command(
+        after_help = "Example:\n  muster upgrade k3s v1.37.1\n\nExit codes: 0 it is done, or without waiting has begun; 1 it was refused, or has stopped."
+    )]
+    K3s {
+        /// The release, such as v1.37.1 or v1.37.1+k3s1.
+        #[arg(value_name = "RELEASE", value_parser = release)]
+        release: String,
+        /// With one or two servers: do it, although the API is down for a few seconds.
+        #[arg(long)]
+        yes: bool,
+        /// The SHA-256 of the release's binary, in place of any checksum file. For another processor than this one: arm64=SUM.
+        #[arg(long, value_name = "SUM", value_parser = sum)]
+        sha256: Vec<(String, String)>,
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// Upgrade Muster on every machine: the servers one at a time, then the agents. Run it on a server, as root.
+    ///
+    /// The machines fetch the program from the servers. Each one keeps its old program until the new one has served, and the first failure
+    /// stops the others. k3s keeps running. A program that belongs to a package or a read-only image is left alone.
+    #[command(
+        after_help = "Example:\n  muster upgrade muster ./muster-0.3.0-linux-amd64\n\nExit codes: 0 it is done, or without waiting has begun; 1 it was refused, or has stopped."
+    )]
+    Muster {
+        /// The new program. Name two files if the cluster has both x86-64 and arm64 machines.
+        #[arg(value_name = "FILE", required = true)]
+        files: Vec<std::path::PathBuf>,
+        #[command(flatten)]
+        wait: Wait,
+    },
+}
+
+/// Reads a release; the first build of a version is meant where none is named.
+fn release(text: &str) -> Result<String, String> {
+    k3s_version(&if text.contains('+') { text.to_owned() } else { format!("{text}+k3s1") })
+}
+
+/// Reads `SUM` or `ARCH=SUM`.
+fn sum(text: &str) -> Result<(String, String), String> {
+    let here = Arch::here().map(|arch| arch.to_string()).unwrap_or_default();
+    let (arch, sum) = text.split_once('=').unwrap_or((&here, text));
+    if ![Arch::Amd64, Arch::Arm64, Arch::Arm].iter().any(|known| known.to_string() == arch) {
+        return Err("the processor before = must be amd64, arm64 or arm".to_owned());
+    }
+    let sum = Sha256::parse(sum).ok_or("a SHA-256 has 64 hexadecimal digits")?;
+    Ok((arch.to_owned(), sum.to_string()))
+}
+
+pub(super) fn upgrade(flags: &Flags, command: Option<UpgradeCommand>, json: bool) -> anyhow::Result<u8> {
+    match command {
+        Some(UpgradeCommand::K3s { release, yes, sha256, wait }) => {
+            k3s(flags, &release, yes, sha256.into_iter().collect(), wait)
+        }
+        Some(UpgradeCommand::Muster { files, wait }) => self_upgrade::begin(flags, &files, wait),
+        None => show(flags, json),
+    }
+}
+
+/// What is said of upgrades and restarts.
+const ABOUT: &[Rule] = &[
+    Rule::MusterUpgrade,
+    Rule::MusterUpgradeHalted,
+    Rule::MusterUpgradeSkipped,
+    Rule::RebootDue,
+    Rule::RebootHeld,
+    Rule::Rebooting,
+    Rule::K3sUpgrade,
+    Rule::K3sUpgradeHalted,
+    Rule::K3sImagesMissing,
+    Rule::MachineUnwell,
+    Rule::K3sUpgradeRefused,
+    Rule::K3sUpgradeWaits,
+    Rule::K3sVersionOverruled,
+    Rule::K3sSettingsChanged,
+    Rule::K3sUnavailable,
+    Rule::FetchingK3s,
+];
+
+/// A machine with k3s.
+#[derive(Debug, Serialize)]
+struct UpgradeRow<'a> {
+    name: &'a str,
+    role: Role,
+    runs: Option<&'a str>,
+    next: Option<&'a str>,
+    muster: Option<&'a MusterProgress>,
+    version: Option<&'a str>,
+}
+
+fn machines(status: &Status) -> Vec<UpgradeRow<'_>> {
+    let own = UpgradeRow {
+        name: &status.node.name,
+        role: status.node.role,
+        runs: Some(&*status.k3s.version),
+        next: status.k3s.next.as_deref(),
+        muster: status.wanted.muster.as_ref(),
+        version: Some(&status.version),
+    };
+    let others = status.peers.iter().filter(|peer| peer.live).map(|peer| UpgradeRow {
+        name: &peer.name,
+        role: peer.role,
+        runs: peer.k3s_version.as_deref(),
+        next: peer.k3s_next.as_deref(),
+        muster: peer.muster.as_deref(),
+        version: peer.version.as_deref(),
+    });
+    let mut all: Vec<UpgradeRow> = std::iter::once(own).chain(others).collect();
+    all.retain(|one| matches!(one.role, Role::Server | Role::Agent));
+    all.sort_by_key(|one| (one.role != Role::Server, one.name));
+    all
+}
+
+/// An agent that has been silent for this many seconds is not waited for. It follows when it is back.
+const AGENT_PATIENCE: u64 = 120;
+/// How long all machines must be ready with a release: a report from just before a restart is ready, too.
+const SETTLE_PERIOD: Duration = Duration::from_secs(8);
+
+/// The machines whose upgrade a command waits for.
+pub(super) fn awaited_machines(status: &Status) -> Vec<StatusPeer> {
+    let is_awaited = |one: &StatusPeer| {
+        one.live
+            || one.role == Role::Server
+            || one.silent_seconds.is_some_and(|silent| silent < AGENT_PATIENCE)
+    };
+    status.machines().into_iter().filter(|one| one.runs_k3s() && is_awaited(one)).collect()
+}
+
+/// How far a machine is with a release of k3s.
+fn k3s_step(machine: &StatusPeer, release: &str) -> Step {
+    let has = machine.k3s_version.as_deref() == Some(release);
+    let note = match () {
+        () if !machine.live => "does not answer",
+        () if has && machine.serves() => "done",
+        () if has => "k3s is starting",
+        () if machine.k3s_next.as_deref() == Some(release) => "waits for its turn",
+        () if machine.role == Role::Agent => "waits for the servers",
+        () => "downloads k3s",
+    };
+    Step::new(has && machine.serves(), &machine.name, note)
+}
+
+fn k3s_progress(status: &Status, release: &str) -> Progress {
+    const REFUSALS: [Rule; 4] =
+        [Rule::K3sUpgradeRefused, Rule::K3sUpgradeHalted, Rule::K3sUnavailable, Rule::K3sImagesMissing];
+    let steps: Vec<Step> = awaited_machines(status).iter().map(|one| k3s_step(one, release)).collect();
+    let ending = if steps.iter().all(|step| step.stage == Stage::Done) {
+        Some(
+            Ending::new(DONE, format!("Done: every machine that answers runs k3s {release}."))
+                .after(SETTLE_PERIOD),
+        )
+    } else {
+        Ending::if_refused(status, &REFUSALS, None)
+    };
+    let waits = status.why.iter().filter(|why| why.is_any(&[Rule::K3sUpgrade, Rule::MachineUnwell]));
+    Progress {
+        steps,
+        notes: waits.map(|why| format!("{}: {}", status.node.name, why.next)).collect(),
+        ending,
+    }
+}
+
+/// The newest request, also if Muster has not taken it up yet. Only root can read that one.
+fn request(flags: &Flags, status: &Status) -> Option<Upgrade> {
+    let is_ours = |request: &Upgrade| {
+        status.certificate.as_ref().is_some_and(|ours| ours.cluster_id == request.cluster)
+    };
+    let new = requests::read::<Upgrade>(&state_dir(flags)).ok().flatten().filter(is_ours);
+    new.max(status.wanted.k3s.clone())
+}
+
+/// The release that the cluster is moving to. An agent does not know the request, and sees it on the servers.
+fn target(machines: &[StatusPeer], request: Option<&Upgrade>) -> Option<String> {
+    let servers = || machines.iter().filter(|one| one.role == Role::Server);
+    let staged = servers().find_map(|one| one.k3s_next.clone());
+    let newest =
+        servers().filter_map(|one| one.k3s_version.clone()).max_by_key(|release| Release::parse(release));
+    // A request that the settings have overtaken since is history.
+    let asked = request.map(|request| request.release.clone());
+    staged.or(asked.into_iter().chain(newest).max_by_key(|release| Release::parse(release)))
+}
+
+fn table(status: &Status, request: Option<&Upgrade>) -> String {
+    let machines = awaited_machines(status);
+    let target = target(&machines, request);
+    let step = |one: &StatusPeer| target.as_deref().map(|release| k3s_step(one, release));
+    let unfinished = |one: &StatusPeer| step(one).filter(|step| step.stage != Stage::Done);
+    let text = |text: Option<&str>| brief(text.unwrap_or("-"));
+    let head = ["MACHINE", "ROLE", "K3S", "DOWNLOADED", "MUSTER", "UPGRADE"].map(str::to_owned);
+    let rows = machines.iter().map(|one| {
+        let notes = unfinished(one)
+            .map(|step| step.note)
+            .into_iter()
+            .chain(one.muster.iter().map(ToString::to_string));
+        let notes = notes.collect::<Vec<_>>().join("; ");
+        [
+            one.name.clone(),
+            one.role_word().to_owned(),
+            text(one.k3s_version.as_deref()),
+            text(one.k3s_next.as_deref()),
+            text(one.version.as_deref()),
+            text(Some(&*notes).filter(|notes| !notes.is_empty())),
+        ]
+    });
+    let mut table = columns(&std::iter::once(head).chain(rows).collect::<Vec<_>>());
+    let left = machines.iter().filter_map(unfinished).count();
+    match &target {
+        Some(release) if left == 0 => table.push_str(&format!("\nDone: every machine runs k3s {release}.\n")),
+        Some(release) => {
+            let (done, all) = (machines.len() - left, machines.len());
+            table.push_str(&format!("\nReady with k3s {release}: {done} of {all} machines.\n"));
+        }
+        None => {}
+    }
+    table
+}
+
+fn show(flags: &Flags, json: bool) -> anyhow::Result<u8> {
+    let status = &status::read(flags)?;
+    let about: Vec<&Why> = status.why.iter().chain(&status.host).filter(|why| why.is_any(ABOUT)).collect();
+    let wanted = request(flags, status);
+    if json {
+        print_json(&serde_json::json!({ "wanted": wanted, "machines": machines(status), "why": about }))?;
+        return Ok(DONE);
+    }
+    print!("{}", table(status, wanted.as_ref()));
+    for why in about {
+        screen::paragraph(&format!("{}: {}\n  next: {}", why.rule, why.detail, why.next));
+    }
+    Ok(DONE)
+}
+
+fn k3s(
+    flags: &Flags,
+    release: &str,
+    yes: bool,
+    sums: BTreeMap<String, String>,
+    wait: Wait,
+) -> anyhow::Result<u8> {
+    let here = ServingServer::here(flags, "muster upgrade k3s")?;
+    let ServingServer { settings, record, status, .. } = &here;
+    let named = &settings.k3s.version;
+    if settings.k3s.version_named && Release::parse(named) > Release::parse(release) {
+        bail!(
+            "k3s.version names {named} on this machine, and the newest counts. Change it on all servers first. Nothing was changed"
+        );
+    }
+    let machines = machines(status);
+    let servers: Vec<&UpgradeRow> = machines.iter().filter(|one| one.role == Role::Server).collect();
+    for server in &servers {
+        if let Some(reason) = server.runs.and_then(|runs| upgrades(runs, release).err()) {
+            bail!("{reason}. Nothing was changed");
+        }
+    }
+    let unpinned = K3sSettings { version: release.to_owned(), sha256: None, ..settings.k3s.clone() };
+    if let Some(mirror) = self_verified(&unpinned).first()
+        && settings.k3s.sha256.is_some()
+        && named != release
+        && sums.is_empty()
+    {
+        bail!(
+            "k3s.sha256 is the checksum of {named}, so {mirror} would verify {release} by itself. Add --sha256 SUM. Nothing was changed"
+        );
+    }
+    let given: Vec<String> = sums.iter().map(|(arch, sum)| format!(" --sha256 {arch}={sum}")).collect();
+    if !here.may_restart(yes, &format!("muster upgrade k3s {release}{}", given.concat())) {
+        return Ok(DONE);
+    }
+    here.back_up()?;
+    let number = record.wanted().map_or(0, |wanted| wanted.number) + 1;
+    let (cluster, outage) = (here.cluster.clone(), here.restart_stops_api());
+    requests::leave(
+        &settings.state_dir,
+        &Upgrade { number, release: release.to_owned(), cluster, outage, sums },
+    )?;
+    screen::paragraph(&format!(
+        "Every server gets {release} now. Then they restart one at a time, and the agents follow."
+    ));
+    if wait.is_wanted() {
+        return follow(flags, |status| k3s_progress(status, release));
+    }
+    println!("To see the progress: muster upgrade");
+    Ok(DONE)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::report::testing::cluster;
+    use crate::types::{ClusterId, Phase};
+
+    const NEW: &str = "v1.37.3+k3s1";
+
+    #[test]
+    fn an_agent_sees_the_upgrade_on_the_servers() {
+        let mut status = cluster();
+        status.peers[0].k3s_version = Some(NEW.to_owned());
+        assert!(table(&status, None).ends_with("Ready with k3s v1.37.3+k3s1: 1 of 4 machines.\n"));
+    }
+
+    #[test]
+    fn a_request_is_shown_before_any_machine_has_acted_on_it() {
+        let request = Upgrade {
+            number: 1,
+            release: NEW.into(),
+            cluster: ClusterId::from_digest(&[1; 32]),
+            outage: false,
+            sums: BTreeMap::new(),
+        };
+        assert!(
+            table(&cluster(), Some(&request)).ends_with("Ready with k3s v1.37.3+k3s1: 0 of 4 machines.\n")
+        );
+    }
+
+    #[test]
+    fn a_machine_that_still_starts_is_not_upgraded() {
+        let mut status = cluster();
+        status.k3s.version = NEW.to_owned();
+        status.peers.iter_mut().for_each(|peer| peer.k3s_version = Some(NEW.to_owned()));
+        assert!(table(&status, None).contains("Done: "));
+        assert_eq!(k3s_progress(&status, NEW).ending.map(|ending| ending.code), Some(DONE));
+        status.peers[1].phase = Phase::Degraded;
+        assert!(
+            table(&status, None).contains("k3s is starting") && k3s_progress(&status, NEW).ending.is_none()
+        );
+    }
+
+    #[test]
+    fn a_release_may_be_named_without_its_build() {
+        assert_eq!(release("v1.37.1").as_deref(), Ok("v1.37.1+k3s1"));
+        assert_eq!(release("v1.37.1+k3s2").as_deref(), Ok("v1.37.1+k3s2"));
+        assert!(release("stable").is_err());
+    }
+
+    #[test]
+    fn a_sum_is_for_this_processor_unless_it_names_another() {
+        let digits = "ab".repeat(32);
+        assert_eq!(sum(&digits), Ok((Arch::here().unwrap().to_string(), digits.clone())));
+        assert_eq!(sum(&format!("arm={digits}")), Ok(("arm".to_owned(), digits.clone())));
+        assert!(sum("abc").is_err() && sum(&format!("x86={digits}")).is_err());
+    }
+}

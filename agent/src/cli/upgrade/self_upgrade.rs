@@ -1,0 +1,167 @@
+//! `muster upgrade muster`.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+
+use super::awaited_machines;
+use crate::cli::rollout::{ServingServer, refuse_old_machines};
+use crate::cli::terminal::follow::{Ending, Progress, Stage, Step, Wait, follow};
+use crate::cli::terminal::screen;
+use crate::cli::{DONE, FAILED, runtime};
+use crate::config::Flags;
+use crate::edge::{exec, fs};
+use crate::engine::requests;
+use crate::engine::upgrade::self_upgrade::{LARGEST, progress, store};
+use crate::gossip::Role;
+use crate::k3s::release::{Arch, check_elf};
+use crate::report::{Status, StatusPeer, listed};
+use crate::types::{MusterRelease, MusterStage};
+
+pub(crate) fn begin(flags: &Flags, files: &[PathBuf], wait: Wait) -> anyhow::Result<u8> {
+    let server = ServingServer::here(flags, "muster upgrade muster")?;
+    refuse_old_machines(&server.status, "upgrade itself", StatusPeer::runs_k3s)?;
+    let release =
+        release(&server, files).map_err(|error| anyhow::anyhow!("{error:#}. Nothing was changed"))?;
+    requests::leave(&server.settings.state_dir, &release.clone().at(MusterStage::Fetching, ""))?;
+    screen::paragraph(&format!(
+        "Every server gets Muster {} now. They try it one at a time, and the agents follow. k3s keeps running.",
+        release.version
+    ));
+    if wait.is_wanted() {
+        return follow(flags, |status| cluster_progress(status, &release));
+    }
+    println!("To see the progress: muster upgrade");
+    Ok(DONE)
+}
+
+fn cluster_progress(status: &Status, release: &MusterRelease) -> Progress {
+    let machines = awaited_machines(status);
+    let of = |one: &StatusPeer| one.muster.clone().filter(|own| own.release.number >= release.number);
+    let stage = |one: &StatusPeer| of(one).map(|own| own.stage);
+    let step = |one: &StatusPeer| {
+        let note = match of(one) {
+            _ if !one.live => "does not answer".to_owned(),
+            Some(own) => own.to_string(),
+            None if one.role == Role::Agent => "waits for the servers".to_owned(),
+            None => "has not heard of it yet".to_owned(),
+        };
+        Step::new(matches!(stage(one), Some(MusterStage::Done | MusterStage::Skipped)), &one.name, note)
+    };
+    let steps: Vec<Step> = machines.iter().map(step).collect();
+    let at = |wanted| {
+        machines.iter().filter(|one| stage(one) == Some(wanted)).map(|one| &*one.name).collect::<Vec<_>>()
+    };
+    let (failed, skipped, version) = (at(MusterStage::Failed), at(MusterStage::Skipped), &release.version);
+    let ending = if !failed.is_empty() {
+        let text = format!(
+            "Muster {version} failed on {}. The old program runs there again, and the upgrade has stopped. To find the cause, run there: \
+             journalctl -u muster",
+            listed(&failed)
+        );
+        Some(Ending::new(FAILED, text))
+    } else if steps.iter().any(|step| step.stage != Stage::Done) {
+        None
+    } else if skipped.is_empty() {
+        Some(Ending::new(DONE, format!("Done: every machine that answers runs Muster {version}.")))
+    } else {
+        let text = format!("Done, except on {}. Upgrade Muster there as you installed it.", listed(&skipped));
+        Some(Ending::new(DONE, text))
+    };
+    Progress { steps, notes: Vec::new(), ending }
+}
+
+fn release(server: &ServingServer<'_>, files: &[PathBuf]) -> anyhow::Result<MusterRelease> {
+    let state_dir = &server.settings.state_dir;
+    let before = progress(state_dir, &server.record);
+    if before.as_ref().is_some_and(|before| before.stage == MusterStage::Trial) {
+        bail!("this server is trying a new Muster. Run the command again in three minutes");
+    }
+    let (mut programs, mut version) = (BTreeMap::new(), None);
+    for file in files {
+        let (arch, bytes) = read(file).with_context(|| file.display().to_string())?;
+        ensure!(programs.insert(arch.to_string(), bytes).is_none(), "two files are for {arch}");
+        if Some(arch) == Arch::here() {
+            version = Some(version_of(file)?);
+        }
+    }
+    let mut release = MusterRelease {
+        number: before.map_or(0, |before| before.release.number).saturating_add(1),
+        version: version.context("one of the files must be for the processor of this machine")?,
+        cluster: server.cluster.clone(),
+        sums: BTreeMap::new(),
+    };
+    if release.compared_to_own().is_lt() {
+        bail!(
+            "Muster {} is older than this one. To go back, run its muster up on each machine",
+            release.version
+        );
+    }
+    for (arch, bytes) in programs {
+        release.sums.insert(arch, store(state_dir, &bytes)?);
+    }
+    Ok(release)
+}
+
+fn read(file: &Path) -> anyhow::Result<(Arch, Vec<u8>)> {
+    let about = std::fs::metadata(file)?;
+    ensure!(
+        about.is_file() && about.len() <= LARGEST as u64,
+        "this is not a file of at most {} MiB",
+        LARGEST >> 20
+    );
+    let bytes = fs::read(file)?.unwrap_or_default();
+    let arch = [Arch::Amd64, Arch::Arm64].into_iter().find(|arch| check_elf(&bytes, *arch).is_ok());
+    Ok((
+        arch.context(
+            "this is not a program for x86-64 or arm64. Name the program itself, not an archive or a package",
+        )?,
+        bytes,
+    ))
+}
+
+fn version_of(file: &Path) -> anyhow::Result<String> {
+    let program = std::path::absolute(file)?.display().to_string();
+    let output = runtime()?.block_on(exec::run(&program, &["--version"], Duration::from_secs(10)));
+    let output = output.with_context(|| {
+        format!("{program} does not run here. If it is not executable: chmod +x {program}")
+    })?;
+    let version = output.stdout.trim().strip_prefix("muster ").filter(|version| version.len() <= 40);
+    version.map(str::to_owned).with_context(|| format!("{program} is not Muster"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::report::testing::cluster;
+    use crate::types::ClusterId;
+
+    /// The exit code when node1 to node4 are at these stages of request 2. `None` is a machine that has finished request 1.
+    fn code(stages: [Option<MusterStage>; 4]) -> Option<u8> {
+        let cluster_id = ClusterId::from_digest(&[1; 32]);
+        let release =
+            MusterRelease { number: 2, version: "9.0.0".into(), cluster: cluster_id, sums: BTreeMap::new() };
+        let at = |stage: Option<MusterStage>| {
+            let number = if stage.is_some() { 2 } else { 1 };
+            MusterRelease { number, ..release.clone() }.at(stage.unwrap_or(MusterStage::Done), "")
+        };
+        let mut status = cluster();
+        status.wanted.muster = Some(at(stages[0]));
+        status
+            .peers
+            .iter_mut()
+            .zip(&stages[1..])
+            .for_each(|(peer, stage)| peer.muster = Some(Box::new(at(*stage))));
+        cluster_progress(&status, &release).ending.map(|ending| ending.code)
+    }
+
+    #[test]
+    fn it_ends_when_every_machine_has_finished_this_request_or_one_has_failed() {
+        let (done, ready) = (Some(MusterStage::Done), Some(MusterStage::Ready));
+        assert_eq!(code([done, done, done, None]), None);
+        assert_eq!(code([done, done, done, Some(MusterStage::Skipped)]), Some(DONE));
+        assert_eq!(code([ready, Some(MusterStage::Failed), ready, None]), Some(FAILED));
+    }
+}

@@ -1,0 +1,121 @@
+//! The trial of a new Muster. The installed program runs the new one as its child, and puts it in its own place only after it has served.
+//! So a crash, a power cut or a program that does not start all leave the old one installed, under any init system.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use serde_json::Value;
+use tokio::process::{Child, Command};
+
+use crate::config::Settings;
+use crate::edge::{clock, fs};
+use crate::engine::requests;
+use crate::engine::upgrade::self_upgrade::stored;
+use crate::k3s::program;
+use crate::report::file::status_path;
+use crate::types::{MusterProgress, MusterRelease, MusterStage, Phase};
+
+/// How long the new program must serve without a break.
+const SOAK_PERIOD: Duration = Duration::from_secs(20);
+const DEADLINE: Duration = Duration::from_secs(180);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Runs the trial if one is due. True when the new program is installed, and the service must restart. `alive` feeds the watchdog.
+pub(crate) async fn run(settings: &Settings, alive: fn()) -> bool {
+    let own = requests::read::<MusterProgress>(&settings.state_dir).unwrap_or_default();
+    let Some(own) = own.filter(|own| own.stage == MusterStage::Trial) else { return false };
+    let installed = program("muster");
+    let candidate = installed.with_file_name(".muster-next");
+    if std::env::current_exe().is_ok_and(|running| running.file_name() == candidate.file_name()) {
+        return false;
+    }
+    let tried = attempt(settings, &own.release, &candidate, alive).await;
+    let result = match tried.and_then(|()| Ok(fs::rename(&candidate, &installed)?)) {
+        Ok(()) => own.release.at(MusterStage::Done, ""),
+        Err(error) => own.release.at(MusterStage::Failed, &format!("{error:#}")),
+    };
+    tracing::warn!("Muster {result}");
+    let saved = fs::remove(&candidate).map_err(Into::into).and(requests::leave(&settings.state_dir, &result));
+    if let Err(error) = &saved {
+        tracing::warn!(error = format!("{error:#}"), "the result of the trial was not saved");
+    }
+    result.stage == MusterStage::Done
+}
+
+async fn attempt(
+    settings: &Settings,
+    release: &MusterRelease,
+    candidate: &Path,
+    alive: fn(),
+) -> anyhow::Result<()> {
+    let bytes = stored(&settings.state_dir, release).context("its file is missing or damaged")?;
+    fs::write_atomic(candidate, &bytes, 0o755)?;
+    drop(bytes);
+    let status = status_path(&settings.run_dir);
+    let had_peers = hears_peers(&read(&status));
+    fs::remove(&status)?;
+    let mut child = start(candidate)?;
+    let (began, mut serves_since) = (clock::since_boot(), None);
+    let result = loop {
+        alive();
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let (now, status) = (clock::since_boot(), read(&status));
+        let serves = status["phase"] == Phase::Serving.word() && (hears_peers(&status) || !had_peers);
+        serves_since = serves.then(|| serves_since.unwrap_or((now, status["written_unix"].as_i64())));
+        match child.try_wait()? {
+            // An agent ends by itself when its token or its settings change.
+            Some(exit) if exit.success() => (child, serves_since) = (start(candidate)?, None),
+            Some(exit) => bail!("it ended with {exit}"),
+            None => {}
+        }
+        // A program that hangs leaves its last status behind.
+        if serves_since.is_some_and(|(at, written)| {
+            now - at >= SOAK_PERIOD && written != status["written_unix"].as_i64()
+        }) {
+            break Ok(());
+        }
+        if now - began >= DEADLINE {
+            let rule = status["why"][0]["rule"].as_str().unwrap_or("nothing");
+            break Err(anyhow::anyhow!(
+                "it did not serve with its peers within {} s, and reported {rule}",
+                DEADLINE.as_secs()
+            ));
+        }
+    };
+    stop(child).await?;
+    result
+}
+
+/// Read without a type: a newer program wrote it.
+fn read(status: &Path) -> Value {
+    fs::known_text(status).yes().and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
+}
+
+fn hears_peers(status: &Value) -> bool {
+    status["peers"].as_array().into_iter().flatten().any(|peer| peer["live"] == true)
+}
+
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the child is the agent: it needs this environment and this log"
+)]
+fn start(candidate: &Path) -> anyhow::Result<Child> {
+    let mut command = Command::new(candidate);
+    command.args(std::env::args_os().skip(1)).env_remove("NOTIFY_SOCKET").kill_on_drop(true);
+    command.spawn().context("it does not start")
+}
+
+/// Gives it time to hand the floating address over.
+async fn stop(mut child: Child) -> anyhow::Result<()> {
+    if let Some(id) = child.id() {
+        kill(Pid::from_raw(id.try_into()?), Signal::SIGTERM)?;
+    }
+    if tokio::time::timeout(STOP_TIMEOUT, child.wait()).await.is_err() {
+        child.kill().await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,151 @@
+//! Checks that the address families of the node, the pod and service networks and the DNS agree.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use super::Checker;
+use super::names;
+use crate::config::k3s_flags::plain_key;
+use crate::config::keys::Key;
+
+/// The line that gives pods and services networks of the other family than this one.
+pub(crate) fn other_networks(is_ipv4: bool) -> &'static str {
+    if is_ipv4 {
+        "On every machine write this line into /etc/muster/conf.d/k3s.toml: k3s = { cluster-cidr = \"fd42::/56\", service-cidr = \"fd43::/112\" }"
+    } else {
+        "On every machine write this line into /etc/muster/conf.d/k3s.toml: k3s = { cluster-cidr = \"10.42.0.0/16\", service-cidr = \"10.43.0.0/16\" }"
+    }
+}
+
+impl Checker<'_> {
+    /// The node's own addresses, each of a family that pods have: k3s takes the first for its own, and refuses to start when it is
+    /// not of the family of the first network.
+    pub(crate) fn node_ips(&mut self) -> Vec<IpAddr> {
+        // What is wrong with the networks themselves is said where they are read.
+        let pods = self.merged.text(Key::K3sClusterCidr).and_then(|text| names::networks(text).ok());
+        let read = |text: &str| {
+            let ips = names::node_ips(text)?;
+            for (ip, pods) in ips.iter().zip(pods.iter().flatten()) {
+                if ip.is_ipv4() != pods.is_ipv4() {
+                    return Err(format!(
+                        "{ip} is of {}, and the pod network {pods} in its place in k3s.cluster-cidr is of {}",
+                        names::family(ip.is_ipv4()),
+                        names::family(pods.is_ipv4())
+                    ));
+                }
+            }
+            match (ips.get(1), pods.as_deref()) {
+                (Some(second), Some([pods])) => Err(format!(
+                    "{second} has no pod network of its family: k3s.cluster-cidr has only {pods}"
+                )),
+                _ => Ok(ips),
+            }
+        };
+        self.text(Key::NodeIp, read).unwrap_or_default()
+    }
+
+    /// Whether the founders, where they are listed, have addresses of a family that pods have.
+    pub(crate) fn founders_fit(&mut self, founders: &BTreeSet<IpAddr>) {
+        let pods = self.merged.text(Key::K3sClusterCidr).and_then(|text| names::networks(text).ok());
+        let Some(first) = pods.as_deref().and_then(<[_]>::first) else { return };
+        if founders.is_empty() || founders.iter().any(|founder| founder.is_ipv4() == first.is_ipv4()) {
+            return;
+        }
+        let reason = format!(
+            "the founders have {} addresses alone, and k3s starts only where pods have that family, too. {}",
+            names::family(!first.is_ipv4()),
+            other_networks(first.is_ipv4())
+        );
+        self.unfit(Key::K3sClusterCidr, reason);
+    }
+
+    /// Whether every wanted server finds room for its pods: the controller manager gives each node a part of the network.
+    ///
+    /// With a network plug-in of the operator's own, that one gives them out.
+    pub(crate) fn room(&mut self) {
+        if self.merged.text(Key::K3sFlannelBackend) == Some("none") {
+            return;
+        }
+        let Some(pods) = self.merged.text(Key::K3sClusterCidr).and_then(|text| names::networks(text).ok())
+        else {
+            return;
+        };
+        let table = self.merged.table(Key::K3sServerConfig);
+        let values = table.iter().filter(|(name, _)| plain_key(name) == "kube-controller-manager-arg");
+        let texts = values.flat_map(|(_, value)| match value {
+            serde_json::Value::Array(items) => items.iter().filter_map(|item| item.as_str()).collect(),
+            value => value.as_str().into_iter().collect::<Vec<_>>(),
+        });
+        let arguments: Vec<String> = texts.flat_map(|text| text.split(',')).map(str::to_owned).collect();
+        let told = |name: &str| {
+            let of = |text: &String| {
+                text.trim_start_matches('-').strip_prefix(name)?.strip_prefix('=')?.trim().parse().ok()
+            };
+            arguments.iter().rev().find_map(of)
+        };
+        let servers = self.merged.whole(Key::Servers).unwrap_or(1);
+        for network in pods {
+            let (family, usual) = if network.is_ipv4() {
+                ("node-cidr-mask-size-ipv4", 24)
+            } else {
+                ("node-cidr-mask-size-ipv6", 64)
+            };
+            let part: u8 = told(family).or_else(|| told("node-cidr-mask-size")).unwrap_or(usual);
+            let nodes = match part.checked_sub(network.prefix()) {
+                Some(bits) => 1_u64.checked_shl(bits.into()).unwrap_or(u64::MAX),
+                None => 0,
+            };
+            if nodes < servers {
+                let nodes = if nodes == 1 { "1 node".to_owned() } else { format!("{nodes} nodes") };
+                let larger = if network.is_ipv4() { "\"10.42.0.0/16\"" } else { "a /56" };
+                let fact = format!("{network} has room for the pods of {nodes}, a /{part} each");
+                self.no_room(fact, larger);
+            }
+        }
+    }
+
+    /// Pod and service networks and the address of the DNS, in one spelling so that equal parameters have an equal hash.
+    pub(crate) fn networks(&mut self) -> (Option<String>, Option<String>, Option<String>) {
+        let spelt =
+            |networks: &[names::Cidr]| networks.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
+        let pods = self.text(Key::K3sClusterCidr, names::networks);
+        let services = self.text(Key::K3sServiceCidr, |text| {
+            let services = names::networks(text)?;
+            let pods = pods.as_deref().unwrap_or_default();
+            if let Some(pod) = pods.iter().find(|pod| services.iter().any(|service| service.overlaps(**pod)))
+            {
+                return Err(format!("overlaps the pod network {pod} of k3s.cluster-cidr"));
+            }
+            let families = |networks: &[names::Cidr]| {
+                networks
+                    .iter()
+                    .map(|network| names::family(network.is_ipv4()))
+                    .collect::<Vec<_>>()
+                    .join(" and ")
+            };
+            if !pods.is_empty() && families(pods) != families(&services) {
+                return Err(format!(
+                    "it has {}, and k3s.cluster-cidr has {}: both need the same families in the same order",
+                    families(&services),
+                    families(pods)
+                ));
+            }
+            Ok(services)
+        });
+        let dns = self.text(Key::K3sClusterDns, |text| {
+            let all: Vec<IpAddr> = text
+                .split(',')
+                .map(|part| part.trim().parse().map_err(|_| "not an IPv4 or IPv6 address".to_owned()))
+                .collect::<Result<_, _>>()?;
+            let services = services.as_deref().unwrap_or_default();
+            let outside = |ip: &&IpAddr| !services.iter().any(|service| service.contains(**ip));
+            match all.iter().find(outside) {
+                Some(ip) if !services.is_empty() => {
+                    Err(format!("{ip} lies outside the service network {}", spelt(services)))
+                }
+                _ => Ok(all.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")),
+            }
+        });
+        (pods.as_deref().map(spelt), services.as_deref().map(spelt), dns)
+    }
+}

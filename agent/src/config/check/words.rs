@@ -1,0 +1,159 @@
+//! Settings that take one of a few keywords. Letter case does not matter.
+
+use crate::config::keys::Key;
+
+/// A key's keywords in canonical spelling; one that ends in a colon is a prefix. Other values may be
+/// case-sensitive and stay unchanged.
+fn words(key: Key) -> &'static [&'static str] {
+    match key {
+        Key::Role => &["auto", "server", "agent", "balancer"],
+        Key::BalancerEngine => &["muster", "haproxy", "haproxy-keepalived"],
+        Key::Founding => &["auto", "never"],
+        Key::MetricsAccess => &["loopback", "network"],
+        Key::MetricsListen => &["off"],
+        Key::K3sFlannelBackend => &["vxlan", "host-gw", "wireguard-native", "tailscale", "none"],
+        Key::K3sDisable => {
+            &["coredns", "servicelb", "traefik", "local-storage", "metrics-server", "runtimes"]
+        }
+        Key::DatastoreKind => &["postgres", "postgresql", "mysql", "mariadb", "etcd"],
+        Key::DatastoreTls | Key::DiscoveryMdns => &["on", "off"],
+        Key::HostModules => &["wireguard", "ip_vs"],
+        Key::HostPackages => &["iscsi", "nfs"],
+        Key::HostFirewall => &["report", "open"],
+        Key::DiscoverySweepNetworks => &["local"],
+        Key::DiscoveryAwsFind | Key::DiscoveryAzureFind => &["group", "none", "tag:"],
+        Key::DiscoveryGcpFind => &["group", "none", "label:"],
+        Key::DiscoveryHetznerFind => &["none", "label:"],
+        Key::DiscoveryOpenstackFind => &["none", "metadata:"],
+        Key::DiscoveryDigitaloceanFind => &["none", "tag:"],
+        Key::HealingMode | Key::BackupMode => &["auto", "off"],
+        Key::HostReboots => &["by-hand", "in-turn", "forced"],
+        Key::HealingNotices => &["leave", "ignore"],
+        Key::BackupRestore => &["ask", "latest"],
+        _ => &[],
+    }
+}
+
+/// The value with its keyword in canonical spelling.
+pub(crate) fn spelt(key: Key, text: String) -> String {
+    if key == Key::HostSkip {
+        return crate::profile::row(&text.to_ascii_lowercase()).map_or(text, |row| row.name.to_owned());
+    }
+    if key == Key::K3sAllowChange {
+        return text.to_ascii_lowercase();
+    }
+    for word in words(key) {
+        let rest = text.get(word.len()..).filter(|rest| rest.is_empty() || word.ends_with(':'));
+        if let Some(rest) = rest
+            && text[..word.len()].eq_ignore_ascii_case(word)
+        {
+            return format!("{word}{rest}");
+        }
+    }
+    text
+}
+
+/// Whether a text is, or has in it, a variable that a template was to replace: `${name}`, `$NAME`, `{{ name }}`, `<name>`.
+pub(crate) fn is_unreplaced(text: &str) -> bool {
+    let text = text.trim();
+    let within = |open: &str, close: &str| {
+        text.split_once(open)
+            .is_some_and(|(_, rest)| rest.split_once(close).is_some_and(|(name, _)| !name.is_empty()))
+    };
+    let shell = |name: &str| {
+        name.starts_with(|c: char| c.is_ascii_uppercase() || c == '_')
+            && name.bytes().all(|byte| byte.is_ascii_uppercase() || byte.is_ascii_digit() || byte == b'_')
+    };
+    let named = text.strip_prefix('<').and_then(|text| text.strip_suffix('>'));
+    within("${", "}")
+        || within("{{", "}}")
+        || text.strip_prefix('$').is_some_and(shell)
+        || named.is_some_and(|name| !name.is_empty() && !name.contains(['<', '>']))
+}
+
+/// Whether a secret is nothing but such a variable. A password may have any characters: this counts only where one was refused, or where no
+/// secret can look like that.
+pub(crate) fn is_variable(secret: &str) -> bool {
+    let secret = secret.trim();
+    let within = |open: &str, close: &str| {
+        let name = secret.strip_prefix(open).and_then(|text| text.strip_suffix(close));
+        name.is_some_and(|name| {
+            !name.trim().is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || "_-. ".contains(c))
+        })
+    };
+    within("${", "}") || within("{{", "}}") || within("<", ">") || within("$", "") && is_unreplaced(secret)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::config::keys::{Value, ValueKind};
+    use crate::config::merge::{Merged, SetBy};
+    use crate::config::{Env, Flags, load};
+
+    use super::*;
+
+    /// What is said about a value from the environment.
+    fn said(key: Key, value: &str) -> String {
+        let root = tempfile::tempdir().unwrap();
+        let name = key.variable();
+        let env = Env::of(&[("MUSTER_TOKEN", "a-token-for-tests-only-0123456789"), (&name, value)]);
+        load(root.path(), &env, &Flags::default()).map_or_else(|errors| errors.to_string(), |_| String::new())
+    }
+
+    /// The words of a refusal that lists nothing else: `valid values are on and off`.
+    fn listed(refusal: &str) -> Vec<String> {
+        let Some((_, list)) = refusal.split_once("valid values are ") else { return Vec::new() };
+        let list = list.lines().next().unwrap_or_default().replace(" and ", ", ");
+        let plain = |word: &str| word.bytes().all(|byte| byte.is_ascii_lowercase() || b"-_".contains(&byte));
+        let words: Vec<String> = list.split(", ").map(str::to_owned).collect();
+        if words.iter().all(|word| plain(word)) { words } else { Vec::new() }
+    }
+
+    #[test]
+    fn every_word_that_a_refusal_offers_is_read_in_capitals_too() {
+        let mut keys = 0;
+        for &key in Key::ALL.iter().filter(|key| matches!(key.kind(), ValueKind::Text | ValueKind::List)) {
+            let words = listed(&said(key, "?"));
+            keys += usize::from(!words.is_empty());
+            for word in words {
+                let refused = |text: &str| said(key, text).contains("valid values are");
+                assert_eq!(refused(&word.to_ascii_uppercase()), refused(&word), "{} = {word}", key.name());
+            }
+        }
+        assert!(keys >= 10, "{keys} keys take one of a few words");
+    }
+
+    #[test]
+    fn a_word_is_read_in_any_letter_case_and_what_stands_beside_it_is_kept() {
+        for (key, text, wanted) in [
+            (Key::Role, "Server", "server"),
+            (Key::Founding, "NEVER", "never"),
+            (Key::MetricsListen, "Off", "off"),
+            (Key::MetricsListen, "[::1]:7847", "[::1]:7847"),
+            (Key::DiscoveryAwsFind, "Group", "group"),
+            (Key::DiscoveryAwsFind, "Tag:Role=K3s", "tag:Role=K3s"),
+            (Key::DiscoveryAwsFind, "groups", "groups"),
+            (Key::DatastoreKind, "PostgreSQL", "postgresql"),
+            (Key::HostSkip, "Module.br_netfilter", "module.br_netfilter"),
+            (Key::HostSkip, "Another.Row", "Another.Row"),
+            // Letter case matters in these.
+            (Key::Zone, "Server", "Server"),
+            (Key::DatastoreUser, "None", "None"),
+            (Key::StateDir, "/Auto", "/Auto"),
+            (Key::Role, "sérver", "sérver"),
+            (Key::Role, "", ""),
+        ] {
+            assert_eq!(spelt(key, text.to_owned()), wanted, "{} = {text}", key.name());
+        }
+    }
+
+    #[test]
+    fn every_source_is_read_so() {
+        let mut merged = Merged::defaults();
+        merged.set(Key::Role, Value::Text(" Agent ".to_owned()), SetBy::Flag("--role".into()));
+        assert_eq!(merged.text(Key::Role), Some("agent"));
+        let items = vec!["Traefik".to_owned(), "my-own".to_owned()];
+        merged.set(Key::K3sDisable, Value::List(items), SetBy::Default);
+        assert_eq!(merged.list(Key::K3sDisable), ["traefik", "my-own"]);
+    }
+}

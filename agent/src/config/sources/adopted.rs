@@ -1,0 +1,145 @@
+//! Takes cluster-wide settings from k3s's own files, where Muster's key is unset.
+//!
+//! This happens only before a machine is in a cluster. The agent saves what it took, and that counts from then on:
+//! a later edit of those files cannot move k3s's data or change the cluster's networks. A member that an older
+//! version set up has saved nothing, and stays as it is.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use super::Places;
+use super::fingerprint::SourceStamps;
+use crate::config::check::names;
+use crate::config::keys::group_keys::{networks, texts};
+use crate::config::keys::{Key, Value};
+use crate::config::merge::{Merged, SetBy};
+use crate::config::problem::ConfigError;
+use crate::edge::fs::{self, FsError};
+use crate::k3s::config::own::{OperatorsFile, operators_files};
+use crate::k3s::{ConfigFile, Paths};
+
+/// Name of the file in the state directory.
+pub(crate) const FILE: &str = "k3s-adopted.json";
+
+/// Each is k3s's flag of the same name.
+const KEYS: [Key; 7] = [
+    Key::K3sDataDir,
+    Key::K3sClusterCidr,
+    Key::K3sServiceCidr,
+    Key::K3sClusterDns,
+    Key::K3sClusterDomain,
+    Key::K3sFlannelBackend,
+    Key::K3sDisable,
+];
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Taken {
+    values: Vec<String>,
+    path: PathBuf,
+    line: usize,
+}
+
+/// The settings that come from k3s's files, by key.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Adopted(BTreeMap<String, Taken>);
+
+impl Adopted {
+    /// What the files say, or what was saved if this machine is in a cluster.
+    pub(crate) fn read(
+        places: &Places,
+        merged: &Merged,
+        watched: &mut SourceStamps,
+    ) -> Result<Self, ConfigError> {
+        let state = state_dir(places, merged);
+        if is_in_cluster(&state) {
+            let unreadable = |source| ConfigError::Unreadable { path: state.join(FILE), source };
+            return match fs::read(&state.join(FILE)) {
+                Ok(None) => Ok(Self::default()),
+                Ok(Some(text)) => serde_json::from_slice(&text).map_err(|error| unreadable(error.into())),
+                Err(error) => Err(unreadable(error.io().kind().into())),
+            };
+        }
+        let paths = Paths::under(&places.beneath(Path::new("/")));
+        let files = operators_files(&paths);
+        watched.watch(&paths.config());
+        files.iter().for_each(|file| watched.watch(&file.path));
+        let unset = KEYS.into_iter().filter(|key| merged.origin(*key) == SetBy::Default);
+        let taken = unset.filter_map(|key| Some((key.name().to_owned(), take(key, &files, &paths)?)));
+        Ok(Self(taken.collect()))
+    }
+
+    pub(crate) fn apply(&self, merged: &mut Merged) {
+        for key in KEYS {
+            let Some(taken) = self.0.get(key.name()).filter(|_| merged.origin(key) == SetBy::Default) else {
+                continue;
+            };
+            let value = match key {
+                Key::K3sDisable => Value::List(taken.values.clone()),
+                _ => Value::Text(taken.values.join(",")),
+            };
+            merged.set(key, value, SetBy::File { path: taken.path.clone(), line: taken.line });
+        }
+    }
+
+    /// Saves it for the time when this machine is in a cluster.
+    pub(crate) fn save(&self, state: &Path) -> Result<(), FsError> {
+        let (path, text) = (state.join(FILE), serde_json::to_vec(self).unwrap_or_default());
+        match fs::read(&path)? {
+            None if self.0.is_empty() => Ok(()),
+            Some(saved) if saved == text => Ok(()),
+            _ => fs::create_directory(state, 0o700).and_then(|()| fs::write_atomic(&path, &text, 0o600)),
+        }
+    }
+}
+
+fn state_dir(places: &Places, merged: &Merged) -> PathBuf {
+    places.beneath(Path::new(merged.text(Key::StateDir).unwrap_or_default()))
+}
+
+/// A damaged ledger counts as one of a cluster. A user who may not read the ledger cannot read the saved file either.
+fn is_in_cluster(state: &Path) -> bool {
+    match crate::ledger::peek(state) {
+        Ok(record) => record
+            .is_some_and(|record| record.certificate.is_some() || record.data != crate::ledger::Data::None),
+        Err(_) => fs::read(&state.join("ledger.json")).is_ok(),
+    }
+}
+
+/// The value in the last file that has the flag.
+fn take(key: Key, files: &[OperatorsFile], paths: &Paths) -> Option<Taken> {
+    let flag = key.name().trim_start_matches("k3s.");
+    // k3s itself applies `disable` in a drop-in, and the gate refuses `data-dir` there.
+    let counts =
+        |file: &&OperatorsFile| !file.is_drop_in || !matches!(key, Key::K3sDisable | Key::K3sDataDir);
+    let (file, value) =
+        files.iter().filter(counts).rev().find_map(|file| Some((file, file.keys.get(flag)?)))?;
+    let mut values = texts(value);
+    match key {
+        Key::K3sClusterCidr | Key::K3sServiceCidr if !values.is_empty() => values = vec![networks(&values)],
+        // k3s ignores a name that is no component.
+        Key::K3sDisable => values.retain(|name| names::component(name).is_ok()),
+        _ => {}
+    }
+    (!values.is_empty()).then(|| Taken { values, path: shown(&file.path, paths), line: file.line_of(flag) })
+}
+
+fn shown(path: &Path, paths: &Paths) -> PathBuf {
+    Path::new("/").join(path.strip_prefix(&paths.root).unwrap_or(path))
+}
+
+/// The node name in k3s's own `config.yaml`, while it decides this machine's name, and where it is set.
+pub(crate) fn node_name(places: &Places, merged: &Merged) -> Option<(String, SetBy)> {
+    let paths = Paths::under(&places.beneath(Path::new("/")));
+    let file = operators_files(&paths)
+        .into_iter()
+        .rfind(|file| !file.is_drop_in && file.keys.contains_key("node-name"));
+    let file = file.filter(|_| merged.get(Key::NodeName).is_none())?;
+    let name = texts(&file.keys["node-name"]).pop()?.to_ascii_lowercase();
+    let written = crate::k3s::probe::config(&paths);
+    let is_other = |has: &ConfigFile| has.by_muster && has.node_name.as_ref() != Some(&name);
+    let is_overruled = is_in_cluster(&state_dir(places, merged)) && written.yes().is_some_and(is_other);
+    (!is_overruled)
+        .then(|| (name, SetBy::File { path: shown(&file.path, &paths), line: file.line_of("node-name") }))
+}

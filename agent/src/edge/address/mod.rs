@@ -1,0 +1,4 @@
+//! The floating address on an interface.
+
+pub mod floating;
+pub mod neighbour;

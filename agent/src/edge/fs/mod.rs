@@ -1,0 +1,433 @@
+//! Files: one durable write, and reads that tell absent from unreadable.
+
+pub mod lines;
+pub mod mounts;
+pub mod text;
+
+use std::fs::{File, OpenOptions, Permissions};
+use std::io::{ErrorKind, Read, Write};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use crate::types::Known;
+
+/// A file operation that failed. Each variant says what state the file is in.
+#[derive(Debug, thiserror::Error)]
+pub enum FsError {
+    /// The file is there, or may be, and could not be read.
+    #[error("cannot read {}", path.display())]
+    Read {
+        path: PathBuf,
+        #[source]
+        source: std::io::Error,
+    },
+    /// The new content is not in place; the old content, if any, is untouched.
+    #[error("cannot write {} while {doing}; its old content is untouched", path.display())]
+    Write {
+        path: PathBuf,
+        /// The part of the write that failed.
+        doing: &'static str,
+        #[source]
+        source: std::io::Error,
+    },
+    /// The file or directory is where it was.
+    #[error("cannot {doing} {}", path.display())]
+    Change {
+        path: PathBuf,
+        doing: &'static str,
+        #[source]
+        source: std::io::Error,
+    },
+}
+
+impl FsError {
+    /// The system's own error.
+    #[must_use]
+    pub fn io(&self) -> &std::io::Error {
+        match self {
+            FsError::Read { source, .. } | FsError::Write { source, .. } | FsError::Change { source, .. } => {
+                source
+            }
+        }
+    }
+}
+
+/// Reads a whole file; `None` when it is not there.
+///
+/// # Errors
+/// When it cannot be read, or when it is unknown whether it exists.
+pub fn read(path: &Path) -> Result<Option<Vec<u8>>, FsError> {
+    let fail = |source| FsError::Read { path: path.to_owned(), source };
+    // Opening a named pipe would wait for a writer.
+    let mut file = match OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path) {
+        Ok(file) => file,
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound) => return Ok(None),
+        Err(error) => return Err(fail(error)),
+    };
+    if std::os::unix::fs::FileTypeExt::is_fifo(&file.metadata().map_err(fail)?.file_type()) {
+        return Err(fail(std::io::Error::other("it is not a regular file")));
+    }
+    let mut bytes = Vec::new();
+    file.read_to_end(&mut bytes).map_err(fail)?;
+    Ok(Some(bytes))
+}
+
+/// Reads a whole text file; `None` when it is not there.
+///
+/// # Errors
+/// As [`read`], and when it is not UTF-8.
+pub fn read_text(path: &Path) -> Result<Option<String>, FsError> {
+    let Some(bytes) = read(path)? else { return Ok(None) };
+    String::from_utf8(bytes).map(Some).map_err(|error| FsError::Read {
+        path: path.to_owned(),
+        source: std::io::Error::new(ErrorKind::InvalidData, error.utf8_error().to_string()),
+    })
+}
+
+/// Reads a text file into the three-valued answer.
+#[must_use]
+pub fn known_text(path: &Path) -> Known<String> {
+    match read_text(path) {
+        Ok(Some(text)) => Known::Yes(text),
+        Ok(None) => Known::Absent,
+        Err(error) => Known::unknown(path.display().to_string(), error.io().to_string()),
+    }
+}
+
+/// Whether the path exists: yes, absent, or unknown. Symbolic links are not followed.
+#[must_use]
+pub fn known_there(path: &Path) -> Known<()> {
+    match std::fs::symlink_metadata(path) {
+        Ok(_) => Known::Yes(()),
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Known::Absent,
+        Err(error) => Known::unknown(path.display().to_string(), error.to_string()),
+    }
+}
+
+/// The names in a directory, sorted; absent when there is no such directory.
+#[must_use]
+pub fn known_names(path: &Path) -> Known<Vec<String>> {
+    let entries = match std::fs::read_dir(path) {
+        Ok(entries) => entries,
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound) => return Known::Absent,
+        Err(error) => return Known::unknown(path.display().to_string(), error.to_string()),
+    };
+    let mut names = Vec::new();
+    for entry in entries {
+        match entry {
+            Ok(entry) => names.push(entry.file_name().to_string_lossy().into_owned()),
+            Err(error) => return Known::unknown(path.display().to_string(), error.to_string()),
+        }
+    }
+    names.sort();
+    Known::Yes(names)
+}
+
+/// How the name of a temporary file or link begins; six letters and digits follow.
+const TEMPORARY: &str = ".muster-";
+
+/// Whether a name is that of one of Muster's temporary files or links. After a crash one may remain.
+#[must_use]
+pub fn is_temporary(name: &str) -> bool {
+    let random = name.strip_prefix(TEMPORARY).unwrap_or_default();
+    random.len() == 6 && random.bytes().all(|byte| byte.is_ascii_alphanumeric())
+}
+
+/// Replaces a file so that after a crash either the old or the new content is there, complete: a temporary
+/// file next to the target, its mode set before the rename, the file synced, renamed, and the directory
+/// synced.
+///
+/// # Errors
+/// When any part fails; the old content is then untouched.
+pub fn write_atomic(path: &Path, content: &[u8], mode: u32) -> Result<(), FsError> {
+    let fail = |doing| move |source| FsError::Write { path: path.to_owned(), doing, source };
+    let directory = path.parent().unwrap_or_else(|| Path::new("/"));
+    let mut temporary = tempfile::Builder::new()
+        .prefix(TEMPORARY)
+        .permissions(Permissions::from_mode(mode))
+        .tempfile_in(directory)
+        .map_err(fail("making a temporary file beside it"))?;
+    // The umask changes the builder's permissions, so the mode is set again.
+    temporary.as_file().set_permissions(Permissions::from_mode(mode)).map_err(fail("setting its mode"))?;
+    temporary.write_all(content).map_err(fail("writing its content"))?;
+    temporary.as_file().sync_all().map_err(fail("syncing it"))?;
+    temporary.persist(path).map_err(|error| fail("renaming it into place")(error.error))?;
+    sync_directory(directory).map_err(fail("syncing its directory"))
+}
+
+/// Writes a file that is needed only until the next boot, such as the status. A reader sees all of it or
+/// nothing, but it is not synced.
+///
+/// # Errors
+/// When any part fails; the old content is then untouched.
+pub fn write_volatile(path: &Path, content: &[u8], mode: u32) -> Result<(), FsError> {
+    let fail = |doing| move |source| FsError::Write { path: path.to_owned(), doing, source };
+    let directory = path.parent().unwrap_or_else(|| Path::new("/"));
+    let mut temporary = tempfile::Builder::new()
+        .prefix(TEMPORARY)
+        .tempfile_in(directory)
+        .map_err(fail("making a temporary file beside it"))?;
+    temporary.as_file().set_permissions(Permissions::from_mode(mode)).map_err(fail("setting its mode"))?;
+    temporary.write_all(content).map_err(fail("writing its content"))?;
+    temporary.persist(path).map_err(|error| fail("renaming it into place")(error.error))?;
+    Ok(())
+}
+
+/// Overwrites an existing file without needing more space: the rest of its old length becomes spaces. This is
+/// for a file of this boot on a full file system. A reader may see a part of the old content for a moment.
+/// False if the content does not fit, or there is no file.
+pub fn overwrite_volatile(path: &Path, content: &[u8]) -> Result<bool, FsError> {
+    let fail = |source| FsError::Write { path: path.to_owned(), doing: "writing over it", source };
+    let mut file = match OpenOptions::new().write(true).open(path) {
+        Ok(file) => file,
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
+        Err(error) => return Err(fail(error)),
+    };
+    let length = usize::try_from(file.metadata().map_err(fail)?.len()).unwrap_or(0);
+    if content.len() > length {
+        return Ok(false);
+    }
+    let mut bytes = content.to_vec();
+    bytes.resize(length, b' ');
+    file.write_all(&bytes).map_err(fail)?;
+    Ok(true)
+}
+
+/// Deletes a directory with everything in it, without following links. Use it only if a person asked for it.
+///
+/// # Errors
+/// When a part of it remains.
+#[expect(clippy::disallowed_methods, reason = "this is the edge that everybody else must use")]
+pub fn remove_tree(path: &Path) -> Result<(), FsError> {
+    match std::fs::remove_dir_all(path) {
+        Ok(()) => Ok(()),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        Err(source) => Err(FsError::Change { path: path.to_owned(), doing: "delete", source }),
+    }
+}
+
+/// Makes a directory and its missing parents with this mode. Existing ones keep their mode.
+pub fn create_directory(path: &Path, mode: u32) -> Result<(), FsError> {
+    std::fs::DirBuilder::new().recursive(true).mode(mode).create(path).map_err(|source| FsError::Change {
+        path: path.to_owned(),
+        doing: "make the directory",
+        source,
+    })
+}
+
+/// Removes a file. It is no error if there is none.
+///
+/// # Errors
+/// When it stays.
+#[expect(clippy::disallowed_methods, reason = "this is the edge that everybody else must use")]
+pub fn remove(path: &Path) -> Result<(), FsError> {
+    match std::fs::remove_file(path) {
+        Ok(()) => Ok(()),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        Err(source) => Err(FsError::Change { path: path.to_owned(), doing: "remove", source }),
+    }
+}
+
+/// Removes an empty directory and syncs its parent. It is no error if there is none.
+///
+/// # Errors
+/// When it remains, for example because it is not empty.
+pub fn remove_directory(path: &Path) -> Result<(), FsError> {
+    let fail = |source| FsError::Change { path: path.to_owned(), doing: "remove the directory", source };
+    match std::fs::remove_dir(path) {
+        Ok(()) => path.parent().map_or(Ok(()), sync_directory).map_err(fail),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        Err(source) => Err(fail(source)),
+    }
+}
+
+/// Moves a path to another place on the same file system and syncs both directories.
+///
+/// # Errors
+/// When it stays where it was.
+#[expect(clippy::disallowed_methods, reason = "this is the edge that everybody else must use")]
+pub fn rename(from: &Path, to: &Path) -> Result<(), FsError> {
+    let fail = |source| FsError::Change { path: from.to_owned(), doing: "move aside", source };
+    std::fs::rename(from, to).map_err(fail)?;
+    for directory in [from.parent(), to.parent()].into_iter().flatten() {
+        sync_directory(directory).map_err(fail)?;
+    }
+    Ok(())
+}
+
+/// Copies a file to a path that does not exist yet: completely and synced, or not at all. False if the source
+/// is not a regular file.
+///
+/// # Errors
+/// When it cannot be read or written. Then there is no target file.
+pub fn copy_atomic(from: &Path, to: &Path, mode: u32) -> Result<bool, FsError> {
+    let unread = |source| FsError::Read { path: from.to_owned(), source };
+    let fail = |doing| move |source| FsError::Write { path: to.to_owned(), doing, source };
+    let mut source = File::open(from).map_err(unread)?;
+    if !source.metadata().map_err(unread)?.is_file() {
+        return Ok(false);
+    }
+    let directory = to.parent().unwrap_or_else(|| Path::new("/"));
+    let mut temporary = tempfile::Builder::new()
+        .prefix(TEMPORARY)
+        .tempfile_in(directory)
+        .map_err(fail("making a temporary file beside it"))?;
+    temporary.as_file().set_permissions(Permissions::from_mode(mode)).map_err(fail("setting its mode"))?;
+    std::io::copy(&mut source, temporary.as_file_mut()).map_err(fail("copying its content"))?;
+    temporary.as_file().sync_all().map_err(fail("syncing it"))?;
+    temporary.persist(to).map_err(|error| fail("renaming it into place")(error.error))?;
+    sync_directory(directory).map_err(fail("syncing its directory"))?;
+    Ok(true)
+}
+
+/// Makes a symbolic link, unless the path exists.
+pub fn link_if_free(target: &Path, link: &Path) -> Result<bool, FsError> {
+    match std::os::unix::fs::symlink(target, link) {
+        Ok(()) => Ok(true),
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(false),
+        Err(source) => Err(FsError::Change { path: link.to_owned(), doing: "make the link", source }),
+    }
+}
+
+/// Makes a new file that only its owner can read and write.
+pub fn create_new(path: &Path) -> Result<File, FsError> {
+    OpenOptions::new()
+        .read(true)
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path)
+        .map_err(|source| FsError::Change { path: path.to_owned(), doing: "create", source })
+}
+
+/// Opens a file for appending lines, made with this mode if it is new.
+pub fn open_append(path: &Path, mode: u32) -> Result<File, FsError> {
+    OpenOptions::new().create(true).append(true).mode(mode).open(path).map_err(|source| FsError::Change {
+        path: path.to_owned(),
+        doing: "open for appending",
+        source,
+    })
+}
+
+/// As [`write_atomic`], for a file of a given owner and group, set before the rename.
+///
+/// # Errors
+/// When any part fails; the old content is then untouched.
+pub fn write_atomic_owned(path: &Path, content: &[u8], mode: u32, owner: (u32, u32)) -> Result<(), FsError> {
+    let fail = |doing| move |source| FsError::Write { path: path.to_owned(), doing, source };
+    let directory = path.parent().unwrap_or_else(|| Path::new("/"));
+    let mut temporary = tempfile::Builder::new()
+        .prefix(TEMPORARY)
+        .permissions(Permissions::from_mode(0o600))
+        .tempfile_in(directory)
+        .map_err(fail("making a temporary file beside it"))?;
+    let made = temporary.as_file().metadata().map_err(fail("looking at the temporary file"))?;
+    if (made.uid(), made.gid()) != owner {
+        std::os::unix::fs::fchown(temporary.as_file(), Some(owner.0), Some(owner.1))
+            .map_err(fail("setting its owner"))?;
+    }
+    // After the owner: changing an owner clears the set-id bits.
+    temporary.as_file().set_permissions(Permissions::from_mode(mode)).map_err(fail("setting its mode"))?;
+    temporary.write_all(content).map_err(fail("writing its content"))?;
+    temporary.as_file().sync_all().map_err(fail("syncing it"))?;
+    temporary.persist(path).map_err(|error| fail("renaming it into place")(error.error))?;
+    sync_directory(directory).map_err(fail("syncing its directory"))
+}
+
+/// Replaces a file or link with a symbolic link, atomically and synced.
+///
+/// # Errors
+/// When any part fails; the old file or link is then untouched.
+pub fn link_atomic(target: &Path, link: &Path) -> Result<(), FsError> {
+    let fail = |doing| move |source| FsError::Write { path: link.to_owned(), doing, source };
+    let directory = link.parent().unwrap_or_else(|| Path::new("/"));
+    let temporary = tempfile::Builder::new()
+        .prefix(TEMPORARY)
+        .make_in(directory, |name| std::os::unix::fs::symlink(target, name))
+        .map_err(fail("making a temporary link beside it"))?;
+    temporary.persist(link).map_err(|error| fail("renaming it into place")(error.error))?;
+    sync_directory(directory).map_err(fail("syncing its directory"))
+}
+
+/// Removes a file and syncs its directory. It is no error if there is none.
+///
+/// # Errors
+/// When it stays, or the directory cannot be synced.
+pub fn remove_synced(path: &Path) -> Result<(), FsError> {
+    remove(path)?;
+    let directory = path.parent().unwrap_or_else(|| Path::new("/"));
+    match sync_directory(directory) {
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            Err(FsError::Change { path: path.to_owned(), doing: "sync the directory of", source: error })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Appends to a file of this mode, made if needed, and syncs it; a new file's directory is synced too.
+///
+/// # Errors
+/// When any part fails; a part of the bytes may then be in the file.
+pub fn append_synced(path: &Path, bytes: &[u8], mode: u32) -> Result<(), FsError> {
+    let fail = |doing| move |source| FsError::Change { path: path.to_owned(), doing, source };
+    let fresh = known_there(path).is_absent();
+    let mut file = open_append(path, mode)?;
+    if fresh {
+        // The umask changes the mode of a new file, so it is set again.
+        file.set_permissions(Permissions::from_mode(mode)).map_err(fail("set the mode of"))?;
+    }
+    file.write_all(bytes).map_err(fail("append to"))?;
+    file.sync_data().map_err(fail("sync"))?;
+    if fresh {
+        sync_directory(path.parent().unwrap_or_else(|| Path::new("/")))
+            .map_err(fail("sync the directory of"))?;
+    }
+    Ok(())
+}
+
+/// Appends to an existing file without a sync: a power cut may lose all or a part of it.
+///
+/// # Errors
+/// When any part fails; a part of the bytes may then be in the file.
+pub fn append_volatile(path: &Path, bytes: &[u8], mode: u32) -> Result<(), FsError> {
+    let fail = |source| FsError::Change { path: path.to_owned(), doing: "append to", source };
+    open_append(path, mode)?.write_all(bytes).map_err(fail)
+}
+
+fn sync_directory(path: &Path) -> std::io::Result<()> {
+    File::open(path)?.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_write_is_whole_with_its_mode_and_leaves_no_temporary_file() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("ledger.json");
+        write_atomic(&path, b"one", 0o600).unwrap();
+        write_atomic(&path, b"two", 0o600).unwrap();
+        assert_eq!(read_text(&path).unwrap().as_deref(), Some("two"));
+        assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(known_names(directory.path()), Known::Yes(vec!["ledger.json".into()]));
+    }
+
+    #[test]
+    fn absent_and_unreadable_are_two_answers() {
+        let directory = tempfile::tempdir().unwrap();
+        assert_eq!(read(&directory.path().join("nothing")).unwrap(), None);
+        assert!(read(directory.path()).is_err());
+        assert!(known_text(directory.path()).is_unknown());
+        assert!(known_text(&directory.path().join("nothing")).is_absent());
+    }
+
+    #[test]
+    fn a_failed_write_leaves_the_old_content() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("file");
+        std::fs::create_dir(&path).unwrap();
+        assert!(write_atomic(&path, b"x", 0o600).is_err());
+        assert_eq!(known_names(directory.path()), Known::Yes(vec!["file".into()]));
+    }
+}

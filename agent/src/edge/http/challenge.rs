@@ -1,0 +1,74 @@
+//! Proves over plain HTTP that a machine has a key, without sending the key.
+//!
+//! ```text
+//! GET PATH                                          --> 401, a challenge that counts once
+//! GET PATH, Authorization: Muster CHALLENGE:PROOF   --> the answer
+//! ```
+
+use std::collections::VecDeque;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use hyper::header::AUTHORIZATION;
+use hyper::{Request, Response, StatusCode};
+
+use super::serve::Body;
+use super::{Credentials, Http, HttpRequest, Trust};
+use crate::edge::clock;
+use crate::types::lock;
+
+/// How long a challenge is valid, and how many are valid at one time.
+const COUNTS: (Duration, usize) = (Duration::from_secs(60), 64);
+
+/// The challenges that are valid now.
+#[derive(Debug, Default)]
+pub struct Challenges(Mutex<VecDeque<(Duration, String)>>);
+
+impl Challenges {
+    /// Returns the challenge that a request answers, if it is valid and the proof is correct. Each challenge
+    /// works once.
+    pub fn verify<T>(&self, request: &Request<T>, proves: impl FnOnce(&str, &str) -> bool) -> Option<String> {
+        let shown = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
+        let (challenge, proof) = shown?.strip_prefix("Muster ")?.split_once(':')?;
+        let mut open = lock(&self.0);
+        let place = open.iter().position(|(_, one)| one == challenge)?;
+        let (at, challenge) = open.remove(place)?;
+        let counts = clock::since_boot().saturating_sub(at) < COUNTS.0;
+        (counts && proves(&challenge, proof)).then_some(challenge)
+    }
+
+    /// The answer to a request without a valid proof: a new challenge.
+    pub fn issue(&self) -> Response<Body> {
+        let answer = |status: StatusCode, body: Body| {
+            let mut answer = Response::new(body);
+            *answer.status_mut() = status;
+            answer
+        };
+        let Ok(chance) = clock::random::<16>() else {
+            return answer(StatusCode::SERVICE_UNAVAILABLE, Body::from("no random bytes\n"));
+        };
+        let challenge = hex::encode(chance);
+        let mut open = lock(&self.0);
+        if open.len() >= COUNTS.1 {
+            open.pop_front();
+        }
+        open.push_back((clock::since_boot(), challenge.clone()));
+        answer(StatusCode::UNAUTHORIZED, Body::from(challenge))
+    }
+}
+
+/// Asks for a challenge.
+pub async fn challenge(http: &Http, url: &str, deadline: Duration) -> Result<String, String> {
+    let ask = HttpRequest {
+        url,
+        trust: &Trust::Anyone,
+        credentials: Credentials::Nothing,
+        deadline,
+        most_bytes: 4_096,
+    };
+    let first = http.get(&ask).await.map_err(|error| error.to_string())?;
+    match (first.status, String::from_utf8(first.body)) {
+        (401, Ok(text)) if text.len() == 32 => Ok(text),
+        (status, _) => Err(format!("{url} answers {status}")),
+    }
+}

@@ -1,0 +1,395 @@
+//! The HTTP client for machines of the cluster: every call has a deadline, a limit for the body and explicit
+//! trust, and follows no redirects.
+//!
+//! A request names whom it trusts ([`Trust`]) and its [`Credentials`]. Clients are cached by both, so that a
+//! tick needs no new TLS handshake. If certificates on disk change, the next request gets a new client.
+
+pub mod challenge;
+pub mod s3;
+pub mod serve;
+pub mod sigv4;
+pub mod web;
+
+use std::collections::HashMap;
+use std::error::Error as StdError;
+use std::io::ErrorKind;
+use std::sync::{Mutex, Once};
+use std::time::Duration;
+
+use reqwest::{Certificate, Client, ClientBuilder, Identity, Method, RequestBuilder, Response, redirect};
+
+use crate::types::{Secret, brief, first_cause, lock};
+
+/// Clients kept at once; a node talks to itself and to a handful of peers.
+const MOST_CLIENTS: usize = 16;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Trust {
+    /// Anyone: only for content that is hashed and compared afterwards, and never with a password.
+    Anyone,
+    /// A server whose certificate was signed by one of these (PEM) and names the address asked.
+    Only(Vec<u8>),
+}
+
+/// A client certificate with its key, PEM, in one text. Not printed.
+#[derive(Clone)]
+pub struct ClientCertificate(Secret);
+
+impl ClientCertificate {
+    /// Joins the two files.
+    #[must_use]
+    pub fn new(certificate: &str, key: &Secret) -> Self {
+        Self(Secret::new(format!("{certificate}\n{}", key.expose())))
+    }
+}
+
+/// How the client identifies itself.
+#[derive(Clone, Copy)]
+pub enum Credentials<'a> {
+    Nothing,
+    Certificate(&'a ClientCertificate),
+    Password {
+        user: &'a str,
+        password: &'a Secret,
+    },
+    /// A proof that counts once.
+    Proof(&'a str),
+}
+
+pub struct HttpRequest<'a> {
+    /// Whole URL, without secrets.
+    pub url: &'a str,
+    pub trust: &'a Trust,
+    pub credentials: Credentials<'a>,
+    /// The timeout of the whole exchange.
+    pub deadline: Duration,
+    /// The longest body that is accepted, in bytes.
+    pub most_bytes: usize,
+}
+
+const JSON: &str = "application/json";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WriteMode {
+    /// A new thing in a collection.
+    Create,
+    /// Replaces the whole object.
+    Replace,
+    /// These fields alone; a null removes one.
+    Merge,
+    /// The same, and lists of Kubernetes objects are merged by their keys.
+    StrategicMerge,
+}
+
+/// A response with any status.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HttpResponse {
+    pub status: u16,
+    pub body: Vec<u8>,
+}
+
+impl HttpResponse {
+    /// The body as text, for people: one line, at most its first 200 characters.
+    #[must_use]
+    pub fn excerpt(&self) -> String {
+        let text: String = String::from_utf8_lossy(&self.body).trim().chars().take(200).collect();
+        brief(&text)
+    }
+}
+
+/// A request without an answer. Nothing is known about the server, except in [`HttpError::Refused`].
+#[derive(Debug, thiserror::Error)]
+pub enum HttpError {
+    /// Nothing listens there: the machine itself refused the connection.
+    #[error("nothing listens at {url}")]
+    Refused { url: String },
+    /// No whole answer in time.
+    #[error("no answer from {url} within {} ms", deadline.as_millis())]
+    Deadline { url: String, deadline: Duration },
+    /// The server's certificate is not trusted, or the server rejected ours.
+    #[error("TLS with {url} failed: {cause}")]
+    Tls { url: String, cause: String },
+    /// The certificate, key or authority given to this call cannot be used.
+    #[error("cannot prepare a request to {url}: {cause}")]
+    Prepare { url: String, cause: String },
+    /// The body is longer than anything expected there.
+    #[error("the answer of {url} is longer than {most_bytes} bytes")]
+    TooLong { url: String, most_bytes: usize },
+    /// Any other network error.
+    #[error("no answer from {url}: {cause}")]
+    Other {
+        url: String,
+        cause: String,
+        /// Whether the connection, with TLS, had been established.
+        connected: bool,
+    },
+}
+
+impl HttpError {
+    /// Whether a process with a trusted certificate answered, though not in HTTP. That is a sign of life. It
+    /// is none if a machine is only reachable, because its processes may be stopped, or if the connection
+    /// ended before the certificate, because that can be anyone.
+    #[must_use]
+    pub fn shows_life(&self) -> bool {
+        match self {
+            HttpError::Other { connected, .. } => *connected,
+            HttpError::TooLong { .. } => true,
+            HttpError::Refused { .. }
+            | HttpError::Deadline { .. }
+            | HttpError::Tls { .. }
+            | HttpError::Prepare { .. } => false,
+        }
+    }
+}
+
+/// The cached clients, by trust and credentials.
+#[derive(Default)]
+pub struct Http {
+    kept: Mutex<HashMap<[u8; 32], Client>>,
+}
+
+impl Http {
+    /// Makes no client yet. The first request that needs one makes it.
+    #[must_use]
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// GET.
+    ///
+    /// # Errors
+    /// When there is no whole answer; an answer with any status is not an error.
+    pub async fn get(&self, request: &HttpRequest<'_>) -> Result<HttpResponse, HttpError> {
+        self.send(Method::GET, request, None).await
+    }
+
+    /// POST or PUT with a JSON body, or PATCH with a merge patch.
+    ///
+    /// # Errors
+    /// As [`Http::get`]; whether anything was written is then unknown.
+    pub async fn write(
+        &self,
+        write: WriteMode,
+        request: &HttpRequest<'_>,
+        body: Vec<u8>,
+    ) -> Result<HttpResponse, HttpError> {
+        let (method, kind) = match write {
+            WriteMode::Create => (Method::POST, JSON),
+            WriteMode::Replace => (Method::PUT, JSON),
+            WriteMode::Merge => (Method::PATCH, "application/merge-patch+json"),
+            WriteMode::StrategicMerge => (Method::PATCH, "application/strategic-merge-patch+json"),
+        };
+        self.send(method, request, Some((kind, body))).await
+    }
+
+    /// DELETE with a JSON body.
+    ///
+    /// # Errors
+    /// As [`Http::get`]; whether the thing was deleted is then unknown.
+    pub async fn delete(&self, request: &HttpRequest<'_>, body: Vec<u8>) -> Result<HttpResponse, HttpError> {
+        self.send(Method::DELETE, request, Some((JSON, body))).await
+    }
+
+    /// GET for a body of any length: with status 200, each part goes to `take`.
+    ///
+    /// # Errors
+    /// As [`Http::get`], and when `take` fails.
+    pub async fn get_into(
+        &self,
+        request: &HttpRequest<'_>,
+        take: BodySink<'_>,
+    ) -> Result<HttpResponse, HttpError> {
+        self.send_into(Method::GET, request, None, take).await
+    }
+
+    /// POST with a JSON body, for an answer of any length.
+    ///
+    /// # Errors
+    /// As [`Http::get_into`].
+    pub async fn post_into(
+        &self,
+        request: &HttpRequest<'_>,
+        body: Vec<u8>,
+        take: BodySink<'_>,
+    ) -> Result<HttpResponse, HttpError> {
+        self.send_into(Method::POST, request, Some((JSON, body)), take).await
+    }
+
+    async fn send_into(
+        &self,
+        method: Method,
+        request: &HttpRequest<'_>,
+        body: Option<(&'static str, Vec<u8>)>,
+        take: BodySink<'_>,
+    ) -> Result<HttpResponse, HttpError> {
+        let fail = |error: reqwest::Error| why_failed(request.url, request.deadline, &error);
+        let mut response = self.request(method, request, body)?.send().await.map_err(fail)?;
+        if response.status().as_u16() != 200 {
+            return read_response(request, response).await;
+        }
+        while let Some(chunk) = response.chunk().await.map_err(fail)? {
+            let taken = take(&chunk);
+            let pause = taken.map_err(|error| HttpError::Other {
+                url: request.url.to_owned(),
+                cause: error.to_string(),
+                connected: true,
+            })?;
+            if !pause.is_zero() {
+                tokio::time::sleep(pause).await;
+            }
+        }
+        Ok(HttpResponse { status: 200, body: Vec::new() })
+    }
+
+    async fn send(
+        &self,
+        method: Method,
+        request: &HttpRequest<'_>,
+        body: Option<(&'static str, Vec<u8>)>,
+    ) -> Result<HttpResponse, HttpError> {
+        let fail = |error: reqwest::Error| why_failed(request.url, request.deadline, &error);
+        read_response(request, self.request(method, request, body)?.send().await.map_err(fail)?).await
+    }
+
+    fn request(
+        &self,
+        method: Method,
+        request: &HttpRequest<'_>,
+        body: Option<(&'static str, Vec<u8>)>,
+    ) -> Result<RequestBuilder, HttpError> {
+        let client = self.client(request)?;
+        let mut sent = client.request(method, request.url).timeout(request.deadline);
+        match request.credentials {
+            Credentials::Password { user, password } => {
+                sent = sent.basic_auth(user, Some(password.expose()));
+            }
+            Credentials::Proof(proof) => sent = sent.header("authorization", proof),
+            Credentials::Nothing | Credentials::Certificate(_) => {}
+        }
+        if let Some((kind, body)) = body {
+            sent = sent.header("content-type", kind).body(body);
+        }
+        Ok(sent)
+    }
+
+    fn client(&self, request: &HttpRequest<'_>) -> Result<Client, HttpError> {
+        let prepare = |cause: String| HttpError::Prepare { url: request.url.to_owned(), cause };
+        if matches!((request.trust, request.credentials), (Trust::Anyone, Credentials::Password { .. })) {
+            return Err(prepare("a password is not shown to a server that was not verified".into()));
+        }
+        let key = client_key(request);
+        let mut kept = lock(&self.kept);
+        if let Some(client) = kept.get(&key) {
+            return Ok(client.clone());
+        }
+        let mut builder =
+            plain_builder().no_proxy().redirect(redirect::Policy::none()).pool_max_idle_per_host(2);
+        builder = match request.trust {
+            Trust::Anyone => builder.tls_danger_accept_invalid_certs(true),
+            Trust::Only(pem) => {
+                let roots =
+                    Certificate::from_pem_bundle(pem).map_err(|error| prepare(first_cause(&error)))?;
+                if roots.is_empty() {
+                    return Err(prepare("the authority's file holds no certificate".into()));
+                }
+                builder.tls_certs_only(roots)
+            }
+        };
+        if let Credentials::Certificate(ClientCertificate(pem)) = request.credentials {
+            let identity =
+                Identity::from_pem(pem.expose().as_bytes()).map_err(|error| prepare(first_cause(&error)))?;
+            builder = builder.identity(identity);
+        }
+        let client = builder.build().map_err(|error| prepare(first_cause(&error)))?;
+        if kept.len() >= MOST_CLIENTS {
+            kept.clear();
+        }
+        kept.insert(key, client.clone());
+        Ok(client)
+    }
+}
+
+/// Receives a part of a body, and returns how long to wait before the next one.
+pub type BodySink<'a> = &'a mut (dyn FnMut(&[u8]) -> std::io::Result<Duration> + Send);
+
+async fn read_response(request: &HttpRequest<'_>, response: Response) -> Result<HttpResponse, HttpError> {
+    let status = response.status().as_u16();
+    let mut body = Vec::new();
+    read_body(response, request.url, request.deadline, request.most_bytes, &mut body).await?;
+    Ok(HttpResponse { status, body })
+}
+
+/// Reads the body of an answer to its end, unless it is longer than it may be.
+pub(crate) async fn read_body(
+    mut response: Response,
+    url: &str,
+    deadline: Duration,
+    most_bytes: usize,
+    body: &mut Vec<u8>,
+) -> Result<(), HttpError> {
+    while let Some(chunk) = response.chunk().await.map_err(|error| why_failed(url, deadline, &error))? {
+        if body.len() + chunk.len() > most_bytes {
+            return Err(HttpError::TooLong { url: url.to_owned(), most_bytes });
+        }
+        body.extend_from_slice(&chunk);
+    }
+    Ok(())
+}
+
+/// A client builder with the TLS provider installed: reqwest is built without one.
+pub(crate) fn plain_builder() -> ClientBuilder {
+    static PROVIDER: Once = Once::new();
+    PROVIDER.call_once(|| {
+        // An error means that one is installed already, which is fine.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+    });
+    Client::builder().connect_timeout(Duration::from_secs(10))
+}
+
+fn client_key(request: &HttpRequest<'_>) -> [u8; 32] {
+    let mut context = ring::digest::Context::new(&ring::digest::SHA256);
+    match request.trust {
+        Trust::Anyone => context.update(b"anyone"),
+        Trust::Only(pem) => {
+            context.update(b"only");
+            context.update(&pem.len().to_be_bytes());
+            context.update(pem);
+        }
+    }
+    if let Credentials::Certificate(ClientCertificate(pem)) = request.credentials {
+        context.update(b"identity");
+        context.update(pem.expose().as_bytes());
+    }
+    let mut key = [0_u8; 32];
+    key.copy_from_slice(context.finish().as_ref());
+    key
+}
+
+/// Translates the library's error. It may contain the URL, never a header.
+pub(crate) fn why_failed(url: &str, deadline: Duration, error: &reqwest::Error) -> HttpError {
+    let url = url.to_owned();
+    if error.is_timeout() {
+        return HttpError::Deadline { url, deadline };
+    }
+    let mut next: Option<&(dyn StdError + 'static)> = Some(error);
+    while let Some(cause) = next {
+        if let Some(tls) = cause.downcast_ref::<rustls::Error>() {
+            return HttpError::Tls { url, cause: tls.to_string() };
+        }
+        if let Some(io) = cause.downcast_ref::<std::io::Error>() {
+            if io.kind() == ErrorKind::ConnectionRefused {
+                return HttpError::Refused { url };
+            }
+            // An I/O error hides what it wraps from the chain of sources, another one of its kind too.
+            if let Some(inner) = io.get_ref() {
+                next = Some(inner);
+                continue;
+            }
+        }
+        next = cause.source();
+    }
+    HttpError::Other { url, cause: first_cause(error), connected: !error.is_connect() }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,6 @@
+//! Network interfaces, routes and sockets of this machine.
+
+pub mod link;
+pub mod netif;
+pub mod path;
+pub mod sockets;

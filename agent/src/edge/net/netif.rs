@@ -1,0 +1,863 @@
+//! Chooses this node's address: the configured one, the one that k3s already uses here, or that of the
+//! interface that reaches the peers.
+
+pub mod routes;
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::path::Path;
+
+use super::link::{LinkKind, kind_of};
+use crate::edge::fs;
+use crate::types::Known;
+use routes::{RouteTable, default_interface};
+
+/// An address of an interface of this machine.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Address {
+    /// The interface.
+    pub interface: String,
+    /// The address.
+    pub ip: IpAddr,
+    /// Bits of its network: 32 or 128 for an address without a network.
+    pub prefix: u8,
+}
+
+/// The settings that matter for the choice.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct AddressSettings<'a> {
+    /// `node-ip`: none, one, or one of each family.
+    pub ips: &'a [IpAddr],
+    /// `interface`.
+    pub interface: Option<&'a str>,
+    /// The addresses that k3s already uses on this machine. A member keeps its address for as long as the
+    /// machine has it.
+    pub kept: &'a [IpAddr],
+    /// The addresses that `founders` lists: a machine that has one of them is that founder, whichever interface has it.
+    pub founders: &'a [IpAddr],
+    /// `node-ip` in a user's own configuration for k3s. It counts if the machine has the address.
+    pub for_k3s: &'a [IpAddr],
+    /// Whether the first pod network is an IPv6 one: a node's address must be of its family.
+    pub v6_first: bool,
+    /// Whether pods have networks of both families: then the node needs an address of each.
+    pub both: bool,
+    /// The floating address, which may be here for a while and belongs to no node.
+    pub floating: Option<IpAddr>,
+}
+
+/// The facts about the machine that matter for the choice.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct AddressFacts<'a> {
+    /// Every address, in the kernel's order.
+    pub addresses: &'a [Address],
+    /// Interface of the default route.
+    pub route: Option<&'a str>,
+    /// The addresses by which peers are reached: those that the kernel would send from to the seeds, this machine's own where it is a
+    /// seed itself, and those in networks that are searched.
+    pub toward_peers: &'a [IpAddr],
+}
+
+/// The chosen address, with the reasons.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Choice {
+    /// The address.
+    pub ip: IpAddr,
+    /// The address of the other family, where pods have both.
+    pub second: Option<IpAddr>,
+    /// Its interface.
+    pub interface: String,
+    /// The reasons for it, the strongest first.
+    pub because: Vec<&'static str>,
+    /// The other reachable addresses, each with the reason against it.
+    pub passed_over: Vec<(Address, &'static str)>,
+}
+
+impl std::fmt::Display for Choice {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}", self.ip)?;
+        if let Some(second) = self.second {
+            write!(f, " and {second}")?;
+        }
+        write!(f, " on {}: {}", self.interface, self.because.join(", "))?;
+        for (at, (other, against)) in self.passed_over.iter().enumerate() {
+            let lead = if at == 0 { "; passed over " } else { ", " };
+            write!(f, "{lead}{} on {} ({against})", other.ip, other.interface)?;
+        }
+        Ok(())
+    }
+}
+
+/// No address could be chosen. Without one, the node cannot announce or serve anything.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum AddressError {
+    /// `node-ip` is not on this machine.
+    #[error("node-ip {0} is not an address of this machine, which has {1}")]
+    NotHere(IpAddr, String),
+    /// `interface` has no usable address.
+    #[error("interface {0:?} has no address that other machines can reach")]
+    Interface(String),
+    /// Pods have both families, and the node's interface has one.
+    #[error(
+        "pods have networks of both families, and {interface} has no {family} address that other machines can reach: give it one, \
+         or k3s.cluster-cidr and k3s.service-cidr one family"
+    )]
+    OneFamily {
+        /// The interface of the first address.
+        interface: String,
+        /// `IPv4` or `IPv6`.
+        family: &'static str,
+    },
+    /// There is no default route.
+    #[error("this machine has no default route: without one it reaches no service address")]
+    NoRoute,
+    /// The seeds are names that do not resolve yet, and several interfaces could lead to them.
+    #[error(
+        "this machine has addresses on {interfaces}, and no seed ({names}) resolves yet: which of them the peers reach is not known"
+    )]
+    Unresolved {
+        /// The interfaces.
+        interfaces: String,
+        /// The seeds.
+        names: String,
+    },
+    /// The machine has just booted, and the interface with the node's address is not up yet.
+    #[error("{0}: the interface may not be up yet")]
+    Late(String),
+    /// The system did not list its addresses.
+    #[error("the addresses of this machine cannot be read: {0}")]
+    Unreadable(String),
+}
+
+/// Points of an address. The family counts most, because a node must be reachable in the family of its pods.
+/// Then comes the way to the peers, then an interface without a public address, because etcd and the pods'
+/// packets should not use a public network, then the default route. The rest breaks ties. A private address
+/// next to a public one may be for the cloud's own use, so it counts less.
+const FAMILY_POINTS: u32 = 2_000;
+const PEER_ROUTE_POINTS: u32 = 800;
+const PRIVATE_INTERFACE_POINTS: u32 = 400;
+const DEFAULT_ROUTE_POINTS: u32 = 200;
+const PRIVATE_ADDRESS_POINTS: u32 = 50;
+const SUBNET_POINTS: u32 = 20;
+
+/// Chooses among the addresses there are. Without a configured address or interface, and before k3s is set up with one, those of the
+/// machine's own interfaces count; those of an interface that containers or a tunnel made only when there is nothing else, or the default
+/// route leaves by it.
+pub fn choose(facts: AddressFacts<'_>, settings: AddressSettings<'_>) -> Result<Choice, AddressError> {
+    let points = |address: &Address| score(address, facts, settings);
+    // Of equals the interface that is first by name, which no order of drivers changes, and of its addresses the first: the kernel
+    // lists an interface's own address before those that were added.
+    let best = |candidates: Vec<&Address>| {
+        let rank = |(at, address): &(usize, &Address)| {
+            (points(address).0, std::cmp::Reverse(address.interface.clone()), std::cmp::Reverse(*at))
+        };
+        candidates.into_iter().enumerate().max_by_key(rank).map(|(_, address)| address.clone())
+    };
+    let usable = facts.addresses.iter().filter(|address| is_usable(address.ip));
+    let here = |ip: IpAddr| {
+        let there = || facts.addresses.iter().map(|a| a.ip.to_string()).collect::<Vec<_>>().join(", ");
+        let found = facts.addresses.iter().find(|address| address.ip == ip);
+        found.cloned().ok_or_else(|| AddressError::NotHere(ip, there()))
+    };
+    let is_listed = |address: &&Address| settings.founders.contains(&address.ip);
+    let chosen = if let Some(ip) = settings.ips.first() {
+        here(*ip)?
+    } else if let Some(interface) = settings.interface {
+        best(usable.filter(|address| address.interface == interface).collect())
+            .ok_or_else(|| AddressError::Interface(interface.to_owned()))?
+    } else if let Some(kept) = still_here(facts.addresses, settings.kept.first()) {
+        kept.clone()
+    } else if let Some(listed) = best(usable.clone().filter(is_listed).collect()) {
+        listed
+    } else if let Some(told) = still_here(facts.addresses, settings.for_k3s.first()) {
+        told.clone()
+    } else {
+        let route = facts.route.ok_or(AddressError::NoRoute)?;
+        let leads =
+            |address: &&Address| address.interface == route || facts.toward_peers.contains(&address.ip);
+        let leading: Vec<&Address> = usable.clone().filter(leads).collect();
+        let mut own = candidates(facts.addresses);
+        // etcd refuses a member that connects from another address than it announces. So if the founders are
+        // in a VPN, this machine uses the VPN, too.
+        let beside_founders = |address: &&Address| {
+            kind_of(&address.interface) == LinkKind::Vpn && facts.toward_peers.contains(&address.ip)
+        };
+        own.extend(usable.filter(beside_founders).filter(|_| !settings.founders.is_empty()));
+        // If the default route uses a tunnel, the peers are behind it.
+        if matches!(kind_of(route), LinkKind::Vpn | LinkKind::Container) {
+            own.retain(|address| leading.contains(address));
+        }
+        best(own).or_else(|| best(leading)).ok_or_else(|| AddressError::Interface(route.to_owned()))?
+    };
+    let is_kept = settings.kept.first() == Some(&chosen.ip);
+    let kept_second = still_here(facts.addresses, settings.kept.get(1)).filter(|_| is_kept);
+    let second = match settings.ips.get(1) {
+        Some(ip) => Some(here(*ip)?),
+        None if settings.both && kept_second.is_some() => kept_second.cloned(),
+        // flannel takes both addresses from one interface.
+        None if settings.both => {
+            let other = |address: &&Address| {
+                address.interface == chosen.interface
+                    && address.ip.is_ipv4() != chosen.ip.is_ipv4()
+                    && is_usable(address.ip)
+            };
+            let family = if chosen.ip.is_ipv4() { "IPv6" } else { "IPv4" };
+            let found = best(facts.addresses.iter().filter(other).collect());
+            let lacks = || AddressError::OneFamily { interface: chosen.interface.clone(), family };
+            Some(found.ok_or_else(lacks)?)
+        }
+        None => None,
+    };
+    let mut because = points(&chosen).1;
+    if !settings.ips.is_empty() {
+        because.insert(0, "configured");
+    } else if settings.interface.is_some() {
+        because.insert(0, "the configured interface");
+    } else if is_kept {
+        because.insert(0, "k3s is set up with it");
+    } else if is_listed(&&chosen) {
+        because.insert(0, "founders lists it");
+    } else if settings.for_k3s.first() == Some(&chosen.ip) {
+        because.insert(0, "k3s's own configuration names it");
+    }
+    if because.is_empty() {
+        because.push("there is no other");
+    }
+    let taken = |other: &Address| *other == chosen || second.as_ref() == Some(other);
+    let others = facts.addresses.iter().filter(|other| is_usable(other.ip) && !taken(other));
+    Ok(Choice {
+        passed_over: others.map(|other| (other.clone(), against(other, facts, settings))).collect(),
+        ip: chosen.ip,
+        second: second.as_ref().map(|second| second.ip),
+        interface: chosen.interface,
+        because,
+    })
+}
+
+fn still_here<'a>(addresses: &'a [Address], ip: Option<&IpAddr>) -> Option<&'a Address> {
+    addresses.iter().find(|address| Some(&address.ip) == ip)
+}
+
+/// The addresses of the machine's own interfaces that others could reach.
+fn candidates(addresses: &[Address]) -> Vec<&Address> {
+    let own = |address: &&Address| is_usable(address.ip) && kind_of(&address.interface) == LinkKind::Machine;
+    addresses.iter().filter(own).collect()
+}
+
+fn score(
+    address: &Address,
+    facts: AddressFacts<'_>,
+    settings: AddressSettings<'_>,
+) -> (u32, Vec<&'static str>) {
+    let mut points = 0;
+    let mut because = Vec::new();
+    for (holds, worth, word) in [
+        (address.ip.is_ipv6() == settings.v6_first, FAMILY_POINTS, ""),
+        (facts.toward_peers.contains(&address.ip), PEER_ROUTE_POINTS, "the way to the peers"),
+        (is_private(address.ip), PRIVATE_ADDRESS_POINTS, "a private address"),
+        (
+            is_private(address.ip) && !has_public_neighbour(address, facts.addresses),
+            PRIVATE_INTERFACE_POINTS,
+            "",
+        ),
+        (
+            facts.route == Some(address.interface.as_str()),
+            DEFAULT_ROUTE_POINTS,
+            "the default route's interface",
+        ),
+        (!has_no_network(address), SUBNET_POINTS, ""),
+    ] {
+        if holds {
+            points += worth;
+            because.extend((!word.is_empty()).then_some(word));
+        }
+    }
+    (points, because)
+}
+
+/// The main reason against an address that was not chosen.
+fn against(address: &Address, facts: AddressFacts<'_>, settings: AddressSettings<'_>) -> &'static str {
+    match kind_of(&address.interface) {
+        LinkKind::Container => return "made by a container engine or hypervisor",
+        LinkKind::Vpn => return "a tunnel",
+        LinkKind::Loopback => return "carries nothing between machines",
+        LinkKind::Machine => {}
+    }
+    if !settings.ips.is_empty() || settings.interface.is_some_and(|interface| interface != address.interface)
+    {
+        "not the configured one"
+    } else if address.ip.is_ipv6() != settings.v6_first && !settings.both {
+        "not of the family of the pod network"
+    } else if has_no_network(address) {
+        "an address without a network, as virtual ones are"
+    } else if !facts.toward_peers.is_empty() && !facts.toward_peers.contains(&address.ip) {
+        "not the way to the peers"
+    } else if !is_private(address.ip) {
+        "a public address"
+    } else {
+        "less speaks for it"
+    }
+}
+
+/// Whether the interface has a public address of the same family, too.
+fn has_public_neighbour(address: &Address, all: &[Address]) -> bool {
+    let public = |other: &Address| is_usable(other.ip) && !is_private(other.ip);
+    all.iter().any(|other| {
+        other.interface == address.interface && other.ip.is_ipv4() == address.ip.is_ipv4() && public(other)
+    })
+}
+
+fn has_no_network(address: &Address) -> bool {
+    address.prefix == if address.ip.is_ipv4() { 32 } else { 128 }
+}
+
+fn is_private(ip: IpAddr) -> bool {
+    match ip {
+        IpAddr::V4(ip) => ip.is_private(),
+        // fc00::/7, unique local addresses.
+        IpAddr::V6(ip) => ip.segments()[0] & 0xfe00 == 0xfc00,
+    }
+}
+
+fn is_usable(ip: IpAddr) -> bool {
+    let link_local = |ip: Ipv6Addr| ip.segments()[0] & 0xffc0 == 0xfe80;
+    !ip.is_loopback()
+        && !ip.is_unspecified()
+        && !ip.is_multicast()
+        && !matches!(ip, IpAddr::V6(ip) if link_local(ip))
+}
+
+/// The interface of this machine's default route. IPv4 is preferred.
+fn default_route() -> Result<Option<String>, AddressError> {
+    for table in [RouteTable::V4, RouteTable::V6] {
+        let routes = match fs::known_text(Path::new(table.path())) {
+            Known::Yes(text) => table.parse(&text).map_err(AddressError::Unreadable)?,
+            Known::Absent => continue,
+            Known::Unknown(unread) => return Err(AddressError::Unreadable(unread.to_string())),
+        };
+        if let Some(interface) = default_interface(&routes) {
+            return Ok(Some(interface.to_owned()));
+        }
+    }
+    Ok(None)
+}
+
+/// The addresses of the peers, as far as the configuration has them.
+#[derive(Debug, Clone, Default)]
+pub struct PeerHints {
+    /// Addresses that were given.
+    pub addresses: Vec<SocketAddr>,
+    /// The addresses of the peers' names.
+    pub resolved: Vec<SocketAddr>,
+    /// Networks that are searched for them, by their first address and prefix length.
+    pub networks: Vec<(IpAddr, u8)>,
+    /// The names, if they are the only way to find peers.
+    pub names: Vec<String>,
+}
+
+/// Reads the machine's addresses and chooses one. It sends nothing: it asks the kernel for the route to the
+/// peers. `booting`: the network may still be coming up.
+///
+/// # Errors
+/// As [`choose`], when the machine cannot be asked, and when the choice could change a little later.
+pub fn node_address(
+    settings: AddressSettings<'_>,
+    peers: &PeerHints,
+    booting: bool,
+) -> Result<Choice, AddressError> {
+    let mut addresses = addresses()?;
+    addresses.retain(|address| Some(address.ip) != settings.floating);
+    let route = default_route()?;
+    let toward_peers = toward(peers, &addresses, source_toward);
+    let facts = AddressFacts { addresses: &addresses, route: route.as_deref(), toward_peers: &toward_peers };
+    if let Some(late) = booting.then(|| late(peers, facts, settings, source_toward)).flatten() {
+        return Err(late);
+    }
+    let choice = choose(facts, settings)?;
+    match undecided(peers, facts, settings) {
+        Some(error) => Err(error),
+        None => Ok(choice),
+    }
+}
+
+/// The address that is missing while the machine boots: the address that k3s is set up with, or one of the
+/// kind that the peers have.
+fn late(
+    peers: &PeerHints,
+    facts: AddressFacts<'_>,
+    settings: AddressSettings<'_>,
+    source: impl Fn(SocketAddr) -> Option<IpAddr>,
+) -> Option<AddressError> {
+    if !settings.ips.is_empty() || settings.interface.is_some() {
+        return None;
+    }
+    if let Some(kept) = settings.kept.first() {
+        let gone = still_here(facts.addresses, Some(kept)).is_none();
+        return gone
+            .then(|| AddressError::Late(format!("k3s is set up with {kept}, which no interface has")));
+    }
+    let here = |ip: &IpAddr| still_here(facts.addresses, Some(ip)).is_some();
+    if settings.founders.iter().any(here) {
+        return None;
+    }
+    // The addresses of such a VPN are no network's but its own.
+    let in_vpn =
+        |ip: &IpAddr| matches!(ip, IpAddr::V4(ip) if ip.octets()[0] == 100 && ip.octets()[1] & 0xc0 == 64);
+    if let Some(founder) = settings.founders.iter().find(|ip| in_vpn(ip))
+        && !facts.addresses.iter().any(|address| in_vpn(&address.ip))
+    {
+        return Some(AddressError::Late(format!(
+            "the founder {founder} has the address of a VPN such as Tailscale, and no interface has one"
+        )));
+    }
+    let by_public = |peer: &&SocketAddr| {
+        is_private(peer.ip()) && source(**peer).is_some_and(|ip| is_usable(ip) && !is_private(ip))
+    };
+    let peer = peers.addresses.iter().find(by_public)?;
+    Some(AddressError::Late(format!(
+        "the peer {} has a private address, and the way there leaves by a public one",
+        peer.ip()
+    )))
+}
+
+/// The own addresses by which peers are reached. `source` says from where the kernel would send.
+fn toward(
+    peers: &PeerHints,
+    addresses: &[Address],
+    source: impl Fn(SocketAddr) -> Option<IpAddr>,
+) -> Vec<IpAddr> {
+    let own = |peer: &SocketAddr| addresses.iter().any(|address| address.ip == peer.ip());
+    let others = peers.addresses.iter().chain(&peers.resolved).filter(|peer| !own(peer));
+    let mut toward: Vec<IpAddr> = others.filter_map(|peer| source(*peer)).collect();
+    if toward.is_empty() {
+        // Alone on the list. Its own name says less: many a resolver gives every address of the machine for it.
+        toward.extend(peers.addresses.iter().filter(|peer| own(peer)).map(|peer| peer.ip()));
+    }
+    for (first, prefix) in &peers.networks {
+        let within = addresses.iter().map(|address| address.ip).filter(|ip| shares(*ip, *first, *prefix));
+        let within: Vec<IpAddr> = within.collect();
+        if within.is_empty() {
+            toward.extend(source(SocketAddr::new(*first, 9)));
+        }
+        toward.extend(within);
+    }
+    // A name may lead to the loopback: Debian has the machine's own name there.
+    toward.retain(|ip| is_usable(*ip));
+    toward
+}
+
+/// Whether two addresses agree in so many leading bits.
+fn shares(one: IpAddr, other: IpAddr, prefix: u8) -> bool {
+    let bits = |ip: IpAddr| match ip {
+        IpAddr::V4(ip) => u128::from(u32::from(ip)) << 96,
+        IpAddr::V6(ip) => u128::from(ip),
+    };
+    let differ = bits(one) ^ bits(other);
+    one.is_ipv4() == other.is_ipv4() && differ.leading_zeros() >= u32::from(prefix)
+}
+
+/// The choice would change once the names resolve. It must not depend on how soon after the boot that
+/// happens.
+fn undecided(
+    peers: &PeerHints,
+    facts: AddressFacts<'_>,
+    settings: AddressSettings<'_>,
+) -> Option<AddressError> {
+    let set = !settings.ips.is_empty() || settings.interface.is_some();
+    let kept = still_here(facts.addresses, settings.kept.first()).is_some();
+    if set || kept || peers.names.is_empty() || !facts.toward_peers.is_empty() {
+        return None;
+    }
+    let mut interfaces: Vec<&str> = candidates(facts.addresses)
+        .into_iter()
+        .filter(|address| address.ip.is_ipv6() == settings.v6_first)
+        .map(|address| address.interface.as_str())
+        .collect();
+    interfaces.sort_unstable();
+    interfaces.dedup();
+    (interfaces.len() > 1).then(|| AddressError::Unresolved {
+        interfaces: interfaces.join(" and "),
+        names: peers.names.join(", "),
+    })
+}
+
+/// Every address of this machine.
+pub fn addresses() -> Result<Vec<Address>, AddressError> {
+    let interfaces = if_addrs::get_if_addrs().map_err(|error| AddressError::Unreadable(error.to_string()))?;
+    let prefix = |interface: &if_addrs::Interface| match &interface.addr {
+        if_addrs::IfAddr::V4(v4) => v4.prefixlen,
+        if_addrs::IfAddr::V6(v6) => v6.prefixlen,
+    };
+    let address = |i: if_addrs::Interface| Address { ip: i.ip(), prefix: prefix(&i), interface: i.name };
+    Ok(interfaces.into_iter().map(address).collect())
+}
+
+/// The interface that has an address; none when this machine does not have it.
+pub fn interface_of(ip: IpAddr) -> Option<String> {
+    addresses().ok()?.into_iter().find(|address| address.ip == ip).map(|address| address.interface)
+}
+
+/// Whether this machine certainly does not have an address. If its addresses are unknown, it may have it.
+pub fn lacks(ip: IpAddr) -> bool {
+    addresses().is_ok_and(|all| all.iter().all(|address| address.ip != ip))
+}
+
+/// The prefix length of this address's network, and the index of its interface.
+pub fn network_of(own: IpAddr) -> Result<(u8, u32), String> {
+    let interfaces = if_addrs::get_if_addrs().map_err(|error| error.to_string())?;
+    let found = interfaces.iter().find(|interface| interface.ip() == own);
+    let found = found.ok_or_else(|| format!("{own} is not an address of this machine"))?;
+    let prefix = match &found.addr {
+        if_addrs::IfAddr::V4(v4) => v4.prefixlen,
+        if_addrs::IfAddr::V6(v6) => v6.prefixlen,
+    };
+    let index = found.index.ok_or_else(|| format!("interface {} has no number", found.name))?;
+    Ok((prefix, index))
+}
+
+/// The address that the kernel would send from; none if there is no route. A connected UDP socket sends
+/// nothing by itself.
+pub fn source_toward(seed: SocketAddr) -> Option<IpAddr> {
+    let any: IpAddr =
+        if seed.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind(SocketAddr::new(any, 0)).ok()?;
+    socket.connect(seed).ok()?;
+    socket.local_addr().ok().map(|address| address.ip())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn addresses(all: &[(&str, &str, u8)]) -> Vec<Address> {
+        let address = |(interface, ip, prefix): &(&str, &str, u8)| Address {
+            interface: (*interface).into(),
+            ip: ip.parse().unwrap(),
+            prefix: *prefix,
+        };
+        all.iter().map(address).collect()
+    }
+
+    fn ip(text: &str) -> IpAddr {
+        text.parse().unwrap()
+    }
+
+    const HOST: [(&str, &str, u8); 6] = [
+        ("lo", "127.0.0.1", 8),
+        ("eth0", "fe80::1", 64),
+        ("eth0", "fd00::5", 64),
+        ("eth0", "10.0.0.5", 24),
+        ("eth1", "192.168.1.5", 24),
+        ("docker0", "172.17.0.1", 16),
+    ];
+
+    /// Tailscale's interface has an address that stands alone, and the default route leaves by another one.
+    #[test]
+    fn the_own_address_that_founders_lists_is_the_nodes_whichever_interface_has_it() {
+        let host = [("eth0", "10.0.0.5", 24), ("eth0", "10.0.0.50", 24), ("tailscale0", "100.64.0.1", 32)];
+        let all = host.map(|(interface, ip, prefix)| Address {
+            interface: interface.to_owned(),
+            ip: ip.parse().unwrap(),
+            prefix,
+        });
+        let ips = |texts: &[&str]| texts.iter().map(|text| text.parse().unwrap()).collect::<Vec<IpAddr>>();
+        let facts = AddressFacts {
+            addresses: &all,
+            route: Some("eth0"),
+            toward_peers: &all[..1].iter().map(|a| a.ip).collect::<Vec<_>>(),
+        };
+        for (founders, kept, wanted) in [
+            (&["100.64.0.1", "100.64.0.2", "100.64.0.3"][..], &[][..], "100.64.0.1"),
+            (&["10.0.0.50", "10.0.0.51"], &[], "10.0.0.50"),
+            // A worker, and a member.
+            (&["10.0.0.51", "10.0.0.52"], &[], "10.0.0.5"),
+            (&["100.64.0.1", "100.64.0.2"], &["10.0.0.5"], "10.0.0.5"),
+        ] {
+            let (founders, kept) = (ips(founders), ips(kept));
+            let settings = AddressSettings { founders: &founders, kept: &kept, ..AddressSettings::default() };
+            assert_eq!(choose(facts, settings).unwrap().ip.to_string(), wanted, "{founders:?}");
+        }
+        // One that is none of them: its way to them is the tunnel.
+        let founders = ips(&["100.64.0.2", "100.64.0.3"]);
+        let settings = AddressSettings { founders: &founders, ..AddressSettings::default() };
+        let through = AddressFacts { toward_peers: &[all[2].ip], ..facts };
+        assert_eq!(choose(through, settings).unwrap().ip, all[2].ip);
+        assert_eq!(
+            choose(through, AddressSettings::default()).unwrap().ip,
+            all[0].ip,
+            "a VPN that nobody named"
+        );
+        // The tunnel comes up after the agent.
+        let early = AddressFacts { addresses: &all[..2], ..facts };
+        let founders = ips(&["100.64.0.1", "100.64.0.2"]);
+        let settings = AddressSettings { founders: &founders, ..AddressSettings::default() };
+        let nowhere = |_| None;
+        assert!(matches!(late(&PeerHints::default(), early, settings, nowhere), Some(AddressError::Late(_))));
+        assert_eq!(late(&PeerHints::default(), facts, settings, nowhere), None);
+    }
+
+    #[test]
+    fn the_address_follows_the_wish_then_the_seeds_then_the_route() {
+        let settings = |ips, interface| AddressSettings { ips, interface, ..AddressSettings::default() };
+        let (six, nowhere_here) = ([ip("fd00::5")], [ip("10.9.9.9")]);
+        let v6 = AddressSettings { v6_first: true, ..AddressSettings::default() };
+        for (name, route, toward, settings, wanted) in [
+            ("route", Some("eth0"), "", AddressSettings::default(), Ok("10.0.0.5")),
+            ("IPv6 pods", Some("eth0"), "", v6, Ok("fd00::5")),
+            ("interface", Some("eth0"), "", settings(&[], Some("eth1")), Ok("192.168.1.5")),
+            (
+                "a container's interface, asked for",
+                Some("eth0"),
+                "",
+                settings(&[], Some("docker0")),
+                Ok("172.17.0.1"),
+            ),
+            ("node-ip", None, "", settings(&six, None), Ok("fd00::5")),
+            ("seeds", Some("eth0"), "192.168.1.5", AddressSettings::default(), Ok("192.168.1.5")),
+            (
+                "seeds by IPv6, pods by IPv4",
+                Some("eth0"),
+                "fd00::5",
+                AddressSettings::default(),
+                Ok("10.0.0.5"),
+            ),
+            (
+                "seeds behind a container bridge",
+                Some("eth0"),
+                "172.17.0.1",
+                AddressSettings::default(),
+                Ok("10.0.0.5"),
+            ),
+            ("no route", None, "192.168.1.5", AddressSettings::default(), Err(AddressError::NoRoute)),
+            ("loopback", None, "", settings(&[], Some("lo")), Err(AddressError::Interface("lo".into()))),
+            (
+                "a route by an interface without an address",
+                Some("eth9"),
+                "",
+                AddressSettings::default(),
+                Ok("10.0.0.5"),
+            ),
+        ] {
+            let all = addresses(&HOST);
+            let toward: Vec<IpAddr> = toward.parse().into_iter().collect();
+            let chosen = choose(AddressFacts { addresses: &all, route, toward_peers: &toward }, settings);
+            assert_eq!(chosen.map(|choice| choice.ip), wanted.map(ip), "{name}");
+        }
+        let all = addresses(&HOST);
+        let nowhere = choose(
+            AddressFacts { addresses: &all, ..AddressFacts::default() },
+            settings(&nowhere_here, None),
+        );
+        assert!(matches!(nowhere, Err(AddressError::NotHere(..))));
+    }
+
+    #[test]
+    fn among_the_addresses_of_one_interface_the_private_and_the_first_win_and_virtual_ones_lose() {
+        let chosen = |all: &[(&str, &str, u8)]| {
+            let all = addresses(all);
+            choose(
+                AddressFacts { addresses: &all, route: Some("eth0"), toward_peers: &[] },
+                AddressSettings::default(),
+            )
+            .unwrap()
+        };
+        let virtual_first = [("eth0", "10.0.0.100", 32), ("eth0", "10.0.0.5", 24)];
+        assert_eq!(chosen(&virtual_first).ip, ip("10.0.0.5"));
+        let public_first = [("eth0", "203.0.113.5", 24), ("eth0", "10.0.0.5", 24)];
+        assert_eq!(chosen(&public_first).ip, ip("10.0.0.5"));
+        assert_eq!(chosen(&[("eth0", "10.0.0.5", 24), ("eth0", "10.0.0.6", 24)]).ip, ip("10.0.0.5"));
+        // A cloud that gives every machine an address without a network.
+        assert_eq!(chosen(&[("eth0", "10.0.0.100", 32)]).ip, ip("10.0.0.100"));
+        // Only IPv6 there, whatever the pods have: better than nothing, and said elsewhere.
+        assert_eq!(chosen(&[("eth0", "2001:db8::5", 64)]).ip, ip("2001:db8::5"));
+        // A default route by a tunnel is taken when there is nothing else.
+        let tunnel = addresses(&[("tun0", "10.8.0.5", 24), ("docker0", "172.17.0.1", 16)]);
+        let facts = AddressFacts { addresses: &tunnel, route: Some("tun0"), toward_peers: &[] };
+        assert_eq!(choose(facts, AddressSettings::default()).unwrap().ip, ip("10.8.0.5"));
+    }
+
+    #[test]
+    fn pods_of_both_families_want_an_address_of_each_on_one_interface() {
+        let seen = |all: &[(&str, &str, u8)], settings: AddressSettings<'_>| {
+            let all = addresses(all);
+            let chosen =
+                choose(AddressFacts { addresses: &all, route: Some("eth0"), toward_peers: &[] }, settings);
+            chosen.map(|choice| (choice.ip, choice.second))
+        };
+        let both = AddressSettings { both: true, ..AddressSettings::default() };
+        let six_first = AddressSettings { v6_first: true, ..both };
+        let (four, six) = (ip("10.0.0.5"), ip("fd00::5"));
+        assert_eq!(seen(&HOST, both), Ok((four, Some(six))));
+        assert_eq!(seen(&HOST, six_first), Ok((six, Some(four))));
+        // One address is given: the other is of its interface.
+        let given = [ip("192.168.1.5")];
+        let eth1_alone = seen(&HOST, AddressSettings { ips: &given, ..both });
+        assert_eq!(eth1_alone, Err(AddressError::OneFamily { interface: "eth1".into(), family: "IPv6" }));
+        let pair = [ip("192.168.1.5"), six];
+        assert_eq!(seen(&HOST, AddressSettings { ips: &pair, ..both }), Ok((pair[0], Some(six))));
+        let gone = [four, ip("fd00::99")];
+        assert!(matches!(
+            seen(&HOST, AddressSettings { ips: &gone, ..both }),
+            Err(AddressError::NotHere(..))
+        ));
+        // Unique local before global, as IPv4's private before public; link-local is none.
+        let globals = [
+            ("eth0", "10.0.0.5", 24),
+            ("eth0", "2001:db8::5", 64),
+            ("eth0", "fd00::5", 64),
+            ("eth0", "fe80::1", 64),
+        ];
+        assert_eq!(seen(&globals, both), Ok((four, Some(six))));
+        let only_local = [("eth0", "10.0.0.5", 24), ("eth0", "fe80::1", 64)];
+        assert!(matches!(seen(&only_local, both), Err(AddressError::OneFamily { family: "IPv6", .. })));
+        assert_eq!(
+            seen(
+                &[("eth0", "fd00::5", 64)],
+                AddressSettings { v6_first: true, ..AddressSettings::default() }
+            ),
+            Ok((six, None))
+        );
+        let all = addresses(&HOST);
+        let said = choose(AddressFacts { addresses: &all, route: Some("eth0"), toward_peers: &[] }, both)
+            .unwrap()
+            .to_string();
+        assert!(said.starts_with("10.0.0.5 and fd00::5 on eth0: a private address, the default"), "{said}");
+        assert!(!said.contains("passed over fd00::5"), "{said}");
+    }
+
+    #[test]
+    fn a_choice_explains_itself() {
+        let all = addresses(&HOST);
+        let facts = AddressFacts { addresses: &all, route: Some("eth0"), toward_peers: &[ip("10.0.0.5")] };
+        assert_eq!(
+            choose(facts, AddressSettings::default()).unwrap().to_string(),
+            "10.0.0.5 on eth0: the way to the peers, a private address, the default route's interface; passed over fd00::5 on \
+             eth0 (not of the family of the pod network), 192.168.1.5 on eth1 (not the way to the peers), 172.17.0.1 on docker0 \
+             (made by a container engine or hypervisor)"
+        );
+    }
+
+    /// Two cards: every virtual machine has the first one's address, and its default route leaves by it.
+    const NAT: [(&str, &str, u8); 2] = [("eth0", "10.0.2.15", 24), ("eth1", "192.168.56.11", 24)];
+    /// A cloud's machine with a private network, whose address stands alone there.
+    const CLOUD: [(&str, &str, u8); 2] = [("eth0", "203.0.113.9", 32), ("enp7s0", "10.0.1.5", 32)];
+    /// A cloud that puts an address of its own beside the public one.
+    const ANCHOR: [(&str, &str, u8); 3] =
+        [("eth0", "203.0.113.9", 20), ("eth0", "10.19.0.7", 16), ("eth1", "10.114.0.4", 20)];
+
+    /// Which way the kernel would take: into the networks of /24 that it has an address in, else by the first card.
+    fn way(all: &[Address]) -> impl Fn(SocketAddr) -> Option<IpAddr> + '_ {
+        |to: SocketAddr| {
+            let near = all.iter().find(|address| shares(address.ip, to.ip(), 24));
+            near.or(all.first()).map(|address| address.ip)
+        }
+    }
+
+    fn peers(addresses: &[&str], resolved: &[&str], networks: &[(&str, u8)]) -> PeerHints {
+        let at = |all: &[&str]| all.iter().map(|text| SocketAddr::new(ip(text), 7846)).collect();
+        PeerHints {
+            addresses: at(addresses),
+            resolved: at(resolved),
+            networks: networks.iter().map(|(first, prefix)| (ip(first), *prefix)).collect(),
+            names: vec![],
+        }
+    }
+
+    #[test]
+    fn the_interface_by_which_peers_are_reached_wins_however_they_were_given() {
+        for (what, all, peers, wanted) in [
+            ("addresses", &NAT[..], peers(&["192.168.56.12"], &[], &[]), "192.168.56.11"),
+            ("names", &NAT, peers(&[], &["192.168.56.12"], &[]), "192.168.56.11"),
+            (
+                "its own name gives every address",
+                &NAT,
+                peers(&[], &["10.0.2.15", "192.168.56.11", "192.168.56.12"], &[]),
+                "192.168.56.11",
+            ),
+            ("a network that is swept", &NAT, peers(&[], &[], &[("192.168.56.0", 24)]), "192.168.56.11"),
+            ("alone on the list", &NAT, peers(&["192.168.56.11"], &[], &[]), "192.168.56.11"),
+            ("the loopback tells nothing", &NAT, peers(&[], &["127.0.1.1"], &[]), "10.0.2.15"),
+            ("nothing is told", &NAT, peers(&[], &[], &[]), "10.0.2.15"),
+            ("a private network beside the public one", &CLOUD, peers(&[], &[], &[]), "10.0.1.5"),
+            ("peers at public addresses", &CLOUD, peers(&["203.0.113.10"], &[], &[]), "203.0.113.9"),
+            ("a cloud's own address", &ANCHOR, peers(&[], &[], &[]), "10.114.0.4"),
+        ] {
+            let all = addresses(all);
+            // Many a distribution leads the machine's own name to its loopback.
+            let source = |to: SocketAddr| if to.ip().is_loopback() { Some(to.ip()) } else { way(&all)(to) };
+            let toward_peers = toward(&peers, &all, source);
+            let facts = AddressFacts { addresses: &all, route: Some("eth0"), toward_peers: &toward_peers };
+            assert_eq!(choose(facts, AddressSettings::default()).unwrap().ip, ip(wanted), "{what}");
+        }
+    }
+
+    #[test]
+    fn the_order_in_which_drivers_come_up_changes_nothing() {
+        let mut all =
+            addresses(&[("eth2", "10.0.2.5", 24), ("eth1", "10.0.1.5", 24), ("eth0", "198.51.100.5", 24)]);
+        for _ in 0..3 {
+            all.rotate_left(1);
+            let facts = AddressFacts { addresses: &all, route: Some("eth0"), toward_peers: &[] };
+            assert_eq!(choose(facts, AddressSettings::default()).unwrap().ip, ip("10.0.1.5"));
+        }
+    }
+
+    #[test]
+    fn a_member_keeps_its_address_while_it_has_it_and_a_word_of_the_operator_counts_more() {
+        let all = addresses(&CLOUD);
+        let chosen = |kept: &[IpAddr], interface| {
+            let facts =
+                AddressFacts { addresses: &all, route: Some("eth0"), toward_peers: &[ip("10.0.1.5")] };
+            choose(facts, AddressSettings { kept, interface, ..AddressSettings::default() }).unwrap()
+        };
+        let kept = chosen(&[ip("203.0.113.9")], None);
+        assert!(kept.ip == ip("203.0.113.9") && kept.to_string().contains("k3s is set up with it"), "{kept}");
+        assert_eq!(chosen(&[ip("203.0.113.9")], Some("enp7s0")).ip, ip("10.0.1.5"));
+        assert_eq!(chosen(&[ip("203.0.113.77")], None).ip, ip("10.0.1.5"), "it was given another one");
+    }
+
+    #[test]
+    fn a_choice_that_would_be_another_one_a_little_later_is_not_made() {
+        let all = addresses(&NAT);
+        let facts = AddressFacts { addresses: &all, route: Some("eth0"), toward_peers: &[] };
+        let names = PeerHints { names: vec!["k1".into(), "k2".into()], ..PeerHints::default() };
+        let said = undecided(&names, facts, AddressSettings::default()).unwrap().to_string();
+        assert!(said.contains("eth0 and eth1") && said.contains("k1, k2"), "{said}");
+        let one_card = addresses(&NAT[..1]);
+        let (told, kept) = (Some("eth1"), [ip("10.0.2.15")]);
+        for (what, facts, settings) in [
+            ("one card", AddressFacts { addresses: &one_card, ..facts }, AddressSettings::default()),
+            (
+                "the way is known",
+                AddressFacts { toward_peers: &[ip("192.168.56.11")], ..facts },
+                AddressSettings::default(),
+            ),
+            (
+                "the interface is set",
+                facts,
+                AddressSettings { interface: told, ..AddressSettings::default() },
+            ),
+            ("a member", facts, AddressSettings { kept: &kept, ..AddressSettings::default() }),
+        ] {
+            assert_eq!(undecided(&names, facts, settings), None, "{what}");
+        }
+        // The private card comes after the boot.
+        let early = addresses(&CLOUD[..1]);
+        let facts = AddressFacts { addresses: &early, route: Some("eth0"), toward_peers: &[] };
+        let (near, far) = (peers(&["10.0.1.6"], &[], &[]), peers(&["203.0.113.10"], &[], &[]));
+        let kept = [ip("10.0.1.5")];
+        let member = AddressSettings { kept: &kept, ..AddressSettings::default() };
+        let late = |peers, facts, settings| late(peers, facts, settings, way(&early)).is_some();
+        assert!(
+            late(&near, facts, AddressSettings::default()) && !late(&far, facts, AddressSettings::default())
+        );
+        assert!(
+            late(&far, facts, member) && !late(&near, facts, AddressSettings { interface: told, ..member })
+        );
+        let both = addresses(&CLOUD);
+        assert!(!late(&near, AddressFacts { addresses: &both, ..facts }, member));
+    }
+
+    #[test]
+    fn the_way_to_a_seed_on_this_machine_is_its_own_address() {
+        assert_eq!(source_toward("127.0.0.1:7846".parse().unwrap()), Some(ip("127.0.0.1")));
+    }
+}

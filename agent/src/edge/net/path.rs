@@ -1,0 +1,300 @@
+//! Measures the largest packet that reaches another machine. It sends datagrams that must not be fragmented
+//! to a closed UDP port. The answer "port unreachable" proves that one arrived. This needs no raw socket and
+//! no privilege.
+
+use std::io::ErrorKind;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::os::fd::AsRawFd;
+use std::time::Duration;
+
+use crate::edge::clock;
+use crate::types::Known;
+
+/// The first port of traceroute: closed on nearly every machine, and allowed by many firewalls.
+const PORT: u16 = 33_434;
+/// A packet of this size gets through every link that IPv4 or IPv6 may use.
+const SMALL: [u32; 2] = [576, 1_280];
+/// IP and UDP headers.
+const HEADERS: [u32; 2] = [28, 48];
+/// Common sizes, the largest first. If packets are lost without an answer, the result is one of them.
+const USUAL_SIZES: [u32; 17] = [
+    8_951, 8_942, 1_500, 1_492, 1_480, 1_472, 1_460, 1_450, 1_440, 1_420, 1_400, 1_380, 1_350, 1_320, 1_300,
+    1_280, 576,
+];
+/// How long an answer may take, and how often a size is tried. Machines answer a few such datagrams at once,
+/// then one a second (`net.ipv4.icmp_ratelimit`), and an unanswered datagram looks like a lost one. So the
+/// second try comes after that second.
+const TRIES: [Duration; 2] = [Duration::from_millis(1_100), Duration::from_millis(400)];
+/// No new size is tried after this time.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The result for one machine.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
+pub struct PathMtu {
+    /// The largest packet that arrived, with its IP header, in bytes. It is a lower bound if larger ones are
+    /// lost without an answer.
+    pub bytes: Known<u32>,
+    /// The MTU of this machine's own interface; none if it is unknown.
+    pub own: Option<u32>,
+    /// Whether larger packets are lost without an answer.
+    pub silent: bool,
+}
+
+impl PathMtu {
+    fn unknown(own: Option<u32>, cause: impl Into<std::borrow::Cow<'static, str>>) -> Self {
+        Self { bytes: Known::unknown("the packets that get there", cause), own, silent: false }
+    }
+}
+
+/// What became of one datagram.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ProbeResult {
+    /// The machine said something.
+    Arrived,
+    /// Nothing came back.
+    Silence,
+    /// This machine or a router reports that the packet is too large. The kernel then knows the right size.
+    TooLarge,
+}
+
+/// Sends test packets: on the real network, or in a test.
+trait PathProbe {
+    /// The size that the kernel assumes at the moment.
+    fn kernel_mtu(&mut self) -> std::io::Result<u32>;
+    /// Sends a packet of this many bytes and waits.
+    fn send(&mut self, bytes: u32) -> std::io::Result<ProbeResult>;
+    /// Whether the time is up.
+    fn is_late(&self) -> bool;
+}
+
+/// Measures the path to an address. Blocks for about 5 s at most.
+#[must_use]
+pub fn measure(to: IpAddr) -> PathMtu {
+    match Socket::connect(SocketAddr::new(to, PORT)) {
+        Ok(mut socket) => find(&mut socket, SMALL[usize::from(to.is_ipv6())]),
+        Err(error) => PathMtu::unknown(None, error.to_string()),
+    }
+}
+
+fn find(probe: &mut impl PathProbe, small: u32) -> PathMtu {
+    let own = match probe.kernel_mtu() {
+        Ok(own) => own,
+        Err(error) => return PathMtu::unknown(None, error.to_string()),
+    };
+    search(probe, small, own).unwrap_or_else(|error| PathMtu::unknown(Some(own), error.to_string()))
+}
+
+fn search(probe: &mut impl PathProbe, small: u32, own: u32) -> std::io::Result<PathMtu> {
+    if probe.send(small.min(own))? != ProbeResult::Arrived {
+        return Ok(PathMtu::unknown(Some(own), "the machine does not say when a datagram arrives"));
+    }
+    let known = |bytes, silent| PathMtu { bytes: Known::Yes(bytes), own: Some(own), silent };
+    // If a router reports a size, it is used at once: each report lowers the kernel's assumption.
+    let mut most = own;
+    loop {
+        match probe.send(most)? {
+            ProbeResult::Arrived => return Ok(known(most, false)),
+            ProbeResult::TooLarge => match probe.kernel_mtu()? {
+                less if less < most => most = less,
+                _ => {
+                    return Ok(PathMtu::unknown(
+                        Some(own),
+                        "the kernel refuses packets of the size it names",
+                    ));
+                }
+            },
+            ProbeResult::Silence => break,
+        }
+    }
+    // No answer: a binary search finds the largest common size that arrives.
+    let mut arrived = small.min(own);
+    let mut sizes: Vec<u32> =
+        USUAL_SIZES.into_iter().filter(|size| *size < most && *size > arrived).collect();
+    while !sizes.is_empty() && !probe.is_late() {
+        let middle = sizes.len() / 2;
+        if probe.send(sizes[middle])? == ProbeResult::Arrived {
+            arrived = sizes[middle];
+            sizes.truncate(middle);
+        } else {
+            sizes.drain(..=middle);
+        }
+    }
+    Ok(known(arrived, true))
+}
+
+/// A connected UDP socket whose datagrams are not fragmented.
+struct Socket {
+    socket: UdpSocket,
+    v6: bool,
+    begun: Duration,
+}
+
+impl Socket {
+    fn connect(to: SocketAddr) -> std::io::Result<Self> {
+        let v6 = to.is_ipv6();
+        let any: IpAddr = if v6 { [0_u16; 8].into() } else { [0_u8; 4].into() };
+        let socket = UdpSocket::bind(SocketAddr::new(any, 0))?;
+        let (level, option) = Self::names(v6, libc::IP_MTU_DISCOVER, libc::IPV6_MTU_DISCOVER);
+        // The value is the same for both families.
+        let whole: libc::c_int = libc::IP_PMTUDISC_DO;
+        // SAFETY: the pointer is to an int that outlives the call, and the length is its own.
+        #[expect(unsafe_code, reason = "no safe wrapper of this option exists")]
+        let set = unsafe {
+            libc::setsockopt(
+                socket.as_raw_fd(),
+                level,
+                option,
+                (&raw const whole).cast(),
+                size_of::<libc::c_int>() as libc::socklen_t,
+            )
+        };
+        if set < 0 {
+            return Err(std::io::Error::last_os_error());
+        }
+        socket.connect(to)?;
+        Ok(Self { socket, v6, begun: clock::since_boot() })
+    }
+
+    fn names(v6: bool, four: libc::c_int, six: libc::c_int) -> (libc::c_int, libc::c_int) {
+        if v6 { (libc::IPPROTO_IPV6, six) } else { (libc::IPPROTO_IP, four) }
+    }
+}
+
+impl PathProbe for Socket {
+    fn kernel_mtu(&mut self) -> std::io::Result<u32> {
+        let (level, option) = Self::names(self.v6, libc::IP_MTU, libc::IPV6_MTU);
+        let mut mtu: libc::c_int = 0;
+        let mut length = size_of::<libc::c_int>() as libc::socklen_t;
+        // SAFETY: both pointers are to values that outlive the call; the kernel writes no more than the length it is told.
+        #[expect(unsafe_code, reason = "no safe wrapper of this option exists for both families")]
+        let got = unsafe {
+            libc::getsockopt(self.socket.as_raw_fd(), level, option, (&raw mut mtu).cast(), &raw mut length)
+        };
+        if got < 0 {
+            return Err(std::io::Error::last_os_error());
+        }
+        // No datagram is larger, whatever the loopback's links carry.
+        Ok(u32::try_from(mtu).unwrap_or(0).min(65_535))
+    }
+
+    fn send(&mut self, bytes: u32) -> std::io::Result<ProbeResult> {
+        let payload = vec![0_u8; (bytes.saturating_sub(HEADERS[usize::from(self.v6)])) as usize];
+        let mut answer = [0_u8; 16];
+        for wait in TRIES {
+            // A late answer to an earlier datagram makes this call fail. Then it is sent again.
+            let sent = match self.socket.send(&payload) {
+                Err(error) if error.kind() == ErrorKind::ConnectionRefused => self.socket.send(&payload),
+                sent => sent,
+            };
+            match sent {
+                Ok(_) => {}
+                Err(error) if error.raw_os_error() == Some(libc::EMSGSIZE) => {
+                    return Ok(ProbeResult::TooLarge);
+                }
+                Err(error) => return Err(error),
+            }
+            self.socket.set_read_timeout(Some(wait))?;
+            match self.socket.recv(&mut answer) {
+                Ok(_) => return Ok(ProbeResult::Arrived),
+                Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
+                    return Ok(ProbeResult::Arrived);
+                }
+                Err(error) if error.raw_os_error() == Some(libc::EMSGSIZE) => {
+                    return Ok(ProbeResult::TooLarge);
+                }
+                Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {}
+                Err(error) => return Err(error),
+            }
+            if self.is_late() {
+                break;
+            }
+        }
+        Ok(ProbeResult::Silence)
+    }
+
+    fn is_late(&self) -> bool {
+        clock::since_boot().saturating_sub(self.begun) > SEARCH_TIMEOUT
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A network: what the local interface sends, what a router that speaks lets through, what gets through
+    /// at all.
+    struct Network {
+        own: u32,
+        told: u32,
+        carried: u32,
+        heard: bool,
+        kernel_mtu: u32,
+        sent: u32,
+    }
+
+    fn network(own: u32, told: u32, carried: u32) -> Network {
+        Network { own, told, carried, heard: true, kernel_mtu: own, sent: 0 }
+    }
+
+    impl PathProbe for Network {
+        fn kernel_mtu(&mut self) -> std::io::Result<u32> {
+            Ok(self.kernel_mtu)
+        }
+
+        fn send(&mut self, bytes: u32) -> std::io::Result<ProbeResult> {
+            self.sent += 1;
+            assert!(bytes <= self.own, "{bytes} bytes do not fit the interface");
+            if bytes > self.kernel_mtu {
+                return Ok(ProbeResult::TooLarge);
+            }
+            if bytes > self.told {
+                self.kernel_mtu = self.told;
+                return Ok(ProbeResult::TooLarge);
+            }
+            Ok(if self.heard && bytes <= self.carried { ProbeResult::Arrived } else { ProbeResult::Silence })
+        }
+
+        fn is_late(&self) -> bool {
+            self.sent > 20
+        }
+    }
+
+    #[test]
+    fn the_way_is_measured_whether_its_routers_speak_or_not() {
+        for (name, mut probe, bytes, silent) in [
+            ("plain", network(1_500, 1_500, 1_500), 1_500, false),
+            ("jumbo", network(9_000, 9_000, 9_000), 9_000, false),
+            ("a tunnel whose router speaks", network(1_500, 1_420, 1_420), 1_420, false),
+            ("a tunnel that swallows", network(1_500, 1_500, 1_420), 1_420, true),
+            ("an odd size is bounded from below", network(1_500, 1_500, 1_437), 1_420, true),
+            ("jumbo into a plain network", network(9_000, 9_000, 1_500), 1_500, true),
+            ("a small link of its own", network(1_280, 1_280, 1_280), 1_280, false),
+            ("barely anything", network(1_500, 1_500, 600), 576, true),
+            ("speaks first, swallows then", network(1_500, 1_480, 1_400), 1_400, true),
+        ] {
+            let own = probe.own;
+            let seen = find(&mut probe, 576);
+            assert_eq!(seen, PathMtu { bytes: Known::Yes(bytes), own: Some(own), silent }, "{name}");
+            assert!(probe.sent <= 8, "{name}: {} datagrams", probe.sent);
+        }
+    }
+
+    #[test]
+    fn a_machine_that_says_nothing_leaves_it_unknown() {
+        let mut probe = Network { heard: false, ..network(1_500, 1_500, 1_500) };
+        let seen = find(&mut probe, 576);
+        assert!(
+            matches!(&seen.bytes, Known::Unknown(_)) && seen.own == Some(1_500) && !seen.silent,
+            "{seen:?}"
+        );
+        assert_eq!(probe.sent, 1);
+    }
+
+    #[test]
+    fn the_kernel_answers_for_this_machine_itself() {
+        // The loopback's port is closed on every machine that runs tests; where it is not, nothing can be said.
+        let seen = measure([127, 0, 0, 1].into());
+        assert!(seen.bytes == Known::Yes(65_535) || seen.bytes.yes().is_none(), "{seen:?}");
+        assert!(seen.own.is_some() && !seen.silent, "{seen:?}");
+    }
+}

@@ -1,0 +1,83 @@
+//! Programs that must not be interrupted by a reboot: package managers, and whatever has asked logind to block one.
+
+use std::fs::File;
+use std::path::Path;
+
+use nix::fcntl::{FcntlArg, fcntl};
+
+use crate::edge::fs;
+use crate::types::brief;
+
+/// The files that dpkg, APT and RPM lock while they change packages. Updates ask for a reboot before they end.
+const PACKAGE_LOCKS: [&str; 4] = [
+    "var/lib/dpkg/lock-frontend",
+    "var/lib/dpkg/lock",
+    "var/lib/rpm/.rpm.lock",
+    "usr/lib/sysimage/rpm/.rpm.lock",
+];
+/// logind keeps one file here for each inhibitor, until its program ends.
+const INHIBITORS: &str = "run/systemd/inhibit";
+
+/// What forbids a reboot of the system below `root` at this moment, as a clause.
+#[must_use]
+pub fn of_reboot(root: &Path) -> Option<String> {
+    if let Some(lock) = PACKAGE_LOCKS.iter().find(|lock| is_locked(&root.join(lock))) {
+        return Some(format!("a package manager holds /{lock}"));
+    }
+    let directory = root.join(INHIBITORS);
+    let names = fs::known_names(&directory);
+    // The other entries are pipes. Opening one would block.
+    let mut files = names.yes()?.iter().filter(|name| name.parse::<u64>().is_ok());
+    files.find_map(|name| blocks_shutdown(fs::known_text(&directory.join(name)).yes()?))
+}
+
+/// Asks for the lock without taking it, so that no package manager finds it busy.
+fn is_locked(path: &Path) -> bool {
+    let mut lock = whole_file();
+    let asked = File::open(path).is_ok_and(|file| fcntl(&file, FcntlArg::F_OFD_GETLK(&mut lock)).is_ok());
+    asked && i32::from(lock.l_type) != libc::F_UNLCK
+}
+
+fn whole_file() -> libc::flock {
+    libc::flock { l_type: libc::F_WRLCK as _, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 }
+}
+
+/// An inhibitor that only delays a shutdown, as the kubelet's does, is no obstacle.
+fn blocks_shutdown(text: &str) -> Option<String> {
+    let value = |key: &str| text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
+    let blocks =
+        value("MODE")?.starts_with("block") && value("WHAT")?.split(':').any(|what| what == "shutdown");
+    let who = brief(value("WHO").unwrap_or("a program"));
+    blocks.then(|| format!("{who} blocks a shutdown (see systemd-inhibit --list)"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn put(root: &Path, file: &str, text: &str) {
+        let path = root.join(file);
+        fs::create_directory(path.parent().unwrap(), 0o755).unwrap();
+        fs::write_atomic(&path, text.as_bytes(), 0o644).unwrap();
+    }
+
+    #[test]
+    fn a_package_managers_lock_counts_while_it_is_held() {
+        let root = tempfile::tempdir().unwrap();
+        put(root.path(), PACKAGE_LOCKS[0], "");
+        assert_eq!(of_reboot(root.path()), None);
+        let file = File::options().write(true).open(root.path().join(PACKAGE_LOCKS[0])).unwrap();
+        fcntl(&file, FcntlArg::F_OFD_SETLK(&whole_file())).unwrap();
+        assert_eq!(of_reboot(root.path()).unwrap(), "a package manager holds /var/lib/dpkg/lock-frontend");
+    }
+
+    #[test]
+    fn only_an_inhibitor_that_blocks_a_shutdown_counts() {
+        let root = tempfile::tempdir().unwrap();
+        put(root.path(), "run/systemd/inhibit/1", "WHAT=shutdown\nMODE=delay\nWHO=kubelet\n");
+        put(root.path(), "run/systemd/inhibit/2", "WHAT=sleep:idle\nMODE=block\nWHO=player\n");
+        assert_eq!(of_reboot(root.path()), None);
+        put(root.path(), "run/systemd/inhibit/3", "WHAT=shutdown:sleep\nMODE=block\nWHO=APT\n");
+        assert!(of_reboot(root.path()).unwrap().starts_with("APT blocks"));
+    }
+}

@@ -1,0 +1,185 @@
+//! Carries out the steps of a plan. Each may be repeated without harm.
+
+use super::Real;
+use super::host::pods;
+use crate::decide::{Act, K3sWanted, TokenStep, token};
+use crate::edge::net::netif;
+use crate::engine::Outcome;
+use crate::gossip::Role;
+use crate::k3s::K3sRole;
+use crate::k3s::config::spec::{K3sSpec, NodeNames, SpecError};
+use crate::ledger::Data;
+use crate::types::{CaHash, Known, chain, lock, url_host};
+
+impl Real {
+    pub(super) async fn act(&mut self, act: Act) -> Outcome {
+        match act {
+            Act::PrepareHost => {
+                let runs = lock(&self.ledger).record().data != Data::None;
+                if self.host.begin(&self.settings, runs, self.k3s.release()) {
+                    Outcome::Begun
+                } else {
+                    Outcome::AlreadySo
+                }
+            }
+            Act::HoldAddress { may } => self.hold_address(may && !self.is_rebooting()),
+            Act::FetchK3s => {
+                self.k3s.fetch();
+                Outcome::Begun
+            }
+            // A missing answer is a result, too: the next decision sees it.
+            Act::Check { address } => {
+                self.supervisors.check(address, self.node.address).await;
+                Outcome::Done
+            }
+            Act::AskMembers { address, ca } => {
+                let view = self.view.borrow().clone();
+                let theirs = view
+                    .live()
+                    .find(|claim| claim.address == address)
+                    .and_then(|claim| claim.token.password.as_ref());
+                let accepted =
+                    theirs.map_or_else(|| self.k3s.history.all().last(), |id| self.k3s.history.by_id(id));
+                let (password, newest) =
+                    (&accepted.unwrap_or(&self.k3s.passwords).server, self.k3s.permanent());
+                let is_ours = |shown: &CaHash| {
+                    *shown == ca || newest.is_some_and(|kept| kept.is_of(&ca) && kept.has(shown))
+                };
+                match self.supervisors.ask_members(address, is_ours, password).await {
+                    Known::Unknown(unread) => Outcome::Failed(unread.to_string()),
+                    Known::Yes(_) | Known::Absent => Outcome::Done,
+                }
+            }
+            Act::Configure { wanted } => self.configure(&wanted).await,
+            Act::Start { role } => match K3sRole::of(role) {
+                Some(role) => self.k3s.start(role).await,
+                None => undecided(),
+            },
+            Act::Stop { role } => match K3sRole::of(role) {
+                Some(role) => self.stop(role).await,
+                None => undecided(),
+            },
+            Act::Enable { role } => match K3sRole::of(role) {
+                Some(role) => self.k3s.enable(role).await,
+                None => undecided(),
+            },
+            Act::Retire { role } => match K3sRole::of(role) {
+                Some(role) => {
+                    self.floating.stop().await;
+                    self.k3s.retire(role).await
+                }
+                None => Outcome::AlreadySo,
+            },
+            Act::Restart { role, next } => match K3sRole::of(role) {
+                Some(role) => self.restart(role, next).await,
+                None => Outcome::AlreadySo,
+            },
+            // A drill simulates a crash, so clients get no warning.
+            Act::Pause { .. } => self.k3s.stop(K3sRole::Server).await,
+            Act::HoldDatabase { instead } => self.hold_database(instead.as_deref()).await,
+            Act::FreeDatabase => match self.database.free(&self.node.founder()).await {
+                Known::Unknown(unread) => Outcome::Failed(unread.to_string()),
+                Known::Yes(_) | Known::Absent => Outcome::Done,
+            },
+            Act::Reboot { role } => self.reboot(role).await,
+            Act::ChangeKeys { step } => self.k3s.change_keys(&self.http, step).await,
+            Act::FetchMuster { release, from } => self.fetch_muster(*release, &from),
+            Act::TryMuster => self.try_muster(),
+            Act::ChangeToken { step: step @ (TokenStep::AddPassword | TokenStep::RemoveOldPasswords) } => {
+                self.k3s.change_passwords(&self.http, &step).await
+            }
+            Act::ChangeToken { step } => {
+                let trusted = token::trusted(lock(&self.ledger).record());
+                self.rotation.take(step, trusted, &self.wake)
+            }
+            Act::Halt => self.stop(K3sRole::Server).await,
+            Act::RaiseDatabase => self.database.raise().await,
+            Act::Mark => self.mark().await,
+            Act::Heal { remedy, why } => self.heal(remedy, &why).await,
+            Act::ResetEtcd { number, attempt } => self.reset_etcd(number, attempt),
+            Act::Restore { backup, ballot } => self.restore(backup, ballot),
+            Act::Seal { backup } => self.seal(&backup).await,
+            Act::Discard { number } => self.discard(number).await,
+            Act::RemoveNode { name, by, seen_dead, .. } => {
+                self.remove_node(&name, by.short(), seen_dead).await
+            }
+        }
+    }
+
+    pub(super) fn spec(&self, wanted: &K3sWanted) -> Result<Option<K3sSpec>, SpecError> {
+        let peers = self.view.borrow().clone();
+        let cluster = peers.live();
+        let interface = pods::told(
+            netif::interface_of(self.node.address),
+            crate::k3s::config::own::names_interface(&self.k3s.paths),
+            cluster,
+        );
+        let node = NodeNames {
+            name: self.node.name.clone(),
+            address: self.node.address,
+            second: self.node.second,
+            interface,
+            api_names: self.api_names(),
+        };
+        let k3s = self.k3s_settings(wanted);
+        let (k3s, paths, passwords) = (&k3s, &self.k3s.paths, &self.k3s.passwords);
+        let encrypting = |spec: K3sSpec| Some(spec.with_encryption(self.encrypts(k3s)));
+        match wanted {
+            K3sWanted::Provisional => K3sSpec::founder(&node, k3s, paths, passwords).map(encrypting),
+            K3sWanted::InCluster { role: Role::Server, server, ca } => {
+                let ca = self.k3s.token_ca(ca);
+                K3sSpec::disarmed_server(&node, k3s, paths, passwords, &ca, *server).map(encrypting)
+            }
+            K3sWanted::InCluster { role: Role::Agent, server: Some(server), ca } => {
+                let ca = self.k3s.token_ca(ca);
+                K3sSpec::agent(&node, k3s, paths, &passwords.agent, &ca, *server).map(Some)
+            }
+            // While no server is known, an agent's file stays as it is: k3s's own balancer remembers the servers.
+            K3sWanted::InCluster { .. } => Ok(None),
+        }
+    }
+
+    fn api_names(&self) -> Vec<String> {
+        self.settings.api_addresses.iter().map(|url| url_host(url).to_owned()).collect()
+    }
+
+    async fn configure(&mut self, wanted: &K3sWanted) -> Outcome {
+        let joins_encrypted = match self.take_clusters_flags(wanted).await {
+            Ok(encrypts) => encrypts,
+            Err(cause) => return Outcome::Failed(cause),
+        };
+        let mut spec = match self.spec(wanted) {
+            Ok(Some(spec)) => spec,
+            Ok(None) => return Outcome::AlreadySo,
+            Err(error) => return Outcome::Failed(chain(&error)),
+        };
+        spec = match self.with_clusters_keys(spec, joins_encrypted) {
+            Ok(spec) => spec,
+            Err(cause) => return Outcome::Failed(cause),
+        };
+        if self.database.is_used() && spec.role == K3sRole::Server {
+            spec = match self.database.place() {
+                Ok(place) => spec.with_database(&place),
+                Err(cause) => return Outcome::Failed(cause),
+            };
+        }
+        self.k3s.configure(&spec).await
+    }
+
+    async fn stop(&mut self, role: K3sRole) -> Outcome {
+        self.floating.stop().await;
+        self.k3s.stop(role).await
+    }
+
+    async fn discard(&mut self, number: u64) -> Outcome {
+        if let Err(cause) = self.k3s.disarm() {
+            return Outcome::Failed(cause);
+        }
+        self.floating.stop().await;
+        self.k3s.discard(number).await
+    }
+}
+
+fn undecided() -> Outcome {
+    Outcome::Refused("no role is decided".to_owned())
+}

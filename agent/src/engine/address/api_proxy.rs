@@ -1,0 +1,190 @@
+//! Proxies clients to all API servers that accept requests. It listens at the floating address while this
+//! machine holds it, and always at a balancer's own address.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::sync::{oneshot, watch};
+use tokio::task::{JoinHandle, JoinSet};
+
+use super::floating::{AddressCandidate, LeaseAccess};
+use crate::balance::{BY_MUSTER, CheckResult, Pool, Proxy};
+use crate::edge::http::{Credentials, HttpRequest, Trust};
+use crate::edge::task::spawn;
+use crate::k3s::K3sRole;
+use crate::k3s::kube::KubeApi;
+use crate::types::{Known, lock};
+
+/// The interval and the timeout of a server's health check.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const API_PORT: u16 = 6443;
+
+#[derive(Clone)]
+pub(crate) struct HealthChecker {
+    pub(crate) who: AddressCandidate,
+    /// The port of the readiness page.
+    pub(crate) page: u16,
+    /// The servers known from gossip.
+    pub(crate) heard: watch::Receiver<BTreeSet<IpAddr>>,
+}
+
+/// Proxies connections until it is ended or dropped.
+pub(crate) struct ApiProxy {
+    end: Option<oneshot::Sender<Duration>>,
+    failure: Arc<Mutex<Option<String>>>,
+    task: JoinHandle<()>,
+}
+
+impl ApiProxy {
+    /// Listens before this machine has the address. Otherwise k3s would accept clients directly, and nothing
+    /// would disconnect them when the address moves.
+    pub(crate) fn begin(checker: HealthChecker, address: IpAddr) -> Self {
+        let pool = Arc::new(Pool::default());
+        checker.set(&pool);
+        if let LeaseAccess::Server(_) = checker.who.keeper {
+            // Its API has just written the Lease.
+            pool.take(SocketAddr::new(checker.who.own, API_PORT), CheckResult::Ready);
+        }
+        let at = SocketAddr::new(address, API_PORT);
+        let failure = Arc::default();
+        let proxy = listen(at, &pool, &failure);
+        if proxy.is_none() {
+            tracing::warn!(%address, "port 6443 is taken: connections to this address are not spread over the servers");
+        }
+        let (end, ended) = oneshot::channel();
+        let task = spawn(checker.run(at, pool, proxy, Arc::clone(&failure), ended));
+        Self { end: Some(end), failure, task }
+    }
+
+    /// Why it does not listen, if it does not.
+    pub(crate) fn failure(&self) -> Option<String> {
+        lock(&self.failure).clone()
+    }
+
+    /// Closes all connections, so that clients reconnect at once. Connections that wait for an answer get the
+    /// given time to finish.
+    pub(crate) async fn end(mut self, patience: Duration) {
+        if let Some(end) = self.end.take() {
+            // One that has ended has no connections.
+            let _ = end.send(patience);
+        }
+        let _ = (&mut self.task).await;
+    }
+}
+
+fn listen(at: SocketAddr, pool: &Arc<Pool>, failure: &Mutex<Option<String>>) -> Option<Proxy> {
+    let proxy = Proxy::begin(at, Arc::clone(pool));
+    *lock(failure) = proxy.as_ref().err().map(|error| format!("{at}: {error}"));
+    proxy.ok()
+}
+
+impl Drop for ApiProxy {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+impl HealthChecker {
+    async fn run(
+        self,
+        at: SocketAddr,
+        pool: Arc<Pool>,
+        mut proxy: Option<Proxy>,
+        failure: Arc<Mutex<Option<String>>>,
+        mut ended: oneshot::Receiver<Duration>,
+    ) {
+        let patience = loop {
+            tokio::select! {
+                biased;
+                patience = &mut ended => break patience,
+                () = self.round(&pool) => {}
+            }
+            if proxy.is_none() {
+                proxy = listen(at, &pool, &failure);
+            }
+            tokio::select! {
+                biased;
+                patience = &mut ended => break patience,
+                () = tokio::time::sleep(CHECK_INTERVAL) => {}
+            }
+        };
+        if let Some(proxy) = proxy {
+            proxy.end(patience.unwrap_or_default()).await;
+        }
+    }
+
+    pub(crate) fn servers(&self) -> BTreeSet<IpAddr> {
+        let mut servers = self.heard.borrow().clone();
+        match &self.who.keeper {
+            LeaseAccess::Server(_) => drop(servers.insert(self.who.own)),
+            LeaseAccess::Balancer(relay_client) => servers = relay_client.servers(servers),
+        }
+        servers
+    }
+
+    fn set(&self, pool: &Pool) {
+        let servers: Vec<_> = self.servers().into_iter().map(|ip| SocketAddr::new(ip, API_PORT)).collect();
+        pool.set(&servers);
+    }
+
+    /// Checks every server.
+    async fn round(&self, pool: &Pool) {
+        if let LeaseAccess::Balancer(relay_client) = &self.who.keeper {
+            relay_client.refresh(&self.servers()).await;
+        }
+        self.set(pool);
+        let mut looks = JoinSet::new();
+        for at in pool.members() {
+            let one = self.clone();
+            looks.spawn(async move { (at, one.check(at).await) });
+        }
+        while let Some(looked) = looks.join_next().await {
+            if let Ok((at, look)) = looked {
+                pool.take(at, look);
+            }
+        }
+    }
+
+    async fn check(&self, at: SocketAddr) -> CheckResult {
+        let url = format!("http://{}/ready?{BY_MUSTER}", SocketAddr::new(at.ip(), self.page));
+        let page = HttpRequest {
+            url: &url,
+            trust: &Trust::Anyone,
+            credentials: Credentials::Nothing,
+            deadline: CHECK_INTERVAL,
+            most_bytes: 1_024,
+        };
+        let http = &self.who.http;
+        match tokio::join!(http.get(&page), self.takes_requests(at)) {
+            // Machines of version 0.1.0 have no such page.
+            (Ok(answer), _) if answer.status == 503 => CheckResult::Leaves,
+            (_, true) => CheckResult::Ready,
+            (_, false) => CheckResult::Silent,
+        }
+    }
+
+    pub(crate) async fn takes_requests(&self, at: SocketAddr) -> bool {
+        match &self.who.keeper {
+            LeaseAccess::Server(surveyor) => {
+                let api = KubeApi::local(&surveyor.http, K3sRole::Server, &surveyor.paths, at);
+                let Known::Yes(api) = api else { return false };
+                tokio::time::timeout(CHECK_INTERVAL, api.ready()).await == Ok(Known::Yes(true))
+            }
+            // Without a certificate, the only answer to expect from an API is a refusal.
+            LeaseAccess::Balancer(_) => {
+                let url = format!("https://{at}/readyz");
+                let (trust, credentials) = (&Trust::Anyone, Credentials::Nothing);
+                let ask = HttpRequest {
+                    url: &url,
+                    trust,
+                    credentials,
+                    deadline: CHECK_INTERVAL,
+                    most_bytes: 1_024,
+                };
+                self.who.http.get(&ask).await.is_ok_and(|answer| matches!(answer.status, 200 | 401 | 403))
+            }
+        }
+    }
+}

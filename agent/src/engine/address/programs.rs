@@ -1,0 +1,252 @@
+//! Runs HAProxy, and optionally Keepalived, on a balancer, and keeps their files in step with the cluster's
+//! servers.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::task::JoinHandle;
+
+use super::api_proxy::HealthChecker;
+use super::lease_relay::RelayClient;
+use crate::balance::config::{KEPT, Keepalived, haproxy_of_balancer, may_replace};
+use crate::config::{Engine, Settings};
+use crate::edge::net::netif;
+use crate::edge::systemd::Init;
+use crate::edge::task::spawn;
+use crate::edge::{clock, exec, fs};
+use crate::types::{Rule, Why, chain, lock};
+
+/// How often the server list is checked, and after how many checks the programs are checked and failures
+/// retried.
+const CHECK_INTERVAL: (Duration, u32) = (Duration::from_secs(2), 5);
+/// For how many seconds the note is valid that another machine has the address.
+const NOTE_LIFETIME_SECONDS: u64 = 10;
+/// How long a program may take to check its file, and to stop.
+const PROGRAM_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A program whose file Muster keeps.
+#[derive(Clone, Copy)]
+struct Program {
+    name: &'static str,
+    file: &'static str,
+    /// The arguments that validate a file; its path follows.
+    checks: &'static [&'static str],
+}
+
+const HAPROXY: Program = Program { name: "haproxy", file: "/etc/haproxy/haproxy.cfg", checks: &["-c", "-f"] };
+const KEEPALIVED: Program =
+    Program { name: "keepalived", file: "/etc/keepalived/keepalived.conf", checks: &["-t", "-f"] };
+
+/// Stops programs from an earlier run that the settings no longer want. They would keep the API's port or the
+/// address.
+pub(crate) async fn tidy(settings: &Settings, init: &Arc<dyn Init>) {
+    let engine = if settings.balances { settings.engine } else { Engine::Muster };
+    let unwanted = [(KEEPALIVED, engine != Engine::HaproxyKeepalived), (HAPROXY, engine == Engine::Muster)];
+    stop(unwanted.into_iter().filter(|(_, is)| *is).map(|(program, _)| program), init).await;
+}
+
+/// Stops programs whose files are Muster's.
+async fn stop(programs: impl Iterator<Item = Program>, init: &Arc<dyn Init>) {
+    for Program { name, file, .. } in programs {
+        let ours =
+            fs::known_text(Path::new(file)).yes().is_some_and(|text| text.starts_with(KEPT.trim_end()));
+        if !ours {
+            continue;
+        }
+        let state = init.states(&[name]).await.pop().and_then(|state| state.yes().cloned());
+        if state.is_some_and(|state| state.enabled || state.is_up()) {
+            for outcome in [init.disable(name).await, init.stop(name, PROGRAM_TIMEOUT).await] {
+                if let Err(error) = outcome {
+                    tracing::warn!(program = name, "{}", chain(&error));
+                }
+            }
+        }
+    }
+}
+
+/// The file which records that another machine has the floating address.
+fn mark(run_dir: &Path) -> PathBuf {
+    run_dir.join("address-elsewhere")
+}
+
+/// Notes whether another machine has the floating address by its Lease: Keepalived's check then fails here.
+pub(crate) fn yields(run_dir: &Path, other: bool) {
+    let text = if other { clock::since_boot().as_secs().to_string() } else { String::new() };
+    if fs::known_text(&mark(run_dir)).yes() != Some(&text)
+        && let Err(error) = fs::write_volatile(&mark(run_dir), text.as_bytes(), 0o644)
+    {
+        tracing::warn!("{}", chain(&error));
+    }
+}
+
+/// Whether a running agent reports that another machine has the floating address.
+#[must_use]
+pub(crate) fn is_elsewhere(run_dir: &Path) -> bool {
+    let at = fs::known_text(&mark(run_dir)).yes().and_then(|text| text.trim().parse::<u64>().ok());
+    at.is_some_and(|at| clock::since_boot().as_secs().saturating_sub(at) < NOTE_LIFETIME_SECONDS)
+}
+
+/// Maintains the programs' files until it is dropped. The programs keep running.
+pub(crate) struct Programs {
+    why: Arc<Mutex<Option<Why>>>,
+    init: Arc<dyn Init>,
+    task: JoinHandle<()>,
+}
+
+impl Programs {
+    /// `floating` is the address that Keepalived gives to one of the balancers.
+    pub(crate) fn begin(
+        checker: HealthChecker,
+        relay_client: RelayClient,
+        (floating, run_dir): (Option<IpAddr>, &Path),
+        init: &Arc<dyn Init>,
+    ) -> Self {
+        let why = Arc::default();
+        // Read it once, because the path changes when the program is replaced.
+        let muster = std::env::current_exe().unwrap_or_default();
+        // Nothing is known of the others yet.
+        yields(run_dir, true);
+        let keeper =
+            ProgramWorker { init: Arc::clone(init), why: Arc::clone(&why), runs: BTreeMap::new(), muster };
+        let task = spawn(keeper.run(checker, relay_client, floating));
+        Self { why, init: Arc::clone(init), task }
+    }
+
+    /// Why the programs fail, if they do.
+    pub(crate) fn whys(&self) -> Arc<Mutex<Option<Why>>> {
+        Arc::clone(&self.why)
+    }
+
+    /// Stops the programs, too: this machine is no balancer any more.
+    pub(crate) fn end(self) {
+        let init = Arc::clone(&self.init);
+        drop(self);
+        spawn(async move { stop([KEEPALIVED, HAPROXY].into_iter(), &init).await });
+    }
+}
+
+impl Drop for Programs {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+struct ProgramWorker {
+    init: Arc<dyn Init>,
+    why: Arc<Mutex<Option<Why>>>,
+    /// The configuration that each program runs with.
+    runs: BTreeMap<&'static str, String>,
+    muster: PathBuf,
+}
+
+impl ProgramWorker {
+    async fn run(mut self, checker: HealthChecker, relay_client: RelayClient, floating: Option<IpAddr>) {
+        for look in 0_u32.. {
+            relay_client.refresh(&checker.servers()).await;
+            let servers: Vec<IpAddr> = checker.servers().into_iter().collect();
+            if !servers.is_empty() {
+                let own = checker.who.own;
+                let mut texts = vec![(HAPROXY, haproxy_of_balancer(&servers, own, checker.page))];
+                texts
+                    .extend(floating.and_then(|at| {
+                        Some((KEEPALIVED, keepalived(at, own, &relay_client, &self.muster)?))
+                    }));
+                let looks = look % CHECK_INTERVAL.1 == 0;
+                let mut why = lock(&self.why).clone().filter(|_| !looks);
+                if why.is_none() {
+                    for (program, text) in texts {
+                        why = why.or(self.keep(program, &text, looks).await.err());
+                    }
+                }
+                if *lock(&self.why) != why {
+                    if let Some(why) = &why {
+                        tracing::warn!(rule = %why.rule, "{}", why.detail);
+                    }
+                    *lock(&self.why) = why;
+                    checker.who.wake.notify_one();
+                }
+            }
+            tokio::time::sleep(CHECK_INTERVAL.0).await;
+        }
+    }
+
+    /// Makes a program run with this file.
+    async fn keep(&mut self, program: Program, text: &str, looks: bool) -> Result<(), Why> {
+        let same = self.runs.get(program.name).is_some_and(|runs| runs == text);
+        if same && !looks {
+            return Ok(());
+        }
+        let Program { name, file, .. } = program;
+        let failed = |detail: String| {
+            let next =
+                format!("fix what is named; Muster tries again by itself. To see more: journalctl -u {name}");
+            Why::new(Rule::BalancerProgramFailed, detail, next)
+        };
+        self.write(program, text).await?;
+        let state = self.init.states(&[name]).await.pop();
+        let state = state.as_ref().and_then(|state| state.yes());
+        if state.is_none_or(|state| !state.enabled) {
+            self.init.enable(name).await.map_err(|error| failed(chain(&error)))?;
+        }
+        if same && state.is_some_and(|state| state.active == "failed" || state.sub == "auto-restart") {
+            let _ = self.init.start(name).await;
+            return Err(failed(format!("{name} exits as soon as it starts")));
+        }
+        if state.is_none_or(|state| !state.is_up()) {
+            self.init.start(name).await.map_err(|error| failed(chain(&error)))?;
+            tracing::info!(program = name, "started");
+        } else if !same {
+            // The running program may have read the file before the change.
+            self.init.reread(name).await.map_err(|error| failed(chain(&error)))?;
+            tracing::info!(program = name, file, "reads its file again");
+        }
+        self.runs.insert(name, text.to_owned());
+        Ok(())
+    }
+
+    /// Replaces the file after the program has validated the new one.
+    async fn write(&self, program: Program, text: &str) -> Result<(), Why> {
+        let Program { name, file, checks } = program;
+        let failed = |detail: String| {
+            let next = "fix what is named; Muster tries again by itself";
+            Why::new(Rule::BalancerProgramFailed, detail, next)
+        };
+        let path = Path::new(file);
+        let there = fs::read_text(path).map_err(|error| failed(chain(&error)))?.unwrap_or_default();
+        if there == text {
+            return Ok(());
+        }
+        if !may_replace(&there) {
+            let detail =
+                format!("{file} has frontends or addresses that Muster did not write: it is left alone");
+            let next = format!(
+                "move what it serves to another machine and remove the file, or set balancer.engine = \"muster\" and stop {name}"
+            );
+            return Err(Why::new(Rule::BalancerFileKept, detail, next));
+        }
+        let new = format!("{file}.muster");
+        fs::write_atomic(Path::new(&new), text.as_bytes(), 0o644).map_err(|error| {
+            let cause = chain(&error);
+            failed(format!("{name} is not installed, or its directory cannot be written: {cause}"))
+        })?;
+        let args: Vec<&str> = checks.iter().copied().chain([new.as_str()]).collect();
+        if let Err(error) = exec::run(name, &args, PROGRAM_TIMEOUT).await {
+            let _ = fs::remove(Path::new(&new));
+            return Err(failed(chain(&error)));
+        }
+        if !there.is_empty() && !there.starts_with(KEPT.trim_end()) {
+            let before = format!("{file}.before-muster");
+            fs::rename(path, Path::new(&before)).map_err(|error| failed(chain(&error)))?;
+        }
+        fs::rename(Path::new(&new), path).map_err(|error| failed(chain(&error)))
+    }
+}
+
+fn keepalived(floating: IpAddr, own: IpAddr, relay_client: &RelayClient, muster: &Path) -> Option<String> {
+    let others: Vec<IpAddr> = relay_client.balancers().into_iter().filter(|ip| *ip != own).collect();
+    let card = netif::interface_of(own)?;
+    Some(Keepalived { floating, own, card: &card, others: &others, muster: muster.to_str()? }.text())
+}

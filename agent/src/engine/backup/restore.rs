@@ -1,0 +1,231 @@
+//! Restores a backup as a provisional cluster: fetches it, checks it, and hands it to k3s's reset. Like every
+//! provisional cluster, it counts only once a certificate is chosen.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use crate::backup::pack::{self, SNAPSHOT};
+use crate::backup::store::{ClaimResult, Restorer, Store};
+use crate::backup::{Finder, snapshot};
+use crate::decide::K3sWanted;
+use crate::edge::fs;
+use crate::engine::Real;
+use crate::engine::recover::start;
+use crate::engine::{Outcome, requests};
+use crate::founding::OpenRequest;
+use crate::k3s::Paths;
+use crate::k3s::config::place;
+use crate::k3s::config::render::WantedFile;
+use crate::k3s::config::spec::Passwords;
+use crate::k3s::data::reset::{self, ResetFiles, restored};
+use crate::k3s::etcd::bootstrap;
+use crate::k3s::passwords::PasswordHistory;
+use crate::types::{Secret, chain, lock};
+
+/// The files of the reset under this ballot. A recovery has numbers from 1.
+pub(crate) fn restore_files(paths: &Paths, ballot: u64) -> ResetFiles {
+    ResetFiles::new(paths, 0, u32::try_from(ballot).unwrap_or(u32::MAX))
+}
+
+/// The inputs of a restore.
+struct RestoreJob {
+    backup: String,
+    finder: Finder,
+    peers: Vec<SocketAddr>,
+    me: Restorer,
+    heard: BTreeSet<String>,
+    replaces: Option<String>,
+    /// Whether an operator requested it. It then proceeds even if the store cannot rule out a concurrent
+    /// restore.
+    asked: bool,
+    passwords: Passwords,
+    history: PasswordHistory,
+    /// The release of k3s that is here.
+    k3s: String,
+    paths: Paths,
+    files: ResetFiles,
+    rendered: Vec<WantedFile>,
+    encrypts: bool,
+}
+
+impl Real {
+    /// Takes the right to restore in the store, fetches the backup, and has k3s create a cluster from it.
+    pub(crate) fn restore(&mut self, backup: String, ballot: u64) -> Outcome {
+        let Some(finder) = self.backups.finder() else {
+            return Outcome::Refused("a machine with a worker token cannot open backups".to_owned());
+        };
+        let spec = match self.spec(&K3sWanted::Provisional) {
+            Ok(Some(spec)) => spec,
+            Ok(None) => return Outcome::Refused("there is no configuration for a server".to_owned()),
+            Err(error) => return Outcome::Failed(chain(&error)),
+        };
+        if self.reset.runs() {
+            return Outcome::AlreadySo;
+        }
+        let request = requests::read::<OpenRequest>(&self.settings.run_dir).unwrap_or_default();
+        let heard = lock(&self.ledger).record().heard.iter().map(|id| id.as_str().to_owned()).collect();
+        let view = self.view.borrow().clone();
+        let has = |peer: &&crate::gossip::Peer| {
+            peer.live && peer.claim.backup.as_ref().is_some_and(|said| said.newest == backup)
+        };
+        let files = restore_files(&self.k3s.paths, ballot);
+        let job = RestoreJob {
+            peers: view
+                .peers
+                .values()
+                .filter(has)
+                .map(|peer| SocketAddr::new(peer.claim.address, self.settings.gossip_port))
+                .collect(),
+            me: self.restorer(),
+            heard,
+            asked: request.is_some() || view.live().any(|claim| claim.door.opened),
+            replaces: request.and_then(|request| request.replaces),
+            passwords: self.k3s.passwords.clone(),
+            history: self.k3s.history.clone(),
+            k3s: self.k3s.version(),
+            rendered: reset::files(
+                &spec,
+                &self.k3s.paths,
+                &files,
+                Some(&restored(&self.k3s.paths, &backup)),
+                self.k3s.init.kind(),
+            ),
+            encrypts: spec.encrypts(),
+            paths: self.k3s.paths.clone(),
+            backup,
+            finder,
+            files,
+        };
+        let init = Arc::clone(&self.k3s.init);
+        self.reset.begin(&self.wake, async move {
+            let log = job.files.log.clone();
+            job.prepare().await?;
+            start(init.as_ref(), &log).await.map_err(stopped)
+        });
+        Outcome::Begun
+    }
+
+    /// This machine as a nominee.
+    fn restorer(&self) -> Restorer {
+        let ballot = lock(&self.ledger).record().ballot_counter;
+        Restorer {
+            node: self.node.id.as_str().to_owned(),
+            name: self.node.name.clone(),
+            ballot,
+            sealed: false,
+        }
+    }
+
+    /// Makes the right to restore final, once the cluster serves here and before anybody votes for it.
+    pub(crate) async fn seal(&mut self, backup: &str) -> Outcome {
+        let store = self.backups.finder().and_then(|finder| finder.store);
+        let done = match store {
+            Some(store) => seal(&store, backup, &self.restorer()).await,
+            None => Ok(()),
+        };
+        self.reset.restorer = done.as_ref().err().and_then(|(_, other)| other.clone());
+        match done {
+            Ok(()) => {
+                self.reset.sealed = Some(backup.to_owned());
+                self.wake.notify_one();
+                Outcome::Done
+            }
+            Err((cause, _)) => Outcome::Failed(cause),
+        }
+    }
+}
+
+/// Why this machine does not restore, and which machine does, if any.
+pub(crate) type Stopped = (String, Option<String>);
+
+pub(crate) fn stopped(cause: impl std::fmt::Display) -> Stopped {
+    (cause.to_string(), None)
+}
+
+async fn seal(store: &Store, backup: &str, me: &Restorer) -> Result<(), Stopped> {
+    let all = store.list().await.map_err(stopped)?;
+    let Some(stored) = all.iter().find(|one| one.id == backup) else { return Ok(()) };
+    match store.seal(&stored.cluster, me).await.map_err(stopped)? {
+        ClaimResult::Ours | ClaimResult::Untold => Ok(()),
+        ClaimResult::By(other) => Err(taken_by(&other)),
+    }
+}
+
+fn taken_by(other: &Restorer) -> Stopped {
+    (format!("{} restores this cluster, or has done so", other.name), Some(other.name.clone()))
+}
+
+impl RestoreJob {
+    async fn prepare(self) -> Result<(), Stopped> {
+        if let Some(store) = self.finder.store.clone() {
+            self.take_right(&store).await?;
+        }
+        let scratch = self.finder.backup_dir.scratch_dir().map_err(stopped)?;
+        let file = self.finder.find(&self.backup, &self.peers, scratch.path()).await.map_err(stopped)?;
+        let laid = tokio::task::spawn_blocking(move || self.lay_out(&scratch, &file)).await;
+        laid.map_err(stopped)?.map_err(stopped)
+    }
+
+    /// Keeps two halves of a partitioned network from both restoring the cluster.
+    async fn take_right(&self, store: &Store) -> Result<(), Stopped> {
+        let all = store.list().await.map_err(stopped)?;
+        // No other machine can restore a backup that exists only here.
+        let Some(stored) = all.iter().find(|one| one.id == self.backup) else { return Ok(()) };
+        let claimed = store.claim(&stored.cluster, &self.me, &self.heard, self.replaces.as_deref()).await;
+        match claimed.map_err(stopped)? {
+            ClaimResult::Ours => Ok(()),
+            ClaimResult::Untold if self.asked => {
+                store.claim_for_operator(&stored.cluster, &self.me).await.map_err(stopped)
+            }
+            ClaimResult::Untold => Err(stopped(
+                "this store cannot tell whether another machine does the same. Run muster recover --from \
+                 latest instead",
+            )),
+            ClaimResult::By(other) => Err(taken_by(&other)),
+        }
+    }
+
+    /// Puts the snapshot and k3s's files in place, after removing what an earlier attempt left.
+    fn lay_out(self, scratch: &tempfile::TempDir, file: &std::path::Path) -> Result<(), String> {
+        let said = |error: &dyn std::fmt::Display| error.to_string();
+        let room = scratch.path().join("open");
+        fs::create_directory(&room, 0o700).map_err(|error| said(&error))?;
+        let (about, manifest) =
+            pack::open(file, &self.finder.key, Some(&room)).map_err(|error| said(&error))?;
+        if about.id != self.backup {
+            return Err(format!("the file of backup {} holds {}", self.backup, about.id));
+        }
+        if !manifest.has_cluster() {
+            return Err(format!(
+                "backup {} is of a cluster in an external database, and holds files alone",
+                about.id
+            ));
+        }
+        if !manifest.opens_with(&self.history) {
+            return Err(format!(
+                "backup {} needs the k3s token that it was made with, and this machine has another",
+                about.id
+            ));
+        }
+        crate::k3s::step::restores(&about.k3s, &self.k3s)?;
+        // The machines in the backup are gone.
+        let target = restored(&self.paths, &self.backup);
+        let rekey = |entries| bootstrap::for_restore(entries, &[&self.passwords], &self.history);
+        snapshot::prepare(&room.join(SNAPSHOT), &target, &snapshot::is_of_a_machine, &rekey)
+            .map_err(|error| said(&error))?;
+        let server = self.paths.data_dir.join("server");
+        fs::remove_tree(&server).map_err(|error| said(&error))?;
+        fs::remove(&self.files.log).map_err(|error| said(&error))?;
+        fs::create_directory(&server, 0o700).map_err(|error| said(&error))?;
+        if self.encrypts {
+            crate::k3s::secrets::key_file::before_restore(&self.paths, &target)
+                .map_err(|error| said(&error))?;
+        }
+        // k3s takes no token from its configuration for a reset on an empty machine.
+        let token = Secret::new(format!("{}\n", self.passwords.server.expose()));
+        let token = WantedFile { path: server.join("token"), content: token, mode: 0o600 };
+        place::put(&[token]).map_err(|error| said(&error))?;
+        place::put(&self.rendered).map(drop).map_err(|error| said(&error))
+    }
+}

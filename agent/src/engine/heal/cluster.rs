@@ -1,0 +1,250 @@
+//! Changes Nodes and members of etcd, and answers the guards' questions about them just before.
+
+use std::collections::BTreeSet;
+
+use serde_json::json;
+
+use super::survey::{Surveyor, node_seen};
+use crate::decide::Observed;
+use crate::decide::guard::{GuardFacts, Question, Quorum};
+use crate::decide::heal::{NodeSeen, Reach, Remedy};
+use crate::edge::clock;
+use crate::engine::Real;
+use crate::engine::{ClusterOps, DrainFor, EtcdMember, NodeChange, Outcome, carry_out};
+use crate::gossip::Role;
+use crate::k3s::K3sRole;
+use crate::k3s::config::own;
+use crate::k3s::etcd::EtcdApi;
+use crate::k3s::kube::taints;
+use crate::ledger::Data;
+use crate::types::labels::{IDENTITY, ORDER};
+use crate::types::{Known, MemberSeen, Why, chain, lock};
+
+impl Real {
+    pub(crate) async fn answers(&mut self, questions: &[Question], seen: &Observed) -> GuardFacts {
+        let mut facts = GuardFacts::new(seen);
+        for question in questions {
+            match question {
+                Question::Quorum => facts.quorum = self.quorum_now().await,
+                Question::Reach(address) => {
+                    facts.reach = Known::Yes(self.surveyor().reach(*address).await);
+                }
+                Question::Node(name) => facts.node = self.node_now(name).await,
+                Question::ServerDown => facts.server_down = self.k3s.server_is_down().await,
+            }
+        }
+        // After the questions, which may have taken seconds: the Lease may have run out meanwhile.
+        facts.heals = seen.heal.is_still_mine(&self.survey.lease(), clock::since_boot());
+        facts
+    }
+
+    /// Reads the members again. Only a healthy local etcd proves a quorum at this moment. Members that count
+    /// as live must answer now, too, because a newly started agent knows them only at second hand.
+    async fn quorum_now(&self) -> Known<Quorum> {
+        let facts = self.k3s.probe_now().await;
+        let live = match &facts.live {
+            Known::Yes(live) => live,
+            Known::Absent => return Known::Absent,
+            Known::Unknown(unread) => return Known::Unknown(unread.clone()),
+        };
+        if live.etcd_healthy != Known::Yes(true) {
+            return Known::unknown("the members of etcd", "this server's own etcd has no quorum now");
+        }
+        let members: Vec<MemberSeen> = match &live.members {
+            Known::Yes(members) => members.iter().map(crate::engine::k3s::member).collect(),
+            Known::Absent => return Known::Absent,
+            Known::Unknown(unread) => return Known::Unknown(unread.clone()),
+        };
+        let own = (facts.voter() == Known::Yes(true)).then(|| self.node.name.clone());
+        let view = self.view.borrow().clone();
+        let said: BTreeSet<&str> =
+            view.live().filter(|claim| claim.votes()).map(|claim| claim.name.as_str()).collect();
+        let ask = members
+            .iter()
+            .filter(|member| said.contains(member.node.as_str()))
+            .filter_map(|member| member.address)
+            .collect();
+        let reach = self.surveyor().reach_all(&ask).await;
+        let answers =
+            |member: &&MemberSeen| member.address.is_some_and(|at| reach.get(&at) == Some(&Reach::Answers));
+        let alive = members.iter().filter(answers).map(|member| member.node.clone()).chain(own).collect();
+        Known::Yes(Quorum { members, alive })
+    }
+
+    async fn node_now(&self, name: &str) -> Known<NodeSeen> {
+        match self.surveyor().kube() {
+            Known::Yes(api) => api.node(name).await.map(|node| NodeSeen {
+                // Its own etcd member makes it a server, too, where k3s has not labelled it yet.
+                server: node.etcd_name.is_some() || node.is_server(),
+                ..node_seen(&node)
+            }),
+            // Without a certificate nothing was asked: that is not "no Node".
+            Known::Absent => Known::unknown("the Node", "this server has no admin certificate yet"),
+            Known::Unknown(unread) => Known::Unknown(unread),
+        }
+    }
+
+    /// This machine's Kubernetes client. A server uses its admin certificate. An agent uses its kubelet's,
+    /// which may cordon its own Node and evict its own pods.
+    pub(crate) fn speaker(&self) -> Surveyor {
+        let agent = matches!(lock(&self.ledger).record().data, Data::Member { role: Role::Agent, .. });
+        let role = if agent { K3sRole::Agent } else { K3sRole::Server };
+        Surveyor { role, ..self.surveyor() }
+    }
+
+    pub(crate) async fn heal(&mut self, remedy: Remedy, why: &Why) -> Outcome {
+        let outcome = carry_out(self, &remedy).await;
+        if matches!(outcome, Outcome::Done) {
+            self.survey.note_remedy();
+        }
+        tracing::warn!(rule = %why.rule, ?outcome, "{}", why.detail);
+        outcome
+    }
+
+    /// Writes this machine's identity on its Node, so that a replacement of the same name is recognised.
+    pub(crate) async fn mark(&mut self) -> Outcome {
+        // Only a member has a Node that its own k3s registered.
+        if !lock(&self.ledger).record().is_member_server() {
+            return Outcome::Refused("this node is not a server".to_owned());
+        }
+        let (k3s, _) = own::with_users_keys(&self.settings.k3s, &self.k3s.paths);
+        // One write for both: the identity shows that the taints are done, too.
+        let fields = |node: &serde_json::Value| {
+            let mut patch = taints::for_a_server(node, &k3s);
+            patch["metadata"]["annotations"] = json!({ IDENTITY: self.node.id.as_str() });
+            patch
+        };
+        let outcome = match self.surveyor().kube() {
+            Known::Yes(api) => match api.node(&self.node.name).await {
+                Known::Yes(node) => match api.edit_node(&node.name, &node.uid, fields).await {
+                    Ok(()) => Outcome::Done,
+                    Err(error) => Outcome::Failed(chain(&error)),
+                },
+                Known::Absent => Outcome::Failed("this server has no Node yet".to_owned()),
+                Known::Unknown(unread) => Outcome::Failed(unread.to_string()),
+            },
+            Known::Absent => return Outcome::Failed("this server has no admin certificate yet".to_owned()),
+            Known::Unknown(unread) => return Outcome::Failed(unread.to_string()),
+        };
+        self.k3s.forget();
+        outcome
+    }
+
+    pub(crate) async fn remove_node(&mut self, name: &str, by: &str, seen_dead: bool) -> Outcome {
+        let (what, result) = match self.surveyor().kube() {
+            Known::Yes(api) => match api.node(name).await {
+                Known::Yes(node) if !seen_dead && !node_seen(&node).is_left_behind() => {
+                    return Outcome::Refused(format!("the kubelet of node {name} answers"));
+                }
+                Known::Yes(node) => ("node", api.delete_node(name, &node.uid).await),
+                Known::Absent => match api.node_password(name).await {
+                    Known::Yes(uid) => ("node password", api.delete_node_password(name, &uid).await),
+                    Known::Absent => return Outcome::AlreadySo,
+                    Known::Unknown(unread) => return Outcome::Failed(unread.to_string()),
+                },
+                Known::Unknown(unread) => return Outcome::Failed(unread.to_string()),
+            },
+            Known::Absent => return Outcome::Failed("this server has no admin certificate yet".to_owned()),
+            Known::Unknown(unread) => return Outcome::Failed(unread.to_string()),
+        };
+        match result {
+            Ok(true) => {
+                tracing::warn!(
+                    node = name,
+                    new_identity = by,
+                    "{what} removed: a new machine of this name asks to join"
+                );
+                self.k3s.forget();
+                Outcome::Done
+            }
+            Ok(false) => Outcome::AlreadySo,
+            Err(error) => Outcome::Failed(chain(&error)),
+        }
+    }
+}
+
+impl ClusterOps for Real {
+    async fn node(&mut self, name: &str) -> Known<NodeSeen> {
+        match self.speaker().kube() {
+            Known::Yes(api) => api.node(name).await.map(|node| node_seen(&node)),
+            Known::Absent => Known::unknown(format!("node {name}"), UNCERTIFIED),
+            Known::Unknown(unread) => Known::Unknown(unread),
+        }
+    }
+
+    async fn members(&mut self) -> Known<Vec<EtcdMember>> {
+        let one = |member: &crate::k3s::facts::ListedMember| EtcdMember {
+            id: member.id,
+            seen: crate::engine::k3s::member(member),
+        };
+        let members = self.k3s.probe_now().await.live.and_then(|live| live.members);
+        members.map(|members| members.iter().map(one).collect())
+    }
+
+    async fn remove(&mut self, member: &EtcdMember) -> Outcome {
+        let removed = match EtcdApi::local(&self.http, &self.k3s.paths) {
+            Known::Yes(etcd) => etcd.remove_member(member.id).await,
+            Known::Absent => Err("this server has no certificates for etcd".to_owned()),
+            Known::Unknown(unread) => Err(unread.to_string()),
+        };
+        self.k3s.forget();
+        done(removed)
+    }
+
+    async fn delete_node(&mut self, node: &NodeSeen) -> Outcome {
+        // This server's etcd ends with its Node: clients go elsewhere first. The next turn asks the guard again.
+        if node.name == self.node.name && !self.ready.may_stop() {
+            return Outcome::Begun;
+        }
+        let result = match self.speaker().kube() {
+            Known::Yes(api) => api.delete_node(&node.name, &node.uid).await.map_err(|error| chain(&error)),
+            Known::Absent => Err(UNCERTIFIED.to_owned()),
+            Known::Unknown(unread) => Err(unread.to_string()),
+        };
+        self.k3s.forget();
+        done(result)
+    }
+
+    async fn change_node(&mut self, node: &NodeSeen, change: NodeChange<'_>) -> Outcome {
+        match change {
+            NodeChange::Settle => self.survey.forget_drain(&node.name),
+            NodeChange::Labels(_) => self.survey.forget_labels(),
+            NodeChange::Order(_) | NodeChange::Gone(_) => {}
+        }
+        let speaker = self.speaker();
+        let api = match speaker.kube() {
+            Known::Yes(api) => api,
+            Known::Absent => return Outcome::Failed(UNCERTIFIED.to_owned()),
+            Known::Unknown(unread) => return Outcome::Failed(unread.to_string()),
+        };
+        let (name, uid) = (&node.name, &node.uid);
+        let label = |labels| api.merge_node(name, json!({ "metadata": { "labels": labels } }), Some(uid));
+        let result = match change {
+            NodeChange::Gone(gone) => api.tell_gone(name, uid, gone).await,
+            NodeChange::Order(order) => label(json!({ ORDER: order.word() })).await,
+            NodeChange::Labels(labels) => label(json!(labels)).await,
+            NodeChange::Settle => api.uncordon(name, uid).await,
+        };
+        result.map_or_else(|error| Outcome::Failed(chain(&error)), |()| Outcome::Done)
+    }
+
+    async fn drain(&mut self, node: &NodeSeen, purpose: DrainFor) -> Outcome {
+        let leaves = purpose == DrainFor::Change && node.name == self.node.name;
+        let begun = self.survey.drain(self.speaker(), node, purpose, leaves, self.settings.healing.drain);
+        if begun { Outcome::Begun } else { Outcome::Refused("another machine is being drained".to_owned()) }
+    }
+
+    fn is_drained(&self, name: &str) -> bool {
+        self.survey.is_drained(name)
+    }
+}
+
+const UNCERTIFIED: &str = "this machine has no certificate for Kubernetes yet";
+
+fn done(result: Result<bool, String>) -> Outcome {
+    match result {
+        Ok(true) => Outcome::Done,
+        Ok(false) => Outcome::AlreadySo,
+        Err(error) => Outcome::Failed(error),
+    }
+}

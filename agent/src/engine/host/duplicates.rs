@@ -1,0 +1,158 @@
+//! Detects live machines that have the same identity hashes as this one.
+
+use std::net::IpAddr;
+use std::path::Path;
+
+use crate::config::Settings;
+use crate::edge::fs;
+use crate::engine::start::fingerprint;
+use crate::gossip::{Peer, PeerView};
+use crate::host::{Tree, container};
+use crate::identity::hashes::UniqueFact;
+use crate::identity::{Fingerprint, IdentityHashKey, IdentityHashes};
+use crate::types::{Rule, Why};
+
+/// This machine's identity hashes, and the duplicates that were already reported.
+pub(crate) struct Duplicates {
+    pub(crate) hashes: IdentityHashes,
+    said: Vec<Why>,
+}
+
+impl Duplicates {
+    pub(crate) fn new(settings: &Settings, interface: &str) -> Self {
+        Self { hashes: hashes(settings, interface), said: Vec::new() }
+    }
+
+    /// The current duplicates. Each is logged once.
+    pub(crate) fn detect(&mut self, address: IpAddr, view: &PeerView) -> Vec<Why> {
+        let shared = duplicates(&self.hashes, address, view);
+        for why in shared.iter().filter(|why| !self.said.contains(why)) {
+            tracing::warn!(rule = %why.rule, "{}: {}", why.detail, why.next);
+        }
+        self.said.clone_from(&shared);
+        shared
+    }
+}
+
+/// This machine's identity hashes. Their key comes from the cluster token, so a worker token gives none. A
+/// container sees its host's UUID, which it rightly shares with other containers.
+fn hashes(settings: &Settings, interface: &str) -> IdentityHashes {
+    let Some(token) = settings.token.cluster() else { return IdentityHashes::default() };
+    let seen = fingerprint();
+    let product_uuid = seen.product_uuid.filter(|_| container(&Tree::new(Path::new("/"))).is_absent());
+    let mac = fs::known_text(&Path::new("/sys/class/net").join(interface).join("address"));
+    let key = IdentityHashKey::derive(&settings.cluster, token);
+    IdentityHashes::of(&key, &Fingerprint { product_uuid, ..seen }, mac.yes().map(String::as_str))
+}
+
+/// One reason for each thing that is shared. A node at this node's own address may be this machine before it
+/// was reimaged: [`same_address`] judges it.
+fn duplicates(own: &IdentityHashes, address: IpAddr, view: &PeerView) -> Vec<Why> {
+    let others = view.peers.values().filter(|peer| peer.live && peer.claim.address != address);
+    let shared = own.shared(others.map(|peer| (peer.claim.name.as_str(), &peer.claim.identity_hashes)));
+    let reason = |(what, names): (UniqueFact, Vec<&str>)| {
+        let with = names.join(", ");
+        match what {
+            UniqueFact::MachineId => Why::new(
+                Rule::MachineIdShared,
+                format!(
+                    "this machine has the same machine-id as {with}: one was copied from the other, or both from one image"
+                ),
+                "empty it in the image: new machines then differ. Leave it on a machine that is in a cluster: with another one it loses its place there",
+            ),
+            UniqueFact::ProductUuid => Why::new(
+                Rule::ProductUuidShared,
+                format!("this machine has the same hardware UUID as {with}"),
+                "give the copied virtual machine a UUID of its own. While the machine-ids differ, nothing \
+                 else is needed",
+            ),
+            UniqueFact::HardwareAddress => Why::new(
+                Rule::HardwareAddressShared,
+                format!("this machine has the same hardware address as {with}"),
+                "give each machine one of its own: otherwise they lose packets in a common network",
+            ),
+        }
+    };
+    shared.into_iter().map(reason).chain(same_address(own, address, view)).collect()
+}
+
+/// Another live machine that claims this node's address: behind a NAT every virtual machine may have the same
+/// one. A peer with this machine's UUID or hardware address is this machine before it was reimaged.
+fn same_address(own: &IdentityHashes, address: IpAddr, view: &PeerView) -> Option<Why> {
+    let before = |hashes: &IdentityHashes| {
+        let equal = |one: Option<u64>, other: Option<u64>| one.is_some() && one == other;
+        match (own.uuid, hashes.uuid) {
+            (Some(_), Some(_)) => own.uuid == hashes.uuid,
+            _ => equal(own.mac, hashes.mac),
+        }
+    };
+    let claims =
+        |peer: &&Peer| peer.live && peer.claim.address == address && !before(&peer.claim.identity_hashes);
+    let names: Vec<&str> = view.peers.values().filter(claims).map(|peer| peer.claim.name.as_str()).collect();
+    let (first, others) = names.split_first()?;
+    let more = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
+    Some(Why::new(
+        Rule::AddressShared,
+        format!(
+            "{first}{more} and this machine have the same address, {address}: only one of them can be \
+             reached there"
+        ),
+        "on every machine, set interface to the card by which they reach each other: interface = \"eth1\"",
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::gossip::testing;
+
+    #[test]
+    fn live_nodes_with_equal_hashes_are_named_on_both_sides_and_a_former_self_is_not() {
+        let hashes = |id, mac| IdentityHashes { id: Some(id), uuid: None, mac: Some(mac) };
+        let (here, there): (IpAddr, IpAddr) = ([10, 0, 0, 1].into(), [10, 0, 0, 2].into());
+        let view = |own: IdentityHashes, address: IpAddr, live: bool| {
+            let mut view = PeerView::default();
+            let mut peer = testing::peer(7, address, live);
+            peer.claim_mut().identity_hashes = own;
+            peer.claim_mut().name = "node2".into();
+            view.peers.insert(peer.claim.owner.clone(), peer);
+            view
+        };
+        let rules = |own: &IdentityHashes, at: IpAddr, view: &PeerView| -> Vec<String> {
+            duplicates(own, at, view).into_iter().map(|why| why.rule.into_owned()).collect()
+        };
+        let (a, b) = (hashes(1, 2), hashes(1, 3));
+        assert_eq!(rules(&a, here, &view(b, there, true)), ["machine-id-shared"]);
+        assert_eq!(rules(&b, there, &view(a, here, true)), ["machine-id-shared"]);
+        assert_eq!(rules(&a, here, &view(a, there, true)), ["machine-id-shared", "hardware-address-shared"]);
+        assert!(rules(&a, here, &view(a, there, false)).is_empty(), "it is silent");
+        assert!(rules(&a, here, &view(a, here, true)).is_empty(), "it is what this machine was");
+        assert!(
+            rules(&a, here, &view(IdentityHashes::default(), there, true)).is_empty(),
+            "an older version"
+        );
+        let said = duplicates(&a, here, &view(b, there, true));
+        assert!(said[0].detail.starts_with("this machine has the same machine-id as node2"), "{said:?}");
+    }
+
+    #[test]
+    fn two_machines_that_claim_one_address_are_named_on_both_and_a_former_self_is_not() {
+        let nat: IpAddr = [10, 0, 2, 15].into();
+        let hashes = |uuid, mac| IdentityHashes { id: None, uuid, mac: Some(mac) };
+        let rules = |own: IdentityHashes, other: IdentityHashes, live: bool| -> Vec<String> {
+            let mut view = PeerView::default();
+            let mut peer = testing::peer(7, nat, live);
+            peer.claim_mut().identity_hashes = other;
+            view.peers.insert(peer.claim.owner.clone(), peer);
+            duplicates(&own, nat, &view).into_iter().map(|why| why.rule.into_owned()).collect()
+        };
+        // Vagrant gives the first card of every machine the hardware address of the box.
+        let (one, other) = (hashes(Some(1), 5), hashes(Some(2), 5));
+        assert_eq!(rules(one, other, true), ["address-shared"]);
+        assert_eq!(rules(other, one, true), ["address-shared"]);
+        assert_eq!(rules(hashes(None, 5), hashes(None, 6), true), ["address-shared"]);
+        assert!(rules(one, other, false).is_empty(), "it is silent: the address was given to this machine");
+        assert!(rules(one, hashes(Some(1), 9), true).is_empty(), "this machine, with a new card");
+        assert!(rules(hashes(None, 5), hashes(None, 5), true).is_empty(), "this machine, imaged again");
+    }
+}

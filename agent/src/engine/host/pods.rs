@@ -1,0 +1,104 @@
+//! Which interface pod traffic uses, as flannel reports it on the Node.
+//!
+//! k3s by itself takes the interface of the default route, and Muster 0.1.0 left it at that. New clusters use
+//! the interface of the node's address. Machines of both kinds in one cluster would not reach each other's
+//! pods: a cluster that began the old way stays that way, its new machines included, until a person changes
+//! all of them.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use crate::config::K3sSettings;
+use crate::gossip::{Claim, Role};
+use crate::k3s::kube::FLANNEL_ADDRESSES;
+use crate::types::{Rule, Why};
+
+/// The interface to configure in k3s. `own` is that of the node's address. `before` says whether the existing
+/// configuration names one; without a configuration, the cluster's claims decide.
+pub(crate) fn told<'a>(
+    own: Option<String>,
+    before: Option<bool>,
+    mut cluster: impl Iterator<Item = &'a Claim>,
+) -> Option<String> {
+    // Agents of version 0.1.0 report neither their k3s release nor this.
+    let left_to_k3s = |claim: &Claim| claim.pods_by_route || claim.k3s_version.is_none();
+    let in_cluster = |claim: &Claim| matches!(claim.role, Role::Server | Role::Agent);
+    let named = before.unwrap_or_else(|| !cluster.any(|claim| in_cluster(claim) && left_to_k3s(claim)));
+    own.filter(|_| named)
+}
+
+/// What to do about packets that leave by another interface than that of the node's address. `interface` tells which one has an address.
+pub(crate) fn elsewhere(
+    annotations: &BTreeMap<String, String>,
+    address: IpAddr,
+    settings: &K3sSettings,
+    interface: impl Fn(IpAddr) -> Option<String>,
+) -> Option<Why> {
+    let own_choice = ["flannel-iface", "flannel-external-ip"];
+    let tables = [&settings.server_config, &settings.agent_config];
+    if tables.iter().any(|table| own_choice.iter().any(|key| table.contains_key(*key))) {
+        return None;
+    }
+    let mut said = FLANNEL_ADDRESSES.iter().filter_map(|key| annotations.get(*key)?.parse::<IpAddr>().ok());
+    let used = said.find(|used| used.is_ipv4() == address.is_ipv4() && *used != address)?;
+    let (by, wanted) = (interface(used)?, interface(address)?);
+    (by != wanted).then(|| {
+        let detail = format!(
+            "pods' packets to other machines leave by {by} ({used}), and this node's address is on {wanted} ({address}). The cluster was created that way by version 0.1.0, and its new machines do the same"
+        );
+        let next = "to change it, name the interface as flannel-iface in k3s.server-config and k3s.agent-config on every machine and restart \
+                    k3s on all: pods on changed and unchanged machines do not reach each other";
+        Why::new(Rule::PodsByOtherInterface, detail, next)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::gossip::testing::{claim, signer};
+    use crate::k3s::testing::settings;
+
+    #[test]
+    fn a_cluster_that_began_the_old_way_goes_on_so() {
+        let eth1 = || Some("eth1".to_owned());
+        let today = Claim {
+            role: Role::Server,
+            k3s_version: Some("v1.36.3+k3s1".into()),
+            ..claim(signer(1).node_id(), 1, 1)
+        };
+        let upgraded = Claim { pods_by_route: true, ..today.clone() };
+        let released = Claim { k3s_version: None, ..today.clone() };
+        let undecided = Claim { role: Role::Undecided, ..released.clone() };
+        let told = |before, cluster: &[&Claim]| told(eth1(), before, cluster.iter().copied());
+        assert_eq!(told(None, &[]), eth1(), "a founder");
+        assert_eq!(told(None, &[&today, &undecided]), eth1(), "a newcomer to a cluster of today");
+        for old in [&upgraded, &released] {
+            assert_eq!(told(None, &[&today, old]), None, "a newcomer to an older cluster");
+            assert_eq!(told(Some(true), &[old]), eth1(), "what stands in its own configuration stays");
+        }
+        assert_eq!(told(Some(false), &[&today]), None, "a member from before the upgrade");
+    }
+
+    #[test]
+    fn a_k3s_from_before_the_upgrade_is_named_where_a_machine_has_two_networks() {
+        let address: IpAddr = [10, 77, 0, 1].into();
+        let interface = |ip: IpAddr| match ip.to_string().as_str() {
+            "10.77.0.1" | "10.77.0.9" => Some("eth1".to_owned()),
+            "198.51.100.7" => Some("eth0".to_owned()),
+            _ => None,
+        };
+        let said = |used: Option<&str>, settings: &K3sSettings| {
+            let annotations = used.map(|used| (FLANNEL_ADDRESSES[0].to_owned(), used.to_owned()));
+            let annotations = annotations.into_iter().collect();
+            elsewhere(&annotations, address, settings, interface).map(|why| why.detail.into_owned())
+        };
+        let detail = said(Some("198.51.100.7"), &settings()).expect("a reason");
+        assert!(detail.contains("eth0 (198.51.100.7)") && detail.contains("eth1 (10.77.0.1)"), "{detail}");
+        for fine in [None, Some("10.77.0.1"), Some("10.77.0.9"), Some("203.0.113.1"), Some("nonsense")] {
+            assert_eq!(said(fine, &settings()), None, "{fine:?}");
+        }
+        let mut own = settings();
+        own.server_config.insert("flannel-iface".into(), "eth0".into());
+        assert_eq!(said(Some("198.51.100.7"), &own), None, "an operator's choice");
+    }
+}

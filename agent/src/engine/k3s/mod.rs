@@ -1,0 +1,358 @@
+//! The local k3s: its last observed state, its wanted release, and its services.
+
+mod orders;
+mod passwords;
+mod permanent;
+mod seen;
+pub(super) mod supervisors;
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Notify;
+
+use super::host::pods;
+use super::upgrade::fetch::Fetch;
+use super::upgrade::images::Images;
+use crate::config::{K3sSettings, Settings};
+use crate::decide::heal::{KeysSeen, RENEW_BEFORE, ReleaseSeen};
+use crate::decide::release::{OwnRelease, choose, requested};
+use crate::edge::http::Http;
+use crate::edge::net::netif;
+use crate::edge::systemd::Init;
+use crate::edge::{clock, fs};
+use crate::engine::Outcome;
+use crate::gossip::PeerView;
+use crate::host::CertificateSeen;
+use crate::k3s::balancer::listed;
+use crate::k3s::config::permanent::Permanent;
+use crate::k3s::config::spec::Passwords;
+use crate::k3s::config::started::Started;
+use crate::k3s::config::{own, unsettled};
+use crate::k3s::data::data_mounts;
+use crate::k3s::data::discard::Discarder;
+use crate::k3s::facts::{K3sFacts, MissingMount};
+use crate::k3s::passwords::PasswordHistory;
+use crate::k3s::probe::Probe;
+use crate::k3s::release::fetch::RunBinary;
+use crate::k3s::secrets::{encryption, key_file};
+use crate::k3s::service::foreign_service;
+use crate::k3s::service::last_run::{LastRun, Reading, log_identity};
+use crate::k3s::step::Release;
+use crate::k3s::{K3sRole, Paths};
+use crate::ledger::{Data, Record};
+use crate::types::{Known, Rule, Why};
+
+pub(super) use seen::member;
+
+/// How often k3s's certificates are read.
+const CERTIFICATE_INTERVAL: Duration = Duration::from_secs(3_600);
+/// The interval while a certificate is about to expire. After a restart, k3s takes a while to write all the
+/// new ones.
+const EXPIRING_CERTIFICATE_INTERVAL: Duration = Duration::from_secs(15);
+/// A wall clock before this moment, in 2024, was never set.
+const EARLIEST_VALID_TIME: i64 = 1_704_067_200;
+
+pub(super) struct K3s {
+    pub(super) paths: Paths,
+    /// The passwords for the next configuration.
+    pub(super) passwords: Passwords,
+    pub(super) history: PasswordHistory,
+    stored_passwords: passwords::StoredPasswords,
+    pub(super) init: Arc<dyn Init>,
+    settings: K3sSettings,
+    probe: Probe,
+    fetch: Fetch,
+    pub(super) images: Images,
+    /// The result of the last probe, and when it finished.
+    facts: Option<(Duration, K3sFacts)>,
+    certificates: Option<(Duration, Known<Vec<CertificateSeen>>)>,
+    /// Whether pods' packets leave by the interface of the default route.
+    pub(super) pods_by_route: bool,
+    /// When its start was ordered.
+    ordered: Option<Duration>,
+    /// When Muster restarted it last.
+    pub(super) restarted: Option<Duration>,
+    /// The running release and the staged one.
+    pub(super) running: ReleaseSeen,
+    /// The settings that were changed since it was started.
+    pub(super) changed: Vec<String>,
+    pub(super) keys: KeysSeen,
+    /// The last step towards a new key: when it was asked for, and what came of it.
+    key_step: Option<(Duration, Outcome)>,
+    /// What k3s would start with now, and since when.
+    pub(super) on_disk: (Option<Started>, Duration),
+    /// The binary of the last probe and its release, until that is saved.
+    probed_binary: Option<(Started, String)>,
+    pub(super) last_run: LastRun,
+    missing_mount: Option<MissingMount>,
+    /// Whether k3s was Ready at the last probe, and its mounts were not recorded since.
+    mounts_unrecorded: bool,
+    aside: Discarder,
+    permanent: Option<Permanent>,
+    /// Whether `permanent` is newer than its file.
+    unsaved: bool,
+}
+
+impl K3s {
+    pub(super) fn new(
+        settings: &Settings,
+        node: &str,
+        init: Arc<dyn Init>,
+        http: &Arc<Http>,
+        wake: &Arc<Notify>,
+    ) -> Self {
+        let program = std::env::current_exe().ok();
+        let paths =
+            Paths::new(&settings.k3s.data_dir, &settings.state_dir).with_muster_run_from(program.as_deref());
+        let passwords = Passwords::of(settings);
+        let password = Some(passwords.server.clone());
+        let (services, version) = (Arc::clone(&init), Arc::new(RunBinary));
+        let probe = Probe::new(paths.clone(), node.to_owned(), password, services, version, Arc::clone(http));
+        Self {
+            paths,
+            passwords,
+            history: PasswordHistory::of(settings),
+            stored_passwords: Default::default(),
+            init,
+            settings: settings.k3s.clone(),
+            probe,
+            fetch: Fetch::new(Arc::clone(wake)),
+            images: Images::new(Arc::clone(wake)),
+            facts: None,
+            certificates: None,
+            pods_by_route: false,
+            ordered: None,
+            restarted: None,
+            running: ReleaseSeen::default(),
+            changed: Vec::new(),
+            keys: KeysSeen::default(),
+            key_step: None,
+            on_disk: (None, Duration::ZERO),
+            probed_binary: None,
+            last_run: LastRun::load(&settings.run_dir),
+            missing_mount: None,
+            mounts_unrecorded: false,
+            aside: Discarder::default(),
+            permanent: None,
+            unsaved: false,
+        }
+    }
+
+    /// The result of the last probe; `None` before the first one and after any change.
+    pub(super) fn facts(&self) -> Option<&K3sFacts> {
+        self.facts.as_ref().map(|(_, facts)| facts)
+    }
+
+    /// Makes the next tick probe again, after a change.
+    pub(super) fn forget(&mut self) {
+        self.facts = None;
+    }
+
+    pub(super) fn rename(&mut self, node: &str) {
+        self.probe.rename(node);
+        self.forget();
+    }
+
+    /// Probes when due: several times a second while k3s comes up, every few seconds otherwise.
+    pub(super) async fn refresh(&mut self, now: Duration, record: &Record) {
+        let is_well = || self.facts().is_some_and(|facts| facts.node_ready() == Known::Yes(true));
+        let pace = match &record.data {
+            Data::None => Duration::from_secs(2),
+            Data::Member { .. } if record.served && is_well() => Duration::from_secs(4),
+            _ => Duration::from_millis(400),
+        };
+        if self.facts.as_ref().is_some_and(|(at, _)| now.saturating_sub(*at) < pace) {
+            return;
+        }
+        let before = Started::now(&self.paths);
+        // Before the data is read: a disk that arrives in between must not look mounted and empty.
+        let missing_mount = data_mounts::missing(&self.paths);
+        let facts = self.probe_now().await;
+        self.missing_mount = missing_mount.filter(|_| facts.running().yes().is_none());
+        self.mounts_unrecorded = facts.node_ready() == Known::Yes(true);
+        if facts.binary.is_absent() {
+            self.fetch.gone();
+        }
+        let role = match &record.data {
+            Data::Joining { role, .. } | Data::Member { role, .. } => K3sRole::of(*role),
+            _ => None,
+        };
+        let (votes, log) = (facts.voter() == Known::Yes(true), log_identity(&self.paths.data_dir));
+        self.last_run.update(now, role.map(|role| Reading { role, unit: facts.unit(role), votes, log }));
+        // Count the pause from the end of the probe, so that slow probes do not run back to back.
+        self.facts = Some((clock::since_boot(), facts));
+        let on_disk = Started::now(&self.paths);
+        // Unless the binary was replaced during the probe.
+        self.probed_binary =
+            on_disk.clone().filter(|_| before == on_disk).zip(self.installed().map(str::to_owned));
+        if on_disk != self.on_disk.0 {
+            self.on_disk = (on_disk, clock::since_boot());
+        }
+        (self.running, self.changed) = self.compared();
+        let settings = own::with_users_keys(&self.settings, &self.paths).0;
+        self.keys = KeysSeen {
+            count: key_file::count(&self.paths).yes().copied(),
+            wanted: encryption::is_wanted(&settings, &self.paths),
+            obstacle: encryption::obstacle(&settings, &self.paths, &self.version()),
+            on_disk: self.on_disk.0.as_ref().and_then(Started::keys),
+            at_start: Started::read(&self.paths).as_ref().and_then(Started::keys),
+        };
+    }
+
+    pub(super) fn save_mounts(&mut self) {
+        if std::mem::take(&mut self.mounts_unrecorded) {
+            data_mounts::record(&self.paths);
+        }
+    }
+
+    pub(super) fn save_release(&mut self) {
+        if let Some((binary, release)) = self.probed_binary.take() {
+            binary.remember(&self.paths, &release);
+        }
+    }
+
+    /// Probes at once, before an irreversible step.
+    pub(super) async fn probe_now(&self) -> K3sFacts {
+        self.probe.read().await
+    }
+
+    /// Decides which release this machine should have.
+    pub(super) fn aim(&mut self, record: &Record, node: &str, peers: &PeerView, servers: usize) {
+        let here = OwnRelease {
+            node,
+            version: &self.settings.version,
+            named: self.settings.version_named,
+            installed: self.installed(),
+            runs: self.running.runs.as_deref(),
+            listed: &self.listed_servers(),
+            servers,
+        };
+        let aim = choose(&here, record, peers);
+        self.fetch.aim(aim);
+        self.fetch.note_request(requested(record, peers));
+    }
+
+    /// The servers that k3s on this agent knows.
+    fn listed_servers(&self) -> Vec<IpAddr> {
+        let kept = self.paths.data_dir.join("agent/etc/k3s-agent-load-balancer.json");
+        fs::known_text(&kept).yes().map(|text| listed(text)).unwrap_or_default()
+    }
+
+    fn installed(&self) -> Option<&str> {
+        self.facts()?.binary.yes()?.version.yes().map(String::as_str)
+    }
+
+    /// The release that k3s starts with next, for which the host is checked. `None` while it is unknown.
+    pub(super) fn release(&self) -> Option<&str> {
+        self.fetch.release(self.installed(), &self.settings.sources)
+    }
+
+    /// Begins to fetch that release.
+    pub(super) fn fetch(&mut self) {
+        // Keep the running release when another one replaces it.
+        let runs = self.running.runs.clone().filter(|_| self.running.next.is_none());
+        self.fetch.begin(&self.settings, &self.paths, runs);
+    }
+
+    /// The release for the claim: the one that runs or will run. The binary on disk may be newer.
+    pub(super) fn version(&self) -> String {
+        let runs = self.running.runs.as_deref().or_else(|| self.installed()).or_else(|| self.release());
+        runs.unwrap_or(&self.settings.version).to_owned()
+    }
+
+    /// The running and the staged release, and the settings that changed since k3s started, where known.
+    fn compared(&self) -> (ReleaseSeen, Vec<String>) {
+        let node = self.facts().and_then(|facts| facts.live.yes()?.node.yes());
+        let both = Started::read(&self.paths).zip(self.on_disk.0.as_ref());
+        let same = both.as_ref().map(|(started, now)| started.is_of(now));
+        let installed = self.installed().map(str::to_owned);
+        // The Node may report the previous release for a while.
+        let started = || both.as_ref().and_then(|(started, _)| started.release(&self.paths));
+        let runs = match same {
+            Some(true) => installed.clone(),
+            _ => started().or_else(|| node.map(|node| Release::spelled(&node.version).to_owned())),
+        };
+        let other = |next: &String| runs.as_deref().and_then(Release::parse) != Release::parse(next);
+        let placed = installed.filter(|next| runs.is_some() && other(next));
+        let replaced = same.map_or(placed.is_some(), |same| !same);
+        let prepared = self.fetch.prepared().filter(|next| runs.as_deref() != Some(next));
+        let next = prepared.map(str::to_owned).or(placed);
+        let changed = both.map(|(started, now)| started.changed(now)).unwrap_or_default();
+        (ReleaseSeen { runs, next, replaced }, changed)
+    }
+
+    /// Before a cluster is known: a value in k3s's own files that Muster's settings lack.
+    pub(super) fn blocks_founding(&self, record: &Record, is_ours: &dyn Fn(&str) -> bool) -> Option<Why> {
+        unsettled::blocks_founding(Some(record), &self.settings, &self.paths, is_ours)
+    }
+
+    /// Warnings that block nothing. Also records, for the claim, whether pod traffic uses the default route.
+    pub(super) fn short(&mut self, address: IpAddr) -> Vec<Why> {
+        let (mut settings, ignored) = own::with_users_keys(&self.settings, &self.paths);
+        let mut short: Vec<Why> = self.fetch.kept().into_iter().chain(ignored).collect();
+        short.extend(encryption::kept(&settings, &self.paths));
+        let Some((_, facts)) = &self.facts else { return short };
+        if let Known::Yes(role) = facts.running() {
+            short.extend(self.hold(&mut settings, role));
+        }
+        if let Some(node) = facts.live.yes().and_then(|live| live.node.yes()) {
+            let elsewhere = pods::elsewhere(&node.annotations, address, &settings, netif::interface_of);
+            self.pods_by_route = elsewhere.is_some();
+            short.extend(elsewhere);
+        }
+        short.extend(seen::without_effect(facts));
+        short.extend(self.overruled());
+        short.extend(self.images.why());
+        short.extend(self.changed_by_k3s());
+        short
+    }
+
+    /// What other tools have done to k3s's services.
+    pub(super) fn foreign_services(&self) -> impl Iterator<Item = Why> + use<> {
+        let beside = self.facts().and_then(|facts| facts.intruder).map(foreign_service::why_beside);
+        beside.into_iter().chain(foreign_service::why_replaced(&self.paths))
+    }
+
+    /// Warns that the configured release is ignored. An older one is normal after `muster upgrade k3s`.
+    fn overruled(&self) -> Option<Why> {
+        let named = Some(&*self.settings.version).filter(|_| self.settings.version_named)?;
+        let has = self
+            .release()
+            .filter(|has| Release::parse(has) < Release::parse(named) && self.fetch.kept().is_none())?;
+        let detail = format!("k3s.version is {named} on this machine, and its cluster has {has}");
+        Some(Why::new(
+            Rule::K3sVersionOverruled,
+            detail,
+            "nothing to do. To change the cluster: muster upgrade k3s",
+        ))
+    }
+
+    /// Reads the certificates now and then: they change only when k3s restarts.
+    pub(super) fn check_certificates(&mut self, now: Duration) {
+        let ending = self.leaf_ends().yes().is_none_or(|left| *left < RENEW_BEFORE);
+        let often = if ending { EXPIRING_CERTIFICATE_INTERVAL } else { CERTIFICATE_INTERVAL };
+        if self.certificates.as_ref().is_some_and(|(at, _)| now.saturating_sub(*at) < often) {
+            return;
+        }
+        self.certificates = Some((now, crate::host::certificates(&self.paths.data_dir)));
+    }
+
+    /// Its certificates, as far as they can be read.
+    pub(super) fn certificates(&self) -> &[CertificateSeen] {
+        self.certificates.as_ref().and_then(|(_, seen)| seen.yes()).map_or(&[], Vec::as_slice)
+    }
+
+    /// Seconds until the first certificate expires. Unknown if the clock was never set.
+    pub(super) fn leaf_ends(&self) -> Known<i64> {
+        let wall = clock::wall_seconds();
+        match &self.certificates {
+            _ if wall < EARLIEST_VALID_TIME => Known::unknown("k3s's certificates", "the clock is not set"),
+            Some((_, seen)) => seen
+                .as_ref()
+                .map(|seen| seen.iter().map(|one| one.ends).min().map_or(i64::MAX, |ends| ends - wall)),
+            None => Known::unknown("k3s's certificates", "not looked at yet"),
+        }
+    }
+}

@@ -1,0 +1,217 @@
+//! Starts, stops and configures k3s's services.
+
+use std::time::Duration;
+
+use super::K3s;
+use crate::edge::http::Http;
+use crate::edge::systemd::InitError;
+use crate::edge::{clock, fs};
+use crate::engine::Outcome;
+use crate::k3s::config::spec::K3sSpec;
+use crate::k3s::config::{own, place, render};
+use crate::k3s::release::fetch::{AskVersion, RunBinary};
+use crate::k3s::secrets::encryption::EncryptionApi;
+use crate::k3s::service::foreign_service;
+use crate::k3s::upgrade::kept;
+use crate::k3s::{K3sRole, loopback};
+use crate::profile::LOGIND_FILE;
+use crate::types::{KeyStep, Known, chain};
+
+/// How long k3s may take to stop; its own unit allows 90 s.
+const STOP_TIMEOUT: Duration = Duration::from_secs(95);
+
+/// How soon a start is ordered again when the unit still does not run.
+const START_RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// How long a step towards a new key takes to show on the Nodes.
+const KEY_STEP_RETRY_DELAY: Duration = Duration::from_secs(15);
+
+impl K3s {
+    /// Writes its configuration and its unit.
+    pub(crate) async fn configure(&mut self, spec: &K3sSpec) -> Outcome {
+        self.order_shutdown();
+        let mut files = render::files(spec, &self.paths);
+        let unit = render::service_file(self.init.kind(), spec, &self.paths);
+        let unit_path = unit.path.clone();
+        if let Err(error) = foreign_service::keep_copy(&self.paths, &unit) {
+            return Outcome::Failed(chain(&error));
+        }
+        // The unit comes last: while it is missing nothing can start on a half-written configuration.
+        files.push(unit);
+        let written = match place::put(&files) {
+            Ok(written) => written,
+            Err(error) => return Outcome::Failed(chain(&error)),
+        };
+        if written.is_empty() {
+            return Outcome::AlreadySo;
+        }
+        self.forget();
+        if written.contains(&unit_path)
+            && let Err(error) = self.init.reload().await
+        {
+            return Outcome::Failed(chain(&error));
+        }
+        Outcome::Done
+    }
+
+    /// Makes the kubelet stop pods gracefully at shutdown, but only if the host's part is in place. Otherwise
+    /// the kubelet would override an operator's logind limit. k3s starts without this, too.
+    fn order_shutdown(&self) {
+        let file = render::shutdown_file(&self.paths);
+        let waits = fs::known_there(&self.paths.root.join(LOGIND_FILE.trim_start_matches('/')));
+        let done = match waits {
+            Known::Yes(()) => place::put(std::slice::from_ref(&file)).map(drop),
+            Known::Absent => fs::remove(&file.path),
+            Known::Unknown(_) => Ok(()),
+        };
+        if let Err(error) = done {
+            tracing::debug!(error = %chain(&error), "the kubelet's graceful shutdown could not be configured");
+        }
+    }
+
+    /// Lets it start at boot.
+    pub(crate) async fn enable(&mut self, role: K3sRole) -> Outcome {
+        if self.facts().is_some_and(|facts| facts.unit(role).yes().is_some_and(|unit| unit.enabled)) {
+            return Outcome::AlreadySo;
+        }
+        self.forget();
+        done([self.init.enable(role.service()).await])
+    }
+
+    pub(crate) async fn start(&mut self, role: K3sRole) -> Outcome {
+        // The effect of an order shows only after a moment.
+        let now = clock::since_boot();
+        if self.ordered.is_some_and(|at| now.saturating_sub(at) < START_RETRY_DELAY) {
+            return Outcome::AlreadySo;
+        }
+        self.ordered = Some(now);
+        self.forget();
+        self.last_run.forget();
+        done([self.init.start(role.service()).await])
+    }
+
+    pub(crate) async fn stop(&mut self, role: K3sRole) -> Outcome {
+        self.ordered = None;
+        self.forget();
+        self.last_run.forget();
+        done([self.init.stop(role.service(), STOP_TIMEOUT).await])
+    }
+
+    /// Stops and disables the service of a former role. The data stays for the new role.
+    pub(crate) async fn retire(&mut self, role: K3sRole) -> Outcome {
+        self.ordered = None;
+        self.forget();
+        self.last_run.forget();
+        done([self.init.disable(role.service()).await, self.init.stop(role.service(), STOP_TIMEOUT).await])
+    }
+
+    /// Stops and starts it; the gate is asked again before it starts.
+    pub(crate) async fn restart(&mut self, role: K3sRole, next: bool) -> Outcome {
+        self.restarted = Some(clock::since_boot());
+        self.certificates = None;
+        if let Some(next) = self.fetch.prepared().filter(|_| next) {
+            // If the binary was replaced earlier, the running release is already kept.
+            let runs = self.running.runs.as_deref().filter(|_| !self.running.replaced);
+            match kept::exchange(&self.paths.binary, &self.paths.data_dir, runs, next) {
+                // SELinux labels k3s by its name, and a staged release has another one.
+                Ok(true) => RunBinary.relabel(&self.paths.binary).await,
+                Ok(false) => {
+                    let cause = format!("k3s {next} is gone from the disk, and is fetched again");
+                    self.fetch.gone();
+                    return Outcome::Failed(cause);
+                }
+                Err(error) => return Outcome::Failed(chain(&error)),
+            }
+        }
+        self.forget();
+        self.last_run.forget();
+        done([self.init.stop(role.service(), STOP_TIMEOUT).await, self.init.start(role.service()).await])
+    }
+
+    /// Brings the images of the next release, if this machine takes its images from an archive.
+    pub(crate) fn stage_images(&mut self, now: Duration) {
+        let lacks = self.images.lacks().map(str::to_owned);
+        let Some((release, runs)) = lacks.as_deref().zip(self.running.runs.as_deref()) else { return };
+        // Both would write the staged binary.
+        if self.fetch.is_busy() {
+            return;
+        }
+        let is_installed = self.installed() == Some(release);
+        let binary =
+            if is_installed { self.paths.binary.clone() } else { kept::path(&self.paths.binary, release) };
+        self.images.begin(now, self.fetch.settings_for(&self.settings, release), &self.paths, binary, runs);
+    }
+
+    pub(crate) async fn change_keys(&mut self, http: &Http, step: KeyStep) -> Outcome {
+        match &self.key_step {
+            Some((at, _)) if clock::since_boot().saturating_sub(*at) >= KEY_STEP_RETRY_DELAY => {}
+            Some((_, Outcome::Done)) => return Outcome::Begun,
+            Some((_, failed)) => return failed.clone(),
+            None => {}
+        }
+        if self.is_changing_passwords(http).await {
+            return Outcome::Refused("k3s's passwords are being changed first".to_owned());
+        }
+        let loopback = loopback(&self.settings.service_cidr);
+        let api = EncryptionApi {
+            http,
+            paths: &self.paths,
+            loopback,
+            password: &self.history.in_use(&self.paths).server,
+        };
+        let outcome = api.take(step).await.map_or_else(Outcome::Failed, |()| Outcome::Done);
+        self.key_step = Some((clock::since_boot(), outcome.clone()));
+        self.forget();
+        outcome
+    }
+
+    /// Removes k3s's configuration before anything else is discarded, so that an accidental start creates no
+    /// cluster.
+    pub(crate) fn disarm(&self) -> Result<(), String> {
+        match self.aside.waits(clock::since_boot()) {
+            Some(cause) => Err(cause),
+            None => own::disarm(&self.paths).map_err(|error| chain(&error)),
+        }
+    }
+
+    /// Stops it, keeps it from starting at boot, and moves what ties the machine to a cluster aside. Repeated until nothing is left to
+    /// move.
+    pub(crate) async fn discard(&mut self, number: u64) -> Outcome {
+        for role in [K3sRole::Server, K3sRole::Agent] {
+            let service = role.service();
+            let installed = self.init.states(&[service]).await.first().is_none_or(|state| !state.is_absent());
+            if !installed {
+                continue;
+            }
+            let stopped =
+                done([self.init.stop(service, STOP_TIMEOUT).await, self.init.disable(service).await]);
+            if stopped != Outcome::Done {
+                return stopped;
+            }
+        }
+        self.forget();
+        match self.aside.run(&self.paths, clock::since_boot()) {
+            Ok(moved) => {
+                tracing::info!(number, moved, "data and settings of the old cluster were moved aside");
+                Outcome::Done
+            }
+            Err(cause) => Outcome::Failed(cause),
+        }
+    }
+
+    /// Whether the service of a server is down.
+    pub(crate) async fn server_is_down(&self) -> Known<bool> {
+        match self.init.states(&[K3sRole::Server.service()]).await.into_iter().next() {
+            Some(Known::Yes(state)) => Known::Yes(state.is_down()),
+            Some(Known::Absent) => Known::Yes(true),
+            Some(Known::Unknown(unread)) => Known::Unknown(unread),
+            None => Known::unknown("k3s's service", "the init system did not answer"),
+        }
+    }
+}
+
+/// The outcome of these orders: all were given, and the first error counts.
+fn done<const N: usize>(orders: [Result<(), InitError>; N]) -> Outcome {
+    let failed = orders.into_iter().find_map(Result::err);
+    failed.map_or(Outcome::Done, |error| Outcome::Failed(chain(&error)))
+}

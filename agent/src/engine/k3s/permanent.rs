@@ -1,0 +1,139 @@
+//! Learns the cluster's permanent settings from the running k3s, and notices changes made with k3s's own
+//! commands and files.
+
+use std::path::Path;
+
+use super::K3s;
+use crate::config::K3sSettings;
+use crate::edge::fs;
+use crate::k3s::config::held::{self, FlagValues};
+use crate::k3s::config::permanent::Permanent;
+use crate::k3s::probe::ca_of_servers;
+use crate::k3s::{CaBundle, K3sRole, TokenFile};
+use crate::ledger::{Data, Record};
+use crate::types::{CaHash, Known, Rule, Why, chain};
+
+impl K3s {
+    /// Learns from the last probe and from the CAs of other servers.
+    pub(crate) fn learn<'a>(&mut self, record: &Record, shown: impl Iterator<Item = &'a CaBundle>) {
+        let Some(certificate) = &record.certificate else {
+            self.permanent = None;
+            return;
+        };
+        let kept = self.permanent.take().filter(|kept| kept.is_of(&certificate.ca_hash));
+        let mut now = kept.unwrap_or_else(|| Permanent::read(&self.paths.state_dir, &certificate.ca_hash));
+
+        let mut new = false;
+        for bundle in shown {
+            new |= now.learn(bundle);
+        }
+        if let Some(facts) = self.facts() {
+            if facts.disk.ca.yes().is_some_and(|ca| !now.has(ca))
+                && let Known::Yes(bundle) = ca_of_servers(&self.paths)
+            {
+                new |= now.learn(&bundle);
+            }
+            let member = record.is_member_server();
+            let serves = record.served && member && facts.node_ready() == Known::Yes(true);
+            let node = facts.live.yes().and_then(|live| live.node.yes());
+            if let Some(node) = node.filter(|_| serves) {
+                new |= now.keep(&self.paths, &node.pods);
+            }
+            let is_ready =
+                matches!(record.data, Data::Member { .. }) && facts.node_ready() == Known::Yes(true);
+            if let Some(role) = facts.running().yes().filter(|_| is_ready) {
+                new |= now.keep_flags(&self.paths, *role);
+            }
+        }
+        self.unsaved |= new;
+        self.permanent = Some(now);
+    }
+
+    /// Writes what was learned, for the gate and for the next start.
+    pub(crate) fn save_permanent(&mut self) {
+        match self.permanent.as_ref().filter(|_| self.unsaved).map(|kept| kept.write(&self.paths.state_dir)) {
+            Some(Err(error)) => {
+                tracing::warn!(error = %chain(&error), "the cluster's permanent settings could not be saved; tried again");
+            }
+            _ => self.unsaved = false,
+        }
+    }
+
+    /// Takes the flags of the server that this one joins.
+    pub(crate) fn join_with(&mut self, flags: FlagValues) {
+        if let Some(kept) = &mut self.permanent {
+            kept.join_with(flags);
+            self.unsaved = true;
+        }
+    }
+
+    /// Holds back the changes that need more than a restart, and reports them.
+    pub(crate) fn hold(&self, settings: &mut K3sSettings, role: K3sRole) -> Vec<Why> {
+        self.permanent
+            .as_ref()
+            .map_or_else(Vec::new, |kept| held::hold(kept.flags(), settings, role, &self.paths))
+    }
+
+    /// The cluster's permanent settings, once known.
+    pub(crate) fn permanent(&self) -> Option<&Permanent> {
+        self.permanent.as_ref()
+    }
+
+    /// The CA that a token for the cluster with this certificate must name.
+    pub(crate) fn token_ca(&self, certificate: &CaHash) -> CaHash {
+        let kept = self.permanent.as_ref().filter(|kept| kept.is_of(certificate));
+        kept.map_or(certificate, Permanent::newest).clone()
+    }
+
+    /// Whether the local k3s met an unknown CA. A server can then show whether the old CA signed it.
+    pub(crate) fn met_other_ca(&self) -> bool {
+        let Some((facts, kept)) = self.facts().zip(self.permanent.as_ref()) else { return false };
+        let served = facts.live.yes().and_then(|live| live.ca.yes());
+        let said =
+            || facts.findings.yes().into_iter().flatten().any(|said| said.hazard.rule == Rule::K3sOtherCa);
+        served.is_some_and(|ca| !kept.has(ca)) || said()
+    }
+
+    /// Changes made with k3s's own commands that would make this server's next start fail.
+    pub(super) fn changed_by_k3s(&self) -> Vec<Why> {
+        let Some((facts, kept)) = self.facts().zip(self.permanent.as_ref()) else { return Vec::new() };
+        let mut found: Vec<Why> = kept.contradicted(&self.paths).into_iter().collect();
+        if facts.running() != Known::Yes(K3sRole::Server) {
+            return found;
+        }
+        let data = self.paths.data_dir.display();
+        if let Known::Yes(ca) = &facts.disk.ca
+            && !kept.has(ca)
+        {
+            let detail = format!(
+                "k3s has the CA {} here, and the cluster's old CA {} has not signed it",
+                ca.short(),
+                kept.newest().short()
+            );
+            let next = format!(
+                "do not restart k3s on any server: it would not start, and no machine could join. On a server that was not restarted since, put the \
+                 old CA back: mkdir -p /root/old-ca && cp -r {data}/server/tls /root/old-ca && k3s certificate rotate-ca --force --path=/root/old-ca; then restart k3s on one \
+                 server after the other. k3s's rotate-default-ca-certs.sh makes a new CA that Muster takes over by itself"
+            );
+            found.push(Why::new(Rule::K3sCaReplaced, detail, next));
+        }
+        let (theirs, ours) =
+            (self.paths.data_dir.join("server/token"), self.paths.token_file(K3sRole::Server));
+        let written = |path: &Path| std::fs::metadata(path).and_then(|file| file.modified()).ok();
+        let token = fs::known_text(&theirs);
+        if let Known::Yes(token) = token.map(|text| TokenFile::parse(&text))
+            && self.history.by_id(&token.password_hash12).is_none()
+            // Else Muster was given another token, and k3s takes it at its next start.
+            && written(&theirs) > written(&ours)
+        {
+            let detail = "the token of k3s's servers was changed on this machine, by k3s token rotate, and Muster's is the old one";
+            // Advise no command that contains the tokens: every local user can read arguments.
+            let next = format!(
+                "do not restart k3s or a server before this is settled: it would not start. Write the new token, which {data}/server/token has here, \
+                 into a file on every server, name that file as k3s.token-file, and run systemctl restart muster there"
+            );
+            found.push(Why::new(Rule::K3sTokenRotated, detail, next));
+        }
+        found
+    }
+}

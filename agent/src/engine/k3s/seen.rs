@@ -1,0 +1,289 @@
+//! Converts the facts about k3s into the input of a decision.
+
+use std::time::Duration;
+
+use super::K3s;
+use crate::decide::gate::may_start;
+use crate::decide::{Binary, HostSeen, K3sSeen, UnitSeen};
+use crate::edge::systemd::UnitState;
+use crate::k3s::Paths;
+use crate::k3s::facts::{ForeignKind, K3sFacts, ListedMember};
+use crate::k3s::gate::GateLedger;
+use crate::k3s::kube::NodeInfo;
+use crate::k3s::probe::gate_facts;
+use crate::k3s::service::logtext::JournalFinding;
+use crate::ledger::{Data, Record};
+use crate::types::{Datastore, Known, MemberSeen, Rule, Why, url_host};
+
+impl K3s {
+    pub(crate) fn seen(&mut self, now: Duration, record: &Record) -> K3sSeen {
+        let binary = self.fetch.binary(now);
+        let Some(facts) = self.facts() else { return unseen(binary) };
+        let mut seen = seen(facts, binary);
+        seen.stopped_by_hand = self.last_run.is_stopped_by_hand();
+        seen.missing_mount = self.missing_mount.clone();
+        seen.data_replaced = self.last_run.is_data_replaced();
+        if let Some(kept) = self.permanent() {
+            seen.disk_ca = seen.disk_ca.map(|ca| kept.certified(ca));
+            seen.served_ca = seen.served_ca.map(|ca| kept.certified(ca));
+        }
+        // No server has run here yet, but an operator may have placed a CA.
+        if matches!(record.data, Data::None | Data::Joining { .. }) {
+            seen.server_data = facts.left_by_a_server();
+        }
+        let node = facts.live.yes().and_then(|live| live.node.yes());
+        seen.not_ready = node.and_then(|node| node.not_ready.clone());
+        seen.trouble.splice(0..0, node.and_then(|node| plugin_missing(&self.settings.flannel_backend, node)));
+        let refused = gated(facts, record, &self.paths);
+        seen.trouble.splice(0..0, refused);
+        seen
+    }
+
+    /// Adds a k3s that Muster does not manage to the host's blocking faults.
+    pub(crate) fn note_stranger(&self, record: &Record, host: &mut HostSeen) {
+        let unknown = record.data == Data::None && host.blocks_all.is_empty();
+        let found = self.facts().filter(|_| unknown).and_then(K3sFacts::stranger);
+        host.blocks_all.extend(found.map(stranger));
+    }
+}
+
+/// The advice for a k3s without a pod network. No Node is Ready until one is installed.
+fn plugin_missing(backend: &str, node: &NodeInfo) -> Option<Why> {
+    let detail = "k3s runs, and its network plug-in is missing: k3s.flannel-backend is \"none\"";
+    let next = "install your network plug-in now, such as Cilium or Calico: kubectl works on every server. The rest happens by itself";
+    let lacks_plugin =
+        node.not_ready.as_ref().is_some_and(|reason| reason.contains("cni plugin not initialized"));
+    (backend == "none" && lacks_plugin).then(|| Why::new(Rule::NetworkPluginMissing, detail, next))
+}
+
+pub(crate) fn member(member: &ListedMember) -> MemberSeen {
+    MemberSeen {
+        node: match member.datastore {
+            Datastore::Etcd => member.node_name().to_owned(),
+            Datastore::Database => member.name.clone(),
+        },
+        learner: member.is_learner,
+        address: member.peer_urls.iter().find_map(|url| url_host(url).parse().ok()),
+        datastore: member.datastore,
+    }
+}
+
+fn unit(state: &Known<UnitState>) -> Known<UnitSeen> {
+    match state {
+        // systemd calls a unit "activating" while the gate holds it back.
+        Known::Yes(state) if state.active == "activating" && state.is_down() => {
+            Known::Yes(UnitSeen::Inactive)
+        }
+        Known::Yes(state) => Known::Yes(match state.active.as_str() {
+            "active" | "reloading" => UnitSeen::Active,
+            "activating" | "deactivating" => UnitSeen::Starting,
+            "failed" => UnitSeen::Failed,
+            _ => UnitSeen::Inactive,
+        }),
+        // A unit that is not installed does not run.
+        Known::Absent => Known::Yes(UnitSeen::Inactive),
+        Known::Unknown(unread) => Known::Unknown(unread.clone()),
+    }
+}
+
+/// Whether any of several things is there: yes as soon as one is, absent only when all are known to be.
+fn any(parts: &[&Known<()>]) -> Known<()> {
+    if parts.iter().any(|part| part.yes().is_some()) {
+        return Known::Yes(());
+    }
+    match parts.iter().find(|part| part.is_unknown()) {
+        Some(unknown) => (*unknown).clone(),
+        None => Known::Absent,
+    }
+}
+
+fn seen(facts: &K3sFacts, binary: Binary) -> K3sSeen {
+    let disk = &facts.disk;
+    let disk_ca = disk.ca.as_ref().map(|_| ());
+    let healthy = facts.live.as_ref().and_then(|live| live.etcd_healthy.clone());
+    // A learner's etcd calls itself healthy, and a voter without a quorum is still listed as one: both must say yes.
+    let voter = match (facts.voter(), healthy) {
+        // A cluster on a database has no voters: a server that reaches the database serves.
+        (_, healthy) if facts.datastore() == Datastore::Database => healthy,
+        (Known::Yes(true), Known::Yes(true)) => Known::Yes(true),
+        (Known::Yes(false), _) | (_, Known::Yes(false)) => Known::Yes(false),
+        (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) => Known::Unknown(unread),
+        _ => Known::Absent,
+    };
+    K3sSeen {
+        binary,
+        server_unit: unit(&facts.server_unit),
+        agent_unit: unit(&facts.agent_unit),
+        server_data: any(&[&disk.wal, &disk.sqlite, &disk_ca]),
+        agent_data: disk.kubelet_certificate.clone(),
+        disk_ca: disk.ca.clone(),
+        served_ca: facts.live.as_ref().and_then(|live| live.ca.clone()),
+        voter,
+        members: facts
+            .live
+            .as_ref()
+            .and_then(|live| live.members.as_ref())
+            .map(|list| list.iter().map(member).collect()),
+        api: facts.api_ready(),
+        ready: facts.node_ready(),
+        configuration: match &facts.config {
+            Known::Yes(config) if config.by_muster => Known::Yes(()),
+            // A file that Muster did not write has no effect until Muster takes it over.
+            Known::Yes(_) | Known::Absent => Known::Absent,
+            // A file that cannot be read may hold a configuration.
+            Known::Unknown(unread) => Known::Unknown(unread.clone()),
+        },
+        configured_server: match &facts.config {
+            Known::Yes(config) if config.by_muster => {
+                let address = config.server.as_deref().and_then(|url| url_host(url).parse().ok());
+                address.map_or(Known::Absent, Known::Yes)
+            }
+            Known::Yes(_) | Known::Absent => Known::Absent,
+            Known::Unknown(unread) => Known::Unknown(unread.clone()),
+        },
+        trouble: trouble(facts),
+        not_ready: None,
+        missing_mount: None,
+        stopped_by_hand: false,
+        data_replaced: false,
+    }
+}
+
+fn unseen(binary: Binary) -> K3sSeen {
+    let not_yet = || Known::unknown("k3s", "not looked at yet");
+    K3sSeen {
+        binary,
+        server_unit: Known::unknown("k3s", "not looked at yet"),
+        agent_unit: Known::unknown("k3s", "not looked at yet"),
+        server_data: Known::unknown("k3s", "not looked at yet"),
+        agent_data: Known::unknown("k3s", "not looked at yet"),
+        disk_ca: Known::unknown("k3s", "not looked at yet"),
+        served_ca: Known::unknown("k3s", "not looked at yet"),
+        voter: not_yet(),
+        members: Known::unknown("k3s", "not looked at yet"),
+        api: not_yet(),
+        ready: not_yet(),
+        configuration: Known::unknown("k3s", "not looked at yet"),
+        configured_server: Known::unknown("k3s", "not looked at yet"),
+        trouble: Vec::new(),
+        not_ready: None,
+        missing_mount: None,
+        stopped_by_hand: false,
+        data_replaced: false,
+    }
+}
+
+/// Why the gate refused the last start, asked again here, so that a refusal is never a silent wait.
+fn gated(facts: &K3sFacts, record: &Record, paths: &Paths) -> Option<Why> {
+    let ledger = GateLedger::of(record);
+    let role = ledger.role?;
+    facts.unit(role).yes().filter(|unit| unit.was_gated() && unit.is_down())?;
+    let asked = may_start(role, &gate_facts(paths, Known::Yes(ledger)), &paths.data_dir);
+    let unsaid = || {
+        Why::new(
+            Rule::GateRefused,
+            "the gate refused the last start",
+            "started again by itself; journalctl -u k3s",
+        )
+    };
+    Some(asked.err().unwrap_or_else(unsaid))
+}
+
+/// The reason for a k3s that Muster does not know. Somebody may depend on it, so Muster leaves it alone and the advice does no harm.
+fn stranger(words: String) -> Why {
+    let next = "do not stop it and do not move its data: a cluster may depend on it, and Muster does not take over existing clusters. Leave this machine out of \
+                the group (systemctl disable --now muster), or move its workloads away first and then remove it with k3s-uninstall.sh";
+    Why::new(Rule::ForeignK3s, words, next)
+}
+
+/// Variables for k3s that Muster decides, in files that its service reads.
+pub(super) fn without_effect(facts: &K3sFacts) -> impl Iterator<Item = Why> + '_ {
+    let files = facts.foreign.yes().into_iter().flatten();
+    files.filter(|file| file.kind == ForeignKind::Environment).map(|file| {
+        let detail = format!("{} sets {}, which has no effect", file.path.display(), file.keys.join(", "));
+        Why::new(
+            Rule::K3sVariableIgnored,
+            detail,
+            "Muster decides it; remove the line, or set the key of that name in muster.toml",
+        )
+    })
+}
+
+/// What k3s logged about itself, the newest first, after foreign files that it would read.
+fn trouble(facts: &K3sFacts) -> Vec<Why> {
+    // A server on a database logs that it has no etcd whenever somebody asks for members. Nothing is wrong then.
+    let meant = |finding: &&JournalFinding| match facts.datastore() {
+        Datastore::Etcd => true,
+        Datastore::Database => finding.hazard.rule != Rule::K3sNotEtcd,
+    };
+    // The configuration is moved aside with the data, so without one the log is about a k3s that is gone.
+    let findings = facts.findings.yes().filter(|_| !facts.config.is_absent());
+    let said = findings.into_iter().flatten().filter(meant).rev().map(reason);
+    let next = "remove these keys: Muster sets them";
+    let foreign = facts.foreign.yes().into_iter().flatten();
+    let foreign = foreign.filter(|file| !file.keys.is_empty() && file.kind != ForeignKind::Environment);
+    let foreign = foreign.map(|foreign| {
+        Why::new(
+            Rule::ForeignK3sConfig,
+            format!("{} sets {}", foreign.path.display(), foreign.keys.join(", ")),
+            next,
+        )
+    });
+    foreign.chain(said).collect()
+}
+
+/// The reason for a finding. Hazards 6 and 23 both mean that the cluster knows another machine of this name: they get the rule by which
+/// servers recognise that.
+fn reason(finding: &JournalFinding) -> Why {
+    let mut why = finding.why();
+    if matches!(finding.hazard.number, 6 | 23) {
+        why.rule = Rule::NameHeld.into();
+    }
+    why
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::k3s::probe::server;
+    use crate::types::NodeReady;
+
+    fn node(address: &str) -> NodeInfo {
+        NodeInfo {
+            name: "node3".into(),
+            uid: String::new(),
+            ready: Known::Yes(NodeReady::Ready),
+            roles: vec!["control-plane".into()],
+            addresses: vec![address.into()],
+            etcd_name: None,
+            deleting: false,
+            version: String::new(),
+            not_ready: None,
+            pods: Vec::new(),
+            labels: std::collections::BTreeMap::new(),
+            annotations: std::collections::BTreeMap::new(),
+            taints: Vec::new(),
+            volumes: false,
+        }
+    }
+
+    #[test]
+    fn who_brings_a_network_plug_in_is_told_when_to_install_it() {
+        let waits = NodeInfo {
+            not_ready: Some("network not ready: cni plugin not initialized".into()),
+            ..node("10.0.0.3")
+        };
+        let why = plugin_missing("none", &waits).unwrap();
+        assert!(why.rule == Rule::NetworkPluginMissing && why.next.contains("kubectl works"), "{why:?}");
+        assert_eq!(plugin_missing("vxlan", &waits), None, "flannel is on its way");
+        assert_eq!(plugin_missing("none", &node("10.0.0.3")), None);
+    }
+
+    #[test]
+    fn a_server_on_a_database_is_found_at_its_address_in_either_family() {
+        for address in ["10.0.0.3", "fd00::3"] {
+            let seen = member(&server(&node(address)));
+            assert_eq!((&*seen.node, seen.address), ("node3", address.parse().ok()));
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! What k3s's supervisors on other machines answered: which CA they serve, and who is a member of their etcd. An answer counts for some
+//! seconds.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::member;
+use crate::config::Settings;
+use crate::edge::clock;
+use crate::edge::http::Http;
+use crate::edge::net::netif;
+use crate::k3s::CaBundle;
+use crate::k3s::config::permanent::Permanent;
+use crate::k3s::config::spec::server_url;
+use crate::k3s::supervisor::SupervisorApi;
+use crate::ledger::Record;
+use crate::types::{CaHash, Known, MemberSeen, Secret};
+
+/// How long an answer counts, and how often a configured API address is asked while a founding is possible.
+const ANSWER_LIFETIME: Duration = Duration::from_secs(5);
+
+/// The latest answers, and when they came.
+pub(crate) struct Supervisors {
+    http: Arc<Http>,
+    checks: BTreeMap<IpAddr, (Duration, Known<CaBundle>)>,
+    members: Option<(Duration, Known<Vec<MemberSeen>>)>,
+    members_are_fresh: bool,
+    api: BTreeMap<String, (Duration, Known<CaHash>)>,
+}
+
+impl Supervisors {
+    pub(crate) fn new(http: &Arc<Http>) -> Self {
+        Self {
+            http: Arc::clone(http),
+            checks: BTreeMap::new(),
+            members: None,
+            members_are_fresh: false,
+            api: BTreeMap::new(),
+        }
+    }
+
+    /// Asks a machine, possibly this one, for its CA. Another local address never counts as another machine.
+    pub(crate) async fn check(&mut self, address: IpAddr, own: IpAddr) {
+        let served = if address != own && netif::interface_of(address).is_some() {
+            Known::Absent
+        } else {
+            SupervisorApi::new(&self.http).cacerts(&server_url(address)).await
+        };
+        self.checks.insert(address, (clock::since_boot(), served));
+    }
+
+    /// Asks an address for its CA, unless it was asked recently.
+    pub(crate) async fn check_again(&mut self, address: IpAddr, own: IpAddr, now: Duration) {
+        if self.checks.get(&address).is_none_or(|(at, _)| now.saturating_sub(*at) >= ANSWER_LIFETIME) {
+            self.check(address, own).await;
+        }
+    }
+
+    /// The CAs that were shown.
+    pub(crate) fn shown(&self) -> impl Iterator<Item = &CaBundle> {
+        self.checks.values().filter_map(|(_, served)| served.yes())
+    }
+
+    /// Asks a server for its etcd members, verified against the CA of the certificate.
+    pub(crate) async fn ask_members(
+        &mut self,
+        address: IpAddr,
+        is_ours: impl Fn(&CaHash) -> bool,
+        password: &Secret,
+    ) -> Known<Vec<MemberSeen>> {
+        let api = SupervisorApi::new(&self.http);
+        let base = server_url(address);
+        let members = match api.cacerts(&base).await {
+            Known::Yes(bundle) if is_ours(bundle.hash()) => api
+                .members(&base, &bundle, Some(password))
+                .await
+                .map(|list| list.iter().map(member).collect()),
+            Known::Yes(bundle) => {
+                Known::unknown(base, format!("it serves CA {}, not the certificate's", bundle.hash().short()))
+            }
+            Known::Absent => Known::unknown(base, "nothing listens there"),
+            Known::Unknown(unread) => Known::Unknown(unread),
+        };
+        self.members = Some((clock::since_boot(), members.clone()));
+        self.members_are_fresh = true;
+        members
+    }
+
+    /// Probes the configured API addresses. No cluster may be created while one answers there.
+    pub(crate) async fn ask_api(&mut self, settings: &Settings, own: IpAddr, now: Duration, record: &Record) {
+        if record.certificate.is_some() {
+            self.api.clear();
+            return;
+        }
+        for address in &settings.api_addresses {
+            if self.api.get(address).is_some_and(|(at, _)| now.saturating_sub(*at) < ANSWER_LIFETIME) {
+                continue;
+            }
+            // The servers hold it only while their cluster serves: where nobody on the LAN has it, no cluster answers there.
+            let floating = settings.floating_address.filter(|one| server_url(*one) == *address);
+            let answer = match floating {
+                Some(floating)
+                    if crate::engine::address::floating::holder(floating, own).await == Ok(None) =>
+                {
+                    Known::Absent
+                }
+                _ => SupervisorApi::new(&self.http).cacerts_hash(address).await,
+            };
+            self.api.insert(address.clone(), (now, answer));
+        }
+    }
+
+    /// The CAs that checked machines serve, as the certificate knows them.
+    pub(crate) fn checks(
+        &mut self,
+        now: Duration,
+        kept: Option<&Permanent>,
+    ) -> BTreeMap<IpAddr, Known<CaHash>> {
+        self.checks.retain(|_, (at, _)| now.saturating_sub(*at) < ANSWER_LIFETIME);
+        let hash = |bundle: &CaBundle| {
+            let hash = bundle.hash().clone();
+            kept.map_or_else(|| hash.clone(), |kept| kept.certified(hash.clone()))
+        };
+        self.checks.iter().map(|(address, (_, served))| (*address, served.as_ref().map(hash))).collect()
+    }
+
+    /// The members of the cluster, as a server listed them.
+    pub(crate) fn members(&self, now: Duration) -> Known<Vec<MemberSeen>> {
+        match &self.members {
+            Some((at, members)) if now.saturating_sub(*at) < ANSWER_LIFETIME => members.clone(),
+            _ => Known::unknown("the members of the cluster", "not asked lately"),
+        }
+    }
+
+    /// Whether the members were listed since the last call.
+    pub(crate) fn take_fresh(&mut self) -> bool {
+        std::mem::take(&mut self.members_are_fresh)
+    }
+
+    /// What answers at the configured API addresses.
+    pub(crate) fn api(&self) -> BTreeMap<String, Known<CaHash>> {
+        self.api.iter().map(|(address, (_, answer))| (address.clone(), answer.clone())).collect()
+    }
+}

@@ -1,0 +1,47 @@
+//! The TCP listener on the gossip port, which serves the other machines.
+//!
+//! ```text
+//! GET /ready       whether the API here takes requests  balance::Ready
+//! GET /address     the Lease of the floating address    desk
+//! GET /token       the token that followed another one  handover
+//! GET /programs/X  a new Muster                         self_upgrade
+//! GET /backups/ID  a backup                             backup::exchange
+//! ```
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use super::address::lease_relay::LeaseRelay;
+use super::token::handover::Handover;
+use crate::backup::BackupDir;
+use crate::backup::exchange::{self, AT_MOST};
+use crate::balance::Ready;
+use crate::config::Settings;
+use crate::edge::http::serve::{Handler, HttpServer, now};
+use crate::host::HELD_BY_K3S;
+
+/// Begins to answer. Must be called within a runtime.
+pub(super) fn begin(
+    settings: &Settings,
+    own: IpAddr,
+    ready: &Arc<Ready>,
+    relay: &Arc<LeaseRelay>,
+    tokens: &Arc<Handover>,
+) -> HttpServer {
+    let port = settings.gossip_port;
+    // Version 0.1.0 used the gossip port only for UDP, so it accepted any number.
+    if HELD_BY_K3S.contains(&port) {
+        return HttpServer::failed(format!("gossip-port is {port}, and k3s needs TCP port {port} itself"));
+    }
+    let any: IpAddr = if own.is_ipv4() { [0, 0, 0, 0].into() } else { [0_u16; 8].into() };
+    let (ready, relay, tokens) = (Arc::clone(ready), Arc::clone(relay), Arc::clone(tokens));
+    let backups = exchange::answers(BackupDir::new(&settings.state_dir), settings.backup_key());
+    let state_dir = settings.state_dir.clone();
+    let answers: Handler = Arc::new(move |request| {
+        let other = relay.answer(request).or_else(|| ready.answer(request).map(now));
+        let other = other.or_else(|| tokens.answer(request).map(now));
+        let other = other.or_else(|| super::upgrade::self_upgrade::answer(&state_dir, request).map(now));
+        other.unwrap_or_else(|| backups(request))
+    });
+    HttpServer::start(SocketAddr::new(any, port), answers, AT_MOST)
+}

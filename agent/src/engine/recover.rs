@@ -1,0 +1,212 @@
+//! k3s's reset of etcd, for a recovery or a restore. It runs as a service of its own.
+//!
+//! As a child of the agent, the reset would share its sandbox and die with it. So the agent writes a service
+//! for it. The init system bounds its time. Its log and its files tell whether it succeeded, never its exit
+//! code.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Notify;
+
+use super::Real;
+use super::backup::restore::{Stopped, restore_files, stopped};
+use super::k3s::K3s;
+use super::tasks::Job;
+use crate::decide::recover::ResetSeen;
+use crate::decide::{K3sWanted, Observed};
+use crate::edge::systemd::Init;
+use crate::edge::{clock, fs};
+use crate::engine::Outcome;
+use crate::gossip::Role;
+use crate::k3s::config::place;
+use crate::k3s::data::reset::{self, ResetFiles, wal};
+use crate::ledger::{Data, RecoveryStep};
+use crate::types::{Known, LogEnd, brief, chain, lock};
+
+/// How often etcd's log is read while its member does not vote.
+const LOG_AGAIN: Duration = Duration::from_secs(10);
+
+/// How long a service may take to run after its start was ordered.
+const START_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// A reset in progress. Its copies may take minutes.
+#[derive(Default)]
+pub(super) struct Reset {
+    job: Job<Result<(), Stopped>>,
+    begun: Option<Duration>,
+    failure: Option<String>,
+    /// The machine that has the right to restore the cluster.
+    pub(super) restorer: Option<String>,
+    /// The backup that no other machine may restore any more.
+    pub(super) sealed: Option<String>,
+    /// How far etcd's log reached and whether its member votes, and when it was read.
+    log: Option<(Duration, Option<LogEnd>, bool)>,
+}
+
+impl Reset {
+    /// Whether one is being prepared.
+    pub(super) fn runs(&mut self) -> bool {
+        if let Some(result) = self.job.poll() {
+            (self.failure, self.restorer) =
+                result.err().map_or((None, None), |(cause, by)| (Some(cause), by));
+        }
+        self.job.runs()
+    }
+
+    /// Prepares one, then starts its service.
+    pub(super) fn begin(
+        &mut self,
+        wake: &Arc<Notify>,
+        work: impl Future<Output = Result<(), Stopped>> + Send + 'static,
+    ) {
+        if self.job.begin(wake, work) {
+            (self.begun, self.failure) = (Some(clock::since_boot()), None);
+        }
+    }
+
+    /// The reset's progress.
+    async fn seen(&mut self, files: &ResetFiles, k3s: &K3s) -> ResetSeen {
+        if self.runs() {
+            return ResetSeen::Running;
+        }
+        let since = self.begun.map(|begun| clock::since_boot().saturating_sub(begun));
+        if let Some(cause) = self.failure.clone() {
+            return ResetSeen::Failed(cause, since);
+        }
+        match k3s.init.states(&[reset::SERVICE]).await.first() {
+            Some(Known::Yes(state)) if !state.is_down() => return ResetSeen::Running,
+            Some(Known::Yes(_) | Known::Absent) => {}
+            Some(Known::Unknown(unread)) => return ResetSeen::Unknown(unread.to_string()),
+            None => return ResetSeen::Unknown("the init system did not answer".to_owned()),
+        }
+        let log = match fs::known_names(files.log.parent().unwrap_or(Path::new("/"))) {
+            // k3s's log may hold invalid UTF-8.
+            Known::Yes(_) => match fs::read(&files.log) {
+                Ok(bytes) => bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()),
+                Err(error) => return ResetSeen::Unknown(chain(&error)),
+            },
+            Known::Absent => None,
+            Known::Unknown(unread) => return ResetSeen::Unknown(unread.to_string()),
+        };
+        let wal = fs::known_there(&k3s.paths.data_dir.join("server/db/etcd/member/wal"));
+        match reset::judge(log.as_deref(), &wal) {
+            reset::ResetOutcome::NotRun => ResetSeen::NotRun,
+            reset::ResetOutcome::Succeeded => ResetSeen::Succeeded,
+            reset::ResetOutcome::Failed(cause) => ResetSeen::Failed(brief(&cause), since),
+        }
+    }
+
+    /// The state of etcd's log. It is cached, because each file has 64 MB.
+    async fn log(&mut self, now: Duration, logs: PathBuf) -> (Option<LogEnd>, bool) {
+        match self.log {
+            Some((at, end, votes)) if now.saturating_sub(at) < LOG_AGAIN => (end, votes),
+            _ => {
+                let read = move || (wal::end(&logs).yes().copied(), wal::votes(&logs) == Known::Yes(true));
+                let (end, votes) = tokio::task::spawn_blocking(read).await.unwrap_or_default();
+                self.log = Some((clock::since_boot(), end, votes));
+                (end, votes)
+            }
+        }
+    }
+}
+
+impl Real {
+    /// Adds the end of etcd's log and the progress of a due reset to the observation.
+    pub(super) async fn observe_recovery(&mut self, seen: &mut Observed) {
+        let (record, heal) = (&*seen.record, Arc::make_mut(&mut seen.heal));
+        let voteless = !seen.k3s.votes() && seen.k3s.server_data.yes().is_some();
+        let member = record.is_member_server();
+        let serves = || seen.peers.live().any(|claim| claim.serves());
+        let left = matches!(record.data, Data::Joining { role: Role::Server, .. }) && !serves();
+        let logs = self.k3s.paths.data_dir.join("server/db/etcd/member/wal");
+        let (end, votes) = match voteless && (member || left) {
+            true => self.reset.log(seen.now, logs).await,
+            false => (None, false),
+        };
+        (heal.own.log, heal.own.votes_by_log) = (end.filter(|_| member), votes && left);
+        match &record.data {
+            Data::Recovering { number, attempt, step: RecoveryStep::Resetting, .. } => {
+                heal.restore.reset =
+                    self.reset.seen(&ResetFiles::new(&self.k3s.paths, *number, *attempt), &self.k3s).await;
+            }
+            Data::Provisional { ballot, restores: Some(backup) } => {
+                heal.restore.reset =
+                    self.reset.seen(&restore_files(&self.k3s.paths, ballot.counter), &self.k3s).await;
+                heal.restore.sealed = self.reset.sealed.as_ref() == Some(backup);
+                heal.restore.restorer.clone_from(&self.reset.restorer);
+            }
+            _ => {}
+        }
+    }
+
+    /// Begins: snapshots are copied aside first, then the reset's service is written and started.
+    pub(super) fn reset_etcd(&mut self, number: u64, attempt: u32) -> Outcome {
+        let (ca, restores) = {
+            let ledger = lock(&self.ledger);
+            let record = ledger.record();
+            let ca = record.certificate.as_ref().map(|one| one.ca_hash.clone());
+            (ca, record.recovery.as_ref().and_then(|recovery| recovery.restores.clone()))
+        };
+        let Some(ca) = ca else { return Outcome::Refused("there is no certificate".to_owned()) };
+        let restores = restores.map(|backup| reset::restored(&self.k3s.paths, &backup));
+        if let Some(missing) = restores.as_ref().filter(|path| fs::known_there(path).is_absent()) {
+            return Outcome::Failed(format!(
+                "{} is gone: run muster recover --from again",
+                missing.display()
+            ));
+        }
+        let spec = match self.spec(&K3sWanted::InCluster { role: Role::Server, server: None, ca }) {
+            Ok(Some(spec)) => spec,
+            Ok(None) => return Outcome::Refused("there is no configuration for a server".to_owned()),
+            Err(error) => return Outcome::Failed(chain(&error)),
+        };
+        if self.reset.runs() {
+            return Outcome::AlreadySo;
+        }
+        let files = ResetFiles::new(&self.k3s.paths, number, attempt);
+        let rendered =
+            reset::files(&spec, &self.k3s.paths, &files, restores.as_deref(), self.k3s.init.kind());
+        let log = files.log.clone();
+        let (paths, init) = (self.k3s.paths.clone(), Arc::clone(&self.k3s.init));
+        self.reset.begin(&self.wake, async move {
+            let prepared = tokio::task::spawn_blocking(move || {
+                let copied = reset::keep_snapshots(&paths, number).map_err(|error| chain(&error))?;
+                if copied > 0 {
+                    tracing::warn!(copied, "snapshots were copied aside before etcd's members are reset");
+                }
+                // Files of an earlier attempt would be taken for this one's, or make k3s refuse it.
+                for left in [&files.log, &paths.data_dir.join("server/db/reset-flag")] {
+                    fs::remove(left).map_err(|error| chain(&error))?;
+                }
+                if let Some(snapshot) = restores.filter(|_| spec.encrypts()) {
+                    crate::k3s::secrets::key_file::before_restore(&paths, &snapshot)
+                        .map_err(|error| chain(&error))?;
+                }
+                place::put(&rendered).map_err(|error| chain(&error))?;
+                Ok::<_, String>(())
+            });
+            prepared.await.map_err(stopped)?.map_err(stopped)?;
+            start(init.as_ref(), &log).await.map_err(stopped)
+        });
+        Outcome::Begun
+    }
+}
+
+/// Starts the reset's service and waits until it runs or has left its log. The init system only takes the order: before the service runs, it
+/// would look as if it had ended.
+pub(super) async fn start(init: &dyn Init, log: &Path) -> Result<(), String> {
+    init.reload().await.map_err(|error| chain(&error))?;
+    init.start(reset::SERVICE).await.map_err(|error| chain(&error))?;
+    let until = clock::since_boot() + START_TIMEOUT;
+    while clock::since_boot() < until {
+        let up = matches!(init.states(&[reset::SERVICE]).await.first(), Some(Known::Yes(state)) if !state.is_down());
+        // One that has ended already has left its log.
+        if up || fs::known_there(log).yes().is_some() {
+            return Ok(());
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    Err(format!("{} did not start within {} s", reset::SERVICE, START_TIMEOUT.as_secs()))
+}

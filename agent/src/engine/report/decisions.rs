@@ -1,0 +1,187 @@
+//! Keeps the decision log of a running agent. A disk that is full or read-only does not stop the agent: the fault is logged once and shown in
+//! the status, and once the log can be written again, a line in it names the gap.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use crate::decide::Act;
+use crate::decide::heal::{Judged, Verdict};
+use crate::engine::Report;
+use crate::report::StatusDecisions;
+use crate::report::decisions::chain::Entry;
+use crate::report::decisions::derive::DecisionFilter;
+use crate::report::decisions::{Decision, DecisionError, DecisionLog, Kind, files};
+use crate::types::{Rule, Why, chain};
+
+/// The rule that the status shows when the log cannot be written.
+const UNWRITABLE_RULE: Rule = Rule::DecisionLogUnwritable;
+
+/// The decision log, with what is remembered to write each decision once.
+pub(crate) struct Decisions {
+    directory: PathBuf,
+    log: Option<DecisionLog>,
+    filter: DecisionFilter,
+    failing: Option<String>,
+    /// Decisions that were not written since the last one that was.
+    missed: u64,
+    lost: u64,
+    by_kind: BTreeMap<Kind, u64>,
+    /// The last verdict on each server.
+    verdicts: BTreeMap<String, Verdict>,
+}
+
+impl Decisions {
+    /// Opens the log; one that cannot be opened is tried again with each decision.
+    pub(crate) fn new(state_dir: &Path) -> Self {
+        Self {
+            directory: state_dir.to_owned(),
+            log: None,
+            filter: DecisionFilter::default(),
+            failing: None,
+            missed: 0,
+            lost: 0,
+            by_kind: BTreeMap::new(),
+            verdicts: BTreeMap::new(),
+        }
+    }
+
+    /// Writes a decision, and syncs it where its kind requires that. False when it may not be on the disk.
+    pub(crate) fn note(&mut self, decision: &Decision) -> bool {
+        *self.by_kind.entry(decision.kind).or_default() += 1;
+        match self.try_note(decision) {
+            Ok(()) => {
+                if self.failing.take().is_some() {
+                    tracing::info!("the decision log is written again");
+                }
+                true
+            }
+            Err(error) => {
+                self.missed += 1;
+                self.lost += 1;
+                if self.failing.is_none() {
+                    tracing::warn!(error = %chain(&error), "a decision was not written to the decision log; \
+                                                            the agent continues");
+                }
+                self.failing = Some(chain(&error));
+                false
+            }
+        }
+    }
+
+    fn try_note(&mut self, decision: &Decision) -> Result<(), DecisionError> {
+        let log = match &mut self.log {
+            Some(log) => log,
+            none => none.insert(DecisionLog::open(&self.directory)?),
+        };
+        if self.missed > 0 {
+            let detail = format!("{} decisions may not have been written", self.missed);
+            let mut gap = Decision::new(Kind::Verdict, "decision log", "log-gap", detail);
+            gap.evidence.extend(self.failing.clone());
+            log.append(&gap, false)?;
+            self.missed = 0;
+        }
+        log.append(decision, decision.kind.is_synced())
+    }
+
+    /// Logs an irreversible step before it is performed.
+    pub(crate) fn before(&mut self, act: &Act) {
+        if let Some(decision) = self.filter.before(act) {
+            self.note(&decision);
+        }
+    }
+
+    /// After a tick.
+    pub(crate) fn after(&mut self, now: Duration, node: &str, report: &Report) {
+        for decision in self.filter.after(now, node, report) {
+            self.note(&decision);
+        }
+    }
+
+    /// Logs every change of a verdict, except a first verdict of "healthy".
+    pub(crate) fn note_verdicts(&mut self, judged: &[Judged]) {
+        let last = std::mem::take(&mut self.verdicts);
+        for one in judged {
+            let before = last.get(&one.name).copied();
+            if before != Some(one.verdict) && (before.is_some() || one.verdict != Verdict::Healthy) {
+                // A member that has not started yet has no name.
+                let name = if one.name.is_empty() { "a new member of etcd" } else { &one.name };
+                let was = before.map(|verdict| format!(" (before: {verdict})")).unwrap_or_default();
+                let detail = format!("{name} counts as {}{was}", one.verdict);
+                let mut decision = Decision::new(Kind::Verdict, &one.name, "verdict", detail);
+                decision.evidence = one.evidence.lines();
+                self.note(&decision);
+            }
+            self.verdicts.insert(one.name.clone(), one.verdict);
+        }
+    }
+
+    pub(crate) fn status(&self) -> StatusDecisions {
+        let head = self.log.as_ref().map(DecisionLog::head);
+        StatusDecisions {
+            last: head.map_or(0, |head| head.n),
+            head: head.map_or_else(String::new, |head| head.hash.clone()),
+            by_kind: self.by_kind.clone(),
+            lost: self.lost,
+        }
+    }
+
+    /// The last decisions; none while the log cannot be read.
+    pub(crate) fn recent(&self) -> Vec<Entry> {
+        self.log.as_ref().and_then(|log| log.recent().ok()).unwrap_or_default()
+    }
+
+    /// Why the log cannot be written, if it cannot.
+    pub(crate) fn why(&self) -> Option<Why> {
+        let cause = self.failing.as_ref()?;
+        let detail = format!("{} decisions may not have been written: {cause}", self.lost);
+        let next = format!(
+            "make {} writable; tried again with the next one",
+            self.directory.join(files::NEWER).display()
+        );
+        Some(Why::new(UNWRITABLE_RULE, detail, next))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_disk_is_said_once_counted_and_leaves_a_gap_line() {
+        let state = tempfile::tempdir().unwrap();
+        let path = state.path().join(files::NEWER);
+        std::os::unix::fs::symlink("/dev/full", &path).unwrap();
+        let mut decisions = Decisions::new(state.path());
+        let line = |rule: &str| Decision::new(Kind::Remedy, "node1", rule, "x");
+        assert!(!decisions.note(&line("one")));
+        let said = decisions.why().expect("a reason").detail;
+        assert!(said.contains("No space left"), "{said}");
+        assert!(!decisions.note(&line("two")));
+        let why = decisions.why().expect("a reason");
+        assert_eq!(why.rule, "decision-log-unwritable");
+        assert!(why.detail.starts_with("2 decisions may not have been written: "), "{}", why.detail);
+
+        crate::edge::fs::remove(&path).unwrap();
+        decisions.log = None;
+        assert!(decisions.note(&line("three")) && decisions.why().is_none());
+        let text = crate::edge::fs::read_text(&path).unwrap().unwrap();
+        let rules: Vec<_> = ["log-gap", "three"].iter().map(|rule| text.contains(rule)).collect();
+        assert_eq!((rules, text.lines().count()), (vec![true, true], 2), "{text}");
+        let status = decisions.status();
+        assert_eq!((status.last, status.lost, status.by_kind[&Kind::Remedy]), (2, 2, 3));
+    }
+
+    #[test]
+    fn a_directory_that_cannot_be_written_stops_nothing() {
+        let state = tempfile::tempdir().unwrap();
+        let place = state.path().join("file");
+        crate::edge::fs::append_synced(&place, b"x", 0o600).unwrap();
+        let mut decisions = Decisions::new(&place.join("below"));
+        assert!(!decisions.note(&Decision::new(Kind::Phase, "n", "serving", "x")));
+        assert_eq!(
+            decisions.status(),
+            StatusDecisions { lost: 1, by_kind: [(Kind::Phase, 1)].into(), ..Default::default() }
+        );
+    }
+}

@@ -1,0 +1,135 @@
+//! Writes Muster's Events and this machine's Node condition. Both are best effort: one request at a time, in the background, and nothing
+//! depends on the result.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use crate::edge::clock;
+use crate::edge::http::WriteMode;
+use crate::engine::Report;
+use crate::engine::heal::survey::Surveyor;
+use crate::engine::tasks::Job;
+use crate::k3s::kube::KubeError;
+use crate::report::Status;
+use crate::report::events::{Event, EventQueue};
+use crate::report::findings::person_needed;
+use crate::types::{Known, Why, chain};
+
+const CONDITION: &str = "MusterNeedsPerson";
+/// The pause after a request that failed, and between two writes of the condition.
+const RETRY_DELAY: Duration = Duration::from_secs(15);
+
+enum Write {
+    Event(Event),
+    /// The reason for which a person is needed, if any.
+    Condition(Option<Why>),
+}
+
+#[derive(Default)]
+pub(crate) struct EventWriter {
+    queue: EventQueue,
+    /// The rule that the condition was last written with; empty for "no person is needed".
+    condition: Option<String>,
+    /// The write, and whether it is finished.
+    job: Job<(Write, bool)>,
+    retry_at: Duration,
+    condition_at: Duration,
+}
+
+impl EventWriter {
+    /// Takes the Events of a tick, and begins the next write. `speaker` is none while this machine is no member.
+    pub(crate) fn update(
+        &mut self,
+        now: Duration,
+        report: &Report,
+        status: &Status,
+        speaker: Option<Surveyor>,
+    ) {
+        self.queue.note(now, report, status);
+        match self.job.poll() {
+            Some((_, false)) => self.retry_at = now + RETRY_DELAY,
+            Some((Write::Event(event), true)) => self.queue.mark_delivered(&event),
+            Some((Write::Condition(why), true)) => {
+                (self.condition, self.condition_at) = (Some(rule_of(why.as_ref())), now + RETRY_DELAY);
+            }
+            None => {}
+        }
+        let Some(speaker) = speaker else {
+            // The next membership has a new Node.
+            self.condition = None;
+            return;
+        };
+        if self.job.runs() || now < self.retry_at {
+            return;
+        }
+        let why = person_needed(status);
+        let write = match self.queue.pending(now) {
+            Some(event) => Write::Event(event.clone()),
+            None if now >= self.condition_at && self.condition != Some(rule_of(why.as_ref())) => {
+                Write::Condition(why)
+            }
+            None => return,
+        };
+        let (own, wake) = (status.node.name.clone(), Arc::clone(&speaker.wake));
+        self.job.begin(&wake, async move {
+            let finished = send(&speaker, &write, &own).await;
+            (write, finished)
+        });
+    }
+}
+
+fn rule_of(why: Option<&Why>) -> String {
+    why.map(|why| why.rule.to_string()).unwrap_or_default()
+}
+
+/// False if it should be tried again.
+async fn send(speaker: &Surveyor, write: &Write, own: &str) -> bool {
+    let Known::Yes(api) = speaker.kube() else { return false };
+    let (mode, path, body) = match write {
+        Write::Event(event) => {
+            (WriteMode::Create, "/api/v1/namespaces/default/events".to_owned(), event_object(event, own))
+        }
+        Write::Condition(why) => (
+            WriteMode::StrategicMerge,
+            format!("/api/v1/nodes/{own}/status"),
+            condition_patch(why.as_ref(), clock::wall_seconds()),
+        ),
+    };
+    let Err(error) = api.put(mode, &path, &body, "a report of Muster").await else { return true };
+    tracing::debug!(error = %chain(&error), "an Event or the Node condition was not written");
+    // The API will never take this one.
+    matches!(error, KubeError::Status { status: 400 | 409 | 422, .. })
+}
+
+fn timestamp(unix: i64) -> String {
+    format!("{}Z", clock::utc(unix))
+}
+
+/// `kubectl describe node` finds the Events whose object has the Node's name as its uid, as the kubelet writes them.
+fn event_object(event: &Event, own: &str) -> Value {
+    let Event { node, reason, message, unix } = event;
+    json!({
+        "apiVersion": "v1", "kind": "Event",
+        // A request that is repeated after a timeout has the same name, and creates no second Event.
+        "metadata": { "name": format!("{node}.muster-{}-{unix:x}", reason.to_ascii_lowercase()), "namespace": "default" },
+        "involvedObject": { "kind": "Node", "name": node, "uid": node },
+        "reason": reason, "message": message, "type": "Normal", "count": 1,
+        "firstTimestamp": timestamp(*unix), "lastTimestamp": timestamp(*unix),
+        "source": { "component": "muster", "host": own },
+    })
+}
+
+/// A strategic merge keeps the Node's other conditions.
+fn condition_patch(why: Option<&Why>, unix: i64) -> Value {
+    let (status, reason, message) = match why {
+        Some(why) => ("True", &*why.rule, format!("{}. Next: {}", why.detail, why.next)),
+        None => ("False", "NothingToDo", "Muster needs no person on this machine".to_owned()),
+    };
+    let now = timestamp(unix);
+    json!({ "status": { "conditions": [{
+        "type": CONDITION, "status": status, "reason": reason, "message": message,
+        "lastHeartbeatTime": now, "lastTransitionTime": now,
+    }] } })
+}

@@ -1,0 +1,133 @@
+//! The metrics and the status page of a running agent: what it knew last, served where the configuration says.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+
+use hyper::body::Incoming;
+use hyper::header::{ALLOW, CONTENT_TYPE, HeaderValue};
+use hyper::{Method, Request, Response, StatusCode};
+use tokio::sync::watch;
+
+use super::page;
+use crate::edge::clock;
+use crate::edge::http::serve::{AT_MOST, Body, Handler, HttpServer, now};
+use crate::report::decisions::chain::Entry;
+use crate::report::findings::{FindingContext, findings};
+use crate::report::{Status, metrics};
+use crate::types::{Rule, Why};
+
+const PATH: &str = "/metrics";
+
+/// The text format of Prometheus.
+const TEXT: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
+
+#[derive(Debug)]
+struct ShownStatus {
+    status: Status,
+    decisions: Arc<[Entry]>,
+}
+
+impl ShownStatus {
+    fn page(&self) -> String {
+        let now = clock::wall_seconds();
+        let found = findings(&self.status, &FindingContext { now_unix: now, ..FindingContext::default() });
+        crate::report::page::page(&self.status, &found, &self.decisions, now)
+    }
+}
+
+/// Serves the latest status, if an address is configured.
+#[derive(Debug, Default)]
+pub(crate) struct Metrics {
+    served: Option<(watch::Sender<Option<ShownStatus>>, HttpServer)>,
+    /// A separate server for the page, if the metrics listen on more than loopback.
+    _page: Option<HttpServer>,
+}
+
+impl Metrics {
+    /// Begins to serve. Must be called within a runtime.
+    pub(crate) fn begin(listen: Option<SocketAddr>) -> Self {
+        let Some(listen) = listen else { return Self::default() };
+        tracing::info!(%listen, path = PATH, "metrics");
+        let (sender, receiver) = watch::channel(None);
+        let answers = answers(receiver, listen.port());
+        let elsewhere = !listen.ip().is_loopback() && !listen.ip().is_unspecified();
+        let own = SocketAddr::from((Ipv4Addr::LOCALHOST, listen.port()));
+        Self {
+            _page: elsewhere.then(|| HttpServer::start(own, Arc::clone(&answers), AT_MOST)),
+            served: Some((sender, HttpServer::start(listen, answers, AT_MOST))),
+        }
+    }
+
+    /// Shows a status. The last decisions are read when there are new ones.
+    pub(crate) fn show(&self, status: Status, recent: impl FnOnce() -> Vec<Entry>) {
+        let Some((sender, _)) = &self.served else { return };
+        let before = sender.borrow().as_ref().and_then(|shown| {
+            let same = shown.status.decisions.last == status.decisions.last;
+            same.then(|| Arc::clone(&shown.decisions))
+        });
+        let decisions = before.unwrap_or_else(|| recent().into());
+        sender.send_replace(Some(ShownStatus { status, decisions }));
+    }
+
+    /// Why they are not served, if they should be.
+    pub(crate) fn why(&self) -> Option<Why> {
+        let (_, served) = self.served.as_ref()?;
+        let next = "free the port, or set metrics-listen; tried again by itself";
+        Some(Why::new(Rule::MetricsNotServed, served.failure()?, next))
+    }
+}
+
+/// Answers with the page at its path, and with the metrics at theirs.
+fn answers(shown: watch::Receiver<Option<ShownStatus>>, port: u16) -> Handler {
+    Arc::new(move |request: &Request<Incoming>| match request.uri().path() {
+        page::PATH => now(page::answer(request, port, || shown.borrow().as_ref().map(ShownStatus::page))),
+        path => now(answer(request.method(), path, || {
+            shown.borrow().as_ref().map(|shown| metrics::text(&shown.status)).unwrap_or_default()
+        })),
+    })
+}
+
+fn answer(method: &Method, path: &str, page: impl FnOnce() -> String) -> Response<Body> {
+    let mut answer = Response::new(Body::default());
+    if path != PATH {
+        *answer.status_mut() = StatusCode::NOT_FOUND;
+        *answer.body_mut() = format!("there is nothing here; the metrics are at {PATH}\n").into();
+    } else if method == Method::GET || method == Method::HEAD {
+        answer.headers_mut().insert(CONTENT_TYPE, TEXT);
+        *answer.body_mut() = page().into();
+    } else {
+        *answer.status_mut() = StatusCode::METHOD_NOT_ALLOWED;
+        answer.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
+    }
+    answer
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::edge::http::serve::tests::ask;
+
+    #[tokio::test]
+    async fn the_page_is_read_and_nothing_else_is_there() {
+        let page: Handler = Arc::new(|request| {
+            now(answer(request.method(), request.uri().path(), || "muster_era 1\n".to_owned()))
+        });
+        let server = HttpServer::start((Ipv4Addr::LOCALHOST, 0).into(), page, AT_MOST);
+        let at = server.address().await;
+        for (request, status, body) in [
+            ("GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n", "HTTP/1.1 200 ", "muster_era 1\n"),
+            ("GET /metrics?x=1 HTTP/1.0\r\n\r\n", "HTTP/1.0 200 ", "muster_era 1\n"),
+            (
+                "GET /none HTTP/1.1\r\nHost: x\r\n\r\n",
+                "HTTP/1.1 404 ",
+                "there is nothing here; the metrics are at /metrics\n",
+            ),
+            ("POST /metrics HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\n\r\n", "HTTP/1.1 405 ", ""),
+            ("no request at all\r\n\r\n", "HTTP/1.1 400 ", ""),
+        ] {
+            let text = ask(at, request).await;
+            assert!(text.starts_with(status), "{request:?}: {text}");
+            assert!(text.ends_with(&format!("\r\n\r\n{body}")), "{request:?}: {text}");
+        }
+    }
+}

@@ -1,0 +1,8 @@
+//! Output of a running agent: status, decision log, Events, metrics and the status page.
+
+pub(super) mod decisions;
+pub(super) mod events;
+pub(crate) mod metrics;
+pub(super) mod page;
+pub(super) mod reporter;
+pub(super) mod vitals;

@@ -1,0 +1,319 @@
+//! What is shown after each tick: the status file, systemd's status line, and the log of what changed.
+
+use std::fmt::Write as _;
+use std::hash::{DefaultHasher, Hasher as _};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use super::decisions::Decisions;
+use super::events::EventWriter;
+use super::metrics::Metrics;
+use crate::config::{ConfigWatcher, FoundingMode, HealingMode};
+use crate::decide::Observed;
+use crate::edge::{clock, fs};
+use crate::engine::Real;
+use crate::engine::{Outcome, Report};
+use crate::gossip::RefusalClaim;
+use crate::ledger::{Data, Record};
+use crate::report::discarded::{self, Discarded};
+use crate::report::file::{status_path, write_status};
+use crate::report::{Status, StatusInputs, StatusWanted, Timeline, status};
+use crate::types::{Phase, Rule, Why, lock};
+
+/// The status is written again at least this often, so that its age tells whether the agent lives.
+const AT_LEAST: Duration = Duration::from_secs(5);
+
+/// Shows what the agent knows, and remembers what it showed last.
+pub(crate) struct Reporter {
+    path: PathBuf,
+    last: Option<(Duration, Phase, Vec<Why>, u64)>,
+    ready: bool,
+    unit: Option<Why>,
+    settings: Option<ConfigWatcher>,
+    aside: DiscardedSize,
+    metrics: Metrics,
+    timeline: Timeline,
+    events: EventWriter,
+    /// What the last tick refused.
+    pub(crate) refusal: Option<Box<RefusalClaim>>,
+}
+
+impl Reporter {
+    pub(crate) fn new(run_dir: &Path, started: Duration) -> Self {
+        let packaged = fs::known_there(Path::new(PACKAGED)).yes().is_some();
+        let unit = unit_why(fs::known_text(Path::new(UNIT.0)).yes().map(String::as_str), packaged);
+        if let Some(why) = &unit {
+            tracing::warn!(rule = %why.rule, "{}: {}", why.detail, why.next);
+        }
+        Self {
+            path: status_path(run_dir),
+            last: None,
+            ready: false,
+            unit,
+            settings: None,
+            aside: DiscardedSize::default(),
+            metrics: Metrics::default(),
+            timeline: Timeline::new(started),
+            events: EventWriter::default(),
+            refusal: None,
+        }
+    }
+
+    /// Whether the agent must reload its settings. This applies only to a machine that is in no cluster.
+    pub(crate) fn is_outdated(&self, record: &Record) -> bool {
+        let parked = self.last.as_ref().is_some_and(|(_, phase, ..)| *phase == Phase::Parked);
+        let free = record.is_new();
+        free && self.settings.as_ref().is_some_and(|watch| watch.is_outdated(parked))
+    }
+
+    /// Shows a status when it says something new, or the last one is old. `entered` tells whether the phase is a new one.
+    fn show(&mut self, now: Duration, status: Status, report: &Report, entered: bool, decisions: &Decisions) {
+        let plan = &report.plan;
+        let key = shape(&status);
+        let due = self.last.as_ref().is_none_or(|(at, _, why, shape)| {
+            *shape != key || *why != plan.why || now.saturating_sub(*at) >= AT_LEAST
+        });
+        let first_rule = |why: &[Why]| why.first().map(|why| (why.rule.clone(), timeless(&why.detail)));
+        let other_reason =
+            self.last.as_ref().is_none_or(|(_, _, why, _)| first_rule(why) != first_rule(&plan.why));
+        if (entered || other_reason)
+            && let Some(why) = plan.why.first()
+        {
+            tracing::info!(phase = %plan.phase, rule = %why.rule, "{}", why.detail);
+        }
+        for (act, outcome) in &report.done {
+            match outcome {
+                Outcome::Failed(cause) | Outcome::Refused(cause) if other_reason => {
+                    tracing::warn!(step = ?act, %cause, "step not done");
+                }
+                Outcome::Done => tracing::debug!(step = ?act, "step done"),
+                Outcome::AlreadySo | Outcome::Begun | Outcome::Failed(_) | Outcome::Refused(_) => {}
+            }
+        }
+        if due {
+            write_status(&self.path, &status);
+            self.metrics.show(status, || decisions.recent());
+            self.last = Some((now, plan.phase, plan.why.clone(), key));
+        }
+        let mut states = vec![sd_notify::NotifyState::Watchdog];
+        let line = plan
+            .why
+            .first()
+            .map_or_else(|| plan.phase.to_string(), |why| format!("{}: {}", plan.phase, why.detail));
+        if due {
+            states.push(sd_notify::NotifyState::Status(&line));
+        }
+        if !self.ready {
+            self.ready = true;
+            states.push(sd_notify::NotifyState::Ready);
+        }
+        // Without systemd there is nobody to tell, and that is fine.
+        let _ = sd_notify::notify(&states);
+    }
+}
+
+/// The unit as this version installs it.
+const UNIT: (&str, &str) =
+    ("/etc/systemd/system/muster.service", include_str!("../../../../images/systemd/muster.service"));
+
+/// The unit of a package or an image, which one in /etc hides.
+const PACKAGED: &str = "/usr/lib/systemd/system/muster.service";
+
+/// Warns of a unit from another version. Its sandbox blocks system calls that were added since.
+fn unit_why(found: Option<&str>, packaged: bool) -> Option<Why> {
+    let (path, own) = UNIT;
+    found.filter(|found| *found != own)?;
+    let detail = format!("{path} is not the unit of version {}", env!("CARGO_PKG_VERSION"));
+    let next = if packaged {
+        "it hides the one that came with Muster: delete it, then systemctl daemon-reload and systemctl \
+         restart muster; k3s keeps running"
+    } else {
+        "run muster up: it installs the unit; k3s keeps running"
+    };
+    Some(Why::new(Rule::UnitOfAnotherVersion, detail, next))
+}
+
+/// How often the size of discarded data is measured.
+const MEASURE_INTERVAL: Duration = Duration::from_secs(1_800);
+
+/// The size of discarded data, measured in the background because a disk may be slow.
+#[derive(Default)]
+struct DiscardedSize {
+    counted: Arc<Mutex<Discarded>>,
+    last: Option<(Duration, u64)>,
+}
+
+impl DiscardedSize {
+    /// The last measurement. Starts another one if it is old or more data was discarded.
+    fn seen(&mut self, now: Duration, data: &Path, number: u64) -> Discarded {
+        if self.last.is_none_or(|(at, before)| now.saturating_sub(at) >= MEASURE_INTERVAL || before != number)
+        {
+            self.last = Some((now, number));
+            let (counted, data) = (Arc::clone(&self.counted), data.to_owned());
+            tokio::task::spawn_blocking(move || match discarded::sum(&data) {
+                Ok(sum) => *lock(&counted) = sum,
+                Err(unread) => tracing::warn!(%unread, "what was moved aside cannot be counted"),
+            });
+        }
+        *lock(&self.counted)
+    }
+}
+
+fn aside_why(seen: &Discarded) -> Option<Why> {
+    let detail = format!(
+        "{} of data that was moved aside, more than is in use",
+        discarded::words(seen.count, seen.bytes)
+    );
+    let next = "look with muster discarded; muster discarded --remove --yes deletes all but the newest";
+    seen.is_large().then(|| Why::new(Rule::DiscardedData, detail, next))
+}
+
+impl Real {
+    /// Starts reporting changes to the settings that the agent started with.
+    pub(crate) fn watch(&mut self, settings: ConfigWatcher) {
+        self.reporter.settings = Some(settings);
+    }
+
+    /// Shows every status in these metrics, too.
+    pub(crate) fn show_in(&mut self, metrics: Metrics) {
+        self.reporter.metrics = metrics;
+    }
+
+    /// Reports the result of a tick.
+    pub(crate) fn show(&mut self, seen: &Observed, report: &Report) {
+        let now = clock::since_boot();
+        let entered = self.reporter.timeline.note(now, report.plan.phase);
+        self.decisions.after(now, &self.node.name, report);
+        self.reporter.refusal = crate::report::refusal(&self.node.name, report, &seen.host.short);
+        let record = lock(&self.ledger).record().clone();
+        let fixed = self.fixed(now, seen, &record);
+        let status = status::status(seen, &report.plan, &record, &self.reporter.timeline, &fixed);
+        let speaker = matches!(record.data, Data::Member { .. }).then(|| self.speaker());
+        self.reporter.events.update(now, report, &status, speaker);
+        self.reporter.show(now, status, report, entered, &self.decisions);
+    }
+
+    /// The parts of the status that come from neither the observation nor the plan.
+    fn fixed(&mut self, now: Duration, seen: &Observed, record: &Record) -> StatusInputs {
+        let reporter = &mut self.reporter;
+        let discarded = reporter.aside.seen(now, &self.settings.k3s.data_dir, record.discarded);
+        let notes = [
+            self.decisions.why(),
+            reporter.metrics.why(),
+            reporter.unit.clone(),
+            aside_why(&discarded),
+            self.floating.why(),
+            self.backups.why(),
+            crate::engine::tasks::last_panic(now),
+        ];
+        let settings = reporter.settings.as_mut().map_or_else(Vec::new, |watch| watch.why(now));
+        let name = |id: &str| {
+            let mut claims = seen.peers.peers.values().map(|peer| &peer.claim);
+            let other = claims.find(|claim| claim.owner.as_str() == id).map(|claim| claim.name.clone());
+            other.or_else(|| (id == self.node.id.as_str()).then(|| self.node.name.clone()))
+        };
+        StatusInputs {
+            floating: self.floating.status(now, name),
+            vitals: self.vitals(now),
+            backup: self.backups.status(),
+            refusal: self.reporter.refusal.clone(),
+            balances: self.settings.balances,
+            cluster: self.settings.cluster.clone(),
+            zone: seen.zone(&self.settings).to_owned(),
+            k3s_version: self.k3s.version(),
+            wanted: StatusWanted {
+                muster: None,
+                api: self.settings.api_addresses.clone(),
+                founders: match self.settings.founding {
+                    FoundingMode::Auto => self.settings.listed_founders.iter().copied().collect(),
+                    FoundingMode::Never => Vec::new(),
+                },
+                servers: self.settings.servers,
+                heals: self.settings.healing.mode == HealingMode::Auto,
+                grace_seconds: self.settings.healing.grace.as_secs(),
+                spares: 0,
+                k3s: None,
+                backup_seconds: Some(&self.settings.backups)
+                    .filter(|backups| backups.on)
+                    .map_or(0, |backups| backups.every.as_secs()),
+            },
+            wall_seconds: clock::wall_seconds(),
+            notes: notes.into_iter().flatten().chain(settings).chain(self.k3s.foreign_services()).collect(),
+            decisions: self.decisions.status(),
+            discarded,
+        }
+    }
+}
+
+/// A digest of what is written.
+#[derive(Default)]
+struct Digest(DefaultHasher);
+
+impl std::fmt::Write for Digest {
+    fn write_str(&mut self, text: &str) -> std::fmt::Result {
+        self.0.write(text.as_bytes());
+        Ok(())
+    }
+}
+
+/// A digest of what must be shown at once when it changes: everything but times and counters.
+fn shape(status: &Status) -> u64 {
+    let mut digest = Digest::default();
+    for peer in &status.peers {
+        let told = (&peer.id, peer.role, peer.phase, peer.voter, peer.ready, peer.live, &peer.why);
+        let _ = write!(digest, "{told:?}");
+    }
+    let k3s = &status.k3s;
+    let certificate = status.certificate.as_ref().map(|certificate| certificate.cluster_id.to_string());
+    let _ = write!(
+        digest,
+        "{:?} {:?} {:?} {:?} {:?}",
+        status.phase,
+        status.node.role,
+        (&k3s.unit, k3s.voter, k3s.ready, k3s.api),
+        certificate,
+        (
+            &status.backup,
+            status.floating_address.as_ref().map(|floating| &floating.holder),
+            &status.vitals.datastore
+        )
+    );
+    digest.0.finish()
+}
+
+/// Strips durations, so that a reason does not count as new just because it has lasted longer.
+fn timeless(detail: &str) -> String {
+    let words: Vec<&str> = detail.split(' ').collect();
+    let is_time = |at: usize| {
+        let unit = words.get(at + 1).map(|unit| unit.trim_end_matches([';', ',', '.', ':', ')']));
+        unit == Some("s") && words[at].bytes().all(|byte| byte.is_ascii_digit())
+    };
+    let left = words.iter().enumerate().filter(|(at, _)| !is_time(*at));
+    left.map(|(_, word)| *word).collect::<Vec<_>>().join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_only_lasts_longer_is_no_other_reason() {
+        let silent = |seconds: u32| format!("1 of 3 lives; missing: node2, silent for {seconds} s; node3");
+        assert_eq!(timeless(&silent(5)), timeless(&silent(60)));
+        assert_ne!(timeless("1 of 3 machines"), timeless("2 of 3 machines"));
+    }
+
+    #[test]
+    fn a_unit_that_is_not_this_versions_is_named() {
+        assert_eq!(unit_why(None, true), None, "an image or a package has its own elsewhere");
+        assert_eq!(unit_why(Some(UNIT.1), false), None);
+        let next = |packaged| {
+            let why = unit_why(Some("[Unit]\n"), packaged).unwrap();
+            assert_eq!(why.rule, "unit-of-another-version");
+            why.next.into_owned()
+        };
+        assert!(next(false).starts_with("run muster up"), "it writes the unit");
+        assert!(next(true).contains("delete it"), "muster up writes none beside a package's");
+    }
+}

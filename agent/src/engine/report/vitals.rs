@@ -1,0 +1,231 @@
+//! Checks the health of the local k3s in the background: etcd's space and disk, essential pods, the scheduler
+//! and the controllers.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use crate::edge::clock;
+use crate::engine::heal::survey::Surveyor;
+use crate::engine::tasks::Periodic;
+use crate::k3s::etcd::EtcdApi;
+use crate::k3s::facts::ListedMember;
+use crate::k3s::vitals::{EtcdMetrics, EtcdState, Lacking, etcd_metrics, system};
+use crate::report::{StatusEtcd, StatusLacking, StatusVitals};
+use crate::types::{Known, lock};
+
+/// The interval between checks.
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// The number of checks over which the disk is judged.
+const DISK_SAMPLES: usize = 10;
+/// The holders of these Leases renew them every two seconds.
+const PARTS: [&str; 2] = ["kube-scheduler", "kube-controller-manager"];
+
+/// What was seen, and since when.
+#[derive(Debug, Default)]
+struct VitalsSeen {
+    state: Option<EtcdState>,
+    metrics: VecDeque<EtcdMetrics>,
+    lacking: BTreeMap<Lacking, Duration>,
+    /// The latest renewal of each component's Lease, and when it was first seen.
+    beats: BTreeMap<&'static str, (String, Duration)>,
+}
+
+impl VitalsSeen {
+    fn take_metrics(&mut self, metrics: Known<EtcdMetrics>) {
+        let Known::Yes(metrics) = metrics else { return self.metrics.clear() };
+        // Figures from before etcd's restart say nothing about its current disk.
+        if self.metrics.back().is_some_and(|last| metrics.was_reset(last)) {
+            self.metrics.clear();
+        }
+        self.metrics.push_back(metrics);
+        if self.metrics.len() > DISK_SAMPLES {
+            self.metrics.pop_front();
+        }
+    }
+
+    /// A workload that still lacks pods keeps its start time, even if the number changes.
+    fn take_system(&mut self, now: Duration, found: Known<Vec<Lacking>>) {
+        let before = std::mem::take(&mut self.lacking);
+        let Known::Yes(found) = found else { return };
+        let since = |name: &str| before.iter().find(|(one, _)| one.name == name).map_or(now, |(_, at)| *at);
+        self.lacking =
+            found.into_iter().map(|one| (since(&one.name), one)).map(|(at, one)| (one, at)).collect();
+    }
+
+    fn take_beat(&mut self, now: Duration, part: &'static str, renewed: Option<String>) {
+        let Some(renewed) = renewed else {
+            self.beats.remove(part);
+            return;
+        };
+        if self.beats.get(part).is_none_or(|(last, _)| *last != renewed) {
+            self.beats.insert(part, (renewed, now));
+        }
+    }
+
+    fn status(&self, now: Duration, members: &[ListedMember]) -> StatusVitals {
+        let last = self.metrics.back();
+        let slowest = self.metrics.front().zip(last).and_then(|(first, last)| last.slowest_since(first));
+        let state = self.state.as_ref();
+        let named = |id: u64| {
+            let member = members.iter().find(|member| member.id == id)?;
+            Some(member.node_name().to_owned())
+        };
+        let damaged = state.map_or(&[][..], |state| &state.damaged[..]);
+        let etcd = (state.is_some() || last.is_some()).then(|| StatusEtcd {
+            leader: state.and_then(|state| named(state.leader?)),
+            damaged: damaged
+                .iter()
+                .map(|id| named(*id).unwrap_or_else(|| format!("member {id:x}")))
+                .collect(),
+            alarms: state.map(|state| state.alarms.clone()).unwrap_or_default(),
+            bytes: last.and_then(|last| last.bytes),
+            in_use_bytes: last.and_then(|last| last.in_use),
+            quota_bytes: last.and_then(|last| last.quota),
+            write_p99_seconds: slowest.map(|took| took.as_secs_f64()),
+            write_limit_seconds: None,
+        });
+        let for_seconds = |since: &Duration| now.saturating_sub(*since).as_secs();
+        let lacking = self.lacking.iter().map(|(one, since)| StatusLacking {
+            name: one.name.clone(),
+            pods: one.pods,
+            seconds: for_seconds(since),
+        });
+        // Nothing is known about the time since the last check.
+        let idle = self.beats.iter().map(|(part, (_, since))| ((*part).to_owned(), for_seconds(since)));
+        let idle = idle.filter(|(_, seconds)| *seconds >= 2 * CHECK_INTERVAL.as_secs());
+        StatusVitals {
+            etcd,
+            datastore: None,
+            lacking: lacking.collect(),
+            idle: idle.collect(),
+            certificates: BTreeMap::new(),
+        }
+    }
+}
+
+/// The background health checks.
+#[derive(Default)]
+pub(crate) struct Vitals {
+    seen: Arc<Mutex<VitalsSeen>>,
+    periodic: Periodic,
+}
+
+impl Vitals {
+    /// Runs the checks only while k3s runs here as a server.
+    pub(crate) fn keep(&mut self, wanted: bool, surveyor: &Surveyor) {
+        let ended = self.periodic.keep(wanted, || {
+            let (seen, surveyor) = (Arc::clone(&self.seen), surveyor.clone());
+            async move { run(&surveyor, &seen).await }
+        });
+        if ended {
+            *lock(&self.seen) = VitalsSeen::default();
+        }
+    }
+
+    pub(crate) fn status(&self, now: Duration, members: &[ListedMember]) -> StatusVitals {
+        lock(&self.seen).status(now, members)
+    }
+
+    /// The minor version of etcd's cluster.
+    pub(crate) fn etcd_version(&self) -> Option<u32> {
+        lock(&self.seen).metrics.back()?.cluster_version
+    }
+
+    pub(crate) fn stop(&mut self) {
+        self.periodic.stop();
+    }
+}
+
+async fn run(surveyor: &Surveyor, seen: &Mutex<VitalsSeen>) {
+    loop {
+        let etcd = EtcdApi::local(&surveyor.http, &surveyor.paths);
+        let state = async {
+            match &etcd {
+                Known::Yes(etcd) => etcd.state().await.ok(),
+                Known::Absent | Known::Unknown(_) => None,
+            }
+        };
+        let kube = surveyor.kube();
+        let cluster = async {
+            let Known::Yes(api) = &kube else { return (Known::Absent, [None, None]) };
+            let [scheduler, controllers] = PARTS
+                .map(|part| async move { api.lease(part).await.yes().map(|lease| lease.renewed.clone()) });
+            let (system, scheduler, controllers) = tokio::join!(system(api), scheduler, controllers);
+            (system, [scheduler, controllers])
+        };
+        let (state, metrics, (system, beats)) =
+            tokio::join!(state, etcd_metrics(&surveyor.http, surveyor.loopback), cluster);
+        {
+            let (mut seen, now) = (lock(seen), clock::since_boot());
+            seen.state = state;
+            seen.take_metrics(metrics);
+            seen.take_system(now, system);
+            for (part, renewed) in PARTS.into_iter().zip(beats) {
+                seen.take_beat(now, part, renewed);
+            }
+        }
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const fn at(seconds: u64) -> Duration {
+        Duration::from_secs(seconds)
+    }
+
+    #[test]
+    fn each_fault_has_the_time_at_which_it_began() {
+        let mut seen = VitalsSeen::default();
+        let lacks = |name: &str, pods| Lacking { name: name.to_owned(), pods };
+        seen.take_system(at(10), Known::Yes(vec![lacks("deployment/a", 1)]));
+        seen.take_system(at(40), Known::Yes(vec![lacks("deployment/a", 2), lacks("deployment/b", 1)]));
+        for (now, renewed) in [(10, "x"), (40, "y"), (70, "y"), (100, "y")] {
+            seen.take_beat(at(now), PARTS[0], Some(renewed.to_owned()));
+            seen.take_beat(at(now), PARTS[1], Some(now.to_string()));
+        }
+        let status = seen.status(at(100), &[]);
+        let lacking: Vec<_> =
+            status.lacking.iter().map(|one| (one.name.as_str(), one.pods, one.seconds)).collect();
+        assert_eq!(lacking, [("deployment/a", 2, 90), ("deployment/b", 1, 60)]);
+        assert_eq!(status.idle, [(PARTS[0].to_owned(), 60)].into());
+        // What is not known is no fault.
+        seen.take_system(at(110), Known::unknown("the API", "no answer"));
+        seen.take_beat(at(110), PARTS[0], None);
+        let status = seen.status(at(200), &[]);
+        assert_eq!((status.lacking.len(), status.idle.get(PARTS[0])), (0, None));
+    }
+
+    #[test]
+    fn a_disk_is_judged_anew_after_a_restart_of_etcd() {
+        let mut seen = VitalsSeen::default();
+        let took = |seen: &VitalsSeen| seen.status(at(1), &[]).etcd.and_then(|etcd| etcd.write_p99_seconds);
+        let look = |quick: u64, all: u64| {
+            let writes = vec![(0.001, quick), (0.512, all), (f64::INFINITY, all)];
+            Known::Yes(EtcdMetrics { writes, ..EtcdMetrics::default() })
+        };
+        seen.take_metrics(look(0, 1_000));
+        seen.take_metrics(look(0, 1_200));
+        assert_eq!(took(&seen), Some(0.512));
+        seen.take_metrics(look(50, 50));
+        assert_eq!(took(&seen), None, "too few writes");
+        seen.take_metrics(look(250, 250));
+        assert_eq!(took(&seen), Some(0.001));
+    }
+
+    #[test]
+    fn the_leader_is_named_by_its_node() {
+        let mut seen = VitalsSeen::default();
+        assert!(seen.status(at(1), &[]).is_empty());
+        seen.state =
+            Some(EtcdState { leader: Some(7), alarms: vec!["CORRUPT".to_owned()], damaged: vec![7, 26] });
+        let member: ListedMember = serde_json::from_str(r#"{"ID":"7","name":"node2-0123abcd"}"#).unwrap();
+        let etcd = seen.status(at(1), &[member]).etcd.unwrap();
+        assert_eq!((etcd.leader.as_deref(), etcd.alarms.len(), etcd.bytes), (Some("node2"), 1, None));
+        assert_eq!(etcd.damaged, ["node2", "member 1a"]);
+        assert_eq!(seen.status(at(1), &[]).etcd.unwrap().leader, None, "no list, no name");
+    }
+}

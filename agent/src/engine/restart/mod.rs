@@ -1,0 +1,100 @@
+//! Planned restarts on this machine: what makes one due, and carrying it out.
+
+pub(super) mod trial;
+
+use std::path::Path;
+use std::time::Duration;
+
+use super::Real;
+use super::upgrade::self_upgrade;
+use crate::config::Reboots;
+use crate::decide::Observed;
+use crate::decide::heal::RestartSeen;
+use crate::decide::release::upcoming;
+use crate::edge::systemd::InitKind;
+use crate::edge::systemd::inhibitor;
+use crate::edge::{clock, exec, fs};
+use crate::engine::Outcome;
+use crate::gossip::Role;
+use crate::k3s::K3sRole;
+use crate::ledger::Record;
+use crate::types::{Rule, chain};
+
+/// Debian and Ubuntu create the first when an update needs a reboot, SUSE the second. A reboot clears both.
+const REBOOT_FLAGS: [&str; 2] = ["/run/reboot-required", "/run/reboot-needed"];
+/// How long a shutdown may take to reach Muster, while pods end.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(300);
+
+impl Real {
+    pub(super) fn observe_restarts(&self, now: Duration, record: &Record) -> RestartSeen {
+        let is_set = |flag: &&str| fs::known_there(Path::new(flag)).yes().is_some();
+        let leader = self.vitals(now).etcd.and_then(|etcd| etcd.leader);
+        let reboots = self.settings.healing.reboots;
+        let reboot = reboots != Reboots::ByHand && REBOOT_FLAGS.iter().any(is_set);
+        RestartSeen {
+            leaf_ends: self.k3s.leaf_ends(),
+            restarted: self.k3s.restarted,
+            leads: leader.as_ref() == Some(&self.node.name),
+            etcd: self.vitals.etcd_version(),
+            release: self.k3s.running.clone(),
+            changed: self.k3s.changed.clone(),
+            ready_since: Some(self.k3s.on_disk.1),
+            reboot,
+            forced: reboots == Reboots::Forced,
+            inhibitor: reboot.then(|| inhibitor::of_reboot(Path::new("/"))).flatten(),
+            servers: self.settings.servers,
+            keys: self.k3s.keys.clone(),
+            muster: self_upgrade::progress(&self.settings.state_dir, record),
+            ..RestartSeen::default()
+        }
+    }
+
+    /// Adds what the next release needs here: its images, and a host that can run it.
+    pub(super) fn observe_next_release(&mut self, seen: &Observed, restart: &mut RestartSeen) {
+        let (release, k3s) = (&restart.release, &mut self.k3s);
+        let next = upcoming(release, &seen.record, &seen.peers);
+        restart.images = k3s.images.observe(seen.now, &k3s.paths, release.runs.as_deref(), next);
+        restart.unfit = release.next.as_deref().and_then(|next| {
+            let host = self.host.seen(Some(next));
+            if !host.prepared {
+                return Some(format!("waits until this host has been checked for {next}"));
+            }
+            let fault = host.short.iter().find(|why| why.rule == Rule::HostCgroupVersion)?;
+            Some(format!("waits, because {next} would not start on this host: see {}", fault.rule))
+        });
+    }
+
+    /// Restarts k3s, once no balancer sends clients here. Until then every tick asks the guard again.
+    pub(super) async fn restart(&mut self, role: K3sRole, next: bool) -> Outcome {
+        if role == K3sRole::Server && !self.ready.may_stop() {
+            return Outcome::Begun;
+        }
+        self.floating.stop().await;
+        self.ready.stopped();
+        self.k3s.restart(role, next).await
+    }
+
+    pub(super) async fn reboot(&mut self, role: Role) -> Outcome {
+        if self.is_rebooting() || role == Role::Server && !self.ready.may_stop() {
+            return Outcome::Begun;
+        }
+        // Before version 257, systemd lets root reboot in spite of an inhibitor.
+        if let Some(inhibitor) = inhibitor::of_reboot(Path::new("/")) {
+            return Outcome::Refused(inhibitor);
+        }
+        self.floating.stop().await;
+        let (program, args): (_, &[_]) = match self.k3s.init.kind() {
+            InitKind::Systemd => ("systemctl", &["reboot"]),
+            InitKind::OpenRc => ("reboot", &[]),
+        };
+        if let Err(error) = exec::run(program, args, Duration::from_secs(30)).await {
+            return Outcome::Failed(chain(&error));
+        }
+        self.reboot_began = Some(clock::since_boot());
+        Outcome::Done
+    }
+
+    pub(super) fn is_rebooting(&self) -> bool {
+        self.reboot_began.is_some_and(|at| clock::since_boot().saturating_sub(at) < SHUTDOWN_TIMEOUT)
+    }
+}

@@ -1,0 +1,74 @@
+//! Gives k3s the flags that its cluster needs where the settings differ, `secrets-encryption` above all.
+
+use crate::config::K3sSettings;
+use crate::decide::K3sWanted;
+use crate::engine::Real;
+use crate::gossip::Role;
+use crate::k3s::K3sRole;
+use crate::k3s::config::own;
+use crate::k3s::config::spec::K3sSpec;
+use crate::k3s::secrets::{encryption, key_file};
+use crate::k3s::supervisor::SupervisorApi;
+use crate::ledger::Data;
+use crate::types::{chain, lock, server_url};
+
+impl Real {
+    /// The settings for k3s: with the operator's `config.yaml`, and without the changes that are held back.
+    pub(crate) fn k3s_settings(&self, wanted: &K3sWanted) -> K3sSettings {
+        let mut settings = own::with_users_keys(&self.settings.k3s, &self.k3s.paths).0;
+        if self.joins() {
+            // k3s admits a server only with the cluster's values. An allowed change follows afterwards.
+            settings.allow_change.clear();
+        }
+        if let K3sWanted::InCluster { role, .. } = wanted
+            && let Some(role) = K3sRole::of(*role)
+        {
+            self.k3s.hold(&mut settings, role);
+        }
+        settings
+    }
+
+    fn joins(&self) -> bool {
+        matches!(lock(&self.ledger).record().data, Data::Joining { role: Role::Server, .. })
+    }
+
+    /// A server with keys keeps the flag, and so does a member whose data cannot be seen.
+    pub(crate) fn encrypts(&self, settings: &K3sSettings) -> bool {
+        let (paths, is_member) = (&self.k3s.paths, lock(&self.ledger).record().is_member_server());
+        let wanted = encryption::is_wanted(settings, paths);
+        match encryption::has_keys(paths) {
+            Some(has_keys) => has_keys || wanted,
+            None => encryption::as_configured(paths).filter(|_| is_member).unwrap_or(wanted),
+        }
+    }
+
+    /// Gives a joining server the cluster's flag, and keeps any server but a new cluster's first from making a key.
+    pub(crate) fn with_clusters_keys(&self, spec: K3sSpec, joins: Option<bool>) -> Result<K3sSpec, String> {
+        let encrypts = joins.unwrap_or(spec.encrypts());
+        let has_started = encryption::has_keys(&self.k3s.paths).is_some();
+        if encrypts && spec.role == K3sRole::Server && (joins.is_some() || has_started) {
+            key_file::prevent_own_key(&self.k3s.paths).map_err(|error| chain(&error))?;
+        }
+        Ok(spec.with_encryption(encrypts))
+    }
+
+    /// Asks the server through which this one joins for its flags, and returns whether it encrypts Secrets. `None`
+    /// unless a server joins without data.
+    pub(crate) async fn take_clusters_flags(&mut self, wanted: &K3sWanted) -> Result<Option<bool>, String> {
+        let K3sWanted::InCluster { role: Role::Server, server: Some(server), ca } = wanted else {
+            return Ok(None);
+        };
+        if !self.joins() || encryption::has_keys(&self.k3s.paths).is_some() {
+            return Ok(None);
+        }
+        let base = server_url(*server);
+        let shown = SupervisorApi::new(&self.http).cacerts(&base).await;
+        let kept = self.k3s.permanent().filter(|kept| kept.is_of(ca));
+        let shown =
+            shown.yes().filter(|shown| shown.hash() == ca || kept.is_some_and(|kept| kept.has(shown.hash())));
+        let shown = shown.ok_or_else(|| format!("{base} does not show the cluster's CA"))?;
+        let flags = encryption::of_server(&self.http, &base, shown, &self.k3s.passwords.agent).await?;
+        self.k3s.join_with(flags.held);
+        Ok(Some(flags.encrypts))
+    }
+}

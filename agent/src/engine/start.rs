@@ -1,0 +1,456 @@
+//! Builds [`Real`] from the settings: address, ledger, gossip, probes. A failure names its cause and leaves
+//! nothing half-done, so the caller can retry.
+
+use std::borrow::Cow;
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use ring::signature::Ed25519KeyPair;
+use tokio::sync::Notify;
+
+use super::address::floating::Floating;
+use super::address::lease_relay::{LeaseRelay, RelayClient};
+use super::backup::Backups;
+use super::database::Database;
+use super::heal::survey::Survey;
+use super::host::duplicates::Duplicates;
+use super::k3s::K3s;
+use super::k3s::supervisors::Supervisors;
+use super::node::Node;
+use super::recover::Reset;
+use super::report::decisions::Decisions;
+use super::report::reporter::Reporter;
+use super::report::vitals::Vitals;
+use super::token::old_tokens::OldTokens;
+use super::token::rotation::Rotation;
+use super::upgrade::self_upgrade::SelfUpgrade;
+use super::{Real, SharedLedger, host, listen};
+use crate::config::{Seed, Settings, SweepNetwork};
+use crate::decide::{Since, gossips_at_start};
+use crate::discovery::{self, Discovery, DiscoveryInputs, GroupSize, SourceInputs};
+use crate::edge::http::Http;
+use crate::edge::net::netif;
+use crate::edge::net::netif::AddressError;
+use crate::edge::{clock, fs, systemd};
+use crate::engine::Watcher;
+use crate::gossip::{
+    DirectoryKeys, Gossip, GossipConfig, GossipKeys, GroupNetwork, Network, Signer, UdpNetwork,
+};
+use crate::identity::Fingerprint;
+use crate::identity::hashes::tells_nothing;
+use crate::identity::keys::{ClusterKeys, KeyRing};
+use crate::k3s::config::own;
+use crate::k3s::{ConfigFile, Paths};
+use crate::ledger::{Data, Ledger, LedgerError};
+use crate::report::decisions::derive::of_start;
+use crate::types::{Known, Rule, Why, chain, lock};
+
+/// Why the start failed. The caller reports it and retries.
+#[derive(Debug)]
+pub struct StartFailure {
+    /// The reason, as `muster why` prints it.
+    pub why: Why,
+}
+
+fn failure(rule: Rule, detail: impl Into<Cow<'static, str>>, next: &'static str) -> StartFailure {
+    StartFailure { why: Why::new(rule, detail, next) }
+}
+
+/// Brings the world up.
+///
+/// # Errors
+/// With the first thing in the way; what was opened before it is closed again.
+pub async fn begin(settings: &Settings) -> Result<Real, StartFailure> {
+    let name = kept_name(settings).map_or_else(|| node_name(settings), Ok)?;
+    // Names may take seconds to resolve.
+    let told = settings.clone();
+    let chosen =
+        tokio::task::spawn_blocking(move || address_at(&told, clock::since_boot() < INTERFACE_TIMEOUT)).await;
+    let chosen = chosen.unwrap_or_else(|error| Err(AddressError::Unreadable(error.to_string())));
+    let chosen = chosen.map_err(|error| no_address(&error))?;
+    tracing::info!(address = %chosen, "node address");
+    let address = chosen.ip;
+    let init = match systemd::detect() {
+        Known::Yes(init) => init,
+        Known::Absent => {
+            return Err(failure(
+                Rule::NoInitSystem,
+                "neither systemd nor OpenRC runs here",
+                "k3s runs as a service of one of them",
+            ));
+        }
+        Known::Unknown(unread) => {
+            return Err(failure(Rule::NoInitSystem, unread.to_string(), "Muster looks again by itself"));
+        }
+    };
+    let ledger = open_ledger(settings)?;
+    let id = ledger.key().id().clone();
+    let signer = signer(&ledger)?;
+    let ledger: SharedLedger = Arc::new(Mutex::new(ledger));
+
+    let speaks = gossips_at_start(settings, address, lock(&ledger).record());
+    let own_signer = self::signer(&lock(&ledger))?;
+    let gossip = start_gossip(settings, speaks, address, signer, &ledger).await?;
+    // The listening time starts here, however long the rest takes.
+    let started = clock::since_boot();
+    let view = gossip.view();
+    let wake = Arc::new(Notify::new());
+    let http = Arc::new(Http::new());
+    let k3s = K3s::new(settings, &name, Arc::clone(&init), &http, &wake);
+    let mut decisions = Decisions::new(&settings.state_dir);
+    decisions.note(&of_start(&id, &name, lock(&ledger).record()));
+    let discovery = discover(settings, &gossip, &ledger, &wake);
+    let host = host::Host::new(view.clone(), Arc::clone(&wake));
+    let ready = Arc::default();
+    let relay = Arc::new(LeaseRelay::new(settings));
+    let relay_client = RelayClient::new(settings, &http, own_signer);
+    let rotation = Rotation::new(settings, &http, self::signer(&lock(&ledger))?);
+    let backups = Backups::begin(
+        settings,
+        &name,
+        (&http, &init),
+        &ledger,
+        view.clone(),
+        &wake,
+        listen::begin(settings, address, &ready, &relay, &rotation.handover),
+    );
+    let database =
+        Database::new(settings.k3s.datastore.clone(), k3s.passwords.server.clone(), &settings.state_dir);
+    super::address::programs::tidy(settings, &init).await;
+    let floating = Floating::new(settings, &init, relay, relay_client);
+    Ok(Real {
+        settings: settings.clone(),
+        shared: Arc::new(settings.parameters().into()),
+        node: Node { id, name, address, second: chosen.second },
+        duplicates: Duplicates::new(settings, &chosen.interface),
+        ledger,
+        gossip,
+        old_tokens: OldTokens::new(settings),
+        rotation,
+        view,
+        self_upgrade: SelfUpgrade::default(),
+        reboot_began: None,
+        claim: None,
+        wake,
+        supervisors: Supervisors::new(&http),
+        http,
+        host,
+        discovery,
+        k3s,
+        database,
+        watcher: Watcher::new(started),
+        survey: Survey::default(),
+        healing: Since::default(),
+        reset: Reset::default(),
+        backups,
+        floating,
+        ready,
+        vitals: Vitals::default(),
+        checks: super::restart::trial::Checks::default(),
+        decisions,
+        reporter: Reporter::new(&settings.run_dir, started),
+    })
+}
+
+/// By this time after boot, every expected interface is up.
+const INTERFACE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Longest time for names to resolve.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
+
+fn no_address(error: &AddressError) -> StartFailure {
+    match error {
+        AddressError::NoRoute => failure(Rule::NoDefaultRoute, error.to_string(), crate::host::ADD_A_ROUTE),
+        AddressError::Late(_) => {
+            let next = "continues when the interface is up, or a minute after the boot. Or set interface";
+            failure(Rule::NoNodeAddress, error.to_string(), next)
+        }
+        _ => {
+            let next = "set interface or node-ip in the configuration, or give the machine the address; Muster looks again by itself";
+            failure(Rule::NoNodeAddress, error.to_string(), next)
+        }
+    }
+}
+
+/// The node's address under these settings, as `muster run` and `muster doctor` choose it. Waits some seconds at most for names to
+/// resolve.
+///
+/// # Errors
+/// As [`netif::node_address`].
+pub fn node_address(settings: &Settings) -> Result<netif::Choice, AddressError> {
+    address_at(settings, false)
+}
+
+fn address_at(settings: &Settings, booting: bool) -> Result<netif::Choice, AddressError> {
+    let kept = kept_address(settings);
+    let for_k3s = for_k3s(settings).map(|file| addresses(&file)).unwrap_or_default();
+    let founders: Vec<IpAddr> = settings.listed_founders.iter().copied().collect();
+    let wish = netif::AddressSettings {
+        ips: &settings.node_ips,
+        interface: settings.interface.as_deref(),
+        kept: &kept,
+        founders: &founders,
+        for_k3s: &for_k3s,
+        v6_first: settings.k3s.cluster_cidr.split(',').next().is_some_and(|pods| pods.contains(':')),
+        both: settings.k3s.cluster_cidr.contains(','),
+        floating: settings.floating_address,
+    };
+    netif::node_address(wish, &peers_at(settings), booting)
+}
+
+/// The addresses with which k3s is set up on this machine; none where its data are not Muster's. A member
+/// that changed its address would have to join again.
+fn kept_address(settings: &Settings) -> Vec<IpAddr> {
+    let file = kept_file(settings, |data| !matches!(data, Data::None | Data::Discarding { .. }));
+    file.as_ref().map(addresses).unwrap_or_default()
+}
+
+fn addresses(file: &ConfigFile) -> Vec<IpAddr> {
+    file.node_ip.iter().filter_map(|ip| ip.parse().ok()).collect()
+}
+
+/// The operator's own k3s configuration on this machine.
+fn for_k3s(settings: &Settings) -> Option<ConfigFile> {
+    own::users_config(&Paths::new(&settings.k3s.data_dir, &settings.state_dir))
+}
+
+/// The name with which k3s is set up on this machine. A member keeps it when its host gets another one: its
+/// Node, and the volumes that are bound to it, have that name. It also keeps it when its data is moved aside.
+/// A machine that has never joined may have been renamed because the name was taken.
+pub(crate) fn kept_name(settings: &Settings) -> Option<String> {
+    let member = |data: &Data| {
+        matches!(data, Data::Provisional { .. } | Data::Member { .. } | Data::Recovering { .. })
+    };
+    if settings.node_name.is_some() {
+        return None;
+    }
+    let of_last_membership = || crate::ledger::peek(&settings.state_dir).ok()??.node_name;
+    kept_file(settings, member).and_then(|file| file.node_name).or_else(of_last_membership)
+}
+
+/// k3s's configuration as Muster wrote it, where the ledger has such data.
+fn kept_file(settings: &Settings, holds: impl Fn(&Data) -> bool) -> Option<ConfigFile> {
+    let data = crate::ledger::peek(&settings.state_dir).ok().flatten()?.data;
+    if !holds(&data) {
+        return None;
+    }
+    let text = fs::known_text(&Paths::new(&settings.k3s.data_dir, &settings.state_dir).config());
+    text.yes().and_then(|text| crate::k3s::parse_config(text).ok()).filter(|file| file.by_muster)
+}
+
+/// Where the configuration expects peers. Names are resolved to find the route to them.
+fn peers_at(settings: &Settings) -> netif::PeerHints {
+    let mut peers = netif::PeerHints::default();
+    let mut names: Vec<(String, u16)> = Vec::new();
+    for seed in &settings.seeds {
+        match seed {
+            Seed::Address(address) => peers.addresses.push(*address),
+            Seed::Name(name, port) => names.push((name.clone(), *port)),
+        }
+    }
+    let told = settings.discovery.dns.iter().filter(|dns| dns.servers.is_empty()).flat_map(|dns| &dns.names);
+    let hosts = told.filter(|name| !name.starts_with('_'));
+    names.extend(hosts.map(|name| (name.clone(), settings.gossip_port)));
+    peers.resolved = resolved(&names, RESOLVE_TIMEOUT);
+    // If only names lead to peers, waiting for one to resolve costs nothing.
+    if settings.founders > 1 && !settings.discovery.looks() {
+        peers.names = names.into_iter().map(|(name, _)| name).collect();
+    }
+    for network in settings.discovery.sweep.iter().flat_map(|sweep| &sweep.networks) {
+        if let SweepNetwork::Of(network) = network
+            && let Some((ip, prefix)) = network.to_string().split_once('/')
+            && let (Ok(ip), Ok(prefix)) = (ip.parse(), prefix.parse())
+        {
+            peers.networks.push((ip, prefix));
+        }
+    }
+    peers
+}
+
+/// What these names resolve to within this time.
+fn resolved(names: &[(String, u16)], within: Duration) -> Vec<SocketAddr> {
+    let (found, answers) = std::sync::mpsc::channel();
+    for name in names {
+        let (name, found) = (name.clone(), found.clone());
+        // The system's resolver has its own timeout.
+        std::thread::spawn(move || {
+            let _ = found.send(name.to_socket_addrs().map(Iterator::collect::<Vec<_>>).unwrap_or_default());
+        });
+    }
+    drop(found);
+    let end = clock::since_boot() + within;
+    let mut all = Vec::new();
+    while let Ok(some) = answers.recv_timeout(end.saturating_sub(clock::since_boot())) {
+        all.extend(some);
+    }
+    all
+}
+
+/// The node's name, lower-cased as Kubernetes wants it.
+pub(crate) fn node_name(settings: &Settings) -> Result<String, StartFailure> {
+    let told = settings.node_name.clone().or_else(|| for_k3s(settings)?.node_name);
+    let name = match told {
+        Some(name) => name,
+        None => nix::unistd::gethostname()
+            .map_err(|error| {
+                failure(Rule::HostName, format!("the host name cannot be read: {error}"), "set node-name")
+            })?
+            .to_string_lossy()
+            .into_owned(),
+    };
+    let name = name.to_ascii_lowercase();
+    crate::config::node_name(&name).map_err(|reason| {
+        failure(Rule::HostName, crate::host::unfit_name(&name, &reason), crate::host::NAME_THE_NODE)
+    })
+}
+
+fn open_ledger(settings: &Settings) -> Result<Ledger, StartFailure> {
+    let ledger = Ledger::open(&settings.state_dir, &settings.cluster, &fingerprint()).map_err(|error| {
+        let detail = chain(&error);
+        match error {
+            LedgerError::Damaged { newer: true, .. } => {
+                let next = "put the newer program back: it reads this file. Leave the state directory where \
+                            it is, because it holds this machine's votes. k3s keeps running";
+                failure(Rule::LedgerNewer, detail, next)
+            }
+            LedgerError::Damaged { .. } => {
+                let next = "undo the change, if somebody edited the ledger; otherwise make this machine a new node: muster reset";
+                failure(Rule::LedgerUnreadable, detail, next)
+            }
+            LedgerError::Held { .. } => failure(
+                Rule::AlreadyRunning,
+                detail,
+                "if you started one by hand, stop that one, and not the service",
+            ),
+            LedgerError::Io(_) | LedgerError::Key(_) => {
+                let next = "make the state directory writable, with room for a few kilobytes; tried again by itself";
+                failure(Rule::LedgerUnwritable, detail, next)
+            }
+        }
+    })?;
+    if let Some(part) = ledger.cloned_from {
+        tracing::warn!(
+            differs = part,
+            "the ledger was another machine's: put aside, and a new identity was made"
+        );
+    }
+    Ok(ledger)
+}
+
+/// What distinguishes this machine from others. Empty and placeholder values are ignored.
+pub(super) fn fingerprint() -> Fingerprint {
+    let read = |path: &str| {
+        let text = fs::known_text(Path::new(path)).yes().map(|text| text.trim().to_ascii_lowercase())?;
+        (!tells_nothing(&text)).then_some(text)
+    };
+    Fingerprint { machine_id: read("/etc/machine-id"), product_uuid: read("/sys/class/dmi/id/product_uuid") }
+}
+
+fn signer(ledger: &Ledger) -> Result<Signer, StartFailure> {
+    Ed25519KeyPair::from_pkcs8(ledger.key().pkcs8()).map(Signer::new).map_err(|_| {
+        failure(
+            Rule::LedgerUnreadable,
+            "the node key in the ledger is damaged",
+            "undo the change, if somebody edited the ledger; otherwise make this machine a new node: muster reset",
+        )
+    })
+}
+
+async fn start_gossip(
+    settings: &Settings,
+    speaks: bool,
+    address: IpAddr,
+    signer: Signer,
+    ledger: &SharedLedger,
+) -> Result<Gossip, StartFailure> {
+    let next = Arc::clone(ledger);
+    let next_generation = move || lock(&next).next_generation().map_err(Into::into);
+    let generation = next_generation().map_err(|error: Box<dyn std::error::Error + Send + Sync>| {
+        failure(
+            Rule::LedgerUnwritable,
+            chain(error.as_ref()),
+            "make the state directory writable; tried again by itself",
+        )
+    })?;
+    let any: IpAddr = if address.is_ipv4() { [0, 0, 0, 0].into() } else { [0_u16; 8].into() };
+    let config = GossipConfig {
+        cluster: settings.cluster.clone(),
+        generation,
+        next_generation: Arc::new(next_generation),
+        listen: SocketAddr::new(any, settings.gossip_port),
+        advertise: SocketAddr::new(address, settings.gossip_port),
+        keys: gossip_keys(settings),
+        directory: directory_keys(settings),
+        speaks,
+        signer,
+        interval: Duration::from_millis(settings.timing.gossip_interval_ms),
+        network: network(address),
+    };
+    Gossip::start(config).await.map_err(|error| {
+        let next = "free the port, or set gossip-port on every machine; tried again by itself";
+        failure(Rule::GossipPortTaken, chain(&error), next)
+    })
+}
+
+/// Starts discovery in the background. It greets peers over gossip, and wakes the loop on news.
+fn discover(settings: &Settings, gossip: &Gossip, ledger: &SharedLedger, changed: &Arc<Notify>) -> Discovery {
+    let ledger = Arc::clone(ledger);
+    let memory =
+        move || Ok(lock(&ledger).record().peers.values().map(|peer| peer.address).collect::<Vec<_>>());
+    let means = SourceInputs {
+        port: settings.gossip_port,
+        keys: gossip_keys(settings),
+        prober: gossip.prober(),
+        memory: Box::new(memory),
+        announce: true,
+    };
+    // Only jitter depends on this. A kernel without randomness fails the start elsewhere.
+    let dice = || clock::random().map_or(0, u64::from_be_bytes);
+    let around = DiscoveryInputs {
+        own: gossip.address(),
+        size: GroupSize {
+            founders: settings.founders,
+            listed: !settings.listed_founders.is_empty(),
+            servers: settings.servers,
+        },
+        view: gossip.view(),
+        meet: Box::new(gossip.greeter()),
+        dice: Arc::new(dice),
+        changed: Arc::clone(changed),
+    };
+    Discovery::start(discovery::sources(settings, means), around)
+}
+
+/// The keys for messages between members and machines that do not gossip.
+fn directory_keys(settings: &Settings) -> Option<DirectoryKeys> {
+    let workers = settings.worker_keys();
+    let Some(keys) = settings.cluster_keys() else {
+        return Some(DirectoryKeys::of_worker(workers.directory));
+    };
+    let previous = settings.previous_token.as_ref();
+    let open = previous.map(|token| *ClusterKeys::derive(&settings.cluster, token).worker_gossip.expose());
+    let open = open.into_iter().collect();
+    let ring = GossipKeys { seal: *workers.gossip.expose(), open, retired: Vec::new() };
+    DirectoryKeys::of_member(ring, keys.directory.expose())
+}
+
+/// This machine's gossip keys. A worker token gives the workers' keys.
+pub(crate) fn gossip_keys(settings: &Settings) -> GossipKeys {
+    let ring = KeyRing::gossip(&settings.cluster, &settings.token, settings.previous_token.as_ref());
+    GossipKeys {
+        seal: *ring.sealing().expose(),
+        open: ring.iter().skip(1).map(|key| *key.expose()).collect(),
+        retired: Vec::new(),
+    }
+}
+
+/// The host's UDP. With IPv6 it joins the multicast group that sweeps use.
+fn network(address: IpAddr) -> Arc<dyn Network> {
+    if address.is_ipv6()
+        && let Ok((_, interface)) = netif::network_of(address)
+    {
+        return Arc::new(GroupNetwork { group: discovery::sweep::GROUP, interface });
+    }
+    Arc::new(UdpNetwork)
+}

@@ -1,0 +1,237 @@
+//! Hands a new token to the members. The old token is not enough to read it: it is encrypted for a one-time
+//! key that the requesting machine signed with its identity.
+//!
+//! ```text
+//! GET /token?of=ID&key=X25519                       --> 401, a challenge that counts once
+//! the same, signed by ID together with the challenge --> signed by the server: its own X25519 key, and the token sealed for both keys
+//! ```
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use hyper::{Request, Response, StatusCode};
+use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
+use ring::agreement::{EphemeralPrivateKey, UnparsedPublicKey, X25519, agree_ephemeral};
+use ring::hkdf::{HKDF_SHA256, Salt};
+use ring::rand::SystemRandom;
+use serde::{Deserialize, Serialize};
+
+use crate::config::NextToken;
+use crate::edge::http::challenge::{Challenges, challenge};
+use crate::edge::http::serve::Body;
+use crate::edge::http::{Credentials, Http, HttpRequest, Trust};
+use crate::gossip::{Signer, signed};
+use crate::types::{NodeId, lock};
+
+const PATH: &str = "/token";
+const SALT: &[u8] = b"muster next token v1";
+/// How long a server may take to answer.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The largest reply. It includes the list of machines that get the token.
+const MAX_REPLY_BYTES: usize = 128 << 10;
+
+#[derive(Serialize, Deserialize)]
+struct SealedToken {
+    key: String,
+    sealed: String,
+}
+
+fn question(of: &NodeId, key: &[u8]) -> String {
+    format!("{PATH}?of={}&key={}", of.as_str(), hex::encode(key))
+}
+
+fn read(query: &str) -> Option<(NodeId, Vec<u8>)> {
+    let (of, key) = query.strip_prefix("of=")?.split_once("&key=")?;
+    Some((of.parse().ok()?, hex::decode(key).ok().filter(|key| key.len() == 32)?))
+}
+
+/// The text that both sides sign. It is valid only for this request.
+fn statement(challenge: &str, question: &str) -> String {
+    format!("token {challenge} {question}")
+}
+
+/// The key that both sides derive from their key exchange. It encrypts a single message.
+fn shared(own: EphemeralPrivateKey, theirs: &[u8], said: &str) -> Option<LessSafeKey> {
+    agree_ephemeral(own, &UnparsedPublicKey::new(&X25519, theirs), |shared| {
+        let prk = Salt::new(HKDF_SHA256, SALT).extract(shared);
+        let info = [said.as_bytes()];
+        let okm = prk.expand(&info, &AES_256_GCM).ok()?;
+        Some(LessSafeKey::new(UnboundKey::from(okm)))
+    })
+    .ok()?
+}
+
+fn nonce() -> Nonce {
+    Nonce::assume_unique_for_key([0; 12])
+}
+
+/// Answers machines that ask for the new token.
+pub(crate) struct Handover {
+    cluster: String,
+    signer: Arc<Signer>,
+    challenges: Challenges,
+    offer: Mutex<Option<NextToken>>,
+}
+
+impl Handover {
+    pub(crate) fn new(cluster: &str, signer: &Arc<Signer>) -> Self {
+        Self {
+            cluster: cluster.to_owned(),
+            signer: Arc::clone(signer),
+            challenges: Challenges::default(),
+            offer: Mutex::default(),
+        }
+    }
+
+    /// Offers this token from now on, only to the members that it names.
+    pub(crate) fn offer(&self, next: Option<NextToken>) {
+        *lock(&self.offer) = next;
+    }
+
+    /// Answers a request for the token; `None` for any other request.
+    pub(crate) fn answer<T>(&self, request: &Request<T>) -> Option<Response<Body>> {
+        if request.uri().path() != PATH {
+            return None;
+        }
+        let nothing = || {
+            let mut answer = Response::new(Body::from("there is no token for this machine\n"));
+            *answer.status_mut() = StatusCode::NOT_FOUND;
+            Some(answer)
+        };
+        let asked = request.uri().query().and_then(read);
+        let (Some((of, key)), Some(next)) = (asked, lock(&self.offer).clone()) else { return nothing() };
+        if !next.members.contains(&of) {
+            return nothing();
+        }
+        let question = question(&of, &key);
+        let met = self.challenges.verify(request, |challenge, proof| {
+            let signed = signed::open(&self.cluster, &statement(challenge, &question), proof);
+            signed.is_ok_and(|(by, _)| by == of)
+        });
+        let Some(challenge) = met else { return Some(self.challenges.issue()) };
+        let said = statement(&challenge, &question);
+        match self.give(&next, &key, &said) {
+            Some(text) => Some(Response::new(Body::from(self.signer.sign(&self.cluster, &said, &text)))),
+            None => nothing(),
+        }
+    }
+
+    fn give(&self, next: &NextToken, theirs: &[u8], said: &str) -> Option<String> {
+        let own = EphemeralPrivateKey::generate(&X25519, &SystemRandom::new()).ok()?;
+        let key = hex::encode(own.compute_public_key().ok()?);
+        let mut sealed = next.text().to_vec();
+        shared(own, theirs, said)?.seal_in_place_append_tag(nonce(), Aad::empty(), &mut sealed).ok()?;
+        serde_json::to_string(&SealedToken { key, sealed: hex::encode(&sealed) }).ok()
+    }
+}
+
+#[derive(Clone)]
+pub(crate) struct TokenClient {
+    pub(crate) http: Arc<Http>,
+    pub(crate) cluster: String,
+    pub(crate) signer: Arc<Signer>,
+    /// The machines whose replies are accepted.
+    pub(crate) trusted: BTreeSet<NodeId>,
+}
+
+impl TokenClient {
+    /// Asks the machine at an address.
+    ///
+    /// # Errors
+    /// What to tell a person; nothing secret is in it.
+    pub(crate) async fn ask(&self, at: SocketAddr) -> Result<NextToken, String> {
+        let own = EphemeralPrivateKey::generate(&X25519, &SystemRandom::new());
+        let own = own.map_err(|_| "no random bytes".to_owned())?;
+        let public = own.compute_public_key().map_err(|_| "no key could be made".to_owned())?;
+        let question = question(self.signer.node_id(), public.as_ref());
+        let url = format!("http://{at}{question}");
+        let challenge = challenge(&self.http, &url, REPLY_TIMEOUT).await?;
+        let said = statement(&challenge, &question);
+        let proof = format!("Muster {challenge}:{}", self.signer.sign(&self.cluster, &said, ""));
+        let credentials = Credentials::Proof(&proof);
+        let ask = HttpRequest {
+            url: &url,
+            trust: &Trust::Anyone,
+            credentials,
+            deadline: REPLY_TIMEOUT,
+            most_bytes: MAX_REPLY_BYTES,
+        };
+        let answer = self.http.get(&ask).await.map_err(|error| error.to_string())?;
+        if answer.status != 200 {
+            return Err(format!("{at} answers {}", answer.status));
+        }
+        let text = String::from_utf8_lossy(&answer.body);
+        let (by, text) =
+            signed::open(&self.cluster, &said, &text).map_err(|_| format!("{at} gives no signed answer"))?;
+        if !self.trusted.contains(&by) {
+            return Err(format!("{at} is not a server that this machine knows"));
+        }
+        let opened = || {
+            let given: SealedToken = serde_json::from_str(text).ok()?;
+            let key = shared(own, &hex::decode(given.key).ok()?, &said)?;
+            let mut sealed = zeroize::Zeroizing::new(hex::decode(given.sealed).ok()?);
+            NextToken::parse(key.open_in_place(nonce(), Aad::empty(), &mut sealed).ok()?)
+        };
+        opened().ok_or_else(|| format!("the answer of {at} cannot be read"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Stage;
+    use crate::edge::http::serve::{AT_MOST, HttpServer, now};
+    use crate::gossip::testing::signer;
+    use crate::identity::successor;
+    use crate::types::Secret;
+
+    fn client(seed: u8, trusted: u8) -> TokenClient {
+        let trusted = [signer(trusted).node_id().clone()].into();
+        TokenClient {
+            http: Arc::new(Http::new()),
+            cluster: "lab".to_owned(),
+            signer: signer(seed).into(),
+            trusted,
+        }
+    }
+
+    #[tokio::test]
+    async fn a_member_gets_the_token_under_its_own_key_and_nobody_else_does() {
+        let token = successor::next(&Secret::new("correct-horse-battery-staple".into()), [7; 32]).unwrap();
+        let members = [signer(2).node_id().clone()].into();
+        let next = NextToken { leaked: false, token, stage: Stage::Known, members, made_unix: 1 };
+        let handover = Arc::new(Handover::new("lab", &signer(1).into()));
+        let answering = Arc::clone(&handover);
+        let answers = Arc::new(move |request: &Request<_>| {
+            now(answering.answer(request).unwrap_or_else(|| Response::new(Body::from("another path"))))
+        });
+        let served = HttpServer::start(([127, 0, 0, 1], 0).into(), answers, AT_MOST);
+        let at = served.address().await;
+        assert!(client(2, 1).ask(at).await.is_err(), "there is none yet");
+        handover.offer(Some(next.clone()));
+        assert_eq!(client(2, 1).ask(at).await, Ok(next));
+        // A machine that was no member has the old token, too.
+        assert!(client(3, 1).ask(at).await.unwrap_err().contains("404"));
+        // Another machine that answers in the server's place is not trusted.
+        assert!(client(2, 4).ask(at).await.unwrap_err().contains("not a server"));
+        // Who asks in a member's name has not its key.
+        let thief = client(3, 1);
+        let own = EphemeralPrivateKey::generate(&X25519, &SystemRandom::new()).unwrap();
+        let question = question(signer(2).node_id(), own.compute_public_key().unwrap().as_ref());
+        let url = format!("http://{at}{question}");
+        let challenge = challenge(&thief.http, &url, REPLY_TIMEOUT).await.unwrap();
+        let signed = thief.signer.sign("lab", &statement(&challenge, &question), "");
+        let proof = format!("Muster {challenge}:{signed}");
+        let credentials = Credentials::Proof(&proof);
+        let ask = HttpRequest {
+            url: &url,
+            trust: &Trust::Anyone,
+            credentials,
+            deadline: REPLY_TIMEOUT,
+            most_bytes: MAX_REPLY_BYTES,
+        };
+        assert_eq!(thief.http.get(&ask).await.unwrap().status, 401);
+    }
+}

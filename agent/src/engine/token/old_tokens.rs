@@ -1,0 +1,242 @@
+//! The cluster's former tokens. A machine that still has one is always told that it is retired, so it creates
+//! no second cluster.
+//!
+//! ```text
+//! every key that opened here --a majority of the servers sends with another one--> retired --claims--> every member
+//! ```
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use crate::config::Settings;
+use crate::edge::fs;
+use crate::engine::start::gossip_keys;
+use crate::gossip::past::{self, Raw};
+use crate::gossip::{GossipKeys, PeerView, Role};
+use crate::identity::GroupToken;
+use crate::identity::keys::KeyRing;
+use crate::ledger::Record;
+use crate::types::{ClusterId, Secret, chain};
+
+const FILE: &str = "retired-tokens.json";
+/// The most keys to remember. Anyone with the current token can announce any number.
+const MAX_KEYS: usize = 64;
+
+/// The file's content: gossip keys in hexadecimal. No token can be computed from them.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct StoredKeys {
+    /// The cluster that the keys belong to.
+    cluster: ClusterId,
+    /// Keys under which this machine has heard peers.
+    #[serde(default)]
+    used: BTreeSet<String>,
+    /// Keys that the cluster no longer uses.
+    #[serde(default)]
+    retired: BTreeSet<String>,
+}
+
+/// The old tokens, on a machine with the cluster token.
+pub(crate) struct OldTokens {
+    path: PathBuf,
+    name: String,
+    /// None with a worker token.
+    keys: Option<GossipKeys>,
+
+    memory: Option<StoredKeys>,
+    written: bool,
+    /// Whether gossip still has an older key ring.
+    turned: bool,
+}
+
+impl OldTokens {
+    pub(crate) fn new(settings: &Settings) -> Self {
+        Self {
+            path: settings.state_dir.join(FILE),
+            name: settings.cluster.clone(),
+            keys: settings.token.cluster().map(|_| gossip_keys(settings)),
+
+            memory: None,
+            written: false,
+            turned: false,
+        }
+    }
+
+    /// Sends with this token from now on, and accepts the other one, too.
+    pub(crate) fn turn(&mut self, token: Secret, other: Option<&Secret>) {
+        let Some(keys) = &mut self.keys else { return };
+        let ring = KeyRing::gossip(&self.name, &GroupToken::Cluster(token), other);
+        let open: Vec<Raw> = ring.iter().skip(1).map(|key| *key.expose()).collect();
+        if (&keys.seal, &keys.open) != (ring.sealing().expose(), &open) {
+            (keys.seal, keys.open, self.turned) = (*ring.sealing().expose(), open, true);
+        }
+    }
+
+    /// Learns from the peers, and returns the key ring if it changed. `retires` says whether keys that are out of use may be retired.
+    pub(crate) fn update(&mut self, record: &Record, peers: &PeerView, retires: bool) -> Option<GossipKeys> {
+        let keys = self.keys.as_ref()?;
+        let cluster = &record.certificate.as_ref()?.cluster_id;
+        let known = self.memory.take().filter(|memory| memory.cluster == *cluster);
+        let before = known.unwrap_or_else(|| self.read(cluster));
+        let mut memory = before.clone();
+        let ring: BTreeSet<String> = std::iter::once(&keys.seal).chain(&keys.open).map(hex::encode).collect();
+        memory.used.extend(ring.iter().cloned());
+        let members = peers.peers.values().map(|peer| &peer.claim).filter(|claim| claim.is_of(cluster));
+        for sealed in members.flat_map(|claim| &claim.token.past) {
+            memory.retired.extend(past::open(keys, &self.name, sealed).map(hex::encode));
+        }
+        if retires {
+            memory.retired.extend(memory.used.difference(&ring).cloned());
+        }
+        memory.retired.retain(|key| !ring.contains(key));
+        while memory.retired.len() > MAX_KEYS {
+            memory.retired.pop_last();
+        }
+        if memory != before || !self.written {
+            // The next tick retries. The ledger reports what is wrong with the disk.
+            let text = serde_json::to_vec(&memory).unwrap_or_default();
+            let written = fs::write_atomic(&self.path, &text, 0o600);
+            if let (Err(error), true) = (&written, self.written) {
+                tracing::warn!(error = %chain(error), "the retired tokens could not be written");
+            }
+            self.written = written.is_ok();
+        }
+        let retired =
+            |memory: &StoredKeys| memory.retired.iter().filter_map(|key| raw(key)).collect::<Vec<Raw>>();
+        let (now, changed) = (retired(&memory), memory.retired.len() != keys.retired.len());
+        self.memory = Some(memory);
+        if !std::mem::take(&mut self.turned) && !changed && now == keys.retired {
+            return None;
+        }
+        let next = GossipKeys { seal: keys.seal, open: keys.open.clone(), retired: now };
+        self.keys = Some(next.clone());
+        Some(next)
+    }
+
+    /// Reads this cluster's keys. Unreadable ones are learned again from the other members.
+    fn read(&self, cluster: &ClusterId) -> StoredKeys {
+        let text = fs::known_text(&self.path).yes().map(ToOwned::to_owned);
+        let memory = text.and_then(|text| serde_json::from_str::<StoredKeys>(&text).ok());
+        let none =
+            || StoredKeys { cluster: cluster.clone(), used: BTreeSet::new(), retired: BTreeSet::new() };
+        memory.filter(|memory| memory.cluster == *cluster).unwrap_or_else(none)
+    }
+
+    /// The retired keys for a server's claim.
+    pub(crate) fn said(&self, role: Role) -> Vec<String> {
+        let keys = self.keys.iter().filter(|_| role == Role::Server);
+        keys.flat_map(|keys| keys.retired.iter().filter_map(|old| past::seal(keys, &self.name, old)))
+            .collect()
+    }
+}
+
+fn raw(digits: &str) -> Option<Raw> {
+    hex::decode(digits).ok()?.try_into().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::IpAddr;
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::founding::testing::{certificate, id};
+    use crate::gossip::Claim;
+    use crate::gossip::testing::{claim, peer};
+
+    const OLD: Raw = [1; 32];
+    const NEW: Raw = [2; 32];
+
+    fn server(name: &str, seed: u8) -> Claim {
+        let certificate = Some(certificate(1));
+        let name = name.to_owned();
+        Claim {
+            name,
+            role: Role::Server,
+            voter: Some(true),
+            api: Some(true),
+            certificate,
+            ..claim(&id(seed), 1, 1)
+        }
+    }
+
+    fn record(voters: u8) -> Record {
+        let voter = |n: u8| (format!("node{n}"), IpAddr::from([10, 0, 0, n]));
+        let voters = (1..=voters).map(voter).collect();
+        Record { certificate: Some(certificate(1)), voters, ..Record::new("lab") }
+    }
+
+    /// Others that send with this machine's token.
+    fn view(claims: &[Claim]) -> PeerView {
+        let mut view = PeerView::default();
+        for (n, claim) in (2_u8..).zip(claims) {
+            let one = peer(n, [10, 0, 0, n].into(), true);
+            view.peers.insert(id(n), crate::gossip::Peer { claim: Arc::new(claim.clone()), ..one });
+        }
+        view
+    }
+
+    fn begin(state: &std::path::Path, seal: Raw, open: &[Raw]) -> OldTokens {
+        OldTokens {
+            path: state.join(FILE),
+            name: "lab".to_owned(),
+            keys: Some(GossipKeys { seal, open: open.to_vec(), retired: Vec::new() }),
+
+            memory: None,
+            written: false,
+            turned: false,
+        }
+    }
+
+    fn retired(keys: Option<GossipKeys>) -> Option<Vec<Raw>> {
+        keys.map(|keys| keys.retired.clone())
+    }
+
+    #[test]
+    fn a_token_that_was_changed_on_most_servers_is_retired_for_ever() {
+        let state = tempfile::tempdir().unwrap();
+        let two = view(&[server("node2", 2)]);
+        // The three steps by hand: both understood, exchanged, the old one gone.
+        for (seal, open) in [(OLD, vec![]), (OLD, vec![NEW]), (NEW, vec![OLD])] {
+            let mut tokens = begin(state.path(), seal, &open);
+            assert_eq!(retired(tokens.update(&record(3), &two, true)), None);
+        }
+        let mut last = begin(state.path(), NEW, &[]);
+        assert_eq!(retired(last.update(&record(3), &PeerView::default(), false)), None, "it is alone");
+        assert_eq!(retired(last.update(&record(3), &two, true)), Some(vec![OLD]));
+        assert_eq!(retired(last.update(&record(3), &two, true)), None, "nothing new");
+        let mode =
+            std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(&last.path).unwrap().permissions());
+        assert_eq!(mode & 0o777, 0o600);
+        // After a restart it knows by itself.
+        let mut again = begin(state.path(), NEW, &[]);
+        assert_eq!(retired(again.update(&record(3), &PeerView::default(), false)), Some(vec![OLD]));
+
+        // A new member hears it from a server, and hands it on when that one is gone.
+        let new_disk = tempfile::tempdir().unwrap();
+        let mut told = server("node2", 2);
+        told.token.past = last.said(Role::Server);
+        assert_eq!((told.token.past.len(), last.said(Role::Agent).len()), (1, 0));
+        let mut newcomer = begin(new_disk.path(), NEW, &[]);
+        assert_eq!(retired(newcomer.update(&record(3), &view(&[told]), false)), Some(vec![OLD]));
+        assert_eq!(newcomer.said(Role::Server), last.said(Role::Server));
+    }
+
+    #[test]
+    fn one_machine_with_another_token_retires_nothing() {
+        let state = tempfile::tempdir().unwrap();
+
+        begin(state.path(), OLD, &[]).update(&record(3), &view(&[server("node2", 2)]), true);
+        let mut slip = begin(state.path(), [3; 32], &[]);
+        assert_eq!(retired(slip.update(&record(3), &PeerView::default(), false)), None);
+        // Put right again: the present one is never retired.
+        let mut right = begin(state.path(), OLD, &[]);
+        let keys = right.update(&record(3), &view(&[server("node2", 2)]), true);
+        assert_eq!(retired(keys), Some(vec![[3; 32]]));
+        // A machine that went to another cluster begins again there.
+        let other = Record { certificate: Some(certificate(2)), ..record(1) };
+        let mut moved = begin(state.path(), NEW, &[]);
+        assert_eq!(retired(moved.update(&other, &PeerView::default(), true)), None);
+    }
+}

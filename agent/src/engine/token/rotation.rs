@@ -1,0 +1,176 @@
+//! The new token on this machine: its file, and asking a server for it. `decide/token.rs` decides each step.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use tokio::sync::Notify;
+
+use super::handover::{Handover, TokenClient};
+use crate::config::token::next_token_file;
+use crate::config::{NextToken, Settings, Stage};
+use crate::decide::TokenStep;
+use crate::decide::heal::{TokenChange, TokenSeen};
+use crate::edge::clock;
+use crate::edge::http::Http;
+use crate::engine::Outcome;
+use crate::engine::tasks::Job;
+use crate::gossip::{Signer, TokenClaim};
+use crate::identity::{GroupToken, successor};
+use crate::types::{NodeId, Secret, chain};
+
+/// How long machines that were off get the new token.
+pub(crate) const HANDOVER_PERIOD: Duration = Duration::from_secs(30 * 24 * 3_600);
+/// Time between two questions.
+const ASK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// This machine's part in a change of the token.
+pub(crate) struct Rotation {
+    state_dir: PathBuf,
+    cluster: String,
+
+    /// The token under which this agent has started; none with a worker token.
+    began: Option<Secret>,
+    next: Option<NextToken>,
+    /// The file's modification time when it was last read.
+    read: Option<SystemTime>,
+    job: Job<Result<NextToken, String>>,
+    asked: Duration,
+    turn: usize,
+    http: Arc<Http>,
+    signer: Arc<Signer>,
+    pub(crate) handover: Arc<Handover>,
+    received: Option<NextToken>,
+    /// When this agent restarts to derive everything from the new token.
+    restarts: Option<Duration>,
+}
+
+impl Rotation {
+    pub(crate) fn new(settings: &Settings, http: &Arc<Http>, signer: Signer) -> Self {
+        let signer = Arc::new(signer);
+        Self {
+            state_dir: settings.state_dir.clone(),
+            cluster: settings.cluster.clone(),
+
+            began: settings.token.cluster().cloned(),
+            next: None,
+            read: None,
+            job: Job::default(),
+            asked: Duration::ZERO,
+            turn: 0,
+            http: Arc::clone(http),
+            handover: Arc::new(Handover::new(&settings.cluster, &signer)),
+            signer,
+            received: None,
+            restarts: None,
+        }
+    }
+
+    pub(crate) fn observe(&mut self, now: Duration) -> Option<TokenSeen> {
+        let began = self.began.clone()?;
+        let written = self.written();
+        if written != self.read {
+            self.read = written;
+            self.next = next_token_file::read(&self.state_dir).filter(|next| next.follows(&began));
+        }
+        self.received = None;
+        match self.job.poll() {
+            Some(Ok(given)) if given.follows(&began) => self.received = Some(given),
+            Some(Ok(_)) => tracing::warn!("a server offers a token that does not follow this machine's"),
+            Some(Err(cause)) => tracing::debug!(%cause, "the new token has not been received yet"),
+            None => {}
+        }
+        let public = |next: &NextToken| TokenChange {
+            id: self.id(&next.token),
+            stage: next.stage,
+            members: next.members.clone(),
+            leaked: next.leaked,
+        };
+        let succeeds = |given| self.next.as_ref().is_some_and(|own| successor::is_older(&own.token, given));
+        Some(TokenSeen {
+            began: self.id(&began),
+            next: self.next.as_ref().map(public),
+            received: self.received.as_ref().map(|given| (public(given), succeeds(&given.token))),
+            may_ask: !self.job.runs() && now.saturating_sub(self.asked) >= ASK_INTERVAL,
+            restarts: self.restarts.is_some(),
+        })
+    }
+
+    fn written(&self) -> Option<SystemTime> {
+        std::fs::metadata(next_token_file::path(&self.state_dir)).and_then(|at| at.modified()).ok()
+    }
+
+    /// Offers the saved token to other machines. Returns the tokens to send and to listen with.
+    pub(crate) fn offer(&self) -> Option<(Secret, Option<Secret>)> {
+        let next = self.next.as_ref()?;
+        let returns = clock::wall_seconds().saturating_sub(next.made_unix) < HANDOVER_PERIOD.as_secs() as i64;
+        self.handover.offer(returns.then(|| next.clone()));
+        Some(next.tokens())
+    }
+
+    /// Never fails, because the steps for k3s that follow it must not wait for a token.
+    pub(crate) fn take(&mut self, step: TokenStep, trusted: BTreeSet<NodeId>, wake: &Arc<Notify>) -> Outcome {
+        let next = match step {
+            TokenStep::Ask(servers) => {
+                self.ask(&servers, trusted, wake);
+                None
+            }
+            TokenStep::RestartAfter(wait) => {
+                self.restarts = Some(clock::since_boot() + wait);
+                None
+            }
+            TokenStep::AddPassword | TokenStep::RemoveOldPasswords => None,
+            TokenStep::Accept => self.received.take(),
+            TokenStep::List(members) => self.next.clone().map(|next| NextToken { members, ..next }),
+            TokenStep::Reach(stage) => self.next.clone().map(|next| NextToken { stage, ..next }),
+        };
+        // `muster token rotate` may have written the file since the decision.
+        if let Some(next) = next.filter(|_| self.written() == self.read) {
+            self.keep(next, wake);
+        }
+        Outcome::Begun
+    }
+
+    fn ask(&mut self, servers: &[SocketAddr], trusted: BTreeSet<NodeId>, wake: &Arc<Notify>) {
+        self.asked = clock::since_boot();
+        self.turn = self.turn.wrapping_add(1);
+        let at = servers[self.turn % servers.len()];
+        let (http, signer) = (Arc::clone(&self.http), Arc::clone(&self.signer));
+        let client = TokenClient { http, cluster: self.cluster.clone(), signer, trusted };
+        self.job.begin(wake, async move { client.ask(at).await });
+    }
+
+    /// A step counts once it is on the disk.
+    fn keep(&mut self, next: NextToken, wake: &Notify) {
+        match next_token_file::save(&self.state_dir, &next) {
+            Ok(()) => {
+                if self.next.as_ref().map(|one| one.stage) != Some(next.stage) {
+                    tracing::info!(stage = ?next.stage, "the cluster's token is being changed");
+                }
+                self.next = Some(next);
+                wake.notify_one();
+            }
+            Err(error) => tracing::warn!(error = %chain(&error), "the new token could not be written"),
+        }
+    }
+
+    fn id(&self, token: &Secret) -> String {
+        GroupToken::Cluster(token.clone()).id(&self.cluster)
+    }
+
+    /// The part of the claim about the token.
+    pub(crate) fn said(&self) -> TokenClaim {
+        let Some(began) = &self.began else { return TokenClaim { worker: true, ..TokenClaim::default() } };
+        let next = self.next.as_ref();
+        let uses = next.map_or_else(|| began.clone(), |next| next.tokens().0);
+        let knows = next.filter(|next| next.stage != Stage::Done).map(|next| self.id(&next.token));
+        TokenClaim { uses: Some(self.id(&uses)), knows, ..TokenClaim::default() }
+    }
+
+    /// Whether this agent must restart.
+    pub(crate) fn is_over(&self) -> bool {
+        self.restarts.is_some_and(|at| clock::since_boot() >= at)
+    }
+}

@@ -1,0 +1,321 @@
+//! Fetches the k3s binary in the background.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{Notify, watch};
+
+use crate::config::{BinarySource, K3sSettings};
+use crate::decide::Binary;
+use crate::decide::release::Aim;
+use crate::edge::clock;
+use crate::edge::fs::{self, FsError};
+use crate::engine::tasks::Job;
+use crate::k3s::Paths;
+use crate::k3s::release::fetch::{self, AskVersion, Progress, RunBinary, WantedBinary};
+use crate::k3s::release::{Arch, self_verified};
+use crate::k3s::upgrade::kept;
+use crate::types::{Upgrade, Why, chain};
+
+/// The first and the longest back-off after a failed fetch. Local sources are cheap to retry; mirrors are
+/// not.
+const AGAIN: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
+/// The file in the state directory that is locked during an installation.
+pub(crate) const INSTALL_LOCK: &str = "k3s-install.lock";
+
+pub(crate) struct Fetch {
+    /// Its result is the release that is in place.
+    job: Job<Result<String, String>>,
+    progress: watch::Sender<Progress>,
+    wake: Arc<Notify>,
+    binary: Binary,
+    /// Which release that is, or was tried.
+    version: String,
+    /// The release that this machine should have; `None` before the first observation.
+    aim: Option<Aim>,
+    /// The operator's latest request, which may have the release's checksum.
+    requested: Option<Upgrade>,
+    failures: u32,
+    /// Why the last of them failed.
+    cause: String,
+    again: Duration,
+}
+
+impl Fetch {
+    pub(crate) fn new(wake: Arc<Notify>) -> Self {
+        Self {
+            job: Job::default(),
+            progress: watch::Sender::new(Progress::default()),
+            wake,
+            binary: Binary::Wanted,
+            version: String::new(),
+            aim: None,
+            requested: None,
+            failures: 0,
+            cause: String::new(),
+            again: Duration::ZERO,
+        }
+    }
+
+    /// Sets the wanted release. A change takes effect without a back-off.
+    pub(crate) fn aim(&mut self, aim: Aim) {
+        self.take();
+        if self.aim.as_ref() == Some(&aim) {
+            return;
+        }
+        if let Aim::Keep(Some(why)) = &aim {
+            tracing::warn!(rule = %why.rule, "{}: {}", why.detail, why.next);
+        }
+        let other = match &aim {
+            Aim::Have(version) | Aim::Prepare(version) => *version != self.version,
+            Aim::First(_) => self.binary != Binary::Ready,
+            Aim::Keep(_) => false,
+        };
+        if other && !matches!(self.binary, Binary::Fetching { .. }) {
+            (self.binary, self.failures) = (Binary::Wanted, 0);
+        }
+        self.aim = Some(aim);
+    }
+
+    pub(crate) fn note_request(&mut self, requested: Option<&Upgrade>) {
+        self.requested = requested.cloned();
+    }
+
+    /// The settings for fetching a release. `k3s.sha256` belongs to `k3s.version`; another release has the sum
+    /// of its request.
+    pub(crate) fn settings_for(&self, settings: &K3sSettings, release: &str) -> K3sSettings {
+        let requested = self.requested.as_ref().filter(|requested| requested.release == release);
+        let sum =
+            requested.zip(Arch::here()).and_then(|(requested, arch)| requested.sums.get(&arch.to_string()));
+        let sha256 = settings.sha256.as_ref().filter(|_| settings.version == release).or(sum).cloned();
+        K3sSettings { version: release.to_owned(), sha256, ..settings.clone() }
+    }
+
+    /// The release that k3s starts with next, given the installed one. `None` while it is unknown: a local
+    /// file may hold any release.
+    pub(crate) fn release<'a>(
+        &'a self,
+        installed: Option<&'a str>,
+        sources: &[BinarySource],
+    ) -> Option<&'a str> {
+        let brings = |source: &BinarySource| match source {
+            BinarySource::Path(path) => !fs::known_there(path).is_absent(),
+            BinarySource::Url(_) => false,
+        };
+        match &self.aim {
+            Some(Aim::Have(version) | Aim::Prepare(version)) => Some(version),
+            // Not `installed`: it may have been read before the file was in place.
+            Some(Aim::First(_)) if self.binary == Binary::Ready => Some(&self.version),
+            Some(Aim::First(version)) => Some(&**version).filter(|_| !sources.iter().any(brings)),
+            Some(Aim::Keep(_)) | None => installed,
+        }
+    }
+
+    /// Why k3s stays at the release it has although the configuration names another one.
+    pub(crate) fn kept(&self) -> Option<Why> {
+        match &self.aim {
+            Some(Aim::Keep(why)) => why.clone(),
+            _ => None,
+        }
+    }
+
+    /// The state of the binary. A failed fetch is retried after its back-off.
+    pub(crate) fn binary(&mut self, now: Duration) -> Binary {
+        self.take();
+        match &self.aim {
+            Some(Aim::Keep(_)) => return Binary::Ready,
+            Some(Aim::Have(version) | Aim::Prepare(version))
+                if self.binary == Binary::Ready && *version != self.version =>
+            {
+                self.binary = Binary::Wanted;
+            }
+            _ => {}
+        }
+        let progress = self.progress.borrow();
+        let failed = |is_due| Binary::Failed { cause: self.cause.clone(), is_due };
+        match self.binary {
+            Binary::Wanted if self.failures > 0 => failed(now >= self.again),
+            // A source that does not answer takes most of the time. The cause stays in view meanwhile.
+            Binary::Fetching { .. } if self.failures > 0 && progress.done == 0 => failed(false),
+            Binary::Fetching { .. } => Binary::Fetching { progress: text(&progress) },
+            _ => self.binary.clone(),
+        }
+    }
+
+    /// Collects the result of a finished attempt.
+    fn take(&mut self) {
+        let result = self.job.poll();
+        let lost = || !self.job.runs() && matches!(self.binary, Binary::Fetching { .. });
+        match result.or_else(|| lost().then(|| Err("the attempt ended without a result".to_owned()))) {
+            Some(Ok(version)) => (self.binary, self.version, self.failures) = (Binary::Ready, version, 0),
+            Some(Err(cause)) => {
+                let pause = AGAIN.0.saturating_mul(1 << self.failures.min(8)).min(AGAIN.1);
+                self.failures += 1;
+                self.again = clock::since_boot() + pause;
+                (self.binary, self.cause) = (Binary::Wanted, cause);
+            }
+            None => {}
+        }
+    }
+
+    pub(crate) fn is_busy(&self) -> bool {
+        self.job.runs()
+    }
+
+    /// The release that is staged for this server's turn.
+    pub(crate) fn prepared(&self) -> Option<&str> {
+        match &self.aim {
+            Some(Aim::Prepare(version)) if self.binary == Binary::Ready && *version == self.version => {
+                Some(version)
+            }
+            _ => None,
+        }
+    }
+
+    /// Starts an attempt, unless one runs. The binary in place, which runs as `runs`, is kept beside the new one.
+    pub(crate) fn begin(&mut self, settings: &K3sSettings, paths: &Paths, runs: Option<String>) {
+        if matches!(self.binary, Binary::Fetching { .. } | Binary::Ready) {
+            return;
+        }
+        let any_here = matches!(self.aim, Some(Aim::First(_)));
+        let k3s = match &self.aim {
+            Some(Aim::Have(version) | Aim::Prepare(version) | Aim::First(version)) => {
+                self.settings_for(settings, version)
+            }
+            Some(Aim::Keep(_)) => return,
+            None => settings.clone(),
+        };
+        if settings.sha256.is_some() && !self_verified(&k3s).is_empty() {
+            tracing::warn!(version = %k3s.version, "k3s.sha256 is that of another release, so a mirror provides this one's checksum");
+        }
+        self.version.clone_from(&k3s.version);
+        self.binary = Binary::Fetching { progress: "looking at the sources".to_owned() };
+        let staged = matches!(self.aim, Some(Aim::Prepare(_)));
+        let place = if staged { kept::path(&paths.binary, &k3s.version) } else { paths.binary.clone() };
+        let (target, held) = (place, paths.state_dir.join(INSTALL_LOCK));
+        self.progress.send_replace(Progress::default());
+        let progress = self.progress.clone();
+        let (wanted, binary, data_dir) = (k3s.version.clone(), target.clone(), paths.data_dir.clone());
+        let before = move || {
+            // It was verified before it got its name.
+            if staged {
+                return Ok(fs::known_there(&binary).yes().is_some());
+            }
+            let runs = runs.filter(|runs| *runs != wanted);
+            if kept::exchange(&binary, &data_dir, runs.as_deref(), &wanted)? {
+                return Ok(true);
+            }
+            runs.map_or(Ok(()), |runs| kept::keep(&binary, &data_dir, &runs))?;
+            Ok::<bool, FsError>(false)
+        };
+        self.job.begin(&self.wake, async move {
+            match tokio::task::spawn_blocking(before).await {
+                Ok(Ok(true)) => {
+                    RunBinary.relabel(&target).await;
+                    tracing::info!(version = %k3s.version, beside = staged, "this k3s was here already");
+                    return Ok(k3s.version);
+                }
+                Ok(Ok(false)) => {}
+                Ok(Err(error)) => return Err(chain(&error)),
+                Err(error) => return Err(error.to_string()),
+            }
+            let arch = Arch::here().ok_or("k3s is not released for this machine's processor")?;
+            let wanted = WantedBinary { settings: &k3s, any_here, target: &target, lock: &held, arch };
+            let installed =
+                fetch::install(&wanted, &RunBinary, &progress).await.map_err(|error| error.to_string())?;
+            tracing::info!(?installed, "k3s binary in place");
+            Ok(installed.version().to_owned())
+        });
+    }
+
+    /// The binary is gone from the disk: it is wanted again.
+    pub(crate) fn gone(&mut self) {
+        if self.binary == Binary::Ready {
+            self.binary = Binary::Wanted;
+        }
+    }
+}
+
+fn text(progress: &Progress) -> String {
+    const MIB: u64 = 1 << 20;
+    match progress.total {
+        Some(total) if total > 0 => {
+            let percent = progress.done.saturating_mul(100) / total;
+            format!("{} of {} MiB ({percent} %) from {}", progress.done / MIB, total / MIB, progress.source)
+        }
+        _ => format!("{} MiB from {}", progress.done / MIB, progress.source),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::Rule;
+
+    /// The host is judged by it, before anything is downloaded.
+    #[test]
+    fn a_new_clusters_release_is_known_unless_a_file_brings_another_one() {
+        let mut fetch = Fetch::new(Arc::default());
+        fetch.aim(Aim::First("v1.36.3+k3s1".into()));
+        let here = tempfile::tempdir().unwrap();
+        let file = here.path().join("k3s");
+        let sources = [BinarySource::Path(file.clone()), BinarySource::Url("https://example.org".into())];
+        assert_eq!(fetch.release(None, &sources), Some("v1.36.3+k3s1"));
+        fs::write_atomic(&file, b"k3s", 0o755).unwrap();
+        assert_eq!(fetch.release(None, &sources), None);
+        (fetch.binary, fetch.version) = (Binary::Ready, "v1.33.1+k3s1".into());
+        assert_eq!(fetch.release(None, &sources), Some("v1.33.1+k3s1"));
+    }
+
+    #[tokio::test]
+    async fn the_cause_of_a_failure_stays_until_a_later_attempt_receives_something() {
+        let wake = Arc::new(Notify::new());
+        let mut fetch = Fetch::new(Arc::clone(&wake));
+        let fetching = || Binary::Fetching { progress: String::new() };
+        let failed = |is_due| Binary::Failed { cause: "no source".into(), is_due };
+        fetch.binary = fetching();
+        fetch.job.begin(&wake, async { Err("no source".to_owned()) });
+        wake.notified().await;
+        assert_eq!(fetch.binary(Duration::ZERO), failed(false));
+        assert_eq!(fetch.binary(Duration::MAX), failed(true));
+        fetch.binary = fetching();
+        fetch.job.begin(&wake, std::future::pending());
+        assert_eq!(fetch.binary(Duration::MAX), failed(false));
+        fetch.progress.send_modify(|progress| progress.done = 1);
+        assert!(matches!(fetch.binary(Duration::MAX), Binary::Fetching { .. }));
+    }
+
+    #[test]
+    fn another_release_is_wanted_at_once_and_what_is_kept_is_ready() {
+        let mut fetch = Fetch::new(Arc::default());
+        let have = |version: &str| Aim::Have(version.to_owned());
+        fetch.aim(have("v1.36.3+k3s1"));
+        assert_eq!(fetch.binary(Duration::ZERO), Binary::Wanted);
+        (fetch.binary, fetch.version) = (Binary::Ready, "v1.36.3+k3s1".into());
+        fetch.aim(have("v1.36.3+k3s1"));
+        assert_eq!(fetch.binary(Duration::ZERO), Binary::Ready);
+        // Before there is a cluster, whatever this machine brings is good.
+        fetch.aim(Aim::First("v1.37.0+k3s1".into()));
+        assert_eq!(fetch.binary(Duration::ZERO), Binary::Ready);
+        assert_eq!(fetch.release(Some("v1.36.3+k3s1"), &[]), Some("v1.36.3+k3s1"));
+        // It hears of a cluster whose servers have another one.
+        fetch.aim(have("v1.35.6+k3s1"));
+        assert_eq!(fetch.binary(Duration::ZERO), Binary::Wanted);
+        let why = || Why::new(Rule::K3sUpgradeRefused, "it skips a minor release", "");
+        fetch.aim(Aim::Keep(Some(why())));
+        assert_eq!((fetch.binary(Duration::ZERO), fetch.kept()), (Binary::Ready, Some(why())));
+    }
+
+    #[test]
+    fn another_release_is_verified_by_the_sum_of_its_request() {
+        let ours = K3sSettings { sha256: Some("configured".into()), ..crate::k3s::testing::settings() };
+        let mut fetch = Fetch::new(Arc::default());
+        let mut request = Upgrade::new(1, "v1.34.1+k3s1", crate::types::ClusterId::from_digest(&[1; 32]));
+        request.sums.insert(Arch::here().unwrap().to_string(), "requested".into());
+        fetch.note_request(Some(&request));
+        let sum = |release: &str| fetch.settings_for(&ours, release).sha256;
+        assert_eq!(sum(&ours.version).as_deref(), Some("configured"));
+        assert_eq!(sum(&request.release).as_deref(), Some("requested"));
+        assert_eq!(sum("v1.34.2+k3s1"), None);
+    }
+}

@@ -1,0 +1,96 @@
+//! Stages the archive with the images of the next k3s release in the background.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{Notify, watch};
+
+use super::fetch::INSTALL_LOCK;
+use crate::config::K3sSettings;
+use crate::engine::tasks::Job;
+use crate::k3s::Paths;
+use crate::k3s::release::Arch;
+use crate::k3s::release::archive;
+use crate::k3s::release::fetch::{self, Progress, RunBinary, WantedBinary};
+use crate::types::{Rule, Why, chain};
+
+/// The time between two attempts.
+const RETRY_AFTER: Duration = Duration::from_secs(30);
+
+pub(crate) struct Images {
+    job: Job<Result<(), String>>,
+    wake: Arc<Notify>,
+    /// The release whose archive this machine needs and lacks.
+    lacks: Option<String>,
+    /// When the last attempt failed, and why.
+    failed: Option<(Duration, String)>,
+}
+
+impl Images {
+    pub(crate) fn new(wake: Arc<Notify>) -> Self {
+        Self { job: Job::default(), wake, lacks: None, failed: None }
+    }
+
+    /// The newest release whose images are here; `None` on a machine without an archive.
+    pub(crate) fn observe(
+        &mut self,
+        now: Duration,
+        paths: &Paths,
+        runs: Option<&str>,
+        next: Option<&str>,
+    ) -> Option<String> {
+        if let Some(result) = self.job.poll() {
+            self.failed = result.err().map(|cause| (now, cause));
+        }
+        let names = archive::names(&paths.data_dir);
+        let lacks =
+            next.filter(|next| !names.is_empty() && !names.iter().any(|name| archive::is_of(name, next)));
+        if lacks != self.lacks.as_deref() {
+            (self.lacks, self.failed) = (lacks.map(str::to_owned), None);
+        }
+        next.filter(|_| lacks.is_none()).or(runs).filter(|_| !names.is_empty()).map(str::to_owned)
+    }
+
+    pub(crate) fn lacks(&self) -> Option<&str> {
+        self.lacks.as_deref()
+    }
+
+    /// Starts an attempt, unless one runs or has just failed. The release's binary is staged at `binary` first: its
+    /// checksum shows which source has that release.
+    pub(crate) fn begin(
+        &mut self,
+        now: Duration,
+        settings: K3sSettings,
+        paths: &Paths,
+        binary: PathBuf,
+        runs: &str,
+    ) {
+        if self.failed.as_ref().is_some_and(|(at, _)| now.saturating_sub(*at) < RETRY_AFTER) {
+            return;
+        }
+        let (lock, data_dir, runs) =
+            (paths.state_dir.join(INSTALL_LOCK), paths.data_dir.clone(), runs.to_owned());
+        self.job.begin(&self.wake, async move {
+            let arch = Arch::here().ok_or("k3s is not released for this machine's processor")?;
+            if !binary.exists() {
+                let wanted =
+                    WantedBinary { settings: &settings, any_here: false, target: &binary, lock: &lock, arch };
+                let progress = watch::Sender::new(Progress::default());
+                fetch::install(&wanted, &RunBinary, &progress).await.map_err(|error| error.to_string())?;
+            }
+            let sum = fetch::sum_of_file(&binary).await.map_err(|error| chain(&error))?.unwrap_or_default();
+            archive::stage(&settings, arch, &sum, &data_dir, &runs).await
+        });
+    }
+
+    pub(crate) fn why(&self) -> Option<Why> {
+        let (release, (_, cause)) = self.lacks.as_ref().zip(self.failed.as_ref())?;
+        let detail = format!("this machine has k3s's images in an archive, and none for {release}: {cause}");
+        let next = format!(
+            "put the release's archive next to its binary, and list it in the checksum file there. Or put it into agent/images in k3s's \
+             data directory, with {release} in its name. If this machine can pull images, delete the old archive there"
+        );
+        Some(Why::new(Rule::K3sImagesMissing, detail, next))
+    }
+}

@@ -1,0 +1,191 @@
+//! The files of a new Muster: kept under their SHA-256, served to the other machines, and fetched from the servers. Plain HTTP is enough,
+//! because a signed claim has the checksum.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::{Request, Response};
+
+use crate::decide::heal::{Installed, after_fetching};
+use crate::edge::http::serve::Body;
+use crate::edge::http::{Credentials, Http, HttpRequest, Trust};
+use crate::edge::{clock, fs};
+use crate::engine::Real;
+use crate::engine::tasks::Job;
+use crate::engine::{Outcome, requests};
+use crate::k3s::release::Arch;
+use crate::k3s::{PACKAGED, is_read_only, program};
+use crate::ledger::Record;
+use crate::types::{MusterProgress, MusterRelease, MusterStage, Sha256, chain};
+
+/// The largest program, in bytes.
+pub(crate) const LARGEST: usize = 128 << 20;
+const DIRECTORY: &str = "programs";
+const TIMEOUT: Duration = Duration::from_secs(300);
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+
+#[derive(Default)]
+pub(crate) struct SelfUpgrade {
+    job: Job<MusterProgress>,
+    retry_at: Duration,
+    /// The agent must end, so that its next start tries the new program.
+    pub(crate) begins_trial: bool,
+}
+
+/// None where the text is no checksum: it may come from the network.
+fn path(state_dir: &Path, sum: &str) -> Option<PathBuf> {
+    Some(state_dir.join(DIRECTORY).join(Sha256::parse(sum)?.as_str()))
+}
+
+fn sum_of(bytes: &[u8]) -> String {
+    hex::encode(ring::digest::digest(&ring::digest::SHA256, bytes))
+}
+
+fn own_sum(release: &MusterRelease) -> Option<&String> {
+    release.sums.get(&Arch::here()?.to_string())
+}
+
+/// Keeps a program, and gives its checksum.
+pub(crate) fn store(state_dir: &Path, bytes: &[u8]) -> Result<String, fs::FsError> {
+    let (directory, sum) = (state_dir.join(DIRECTORY), sum_of(bytes));
+    fs::create_directory(&directory, 0o700)?;
+    fs::write_atomic(&directory.join(&sum), bytes, 0o600).map(|()| sum)
+}
+
+fn read_checked(path: &Path, sum: &str) -> Option<Vec<u8>> {
+    fs::read(path).ok()?.filter(|bytes| sum_of(bytes) == sum)
+}
+
+/// The program of a release for this machine, if it is here and undamaged.
+pub(crate) fn stored(state_dir: &Path, release: &MusterRelease) -> Option<Vec<u8>> {
+    let sum = own_sum(release)?;
+    read_checked(&path(state_dir, sum)?, sum)
+}
+
+pub(crate) fn answer<T>(state_dir: &Path, request: &Request<T>) -> Option<Response<Body>> {
+    let file = path(state_dir, request.uri().path().strip_prefix("/programs/")?)?;
+    Some(Response::new(Body::from(tokio::fs::File::from_std(std::fs::File::open(file).ok()?))))
+}
+
+/// How far this machine is with the newest release of its cluster.
+pub(crate) fn progress(state_dir: &Path, record: &Record) -> Option<MusterProgress> {
+    record.certificate.as_ref()?;
+    let mut own: MusterProgress = requests::current(state_dir, record).ok()??;
+    if own.stage == MusterStage::Skipped && own.release.compared_to_own().is_le() {
+        // Its package or its image has caught up.
+        own = own.release.at(MusterStage::Done, "");
+    }
+    Some(own)
+}
+
+impl Real {
+    pub(crate) fn fetch_muster(&mut self, release: MusterRelease, from: &[IpAddr]) -> Outcome {
+        let (own, now) = (&mut self.self_upgrade, clock::since_boot());
+        if let Some(result) = own.job.poll().filter(|result| result.release == release) {
+            own.retry_at = now + RETRY_DELAY;
+            return self.save_progress(&result);
+        }
+        if now >= own.retry_at {
+            let from = from.iter().map(|address| SocketAddr::new(*address, self.settings.gossip_port));
+            let download = Download {
+                http: Arc::clone(&self.http),
+                state_dir: self.settings.state_dir.clone(),
+                from: from.collect(),
+            };
+            own.job.begin(&self.wake, download.run(release));
+        }
+        Outcome::Begun
+    }
+
+    pub(crate) fn try_muster(&mut self) -> Outcome {
+        let own = requests::read::<MusterProgress>(&self.settings.state_dir).unwrap_or_default();
+        let Some(own) = own.filter(|own| own.stage == MusterStage::Ready) else { return Outcome::AlreadySo };
+        let outcome = self.save_progress(&own.release.at(MusterStage::Trial, ""));
+        self.self_upgrade.begins_trial = outcome == Outcome::Done;
+        outcome
+    }
+
+    fn save_progress(&self, progress: &MusterProgress) -> Outcome {
+        let saved = requests::leave(&self.settings.state_dir, progress);
+        saved.map_or_else(|error| Outcome::Failed(format!("{error:#}")), |()| Outcome::Done)
+    }
+}
+
+struct Download {
+    http: Arc<Http>,
+    state_dir: PathBuf,
+    from: Vec<SocketAddr>,
+}
+
+impl Download {
+    /// Fetches the programs for all processors, because this machine may become a server that others fetch from.
+    async fn run(self, release: MusterRelease) -> MusterProgress {
+        let directory = self.state_dir.join(DIRECTORY);
+        for name in fs::known_names(&directory).yes().into_iter().flatten() {
+            if release.sums.values().all(|sum| sum != name)
+                && let Err(error) = fs::remove(&directory.join(name))
+            {
+                tracing::debug!(error = %chain(&error), "an older program was not deleted");
+            }
+        }
+        let mut failure = None;
+        for sum in release.sums.values() {
+            let fetched = self.fetch(sum).await;
+            failure = failure.or(fetched.err().filter(|_| own_sum(&release) == Some(sum)));
+        }
+        let running = std::env::current_exe().unwrap_or_default();
+        let installed = match own_sum(&release) {
+            None => Installed::OtherProcessor,
+            Some(sum) if read_checked(&running, sum).is_some() => Installed::Already,
+            _ if running == Path::new(PACKAGED) => Installed::ByPackage,
+            _ if is_read_only(&running) => Installed::ReadOnly,
+            _ if running != program("muster") => Installed::ByHand,
+            _ => Installed::ByUp,
+        };
+        after_fetching(release, installed, failure.as_deref())
+    }
+
+    async fn fetch(&self, sum: &str) -> Result<(), String> {
+        let file = path(&self.state_dir, sum).ok_or("its checksum is not a SHA-256")?;
+        if read_checked(&file, sum).is_some() {
+            return Ok(());
+        }
+        let mut cause = "no server has it".to_owned();
+        for server in &self.from {
+            let url = format!("http://{server}/{DIRECTORY}/{sum}");
+            let (trust, credentials) = (&Trust::Anyone, Credentials::Nothing);
+            let request =
+                HttpRequest { url: &url, trust, credentials, deadline: TIMEOUT, most_bytes: LARGEST };
+            cause = match self.http.get(&request).await {
+                Ok(answer) if sum_of(&answer.body) == sum => {
+                    return store(&self.state_dir, &answer.body).map(drop).map_err(|error| chain(&error));
+                }
+                Ok(_) => format!("{server} has no file with its checksum"),
+                Err(error) => error.to_string(),
+            };
+        }
+        Err(cause)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_stored_programs_are_served_and_a_damaged_one_is_never_used() {
+        let state = tempfile::tempdir().unwrap();
+        let sum = store(state.path(), b"a program").unwrap();
+        fs::write_atomic(&state.path().join("ledger.json"), b"a key", 0o600).unwrap();
+        let serves = |path: &str| answer(state.path(), &Request::get(path).body(()).unwrap()).is_some();
+        assert!(serves(&format!("/programs/{sum}")));
+        assert!(!serves("/programs/../ledger.json") && !serves("/programs/"));
+
+        let file = path(state.path(), &sum).unwrap();
+        assert!(read_checked(&file, &sum).is_some());
+        fs::write_atomic(&file, b"another program", 0o600).unwrap();
+        assert_eq!(read_checked(&file, &sum), None);
+    }
+}

@@ -1,0 +1,66 @@
+//! What follows every observation, whatever the plan: facts are saved, and background tasks are steered.
+
+use super::Real;
+use super::heal::survey::Questions;
+use crate::decide::heal::{KeysRequest, ended, first_key_request, keys_are_rotated, passwords, wants_turn};
+use crate::decide::{Observed, bar, tasks, token};
+use crate::engine::requests;
+use crate::k3s::service::permit;
+use crate::types::chain;
+
+impl Real {
+    pub(super) fn save_facts(&mut self, seen: &Observed) {
+        self.k3s.use_passwords(passwords::to_configure(seen));
+        self.k3s.save_permanent();
+        self.k3s.save_release();
+        self.k3s.save_mounts();
+        self.k3s.last_run.save();
+        if self.database.is_used()
+            && let Err(error) = permit::give(&self.k3s.paths, bar(seen).is_none())
+        {
+            tracing::warn!(error = %chain(&error), "the gate of k3s could not be told whether the database is the right one");
+        }
+        if let Some(judged) = &seen.heal.judged {
+            self.decisions.note_verdicts(judged);
+        }
+        requests::delete_expired(&self.settings.state_dir, &self.settings.run_dir, &seen.record);
+        self.delete_finished_drill();
+        if let Some(node) = self.k3s.facts().and_then(|facts| facts.live.yes()?.node.yes())
+            && let Err(error) = super::heal::leave_order::take(node, &self.node.id, &self.settings.state_dir)
+        {
+            tracing::warn!("the order of muster remove could not be saved: {error:#}");
+        }
+        if keys_are_rotated(seen) {
+            requests::finish::<KeysRequest>(&self.settings.state_dir);
+        } else if let Some(Err(error)) =
+            first_key_request(seen).map(|one| requests::leave(&self.settings.state_dir, &one))
+        {
+            tracing::warn!(%error, "the encryption of Secrets could not begin");
+        }
+    }
+
+    /// Starts and stops the background tasks, and tells them what they need to know.
+    pub(super) fn steer_tasks(&mut self, seen: &Observed) {
+        let (surveyor, surveys, members) = (self.surveyor(), tasks::surveys(seen), seen.own_members());
+        let questions = Questions {
+            ask: members.iter().filter_map(|member| member.address).collect(),
+            names: members.iter().map(|member| member.node.clone()).collect(),
+            ended: ended(&seen.peers.peers, &seen.discovery.terminated).map(str::to_owned).collect(),
+            turn_wanted: wants_turn(seen),
+        };
+        self.steer_address(seen, Some(&surveyor).filter(|_| surveys), &questions.ask);
+        self.vitals.keep(tasks::reads_vitals(seen), &surveyor);
+        self.survey.keep(surveys, || surveyor, questions);
+        self.steer_trial(seen);
+        self.k3s.stage_images(seen.now);
+        self.database.keep(tasks::inspects_database(seen, &self.settings), &self.wake);
+        // Gossip must use a token before the claim says so.
+        if let Some((token, other)) = seen.heal.token.as_ref().and_then(|_| self.rotation.offer()) {
+            self.old_tokens.turn(token, other.as_ref());
+        }
+        let retires = token::is_used_by_most(seen, &self.settings);
+        if let Some(keys) = self.old_tokens.update(&seen.record, &seen.peers, retires) {
+            self.gossip.rotate(&keys);
+        }
+    }
+}

@@ -1,0 +1,221 @@
+//! The keys of a k3s configuration file that affect creating or joining a cluster.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::path::PathBuf;
+use std::sync::Mutex;
+
+pub(crate) use muster_core::k3s::facts::{ConfigFile, digest_of};
+use serde_json::Value;
+
+use super::own::is_musters;
+use crate::config::{deciding_argument, plain_key};
+use crate::types::{Datastore, lock};
+
+/// A configuration file that k3s could not read either: half-written, or no mapping.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("not a YAML mapping: {cause}")]
+pub struct ConfigFileError {
+    /// The parser's message, with line and column.
+    pub cause: String,
+}
+
+/// Reads a text. An empty one is a file without keys.
+pub fn parse_config(text: &str) -> Result<ConfigFile, ConfigFileError> {
+    let map = read_mapping(text)?;
+    let text_of = |key: &str| map.get(key).map(scalar).filter(|value| !value.is_empty());
+    let set = |key: &str| map.get(key).is_some_and(|value| !is_false(value));
+    Ok(ConfigFile {
+        digest: digest_of(text),
+        by_muster: is_musters(text),
+        cluster_init: set("cluster-init"),
+        server: text_of("server").or_else(|| text_of("s")),
+        token_file: text_of("token-file").map(PathBuf::from),
+        agent_token_file: text_of("agent-token-file").map(PathBuf::from),
+        inline_token: ["token", "t", "agent-token"].iter().any(|key| text_of(key).is_some()),
+        cluster_reset: map.iter().any(|(key, value)| key.starts_with("cluster-reset") && !is_false(value)),
+        argument: map.iter().find_map(|(key, value)| deciding(key, value)),
+        datastore: text_of("datastore-endpoint").map_or(Datastore::Etcd, |_| Datastore::Database),
+        data_dir: text_of("data-dir").or_else(|| text_of("d")).map(PathBuf::from),
+        node_name: text_of("node-name"),
+        node_ip: map.get("node-ip").map(list).unwrap_or_default(),
+        keys: map.into_keys().collect(),
+    })
+}
+
+/// An argument among those of a key that decides which cluster the node is in, such as
+/// `etcd-arg: force-new-cluster`.
+pub(crate) fn deciding(key: &str, value: &Value) -> Option<String> {
+    deciding_argument(key, value).map(|argument| format!("{key}: {argument}"))
+}
+
+/// The most events that a file's YAML aliases may expand to. It is far more than k3s needs, and stops alias
+/// bombs. With the library's limit of a million, 278 bytes took 65 MiB; with ten thousand, 1,401 bytes took
+/// 33 MiB.
+const MOST_REPEATED: usize = 1_000;
+
+/// The normalised keys of a YAML mapping. If a key has two spellings, such as `etcd-arg` and `etcd-arg+`, all
+/// values count.
+pub(crate) fn read_mapping(text: &str) -> Result<BTreeMap<String, Value>, ConfigFileError> {
+    // Every tick asks several times for the same few files.
+    static RECENT: Mutex<Vec<(String, BTreeMap<String, Value>)>> = Mutex::new(Vec::new());
+    if let Some((_, keys)) = lock(&RECENT).iter().find(|(known, _)| known == text) {
+        return Ok(keys.clone());
+    }
+    let keys = parse_mapping(text)?;
+    let mut recent = lock(&RECENT);
+    recent.insert(0, (text.to_owned(), keys.clone()));
+    recent.truncate(4);
+    Ok(keys)
+}
+
+fn parse_mapping(text: &str) -> Result<BTreeMap<String, Value>, ConfigFileError> {
+    let blank = text.lines().all(|line| {
+        let line = line.trim();
+        line.is_empty() || line.starts_with('#') || line == "---"
+    });
+    if blank {
+        return Ok(BTreeMap::new());
+    }
+    let limits = serde_saphyr::alias_limits! { max_total_replayed_events: MOST_REPEATED };
+    let options = serde_saphyr::options! { alias_limits: limits };
+    let map: BTreeMap<String, Value> =
+        serde_saphyr::from_str_with_options(text, options).map_err(|error| ConfigFileError {
+            cause: odd_space(text).unwrap_or_else(|| first_line(&error.to_string())),
+        })?;
+    let mut plain: BTreeMap<String, Value> = BTreeMap::new();
+    for (key, value) in map {
+        match plain.entry(plain_key(&key).to_owned()) {
+            Entry::Vacant(free) => {
+                free.insert(value);
+            }
+            Entry::Occupied(mut other) => {
+                let both = items(other.get()).chain(items(&value)).cloned().collect();
+                other.insert(both);
+            }
+        }
+    }
+    Ok(plain)
+}
+
+/// The items of a list; anything else is a list of one.
+pub(crate) fn items(value: &Value) -> impl Iterator<Item = &Value> {
+    value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice).iter()
+}
+
+/// Web pages put non-breaking spaces into examples. YAML takes them for text.
+fn odd_space(text: &str) -> Option<String> {
+    let line =
+        text.lines().position(|line| line.split('#').next().is_some_and(|line| line.contains('\u{a0}')))?;
+    Some(format!("line {} has a non-breaking space. Type a plain space there", line + 1))
+}
+
+fn first_line(text: &str) -> String {
+    text.lines().next().unwrap_or_default().to_owned()
+}
+
+fn scalar(value: &Value) -> String {
+    match value {
+        Value::Null => String::new(),
+        Value::String(text) => text.trim().to_owned(),
+        Value::Array(items) => items.last().map(scalar).unwrap_or_default(),
+        other => other.to_string(),
+    }
+}
+
+fn list(value: &Value) -> Vec<String> {
+    let texts = match value {
+        Value::Array(items) => items.iter().map(scalar).collect(),
+        other => vec![scalar(other)],
+    };
+    texts
+        .iter()
+        .flat_map(|text| text.split(','))
+        .map(|text| text.trim().to_owned())
+        .filter(|t| !t.is_empty())
+        .collect()
+}
+
+/// What Go's flag parser takes for false. Anything else counts as set: that is the careful side.
+pub(crate) fn is_false(value: &Value) -> bool {
+    match value {
+        Value::Bool(set) => !set,
+        Value::Array(items) => !items.is_empty() && items.iter().all(is_false),
+        other => matches!(scalar(other).as_str(), "0" | "f" | "F" | "false" | "False" | "FALSE"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn json_and_yaml_are_read_alike() {
+        let yaml = "# comment\ncluster-init: true\nserver: https://10.77.0.2:6443\ntoken-file: /t\nnode-ip:\n  - 10.77.0.1\n  - fd00::1\n";
+        let json = r#"{"cluster-init": true, "server": "https://10.77.0.2:6443", "token-file": "/t", "node-ip": "10.77.0.1,fd00::1"}"#;
+        for text in [yaml, json] {
+            let file = parse_config(text).unwrap();
+            assert!(file.cluster_init, "{text}");
+            assert_eq!(file.server.as_deref(), Some("https://10.77.0.2:6443"));
+            assert_eq!(file.token_file, Some(PathBuf::from("/t")));
+            assert_eq!(file.node_ip, ["10.77.0.1", "fd00::1"]);
+            assert!(file.is(text) && !file.is("other"));
+        }
+    }
+
+    #[test]
+    fn what_counts_as_set_is_what_k3s_would_take_for_set() {
+        let cases = [
+            ("cluster-init: false", false),
+            ("cluster-init: \"false\"", false),
+            ("cluster-init: 0", false),
+            ("cluster-init: \"true\"", true),
+            ("cluster-init: 1", true),
+            ("cluster-init:", true),
+            ("--cluster-init: true", true),
+            ("cluster-init: true\ncluster-init+: false", true),
+            ("cluster-init: [false, true, false]", true),
+            ("cluster-init: [false]", false),
+            ("other: x", false),
+        ];
+        for (text, set) in cases {
+            assert_eq!(parse_config(text).unwrap().cluster_init, set, "{text}");
+        }
+        let empty = parse_config("server: \"\"\ntoken:\n").unwrap();
+        assert_eq!((empty.server, empty.inline_token), (None, false));
+        assert!(parse_config("token: abc").unwrap().inline_token);
+        let argument = "etcd-arg: [force-new-cluster=true]\netcd-arg+: [quota-backend-bytes=1]\n";
+        assert_eq!(parse_config(argument).unwrap().argument.as_deref(), Some("etcd-arg: force-new-cluster"));
+        assert_eq!(parse_config("etcd-arg: [quota-backend-bytes=1]").unwrap().argument, None);
+        assert!(parse_config("cluster-reset-restore-path: /x").unwrap().cluster_reset);
+    }
+
+    #[test]
+    fn half_a_file_is_an_error_and_an_empty_one_is_not() {
+        for text in ["", "\n# nothing\n---\n"] {
+            assert_eq!(parse_config(text).unwrap().keys, Vec::<String>::new());
+        }
+        for text in ["{\"cluster-init\": tr", "- a\n- b\n", "server: \"https://10", "just words"] {
+            assert!(parse_config(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_non_breaking_space_is_named() {
+        let refused = read_mapping("# pasted\ndebug:\u{a0}true\n").unwrap_err();
+        assert!(refused.cause.starts_with("line 2 has a non-breaking space"), "{refused}");
+    }
+
+    #[test]
+    fn aliases_are_followed_and_a_bomb_of_them_is_refused() {
+        let ten = |item: &str| [item; 10].join(", ");
+        let mut text = format!("a: &a [{}]\n", ten("x"));
+        text.push_str("tls-san: *a\n");
+        assert_eq!(read_mapping(&text).unwrap()["tls-san"].as_array().map(Vec::len), Some(10));
+        for (name, of) in [('b', 'a'), ('c', 'b'), ('d', 'c'), ('e', 'd')] {
+            text.push_str(&format!("{name}: &{name} [{}]\n", ten(&format!("*{of}"))));
+        }
+        let refused = read_mapping(&text).unwrap_err();
+        assert!(refused.to_string().contains("alias"), "{refused}");
+    }
+}

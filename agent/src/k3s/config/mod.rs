@@ -1,0 +1,11 @@
+//! k3s's configuration: what it should be, what it is, and which changes must wait.
+
+pub(crate) mod config_file;
+pub mod held;
+pub mod own;
+pub mod permanent;
+pub mod place;
+pub mod render;
+pub mod spec;
+pub mod started;
+pub mod unsettled;

@@ -1,0 +1,475 @@
+//! Handles an operator's own `config.yaml`. Muster writes that file, so it keeps the original as
+//! `config.user.yaml` and merges it in. Keys that Muster manages are ignored and reported.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use serde_json::Value;
+
+use super::config_file::{ConfigFile, digest_of, items, read_mapping};
+use crate::config::{
+    K3sSettings, is_for_agents, is_for_group, is_permanent, plain_key, refused_k3s_keys, texts, unsettled,
+};
+use crate::edge::fs::{self, FsError};
+use crate::k3s::Paths;
+use crate::k3s::facts::ForeignKind;
+use crate::k3s::probe::{extra_config_files, text_for_k3s};
+use crate::types::{Known, Rule, Why, brief};
+
+/// The start of every configuration that any release of Muster writes.
+pub(crate) const MARK: &str = "# Written by muster";
+/// The name of the kept file, next to `config.yaml`. k3s does not read it.
+const KEPT: &str = "config.user.yaml";
+
+/// The name of the copy of Muster's own file that somebody edited.
+const EDITED: &str = "config.edited.yaml";
+/// The start of the last line of Muster's file.
+const CHECKSUM: &str = "# Checksum: ";
+
+/// Muster's configuration with the line that reveals an edit.
+pub(crate) fn with_checksum(text: &str) -> String {
+    format!("{text}{CHECKSUM}{}\n", &digest_of(text)[..16])
+}
+
+/// Older versions wrote no checksum.
+fn is_edited(text: &str) -> bool {
+    text.rfind(CHECKSUM).is_some_and(|end| with_checksum(&text[..end]) != text)
+}
+
+/// Whether a text is a configuration that Muster wrote.
+pub(crate) fn is_musters(text: &str) -> bool {
+    text.starts_with(MARK)
+}
+
+/// Merges the operator's `config.yaml` into the settings, with a reason for each ignored key. muster.toml
+/// wins for the same key or list argument. A key that ends in `+` appends.
+#[must_use]
+pub fn with_users_keys(settings: &K3sSettings, paths: &Paths) -> (K3sSettings, Vec<Why>) {
+    let (all, mut notes) = with_users_file(settings, paths);
+    notes.extend(overridden(&all, paths));
+    let edited = paths.config_dir().join(EDITED);
+    if fs::known_there(&edited).yes().is_some() {
+        let detail = format!("somebody edited {}, and Muster has undone that", paths.config().display());
+        let next = format!(
+            "move your lines from {} into [k3s.server-config] or [k3s.agent-config] of muster.toml, then delete that file",
+            edited.display()
+        );
+        notes.push(Why::new(Rule::K3sConfigIgnored, detail, next));
+    }
+    (all, notes)
+}
+
+/// Reports drop-ins that replace a list of Muster's, or one of its cluster-wide settings.
+fn overridden(settings: &K3sSettings, paths: &Paths) -> Vec<Why> {
+    let text = fs::known_text(&paths.config());
+    let written = text.yes().filter(|text| is_musters(text)).and_then(|text| read_mapping(text).ok());
+    let written = |key: &str| written.as_ref().and_then(|keys| keys.get(key)).map(texts).unwrap_or_default();
+    // k3s puts the node's own name and addresses on the certificate anyway.
+    let own = [written("node-ip"), written("node-name")].concat();
+    let names = written("tls-san").into_iter().chain(settings.tls_san.iter().cloned());
+    let names: BTreeSet<String> = names.filter(|name| !own.contains(name)).collect();
+    let (files, mut notes) = (drop_ins(paths), Vec::new());
+    for (key, ours) in [("tls-san", names), ("disable", settings.disable.iter().cloned().collect())] {
+        let Some(last) = files.iter().rposition(|file| file.keys.contains_key(key) && !file.appends(key))
+        else {
+            continue;
+        };
+        let kept: Vec<String> =
+            files[last..].iter().filter_map(|file| file.keys.get(key)).flat_map(texts).collect();
+        let lost: Vec<String> = ours.into_iter().filter(|item| !kept.contains(item)).collect();
+        if !lost.is_empty() {
+            let detail = format!(
+                "{} replaces the list {key}, so k3s ignores {}",
+                files[last].path.display(),
+                lost.join(", ")
+            );
+            notes.push(Why::new(
+                Rule::K3sFileOverrides,
+                detail,
+                format!("write {key}+ there, which adds to the list"),
+            ));
+        }
+    }
+    for (flag, ours) in settings.shared_flags() {
+        let Some(file) = files.iter().rfind(|file| file.keys.contains_key(flag)) else { continue };
+        // Once k3s is set up, its flags are compared with what it runs with.
+        if own.is_empty() && unsettled(&file.keys, settings).iter().any(|one| one.key == flag) {
+            let theirs = brief(&texts(&file.keys[flag]).join(","));
+            let detail = format!(
+                "{} sets {flag} to {theirs:?}, so k3s ignores k3s.{flag} = {ours:?}",
+                file.path.display()
+            );
+            notes.push(Why::new(Rule::K3sFileOverrides, detail, "remove the one that you do not mean"));
+        }
+    }
+    notes
+}
+
+fn with_users_file(settings: &K3sSettings, paths: &Paths) -> (K3sSettings, Vec<Why>) {
+    let mut all = settings.clone();
+    let (path, text) = match users_file(paths) {
+        Known::Yes(found) => found,
+        Known::Absent => return (all, Vec::new()),
+        Known::Unknown(unread) => return (all, vec![ignored(unread.to_string())]),
+    };
+    let mut keys = match read_mapping(&text) {
+        Ok(keys) => keys,
+        Err(error) => return (all, vec![ignored(format!("{} is {error}", path.display()))]),
+    };
+    if let Some(names) = keys.remove("tls-san") {
+        all.tls_san.extend(texts(&names));
+    }
+    let mut notes = Vec::new();
+    // Both keys apply when a node first gets its name and address. An existing node keeps its own.
+    let has = fs::known_text(&paths.config()).yes().and_then(|text| crate::k3s::parse_config(text).ok());
+    let (told, has) = (crate::k3s::parse_config(&text).unwrap_or_default(), has.filter(|has| has.by_muster));
+    for (key, differs) in [
+        ("node-name", has.as_ref().is_some_and(|has| has.node_name != told.node_name)),
+        ("node-ip", has.as_ref().is_some_and(|has| has.node_ip != told.node_ip)),
+    ] {
+        if keys.remove(key).is_some() && differs {
+            notes.push(ignored(format!(
+                "{} sets {key}, and this node has another one: use {key}",
+                path.display()
+            )));
+        }
+    }
+    let (for_group, mut keys): (BTreeMap<_, _>, BTreeMap<_, _>) =
+        keys.into_iter().partition(|(key, _)| is_for_group(key));
+    for key in unsettled(&for_group, settings).into_iter().map(|one| one.key) {
+        let (sets, theirs) =
+            (format!("{} sets {key}", path.display()), brief(&texts(&for_group[&key]).join(",")));
+        let shared = settings.shared_flags().into_iter().find(|(flag, _)| *flag == key);
+        let ours = match &*key {
+            "disable" => Some(settings.disable.join(",")),
+            "data-dir" | "d" => Some(settings.data_dir.display().to_string()),
+            _ => shared.map(|(_, value)| value.to_owned()),
+        };
+        // The address of a database may hold a password. Before k3s is set up, it blocks the founding instead.
+        let detail = match ours {
+            Some(ours) => format!("{sets} to {theirs:?}, and k3s gets {ours:?} from Muster's settings"),
+            None if has.is_some() => format!("{sets}, which this cluster does not have"),
+            None => continue,
+        };
+        let next = match (has.is_some(), is_permanent(&key)) {
+            (false, _) => "Muster's settings win. Remove the one that you do not mean".to_owned(),
+            (true, false) => {
+                format!("that file counts only until the cluster exists. To change it now, set k3s.{key} on every machine")
+            }
+            (true, true) => {
+                "take the key out of that file, and leave Muster's settings as they are: the cluster depends on them".to_owned()
+            }
+        };
+        notes.push(Why::new(Rule::K3sConfigIgnored, detail, next));
+    }
+    if for_group.contains_key("no-deploy") {
+        notes.push(ignored(format!(
+            "{} sets no-deploy, which k3s has dropped: use k3s.disable",
+            path.display()
+        )));
+    }
+    let refused: Vec<(String, String)> =
+        refused_k3s_keys(&keys).into_iter().map(|(key, reason)| (key.to_owned(), reason)).collect();
+    for (key, reason) in refused {
+        keys.remove(&key);
+        notes.push(ignored(format!("{} sets {}: {reason}", path.display(), brief(&key))));
+    }
+    let agents = keys.iter().filter(|(key, _)| is_for_agents(key));
+    let agents = agents.map(|(key, value)| (key.clone(), value.clone())).collect();
+    all.agent_config = merged(agents, &settings.agent_config);
+    all.server_config = merged(keys, &settings.server_config);
+    (all, notes)
+}
+
+fn ignored(detail: String) -> Why {
+    let next =
+        "k3s runs without it; take the key out of that file, or use the one that is named, in muster.toml";
+    Why::new(Rule::K3sConfigIgnored, detail, next)
+}
+
+fn merged(mut users: BTreeMap<String, Value>, ours: &BTreeMap<String, Value>) -> BTreeMap<String, Value> {
+    for (key, value) in ours {
+        let before = users.remove(plain_key(key));
+        // If both lists have an argument, muster.toml wins.
+        let name =
+            |item: &Value| item.as_str().map(|text| text.split('=').next().unwrap_or_default().to_owned());
+        let ours: BTreeSet<_> = items(value).filter_map(name).collect();
+        let adds = key.ends_with('+');
+        let stays = |item: &&Value| adds || name(item).is_none_or(|name| !ours.contains(&name));
+        let value = match before {
+            Some(before) if adds || before.is_array() || value.is_array() => {
+                items(&before).filter(stays).chain(items(value)).cloned().collect()
+            }
+            _ => value.clone(),
+        };
+        users.insert(key.clone(), value);
+    }
+    users
+}
+
+/// The operator's configuration, for the node's name and address.
+#[must_use]
+pub fn users_config(paths: &Paths) -> Option<ConfigFile> {
+    let file = users_file(paths);
+    crate::k3s::parse_config(&file.yes()?.1).ok()
+}
+
+/// The operator's newest file: `config.yaml` until Muster writes its own, then the kept copy.
+pub(crate) fn users_file(paths: &Paths) -> Known<(PathBuf, String)> {
+    let path = paths.config();
+    match text_for_k3s(&path) {
+        Known::Yes(text) if !is_musters(&text) => return Known::Yes((path, text)),
+        Known::Unknown(unread) => return Known::Unknown(unread),
+        Known::Yes(_) | Known::Absent => {}
+    }
+    let path = path.with_file_name(KEPT);
+    text_for_k3s(&path).map(|text| (path, text))
+}
+
+/// A readable file in which an operator sets k3s's flags.
+pub(crate) struct OperatorsFile {
+    pub(crate) path: PathBuf,
+    pub(crate) keys: BTreeMap<String, Value>,
+    pub(crate) is_drop_in: bool,
+    text: String,
+}
+
+impl OperatorsFile {
+    /// Whether it adds to a key of the earlier files. Otherwise it replaces that key.
+    pub(crate) fn appends(&self, key: &str) -> bool {
+        let appending = format!("{key}+");
+        self.text.lines().any(|line| line.split('#').next().is_some_and(|line| line.contains(&appending)))
+    }
+
+    /// The line that sets a flag, counted from 1.
+    pub(crate) fn line_of(&self, flag: &str) -> usize {
+        let sets =
+            |line: &str| !line.starts_with('#') && line.to_ascii_lowercase().replace('_', "-").contains(flag);
+        let exact = self.text.lines().position(|line| line.split(':').next().map(plain_key) == Some(flag));
+        exact.or_else(|| self.text.lines().position(sets)).unwrap_or(0) + 1
+    }
+}
+
+/// The operator's files for k3s. A later one wins: the environment, `config.yaml`, the drop-ins.
+pub(crate) fn operators_files(paths: &Paths) -> Vec<OperatorsFile> {
+    let extra = extra_config_files(paths);
+    let environment = extra.yes().into_iter().flatten().filter(|(kind, _)| *kind == ForeignKind::Environment);
+    let environment = environment.filter_map(|(_, path)| {
+        let text = text_for_k3s(path).yes()?.clone();
+        // k3s has a variable for no other cluster-wide flag that Muster can take over.
+        let mut keys = super::unsettled::variables(&text);
+        keys.retain(|key, _| key == "data-dir");
+        Some(OperatorsFile { path: path.clone(), keys, is_drop_in: false, text })
+    });
+    let own = users_file(paths).yes().cloned().and_then(|(path, text)| {
+        Some(OperatorsFile { path, keys: read_mapping(&text).ok()?, is_drop_in: false, text })
+    });
+    environment.chain(own).chain(drop_ins(paths)).collect()
+}
+
+/// The drop-ins in the order in which k3s reads them.
+pub(crate) fn drop_ins(paths: &Paths) -> Vec<OperatorsFile> {
+    let files = extra_config_files(paths);
+    let files = files.yes().into_iter().flatten().filter(|(kind, _)| *kind == ForeignKind::ConfigDropIn);
+    let read = |path: &PathBuf| {
+        let text = text_for_k3s(path).yes()?.clone();
+        Some(OperatorsFile { path: path.clone(), keys: read_mapping(&text).ok()?, is_drop_in: true, text })
+    };
+    files.filter_map(|(_, path)| read(path)).collect()
+}
+
+/// Whether the configuration that Muster wrote here names an interface for pods' packets; nothing where it wrote none.
+#[must_use]
+pub fn names_interface(paths: &Paths) -> Option<bool> {
+    let text = fs::known_text(&paths.config()).yes()?.clone();
+    is_musters(&text).then(|| read_mapping(&text).is_ok_and(|keys| keys.contains_key("flannel-iface")))
+}
+
+/// Keeps a `config.yaml` that Muster did not write, or that somebody edited, before another one takes its place.
+///
+/// # Errors
+/// When it cannot be renamed, or it cannot be told whose it is; it stays then.
+pub(crate) fn keep(config: &Path) -> Result<(), FsError> {
+    match fs::read(config)? {
+        Some(text) if !text.starts_with(MARK.as_bytes()) => {
+            let kept = config.with_file_name(KEPT);
+            fs::rename(config, &kept)?;
+            tracing::warn!(from = %config.display(), to = %kept.display(), "a configuration of k3s that muster did not write is kept");
+            Ok(())
+        }
+        Some(text) if is_edited(&String::from_utf8_lossy(&text)) => {
+            fs::write_atomic(&config.with_file_name(EDITED), &text, 0o600)
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Removes the configuration, so that an accidental start neither creates nor joins a cluster. An operator's
+/// file is kept.
+///
+/// # Errors
+/// When it stays.
+pub fn disarm(paths: &Paths) -> Result<(), FsError> {
+    keep(&paths.config())?;
+    fs::remove(&paths.config())
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use serde_json::json;
+
+    use super::super::place;
+    use super::super::render::WantedFile;
+    use super::*;
+    use crate::k3s::testing::settings;
+    use crate::types::Secret;
+
+    const WRITTEN: &str = "write-kubeconfig-mode: \"0644\"\ntls-san:\n  - k3s.example.org\nkubelet-arg:\n  - max-pods=250\n\
+        node-taint:\n  - CriticalAddonsOnly=true:NoExecute\netcd-snapshot-retention: 9\ntoken: hunter2\n";
+
+    pub(in crate::k3s) fn host(config: &str) -> (tempfile::TempDir, Paths) {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::under(root.path());
+        fs::create_directory(&paths.config_dir(), 0o755).unwrap();
+        fs::write_atomic(&paths.config(), config.as_bytes(), 0o644).unwrap();
+        (root, paths)
+    }
+
+    pub(in crate::k3s) fn write(paths: &Paths, file: &str, text: &str) {
+        let path = paths.root.join(file);
+        fs::create_directory(path.parent().unwrap(), 0o755).unwrap();
+        fs::write_atomic(&path, text.as_bytes(), 0o600).unwrap();
+    }
+
+    fn rules(notes: &[Why]) -> String {
+        notes.iter().map(|why| format!("{}\n", why.detail)).collect()
+    }
+
+    #[test]
+    fn what_a_person_wrote_for_k3s_works_and_what_muster_decides_is_named() {
+        let (_root, paths) = host(WRITTEN);
+        let mut told = settings();
+        told.server_config.insert("kubelet-arg+".into(), json!("v=2"));
+        told.server_config.insert("etcd-snapshot-retention".into(), json!(3));
+        let (all, notes) = with_users_keys(&told, &paths);
+        assert_eq!(all.tls_san, ["k3s.example.org"]);
+        assert_eq!(all.server_config["kubelet-arg+"], json!(["max-pods=250", "v=2"]));
+        assert_eq!(all.server_config["etcd-snapshot-retention"], json!(3), "muster.toml holds");
+        assert_eq!(all.server_config["node-taint"], json!(["CriticalAddonsOnly=true:NoExecute"]));
+        let agent: Vec<&str> = all.agent_config.keys().map(String::as_str).collect();
+        assert_eq!(agent, ["kubelet-arg", "node-taint"], "an agent dies on a server's keys");
+        let said = rules(&notes);
+        assert!(said.contains("sets write-kubeconfig-mode") && said.contains("use k3s.token-file"), "{said}");
+        assert!(!said.contains("hunter2"), "{said}");
+    }
+
+    #[test]
+    fn a_list_in_both_places_is_one_list() {
+        let (_root, paths) =
+            host("kubelet-arg: [\"feature-gates=A=true\", \"max-pods=250\", \"fail-cgroupv1=false\"]\n");
+        let mut told = settings();
+        told.server_config.insert("kubelet-arg".into(), json!(["max-pods=99"]));
+        let all = with_users_keys(&told, &paths).0;
+        assert_eq!(
+            all.server_config["kubelet-arg"],
+            json!(["feature-gates=A=true", "fail-cgroupv1=false", "max-pods=99"])
+        );
+    }
+
+    #[test]
+    fn a_node_that_has_its_name_keeps_it_and_says_so() {
+        let (_root, paths) = host("node-name: k3s-m1\nnode-ip: 10.0.0.11\n");
+        assert_eq!(users_config(&paths).unwrap().node_name.as_deref(), Some("k3s-m1"));
+        assert_eq!(with_users_keys(&settings(), &paths).1, []);
+        keep(&paths.config()).unwrap();
+        let ours = format!("{MARK}\nnode-name: node1\nnode-ip: 10.0.0.11\n");
+        fs::write_atomic(&paths.config(), ours.as_bytes(), 0o600).unwrap();
+        let said = rules(&with_users_keys(&settings(), &paths).1);
+        assert!(said.contains("sets node-name") && !said.contains("sets node-ip"), "{said}");
+    }
+
+    #[test]
+    fn it_is_kept_when_muster_writes_its_own_and_goes_on_counting() {
+        let (_root, paths) = host(WRITTEN);
+        let ours = format!("{MARK} for k3s server; changes are overwritten.\n");
+        let wanted = WantedFile { path: paths.config(), content: Secret::new(ours.clone()), mode: 0o600 };
+        let first = with_users_keys(&settings(), &paths).0;
+        place::put(std::slice::from_ref(&wanted)).unwrap();
+        let kept = paths.config_dir().join(KEPT);
+        assert_eq!(fs::read_text(&kept).unwrap().as_deref(), Some(WRITTEN));
+        assert_eq!(fs::read_text(&paths.config()).unwrap(), Some(ours));
+        assert_eq!(with_users_keys(&settings(), &paths).0.server_config, first.server_config);
+        // Its place is taken once: Muster's own file is replaced without a trace.
+        place::put(&[WantedFile { content: Secret::new(format!("{MARK} again\n")), ..wanted }]).unwrap();
+        assert_eq!(fs::read_text(&kept).unwrap().as_deref(), Some(WRITTEN));
+        disarm(&paths).unwrap();
+        assert!(fs::known_there(&paths.config()).is_absent() && fs::known_there(&kept).yes().is_some());
+    }
+
+    #[test]
+    fn lines_that_were_appended_to_musters_file_are_kept_and_named() {
+        let ours = with_checksum(&format!("{MARK}\ndebug: false\n"));
+        let (_root, paths) = host(&ours);
+        keep(&paths.config()).unwrap();
+        assert_eq!(with_users_keys(&settings(), &paths).1, []);
+        let edited = format!("{ours}kube-apiserver-arg: [oidc-client-id=k3s]\n");
+        write(&paths, "etc/rancher/k3s/config.yaml", &edited);
+        place::put(&[WantedFile { path: paths.config(), content: Secret::new(ours), mode: 0o600 }]).unwrap();
+        assert_eq!(fs::read_text(&paths.config_dir().join(EDITED)).unwrap(), Some(edited));
+        assert!(rules(&with_users_keys(&settings(), &paths).1).contains("Muster has undone that"));
+    }
+
+    #[test]
+    fn a_drop_in_that_replaces_a_list_is_named_with_what_is_lost() {
+        let (_root, paths) = host(&format!("{MARK}\nnode-ip: 10.0.0.1\ntls-san: [10.0.0.1, 10.0.0.100]\n"));
+        let ours = K3sSettings { disable: vec!["traefik".into()], ..settings() };
+        let said = |text: &str| {
+            write(&paths, "etc/rancher/k3s/config.yaml.d/10.yaml", text);
+            rules(&with_users_keys(&ours, &paths).1)
+        };
+        let lost = said("tls-san: [k3s.example.org]\ndisable: [servicelb]\n");
+        assert!(lost.contains("ignores 10.0.0.100\n") && lost.contains("ignores traefik\n"), "{lost}");
+        assert_eq!(said("tls-san+: [k3s.example.org]\ndisable: [servicelb, traefik]\n"), "");
+    }
+
+    #[test]
+    fn a_network_in_two_places_is_reported_with_both_values() {
+        let (_root, paths) = host("cluster-cidr: 10.52.0.0/16\n");
+        write(&paths, "etc/rancher/k3s/config.yaml.d/10.yaml", "service-cidr: 10.53.0.0/16\n");
+        let said = rules(&with_users_keys(&settings(), &paths).1);
+        for value in ["10.52.0.0/16", "10.42.0.0/16", "10.53.0.0/16", "10.43.0.0/16"] {
+            assert!(said.contains(value), "{said}");
+        }
+    }
+
+    #[test]
+    fn a_member_is_told_how_to_change_what_is_not_fixed_for_life() {
+        let (_root, paths) = host(&format!("{MARK}\nnode-ip: 10.0.0.1\n"));
+        for (text, expected) in [
+            ("flannel-backend: wireguard-native", "set k3s.flannel-backend"),
+            ("cluster-cidr: 10.52.0.0/16", "leave Muster's settings as they are"),
+        ] {
+            write(&paths, "etc/rancher/k3s/config.user.yaml", text);
+            let notes = with_users_keys(&settings(), &paths).1;
+            assert!(notes[0].next.contains(expected), "{notes:?}");
+        }
+    }
+
+    #[test]
+    fn a_named_pipe_is_no_configuration() {
+        let (_root, paths) = host("");
+        fs::remove(&paths.config()).unwrap();
+        nix::unistd::mkfifo(&paths.config(), nix::sys::stat::Mode::S_IRWXU).unwrap();
+        assert!(rules(&with_users_keys(&settings(), &paths).1).contains("not a regular file"));
+    }
+
+    #[test]
+    fn a_file_that_nobody_can_read_is_kept_and_named() {
+        let (_root, paths) = host("tls-san: [\n");
+        let (all, notes) = with_users_keys(&settings(), &paths);
+        assert_eq!((all.server_config.len(), notes.len()), (0, 1));
+        assert_eq!(notes[0].rule, "k3s-config-ignored");
+        disarm(&paths).unwrap();
+        assert!(fs::known_there(&paths.config_dir().join(KEPT)).yes().is_some());
+    }
+}

@@ -1,0 +1,230 @@
+//! Records what k3s was started with. The gate writes it before every start, and the agent compares it with
+//! the current files. This names every changed setting until k3s restarts, no matter who changed it or who
+//! restarts k3s.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+
+use ring::digest::{SHA256, digest};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::config_file::{items, read_mapping};
+use crate::edge::fs;
+use crate::k3s::Paths;
+use crate::k3s::facts::ForeignKind;
+use crate::k3s::probe::extra_config_files;
+use crate::types::{KeyState, Known, chain};
+
+/// Keys of `config.yaml` that only serve joining or identify the machine. Other rules handle a new address.
+const NOT_SETTINGS: [&str; 7] =
+    ["advertise-address", "agent-token-file", "cluster-init", "node-ip", "node-name", "server", "token-file"];
+/// The key of the binary's entry.
+const BINARY: &str = "k3s";
+/// The name of the state of the keys for Secrets.
+const KEYS: &str = "encryption-state.json";
+
+/// A digest of each setting by its name, and which file the binary is. No values: they may be secrets.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Started(BTreeMap<String, String>);
+
+impl Started {
+    /// What k3s would start with now; none when something of it cannot be read.
+    #[must_use]
+    pub fn now(paths: &Paths) -> Option<Self> {
+        let mut parts = BTreeMap::new();
+        let config = read_mapping(fs::known_text(&paths.config()).yes()?).ok()?;
+        let identity = ["node-ip", "node-name"].map(|key| config.get(key).and_then(Value::as_str));
+        let own: Vec<&str> = identity.into_iter().flatten().flat_map(|text| text.split(',')).collect();
+        for (key, value) in &config {
+            if !NOT_SETTINGS.contains(&key.as_str()) {
+                // The API's certificate has this machine's names, too.
+                let said = items(value).filter(|item| item.as_str().is_none_or(|text| !own.contains(&text)));
+                let said: Vec<&Value> = said.collect();
+                parts.insert(key.clone(), short(&serde_json::to_vec(&said).ok()?));
+            }
+        }
+        // Muster repeats a drop-in's value in config.yaml. That is no change.
+        if super::own::drop_ins(paths)
+            .iter()
+            .any(|file| file.keys.contains_key(crate::k3s::secrets::encryption::FLAG))
+        {
+            parts.remove(crate::k3s::secrets::encryption::FLAG);
+        }
+        let extra = match extra_config_files(paths) {
+            Known::Yes(files) => files,
+            Known::Absent => Vec::new(),
+            Known::Unknown(_) => return None,
+        };
+        let drop_ins = extra.into_iter().filter(|(kind, _)| *kind == ForeignKind::ConfigDropIn);
+        let registries = paths.config_dir().join("registries.yaml");
+        for path in drop_ins.map(|(_, path)| path).chain([registries]) {
+            match fs::known_text(&path) {
+                Known::Yes(text) => {
+                    let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+                    parts.insert(name, short(text.as_bytes()));
+                }
+                Known::Absent => {}
+                Known::Unknown(_) => return None,
+            }
+        }
+        let binary = std::fs::metadata(&paths.binary).ok()?;
+        let which = format!("{}-{}-{}", binary.ino(), binary.size(), binary.mtime());
+        parts.insert(BINARY.to_owned(), which);
+        parts.extend(
+            crate::k3s::secrets::encryption::state(paths)
+                .yes()
+                .map(|state| (KEYS.to_owned(), state.0.clone())),
+        );
+        Some(Self(parts))
+    }
+
+    #[must_use]
+    pub fn keys(&self) -> Option<KeyState> {
+        self.0.get(KEYS).cloned().map(KeyState)
+    }
+
+    fn path(paths: &Paths) -> PathBuf {
+        paths.state_dir.join("k3s-started.json")
+    }
+
+    /// What k3s was started with; none where nobody wrote it down.
+    #[must_use]
+    pub fn read(paths: &Paths) -> Option<Self> {
+        serde_json::from_str(fs::known_text(&Self::path(paths)).yes()?).ok()
+    }
+
+    /// Records that k3s starts now. If the write fails, the outdated record is deleted.
+    pub fn note(paths: &Paths) {
+        let path = Self::path(paths);
+        let text = Self::now(paths).and_then(|now| serde_json::to_vec(&now).ok());
+        let written = text.is_some_and(|text| fs::write_volatile(&path, &text, 0o600).is_ok());
+        if !written && let Err(error) = fs::remove(&path) {
+            tracing::debug!(error = %chain(&error), "the record of k3s's start settings could not be deleted");
+        }
+    }
+
+    /// Remembers the installed binary's release. Once the binary is replaced, only a responding k3s could
+    /// report it.
+    pub fn remember(&self, paths: &Paths, release: &str) {
+        let Some(binary) = self.0.get(BINARY) else { return };
+        let mut releases = releases(paths);
+        if releases.get(binary).is_some_and(|known| known == release) {
+            return;
+        }
+        let started = Self::read(paths).and_then(|started| started.0.get(BINARY).cloned());
+        releases.retain(|binary, _| Some(binary) == started.as_ref());
+        releases.insert(binary.clone(), release.to_owned());
+        let written = serde_json::to_vec(&releases).ok();
+        if let Some(Err(error)) = written.map(|text| fs::write_volatile(&releases_path(paths), &text, 0o600))
+        {
+            tracing::debug!(error = %chain(&error), "the release of k3s could not be saved");
+        }
+    }
+
+    /// The release with which k3s was started.
+    #[must_use]
+    pub fn release(&self, paths: &Paths) -> Option<String> {
+        releases(paths).remove(self.0.get(BINARY)?)
+    }
+
+    /// The names of the settings that are not the same in both.
+    #[must_use]
+    pub fn changed(&self, now: &Self) -> Vec<String> {
+        let all = self.0.keys().chain(now.0.keys().filter(|key| !self.0.contains_key(*key)));
+        let changed = all.filter(|key| *key != BINARY && *key != KEYS && self.0.get(*key) != now.0.get(*key));
+        changed
+            .map(|key| if now.0.contains_key(key) { key.clone() } else { format!("{key} (removed)") })
+            .collect()
+    }
+
+    /// Whether k3s was started from the binary that is there now.
+    #[must_use]
+    pub fn is_of(&self, now: &Self) -> bool {
+        self.0.get(BINARY) == now.0.get(BINARY)
+    }
+}
+
+fn releases_path(paths: &Paths) -> PathBuf {
+    paths.state_dir.join("k3s-releases.json")
+}
+
+/// The releases of the binary that runs and of the one in place, by their files.
+fn releases(paths: &Paths) -> BTreeMap<String, String> {
+    let text = fs::known_text(&releases_path(paths));
+    text.yes().and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
+}
+
+/// No more than is needed to see a change.
+fn short(bytes: &[u8]) -> String {
+    hex::encode(&digest(&SHA256, bytes).as_ref()[..8])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_changed_setting_is_known_by_its_name_until_k3s_starts_again() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::under(root.path());
+        let put = |name: &str, text: &str| {
+            let path = paths.config_dir().join(name);
+            fs::create_directory(path.parent().unwrap(), 0o755).unwrap();
+            fs::write_atomic(&path, text.as_bytes(), 0o600).unwrap();
+        };
+        let config = |server: &str, ip: &str, more: &str| {
+            let text = format!(
+                "server: {server}\nnode-ip: {ip}\nnode-name: node1\ntls-san: [{ip}, node1, {more}]\n"
+            );
+            put("config.yaml", &text);
+        };
+        let changed = || Some(Started::read(&paths)?.changed(&Started::now(&paths)?));
+        fs::create_directory(&paths.state_dir, 0o700).unwrap();
+        fs::create_directory(paths.binary.parent().unwrap(), 0o755).unwrap();
+        fs::write_atomic(&paths.binary, b"one", 0o755).unwrap();
+        config("https://10.0.0.2:6443", "10.0.0.1", "api");
+        assert_eq!(changed(), None, "a k3s that an older gate started");
+        Started::note(&paths);
+        assert_eq!(changed(), Some(vec![]));
+        config("https://10.0.0.3:6443", "10.0.0.9", "api");
+        assert_eq!(changed(), Some(vec![]), "another server or address is no setting");
+        config("https://10.0.0.3:6443", "10.0.0.9", "api, vip");
+        put("registries.yaml", "mirrors: {}\n");
+        put("config.yaml.d/50-mine.yaml", "debug: true\n");
+        let all = ["tls-san", "50-mine.yaml", "registries.yaml"].map(str::to_owned).to_vec();
+        assert_eq!(changed(), Some(all));
+        Started::note(&paths);
+        assert_eq!(changed(), Some(vec![]));
+        put("config.yaml", "server: [\n");
+        assert_eq!(changed(), None, "what cannot be read is not known to differ");
+    }
+
+    #[test]
+    fn the_binary_is_known_by_its_file() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::under(root.path());
+        for directory in [paths.config_dir(), paths.binary.parent().unwrap().to_owned()] {
+            fs::create_directory(&directory, 0o755).unwrap();
+        }
+        fs::write_atomic(&paths.config(), b"debug: true\n", 0o600).unwrap();
+        fs::write_atomic(&paths.binary, b"one", 0o755).unwrap();
+        let before = Started::now(&paths).unwrap();
+        assert!(before.is_of(&Started::now(&paths).unwrap()));
+        fs::create_directory(&paths.state_dir, 0o700).unwrap();
+        Started::note(&paths);
+        before.remember(&paths, "v1.36.4+k3s1");
+        fs::write_atomic(&paths.binary, b"another", 0o755).unwrap();
+        let now = Started::now(&paths).unwrap();
+        assert!(!before.is_of(&now) && before.changed(&now).is_empty());
+        now.remember(&paths, "v1.37.1+k3s1");
+        let release = |of: &Started| of.release(&paths);
+        assert_eq!(
+            release(&Started::read(&paths).unwrap()).as_deref(),
+            Some("v1.36.4+k3s1"),
+            "it still runs"
+        );
+        assert_eq!(release(&now).as_deref(), Some("v1.37.1+k3s1"));
+    }
+}

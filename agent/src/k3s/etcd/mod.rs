@@ -1,0 +1,314 @@
+//! Calls to the local etcd: snapshots, k3s's bootstrap entries, and the removal of a member that has no Node.
+
+pub mod bootstrap;
+pub(super) mod parts;
+
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::{Value, json};
+
+use super::Paths;
+use super::vitals::EtcdState;
+use crate::edge::fs;
+use crate::edge::http::{ClientCertificate, Credentials, Http, HttpError, HttpRequest, Trust, WriteMode};
+use crate::types::{Known, Secret};
+use bootstrap::Entries;
+use parts::Parts;
+
+/// k3s serves etcd's HTTP gateway on a separate port (`listen-client-http-urls`). The second port is for an
+/// etcd that serves both on one.
+const PORTS: [u16; 2] = [2382, 2379];
+/// A removal goes through the quorum.
+const DEADLINE: Duration = Duration::from_secs(8);
+/// Half a gigabyte takes half a minute.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// etcd on this machine.
+pub struct EtcdApi<'a> {
+    http: &'a Http,
+    at: Vec<SocketAddr>,
+    trust: Trust,
+    certificate: ClientCertificate,
+}
+
+impl<'a> EtcdApi<'a> {
+    /// With the certificates that k3s made for it.
+    #[must_use]
+    pub fn local(http: &'a Http, paths: &Paths) -> Known<Self> {
+        let loopback = |port| {
+            [
+                SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port),
+                SocketAddr::new(Ipv6Addr::LOCALHOST.into(), port),
+            ]
+        };
+        Self::at(http, paths, PORTS.into_iter().flat_map(loopback).collect())
+    }
+
+    fn at(http: &'a Http, paths: &Paths, at: Vec<SocketAddr>) -> Known<Self> {
+        let directory = paths.data_dir.join("server/tls/etcd");
+        let read = |name: &str| fs::known_text(&directory.join(name));
+        match (read("server-ca.crt"), read("client.crt"), read("client.key").map(Secret::new)) {
+            (Known::Yes(ca), Known::Yes(certificate), Known::Yes(key)) => Known::Yes(Self {
+                http,
+                at,
+                trust: Trust::Only(ca.into_bytes()),
+                certificate: ClientCertificate::new(&certificate, &key),
+            }),
+            (Known::Unknown(unread), _, _)
+            | (_, Known::Unknown(unread), _)
+            | (_, _, Known::Unknown(unread)) => Known::Unknown(unread),
+            _ => Known::Absent,
+        }
+    }
+
+    /// The cluster's revision, as this member knows it.
+    pub async fn revision(&self) -> Result<u64, String> {
+        let revision = |body: &[u8]| {
+            let value: serde_json::Value = serde_json::from_slice(body).ok()?;
+            value["header"]["revision"].as_str()?.parse().ok()
+        };
+        self.status(revision).await
+    }
+
+    /// Its leader and its alarms, as this member knows them.
+    pub async fn state(&self) -> Result<EtcdState, String> {
+        self.status(EtcdState::parse).await
+    }
+
+    async fn status<T>(&self, read: impl Fn(&[u8]) -> Option<T>) -> Result<T, String> {
+        let mut failed = "no address of etcd is known".to_owned();
+        for at in &self.at {
+            let url = format!("https://{at}/v3/maintenance/status");
+            let credentials = Credentials::Certificate(&self.certificate);
+            let ask = HttpRequest {
+                url: &url,
+                trust: &self.trust,
+                credentials,
+                deadline: DEADLINE,
+                most_bytes: 64 * 1024,
+            };
+            let answer = self.http.write(WriteMode::Create, &ask, b"{}".to_vec()).await;
+            match answer.ok().and_then(|answer| read(&answer.body)) {
+                Some(found) => return Ok(found),
+                None => failed = format!("etcd at {at} does not report its status"),
+            }
+        }
+        Err(failed)
+    }
+
+    /// Writes a snapshot of the database, with its checksum at the end, to a file. The caller must verify it.
+    ///
+    /// # Errors
+    /// etcd does not answer, or ends too early; or the disk fails.
+    pub async fn snapshot(&self, to: std::fs::File) -> Result<(), String> {
+        let mut parts = Parts::new(std::io::BufWriter::with_capacity(1 << 20, to));
+        let mut failed = "no address of etcd is known".to_owned();
+        for at in &self.at {
+            let url = format!("https://{at}/v3/maintenance/snapshot");
+            let credentials = Credentials::Certificate(&self.certificate);
+            let ask = HttpRequest {
+                url: &url,
+                trust: &self.trust,
+                credentials,
+                deadline: SNAPSHOT_TIMEOUT,
+                most_bytes: 64 * 1024,
+            };
+            let mut take = |bytes: &[u8]| parts.take(bytes).map(|()| Duration::ZERO);
+            match self.http.post_into(&ask, b"{}".to_vec(), &mut take).await {
+                Ok(answer) if answer.status == 200 => {
+                    return parts.finish().map_err(|error| error.to_string());
+                }
+                Ok(answer) => {
+                    return Err(format!("etcd at {at} answers {}: {}", answer.status, answer.excerpt()));
+                }
+                Err(error @ (HttpError::Refused { .. } | HttpError::Other { connected: false, .. })) => {
+                    failed = error.to_string();
+                }
+                Err(error) => return Err(error.to_string()),
+            }
+        }
+        Err(failed)
+    }
+
+    /// The keys from `from` up to, but without, `to` whose values match.
+    ///
+    /// # Errors
+    /// etcd does not answer: there is no half list.
+    pub async fn keys_where(
+        &self,
+        from: &str,
+        to: &str,
+        matches: fn(&[u8]) -> bool,
+    ) -> Result<Vec<String>, String> {
+        use base64::Engine as _;
+        use base64::engine::general_purpose::STANDARD;
+        let (mut found, mut from) = (Vec::new(), from.as_bytes().to_vec());
+        loop {
+            let range =
+                json!({ "key": STANDARD.encode(&from), "range_end": STANDARD.encode(to), "limit": 20 });
+            let page = self.range(&range).await?;
+            for entry in page["kvs"].as_array().into_iter().flatten() {
+                let field = |name: &str| {
+                    STANDARD
+                        .decode(entry[name].as_str().unwrap_or_default())
+                        .map_err(|error| error.to_string())
+                };
+                from = field("key")?;
+                if matches(&field("value")?) {
+                    found.push(String::from_utf8_lossy(&from).into_owned());
+                }
+                from.push(0);
+            }
+            if page["more"] != true {
+                return Ok(found);
+            }
+        }
+    }
+
+    async fn range(&self, range: &serde_json::Value) -> Result<serde_json::Value, String> {
+        for at in &self.at {
+            let (url, trust) = (format!("https://{at}/v3/kv/range"), &self.trust);
+            let credentials = Credentials::Certificate(&self.certificate);
+            let ask = HttpRequest { url: &url, trust, credentials, deadline: DEADLINE, most_bytes: 64 << 20 };
+            let answer = self.http.write(WriteMode::Create, &ask, range.to_string().into_bytes()).await;
+            let answer = answer.ok().filter(|answer| answer.status == 200);
+            if let Some(page) = answer.and_then(|answer| serde_json::from_slice(&answer.body).ok()) {
+                return Ok(page);
+            }
+        }
+        Err("etcd on this server does not list its keys".to_owned())
+    }
+
+    /// Removes a member; false when etcd has none of this id.
+    ///
+    /// # Errors
+    /// etcd refuses, as it does where the others would be no quorum, or does not answer: whether the member is removed is then
+    /// unknown.
+    pub async fn remove_member(&self, id: u64) -> Result<bool, String> {
+        // Send it as a string, because JSON numbers cannot hold 64 bits.
+        match self.post("cluster/member/remove", &json!({ "ID": id.to_string() })).await {
+            Err(cause) if cause.contains("member not found") => Ok(false),
+            answer => answer.map(|_| true),
+        }
+    }
+
+    /// k3s's bootstrap entries as this member has applied them. It needs no quorum.
+    pub async fn bootstrap_entries(&self) -> Result<Entries, String> {
+        let end = format!("{}0", bootstrap::PREFIX.trim_end_matches('/'));
+        let range = json!({ "key": STANDARD.encode(bootstrap::PREFIX), "range_end": STANDARD.encode(end), "serializable": true });
+        let answer = self.post("kv/range", &range).await?;
+        let entry = |kv: &Value| {
+            let field = |name: &str| STANDARD.decode(kv[name].as_str().unwrap_or_default()).ok();
+            let id = String::from_utf8(field("key")?).ok()?.strip_prefix(bootstrap::PREFIX)?.to_owned();
+            Some((id, field("value")?))
+        };
+        let entries: Option<Entries> = answer["kvs"].as_array().into_iter().flatten().map(entry).collect();
+        entries.ok_or_else(|| "etcd lists k3s's keys in an unknown form".to_owned())
+    }
+
+    /// Creates a bootstrap entry, unless another server was faster.
+    pub async fn add_bootstrap_entry(&self, id: &str, value: &[u8]) -> Result<(), String> {
+        let key = bootstrap_key(id);
+        let is_new = json!({ "key": key, "target": "CREATE", "result": "EQUAL", "create_revision": "0" });
+        let put = json!({ "request_put": { "key": key, "value": STANDARD.encode(value) } });
+        self.post("kv/txn", &json!({ "compare": [is_new], "success": [put] })).await.map(drop)
+    }
+
+    /// Deletes bootstrap entries, but only while the entry `kept` exists.
+    pub async fn remove_bootstrap_entries(&self, ids: &[String], kept: &str) -> Result<(), String> {
+        let exists = json!({ "key": bootstrap_key(kept), "target": "CREATE", "result": "GREATER", "create_revision": "0" });
+        let deletions: Vec<Value> =
+            ids.iter().map(|id| json!({ "request_delete_range": { "key": bootstrap_key(id) } })).collect();
+        self.post("kv/txn", &json!({ "compare": [exists], "success": deletions })).await.map(drop)
+    }
+
+    /// Sends one request, to the first address that takes a connection.
+    async fn post(&self, path: &str, body: &Value) -> Result<Value, String> {
+        let mut failed = "no address of etcd is known".to_owned();
+        for at in &self.at {
+            let url = format!("https://{at}/v3/{path}");
+            let credentials = Credentials::Certificate(&self.certificate);
+            let ask = HttpRequest {
+                url: &url,
+                trust: &self.trust,
+                credentials,
+                deadline: DEADLINE,
+                most_bytes: 1024 * 1024,
+            };
+            match self.http.write(WriteMode::Create, &ask, body.to_string().into_bytes()).await {
+                Ok(answer) if answer.status == 200 => {
+                    return serde_json::from_slice(&answer.body)
+                        .map_err(|_| format!("etcd at {at} does not answer in JSON"));
+                }
+                Ok(answer) => {
+                    let said = String::from_utf8_lossy(&answer.body).trim().to_owned();
+                    return Err(format!("etcd at {at} answers {}: {said}", answer.status));
+                }
+                // No request was sent. A machine without IPv6 has no such loopback address.
+                Err(error @ (HttpError::Refused { .. } | HttpError::Other { connected: false, .. })) => {
+                    failed = error.to_string();
+                }
+                Err(error) => return Err(error.to_string()),
+            }
+        }
+        Err(failed)
+    }
+}
+
+fn bootstrap_key(id: &str) -> String {
+    STANDARD.encode(format!("{}{id}", bootstrap::PREFIX))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::edge::fs::{create_directory, write_atomic};
+    use crate::k3s::testing::{Authority, Reply, Server, closed_port, reply};
+
+    fn placed(ca: &Authority, client: (String, String)) -> (tempfile::TempDir, Paths) {
+        let directory = tempfile::tempdir().unwrap();
+        let paths = Paths::under(directory.path());
+        let tls = paths.data_dir.join("server/tls/etcd");
+        create_directory(&tls, 0o755).unwrap();
+        for (name, text) in [("server-ca.crt", ca.pem()), ("client.crt", client.0), ("client.key", client.1)]
+        {
+            write_atomic(&tls.join(name), text.as_bytes(), 0o600).unwrap();
+        }
+        (directory, paths)
+    }
+
+    async fn removes(answer: fn() -> Reply) -> (Result<bool, String>, Vec<crate::k3s::testing::Seen>) {
+        let ca = Authority::new("etcd");
+        let (_kept, paths) = placed(&ca, ca.client("client"));
+        let server = Server::start(Some(ca.server(&["127.0.0.1"], Some(&ca))), move |_| answer()).await;
+        let http = Http::new();
+        // Nothing listens on the first port: the second is asked.
+        let at = vec![SocketAddr::from(([127, 0, 0, 1], closed_port())), server.at];
+        let Known::Yes(api) = EtcdApi::at(&http, &paths, at) else { panic!("no certificates") };
+        let result = api.remove_member(u64::MAX - 1).await;
+        let seen = server.seen.lock().unwrap().clone();
+        (result, seen)
+    }
+
+    #[tokio::test]
+    async fn a_member_is_removed_by_its_id_and_a_refusal_is_quoted() {
+        let (removed, seen) = removes(|| reply(200, r#"{"header":{},"members":[]}"#)).await;
+        assert_eq!(removed, Ok(true));
+        assert_eq!((seen[0].path.as_str(), seen[0].certified), ("/v3/cluster/member/remove", true));
+        assert_eq!(seen[0].body, r#"{"ID":"18446744073709551614"}"#);
+        let (gone, _) = removes(|| reply(404, r#"{"error":"etcdserver: member not found","code":5}"#)).await;
+        assert_eq!(gone, Ok(false));
+        let (refused, _) = removes(|| reply(503, r#"{"error":"etcdserver: unhealthy cluster"}"#)).await;
+        assert!(refused.unwrap_err().contains("etcdserver: unhealthy cluster"));
+    }
+
+    #[tokio::test]
+    async fn a_machine_without_etcds_certificates_asks_nobody() {
+        let directory = tempfile::tempdir().unwrap();
+        let paths = Paths::under(directory.path());
+        assert!(EtcdApi::local(&Http::new(), &paths).is_absent());
+    }
+}

@@ -1,0 +1,168 @@
+//! Checks what the local k3s achieves: whether the cluster can be read through it, and which workloads of the system run.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+
+use super::{KubeApi, KubeError, refused};
+use crate::k3s::K3sRole;
+use crate::types::{chain, url_encoded};
+
+/// The longest list that is read, in bytes.
+const LIST_BYTES: usize = 16 * 1024 * 1024;
+const SYSTEM: &str = "kube-system";
+/// A list without a resource version is as new as the datastore, so the server must have decrypted every Secret to
+/// answer. None has this label, so none reaches Muster. Muster writes no Secret of its own for this: with a wrong
+/// key, that one would break the other servers.
+const NO_SECRETS: &str = "/api/v1/secrets?labelSelector=muster.internal%2Fnone";
+
+#[derive(Deserialize)]
+struct List {
+    items: Vec<Object>,
+}
+
+/// The fields of a Deployment and of a pod that matter here.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Object {
+    metadata: Metadata,
+    spec: Spec,
+    status: Status,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Metadata {
+    name: String,
+    namespace: String,
+    owner_references: Vec<Owner>,
+}
+
+#[derive(Deserialize)]
+struct Owner {
+    kind: String,
+    name: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Spec {
+    replicas: Option<u64>,
+    priority_class_name: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Status {
+    available_replicas: u64,
+    conditions: Vec<Condition>,
+}
+
+#[derive(Deserialize)]
+struct Condition {
+    #[serde(rename = "type")]
+    kind: String,
+    status: String,
+}
+
+/// Whether each workload runs: this machine's pods of the system's DaemonSets, and on a server the Deployments of
+/// `kube-system`.
+///
+/// # Errors
+/// When the API does not serve one of the reads.
+pub async fn check(api: &KubeApi<'_>, role: K3sRole, node: &str) -> Result<BTreeMap<String, bool>, String> {
+    let mut found = BTreeMap::new();
+    if role == K3sRole::Server {
+        read::<IgnoredAny>(api, NO_SECRETS, "Secrets").await?;
+        let path = format!("/apis/apps/v1/namespaces/{SYSTEM}/deployments");
+        found.extend(deployments(read(api, &path, "Deployments").await?));
+    }
+    let path = format!(
+        "/api/v1/pods?resourceVersion=0&fieldSelector={}",
+        url_encoded(&format!("spec.nodeName={node}"))
+    );
+    found.extend(daemons(read(api, &path, "pods").await?));
+    Ok(found)
+}
+
+async fn read<T: DeserializeOwned>(api: &KubeApi<'_>, path: &str, kind: &str) -> Result<T, String> {
+    let what = || "a list".to_owned();
+    let list = match api.get(path, LIST_BYTES).await {
+        Ok(answer) if answer.status == 200 => {
+            serde_json::from_slice(&answer.body).map_err(|source| KubeError::Body { what: what(), source })
+        }
+        Ok(answer) => Err(refused(&what(), &answer)),
+        Err(error) => Err(KubeError::Http(error)),
+    };
+    list.map_err(|error| format!("{kind} cannot be read through it: {}", chain(&error)))
+}
+
+/// One available pod is enough: a rollout that hangs next to an old pod harms nobody.
+fn deployments(list: List) -> impl Iterator<Item = (String, bool)> {
+    let wanted = list.items.into_iter().filter(|one| one.spec.replicas != Some(0));
+    wanted
+        .map(|one| (format!("deployment {SYSTEM}/{}", one.metadata.name), one.status.available_replicas > 0))
+}
+
+/// Network and storage plug-ins often have a namespace of their own, but one of Kubernetes's own priorities.
+fn daemons(pods: List) -> BTreeMap<String, bool> {
+    let mut found = BTreeMap::new();
+    for Object { metadata, spec, status } in pods.items {
+        let is_system = metadata.namespace == SYSTEM || spec.priority_class_name.starts_with("system-");
+        let owner = metadata.owner_references.iter().find(|owner| owner.kind == "DaemonSet");
+        if let Some(owner) = owner.filter(|_| is_system) {
+            let is_ready = status.conditions.iter().any(|one| one.kind == "Ready" && one.status == "True");
+            *found.entry(format!("daemonset {}/{}", metadata.namespace, owner.name)).or_default() |= is_ready;
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn list(items: &[Value]) -> List {
+        serde_json::from_value(json!({ "items": items })).unwrap()
+    }
+
+    #[test]
+    fn a_deployment_runs_with_one_available_pod() {
+        let one = |name, replicas, status| json!({ "metadata": { "name": name }, "spec": { "replicas": replicas }, "status": status });
+        let all = [
+            one("a", 2, json!({ "availableReplicas": 1 })),
+            one("b", 1, json!({})),
+            one("off", 0, json!({})),
+        ];
+        let found: Vec<_> = deployments(list(&all)).collect();
+        assert_eq!(
+            found,
+            [("deployment kube-system/a".to_owned(), true), ("deployment kube-system/b".to_owned(), false)]
+        );
+    }
+
+    #[test]
+    fn only_the_systems_daemons_count_and_an_ended_pod_does_not_hide_its_successor() {
+        let pod = |namespace, kind, priority, ready| {
+            json!({
+                "metadata": { "namespace": namespace, "ownerReferences": [{ "kind": kind, "name": "x" }] },
+                "spec": { "priorityClassName": priority },
+                "status": { "conditions": [{ "type": "Ready", "status": ready }] },
+            })
+        };
+        let found = daemons(list(&[
+            pod(SYSTEM, "DaemonSet", "", "True"),
+            pod(SYSTEM, "DaemonSet", "", "False"),
+            pod("calico", "DaemonSet", "system-node-critical", "False"),
+            pod("logs", "DaemonSet", "", "False"),
+            pod("dns", "ReplicaSet", "system-cluster-critical", "False"),
+        ]));
+        assert_eq!(
+            found,
+            [("daemonset calico/x".to_owned(), false), ("daemonset kube-system/x".to_owned(), true)].into()
+        );
+    }
+}

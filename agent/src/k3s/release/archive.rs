@@ -1,0 +1,196 @@
+//! The archives from which k3s imports its own images on a machine without a registry.
+//!
+//! Each release has its own archive. k3s imports the files in `agent/images` when it starts, and those that appear
+//! there while it runs.
+
+use std::path::{Path, PathBuf};
+
+use tokio::sync::watch;
+
+use super::fetch::{bring, checksum_file, sum_of_file};
+use super::transfer::{AttemptError, Progress, write_error};
+use super::{Arch, Location, candidate, sum_of};
+use crate::config::{BinarySource, K3sSettings};
+use crate::edge::fs;
+
+const STEM: &str = "k3s-airgap-images";
+/// The forms in which a release has its archive, the smallest first.
+const EXTENSIONS: [&str; 3] = ["tar.zst", "tar.gz", "tar"];
+/// The prefix of the archives that Muster has staged. It deletes no others.
+const OURS: &str = "muster-";
+
+fn directory(data_dir: &Path) -> PathBuf {
+    data_dir.join("agent/images")
+}
+
+/// The archives of k3s's images on this machine.
+#[must_use]
+pub fn names(data_dir: &Path) -> Vec<String> {
+    let is_archive = |name: &&String| name.contains(STEM) && name.contains(".tar");
+    fs::known_names(&directory(data_dir)).yes().into_iter().flatten().filter(is_archive).cloned().collect()
+}
+
+/// Whether the name of an archive has this release, with or without its build.
+#[must_use]
+pub fn is_of(name: &str, release: &str) -> bool {
+    let ends_there =
+        |(_, rest): (&str, &str)| !rest.starts_with(|next: char| next.is_ascii_digit() || next == '+');
+    let version = release.split('+').next().unwrap_or(release);
+    [release, version].iter().any(|wanted| name.split_once(wanted).is_some_and(ends_there))
+}
+
+/// Brings the archive of `settings.version` from the source whose checksum file lists `binary_sum`. Muster's older
+/// archives are deleted, except that of the release that `runs`.
+///
+/// # Errors
+/// When no source has it; the text names each one's failure.
+pub async fn stage(
+    settings: &K3sSettings,
+    arch: Arch,
+    binary_sum: &str,
+    data_dir: &Path,
+    runs: &str,
+) -> Result<(), String> {
+    let mut failures = Vec::new();
+    for source in &settings.sources {
+        match attempt(source, settings, arch, binary_sum, data_dir).await {
+            Ok(()) => {
+                let is_old = |name: &&String| {
+                    name.starts_with(OURS) && !is_of(name, runs) && !is_of(name, &settings.version)
+                };
+                for name in names(data_dir).iter().filter(is_old) {
+                    let _ = fs::remove(&directory(data_dir).join(name));
+                }
+                return Ok(());
+            }
+            Err(error) => failures.push(error.to_string()),
+        }
+    }
+    Err(failures.join("; "))
+}
+
+async fn attempt(
+    source: &BinarySource,
+    settings: &K3sSettings,
+    arch: Arch,
+    binary_sum: &str,
+    data_dir: &Path,
+) -> Result<(), AttemptError> {
+    let is_directory = matches!(source, BinarySource::Path(path) if path.is_dir());
+    let binary = candidate(source, is_directory, settings, arch).map_err(AttemptError::Source)?;
+    let refuse = |cause: &str| AttemptError::Read { place: binary.sums.to_string(), cause: cause.to_owned() };
+    // Images run as root. An operator who pins the binary does not trust the mirror.
+    if matches!(&binary.sums, Location::Url(url) if binary.said.is_some() && !is_trusted(url, settings)) {
+        return Err(refuse("a mirror's checksum file does not verify an archive; set k3s.checksums"));
+    }
+    let sums = checksum_file(&binary).await?;
+    let listed: Vec<&str> = binary.names.iter().map(String::as_str).collect();
+    if sum_of(&sums, &listed).is_none_or(|sum| sum.as_str() != binary_sum) {
+        return Err(refuse("it is that of another release"));
+    }
+    let mut failure = None;
+    for name in EXTENSIONS.map(|extension| format!("{STEM}-{arch}.{extension}")) {
+        let Some(wanted) = sum_of(&sums, &[&name]).filter(|sum| sum.as_str() != binary_sum) else { continue };
+        let from = binary.artefact.beside(&name);
+        // Outside the directory, so that k3s never sees half of it.
+        let part = data_dir.join(format!("agent/.muster-images-{}.part", &wanted.as_str()[..16]));
+        if let Err(error) = bring(&from, &part, &watch::Sender::new(Progress::default())).await {
+            failure.get_or_insert(error);
+            continue;
+        }
+        let found =
+            sum_of_file(&part).await.map_err(|error| write_error(&part, error.io()))?.unwrap_or_default();
+        if found != wanted.as_str() {
+            let _ = fs::remove(&part);
+            return Err(AttemptError::Sum { place: from.to_string(), wanted, found });
+        }
+        let target = directory(data_dir).join(format!("{OURS}{}-{name}", settings.version));
+        return fs::rename(&part, &target).map_err(|error| write_error(&target, error.io()));
+    }
+    let unlisted =
+        || AttemptError::NoSum { place: binary.sums.to_string(), name: format!("{STEM}-{arch}.tar.zst") };
+    Err(failure.unwrap_or_else(unlisted))
+}
+
+fn is_trusted(checksum_url: &str, settings: &K3sSettings) -> bool {
+    settings.checksums.is_some() && checksum_url.starts_with("https://")
+        || checksum_url.starts_with(super::RELEASE_SITE)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::k3s::testing;
+
+    const OLD: &str = "v1.36.3+k3s1";
+    const NEW: &str = "v1.37.1+k3s1";
+    const ARCHIVE: &str = "k3s-airgap-images-amd64.tar.gz";
+
+    fn sum(text: &str) -> String {
+        hex::encode(ring::digest::digest(&ring::digest::SHA256, text.as_bytes()))
+    }
+
+    fn put(path: &Path, text: &str) {
+        fs::create_directory(path.parent().unwrap(), 0o755).unwrap();
+        fs::write_atomic(path, text.as_bytes(), 0o644).unwrap();
+    }
+
+    /// A machine with the operator's archive, and a directory for each of two releases.
+    fn machine() -> (tempfile::TempDir, K3sSettings) {
+        let root = tempfile::tempdir().unwrap();
+        put(&directory(root.path()).join(ARCHIVE), "the first images");
+        let sources = [OLD, NEW].map(|release| {
+            let (source, images) = (root.path().join(release), format!("images of {release}"));
+            put(&source.join(ARCHIVE), &images);
+            let zstd = format!("{}  k3s-airgap-images-amd64.tar.zst", sum("listed, and not copied here"));
+            put(
+                &source.join("sha256sum-amd64.txt"),
+                &format!("{}  k3s\n{zstd}\n{}  {ARCHIVE}\n", sum(release), sum(&images)),
+            );
+            BinarySource::Path(source)
+        });
+        (root, K3sSettings { version: NEW.into(), sources: sources.into(), ..testing::settings() })
+    }
+
+    #[tokio::test]
+    async fn the_archive_comes_from_the_source_of_the_release_and_only_musters_old_ones_go() {
+        let (root, settings) = machine();
+        let own = |release: &str| format!("muster-{release}-{ARCHIVE}");
+        for release in ["v1.35.1+k3s1", OLD] {
+            put(&directory(root.path()).join(own(release)), "");
+        }
+        stage(&settings, Arch::Amd64, &sum(NEW), root.path(), OLD).await.unwrap();
+        let mut names = names(root.path());
+        names.sort();
+        assert_eq!(names, [ARCHIVE.to_owned(), own(OLD), own(NEW)]);
+        assert_eq!(
+            fs::read_text(&directory(root.path()).join(own(NEW))).unwrap().unwrap(),
+            format!("images of {NEW}")
+        );
+    }
+
+    #[tokio::test]
+    async fn an_archive_with_another_sum_is_refused() {
+        let (root, settings) = machine();
+        put(&root.path().join(NEW).join(ARCHIVE), "changed");
+        let error = stage(&settings, Arch::Amd64, &sum(NEW), root.path(), OLD).await.unwrap_err();
+        assert!(error.contains("has SHA-256"), "{error}");
+        assert_eq!(names(root.path()), [ARCHIVE]);
+    }
+
+    #[tokio::test]
+    async fn a_mirror_that_is_not_trusted_for_the_binary_is_not_trusted_for_images() {
+        let (root, mut settings) = machine();
+        settings.sources = vec![BinarySource::Url(format!("https://127.0.0.1:{}", testing::closed_port()))];
+        settings.sha256 = Some(sum(NEW));
+        let error = stage(&settings, Arch::Amd64, &sum(NEW), root.path(), OLD).await.unwrap_err();
+        assert!(error.contains("set k3s.checksums"), "{error}");
+    }
+
+    #[test]
+    fn a_name_has_a_release_with_or_without_its_build() {
+        for (release, has) in [("v1.37.1", true), (NEW, true), ("v1.37.10", false), ("v1.37.1+k3s2", false)] {
+            assert_eq!(is_of(&format!("{STEM}-{release}.tar"), NEW), has, "{release}");
+        }
+    }
+}

@@ -1,0 +1,394 @@
+//! Installs the k3s binary. It reads the expected checksum, downloads into a part file in the target
+//! directory, verifies checksum, architecture and version, and only then renames the file.
+//!
+//! A part file is named after the expected checksum, so a download resumes even after a restart, and never
+//! mixes two releases. Sources are tried in order. If all fail, the error lists each reason.
+
+use std::fs::{File, OpenOptions, Permissions};
+use std::io::Read;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use backon::{ExponentialBuilder, Retryable};
+use ring::digest::{Context, SHA256};
+use tokio::sync::watch;
+
+pub use super::transfer::{AttemptError, Progress};
+use super::transfer::{blocking, copy, download, get, read_error, write_error};
+use super::{Arch, Download, Location, Sha256, candidate, check_elf, sum_of};
+use crate::config::{BinarySource, K3sSettings};
+use crate::edge::exec::{self, ExecError};
+use crate::edge::fs::{self, FsError};
+use crate::k3s::facts::parse_version;
+use crate::k3s::upgrade::kept;
+use crate::types::chain;
+
+/// How long a binary may take to tell its version.
+const VERSION: Duration = Duration::from_secs(20);
+/// Most bytes of a checksum file.
+const SUMS_BYTES: usize = 1024 * 1024;
+/// What an installation did.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Installed {
+    /// The binary with the wanted sum was there; nothing was written.
+    AlreadySo { sha256: Sha256, version: String },
+    /// It was brought in.
+    Done {
+        sha256: Sha256,
+        version: String,
+        /// Where it came from.
+        source: String,
+    },
+}
+
+impl Installed {
+    /// The release that is in place now.
+    #[must_use]
+    pub fn version(&self) -> &str {
+        let (Self::AlreadySo { version, .. } | Self::Done { version, .. }) = self;
+        version
+    }
+}
+
+/// The installation failed. The previous binary is untouched.
+#[derive(Debug, thiserror::Error)]
+pub enum InstallError {
+    /// The settings name no source.
+    #[error("no source for the k3s binary is configured: set k3s.sources")]
+    NoSource,
+    /// Another process installs at this moment.
+    #[error("another process is installing k3s: it holds {}", lock.display())]
+    Busy {
+        /// What it has locked.
+        lock: PathBuf,
+    },
+    /// A directory that is needed cannot be made, or the lock in it cannot be taken.
+    #[error("cannot use {}: {cause}", directory.display())]
+    Directory { directory: PathBuf, cause: String },
+    /// Every source failed.
+    #[error("k3s {version} could not be installed: {}", list(attempts))]
+    Sources {
+        /// Wanted version.
+        version: String,
+        /// Each source as it was written, and its failure.
+        attempts: Vec<(String, AttemptError)>,
+    },
+}
+
+fn list(attempts: &[(String, AttemptError)]) -> String {
+    attempts.iter().map(|(source, error)| format!("[{source}] {error}")).collect::<Vec<_>>().join("; ")
+}
+
+/// Asks a binary for its version.
+#[async_trait]
+pub trait AskVersion: Send + Sync {
+    /// The first line of `<path> --version`.
+    async fn version_line(&self, path: &Path) -> Result<String, ExecError>;
+
+    /// Gives a binary that was put in place the label that the policy of SELinux has for that place. With its directory's label, k3s would run
+    /// its containers with the wrong rights.
+    async fn relabel(&self, path: &Path);
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+pub struct RunBinary;
+
+#[async_trait]
+impl AskVersion for RunBinary {
+    async fn version_line(&self, path: &Path) -> Result<String, ExecError> {
+        let program = path.display().to_string();
+        let run = || async { exec::run(&program, &["--version"], VERSION).await };
+        // A process that this one is just starting may still hold the file open for writing, for the blink between fork and
+        // exec; the kernel then refuses to run it.
+        let busy = |error: &ExecError| matches!(error, ExecError::Start { source, .. } if source.kind() == std::io::ErrorKind::ExecutableFileBusy);
+        let pauses = ExponentialBuilder::default().with_min_delay(Duration::from_millis(2)).with_max_times(8);
+        let out = run.retry(pauses).when(busy).await?;
+        Ok(out.stdout.lines().next().unwrap_or_default().to_owned())
+    }
+
+    async fn relabel(&self, path: &Path) {
+        if fs::known_there(Path::new("/sys/fs/selinux/enforce")).is_absent() {
+            return;
+        }
+        if let Err(error) = exec::run("restorecon", &[&path.display().to_string()], VERSION).await {
+            tracing::warn!(error = %chain(&error), "SELinux's label of k3s could not be set: run restorecon {}", path.display());
+        }
+    }
+}
+
+/// What is wanted, and where it goes.
+pub struct WantedBinary<'a> {
+    /// Version, sources and checksums.
+    pub settings: &'a K3sSettings,
+    /// Whether a file on this machine may be of another release: nobody has named one, and no cluster has one yet.
+    pub any_here: bool,
+    /// The binary's path.
+    pub target: &'a Path,
+    /// Locked during an installation. Nobody but root may open it: anyone who can read a file can lock it.
+    pub lock: &'a Path,
+    /// This machine.
+    pub arch: Arch,
+}
+
+/// Installs the binary, and the links `kubectl`, `crictl` and `ctr` beside it where these names are free.
+///
+/// # Errors
+/// When no source serves; what was installed before is then untouched.
+pub async fn install(
+    wanted: &WantedBinary<'_>,
+    ask: &dyn AskVersion,
+    progress: &watch::Sender<Progress>,
+) -> Result<Installed, InstallError> {
+    if wanted.settings.sources.is_empty() {
+        return Err(InstallError::NoSource);
+    }
+    let directory = wanted.target.parent().unwrap_or_else(|| Path::new("/"));
+    // Hold the lock until the rename, so that no other process writes to a verified file.
+    let _lock = lock(wanted.lock)?;
+    fs::create_directory(directory, 0o755).map_err(|error| unusable(directory, error.io()))?;
+    let mut attempts = Vec::new();
+    for source in &wanted.settings.sources {
+        let name = match source {
+            BinarySource::Path(path) => path.display().to_string(),
+            BinarySource::Url(url) => url.clone(),
+        };
+        progress.send_replace(Progress { source: name.clone(), ..Progress::default() });
+        match attempt(source, wanted, ask, progress).await {
+            Ok(installed) => {
+                link(wanted.target);
+                return Ok(installed);
+            }
+            Err(error) => {
+                tracing::warn!(source = %name, %error, "a source of k3s failed");
+                attempts.push((name, error));
+            }
+        }
+    }
+    Err(InstallError::Sources { version: wanted.settings.version.clone(), attempts })
+}
+
+fn unusable(path: &Path, error: &std::io::Error) -> InstallError {
+    InstallError::Directory { directory: path.to_owned(), cause: error.to_string() }
+}
+
+fn lock(path: &Path) -> Result<File, InstallError> {
+    let directory = path.parent().unwrap_or(Path::new("/"));
+    fs::create_directory(directory, 0o700).map_err(|error| unusable(directory, error.io()))?;
+    let file = fs::open_append(path, 0o600).map_err(|error| unusable(path, error.io()))?;
+    match file.try_lock() {
+        Ok(()) => Ok(file),
+        Err(std::fs::TryLockError::WouldBlock) => Err(InstallError::Busy { lock: path.to_owned() }),
+        Err(std::fs::TryLockError::Error(error)) => Err(unusable(path, &error)),
+    }
+}
+
+async fn attempt(
+    source: &BinarySource,
+    wanted: &WantedBinary<'_>,
+    ask: &dyn AskVersion,
+    progress: &watch::Sender<Progress>,
+) -> Result<Installed, AttemptError> {
+    let is_directory = matches!(source, BinarySource::Path(path) if path.is_dir());
+    let candidate =
+        candidate(source, is_directory, wanted.settings, wanted.arch).map_err(AttemptError::Source)?;
+    let sha256 = wanted_sum(&candidate).await?;
+    let place = candidate.artefact.to_string();
+    let any = wanted.any_here && matches!(candidate.artefact, Location::File(_));
+    if sum_of_file(wanted.target).await.is_ok_and(|found| found.as_deref() == Some(sha256.as_str())) {
+        // Skip a source that still holds an older release.
+        let version = version_of(wanted.target, &place, wanted, any, ask).await?;
+        return Ok(Installed::AlreadySo { sha256, version });
+    }
+    let path = part_path(wanted.target, &sha256);
+    bring(&candidate.artefact, &path, progress).await?;
+    let version = match verify(&path, &place, &sha256, wanted, any, ask).await {
+        Ok(version) => version,
+        Err(error) => {
+            // Do not resume from bytes that failed verification.
+            let _ = fs::remove(&path);
+            return Err(error);
+        }
+    };
+    fs::rename(&path, wanted.target).map_err(|error| write_error(wanted.target, error.io()))?;
+    ask.relabel(wanted.target).await;
+    sweep(wanted.target);
+    Ok(Installed::Done { sha256, version, source: place })
+}
+
+/// Copies or downloads a file into the part file at `path`.
+pub(crate) async fn bring(
+    from: &Location,
+    path: &Path,
+    progress: &watch::Sender<Progress>,
+) -> Result<(), AttemptError> {
+    let part = OpenOptions::new()
+        .create(true)
+        .truncate(false)
+        .read(true)
+        .write(true)
+        .mode(0o600)
+        .open(path)
+        .map_err(|error| write_error(path, &error))?;
+    let brought = match from {
+        Location::File(from) => copy(from, &part, path, progress).await,
+        Location::Url(url) => download(url, &part, path, progress).await,
+    };
+    if let Err(error) = brought {
+        // Only a download that received data can resume. A copy always starts again.
+        let empty = part.metadata().is_ok_and(|metadata| metadata.len() == 0);
+        if empty || matches!(from, Location::File(_)) {
+            let _ = fs::remove(path);
+        }
+        return Err(error);
+    }
+    part.sync_all().map_err(|error| write_error(path, &error))
+}
+
+/// The sum that the checksum file promises for the binary.
+pub(crate) async fn wanted_sum(candidate: &Download) -> Result<Sha256, AttemptError> {
+    if let Some(said) = &candidate.said {
+        return Ok(said.clone());
+    }
+    let (place, text) = (candidate.sums.to_string(), checksum_file(candidate).await?);
+    let names: Vec<&str> = candidate.names.iter().map(String::as_str).collect();
+    sum_of(&text, &names).ok_or_else(|| AttemptError::NoSum { place, name: names[0].to_owned() })
+}
+
+pub(crate) async fn checksum_file(candidate: &Download) -> Result<String, AttemptError> {
+    let place = candidate.sums.to_string();
+    Ok(match &candidate.sums {
+        Location::File(path) => match fs::read_text(path) {
+            Ok(Some(text)) => text,
+            Ok(None) => return Err(no_sums(path, candidate)),
+            Err(error) => return Err(AttemptError::Read { place, cause: error.io().to_string() }),
+        },
+        Location::Url(url) => {
+            let mut response = get(url, 0).await?;
+            let mut bytes = Vec::new();
+            while let Some(chunk) = response.chunk().await.map_err(|error| read_error(url, &error))? {
+                bytes.extend_from_slice(&chunk);
+                if bytes.len() > SUMS_BYTES {
+                    return Err(AttemptError::Read {
+                        place,
+                        cause: "it is too long for a checksum file".into(),
+                    });
+                }
+            }
+            String::from_utf8_lossy(&bytes).into_owned()
+        }
+    })
+}
+
+/// Why there is no checksum file: it was forgotten, or there is nothing at all.
+fn no_sums(path: &Path, candidate: &Download) -> AttemptError {
+    let place = path.display().to_string();
+    let name =
+        |path: &Path| path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
+    match &candidate.artefact {
+        Location::File(binary) if binary.parent() == path.parent() && binary.is_file() => {
+            AttemptError::NoSums {
+                place,
+                directory: path.parent().unwrap_or(Path::new("/")).display().to_string(),
+                file: name(path),
+                name: name(binary),
+            }
+        }
+        _ => AttemptError::Missing { place },
+    }
+}
+
+fn part_path(target: &Path, sha256: &Sha256) -> PathBuf {
+    target.with_file_name(format!(".muster-k3s-{}.part", &sha256.as_str()[..16]))
+}
+
+async fn verify(
+    path: &Path,
+    place: &str,
+    sha256: &Sha256,
+    wanted: &WantedBinary<'_>,
+    any: bool,
+    ask: &dyn AskVersion,
+) -> Result<String, AttemptError> {
+    let unreadable = |error: &FsError| write_error(path, error.io());
+    let found = sum_of_file(path).await.map_err(|error| unreadable(&error))?.unwrap_or_default();
+    let place = place.to_owned();
+    if found != sha256.as_str() {
+        return Err(AttemptError::Sum { place, wanted: sha256.clone(), found });
+    }
+    let mut head = Vec::new();
+    let file = File::open(path).map_err(|error| write_error(path, &error))?;
+    file.take(64).read_to_end(&mut head).map_err(|error| write_error(path, &error))?;
+    check_elf(&head, wanted.arch).map_err(|cause| AttemptError::Machine { place: place.clone(), cause })?;
+    std::fs::set_permissions(path, Permissions::from_mode(0o755))
+        .map_err(|error| write_error(path, &error))?;
+    version_of(path, &place, wanted, any, ask).await
+}
+
+/// The release of a binary, where it is the wanted one, or `any` will do; `place` is where it came from.
+async fn version_of(
+    path: &Path,
+    place: &str,
+    wanted: &WantedBinary<'_>,
+    any: bool,
+    ask: &dyn AskVersion,
+) -> Result<String, AttemptError> {
+    let version = &wanted.settings.version;
+    let found = match ask.version_line(path).await {
+        Ok(line) => match parse_version(&line) {
+            Some(found) if any || found == version => return Ok(found.to_owned()),
+            _ => line,
+        },
+        Err(error) => error.to_string(),
+    };
+    Err(AttemptError::Version { place: place.to_owned(), wanted: version.clone(), found })
+}
+
+/// The SHA-256 of a file in hexadecimal; none when it is not there.
+pub async fn sum_of_file(path: &Path) -> Result<Option<String>, FsError> {
+    let path = path.to_owned();
+    blocking(move || {
+        let fail = |source| FsError::Read { path: path.clone(), source };
+        let mut file = match File::open(&path) {
+            Ok(file) => file,
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+            Err(error) => return Err(fail(error)),
+        };
+        let mut context = Context::new(&SHA256);
+        let mut buffer = vec![0_u8; 256 * 1024];
+        loop {
+            let count = file.read(&mut buffer).map_err(fail)?;
+            if count == 0 {
+                return Ok(Some(hex::encode(context.finish())));
+            }
+            context.update(&buffer[..count]);
+        }
+    })
+    .await
+}
+
+/// Links the names that k3s answers to, without replacing existing files.
+fn link(target: &Path) {
+    if kept::is_kept_release(target) {
+        return;
+    }
+    for name in ["kubectl", "crictl", "ctr"] {
+        if let Err(error) = fs::link_if_free(target, &target.with_file_name(name)) {
+            tracing::warn!(error = %chain(&error), "a link to k3s could not be made; k3s itself works without it");
+        }
+    }
+}
+
+/// Removes the part files of other releases after an installation.
+fn sweep(target: &Path) {
+    let Some(directory) = target.parent() else { return };
+    for name in fs::known_names(directory).yes().into_iter().flatten() {
+        if name.starts_with(".muster-k3s-") && name.ends_with(".part") {
+            let _ = fs::remove(&directory.join(name));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

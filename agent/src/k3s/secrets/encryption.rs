@@ -1,0 +1,241 @@
+//! Encryption of Secrets: whether a cluster has it, and what `k3s secrets-encrypt` asks of the server on this
+//! machine (`pkg/server/handlers/secrets-encrypt.go`).
+//!
+//! A server that starts with `secrets-encryption` and finds no keys makes its own, which no other server gets.
+//! One that starts without it cannot read encrypted Secrets. So a server with keys keeps the flag, and a
+//! server of an existing cluster gets the flag only with a [file without keys](super::key_file).
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::key_file::{self, KeyFile};
+use crate::config::{K3sSettings, plain_key};
+use crate::edge::fs;
+use crate::edge::http::{Credentials, Http, HttpRequest, Trust, WriteMode};
+use crate::k3s::config::config_file::{is_false, read_mapping};
+use crate::k3s::config::held::{self, FlagValues};
+use crate::k3s::config::own::{drop_ins, is_musters};
+use crate::k3s::config::spec::server_url;
+use crate::k3s::probe::ca_of_servers;
+use crate::k3s::step::Release;
+use crate::k3s::{CaBundle, Paths};
+use crate::types::{KeyState, KeyStep, Known, Rule, Secret, Why};
+
+/// The annotation with a server's [`KeyState`].
+pub const ANNOTATION: &str = "k3s.io/encryption-config-hash";
+/// k3s's flag.
+pub const FLAG: &str = "secrets-encryption";
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The value of a flag for servers. `settings` include the operator's `config.yaml`.
+fn flag(name: &str, settings: &K3sSettings, paths: &Paths) -> Option<Value> {
+    let later = drop_ins(paths).into_iter().rev().find_map(|mut file| file.keys.remove(name));
+    let own = settings.server_config.iter().find(|(key, _)| plain_key(key) == name);
+    later.or_else(|| own.map(|(_, value)| value.clone()))
+}
+
+/// Whether the operator asks for encryption.
+#[must_use]
+pub fn is_wanted(settings: &K3sSettings, paths: &Paths) -> bool {
+    flag(FLAG, settings, paths).is_some_and(|value| !is_false(&value))
+}
+
+/// Why k3s cannot change keys step by step, so that Secrets stay readable.
+#[must_use]
+pub fn obstacle(settings: &K3sSettings, paths: &Paths, release: &str) -> Option<&'static str> {
+    if flag("secrets-encryption-provider", settings, paths).is_some_and(|provider| provider != "aescbc") {
+        return Some(
+            "k3s can add only aescbc keys while Secrets stay readable. Remove secrets-encryption-provider",
+        );
+    }
+    (!Release::parse(release).is_some_and(Release::survives_key_rotation))
+        .then_some("this needs k3s v1.33.10, v1.34.6, v1.35.3 or later. Run: muster upgrade k3s RELEASE")
+}
+
+/// Whether the server on this disk has keys. `None` until a server has started here.
+#[must_use]
+pub fn has_keys(paths: &Paths) -> Option<bool> {
+    // k3s writes the passwords before it makes keys, and the token afterwards. A restore begins with the token.
+    let has = |name: &&str| fs::known_there(&paths.data_dir.join(name)).yes().is_some();
+    match key_file::count(paths) {
+        Known::Yes(1..) => Some(true),
+        Known::Yes(0) | Known::Absent => {
+            ["server/cred/passwd", "server/token"].iter().all(has).then_some(false)
+        }
+        Known::Unknown(_) => None,
+    }
+}
+
+/// The flag in the configuration that Muster last wrote here.
+#[must_use]
+pub fn as_configured(paths: &Paths) -> Option<bool> {
+    let text = fs::known_text(&paths.config());
+    let keys = read_mapping(text.yes().filter(|text| is_musters(text))?).ok()?;
+    Some(keys.get(FLAG).is_some_and(|value| !is_false(value)))
+}
+
+/// What a joining server takes from the server that it joins, because k3s refuses it otherwise.
+pub struct ServerFlags {
+    pub encrypts: bool,
+    pub held: FlagValues,
+}
+
+/// Asks a server for the flags with which it runs.
+pub async fn of_server(
+    http: &Http,
+    base: &str,
+    ca: &CaBundle,
+    agent_password: &Secret,
+) -> Result<ServerFlags, String> {
+    let (url, trust) = (format!("{base}/v1-k3s/config"), Trust::Only(ca.pinned()));
+    let credentials = Credentials::Password { user: "node", password: agent_password };
+    let deadline = crate::k3s::supervisor::DEADLINE;
+    let request = HttpRequest { url: &url, trust: &trust, credentials, deadline, most_bytes: 1 << 20 };
+    let flags = match http.get(&request).await {
+        Ok(answer) if answer.status == 200 => {
+            let config: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+            let flags = |encrypts| ServerFlags { encrypts, held: held::of_server(&config) };
+            config["EncryptSecrets"]
+                .as_bool()
+                .map(flags)
+                .ok_or_else(|| "its answer has another form".to_owned())
+        }
+        Ok(answer) => Err(format!("it answers {}: {}", answer.status, answer.excerpt())),
+        Err(error) => Err(error.to_string()),
+    };
+    flags.map_err(|cause| format!("cannot ask {base} for the cluster's flags: {cause}"))
+}
+
+/// Reports that the setting was removed from a cluster that has keys.
+#[must_use]
+pub fn kept(settings: &K3sSettings, paths: &Paths) -> Option<Why> {
+    let detail = "secrets-encryption is not set, and this cluster has keys for Secrets";
+    let next = "k3s keeps running with it, because it could not read the Secrets otherwise. Put it back under \
+                [k3s.server-config]: secrets-encryption = true";
+    (has_keys(paths) == Some(true) && !is_wanted(settings, paths))
+        .then(|| Why::new(Rule::ClusterKeeps, detail, next))
+}
+
+/// Absent where k3s does not encrypt Secrets.
+#[must_use]
+pub fn state(paths: &Paths) -> Known<KeyState> {
+    let text = fs::known_text(&key_file::state_path(paths));
+    text.map(|text| KeyState(text.trim().to_owned()))
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct EncryptionStatus {
+    pub enable: bool,
+    pub stage: String,
+    /// Its kind and its name, such as `AES-CBC aescbckey`.
+    #[serde(rename = "activekey")]
+    pub active_key: String,
+}
+
+pub struct EncryptionApi<'a> {
+    pub http: &'a Http,
+    pub paths: &'a Paths,
+    pub loopback: IpAddr,
+    pub password: &'a Secret,
+}
+
+impl EncryptionApi<'_> {
+    pub async fn status(&self) -> Result<EncryptionStatus, String> {
+        serde_json::from_slice(&self.call("encrypt/status", None).await?).map_err(|error| error.to_string())
+    }
+
+    /// k3s refuses a step while the servers' keys differ, or if it was taken already.
+    ///
+    /// k3s writes with a cluster's first key as soon as it has it, and the other servers could not read that. So
+    /// encryption is disabled again until the next step. That changes the file behind the hash that k3s checks,
+    /// so the next step is forced. With a single key, repeating it does no harm.
+    pub async fn take(&self, step: KeyStep) -> Result<(), String> {
+        let keys = key_file::count(self.paths).yes().copied();
+        let force = step == KeyStep::Rotate && keys == Some(1);
+        self.call("encrypt/config", Some(json!({ "stage": step, "force": force }))).await?;
+        if step == KeyStep::Prepare && keys == Some(0) {
+            self.call("encrypt/config", Some(json!({ "enable": false }))).await?;
+        }
+        Ok(())
+    }
+
+    /// The keys in the datastore, which every server takes when it starts.
+    pub(crate) async fn stored_keys(&self) -> Result<Option<KeyFile>, String> {
+        const UNREADABLE: &str = "k3s's bootstrap data cannot be read";
+        let files: Value =
+            serde_json::from_slice(&self.call("server-bootstrap", None).await?).or(Err(UNREADABLE))?;
+        let Some(content) = files["EncryptionConfig"]["Content"].as_str() else { return Ok(None) };
+        let file = STANDARD.decode(content).ok().and_then(|text| KeyFile::parse(&text));
+        Ok(Some(file.ok_or(UNREADABLE)?))
+    }
+
+    async fn call(&self, path: &str, body: Option<Value>) -> Result<Vec<u8>, String> {
+        let ca = ca_of_servers(self.paths);
+        let trust = Trust::Only(ca.yes().ok_or("k3s's CA cannot be read")?.pem().to_vec());
+        let url = format!("{}/v1-k3s/{path}", server_url(self.loopback));
+        let credentials = Credentials::Password { user: "server", password: self.password };
+        let request =
+            HttpRequest { url: &url, trust: &trust, credentials, deadline: TIMEOUT, most_bytes: 1 << 20 };
+        let answer = match body {
+            Some(body) => self.http.write(WriteMode::Replace, &request, body.to_string().into_bytes()).await,
+            None => self.http.get(&request).await,
+        };
+        match answer.map_err(|error| error.to_string())? {
+            answer if answer.status == 200 => Ok(answer.body),
+            answer => Err(format!("k3s answers: {}. For the cause: journalctl -u k3s", answer.excerpt())),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::key_file::tests::{FILE, ONE_KEY};
+    use super::*;
+    use crate::k3s::config::own::tests::{host, write};
+    use crate::k3s::config::own::with_users_keys;
+    use crate::k3s::testing::settings;
+
+    #[test]
+    fn the_last_file_that_k3s_reads_says_what_is_wanted() {
+        let (_root, paths) = host("secrets-encryption: true\n");
+        let wanted = || is_wanted(&with_users_keys(&settings(), &paths).0, &paths);
+        assert!(wanted());
+        write(&paths, "etc/rancher/k3s/config.yaml.d/10.yaml", "secrets-encryption: \"false\"\n");
+        assert!(!wanted());
+        write(&paths, "etc/rancher/k3s/config.yaml.d/20.yaml", "secrets-encryption: true\n");
+        assert!(wanted());
+    }
+
+    #[test]
+    fn a_disk_says_nothing_before_a_server_has_started_on_it() {
+        let (_root, paths) = host("");
+        key_file::prevent_own_key(&paths).unwrap();
+        for (file, expected) in [("cred/passwd", None), ("token", Some(false))] {
+            write(&paths, &format!("var/lib/rancher/k3s/server/{file}"), "x");
+            assert_eq!(has_keys(&paths), expected, "with {file}");
+        }
+    }
+
+    #[test]
+    fn a_server_with_keys_reports_a_removed_setting() {
+        let (_root, paths) = host("");
+        assert_eq!(kept(&settings(), &paths), None);
+        write(&paths, FILE, ONE_KEY);
+        assert!(kept(&settings(), &paths).unwrap().next.contains("secrets-encryption = true"));
+    }
+
+    #[test]
+    fn an_old_k3s_and_secretbox_get_no_first_key() {
+        let (_root, paths) = host("");
+        let blocks = |release| obstacle(&settings(), &paths, release).is_some();
+        assert!(!blocks("v1.36.3+k3s1") && blocks("v1.34.5+k3s1"));
+        write(&paths, "etc/rancher/k3s/config.yaml.d/10.yaml", "secrets-encryption-provider: secretbox\n");
+        assert!(blocks("v1.36.3+k3s1"));
+    }
+}

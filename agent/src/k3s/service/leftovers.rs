@@ -1,0 +1,153 @@
+//! Ends what keeps running after k3s has stopped: pods, their mounts, their network devices and the packet rules. [edge]
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use nix::mount::{MntFlags, umount2};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use crate::edge::fs::mounts::Mounts;
+use crate::edge::{clock, exec, fs};
+use crate::types::{Known, chain};
+
+/// How long the processes of pods get to end by themselves.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
+/// The beginnings of the paths at which containerd, the kubelet and the network plug-ins mount things.
+const MOUNTS: [&str; 4] =
+    ["/run/k3s/", "/var/lib/kubelet/pods/", "/var/lib/kubelet/plugins/", "/run/netns/cni-"];
+/// The devices that flannel and kube-proxy make. Those of the pods go with their namespaces.
+const DEVICES: [&str; 6] = ["cni0", "flannel.1", "flannel-v6.1", "flannel-wg", "flannel-wg-v6", "kube-ipvs0"];
+/// The marks of the packet rules of Kubernetes, the network plug-ins and flannel.
+const RULE_MARKS: [&str; 4] = ["KUBE-", "CNI-", "FLANNEL", "flanneld"];
+
+/// Ends all of it. k3s must be stopped. Returns what is left, which a reboot removes.
+pub async fn end(data_dir: &Path) -> Vec<String> {
+    let programs = std::fs::canonicalize(data_dir.join("data")).unwrap_or_else(|_| data_dir.join("data"));
+    end_pods(&programs).await;
+    let mut left = unmount();
+    for device in DEVICES.iter().filter(|name| Path::new("/sys/class/net").join(name).exists()) {
+        left.extend(run(&programs, "ip", &["link", "delete", device]).await.err());
+    }
+    for family in ["iptables", "ip6tables"] {
+        left.extend(remove_rules(&programs, family).await.err());
+    }
+    left
+}
+
+/// The parent of every process that runs.
+fn parents() -> BTreeMap<i32, i32> {
+    let names = fs::known_names(Path::new("/proc"));
+    let parent = |name: &String| {
+        let stat = fs::read_text(&Path::new("/proc").join(name).join("stat")).ok()??;
+        // The name in brackets may contain anything. The state and the parent follow it.
+        let mut fields = stat.rsplit_once(") ")?.1.split(' ');
+        fields.next().filter(|state| *state != "Z")?;
+        Some((name.parse().ok()?, fields.next()?.parse().ok()?))
+    };
+    names.yes().into_iter().flatten().filter(|name| name.parse::<i32>().is_ok()).filter_map(parent).collect()
+}
+
+fn descendants(roots: &BTreeSet<i32>, parents: &BTreeMap<i32, i32>) -> BTreeSet<i32> {
+    let ancestors =
+        |pid: i32| std::iter::successors(parents.get(&pid), |pid| parents.get(*pid)).take(parents.len());
+    parents.keys().copied().filter(|pid| ancestors(*pid).any(|ancestor| roots.contains(ancestor))).collect()
+}
+
+/// Every pod runs under a shim of k3s's own containerd. The pods of another runtime are left alone.
+async fn end_pods(programs: &Path) {
+    let is_shim = |pid: &i32| {
+        let program = std::fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default();
+        program.starts_with(programs)
+            && program.file_name().is_some_and(|name| name.to_string_lossy().starts_with("containerd"))
+    };
+    let running = || {
+        let parents = parents();
+        let shims: BTreeSet<i32> = parents.keys().copied().filter(is_shim).collect();
+        (descendants(&shims, &parents), shims)
+    };
+    // A process may have ended meanwhile.
+    let signal =
+        |pids: &BTreeSet<i32>, signal| pids.iter().for_each(|pid| _ = kill(Pid::from_raw(*pid), signal));
+    signal(&running().0, Signal::SIGTERM);
+    let deadline = clock::since_boot() + STOP_TIMEOUT;
+    while !running().0.is_empty() && clock::since_boot() < deadline {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    let (pods, shims) = running();
+    signal(&pods, Signal::SIGKILL);
+    signal(&shims, Signal::SIGKILL);
+}
+
+/// The mounts of pods, the innermost first.
+fn pod_mounts() -> Vec<PathBuf> {
+    let Known::Yes(mounts) = Mounts::now() else { return Vec::new() };
+    let is_of_pod = |point: &&Path| MOUNTS.iter().any(|start| point.to_string_lossy().starts_with(start));
+    mounts.points().rev().filter(is_of_pod).map(Path::to_owned).collect()
+}
+
+fn unmount() -> Vec<String> {
+    // One path may have several mounts on top of each other.
+    for _ in 0..4 {
+        for point in pod_mounts() {
+            if umount2(&point, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW).is_ok()
+                && point.starts_with("/run/netns")
+            {
+                let _ = fs::remove(&point);
+            }
+        }
+    }
+    pod_mounts().iter().map(|point| format!("{} is still mounted", point.display())).collect()
+}
+
+/// Runs the host's program, or else the one that k3s brings. `None` if there is neither.
+async fn run(programs: &Path, name: &str, args: &[&str]) -> Result<Option<String>, String> {
+    let bundled =
+        ["bin", "bin/aux"].map(|place| programs.join("current").join(place).join(name).display().to_string());
+    for program in std::iter::once(name).chain(bundled.iter().map(String::as_str)) {
+        match exec::run(program, args, COMMAND_TIMEOUT).await {
+            Ok(output) => return Ok(Some(output.stdout)),
+            Err(exec::ExecError::Start { .. }) => {}
+            Err(error) => return Err(chain(&error)),
+        }
+    }
+    Ok(None)
+}
+
+/// The rules of everybody else; none if there is nothing to remove.
+fn other_rules(saved: &str) -> Option<String> {
+    let is_ours = |line: &&str| RULE_MARKS.iter().any(|mark| line.contains(mark));
+    saved.lines().find(is_ours)?;
+    Some(saved.lines().filter(|line| !is_ours(line)).flat_map(|line| [line, "\n"]).collect())
+}
+
+async fn remove_rules(programs: &Path, family: &str) -> Result<(), String> {
+    let saved = run(programs, &format!("{family}-save"), &[]).await?;
+    let Some(rules) = saved.as_deref().and_then(other_rules) else { return Ok(()) };
+    let room = tempfile::tempdir().map_err(|error| error.to_string())?;
+    let file = room.path().join("rules");
+    fs::write_volatile(&file, rules.as_bytes(), 0o600).map_err(|error| chain(&error))?;
+    run(programs, &format!("{family}-restore"), &[&file.to_string_lossy()]).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_processes_under_a_shim_belong_to_pods() {
+        let parents = [(1, 0), (10, 1), (11, 10), (12, 11), (20, 1), (21, 20)].into();
+        assert_eq!(descendants(&[10].into(), &parents), [11, 12].into());
+    }
+
+    #[test]
+    fn the_rules_of_the_host_stay() {
+        let saved = "*filter\n:INPUT DROP [0:0]\n:KUBE-FIREWALL - [0:0]\n-A INPUT -j KUBE-FIREWALL\n-A INPUT -p tcp --dport 22 -j ACCEPT\nCOMMIT\n";
+        let kept = "*filter\n:INPUT DROP [0:0]\n-A INPUT -p tcp --dport 22 -j ACCEPT\nCOMMIT\n";
+        assert_eq!(other_rules(saved).as_deref(), Some(kept));
+        assert_eq!(other_rules(kept), None);
+    }
+}

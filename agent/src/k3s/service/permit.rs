@@ -1,0 +1,37 @@
+//! The agent's permit for k3s to start on an external database: the agent gives it once it has seen this
+//! cluster there. At any start k3s would make a new cluster of an empty database, so the gate refuses without
+//! a permit. It holds until the next boot, or until the agent sees something else.
+
+use std::path::PathBuf;
+
+use crate::edge::fs::{self, FsError};
+use crate::k3s::Paths;
+
+/// Files here are gone after a boot. The kernel's boot id would also work, but a container may show the agent and the gate
+/// two different ones.
+const DIRECTORY: &str = "run/muster";
+
+fn path(paths: &Paths) -> PathBuf {
+    paths.root.join(DIRECTORY).join("database-is-right")
+}
+
+/// Whether the permit was given in this boot and not taken back.
+#[must_use]
+pub fn stands(paths: &Paths) -> bool {
+    fs::known_there(&path(paths)).yes().is_some()
+}
+
+/// Gives the permit, or takes it back. The file is written only when that changes.
+///
+/// # Errors
+/// When the file cannot be written or removed: the permit is then as it was.
+pub fn give(paths: &Paths, right: bool) -> Result<(), FsError> {
+    if right == stands(paths) {
+        return Ok(());
+    }
+    if !right {
+        return fs::remove(&path(paths));
+    }
+    fs::create_directory(&paths.root.join(DIRECTORY), 0o755)?;
+    fs::write_volatile(&path(paths), b"", 0o600)
+}
