@@ -21,7 +21,6 @@ pub struct GossipKeys {
 
 impl GossipKeys {
     /// A ring of one key.
-    #[must_use]
     pub fn single(key: [u8; 32]) -> Self {
         Self { seal: key, open: Vec::new(), retired: Vec::new() }
     }

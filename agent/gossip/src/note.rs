@@ -19,7 +19,6 @@ fn key(raw: &[u8; 32], cluster: &str) -> Option<LessSafeKey> {
 }
 
 /// Seals an address. The nonce must be fresh random bytes.
-#[must_use]
 pub fn seal_note(
     keys: &GossipKeys,
     cluster: &str,
@@ -39,7 +38,6 @@ pub fn seal_note(
 }
 
 /// Opens a note with any key of the ring.
-#[must_use]
 pub fn open_note(keys: &GossipKeys, cluster: &str, note: &[u8]) -> Option<SocketAddr> {
     let (nonce, sealed) = note.split_first_chunk::<NONCE_LEN>()?;
     if sealed.len() != ADDRESS + AES_256_GCM.tag_len() {

@@ -22,7 +22,6 @@ fn key(prk: &Prk, cluster: &str) -> Option<LessSafeKey> {
 
 /// Seals an old key with the one that seals now. The same input gives the same text, so that a claim does not
 /// change on every tick.
-#[must_use]
 pub fn seal(keys: &GossipKeys, cluster: &str, old: &Raw) -> Option<String> {
     let prk = Salt::new(HKDF_SHA256, SALT).extract(&keys.seal);
     // The nonce depends only on the old key, so each key has its own.
@@ -35,7 +34,6 @@ pub fn seal(keys: &GossipKeys, cluster: &str, old: &Raw) -> Option<String> {
 }
 
 /// Opens one with any key of the ring.
-#[must_use]
 pub fn open(keys: &GossipKeys, cluster: &str, text: &str) -> Option<Raw> {
     let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
     let (nonce, sealed) = bytes.split_first_chunk::<NONCE_LEN>()?;

@@ -57,7 +57,6 @@ impl Prober {
     }
 
     /// The addresses that answer from here on.
-    #[must_use]
     pub fn answers(&self) -> broadcast::Receiver<SocketAddr> {
         self.link.here()
     }

@@ -8,14 +8,12 @@ use ring::rand::{SecureRandom, SystemRandom};
 use tokio::task::JoinHandle;
 
 /// Time since boot, suspended time included; it never jumps, whatever the wall clock does.
-#[must_use]
 pub fn since_boot() -> Duration {
     // The call fails only for an unknown clock id or a bad pointer: neither can happen with this constant.
     clock_gettime(ClockId::CLOCK_BOOTTIME).map_or(Duration::ZERO, Duration::from)
 }
 
 /// Milliseconds since 1970.
-#[must_use]
 pub fn wall_milliseconds() -> i64 {
     clock_gettime(ClockId::CLOCK_REALTIME)
         .map_or(0, |time| time.tv_sec() * 1_000 + time.tv_nsec() / 1_000_000)

@@ -280,12 +280,10 @@ impl Gossip {
     }
 
     /// Where others reach this node.
-    #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    #[must_use]
     pub fn node_id(&self) -> &NodeId {
         &self.shared.node
     }
@@ -338,18 +336,15 @@ impl Gossip {
     }
 
     /// What is known of the others. It changes when a claim, liveness or an address does, not with every datagram.
-    #[must_use]
     pub fn view(&self) -> watch::Receiver<Arc<PeerView>> {
         self.shared.view.subscribe()
     }
 
-    #[must_use]
     pub fn counters(&self) -> GossipCounters {
         self.shared.link.counters.snapshot()
     }
 
     /// Addresses from which members have spoken in the last half minute: each has answered a challenge there.
-    #[must_use]
     pub fn speakers(&self) -> BTreeSet<IpAddr> {
         self.shared.link.speakers()
     }
@@ -369,7 +364,6 @@ impl Gossip {
     }
 
     /// A prober that uses the gossip socket.
-    #[must_use]
     pub fn prober(&self) -> Prober {
         Prober::of(Arc::clone(&self.shared.link))
     }

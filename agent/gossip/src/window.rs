@@ -17,13 +17,11 @@ pub struct ReplayWindow {
 
 impl ReplayWindow {
     /// A window whose newest seen counter is `top`.
-    #[must_use]
     pub fn starting_at(top: u64) -> Self {
         Self { top, seen: [u64::MAX; WORDS] }
     }
 
     /// Whether a counter was neither seen nor left behind.
-    #[must_use]
     pub fn is_fresh(&self, counter: u64) -> bool {
         if counter > self.top {
             return true;

@@ -26,13 +26,11 @@ pub struct BackupDir(PathBuf);
 
 impl BackupDir {
     /// Below the state directory.
-    #[must_use]
     pub fn new(state_dir: &Path) -> Self {
         Self(state_dir.join("backups"))
     }
 
     /// The path of a backup. None if the name is not that of a backup.
-    #[must_use]
     pub fn path(&self, id: &str) -> Option<PathBuf> {
         rule::made_at(id).map(|_| self.0.join(format!("{id}{END}")))
     }
@@ -79,13 +77,11 @@ impl BackupDir {
     }
 
     /// Whether this machine put a backup into the store.
-    #[must_use]
     pub fn is_stored(&self, id: &str) -> bool {
         fs::known_there(&self.mark(id)).yes().is_some()
     }
 
     /// The names of all files that look like backups.
-    #[must_use]
     pub fn names(&self) -> Vec<String> {
         let mut names = fs::known_names(&self.0).yes().cloned().unwrap_or_default();
         names.retain(|name| name.ends_with(END));
@@ -94,7 +90,6 @@ impl BackupDir {
     }
 
     /// All backups, the oldest first, with the sizes of their files. Files that cannot be read are left out.
-    #[must_use]
     pub fn list(&self) -> Known<Vec<(About, u64)>> {
         let names = match fs::known_names(&self.0) {
             Known::Yes(names) => names,

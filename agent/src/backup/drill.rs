@@ -69,7 +69,6 @@ fn sandbox(state_dir: &Path) -> PathBuf {
 }
 
 /// The last drill on this machine.
-#[must_use]
 pub fn last(state_dir: &Path) -> Option<DrillResult> {
     serde_json::from_str(fs::known_text(&result_path(state_dir)).yes()?).ok()
 }

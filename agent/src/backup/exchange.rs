@@ -35,7 +35,6 @@ fn signed_text(challenge: &str, id: &str) -> String {
 }
 
 /// Serves the backups of this directory. Without a key it serves none.
-#[must_use]
 pub fn answers(backup_dir: BackupDir, key: Option<BackupKey>) -> Handler {
     let challenges = Challenges::default();
     Arc::new(move |request| now(answer(request, &backup_dir, key.as_ref(), &challenges)))

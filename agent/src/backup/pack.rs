@@ -92,13 +92,11 @@ pub struct Manifest {
 
 impl Manifest {
     /// Whether the cluster is in it. If an external database has the cluster, the backup has only files.
-    #[must_use]
     pub fn has_cluster(&self) -> bool {
         self.files.contains_key(SNAPSHOT)
     }
 
     /// Whether one of these passwords opens k3s's authorities in it.
-    #[must_use]
     pub fn opens_with(&self, passwords: &PasswordHistory) -> bool {
         self.tokens.is_empty() || passwords.all().any(|one| self.tokens.contains(&one.id()))
     }

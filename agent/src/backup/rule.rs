@@ -9,20 +9,17 @@ use super::pack::Reason;
 use crate::edge::clock;
 
 /// The name of a backup that is made now.
-#[must_use]
 pub fn name(unix: i64, chance: [u8; 3]) -> String {
     format!("{}-{}", clock::utc_short(unix), hex::encode(chance))
 }
 
 /// Whether a backup is kept because a person made it less than two weeks ago.
-#[must_use]
 pub fn is_kept_by_hand(why: Reason, taken_unix: i64, now_unix: i64) -> bool {
     why != Reason::Schedule && now_unix.saturating_sub(taken_unix) < 14 * DAY
 }
 
 /// The backups that are kept of one cluster, by name, time and reason: all of the last day, the last of each day of a week and of each week
 /// of a month, those made by hand for two weeks, and always the newest.
-#[must_use]
 pub fn kept<'a>(all: impl IntoIterator<Item = (&'a str, i64, Reason)>, now_unix: i64) -> BTreeSet<&'a str> {
     let mut kept = BTreeSet::new();
     let mut last: BTreeMap<(u8, i64), (i64, &str)> = BTreeMap::new();

@@ -220,7 +220,6 @@ pub fn summary(path: &Path, length: u64) -> Result<Summary, SnapshotError> {
 
 /// Whether a key belongs to a machine, such as its Node. After the loss of all machines these keys are wrong,
 /// and would keep out a new machine with an old name.
-#[must_use]
 pub fn is_of_a_machine(key: &[u8]) -> bool {
     const PLACES: [&[u8]; 4] = [
         b"/registry/minions/",

@@ -124,7 +124,6 @@ impl Store {
     }
 
     /// The store of the cluster with this name and key.
-    #[must_use]
     pub fn of(wanted: StoreSettings, web: Web, cluster: &str, key: &BackupKey) -> Self {
         Self::build(wanted, web, cluster, key, None)
     }
@@ -339,7 +338,6 @@ impl Store {
     }
 }
 
-#[must_use]
 pub fn folder(cluster: &ClusterId) -> String {
     cluster.as_str().chars().take(16).collect()
 }

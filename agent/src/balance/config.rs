@@ -13,7 +13,6 @@ const EXAMPLES: [&str; 5] =
 
 /// HAProxy's frontend and backends, under its defaults. `bind` is where it listens, `port` is where servers report whether they are ready.
 /// Names of nodes are DNS names, which HAProxy takes as they are; so it takes addresses.
-#[must_use]
 pub fn haproxy(servers: &[(String, IpAddr)], bind: &str, port: u16) -> String {
     let line =
         |(name, ip): &(String, IpAddr)| format!("    server {name} {}\n", SocketAddr::new(*ip, API_PORT));
@@ -28,7 +27,6 @@ pub fn haproxy(servers: &[(String, IpAddr)], bind: &str, port: u16) -> String {
 }
 
 /// The whole file of HAProxy on a balancer with this address.
-#[must_use]
 pub fn haproxy_of_balancer(servers: &[IpAddr], own: IpAddr, port: u16) -> String {
     let servers: Vec<_> = servers.iter().map(|ip| (ip.to_string(), *ip)).collect();
     let bind = if own.is_ipv4() { "0.0.0.0:6443" } else { ":::6443 v4v6" };
@@ -51,7 +49,6 @@ pub struct Keepalived<'a> {
 
 impl Keepalived<'_> {
     /// The whole file. The address goes to a machine whose HAProxy reaches the API, and moves only if that fails.
-    #[must_use]
     pub fn text(&self) -> String {
         let Self { floating, own, card, others, muster } = self;
         let higher = others.iter().filter(|other| *other > own).count().min(100);
@@ -91,7 +88,6 @@ fn router(address: IpAddr) -> u8 {
 
 /// Whether a file of HAProxy or Keepalived may be replaced: it is Muster's, or there is nothing in it that serves anybody, as in the files
 /// that come with packages. Those of Fedora, RHEL and Alpine are examples with made-up servers.
-#[must_use]
 pub fn may_replace(text: &str) -> bool {
     const SERVES: [&str; 7] =
         ["frontend", "listen", "backend", "vrrp_instance", "virtual_server", "vrrp_sync_group", "include"];

@@ -102,7 +102,6 @@ impl Pool {
         self.changed.send_replace(());
     }
 
-    #[must_use]
     pub fn members(&self) -> Vec<SocketAddr> {
         self.servers().order()
     }

@@ -54,7 +54,6 @@ pub const AGENT_ONLY: u8 = 5;
 pub const NEITHER: u8 = 6;
 
 /// The whole command line, for the generator of manual pages and completions.
-#[must_use]
 pub fn command() -> clap::Command {
     // The text of the key shows the form for a file, which the flag does not take.
     let founders = |arg: clap::Arg| {
@@ -117,7 +116,6 @@ fn wants_json(cli: &Cli) -> anyhow::Result<bool> {
 }
 
 /// Parses the command line and does what it asks for.
-#[must_use]
 pub fn main() -> ExitCode {
     crate::edge::secrecy::no_dumps();
     let cli = match parsed() {

@@ -42,7 +42,6 @@ pub struct ConfigWatcher {
 
 impl ConfigWatcher {
     /// Of an agent that starts with these settings now.
-    #[must_use]
     pub fn of(root: &Path, env: Env, flags: &Flags, loaded: &Loaded) -> Self {
         Self {
             root: root.to_owned(),
@@ -69,7 +68,6 @@ impl ConfigWatcher {
 
     /// Whether a machine that is in no cluster must restart its agent to use its settings: it is parked and they were changed, or it had
     /// a cluster that kept others.
-    #[must_use]
     pub fn is_outdated(&self, parked: bool) -> bool {
         self.kept || parked && self.differs
     }

@@ -72,7 +72,6 @@ pub struct Loaded {
 
 impl Loaded {
     /// The reasons that an agent shows for as long as it runs with this.
-    #[must_use]
     pub fn why(&self) -> Vec<Why> {
         let doubtful = (!self.notes.is_empty()).then(|| {
             let next =

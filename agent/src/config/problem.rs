@@ -172,7 +172,6 @@ impl ConfigError {
 
     /// The message for a machine that already runs with this setting. The advice for new clusters would do
     /// harm there.
-    #[must_use]
     pub fn note(&self) -> String {
         match self {
             Self::TokenAround { what, around } => escaped(&format!("{what} {}", around.kept())),
@@ -184,7 +183,6 @@ impl ConfigError {
     }
 
     /// The error and its causes in one line: what was quoted from a file has its line breaks and other control characters escaped.
-    #[must_use]
     pub fn line(&self) -> String {
         escaped(&chain(self))
     }
@@ -225,7 +223,6 @@ pub struct ConfigErrors {
 
 impl ConfigErrors {
     /// Where a single machine without a token may make its own: set only when nothing else is wrong.
-    #[must_use]
     pub fn lone_token(&self) -> Option<&PathBuf> {
         match self.problems.as_slice() {
             [ConfigError::NoToken { kept, lone: true }] => Some(kept),
@@ -234,7 +231,6 @@ impl ConfigErrors {
     }
 
     /// The reason that a parked agent gives.
-    #[must_use]
     pub fn why(&self) -> Why {
         Why::new(
             Rule::ConfigurationRefused,

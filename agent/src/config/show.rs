@@ -113,7 +113,6 @@ fn is_secret(name: &str) -> bool {
 }
 
 /// The rows as a table for people: key, value, origin.
-#[must_use]
 pub fn table(rows: &[ShownSetting]) -> String {
     let value = |row: &ShownSetting| match &row.value {
         Json::Null => "-".to_owned(),

@@ -19,7 +19,6 @@ const SYSTEM: [&str; 6] = [
 impl DatabaseAddress {
     /// The value of k3s's `datastore-endpoint`. It is valid for an address without a
     /// [`problem`](Self::problem).
-    #[must_use]
     pub fn endpoint(&self) -> Secret {
         let DatabaseAddress { database, user, password, .. } = self;
         let (password, authority) = (password.expose(), self.authority());
@@ -38,7 +37,6 @@ impl DatabaseAddress {
 
     /// The value of k3s's `datastore-cafile`: without one k3s does not encrypt its connections to MySQL at all. None for a
     /// place that is not to be encrypted.
-    #[must_use]
     pub fn ca_file(&self) -> Option<PathBuf> {
         match &self.trust {
             DatabaseTrust::Plain => None,
@@ -56,7 +54,6 @@ impl DatabaseAddress {
     }
 
     /// Why k3s could not connect with these values, and how to fix them.
-    #[must_use]
     pub fn problem(&self) -> Option<String> {
         let DatabaseAddress { kind, host, database, user, password, .. } = self;
         let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');

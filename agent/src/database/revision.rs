@@ -11,7 +11,6 @@ const RAISE: i64 = 1_000_000;
 /// Whether the database was restored since revision `known`: its revision is lower, or another server has
 /// raised it since (`raised`). Growth alone proves nothing, because this machine may have been off for
 /// months.
-#[must_use]
 pub fn is_restored(known: i64, now: i64, raised: i64) -> bool {
     now < known || known < raised
 }

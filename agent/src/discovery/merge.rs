@@ -34,7 +34,6 @@ pub struct Candidate {
 /// Merges answers. The result has each possible peer of this node's address family once, at most [`MOST`] in
 /// all. The newest answers come first (by the minute), then those with the better origin. Each answer has its
 /// share of the places, so that a long list of one source cannot displace the one right address of another.
-#[must_use]
 pub fn merge(answers: &[SourceAnswer<'_>], own: SocketAddr) -> Vec<Candidate> {
     type Rank = (u64, Origin);
     /// The best rank, the rank of each source, and the lowest age.
@@ -91,7 +90,6 @@ pub fn merge(answers: &[SourceAnswer<'_>], own: SocketAddr) -> Vec<Candidate> {
 }
 
 /// Whether an address can be a peer's: a unicast address of this node's family, but not this node's own.
-#[must_use]
 pub fn is_peer(address: SocketAddr, own: SocketAddr) -> bool {
     let ip = address.ip();
     address != own
@@ -105,7 +103,6 @@ pub fn is_peer(address: SocketAddr, own: SocketAddr) -> bool {
 
 /// The facts of all sources together. An address counts as a dead machine's only if no source lists it as in
 /// use, and it is not this node's own.
-#[must_use]
 pub fn facts<'a>(all: impl IntoIterator<Item = &'a Facts>, own: IpAddr) -> Facts {
     let mut merged = Facts::default();
     for facts in all {

@@ -69,7 +69,6 @@ pub struct Discovery {
 }
 
 impl Discovery {
-    #[must_use]
     pub fn start(sources: Vec<Box<dyn Source>>, inputs: DiscoveryInputs) -> Self {
         let state = |source: &dyn Source| SourceState {
             name: source.name(),
@@ -105,7 +104,6 @@ impl Discovery {
     }
 
     /// The sources' answers and facts.
-    #[must_use]
     pub fn seen(&self) -> DiscoverySeen {
         let states = lock(&self.states);
         let facts = merge::facts(states.iter().map(|state| &state.facts), self.own.ip());

@@ -25,7 +25,6 @@ pub struct SourceInputs {
 }
 
 /// All sources in the settings, and always the seeds and the ledger.
-#[must_use]
 pub fn sources(settings: &Settings, inputs: SourceInputs) -> Vec<Box<dyn Source>> {
     let discovery = &settings.discovery;
     let SourceInputs { port, keys, prober, memory, announce } = inputs;

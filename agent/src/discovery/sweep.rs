@@ -75,7 +75,6 @@ pub struct SweepOrder {
 
 impl SweepOrder {
     /// A pass over these networks.
-    #[must_use]
     pub fn over(networks: Vec<Cidr>, dice: u64) -> Self {
         let total: u64 = networks.iter().map(|network| network.hosts()).sum();
         let mut step = ((dice >> 32) % total.max(1)) | 1;
@@ -86,7 +85,6 @@ impl SweepOrder {
     }
 
     /// How many addresses were tried so far, and how many there are.
-    #[must_use]
     pub fn progress(&self) -> (u64, u64) {
         (self.next, self.total)
     }

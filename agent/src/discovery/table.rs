@@ -119,7 +119,6 @@ fn millis(duration: std::time::Duration) -> u64 {
 /// Addresses of one source that a table shows.
 const MAX_SHOWN_ADDRESSES: usize = 8;
 
-#[must_use]
 pub fn report_table(report: &DiscoveryReport) -> String {
     let mut rows = vec![["SOURCE", "ANSWER", "AGE", "ERROR"].map(str::to_owned)];
     for lookup in &report.sources {

@@ -65,7 +65,6 @@ pub struct ClientReport {
 
 impl ClientReport {
     /// For people.
-    #[must_use]
     pub fn text(&self) -> String {
         let mut text = format!("  A client used the API through {}:\n", self.through.join(", "));
         for (what, answers) in [("reads", &self.reads), ("writes", &self.writes)] {
@@ -94,7 +93,6 @@ pub struct DrillClient {
 
 impl DrillClient {
     /// A client of this server, with its certificate.
-    #[must_use]
     pub fn new(paths: &Paths, endpoints: Vec<String>, holder: String) -> Self {
         Self { paths: paths.clone(), endpoints, endpoint: 0, holder, last: None }
     }

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use crate::decide::heal::quorum::majority;
 
 /// How many servers must stop before the quorum is lost.
-#[must_use]
 pub fn shortfall(voters: usize) -> usize {
     (voters + 1).saturating_sub(majority(voters))
 }
@@ -24,7 +23,6 @@ const BEGINS: &str = "quorum begins:";
 
 impl Gathering {
     /// Reads the holder of the Lease; none where another drill holds it.
-    #[must_use]
     pub fn read(holder: &str) -> Option<Self> {
         let (names, begins) = match (holder.strip_prefix(WAITS), holder.strip_prefix(BEGINS)) {
             (Some(names), _) => (names, false),
@@ -35,14 +33,12 @@ impl Gathering {
     }
 
     /// As the Lease's holder.
-    #[must_use]
     pub fn text(&self) -> String {
         let nodes: Vec<&str> = self.nodes.iter().map(String::as_str).collect();
         format!("{} {}", if self.begins { BEGINS } else { WAITS }, nodes.join(" "))
     }
 
     /// With one more machine; it begins with the last that is needed.
-    #[must_use]
     pub fn with(mut self, node: &str, needed: usize) -> Self {
         self.nodes.insert(node.to_owned());
         self.begins = self.nodes.len() >= needed;

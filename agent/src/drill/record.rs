@@ -61,7 +61,6 @@ impl DrillRecord {
     }
 
     /// The whole for people.
-    #[must_use]
     pub fn text(&self, now_unix: i64) -> String {
         let said: String = self.said.iter().map(|line| format!("  {line}\n")).collect();
         let result = self.result(now_unix);
@@ -70,7 +69,6 @@ impl DrillRecord {
     }
 
     /// What came of it, without what was said on the way.
-    #[must_use]
     pub fn result(&self, now_unix: i64) -> String {
         let ago = span(now_unix.saturating_sub(self.began_unix).max(0).unsigned_abs());
         let outcome = match self.outcome {

@@ -6,13 +6,11 @@ use time::OffsetDateTime;
 
 /// Seconds of the wall clock since 1970. For people, and for the check that k3s can start. Never use it to
 /// decide about membership.
-#[must_use]
 pub fn wall_seconds() -> i64 {
     clock_gettime(ClockId::CLOCK_REALTIME).map_or(0, |time| time.tv_sec())
 }
 
 /// The wall clock as Kubernetes writes it in a Lease: UTC, to the microsecond. Nobody compares it with another machine's.
-#[must_use]
 pub fn wall_text() -> String {
     let now = OffsetDateTime::now_utc();
     format!("{}.{:06}Z", utc(now.unix_timestamp()), now.microsecond())
@@ -20,7 +18,6 @@ pub fn wall_text() -> String {
 
 /// A moment in UTC, from seconds since 1970: `2026-07-29T12:34:56`. A moment after the year 9999 stays a
 /// number: `@253402300800`.
-#[must_use]
 pub fn utc(unix: i64) -> String {
     let Ok(at) = OffsetDateTime::from_unix_timestamp(unix) else { return format!("@{unix}") };
     let ((year, month, day), (hour, minute, second)) = (at.to_calendar_date(), at.to_hms());
@@ -28,7 +25,6 @@ pub fn utc(unix: i64) -> String {
 }
 
 /// The same without punctuation: `20260729T123456Z`.
-#[must_use]
 pub fn utc_short(unix: i64) -> String {
     utc(unix).replace(['-', ':'], "") + "Z"
 }

@@ -100,7 +100,6 @@ impl Real {
     }
 
     /// Where gossip is reached.
-    #[must_use]
     pub fn gossip_address(&self) -> SocketAddr {
         self.gossip.address()
     }

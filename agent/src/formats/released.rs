@@ -217,7 +217,8 @@ fn the_gate_reads_released_configurations_of_k3s() {
 #[test]
 fn every_sample_is_opened_by_a_test() {
     let tests =
-        [include_str!("released.rs"), include_str!("fields.rs"), include_str!("../config/keys.rs")].concat();
+        [include_str!("released.rs"), include_str!("fields.rs"), include_str!("../config/keys/mod.rs")]
+            .concat();
     let names = [FIRST, SECOND].map(|release| fs::known_names(&samples(release)).yes().unwrap().clone());
     for name in names.iter().flatten() {
         // Requests stand in `fields.json`, too.

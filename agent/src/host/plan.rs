@@ -226,13 +226,11 @@ pub struct HostPlan {
 
 impl HostPlan {
     /// The roles that the worst finding rules out.
-    #[must_use]
     pub fn blocks(&self) -> Blocks {
         self.findings.iter().map(|finding| finding.blocks).max().unwrap_or(Blocks::Nothing)
     }
 
     /// Whether the node may run k3s at all.
-    #[must_use]
     pub fn may_run(&self) -> bool {
         self.blocks() < Blocks::Everything
     }
@@ -326,7 +324,6 @@ const AS_ROOT: &str = "run this as root, with sudo for one";
 
 /// Judges every row that applies and is not switched off. A machine with a k3s that Muster did not install is
 /// not changed.
-#[must_use]
 pub fn plan(facts: &HostFacts, wanted: &HostWanted) -> HostPlan {
     let mut plan = HostPlan {
         scope: facts.scope(),

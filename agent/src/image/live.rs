@@ -36,7 +36,6 @@ pub fn runners(proc: &Path, root: (u64, u64)) -> std::io::Result<Vec<Runner>> {
 }
 
 /// Why a tree must not be sealed now; none when it may be. [pure]
-#[must_use]
 pub fn refusal(live: bool, this_machine: bool, me: u32, runners: &[Runner]) -> Option<String> {
     let within: Vec<&Runner> = runners.iter().filter(|runner| runner.within && runner.pid != me).collect();
     if !live {

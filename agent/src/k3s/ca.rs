@@ -64,14 +64,12 @@ impl CaBundle {
     }
 
     /// The bundle as it came. To verify another machine, use [`CaBundle::pinned`].
-    #[must_use]
     pub fn pem(&self) -> &[u8] {
         &self.pem
     }
 
     /// The certificates that the hash proves, as PEM: the root and the CAs below it, or all of a bundle
     /// that is hashed byte for byte. Anyone can add a CA next to a root without changing the hash.
-    #[must_use]
     pub fn pinned(&self) -> Vec<u8> {
         let Some(root) = &self.root else { return self.pem.clone() };
         let blocks = blocks(&self.pem);
@@ -88,7 +86,6 @@ impl CaBundle {
     ///
     /// A signature on the first certificate is not enough: anyone can give that one a second chain, to a
     /// root of their own.
-    #[must_use]
     pub fn signers(&self) -> Vec<CaHash> {
         let Some(Ok((_, root))) = self.root.as_deref().map(X509Certificate::from_der) else {
             return Vec::new();
@@ -103,7 +100,6 @@ impl CaBundle {
     }
 
     /// What `K10<hash>::` carries for this cluster.
-    #[must_use]
     pub fn hash(&self) -> &CaHash {
         &self.hash
     }

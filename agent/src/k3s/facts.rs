@@ -27,14 +27,12 @@ pub struct InstalledBinary {
 
 /// The version in the output of `k3s --version`: its first line is `k3s version v1.33.1+k3s1 (<commit>)`, where the first word
 /// is the name under which the program was called: a download under a temporary name says that name (seen on a real k3s).
-#[must_use]
 pub fn parse_version(text: &str) -> Option<&str> {
     let version = text.lines().next()?.split_once(" version ")?.1.split_whitespace().next()?;
     version.starts_with('v').then_some(version)
 }
 
 /// The critical keys of a configuration drop-in, and those with an argument that decides as much. A file that cannot be parsed has the key `(unreadable)`.
-#[must_use]
 pub fn critical_keys_of(text: &str) -> Vec<String> {
     match read_mapping(text) {
         Ok(map) => map.iter().filter_map(|(key, value)| critical(key, value)).collect(),
@@ -48,7 +46,6 @@ fn critical(key: &str, value: &Value) -> Option<String> {
 
 /// The `K3S_` variables that an environment file or a unit drop-in sets and Muster decides, and the lines of a drop-in that replace a
 /// command. The variables have no effect: our units take them away last.
-#[must_use]
 pub fn variables_of(text: &str) -> Vec<String> {
     let mut found = Vec::new();
     for line in text.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';'])) {
@@ -95,7 +92,6 @@ pub struct ListedMember {
 
 impl ListedMember {
     /// The node name in the member's name: without the suffix that k3s draws.
-    #[must_use]
     pub fn node_name(&self) -> &str {
         match self.name.rsplit_once('-') {
             Some((node, suffix)) if suffix.len() == 8 && suffix.bytes().all(|b| b.is_ascii_hexdigit()) => {
@@ -124,7 +120,6 @@ pub fn parse_members(body: &[u8]) -> Result<Vec<ListedMember>, serde_json::Error
 }
 
 /// This node's member: by the name on its disk, or else by its node name.
-#[must_use]
 pub fn own_member<'a>(
     members: &'a [ListedMember],
     etcd_name: Option<&str>,
@@ -137,7 +132,6 @@ pub fn own_member<'a>(
 }
 
 /// Reads what etcd's `/health` answers: `{"health":"true"}`.
-#[must_use]
 pub fn parse_health(body: &[u8]) -> Option<bool> {
     let value: Value = serde_json::from_slice(body).ok()?;
     match value.get("health")? {
@@ -196,7 +190,6 @@ pub struct K3sFacts {
 
 impl K3sFacts {
     /// The role whose unit is up. If both are up, neither counts.
-    #[must_use]
     pub fn running(&self) -> Known<K3sRole> {
         let up = |unit: &Known<UnitState>| match unit {
             Known::Yes(state) => Known::Yes(state.is_up()),
@@ -215,7 +208,6 @@ impl K3sFacts {
     }
 
     /// The unit of a role.
-    #[must_use]
     pub fn unit(&self, role: K3sRole) -> &Known<UnitState> {
         match role {
             K3sRole::Server => &self.server_unit,
@@ -224,14 +216,12 @@ impl K3sFacts {
     }
 
     /// Where its configuration says that the cluster is.
-    #[must_use]
     pub fn datastore(&self) -> Datastore {
         self.config.yes().map_or(Datastore::Etcd, |config| config.datastore)
     }
 
     /// What makes this machine the server that it is: etcd's log, or where an external database keeps the
     /// cluster, the keys on its disk.
-    #[must_use]
     pub fn kept(&self) -> Known<()> {
         let (wal, keys) = (&self.disk.wal, self.disk.ca.as_ref().map(|_| ()));
         match self.config.yes().map(|config| config.datastore) {
@@ -246,7 +236,6 @@ impl K3sFacts {
     }
 
     /// Whether a server has run here. A CA of the operator's own, put there before the first start, is no cluster's data.
-    #[must_use]
     pub fn left_by_a_server(&self) -> Known<()> {
         let parts = [&self.disk.wal, &self.disk.sqlite, &self.issued];
         let there = parts.iter().find(|part| part.yes().is_some());
@@ -256,7 +245,6 @@ impl K3sFacts {
 
     /// Describes a k3s in use that Muster did not install: it has data, and its service runs or is enabled.
     /// Leftovers do not count.
-    #[must_use]
     pub fn stranger(&self) -> Option<String> {
         let lasts =
             |role: &&K3sRole| self.unit(**role).yes().is_some_and(|unit| unit.is_up() || unit.enabled);
@@ -274,7 +262,6 @@ impl K3sFacts {
     }
 
     /// Whether this node's etcd member votes; absent when nothing runs or the node is not in the list.
-    #[must_use]
     pub fn voter(&self) -> Known<bool> {
         let own = self.disk.etcd_name.yes().map(String::as_str);
         self.live.as_ref().and_then(|live| live.members.as_ref()).and_then(|members| {
@@ -284,13 +271,11 @@ impl K3sFacts {
     }
 
     /// Whether the API is ready, as this node sees it.
-    #[must_use]
     pub fn api_ready(&self) -> Known<bool> {
         self.live.as_ref().and_then(|live| live.api_ready.clone())
     }
 
     /// Whether this node's object is Ready; absent when there is none.
-    #[must_use]
     pub fn node_ready(&self) -> Known<bool> {
         let node = self.live.as_ref().and_then(|live| live.node.as_ref());
         node.and_then(|node| node.ready.clone()).and_then(NodeReady::known)

@@ -45,7 +45,6 @@ pub use token::{PasswordError, TokenFile, TokenForm, full_agent_token, full_serv
 
 /// The loopback address on which k3s's own ports answer: IPv6 where the first service network is (`Loopback` in its
 /// `pkg/daemons/config`).
-#[must_use]
 pub fn loopback(service_cidr: &str) -> IpAddr {
     let first = service_cidr.split(',').next().unwrap_or_default();
     if first.contains(':') { Ipv6Addr::LOCALHOST.into() } else { Ipv4Addr::LOCALHOST.into() }
@@ -70,7 +69,6 @@ pub struct Paths {
 const PROGRAMS: [&str; 2] = ["/usr/local/bin", "/opt/bin"];
 
 /// Where a program of this name is, or will be installed.
-#[must_use]
 pub fn program(name: &str) -> PathBuf {
     let [usual, other] = PROGRAMS.map(|directory| Path::new(directory).join(name));
     let stays = usual.exists() || !is_read_only(Path::new(PROGRAMS[0]));
@@ -78,14 +76,12 @@ pub fn program(name: &str) -> PathBuf {
 }
 
 /// Whether the file system of a directory, or of the place where it would be made, is read-only.
-#[must_use]
 pub fn is_read_only(directory: &Path) -> bool {
     let there = directory.ancestors().find(|at| at.exists());
     there.is_some_and(|at| statvfs(at).is_ok_and(|system| system.flags().contains(FsFlags::ST_RDONLY)))
 }
 
 /// The directory of programs on a system whose usual one is read-only.
-#[must_use]
 pub fn other_programs() -> Option<&'static str> {
     is_read_only(Path::new(PROGRAMS[0])).then_some(PROGRAMS[1])
 }
@@ -95,7 +91,6 @@ pub const PACKAGED: &str = "/usr/bin/muster";
 
 impl Paths {
     /// The usual places, with this data directory and this state directory.
-    #[must_use]
     pub fn new(data_dir: &Path, state_dir: &Path) -> Self {
         Self {
             root: PathBuf::from("/"),
@@ -108,7 +103,6 @@ impl Paths {
 
     /// The same with units that call `muster` where it is installed: `/usr/bin` when this program runs from there, as a package
     /// puts it; else the usual place, whatever copy a person has started. Units outlive the run that wrote them.
-    #[must_use]
     pub fn with_muster_run_from(self, program: Option<&Path>) -> Self {
         match program {
             Some(program) if program == Path::new(PACKAGED) => Self { muster: program.to_owned(), ..self },
@@ -117,7 +111,6 @@ impl Paths {
     }
 
     /// The usual places under another root.
-    #[must_use]
     pub fn under(root: &Path) -> Self {
         Self {
             root: root.to_owned(),
@@ -129,19 +122,16 @@ impl Paths {
     }
 
     /// `/etc/rancher/k3s`.
-    #[must_use]
     pub fn config_dir(&self) -> PathBuf {
         self.root.join("etc/rancher/k3s")
     }
 
     /// `/etc/rancher/k3s/config.yaml`.
-    #[must_use]
     pub fn config(&self) -> PathBuf {
         self.config_dir().join("config.yaml")
     }
 
     /// The file with the token that this node uses to join or create a cluster.
-    #[must_use]
     pub fn token_file(&self, role: K3sRole) -> PathBuf {
         match role {
             K3sRole::Server => self.config_dir().join("muster-server-token"),
@@ -151,13 +141,11 @@ impl Paths {
 
     /// The file that tells a server which password agents use. Its content differs from that of an agent's own token file,
     /// so a server has both names.
-    #[must_use]
     pub fn agent_password_file(&self) -> PathBuf {
         self.config_dir().join("muster-agent-token")
     }
 
     /// `/etc/rancher/node/password`.
-    #[must_use]
     pub fn node_password(&self) -> PathBuf {
         self.root.join("etc/rancher/node/password")
     }

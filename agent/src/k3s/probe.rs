@@ -84,7 +84,6 @@ struct FileIdentity {
 }
 
 impl Probe {
-    #[must_use]
     pub fn new(
         paths: Paths,
         node_name: String,
@@ -104,7 +103,6 @@ impl Probe {
     }
 
     /// The same probe with other ports.
-    #[must_use]
     pub fn with_ports(mut self, ports: Ports) -> Self {
         self.ports = ports;
         self
@@ -371,7 +369,6 @@ fn identity(path: &Path) -> Known<FileIdentity> {
 }
 
 /// config.yaml as it is on disk. One that cannot be parsed is unknown, not absent.
-#[must_use]
 pub fn config(paths: &Paths) -> Known<ConfigFile> {
     let path = paths.config();
     fs::known_text(&path).and_then(|text| match crate::k3s::parse_config(&text) {
@@ -381,7 +378,6 @@ pub fn config(paths: &Paths) -> Known<ConfigFile> {
 }
 
 /// The token file that a configuration names.
-#[must_use]
 pub fn token(config: &Known<ConfigFile>) -> Known<TokenFile> {
     config.as_ref().and_then(|config| match &config.token_file {
         Some(path) => fs::known_text(path).map(|text| TokenFile::parse(&text)),
@@ -401,7 +397,6 @@ fn strangers(paths: &Paths) -> Vec<K3sRole> {
 }
 
 /// The data directory.
-#[must_use]
 pub fn disk(paths: &Paths) -> DiskFacts {
     let data = &paths.data_dir;
     let db = data.join("server/db");
@@ -433,7 +428,6 @@ fn there(path: &Path) -> Known<()> {
 }
 
 /// The CA of the servers, as stored on a server's disk.
-#[must_use]
 pub fn ca_of_servers(paths: &Paths) -> Known<CaBundle> {
     ca_bundle(&paths.data_dir.join("server/tls/server-ca.crt"))
 }
@@ -485,7 +479,6 @@ pub(super) fn extra_config_files(paths: &Paths) -> Known<Vec<(ForeignKind, PathB
 }
 
 /// Files that are not ours and say something about which cluster k3s is in; absent when there are none.
-#[must_use]
 pub fn foreign(paths: &Paths) -> Known<Vec<Foreign>> {
     let files = match extra_config_files(paths) {
         Known::Yes(files) => files,
@@ -535,7 +528,6 @@ fn as_k3s_reads(bytes: &[u8]) -> String {
 }
 
 /// Everything that the gate needs except the ledger. Reads only local files.
-#[must_use]
 pub fn gate_facts(paths: &Paths, ledger: Known<GateLedger>) -> GateFacts {
     let config = config(paths);
     let (mut disk, mut token) = (disk(paths), token(&config));

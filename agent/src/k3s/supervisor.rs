@@ -21,7 +21,6 @@ pub struct SupervisorApi<'a> {
 }
 
 impl<'a> SupervisorApi<'a> {
-    #[must_use]
     pub fn new(http: &'a Http) -> Self {
         Self { http }
     }

@@ -33,7 +33,6 @@ pub struct EtcdMetrics {
 
 impl EtcdMetrics {
     /// From the text format of Prometheus. What is not there stays unknown.
-    #[must_use]
     pub fn parse(text: &str) -> Self {
         const WRITE: &str = "etcd_disk_wal_fsync_duration_seconds_bucket{le=\"";
         const VERSION: &str = "etcd_cluster_version{cluster_version=\"3.";
@@ -61,13 +60,11 @@ impl EtcdMetrics {
     }
 
     /// Whether etcd's counters were reset since an earlier sample.
-    #[must_use]
     pub fn was_reset(&self, before: &Self) -> bool {
         self.writes.iter().zip(&before.writes).any(|((_, now), (_, then))| now < then)
     }
 
     /// The 99th percentile of log write latency since an earlier sample; `None` with too few writes.
-    #[must_use]
     pub fn slowest_since(&self, before: &Self) -> Option<Duration> {
         if self.writes.len() != before.writes.len() {
             return None;
@@ -98,7 +95,6 @@ pub struct EtcdState {
 
 impl EtcdState {
     /// From its answer to `/v3/maintenance/status`.
-    #[must_use]
     pub fn parse(body: &[u8]) -> Option<Self> {
         #[derive(Default, Deserialize)]
         #[serde(default)]

@@ -145,13 +145,11 @@ impl Ledger {
         Ok(ledger)
     }
 
-    #[must_use]
     pub fn key(&self) -> &NodeKey {
         &self.key
     }
 
     /// The record as it is on disk.
-    #[must_use]
     pub fn record(&self) -> &Record {
         &self.record
     }
@@ -176,7 +174,6 @@ impl Ledger {
 
     /// Whether the last write failed. If only its final step failed, the disk has a record that this node
     /// does not use.
-    #[must_use]
     pub fn is_in_doubt(&self) -> bool {
         self.in_doubt
     }

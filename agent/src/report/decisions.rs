@@ -52,7 +52,6 @@ impl Kind {
     pub const ALL: [Kind; 6] =
         [Kind::Verdict, Kind::Vote, Kind::Remedy, Kind::Refusal, Kind::Phase, Kind::Operator];
 
-    #[must_use]
     pub fn word(self) -> &'static str {
         match self {
             Kind::Verdict => "verdict",
@@ -66,7 +65,6 @@ impl Kind {
     }
 
     /// Whether it must be on the disk before the step.
-    #[must_use]
     pub fn is_synced(self) -> bool {
         matches!(self, Kind::Remedy | Kind::Refusal)
     }
@@ -103,7 +101,6 @@ impl Decision {
     }
 
     /// The same with a fact more.
-    #[must_use]
     pub fn on(mut self, fact: impl Into<String>) -> Self {
         self.evidence.push(fact.into());
         self

@@ -35,13 +35,11 @@ pub struct Discarded {
 
 impl Discarded {
     /// Whether there is no such data.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
     /// Whether they are large: more than a gibibyte, and more than the database in use.
-    #[must_use]
     pub fn is_large(&self) -> bool {
         self.bytes > 1 << 30 && self.bytes > self.in_use
     }
@@ -109,14 +107,12 @@ fn size(path: &Path) -> u64 {
 }
 
 /// `3 directories, 192 MiB`.
-#[must_use]
 pub fn words(count: usize, bytes: u64) -> String {
     let directories = if count == 1 { "directory" } else { "directories" };
     format!("{count} {directories}, {}", mebibytes(bytes))
 }
 
 /// `192 MiB`.
-#[must_use]
 pub fn mebibytes(bytes: u64) -> String {
     format!("{} MiB", bytes.div_ceil(1 << 20))
 }

@@ -132,7 +132,6 @@ impl EventQueue {
     }
 
     /// The oldest Event that was not delivered.
-    #[must_use]
     pub fn pending(&self, now: Duration) -> Option<&Event> {
         let waits =
             |(at, _, delivered): &&(Duration, Event, bool)| !delivered && now.saturating_sub(*at) < HOUR;

@@ -6,7 +6,6 @@ use super::Status;
 use crate::edge::fs;
 use crate::types::chain;
 
-#[must_use]
 pub(crate) fn status_path(run_dir: &Path) -> PathBuf {
     run_dir.join("status.json")
 }

@@ -36,7 +36,6 @@ pub enum FixedBy {
 
 impl FixedBy {
     /// As a label.
-    #[must_use]
     pub fn word(self) -> &'static str {
         match self {
             Self::You => "you",
@@ -68,7 +67,6 @@ pub struct FindingContext {
 }
 
 /// Everything that is wrong. Work for a person comes first.
-#[must_use]
 pub fn findings(status: &Status, context: &FindingContext) -> Vec<Finding> {
     let mut found = Vec::new();
     own(status, &mut found);
@@ -211,7 +209,6 @@ fn machines(status: &Status, context: &FindingContext, found: &mut Vec<Finding>)
 }
 
 /// The first reason for which this machine itself needs a person.
-#[must_use]
 pub fn person_needed(status: &Status) -> Option<Why> {
     let mut found = Vec::new();
     own(status, &mut found);

@@ -7,7 +7,6 @@ use crate::gossip::Role;
 use crate::types::{Phase, Rule};
 
 /// One sentence about the cluster, or about what keeps this machine out of it.
-#[must_use]
 pub fn headline(status: &Status) -> String {
     let (rule, detail) = status.why.first().map_or(("", ""), |why| (&*why.rule, &*why.detail));
     let name = &status.node.name;
@@ -40,7 +39,6 @@ pub fn headline(status: &Status) -> String {
 const START_PATIENCE: f64 = 300.0;
 
 /// Names the listed founders that have probably just not been started yet.
-#[must_use]
 pub fn awaited_founders(status: &Status) -> Option<String> {
     let waits = status.why.first()?.is_any(&[Rule::NoPeerAnswers, Rule::WaitingForFounders]);
     // Messages that do not open come from a machine with another token.
@@ -241,7 +239,6 @@ fn have_not_answered(silent: &[Silent<'_>]) -> Option<String> {
 }
 
 /// `node1, node2`; of many the first, and how many more there are.
-#[must_use]
 pub fn listed(all: &[&str]) -> String {
     let named = &all[..all.len().min(MAX_NAMED_NODES)];
     match all.len() - named.len() {
@@ -251,7 +248,6 @@ pub fn listed(all: &[&str]) -> String {
 }
 
 /// A time for people: two units at most.
-#[must_use]
 pub fn span(seconds: u64) -> String {
     let (minutes, hours, days) = (seconds / 60, seconds / 3_600, seconds / 86_400);
     let two = |big: u64, unit: &str, small: u64, of: &str| match small {

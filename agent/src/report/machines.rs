@@ -7,7 +7,6 @@ use crate::types::{Phase, Rule};
 
 impl Status {
     /// This machine, the live ones, and the silent ones that are missed: servers first, then by name.
-    #[must_use]
     pub fn machines(&self) -> Vec<StatusPeer> {
         let (cluster, live) = (Cluster::of(self), live_names(self));
         let is_missed = |peer: &StatusPeer| match peer.phase {
@@ -56,24 +55,20 @@ impl Status {
 
 impl StatusPeer {
     /// Whether it has left the cluster, by its last report.
-    #[must_use]
     pub fn has_left(&self) -> bool {
         self.why == Rule::LeftCluster
     }
 
     /// Whether it answers, serves, and is not known to be unready.
-    #[must_use]
     pub fn serves(&self) -> bool {
         self.live && self.phase == Phase::Serving && self.ready != Some(false)
     }
 
-    #[must_use]
     pub fn runs_k3s(&self) -> bool {
         matches!(self.role, Role::Server | Role::Agent)
     }
 
     /// Its role in one word.
-    #[must_use]
     pub fn role_word(&self) -> &'static str {
         match self.role {
             _ if self.balances => "balancer",
@@ -84,7 +79,6 @@ impl StatusPeer {
     }
 
     /// Its state in a word or two.
-    #[must_use]
     pub fn state(&self) -> &'static str {
         match (self.phase, self.ready) {
             _ if !self.live => "silent",

@@ -31,7 +31,6 @@ const PHASES: [Phase; 8] = [
     Phase::Parked,
 ];
 
-#[must_use]
 pub fn text(status: &Status) -> String {
     let mut page = MetricsText(String::new());
     let k3s = &status.k3s;

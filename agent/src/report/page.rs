@@ -32,7 +32,6 @@ const MAX_FINDINGS_PER_RULE: usize = 3;
 const MAX_CHANGES: usize = 12;
 
 /// What the page is allowed to load: its own style sheet, and its icon, which is part of it.
-#[must_use]
 pub fn policy() -> String {
     let style = STANDARD.encode(digest(&SHA256, STYLE.as_bytes()));
     format!(
@@ -69,7 +68,6 @@ impl HealthLevel {
 }
 
 /// The page at a wall clock, in seconds since 1970. The decisions are in their order, the newest last.
-#[must_use]
 pub fn page(status: &Status, findings: &[Finding], decisions: &[Entry], now: i64) -> String {
     let age = now.saturating_sub(status.written_unix);
     let level = HealthLevel::of(status, findings, age);

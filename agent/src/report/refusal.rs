@@ -14,7 +14,6 @@ const REFUSALS: [Rule; 5] = [
 ];
 
 /// What this machine refused in a tick. `host` has the problems that block nothing.
-#[must_use]
 pub fn refusal(own: &str, report: &Report, host: &[Why]) -> Option<Box<RefusalClaim>> {
     let remedy = report.done.iter().find_map(|done| match done {
         (Act::Heal { remedy, .. }, Outcome::Refused(cause)) => {

@@ -85,7 +85,6 @@ fn or_default<'de, D: Deserializer<'de>, T: Default + DeserializeOwned>(from: D)
 
 impl Status {
     /// The few fields that every version reads, for a file system without room for the rest.
-    #[must_use]
     pub fn short(&self) -> Value {
         json!({
             "version": self.version,
@@ -154,7 +153,6 @@ pub struct StatusSummary {
 
 impl StatusSummary {
     /// Reads it; none when the text is no status of any version.
-    #[must_use]
     pub fn read(text: &str) -> Option<Self> {
         let value: Value = serde_json::from_str(text).ok()?;
         value.as_object()?;
@@ -197,7 +195,6 @@ const HEARD: f64 = 30.0;
 impl Status {
     /// Whether the agent has just started. Then machines may seem to be missing because it has not heard them
     /// yet.
-    #[must_use]
     pub fn has_just_begun(&self) -> bool {
         self.timeline.last().is_some_and(|last| last.at_seconds + last.seconds < HEARD)
     }
@@ -341,7 +338,6 @@ const MAX_PHASES: usize = 64;
 
 impl Timeline {
     /// Begins at the start of the agent.
-    #[must_use]
     pub fn new(started: Duration) -> Self {
         Self { started, entered: Vec::new() }
     }
@@ -359,12 +355,10 @@ impl Timeline {
     }
 
     /// Time in the present phase.
-    #[must_use]
     pub fn since(&self, now: Duration) -> Duration {
         self.entered.last().map_or(Duration::ZERO, |(_, at)| now.saturating_sub(*at))
     }
 
-    #[must_use]
     pub fn passed(&self, now: Duration) -> Vec<PhaseTime> {
         let ends = self.entered.iter().skip(1).map(|(_, at)| *at).chain([now]);
         let entries = self.entered.iter().zip(ends);
@@ -384,7 +378,6 @@ fn seconds(duration: Duration) -> f64 {
 }
 
 /// Builds the status of a tick.
-#[must_use]
 pub fn status(
     seen: &Observed,
     plan: &Plan,
@@ -530,7 +523,6 @@ fn unit_state(unit: &Known<UnitSeen>) -> &'static str {
 }
 
 /// A status for a node that cannot run the loop, because it has no configuration, ledger or address.
-#[must_use]
 pub fn stuck(cluster: &str, name: &str, why: Vec<Why>, wall_seconds: i64) -> Status {
     Status {
         version: env!("CARGO_PKG_VERSION").to_owned(),

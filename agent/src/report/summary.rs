@@ -12,7 +12,6 @@ use crate::types::{Phase, Rule, brief, columns, server_url};
 const MOST_PROBLEMS: usize = 5;
 
 /// The status in lines of at most `width` characters, as far as the names allow.
-#[must_use]
 pub fn summary(status: &Status, width: usize) -> String {
     let mut text = wrap(&headline(status), "", "", width);
     let machines = status.machines();

@@ -15,7 +15,6 @@ pub(super) const LISTED: usize = 24;
 
 /// The long status without its first line: this node, its reasons, the table of all nodes, the certificate. Scripts read it, so its
 /// columns stay.
-#[must_use]
 pub fn status_table(status: &Status) -> String {
     let mut text = String::new();
     let _ = writeln!(
@@ -136,7 +135,6 @@ pub(super) fn backup_line(status: &Status) -> Option<String> {
 }
 
 /// The reasons, one paragraph each, then the problems that block nothing.
-#[must_use]
 pub fn why_text(status: &Status) -> String {
     reasons(status, &status.why.iter().collect::<Vec<_>>(), &findings::silent(status))
 }

@@ -39,7 +39,6 @@ pub struct StatusVitals {
 
 impl StatusVitals {
     /// Whether nothing is known.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }

@@ -8,7 +8,6 @@ const COMMANDS: [&str; 4] = ["muster ", "kubectl ", "systemctl ", "journalctl "]
 const GLUE: char = '\u{a0}';
 
 /// The text in lines of at most `width` characters, each with its line end. A command stays on one line, so that it can be copied.
-#[must_use]
 pub fn wrap(text: &str, first: &str, rest: &str, width: usize) -> String {
     let options = Options::new(width)
         .initial_indent(first)

@@ -47,7 +47,6 @@ pub struct Seen {
 
 impl Seen {
     /// What is wrong with a page that must fit and need nothing else.
-    #[must_use]
     pub fn faults(&self) -> Vec<String> {
         let mut faults = self.console.clone();
         if self.needs > self.width {

@@ -122,13 +122,11 @@ impl Bucket {
     }
 
     /// The keys of all objects.
-    #[must_use]
     pub fn keys(&self) -> Vec<String> {
         self.state().objects.keys().cloned().collect()
     }
 
     /// What an object holds.
-    #[must_use]
     pub fn object(&self, key: &str) -> Option<Vec<u8>> {
         self.state().objects.get(key).map(|object| object.body.clone())
     }
@@ -144,7 +142,6 @@ impl Bucket {
     }
 
     /// Requests that were refused for their signature.
-    #[must_use]
     pub fn refused(&self) -> Vec<String> {
         self.state().refused.clone()
     }

@@ -31,20 +31,17 @@ pub enum Mode {
 }
 
 /// How cgroups are mounted here.
-#[must_use]
 pub fn mode() -> Mode {
     if Path::new(ROOT).join("cgroup.controllers").exists() { Mode::V2 } else { Mode::V1 }
 }
 
 /// The v1 controllers that are mounted here; a real kubelet wants them writable inside a host.
-#[must_use]
 pub fn v1_controllers() -> Vec<&'static str> {
     V1.into_iter().filter(|c| Path::new(ROOT).join(c).join("cgroup.procs").exists()).collect()
 }
 
 impl Cgroup {
     /// The cgroup named `name`; nothing is made yet.
-    #[must_use]
     pub fn new(name: &str) -> Self {
         Self { name: name.to_owned() }
     }
@@ -146,7 +143,6 @@ impl Cgroup {
     }
 
     /// Processor time that the host has used, over all its boots.
-    #[must_use]
     pub fn used(&self) -> Option<Duration> {
         let root = Path::new(ROOT);
         match mode() {
@@ -164,7 +160,6 @@ impl Cgroup {
     }
 
     /// Every process in the cgroup and below, by id.
-    #[must_use]
     pub fn processes(&self) -> Vec<i32> {
         let mut pids = Vec::new();
         for dir in self.dirs() {
@@ -195,7 +190,6 @@ impl Cgroup {
     }
 
     /// Names of all cgroups on this machine that start with `prefix`.
-    #[must_use]
     pub fn named(prefix: &str) -> Vec<String> {
         let mut names = Vec::new();
         for dir in Self::hierarchies() {

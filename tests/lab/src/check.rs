@@ -232,7 +232,6 @@ pub struct Checker {
 
 impl Checker {
     /// Begins to watch.
-    #[must_use]
     pub fn start(hosts: &[Host]) -> Self {
         let checker = Self {
             hosts: Arc::new(Mutex::new(hosts.to_vec())),
@@ -251,13 +250,11 @@ impl Checker {
     }
 
     /// What was found so far.
-    #[must_use]
     pub fn violations(&self) -> Vec<String> {
         lock(&self.found).values().flat_map(|found| found.violations.iter().cloned()).collect()
     }
 
     /// Ends the watch; gives how often all hosts were looked at, and what was found.
-    #[must_use]
     pub fn finish(mut self) -> (u64, Vec<String>) {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {

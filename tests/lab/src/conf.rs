@@ -36,7 +36,6 @@ pub const NEXT_K3S_SOURCE: &str = "/opt/muster/k3s-next";
 
 impl Conf {
     /// The file's text.
-    #[must_use]
     pub fn render(&self) -> String {
         let mut text = String::from("# The same file on every host of the lab.\n");
         line(&mut text, "cluster", &quoted(&self.cluster));
@@ -70,7 +69,6 @@ impl Conf {
 
 impl Conf {
     /// What a host needs that is set up by hand or by an example: what the lab cannot give a k3s. None where that is nothing.
-    #[must_use]
     pub fn surroundings(&self) -> Option<String> {
         if self.disable.is_empty() && self.kubelet_args.is_empty() {
             return None;

@@ -54,7 +54,6 @@ pub struct Database {
 
 impl Kind {
     /// As Muster's configuration has it.
-    #[must_use]
     pub fn word(self) -> &'static str {
         match self {
             Self::Postgres => "postgres",
@@ -63,7 +62,6 @@ impl Kind {
     }
 
     /// The port.
-    #[must_use]
     pub fn port(self) -> u16 {
         match self {
             Self::Postgres => 5432,
@@ -80,7 +78,6 @@ impl Kind {
     }
 
     /// `datastore-endpoint` for a k3s that is configured by hand.
-    #[must_use]
     pub fn endpoint(self) -> String {
         match self {
             Self::Postgres => {

@@ -32,7 +32,6 @@ pub enum Kind {
 }
 
 /// The faults that keep `groups` apart from each other, both ways. Hosts in no group talk to everybody.
-#[must_use]
 pub fn partition(groups: &[Vec<u8>]) -> Vec<Fault> {
     let mut faults = Vec::new();
     for (i, a) in groups.iter().enumerate() {
@@ -47,14 +46,12 @@ pub fn partition(groups: &[Vec<u8>]) -> Vec<Fault> {
 }
 
 /// The same fault between all of `hosts`, both ways.
-#[must_use]
 pub fn among(hosts: &[u8], kind: Kind) -> Vec<Fault> {
     let pairs = hosts.iter().flat_map(|&from| hosts.iter().map(move |&to| (from, to)));
     pairs.filter(|(from, to)| from != to).map(|(from, to)| Fault { from, to, kind }).collect()
 }
 
 /// The text for `nft -f -` that replaces all earlier faults by these, in one transaction.
-#[must_use]
 pub fn rules(faults: &[Fault]) -> String {
     // Declared, deleted, declared: the one way to empty a table that may not exist.
     let mut text = String::from("table bridge faults\ndelete table bridge faults\n");

@@ -58,7 +58,6 @@ pub struct Running {
 
 impl Host {
     /// The address.
-    #[must_use]
     pub fn address(&self) -> String {
         net::address(self.index)
     }
@@ -68,7 +67,6 @@ impl Host {
     }
 
     /// Where the host's root is mounted on this machine, whether it runs or not.
-    #[must_use]
     pub fn root(&self) -> PathBuf {
         self.dir().join("root")
     }
@@ -82,13 +80,11 @@ impl Host {
     }
 
     /// The host's console, from all its boots.
-    #[must_use]
     pub fn console(&self) -> PathBuf {
         self.dir().join("console.log")
     }
 
     /// The host's cgroup.
-    #[must_use]
     pub fn cgroup(&self) -> Cgroup {
         Cgroup::new(&paths::cgroup(&self.lab, self.index))
     }
@@ -98,7 +94,6 @@ impl Host {
     }
 
     /// The running host, if it runs. Between two boots it does not.
-    #[must_use]
     pub fn running(&self) -> Option<Running> {
         let last = read_running(&self.running_file())?;
         if last.leader.alive() {
@@ -409,7 +404,6 @@ impl Host {
 
     /// A file of the host as it is on this machine, for reading or changing, whether the host runs or not.
     /// `/run` and `/tmp` exist only while it runs.
-    #[must_use]
     pub fn path(&self, path: &str) -> PathBuf {
         let relative = path.trim_start_matches('/');
         let beside = BESIDE.iter().filter(|_| self.real);
@@ -426,7 +420,6 @@ impl Host {
     }
 
     /// The directories of this machine that hold what the host has written to its disk, and nothing of its image.
-    #[must_use]
     pub fn written(&self) -> Vec<PathBuf> {
         let beside = BESIDE.iter().filter(|_| self.real).map(|(sub, _)| self.dir().join(sub));
         std::iter::once(self.dir().join("upper")).chain(beside).collect()
@@ -452,7 +445,6 @@ fn read_running(file: &Path) -> Option<Running> {
 }
 
 /// The power supplies of a lab's hosts. Some may have ended.
-#[must_use]
 pub fn power_supplies(lab: &str) -> Vec<Process> {
     let files = fs::read_dir(paths::run_dir(lab)).into_iter().flatten().flatten();
     files.filter_map(|file| read_running(&file.path())).map(|running| running.supply).collect()
@@ -465,7 +457,6 @@ fn is_mount(dir: &Path) -> bool {
 }
 
 /// Every mount point of this machine.
-#[must_use]
 pub fn mounts() -> Vec<PathBuf> {
     let text = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     text.lines().filter_map(|line| line.split(' ').nth(4)).map(PathBuf::from).collect()

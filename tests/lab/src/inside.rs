@@ -54,7 +54,6 @@ impl Host {
     }
 
     /// Reads a file of the host; nothing when it is not there.
-    #[must_use]
     pub fn read(&self, path: &str) -> Option<Vec<u8>> {
         fs::read(self.path(path)).ok()
     }
@@ -87,7 +86,6 @@ impl Host {
     }
 
     /// What the node says; nothing when the host is down or its agent has not written yet.
-    #[must_use]
     pub fn status(&self) -> Option<Status> {
         let text = self.read("/run/muster/status.json")?;
         PARSED.with_borrow_mut(|parsed| {
@@ -101,13 +99,11 @@ impl Host {
     }
 
     /// The file as it stands, for a report.
-    #[must_use]
     pub fn status_text(&self) -> Option<String> {
         String::from_utf8(self.read("/run/muster/status.json")?).ok()
     }
 
     /// The certificate that the node says it holds.
-    #[must_use]
     pub fn certificate(&self) -> Option<Certificate> {
         self.status()?.certificate
     }
@@ -126,26 +122,22 @@ impl Host {
     }
 
     /// The text of k3s's configuration, if there is one.
-    #[must_use]
     pub fn k3s_config(&self) -> Option<String> {
         String::from_utf8(self.read("/etc/rancher/k3s/config.yaml")?).ok()
     }
 
     /// Whether k3s's configuration tells it to found a cluster.
-    #[must_use]
     pub fn armed(&self) -> bool {
         self.k3s_config().is_some_and(|text| is_armed(&text))
     }
 
     /// The mode of a file, if it is there.
-    #[must_use]
     pub fn mode(&self, path: &str) -> Option<u32> {
         Some(fs::metadata(self.path(path)).ok()?.permissions().mode() & 0o7777)
     }
 }
 
 /// Whether a configuration, in YAML or JSON, holds `cluster-init: true`.
-#[must_use]
 pub fn is_armed(config: &str) -> bool {
     config.split("cluster-init").skip(1).any(|rest| {
         let value = rest.trim_start_matches(['"', '\'']).trim_start().strip_prefix(':');

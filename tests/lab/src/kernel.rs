@@ -42,7 +42,6 @@ struct Record {
 
 impl Kernel {
     /// The kernel of this machine.
-    #[must_use]
     pub fn here() -> Self {
         Self { settings: "/proc/sys".into(), record: paths::KERNEL_RECORD.into() }
     }

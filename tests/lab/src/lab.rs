@@ -60,7 +60,6 @@ pub struct Lab {
 
 impl Spec {
     /// A lab of `hosts` hosts that want `servers` servers, with a configuration as a person would write it.
-    #[must_use]
     pub fn new(name: &str, hosts: u8, servers: u8, binaries: &Binaries) -> Self {
         let minor = binaries.version.split('.').nth(1).and_then(|minor| minor.parse::<u32>().ok());
         let mut conf = Conf {
@@ -171,13 +170,11 @@ impl Lab {
     }
 
     /// The running program that this lab belongs to.
-    #[must_use]
     pub fn owner(&self) -> Option<i32> {
         self.owner.filter(|owner| owner.alive()).map(|owner| owner.pid)
     }
 
     /// The lab's network.
-    #[must_use]
     pub fn net(&self) -> Net {
         Net::new(&paths::prefix(&self.name))
     }
@@ -219,13 +216,11 @@ impl Lab {
     }
 
     /// The same lab seen as if it had only these hosts.
-    #[must_use]
     pub fn part(&self, hosts: &[Host]) -> Self {
         Self { hosts: hosts.to_vec(), ..self.clone() }
     }
 
     /// The numbers of all hosts.
-    #[must_use]
     pub fn numbers(&self) -> Vec<u8> {
         self.hosts.iter().map(|host| host.index).collect()
     }

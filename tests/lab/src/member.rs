@@ -102,7 +102,6 @@ impl Member {
     }
 
     /// A claim of a server that votes, to be changed into whatever is to be said.
-    #[must_use]
     pub fn claim(
         &self,
         counter: u64,

@@ -23,38 +23,32 @@ pub struct Net {
 }
 
 /// The address of host number `index`.
-#[must_use]
 pub fn address(index: u8) -> String {
     format!("{NETWORK}.{index}")
 }
 
 impl Net {
     /// The network of the lab whose names start with `prefix`; nothing is made yet.
-    #[must_use]
     pub fn new(prefix: &str) -> Self {
         Self { prefix: prefix.to_owned() }
     }
 
     /// The name of the switch's namespace.
-    #[must_use]
     pub fn switch(&self) -> String {
         format!("{}sw", self.prefix)
     }
 
     /// The name of a host's namespace.
-    #[must_use]
     pub fn host(&self, index: u8) -> String {
         format!("{}{index}", self.prefix)
     }
 
     /// The file by which nspawn enters a host's namespace.
-    #[must_use]
     pub fn host_path(&self, index: u8) -> PathBuf {
         PathBuf::from("/run/netns").join(self.host(index))
     }
 
     /// The name of the switch's port towards a host.
-    #[must_use]
     pub fn port(index: u8) -> String {
         format!("p{index}")
     }
@@ -170,7 +164,6 @@ impl Net {
     }
 
     /// A program that runs on the switch, which reaches every host whatever the partition.
-    #[must_use]
     pub fn on_switch(&self, program: &str) -> Run {
         Run::new("ip").args(["netns", "exec", &self.switch(), program])
     }

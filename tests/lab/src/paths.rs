@@ -16,31 +16,26 @@ pub const KERNEL_RECORD: &str = "/run/muster-lab-kernel.json";
 pub const CACHE: &str = "/var/cache/muster-lab";
 
 /// The running state of one lab.
-#[must_use]
 pub fn run_dir(lab: &str) -> PathBuf {
     PathBuf::from(RUN).join(lab)
 }
 
 /// The disks of one lab.
-#[must_use]
 pub fn work_dir(lab: &str) -> PathBuf {
     PathBuf::from(WORK).join(lab)
 }
 
 /// What the names of one lab's namespaces start with. The dot ends it: no lab's prefix is another's beginning.
-#[must_use]
 pub fn prefix(lab: &str) -> String {
     format!("{MARK}{lab}.")
 }
 
 /// Name of the cgroup of one host.
-#[must_use]
 pub fn cgroup(lab: &str, index: u8) -> String {
     format!("{}{index}", prefix(lab))
 }
 
 /// The lab that a namespace or cgroup belongs to, by its name.
-#[must_use]
 pub fn lab_of(name: &str) -> Option<&str> {
     name.strip_prefix(MARK)?.split_once('.').map(|(lab, _)| lab)
 }

@@ -10,7 +10,6 @@ const LEFT: usize = 20;
 const TOP: usize = 52;
 
 /// The events of a formation, and the table it ended with, as an SVG.
-#[must_use]
 pub fn svg(command: &str, events: &[Event], table: &str) -> String {
     let mut lines: Vec<(String, &str)> = vec![(format!("$ {command}"), "#e6edf3")];
     lines.extend(events.iter().map(|event| (progress::line(event), colour(event))));

@@ -29,7 +29,6 @@ pub fn apply(server: &Host, objects: &[Value]) -> Result<()> {
 }
 
 /// The template of a pod whose web server names its host. `prepare` is a shell line that runs first.
-#[must_use]
 pub fn web_pod(app: &str, prepare: &str) -> Value {
     let script = format!(
         "trap exit TERM; mkdir -p /www/cgi-bin; echo \"{GREETING}$HOST\" > /www/index.html; {prepare}\n\
@@ -52,7 +51,6 @@ pub fn web_pod(app: &str, prepare: &str) -> Value {
 }
 
 /// A Deployment of such pods, spread over the hosts.
-#[must_use]
 pub fn deployment(app: &str, replicas: usize, prepare: &str) -> Value {
     let selector = json!({ "matchLabels": { "app": app } });
     let mut pod = web_pod(app, prepare);
@@ -82,7 +80,6 @@ pub fn start_web(lab: &Lab, server: &Host) -> Result<()> {
 }
 
 /// The URL of the web service at a host.
-#[must_use]
 pub fn web_url(host: &Host) -> String {
     format!("http://{}:{WEB_NODE_PORT}/", host.address())
 }

@@ -22,7 +22,6 @@ pub struct Members {
 }
 
 /// Whether a server's etcd leads the others.
-#[must_use]
 pub fn leads(host: &Host) -> bool {
     let said = asked_inside(host, "http://127.0.0.1:2381/metrics", 2).unwrap_or_default();
     String::from_utf8_lossy(&said).lines().any(|line| line.trim() == "etcd_server_is_leader 1")
@@ -36,7 +35,6 @@ fn asked_inside(host: &Host, url: &str, seconds: u64) -> Result<Vec<u8>> {
 
 impl Members {
     /// The nodes of the voters: etcd's names are the nodes' names and eight digits.
-    #[must_use]
     pub fn voting_nodes(&self) -> Vec<String> {
         let node = |name: &String| name.rsplit_once('-').map_or(name.clone(), |(node, _)| node.to_owned());
         self.voters.iter().map(node).collect()
@@ -44,7 +42,6 @@ impl Members {
 }
 
 /// The CA hash of what the host serves at `/cacerts`, asked from the switch; nothing when it serves none.
-#[must_use]
 pub fn ca_hash(host: &Host) -> Option<String> {
     // In a lab without IPv4 the switch reaches the address that the node names.
     let named = host.status().and_then(|status| status.node.address?.parse::<Ipv6Addr>().ok());
@@ -89,7 +86,6 @@ pub fn nodes(host: &Host) -> Result<BTreeMap<String, bool>> {
 }
 
 /// Whether a Node object is Ready.
-#[must_use]
 pub fn is_ready(node: &Value) -> bool {
     let conditions = node["status"]["conditions"].as_array();
     conditions.into_iter().flatten().any(|c| c["type"] == "Ready" && c["status"] == "True")

@@ -46,20 +46,17 @@ pub struct Stat {
 
 impl Process {
     /// The process that now has the id `pid`.
-    #[must_use]
     pub fn of(pid: i32) -> Option<Self> {
         let stat = stat(pid)?;
         (stat.state != 'Z').then_some(Self { pid, started: stat.started })
     }
 
     /// This very process.
-    #[must_use]
     pub fn current() -> Option<Self> {
         Self::of(i32::try_from(std::process::id()).ok()?)
     }
 
     /// Whether it still lives; a zombie does not.
-    #[must_use]
     pub fn alive(self) -> bool {
         Self::of(self.pid) == Some(self)
     }
@@ -89,7 +86,6 @@ impl Process {
 }
 
 /// Reads `/proc/<pid>/stat`.
-#[must_use]
 pub fn stat(pid: i32) -> Option<Stat> {
     parse_stat(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
 }

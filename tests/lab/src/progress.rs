@@ -35,7 +35,6 @@ pub struct Progress {
 
 impl Progress {
     /// A follower whose time begins now. With `to_stderr` the lines leave standard output alone.
-    #[must_use]
     pub fn new(to_stderr: bool) -> Self {
         let terminal =
             if to_stderr { std::io::stderr().is_terminal() } else { std::io::stdout().is_terminal() };
@@ -50,7 +49,6 @@ impl Progress {
     }
 
     /// Seconds since the beginning.
-    #[must_use]
     pub fn seconds(&self) -> f64 {
         self.began.elapsed().as_secs_f64()
     }
@@ -85,7 +83,6 @@ impl Progress {
 }
 
 /// An event as a line of text.
-#[must_use]
 pub fn line(event: &Event) -> String {
     if event.node.is_empty() {
         return format!("{:>6.1}s  {}", event.at, event.text);

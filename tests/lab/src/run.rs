@@ -33,7 +33,6 @@ pub struct Done {
 
 impl Done {
     /// Whether the program exited with 0.
-    #[must_use]
     pub fn success(&self) -> bool {
         self.status.success()
     }
@@ -41,13 +40,11 @@ impl Done {
 
 impl Run {
     /// A run of `program`, found on the path, with 30 seconds to live.
-    #[must_use]
     pub fn new(program: &str) -> Self {
         Self { command: Command::new(program), text: program.to_owned(), input: None, deadline: ORDINARY }
     }
 
     /// Adds one argument.
-    #[must_use]
     pub fn arg(mut self, arg: impl AsRef<std::ffi::OsStr>) -> Self {
         self.text.push(' ');
         self.text.push_str(&arg.as_ref().to_string_lossy());
@@ -56,20 +53,17 @@ impl Run {
     }
 
     /// Adds arguments.
-    #[must_use]
     pub fn args<I: IntoIterator<Item = S>, S: AsRef<std::ffi::OsStr>>(self, args: I) -> Self {
         args.into_iter().fold(self, Run::arg)
     }
 
     /// Sets a variable of the environment.
-    #[must_use]
     pub fn env(mut self, key: &str, value: impl AsRef<std::ffi::OsStr>) -> Self {
         self.command.env(key, value);
         self
     }
 
     /// Leaves out the variables whose names begin so.
-    #[must_use]
     pub fn without_env(mut self, prefixes: &[&str]) -> Self {
         for (name, _) in std::env::vars_os() {
             if prefixes.iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
@@ -80,21 +74,18 @@ impl Run {
     }
 
     /// Runs in `dir`.
-    #[must_use]
     pub fn dir(mut self, dir: &Path) -> Self {
         self.command.current_dir(dir);
         self
     }
 
     /// Feeds `input` to standard input; without it the program reads nothing.
-    #[must_use]
     pub fn input(mut self, input: impl Into<Vec<u8>>) -> Self {
         self.input = Some(input.into());
         self
     }
 
     /// Changes the deadline.
-    #[must_use]
     pub fn within(mut self, deadline: Duration) -> Self {
         self.deadline = deadline;
         self
@@ -171,7 +162,6 @@ impl Run {
 }
 
 /// The last `count` lines of a text, joined for one line of an error.
-#[must_use]
 pub fn last_lines(text: &str, count: usize) -> String {
     let lines: Vec<&str> = text.lines().map(str::trim_end).filter(|line| !line.is_empty()).collect();
     lines[lines.len().saturating_sub(count)..].join(" | ")

@@ -55,7 +55,6 @@ impl Needle {
     }
 
     /// A password that a person chose, also as it stands in a URL and in TOML or JSON.
-    #[must_use]
     pub fn password(name: &'static str, text: &str) -> Self {
         let byte =
             |b: u8| if b.is_ascii_alphanumeric() { char::from(b).to_string() } else { format!("%{b:02X}") };
@@ -71,7 +70,6 @@ impl Needle {
     }
 
     /// Whether any of its forms is in there.
-    #[must_use]
     pub fn is_in(&self, text: &[u8]) -> bool {
         self.forms.iter().any(|form| memchr::memmem::find(text, form).is_some())
     }

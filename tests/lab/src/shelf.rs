@@ -71,7 +71,6 @@ impl Shelf {
     }
 
     /// The paths that were asked for, in their order.
-    #[must_use]
     pub fn asked(&self) -> Vec<String> {
         self.asked.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }

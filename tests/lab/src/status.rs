@@ -125,7 +125,6 @@ pub struct Stretch {
 
 impl Certificate {
     /// What tells one certificate from another.
-    #[must_use]
     pub fn identity(&self) -> (&str, u64, &str, &str, &str) {
         (&self.cluster_id, self.era, &self.ca_hash, &self.founder, &self.parameters_hash)
     }
@@ -133,7 +132,6 @@ impl Certificate {
 
 impl Status {
     /// Seconds in the present phase, up to now: the file is written when something changes, not every second.
-    #[must_use]
     pub fn since(&self) -> f64 {
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
         #[expect(clippy::cast_precision_loss, reason = "seconds of this century")]
@@ -142,19 +140,16 @@ impl Status {
     }
 
     /// Whether some reason has this rule name.
-    #[must_use]
     pub fn says(&self, rule: &str) -> bool {
         self.why.iter().any(|why| why.rule == rule)
     }
 
     /// The most important reason, on one line.
-    #[must_use]
     pub fn headline(&self) -> String {
         self.why.first().map(|why| format!("{}: {}", why.rule, why.detail)).unwrap_or_default()
     }
 
     /// Seconds spent in each phase, in the order in which they were first entered.
-    #[must_use]
     pub fn phases(&self) -> Vec<(String, f64)> {
         let mut sums: Vec<(String, f64)> = Vec::new();
         for stretch in &self.timeline {

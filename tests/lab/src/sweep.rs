@@ -14,7 +14,6 @@ use crate::run::Run;
 use crate::{host, net, paths};
 
 /// The names of all labs that have something on this machine.
-#[must_use]
 pub fn labs() -> Vec<String> {
     let mut found = BTreeSet::new();
     for dir in [paths::RUN, paths::WORK] {

@@ -36,7 +36,6 @@ pub struct Row {
 
 impl Row {
     /// The row of a host, as it is now.
-    #[must_use]
     pub fn of(host: &Host) -> Self {
         let base =
             Self { index: host.index, name: host.name.clone(), address: host.address(), ..Self::default() };
@@ -63,20 +62,17 @@ impl Row {
     }
 
     /// The most important reason on one line.
-    #[must_use]
     pub fn headline(&self) -> String {
         self.why.first().map(|why| format!("{}: {}", why.rule, why.detail)).unwrap_or_default()
     }
 }
 
 /// The rows of all hosts of a lab.
-#[must_use]
 pub fn rows(lab: &Lab) -> Vec<Row> {
     lab.hosts.iter().map(Row::of).collect()
 }
 
 /// The certificate that the nodes hold, and whether all that hold one hold the same.
-#[must_use]
 pub fn certificate(rows: &[Row]) -> (Option<&Certificate>, bool) {
     let held = || rows.iter().filter_map(|row| row.certificate.as_ref());
     let distinct: BTreeSet<_> = held().map(Certificate::identity).collect();
@@ -84,7 +80,6 @@ pub fn certificate(rows: &[Row]) -> (Option<&Certificate>, bool) {
 }
 
 /// What still keeps these hosts from being one cluster with `servers` voters, by the nodes' own words.
-#[must_use]
 pub fn missing(rows: &[Row], servers: usize) -> Option<String> {
     for row in rows {
         let state = format!("{} is `{}`", row.name, row.phase);
@@ -111,7 +106,6 @@ pub fn missing(rows: &[Row], servers: usize) -> Option<String> {
 }
 
 /// What k3s itself says against the cluster being formed: Muster's word is not taken for it.
-#[must_use]
 pub fn contradicted(lab: &Lab, rows: &[Row], servers: usize) -> Option<String> {
     let server = rows.iter().find(|row| row.role == "server")?;
     let host = lab.hosts.iter().find(|host| host.index == server.index)?;
@@ -138,7 +132,6 @@ pub fn contradicted(lab: &Lab, rows: &[Row], servers: usize) -> Option<String> {
 }
 
 /// The cluster for machines: `{"nodes":[...],"certificate":...}`.
-#[must_use]
 pub fn to_json(rows: &[Row]) -> Value {
     let nodes: Vec<Value> = rows
         .iter()
@@ -151,7 +144,6 @@ pub fn to_json(rows: &[Row]) -> Value {
 }
 
 /// The cluster for people.
-#[must_use]
 pub fn to_table(rows: &[Row]) -> String {
     let mut lines =
         vec![["NODE", "ADDRESS", "ROLE", "PHASE", "VOTER", "READY", "SINCE", "WHY"].map(str::to_owned)];
@@ -172,7 +164,6 @@ pub fn to_table(rows: &[Row]) -> String {
 }
 
 /// The birth certificate for people.
-#[must_use]
 pub fn certificate_text(certificate: &Certificate) -> String {
     let lines = [
         ("cluster", certificate.cluster_id.clone()),
@@ -185,14 +176,12 @@ pub fn certificate_text(certificate: &Certificate) -> String {
 }
 
 /// Lines of cells, set in columns as wide as they need.
-#[must_use]
 pub fn table<const N: usize>(lines: &[[String; N]]) -> String {
     let rows: Vec<Vec<String>> = lines.iter().map(|line| line.to_vec()).collect();
     columns(&rows)
 }
 
 /// As [`table`], for a number of columns that is not known before.
-#[must_use]
 pub fn columns(lines: &[Vec<String>]) -> String {
     let count = lines.iter().map(Vec::len).max().unwrap_or_default();
     let width = |n: usize| lines.iter().filter_map(|line| line.get(n)).map(|c| c.chars().count()).max();
@@ -207,7 +196,6 @@ pub fn columns(lines: &[Vec<String>]) -> String {
 }
 
 /// A stretch of time for people: `4.2s`, `3m10s`, `2h05m`.
-#[must_use]
 pub fn seconds(value: f64) -> String {
     if value < 60.0 {
         return format!("{value:.1}s");

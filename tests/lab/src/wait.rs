@@ -9,7 +9,6 @@ use nix::sys::signal::{SigSet, Signal};
 static STOP: AtomicBool = AtomicBool::new(false);
 
 /// Whether a person asked to stop (Ctrl-C, or SIGTERM).
-#[must_use]
 pub fn stopping() -> bool {
     STOP.load(Ordering::Relaxed)
 }

@@ -85,7 +85,6 @@ impl Tap {
     }
 
     /// What was heard so far, the oldest first.
-    #[must_use]
     pub fn heard(&self) -> Vec<Heard> {
         self.heard.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect()
     }

@@ -77,7 +77,6 @@ impl Writer {
 }
 
 /// The annotation in which the client at this address counts its writes.
-#[must_use]
 pub fn annotation(at: IpAddr) -> String {
     format!("lab/{at}")
 }

@@ -19,7 +19,6 @@ struct Options {
 
 impl Founding {
     /// Whether a node may nominate itself in this model.
-    #[must_use]
     pub fn may_nominate(&self, who: u8) -> bool {
         who < self.candidates || who >= self.first_replacement()
     }
@@ -30,7 +29,6 @@ impl Founding {
     }
 
     /// Whether the configuration gives an identity a vote, by the rule that ships.
-    #[must_use]
     pub fn may_found(&self, who: u8) -> bool {
         let Some(listed) = self.listed else { return true };
         // Who comes in the place of a listed machine has its address.
@@ -44,7 +42,6 @@ impl Founding {
     }
 
     /// The first identity that exists only after the token's last day.
-    #[must_use]
     pub fn first_late(&self) -> u8 {
         self.identities - self.late
     }

@@ -90,7 +90,6 @@ pub struct State {
 
 impl State {
     /// The part that a node can know: its own disk, what the others have published, and what their k3s serves.
-    #[must_use]
     pub fn visible_to(&self, who: u8) -> Self {
         let visible = |(n, node): (u8, &Node)| match n == who {
             true => Node { published: Vec::new(), ..*node },
@@ -100,7 +99,6 @@ impl State {
     }
 
     /// Every value that has `founders` votes under one ballot, over all votes ever published, and every value stored.
-    #[must_use]
     pub fn clusters(&self, founders: usize) -> Vec<Value> {
         let mut clusters = self.chosen(founders);
         clusters.extend(self.nodes.iter().filter_map(|node| node.stored));
@@ -110,7 +108,6 @@ impl State {
     }
 
     /// Every value that has `founders` votes under one ballot.
-    #[must_use]
     pub fn chosen(&self, founders: usize) -> Vec<Value> {
         let mut votes: Vec<(Ballot, Value)> = Vec::new();
         for node in &self.nodes {

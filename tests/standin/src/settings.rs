@@ -144,7 +144,6 @@ pub struct Server {
 
 impl Server {
     /// Where k3s's etcd listens beside its own address, as it stands in a URL: on IPv6 alone where the first service network is.
-    #[must_use]
     pub fn loopback(&self) -> &'static str {
         let first = self.critical.service_cidr.first();
         if first.is_some_and(|cidr| cidr.contains(':')) { "[::1]" } else { "127.0.0.1" }

@@ -5,7 +5,6 @@ pub const DAY: i64 = 24 * HOUR;
 
 /// When a backup with this name was made, seconds since 1970: `20261219T210000Z-1a2b3c`. None if the name has
 /// another form.
-#[must_use]
 pub fn made_at(id: &str) -> Option<i64> {
     let (moment, chance) = id.split_once('-')?;
     let digits = |from: usize, to: usize| -> Option<i64> {

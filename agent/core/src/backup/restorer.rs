@@ -21,7 +21,6 @@ pub struct Restorer {
 impl Restorer {
     /// Whether another nominee may take over. It may under a higher ballot if it has `heard` of this one, so
     /// that one vote decides between them. It also may if a person's command `replaces` this one.
-    #[must_use]
     pub fn yields_to(&self, to: &Restorer, heard: &BTreeSet<String>, replaces: Option<&str>) -> bool {
         let below = !self.sealed && heard.contains(&self.node) && self.ballot <= to.ballot;
         below || replaces == Some(&self.node)

@@ -34,7 +34,6 @@ impl Cidr {
         Ok(network)
     }
 
-    #[must_use]
     pub fn around(ip: IpAddr, prefix: u8) -> Self {
         Self(IpNet::new(ip, prefix.max(1)).unwrap_or(ip.into()).trunc())
     }
@@ -48,7 +47,6 @@ impl Cidr {
     }
 
     /// Whether the address lies in the network.
-    #[must_use]
     pub fn contains(self, ip: IpAddr) -> bool {
         self.0.contains(&ip)
     }
@@ -58,7 +56,6 @@ impl Cidr {
     }
 
     /// Whether the two share an address.
-    #[must_use]
     pub fn overlaps(self, other: Cidr) -> bool {
         self.0.contains(&other.0) || other.0.contains(&self.0)
     }

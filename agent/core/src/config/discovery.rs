@@ -66,7 +66,6 @@ pub enum CloudKind {
 
 impl CloudKind {
     /// Its name in the configuration.
-    #[must_use]
     pub fn word(self) -> &'static str {
         match self {
             CloudKind::Aws => "aws",
@@ -108,7 +107,6 @@ pub struct CloudSettings {
 
 impl DiscoverySettings {
     /// Whether anything at all is configured to look for others.
-    #[must_use]
     pub fn looks(&self) -> bool {
         let asks = |cloud: &CloudSettings| cloud.find != Find::Metadata;
         self.clouds.iter().any(asks) || Self { clouds: Vec::new(), ..self.clone() } != Self::default()
@@ -117,7 +115,6 @@ impl DiscoverySettings {
 
 impl Cidr {
     /// Addresses that machines can have in it; none for IPv6.
-    #[must_use]
     pub fn hosts(self) -> u64 {
         match (self.first(), self.prefix()) {
             (IpAddr::V6(_), _) => 0,
@@ -127,7 +124,6 @@ impl Cidr {
     }
 
     /// The address of this number, from 0.
-    #[must_use]
     pub fn host(self, number: u64) -> Option<Ipv4Addr> {
         let IpAddr::V4(first) = self.first() else { return None };
         // The first and the last address belong to no host, unless the network has no others.
@@ -136,7 +132,6 @@ impl Cidr {
     }
 
     /// Why it is not swept, if so.
-    #[must_use]
     pub fn unfit_for_sweep(self) -> Option<&'static str> {
         match self.first() {
             IpAddr::V6(_) => {

@@ -119,7 +119,6 @@ pub struct Procedure {
 
 impl Procedure {
     /// Its name in `k3s.allow-change`.
-    #[must_use]
     pub fn name(&self) -> &'static str {
         self.argument.unwrap_or(self.flag)
     }
@@ -135,7 +134,6 @@ pub fn procedures() -> impl Iterator<Item = Procedure> {
 }
 
 /// Whether every server has this flag, and the cluster keeps its value for life.
-#[must_use]
 pub fn is_kept_for_life(key: &str) -> bool {
     FLAGS.iter().any(|row| matches!(row, (name, Whose::Group(_), Change::ForLife) if *name == key))
 }

@@ -47,7 +47,6 @@ struct NextTokenText<T> {
 }
 
 impl NextToken {
-    #[must_use]
     pub fn parse(text: &[u8]) -> Option<Self> {
         let NextTokenText::<String> { token, stage, members, made_unix, leaked } =
             serde_json::from_slice(text).ok()?;
@@ -56,7 +55,6 @@ impl NextToken {
     }
 
     /// Its text, which is as secret as the token.
-    #[must_use]
     pub fn text(&self) -> Zeroizing<Vec<u8>> {
         let text = NextTokenText {
             token: self.token.expose(),
@@ -73,14 +71,12 @@ impl NextToken {
     }
 
     /// Whether it applies, because the configured token is older or the same.
-    #[must_use]
     pub fn follows(&self, configured: &Secret) -> bool {
         successor::is_older(configured, &self.token)
             || successor::own(configured) == successor::own(&self.token)
     }
 
     /// The token to send with, and another one to accept.
-    #[must_use]
     pub fn tokens(&self) -> (Secret, Option<Secret>) {
         let before = || successor::ages(&self.token).into_iter().nth(1);
         match (self.stage, before()) {

@@ -77,7 +77,6 @@ pub struct DatastoreSettings {
 
 impl DatastoreSettings {
     /// Which database it is, for comparing machines and for people: nothing of it is secret.
-    #[must_use]
     pub fn address(&self) -> String {
         let kind = if self.kind == DatabaseKind::Postgres { "postgres" } else { "mysql" };
         format!("{kind}://{}/{}", authority(&self.host, self.port), self.database)
@@ -128,7 +127,6 @@ pub struct K3sSettings {
 impl K3sSettings {
     /// The flags of k3s that must be the same on all machines; empty where k3s's default applies. Each is the setting `k3s.<flag>`.
     /// Servers get them, machines compare them, and k3s's own files must agree with them. Before adding one, read [`Settings::parameters`].
-    #[must_use]
     pub fn shared_flags(&self) -> [(&'static str, &str); 5] {
         [
             ("cluster-cidr", &self.cluster_cidr),
@@ -365,31 +363,26 @@ pub struct Settings {
 
 impl Settings {
     /// All keys of the cluster; none on a machine with a worker token.
-    #[must_use]
     pub fn cluster_keys(&self) -> Option<ClusterKeys> {
         self.token.cluster_keys(&self.cluster)
     }
 
     /// Tells this token from others. It is in clear on every datagram, and says nothing of the token.
-    #[must_use]
     pub fn token_id(&self) -> String {
         self.token.id(&self.cluster)
     }
 
     /// The workers' keys, which every machine has.
-    #[must_use]
     pub fn worker_keys(&self) -> WorkerKeys {
         self.token.worker_keys(&self.cluster)
     }
 
     /// What seals and opens backups; none on a machine with a worker token.
-    #[must_use]
     pub fn backup_key(&self) -> Option<BackupKey> {
         self.token.backup_key(&self.cluster)
     }
 
     /// Whether these settings name a host as one of this group: as a seed or founder, as this machine, or where the API answers.
-    #[must_use]
     pub fn names_host(&self, host: &str) -> bool {
         let ip: Option<IpAddr> = host.parse().ok();
         let is_seed = |seed: &Seed| match seed {
@@ -403,20 +396,17 @@ impl Settings {
     }
 
     /// Whether this node is told to look for others, by seeds or in any other way.
-    #[must_use]
     pub fn looks_for_peers(&self) -> bool {
         !self.seeds.is_empty() || self.discovery.looks()
     }
 
     /// Whether a machine with this address may vote and create the cluster, as far as the configuration goes.
     /// Its address is the one that it tells the others.
-    #[must_use]
     pub fn may_found(&self, own: IpAddr) -> bool {
         self.role != WantedRole::Agent && self.founding != FoundingMode::Never && self.gives_vote(own)
     }
 
     /// Whether the parameters, which all machines share, give a machine with this address a vote in the founding.
-    #[must_use]
     pub fn gives_vote(&self, address: IpAddr) -> bool {
         self.listed_founders.is_empty() || self.listed_founders.contains(&address.to_canonical())
     }
@@ -424,7 +414,6 @@ impl Settings {
     /// The values that every node must share: compared before any vote, hashed on the certificate. Agents of
     /// two versions create a cluster together only while both hash the same: a parameter that comes later
     /// goes in only where it is not its default, and no default of these ever changes.
-    #[must_use]
     pub fn parameters(&self) -> Parameters {
         let mut map = BTreeMap::new();
         let mut put = |key: &str, value: String| {

@@ -12,7 +12,6 @@ pub enum DatabaseKind {
 
 impl DatabaseKind {
     /// The port where such a server listens when nobody says otherwise.
-    #[must_use]
     pub fn port(self) -> u16 {
         match self {
             DatabaseKind::Postgres => 5432,

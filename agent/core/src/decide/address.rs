@@ -40,7 +40,6 @@ fn may_hold(seen: &Observed, address: AddressSeen, settings: &Settings) -> Optio
 
 /// Until when a machine has the address, by its last read of the Lease; absent if another machine holds it.
 /// While that is unknown, the last lifetime runs out.
-#[must_use]
 pub fn until(lease: &Known<Holder>, me: &str) -> Known<Duration> {
     match lease {
         Known::Yes(holder) if holder.id == me => match holder.until {

@@ -31,7 +31,6 @@ pub struct BackupHolder {
 
 impl BackupHolder {
     /// Reads a machine's claim. None if it belongs to another cluster, or is an agent that keeps no backups.
-    #[must_use]
     pub fn of(claim: &Claim, cluster: &ClusterId) -> Option<Self> {
         let said = claim.backup.as_ref()?;
         let newest = said.newest.as_str();
@@ -56,7 +55,6 @@ fn newest(all: &[BackupHolder], now_unix: i64) -> Option<&str> {
 
 /// Whether this machine makes a backup now. `all` includes this machine. The servers take turns: if one makes
 /// no backup, the next one does.
-#[must_use]
 pub fn is_due(me: &NodeId, all: &[BackupHolder], every: Duration, now_unix: i64) -> bool {
     let mut serving: Vec<&NodeId> = all.iter().filter(|one| one.serves).map(|one| &one.id).collect();
     serving.sort();
@@ -68,7 +66,6 @@ pub fn is_due(me: &NodeId, all: &[BackupHolder], every: Duration, now_unix: i64)
 
 /// Whether this machine tests the newest backup now. One machine does so every week, agents first. If it
 /// cannot, the next one does. `since` is the time when this machine began to check.
-#[must_use]
 pub fn drills(me: &NodeId, all: &[BackupHolder], since_unix: i64, now_unix: i64) -> bool {
     if newest(all, now_unix).is_none() {
         return false;
@@ -83,7 +80,6 @@ pub fn drills(me: &NodeId, all: &[BackupHolder], since_unix: i64, now_unix: i64)
 
 /// The backup that this machine fetches, and from whom. Agents come first, and machines in zones that have no
 /// copy yet.
-#[must_use]
 pub fn fetches<'a>(
     me: &NodeId,
     all: &'a [BackupHolder],

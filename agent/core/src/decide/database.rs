@@ -18,7 +18,6 @@ use crate::ledger::{Data, Record};
 use crate::types::{ClusterId, Datastore, Known, MemberSeen, Phase, Rule, Why};
 
 /// The id of the cluster whose `kube-system` has this UID.
-#[must_use]
 pub fn cluster_of(uid: &str) -> ClusterId {
     ClusterId::from_digest(
         digest(&SHA256, format!("muster cluster of kube-system {uid}").as_bytes()).as_ref(),

@@ -16,7 +16,6 @@ use crate::types::zones::Zones;
 const FOUNDER_BOOT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whether this machine gossips before it has heard any peer.
-#[must_use]
 pub fn gossips_at_start(settings: &Settings, own: IpAddr, record: &Record) -> bool {
     let worker = matches!(
         record.data,
@@ -26,7 +25,6 @@ pub fn gossips_at_start(settings: &Settings, own: IpAddr, record: &Record) -> bo
 }
 
 /// Whether this machine should gossip now.
-#[must_use]
 pub fn should_gossip(seen: &Observed, settings: &Settings) -> bool {
     // A worker token does not allow gossip.
     if settings.token.cluster().is_none() {

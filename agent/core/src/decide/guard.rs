@@ -47,7 +47,6 @@ pub struct GuardFacts {
 
 impl GuardFacts {
     /// Before anything was asked.
-    #[must_use]
     pub fn new(seen: &Observed) -> Self {
         let unasked = "it was not asked";
         Self {
@@ -67,7 +66,6 @@ impl GuardFacts {
 }
 
 /// The facts to fetch again before a step.
-#[must_use]
 pub fn asks(act: &Act) -> Vec<Question> {
     match act {
         Act::RemoveNode { name, .. } => vec![Question::Quorum, Question::Node(name.clone())],

@@ -86,7 +86,6 @@ const FIRST: &[First] = &[
 ];
 
 /// Decides what to do about what was seen.
-#[must_use]
 pub fn decide(seen: &Observed, settings: &Settings) -> Plan {
     let annulment = annul::judge(seen, settings);
     let followed = annulment.as_ref().and_then(|said| said.as_ref().ok());

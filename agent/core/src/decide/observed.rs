@@ -55,7 +55,6 @@ pub struct Observed {
 
 impl Observed {
     /// Where the cluster is, or will be.
-    #[must_use]
     pub fn datastore(&self) -> Datastore {
         match self.database {
             Known::Absent => Datastore::Etcd,
@@ -98,7 +97,6 @@ pub struct SourceSeen {
 
 impl SourceSeen {
     /// Its state in a few words, without its age: `sweep: 2 addresses`, `dns: unknown (...)`.
-    #[must_use]
     pub fn state(&self) -> String {
         let found = match self.found {
             None => "unknown".to_owned(),
@@ -112,7 +110,6 @@ impl SourceSeen {
     }
 
     /// The same with the answer's age.
-    #[must_use]
     pub fn words(&self) -> String {
         match self.age_ms {
             Some(age) => format!("{}, {} s ago", self.state(), age / 1_000),

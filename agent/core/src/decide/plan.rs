@@ -34,7 +34,6 @@ pub enum K3sWanted {
 
 impl K3sWanted {
     /// The role it runs in.
-    #[must_use]
     pub fn role(&self) -> Role {
         match self {
             K3sWanted::Provisional => Role::Server,
@@ -172,6 +171,7 @@ pub enum Act {
 
 /// The decision of one tick.
 #[derive(Debug, Clone, PartialEq)]
+#[must_use]
 pub struct Plan {
     /// The node's phase.
     pub phase: Phase,

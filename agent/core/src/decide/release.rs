@@ -92,7 +92,6 @@ pub struct OwnRelease<'a> {
 }
 
 /// The choice for a machine, by its ledger and what others say.
-#[must_use]
 pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Aim {
     let live = || peers.live();
     let cluster = record.certificate.is_some();
@@ -154,7 +153,6 @@ pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Aim {
     })
 }
 
-#[must_use]
 pub fn aim(scene: &ReleaseFacts<'_>) -> Aim {
     // Machines that report no release had none configured, so they run their program's default.
     let has = |server: &Option<String>| server.clone().unwrap_or_else(|| FIRST_DEFAULT.to_owned());
@@ -175,7 +173,6 @@ pub fn aim(scene: &ReleaseFacts<'_>) -> Aim {
 }
 
 /// The operator's latest request. Only servers keep it, so other machines take it from their claims.
-#[must_use]
 pub fn requested<'a>(record: &'a Record, peers: &'a PeerView) -> Option<&'a Upgrade> {
     if record.is_member_server() {
         return record.wanted();
@@ -186,7 +183,6 @@ pub fn requested<'a>(record: &'a Record, peers: &'a PeerView) -> Option<&'a Upgr
 }
 
 /// The release that failed on this machine, until the operator's next request.
-#[must_use]
 pub fn halted<'a>(record: &'a Record, peers: &PeerView) -> Option<&'a Upgrade> {
     let is_current =
         |halted: &&Upgrade| requested(record, peers).is_none_or(|wanted| halted.number >= wanted.number);
@@ -201,7 +197,6 @@ pub(super) fn halted_on_agent(name: &str, release: &str) -> Why {
 }
 
 /// The newer release whose images this machine needs. An agent needs them before the first server starts it.
-#[must_use]
 pub fn upcoming<'a>(own: &'a ReleaseSeen, record: &'a Record, peers: &'a PeerView) -> Option<&'a str> {
     let runs = Release::parse(own.runs.as_deref()?);
     let is_agent = matches!(record.data, Data::Member { role: Role::Agent, .. });
@@ -288,7 +283,6 @@ fn server(scene: &ReleaseFacts<'_>, kept: &str) -> Aim {
 /// A server that has not reported which k3s it *runs*. Until it has read its Node, a server reports the
 /// binary on disk, which may be newer. `listed` are the servers that the local k3s balancer knows; without
 /// them, gossip counts.
-#[must_use]
 pub fn untold(listed: &[IpAddr], peers: &PeerView) -> Option<String> {
     let claims = || peers.live();
     let servers = || claims().filter(|claim| claim.role == Role::Server);

@@ -207,7 +207,6 @@ impl Observed {
     }
 
     /// Whether it is a server that serves: its own member votes, and its API is ready.
-    #[must_use]
     pub fn serves(&self) -> bool {
         self.record.is_member_server() && self.k3s.serves()
     }

@@ -17,7 +17,6 @@ pub struct Pace {
 
 impl Pace {
     /// A pace in milliseconds (the deadline and the first pause) and seconds (the longest and the settled one).
-    #[must_use]
     pub const fn of(deadline_ms: u64, first_ms: u64, longest: u64, settled: u64) -> Self {
         Self {
             deadline: Duration::from_millis(deadline_ms),
@@ -34,7 +33,6 @@ const MAX_PAUSE: Duration = Duration::from_secs(600);
 /// The pause after a request. It doubles each time since the group was last complete; in a complete group it
 /// is `settled`. It varies by a fifth at random, so that machines that start together do not ask together. It
 /// is never shorter than the source asked for, up to ten minutes.
-#[must_use]
 pub fn pause(pace: &Pace, times: u32, settled: bool, wish: Option<Duration>, dice: u64) -> Duration {
     let doubled = pace.first.saturating_mul(1 << times.min(16)).min(pace.longest);
     let base = if settled { pace.settled } else { doubled };
@@ -44,7 +42,6 @@ pub fn pause(pace: &Pace, times: u32, settled: bool, wish: Option<Duration>, dic
 
 /// The pause between greetings while too few peers are known: half a second, doubled each time, up to ten
 /// seconds.
-#[must_use]
 pub fn greeting(times: u32) -> Duration {
     Duration::from_millis(500_u64.saturating_mul(1 << times.min(5))).min(Duration::from_secs(10))
 }
@@ -69,7 +66,6 @@ pub struct PeerCounts {
 /// or sees no majority of the wanted servers or of the machines that were there within the last hour. So two
 /// halves that lost each other meet soon. Two complete groups that have never met do not search, and meet by
 /// the slow check.
-#[must_use]
 pub fn is_seeking(counts: PeerCounts) -> bool {
     let here = counts.live + 1;
     let majority = |of: usize| of / 2 + 1;

@@ -22,7 +22,6 @@ pub struct ClaimInput {
 
 impl ClaimInput {
     /// `record` must be the one on disk.
-    #[must_use]
     pub fn new(seen: &Observed, settings: &Settings, plan: &Plan, record: &Record) -> Self {
         let fact = |known: &Known<bool>| known.yes().copied();
         let role = match &record.data {

@@ -76,7 +76,6 @@ pub struct Parameters(pub BTreeMap<String, String>);
 
 impl Parameters {
     /// SHA-256 over the canonical JSON: keys sorted, no white space.
-    #[must_use]
     pub fn hash(&self) -> ParametersHash {
         let mut context = ring::digest::Context::new(&ring::digest::SHA256);
         context.update(b"muster parameters v1\n");
@@ -90,7 +89,6 @@ impl Parameters {
     }
 
     /// The first key whose value differs, with mine and theirs (`none` for a missing one).
-    #[must_use]
     pub fn first_difference(&self, theirs: &Parameters) -> Option<(String, String, String)> {
         let text = |value: Option<&String>| value.map_or_else(|| "none".to_owned(), Clone::clone);
         // `founders` and others follow from `servers` unless they are set: the cause is named before what follows from it.

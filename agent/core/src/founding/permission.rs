@@ -26,7 +26,6 @@ impl FoundingDays {
     pub const NEVER: Self = Self { from: None, until: Date::MIN };
 
     /// The configured date overrides the token's. `None` without either: such a token never expires.
-    #[must_use]
     pub fn of(birth: Option<Birth>, configured: Option<Date>) -> Option<Self> {
         let until = configured.or_else(|| birth.map(Birth::until))?;
         Some(Self { from: birth.map(|birth| birth.day), until })
@@ -77,7 +76,6 @@ pub struct PermissionClaim {
 }
 
 impl PermissionClaim {
-    #[must_use]
     pub fn is_nothing(&self) -> bool {
         *self == Self::default()
     }
@@ -123,7 +121,6 @@ pub enum Permission {
 
 impl Permission {
     /// `opened` says whether an operator's request is in force.
-    #[must_use]
     pub fn of(
         window: Option<FoundingDays>,
         today: &Known<Date>,
@@ -155,7 +152,6 @@ impl Permission {
     }
 
     /// Why this node may not start a founding; `None` if it may.
-    #[must_use]
     pub fn why(&self) -> Option<Why> {
         match self {
             Self::Open => None,

@@ -15,13 +15,11 @@ use crate::types::NodeId;
 pub type Registers<'a> = BTreeMap<&'a NodeId, &'a Register>;
 
 /// Most distinct identities that may ever vote in one era: two sets of `founders` among that many always meet.
-#[must_use]
 pub fn most_voters(founders: usize) -> usize {
     (2 * founders).saturating_sub(1)
 }
 
 /// Votes that a certificate needs where so many identities may vote: any two sets of that many meet.
-#[must_use]
 pub const fn votes_among(identities: usize) -> usize {
     identities / 2 + 1
 }
@@ -31,14 +29,12 @@ const REPLACEABLE_FOUNDERS: usize = 2;
 
 /// Votes that a certificate needs where the machines that may vote are listed. A listed machine that is wiped votes as a new identity:
 /// of three machines or more, two may be. Fewer machines all vote, since one alone must not choose.
-#[must_use]
 pub const fn votes_of_list(listed: usize) -> usize {
     let votes = votes_among(listed + REPLACEABLE_FOUNDERS);
     if votes < listed { votes } else { listed }
 }
 
 /// The certificate that `founders` registers accepted under one and the same ballot, if there is one.
-#[must_use]
 pub fn chosen<'a>(registers: &Registers<'a>, founders: usize) -> Option<&'a Arc<Certificate>> {
     let mut votes: BTreeMap<&Accepted, usize> = BTreeMap::new();
     for register in registers.values() {
@@ -65,7 +61,6 @@ pub enum Free<'a> {
 
 /// Reads the promises for a ballot. A register that promised more does not count for it. Any quorum of the promises will do,
 /// so every quorum is considered: a value is allowed when, in some quorum, no vote has a higher ballot than its own.
-#[must_use]
 pub fn free<'a>(registers: &Registers<'a>, ballot: &Ballot, founders: usize) -> Free<'a> {
     let founders = founders.max(1);
     let promised: Vec<&'a Register> =
@@ -90,7 +85,6 @@ pub fn free<'a>(registers: &Registers<'a>, ballot: &Ballot, founders: usize) -> 
 }
 
 /// The highest ballot promised in any register that is seen.
-#[must_use]
 pub fn highest_promise<'a>(registers: &Registers<'a>) -> Option<&'a Ballot> {
     registers.values().filter_map(|register| register.promised.as_ref()).max()
 }

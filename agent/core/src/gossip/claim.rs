@@ -71,7 +71,6 @@ impl Ask {
     const SPOKEN: [Ask; 3] = [Ask::Name, Ask::Leaving, Ask::Split];
 
     /// The rule that says the same to people. Agents of version 0.1.0 read it in `why`: it is never renamed.
-    #[must_use]
     pub fn rule(self) -> &'static str {
         match self {
             Ask::Name => Rule::NameHeld.name(),
@@ -82,7 +81,6 @@ impl Ask {
     }
 
     /// What a rule asks of others.
-    #[must_use]
     pub fn of(rule: &str) -> Option<Self> {
         Self::SPOKEN.into_iter().find(|ask| ask.rule() == rule)
     }
@@ -352,7 +350,6 @@ pub struct Claim {
 
 impl Claim {
     /// The first claim of an ordinary machine that knows no cluster. Tests build their claims from it.
-    #[must_use]
     pub fn new(owner: NodeId, name: String, address: IpAddr, parameters: ParametersHash) -> Self {
         Self {
             v: 1,
@@ -399,55 +396,46 @@ impl Claim {
     }
 
     /// What it asks of others. An agent of version 0.1.0 says it by the name of its first reason.
-    #[must_use]
     pub fn asks(&self) -> Option<Ask> {
         self.asks.or_else(|| Ask::of(&self.why))
     }
 
     /// The release of k3s with which it starts next; none where it does not say which it has.
-    #[must_use]
     pub fn next_release(&self) -> Option<&str> {
         self.restart.next.as_deref().or(self.k3s_version.as_deref())
     }
 
     /// Whether it is a server that votes, or would if the others returned.
-    #[must_use]
     pub fn could_vote(&self) -> bool {
         self.role == Role::Server && self.no_vote.is_none()
     }
 
     /// Whether it is the survivor of a recovery that is not finished. It then claims no role, and has a server's data.
-    #[must_use]
     pub fn is_recovering(&self) -> bool {
         !self.fenced && self.recovery.as_ref().is_some_and(|recovery| recovery.survivor == self.owner)
     }
 
     /// Whether it is of this cluster.
-    #[must_use]
     pub fn is_of(&self, cluster: &ClusterId) -> bool {
         self.certificate.as_ref().is_some_and(|one| one.cluster_id == *cluster)
     }
 
     /// Whether it is a server whose etcd member votes.
-    #[must_use]
     pub fn votes(&self) -> bool {
         self.role == Role::Server && self.voter == Some(true)
     }
 
     /// Whether it is a server that votes and whose API is ready.
-    #[must_use]
     pub fn serves(&self) -> bool {
         self.votes() && self.api == Some(true)
     }
 
     /// Whether an operator allowed, on that machine, creating this era's cluster.
-    #[must_use]
     pub fn opens(&self, era: u64) -> bool {
         self.era == era && self.door.opened && self.certificate.is_none()
     }
 
     /// Whether its API accepts requests, even if its vote is briefly unknown.
-    #[must_use]
     pub fn takes_requests(&self) -> bool {
         self.role == Role::Server && self.voter != Some(false) && self.api == Some(true)
     }

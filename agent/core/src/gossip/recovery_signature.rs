@@ -28,7 +28,6 @@ pub fn sign_with(recovery: &mut Recovery, cluster: &str, signer: &Signer) {
 }
 
 /// Whether the survivor itself signed it, for this cluster and as it stands.
-#[must_use]
 pub fn is_signed(recovery: &Recovery, cluster: &str) -> bool {
     if recovery.signature.is_empty() {
         return false;

@@ -34,20 +34,17 @@ pub struct Signer {
 
 impl Signer {
     /// A signer with the node's own key pair; its node id is the hash of the public half.
-    #[must_use]
     pub fn new(key: Ed25519KeyPair) -> Self {
         let node = owner(key.public_key().as_ref());
         Self { key, node }
     }
 
     /// The node that this key is the identity of.
-    #[must_use]
     pub fn node_id(&self) -> &NodeId {
         &self.node
     }
 
     /// Signs a text under a key of a cluster. The same input gives the same value.
-    #[must_use]
     pub fn sign(&self, cluster: &str, key: &str, text: &str) -> String {
         let signature = self.key.sign(&statement(cluster, key, text));
         let mut value = String::with_capacity(PUBLIC_KEY_CHARS + SIGNATURE_CHARS + 2 + text.len());
@@ -125,7 +122,6 @@ fn is_weak(public: &[u8]) -> bool {
 }
 
 /// The node id that belongs to a public key.
-#[must_use]
 pub fn owner(public_key: &[u8]) -> NodeId {
     NodeId::from_digest(digest(&SHA256, public_key).as_ref())
 }

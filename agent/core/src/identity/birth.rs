@@ -27,7 +27,6 @@ pub struct Birth {
 
 impl Birth {
     /// The date of a token, if it has one.
-    #[must_use]
     pub fn of(token: &Secret) -> Option<Self> {
         let rest = token.expose().strip_prefix(PREFIX)?;
         let (day, rest) = rest.split_at_checked(10)?;
@@ -38,7 +37,6 @@ impl Birth {
     }
 
     /// A new token with this date. The bytes are wiped.
-    #[must_use]
     pub fn token(self, mut random: [u8; 32]) -> Secret {
         let head = format!("{PREFIX}{}-{}d-", self.day, self.founds_for);
         // Allocated at its full size: a growing text leaves copies in memory.
@@ -52,14 +50,12 @@ impl Birth {
     }
 
     /// The last day on which it creates clusters.
-    #[must_use]
     pub fn until(self) -> Date {
         self.day.saturating_add(time::Duration::days(self.founds_for.into()))
     }
 }
 
 /// A day as `2026-12-17`, and nothing else.
-#[must_use]
 pub fn parse_day(text: &str) -> Option<Date> {
     let digits = |part: &str, length| part.len() == length && part.bytes().all(|byte| byte.is_ascii_digit());
     let mut parts = text.split('-');

@@ -24,7 +24,6 @@ impl GroupToken {
     }
 
     /// The cluster token, if this is it.
-    #[must_use]
     pub fn cluster(&self) -> Option<&Secret> {
         match self {
             Self::Cluster(token) => Some(token),
@@ -32,7 +31,6 @@ impl GroupToken {
         }
     }
 
-    #[must_use]
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Cluster(_) => "cluster token",
@@ -41,19 +39,16 @@ impl GroupToken {
     }
 
     /// Tells this token from others. It is in clear on every datagram, and says nothing of the token.
-    #[must_use]
     pub fn id(&self, cluster: &str) -> String {
         hex::encode(KeyRing::gossip(cluster, self, None).sealing().id())
     }
 
     /// The keys of the cluster with this name; none from a worker token.
-    #[must_use]
     pub fn cluster_keys(&self, cluster: &str) -> Option<ClusterKeys> {
         self.cluster().map(|token| ClusterKeys::derive(cluster, token))
     }
 
     /// The keys of its workers, from either token.
-    #[must_use]
     pub fn worker_keys(&self, cluster: &str) -> WorkerKeys {
         match self {
             Self::Cluster(token) => {
@@ -64,7 +59,6 @@ impl GroupToken {
     }
 
     /// What its backups are sealed with; none from a worker token.
-    #[must_use]
     pub fn backup_key(&self, cluster: &str) -> Option<BackupKey> {
         self.cluster().map(|token| BackupKey::derive(cluster, token))
     }

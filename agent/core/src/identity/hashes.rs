@@ -20,7 +20,6 @@ impl std::fmt::Debug for IdentityHashKey {
 }
 
 impl IdentityHashKey {
-    #[must_use]
     pub fn derive(cluster: &str, token: &Secret) -> Self {
         let bytes = super::keys::derive::<32>(
             successor::first(token).expose().as_bytes(),
@@ -61,7 +60,6 @@ pub enum UniqueFact {
 
 impl IdentityHashes {
     /// The hashes of a machine: its ids without known fillers, and the hardware address of its node's interface.
-    #[must_use]
     pub fn of(key: &IdentityHashKey, print: &Fingerprint, mac: Option<&str>) -> Self {
         let of = |what: &str, value: Option<&str>| {
             let value = value.map(|value| value.trim().to_ascii_lowercase());
@@ -74,13 +72,11 @@ impl IdentityHashes {
         }
     }
 
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 
     /// What this machine shares with each of others, by name. What is not known on both sides is not shared.
-    #[must_use]
     pub fn shared<'a>(
         &self,
         others: impl IntoIterator<Item = (&'a str, &'a IdentityHashes)>,
@@ -109,7 +105,6 @@ const COMMON_UUIDS: [&str; 3] = [
 ];
 
 /// Whether an id in lower case is a placeholder that many machines have: empty, all zeroes or ones, or a vendor's sample.
-#[must_use]
 pub fn tells_nothing(id: &str) -> bool {
     let only = |digit: u8| id.bytes().all(|byte| byte == digit || matches!(byte, b'-' | b':'));
     only(b'0') || only(b'f') || id == "uninitialized" || COMMON_UUIDS.contains(&id)

@@ -85,13 +85,11 @@ impl SealingKey {
     }
 
     /// Its public id. Two keys may share one: an id chooses what is tried first, opening decides.
-    #[must_use]
     pub fn id(&self) -> KeyId {
         self.id
     }
 
     /// The key itself: goes to the cipher and nowhere else.
-    #[must_use]
     pub fn expose(&self) -> &[u8; 32] {
         &self.bytes
     }
@@ -119,7 +117,6 @@ pub struct ClusterKeys {
 }
 
 impl ClusterKeys {
-    #[must_use]
     pub fn derive(cluster: &str, token: &Secret) -> Self {
         let (own, first) = (successor::own(token), successor::first(token));
         let directory = DirectorySeed(derive(first.expose().as_bytes(), "directory signing key", cluster));
@@ -146,7 +143,6 @@ pub struct DirectorySeed(Zeroizing<[u8; 32]>);
 
 impl DirectorySeed {
     /// The seed itself: goes to the signer and nowhere else.
-    #[must_use]
     pub fn expose(&self) -> &[u8; 32] {
         &self.0
     }
@@ -177,7 +173,6 @@ pub struct WorkerKeys {
 }
 
 impl WorkerKeys {
-    #[must_use]
     pub fn derive(cluster: &str, worker_token: &WorkerToken) -> Self {
         let input = worker_token.secret().as_bytes();
         Self {
@@ -199,12 +194,10 @@ impl ProofKey {
     }
 
     /// The proof. `said` is never the same twice.
-    #[must_use]
     pub fn proof(&self, said: &str) -> String {
         hex::encode(ring::hmac::sign(&self.0, said.as_bytes()))
     }
 
-    #[must_use]
     pub fn proves(&self, said: &str, proof: &str) -> bool {
         hex::decode(proof).is_ok_and(|proof| ring::hmac::verify(&self.0, said.as_bytes(), &proof).is_ok())
     }
@@ -224,20 +217,17 @@ pub struct BackupKey {
 }
 
 impl BackupKey {
-    #[must_use]
     pub fn derive(cluster: &str, token: &Secret) -> Self {
         let key = |age| derive(successor::own(&age).expose().as_bytes(), "backup key", cluster);
         Self { ages: successor::ages(token).into_iter().map(key).collect() }
     }
 
     /// Names the token that opens what is sealed now; none for a cluster's first one.
-    #[must_use]
     pub fn age(&self) -> Option<String> {
         (self.ages.len() > 1).then(|| age_of(&self.ages[0]))
     }
 
     /// The key of one backup, bound to the lines before it; none where it was sealed under a token that this one does not know.
-    #[must_use]
     pub fn of_file(&self, age: Option<&str>, lines: &str) -> Option<Zeroizing<[u8; 32]>> {
         let key = match age {
             None => self.ages.last(),
@@ -253,7 +243,6 @@ impl BackupKey {
     }
 
     /// Tells clusters of one name apart in a store. Says nothing of the key.
-    #[must_use]
     pub fn mark(&self) -> String {
         hex::encode(&derive::<4>(self.first(), "backup store", "")[..])
     }
@@ -263,12 +252,10 @@ impl BackupKey {
     }
 
     /// Proves the token to another machine, without showing it: `said` is never the same twice.
-    #[must_use]
     pub fn proof(&self, said: &str) -> String {
         self.exchange().proof(said)
     }
 
-    #[must_use]
     pub fn proves(&self, said: &str, proof: &str) -> bool {
         self.exchange().proves(said, proof)
     }
@@ -297,7 +284,6 @@ impl KeyRing {
     ///
     /// A machine with a worker token takes no part in that gossip. It asks members under the workers' key, and accepts only answers that the
     /// directory key signed.
-    #[must_use]
     pub fn gossip(cluster: &str, current: &GroupToken, previous: Option<&Secret>) -> Self {
         let key = |token: &Secret| {
             let own = successor::own(token);
@@ -308,7 +294,6 @@ impl KeyRing {
         Self { keys }
     }
 
-    #[must_use]
     pub fn sealing(&self) -> &SealingKey {
         &self.keys[0]
     }

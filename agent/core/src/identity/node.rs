@@ -49,25 +49,21 @@ impl NodeKey {
         Ok(Self { pkcs8: Zeroizing::new(bytes.to_vec()), pair, id })
     }
 
-    #[must_use]
     pub fn id(&self) -> &NodeId {
         &self.id
     }
 
     /// The private key, for the ledger and for the signer of claims; nowhere else.
-    #[must_use]
     pub fn pkcs8(&self) -> &[u8] {
         &self.pkcs8
     }
 
-    #[must_use]
     pub fn pair(&self) -> &Ed25519KeyPair {
         &self.pair
     }
 }
 
 /// The identity that belongs to a public key.
-#[must_use]
 pub fn id_of(public_key: &[u8]) -> NodeId {
     NodeId::from_digest(ring::digest::digest(&ring::digest::SHA256, public_key).as_ref())
 }
@@ -83,7 +79,6 @@ pub struct Fingerprint {
 
 impl Fingerprint {
     /// The first part that is known on both sides and differs: the disk was cloned, or moved to another machine.
-    #[must_use]
     pub fn differs(&self, here: &Fingerprint) -> Option<&'static str> {
         let part = |a: &Option<String>, b: &Option<String>| matches!((a, b), (Some(a), Some(b)) if a != b);
         if part(&self.machine_id, &here.machine_id) {

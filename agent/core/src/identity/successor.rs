@@ -47,7 +47,6 @@ fn join(digits: &[&str], first: &str) -> Secret {
 }
 
 /// This token and those that it followed, the newest first.
-#[must_use]
 pub fn ages(token: &Secret) -> Vec<Secret> {
     let (digits, first) = parts(token);
     let followed = (0..digits.len()).map(|at| join(&digits[at..], first));
@@ -55,26 +54,22 @@ pub fn ages(token: &Secret) -> Vec<Secret> {
 }
 
 /// The source of the keys that change with the token.
-#[must_use]
 pub fn own(token: &Secret) -> Secret {
     let (digits, first) = parts(token);
     if digits.is_empty() { token.clone() } else { join(&digits[..1], first) }
 }
 
 /// The cluster's first token, the source of the keys that never change.
-#[must_use]
 pub fn first(token: &Secret) -> Secret {
     Secret::new(parts(token).1.to_owned())
 }
 
 /// Whether a token is an older one of the same cluster than another.
-#[must_use]
 pub fn is_older(token: &Secret, than: &Secret) -> bool {
     ages(than).iter().skip(1).any(|one| own(one) == own(token))
 }
 
 /// Whether a token followed another one: its cluster exists, so it never creates one.
-#[must_use]
 pub fn follows(token: &Secret) -> bool {
     !parts(token).0.is_empty()
 }
@@ -87,7 +82,6 @@ pub fn password_sources(token: &Secret) -> Vec<Secret> {
 }
 
 /// A token that follows this one and keeps k3s's passwords; none where the first is too long for that. The bytes are wiped.
-#[must_use]
 pub fn next(token: &Secret, mut random: [u8; 32]) -> Option<Secret> {
     if random[..NEW_PASSWORDS.len() / 2].iter().all(|byte| *byte == 0) {
         random[0] = 1;

@@ -130,20 +130,17 @@ impl WorkerToken {
     }
 
     /// The whole text, as a person hands it on.
-    #[must_use]
     pub fn expose(&self) -> &str {
         self.text.expose()
     }
 
     /// The part that is secret, of which keys are derived.
-    #[must_use]
     pub fn secret(&self) -> &str {
         let text = self.text.expose();
         text.rsplit_once('.').map_or(text, |(secret, _)| secret)
     }
 
     /// The id of the key with which members sign what they tell workers.
-    #[must_use]
     pub fn directory(&self) -> &NodeId {
         &self.directory
     }
@@ -168,7 +165,6 @@ pub fn parse_worker(text: &str) -> Result<WorkerToken, TokenError> {
 }
 
 /// Whether a text is a worker token, or was one before somebody cut it off, wrote it in capitals or put something before it.
-#[must_use]
 pub fn names_worker(text: &str) -> bool {
     let prefix = WORKER_PREFIX.as_bytes();
     text.as_bytes().windows(prefix.len()).any(|part| part.eq_ignore_ascii_case(prefix))
@@ -213,7 +209,6 @@ pub fn parse_k3s(text: &str, user: K3sUser) -> Result<Secret, TokenError> {
 
 /// A new cluster token without a date: 32 random bytes as 64 hexadecimal characters. The bytes are wiped. A single machine makes one for
 /// itself, and loses it together with its cluster; a group's token has a date: [`super::Birth::token`].
-#[must_use]
 pub fn generate(mut bytes: [u8; 32]) -> Secret {
     let token = Secret::new(hex::encode(bytes));
     bytes.zeroize();

@@ -5,7 +5,6 @@ use std::net::{IpAddr, SocketAddr};
 use serde::Deserialize;
 
 /// The servers in the file that k3s's balancer keeps on an agent (`pkg/agent/loadbalancer`).
-#[must_use]
 pub fn listed(text: &str) -> Vec<IpAddr> {
     #[derive(Deserialize)]
     struct Kept {

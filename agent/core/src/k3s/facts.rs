@@ -109,7 +109,6 @@ pub struct ConfigFile {
 
 impl ConfigFile {
     /// Whether the file on disk is this text, byte for byte.
-    #[must_use]
     pub fn is(&self, text: &str) -> bool {
         self.digest == digest_of(text)
     }

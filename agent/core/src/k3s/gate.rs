@@ -24,7 +24,6 @@ pub struct GateLedger {
 
 impl GateLedger {
     /// What a record says about a start.
-    #[must_use]
     pub fn of(record: &Record) -> Self {
         let role = match &record.data {
             Data::Provisional { .. } => Some(K3sRole::Server),

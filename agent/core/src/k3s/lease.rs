@@ -83,12 +83,10 @@ impl Default for LeaseTracker {
 
 impl LeaseTracker {
     /// Of a Lease with these times.
-    #[must_use]
     pub fn of(times: Times) -> Self {
         Self { times, last: None, renewed: None }
     }
 
-    #[must_use]
     pub fn times(&self) -> Times {
         self.times
     }
@@ -127,19 +125,16 @@ impl LeaseTracker {
     }
 
     /// Until when this node may act as the holder.
-    #[must_use]
     pub fn until(&self) -> Option<Duration> {
         self.renewed.map(|at| at + self.times.acts)
     }
 
     /// How long this machine has seen no renewal.
-    #[must_use]
     pub fn silent(&self, now: Duration) -> Duration {
         self.last.as_ref().map_or(Duration::ZERO, |(_, since)| now.saturating_sub(*since))
     }
 
     /// The holder that was seen last.
-    #[must_use]
     pub fn holder(&self) -> Option<&str> {
         self.last.as_ref().map(|(seen, _)| seen.holder.as_str())
     }

@@ -15,7 +15,6 @@ pub enum K3sRole {
 
 impl K3sRole {
     /// For a machine's role in the cluster; none while that is undecided.
-    #[must_use]
     pub fn of(role: Role) -> Option<Self> {
         match role {
             Role::Server => Some(K3sRole::Server),
@@ -25,7 +24,6 @@ impl K3sRole {
     }
 
     /// Name of its service, without suffix.
-    #[must_use]
     pub fn service(self) -> &'static str {
         match self {
             K3sRole::Server => "k3s",
@@ -34,7 +32,6 @@ impl K3sRole {
     }
 
     /// Its subcommand, and the word that `muster gate` takes.
-    #[must_use]
     pub fn word(self) -> &'static str {
         match self {
             K3sRole::Server => "server",

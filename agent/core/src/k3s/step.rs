@@ -24,7 +24,6 @@ pub struct Release {
 
 impl Release {
     /// Reads `v1.33.1+k3s1`; a release candidate counts as its release.
-    #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let (kubernetes, build) = text.strip_prefix("v1.")?.split_once("+k3s")?;
         let (minor, patch) = kubernetes.split_once('.')?;
@@ -34,7 +33,6 @@ impl Release {
     }
 
     /// A release's name without third-party suffixes.
-    #[must_use]
     pub fn spelled(text: &str) -> &str {
         let digits = |from: usize| text[from..].bytes().take_while(u8::is_ascii_digit).count();
         match text.find("+k3s").map(|at| at + 4) {
@@ -44,7 +42,6 @@ impl Release {
     }
 
     /// Whether it starts again after a change of the key for Secrets was interrupted (k3s#13763).
-    #[must_use]
     pub fn survives_key_rotation(self) -> bool {
         matches!((self.minor, self.patch), (33, 10..) | (34, 6..) | (35, 3..) | (36.., _))
     }
@@ -127,7 +124,6 @@ pub fn upgrades(from: &str, to: &str) -> Result<(), String> {
 /// Whether a server may start k3s `from` again after it has tried `to`. etcd refuses an older minor release of its own once the cluster's
 /// version has risen, which it does when every member has run the newer one (`server/etcdserver/version/monitor.go`). `others` are the
 /// releases of the other servers, and `cluster` is the highest minor version of etcd's cluster that they report.
-#[must_use]
 pub fn may_go_back(
     from: &str,
     to: &str,

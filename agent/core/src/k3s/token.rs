@@ -44,13 +44,11 @@ pub fn check_password(password: &Secret) -> Result<(), PasswordError> {
 }
 
 /// `K10<hash>::server:<password>`: what a server joins with.
-#[must_use]
 pub fn full_server_token(ca: &CaHash, password: &Secret) -> Secret {
     Secret::new(format!("K10{ca}::server:{}", password.expose()))
 }
 
 /// `K10<hash>::node:<password>`: what an agent joins with.
-#[must_use]
 pub fn full_agent_token(ca: &CaHash, password: &Secret) -> Secret {
     Secret::new(format!("K10{ca}::node:{}", password.expose()))
 }
@@ -85,7 +83,6 @@ pub struct TokenFile {
 
 impl TokenFile {
     /// Reads the content of a token file as k3s does: white space around it is dropped.
-    #[must_use]
     pub fn parse(content: &str) -> Self {
         let text = content.trim();
         let (form, password) = read(text);
@@ -95,13 +92,11 @@ impl TokenFile {
     }
 
     /// The password in such a file.
-    #[must_use]
     pub fn password(content: &str) -> Secret {
         Secret::new(read(content.trim()).1.to_owned())
     }
 
     /// The same with another CA in the place of the pinned one.
-    #[must_use]
     pub fn with_ca(mut self, of: impl FnOnce(CaHash) -> CaHash) -> Self {
         if let TokenForm::Full { ca, user } = self.form {
             self.form = TokenForm::Full { ca: of(ca), user };

@@ -170,7 +170,6 @@ pub struct Record {
 
 impl Record {
     /// The record of a machine that has never done anything.
-    #[must_use]
     pub fn new(cluster: &str) -> Self {
         Self { cluster: cluster.to_owned(), era: 1, ..Self::default() }
     }
@@ -185,21 +184,18 @@ impl Record {
     }
 
     /// The operator's request on k3s's release that counts for this machine's cluster.
-    #[must_use]
     pub fn wanted(&self) -> Option<&Upgrade> {
         let cluster = &self.certificate.as_ref()?.cluster_id;
         self.upgrade.as_ref().filter(|wanted| wanted.cluster == *cluster)
     }
 
     /// The release that did not become ready here, until an operator's later request.
-    #[must_use]
     pub fn halted(&self) -> Option<&Upgrade> {
         let number = self.wanted().map_or(0, |wanted| wanted.number);
         self.halted.as_ref().filter(|halted| halted.number >= number)
     }
 
     /// The number of the next directory for discarded data.
-    #[must_use]
     pub fn next_discarded(&self) -> u64 {
         self.discarded.saturating_add(1)
     }

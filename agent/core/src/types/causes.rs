@@ -3,7 +3,6 @@
 use std::error::Error;
 
 /// An error with its causes, in one line.
-#[must_use]
 pub fn chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
@@ -16,7 +15,6 @@ pub fn chain(error: &dyn Error) -> String {
 }
 
 /// The first cause alone: for a text that already says what failed.
-#[must_use]
 pub fn first_cause(error: &(dyn Error + 'static)) -> String {
     let mut first = error;
     while let Some(cause) = first.source() {

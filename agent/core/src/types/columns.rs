@@ -4,7 +4,6 @@
 const MAX_COLUMN_WIDTH: usize = 80;
 
 /// Rows in columns, each as wide as its widest cell, up to a bound.
-#[must_use]
 pub fn columns<const N: usize>(rows: &[[String; N]]) -> String {
     let width = |cell: &String| cell.chars().take(MAX_COLUMN_WIDTH).count();
     let mut widths = [0; N];

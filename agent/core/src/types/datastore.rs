@@ -15,7 +15,6 @@ pub enum Datastore {
 
 impl Datastore {
     /// That of the cluster with these servers.
-    #[must_use]
     pub fn of(members: &[MemberSeen]) -> Self {
         members.first().map_or(Datastore::Etcd, |member| member.datastore)
     }

@@ -25,25 +25,21 @@ impl KeyState {
     }
 
     /// Whether the keys were never changed.
-    #[must_use]
     pub fn is_start(&self) -> bool {
         self.is_at("start")
     }
 
     /// Whether k3s rewrites the Secrets, or has given that up.
-    #[must_use]
     pub fn is_rewriting(&self) -> bool {
         self.is_at("reencrypt_active")
     }
 
     /// Whether a change has ended since the other state.
-    #[must_use]
     pub fn is_finished_since(&self, from: &Self) -> bool {
         self != from && self.is_at("reencrypt_finished")
     }
 
     /// None while k3s rewrites the Secrets, and in a stage that Muster does not know.
-    #[must_use]
     pub fn next_step(&self) -> Option<KeyStep> {
         match self.0.split_once('-')?.0 {
             "start" | "reencrypt_finished" => Some(KeyStep::Prepare),
@@ -54,7 +50,6 @@ impl KeyState {
     }
 
     /// Whether the other state is one step further.
-    #[must_use]
     pub fn is_behind(&self, other: &Self) -> bool {
         use KeyStep::{Prepare, Reencrypt, Rotate};
         let steps = self.next_step().zip(other.next_step());

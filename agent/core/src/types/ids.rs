@@ -35,7 +35,6 @@ macro_rules! hex_id {
             ///
             /// # Panics
             /// If the digest is shorter than the identity: digests here are SHA-256, 32 bytes.
-            #[must_use]
             pub fn from_digest(digest: &[u8]) -> Self {
                 let mut text = [0; $len];
                 for (at, byte) in digest[..$len / 2].iter().enumerate() {
@@ -45,14 +44,12 @@ macro_rules! hex_id {
                 Self(text)
             }
 
-            #[must_use]
             pub fn as_str(&self) -> &str {
                 // Made of hexadecimal digits alone, above and below.
                 std::str::from_utf8(&self.0).unwrap_or_default()
             }
 
             /// The first eight characters: enough for a person to tell nodes apart.
-            #[must_use]
             pub fn short(&self) -> &str {
                 &self.as_str()[..8]
             }

@@ -27,7 +27,6 @@ pub struct Unread {
 
 /// Somebody else's words as they may stand in a line of ours: without line breaks and other control characters, cut after
 /// 400 characters.
-#[must_use]
 pub fn brief(text: &str) -> String {
     const MAX_CHARS: usize = 400;
     let text = text.trim();

@@ -36,7 +36,6 @@ pub struct WantedLabels {
 
 impl WantedLabels {
     /// Whether there is anything to do at all.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.server.is_empty() && self.agent.is_empty()
     }
@@ -45,7 +44,6 @@ impl WantedLabels {
 /// The first Node that lacks some, and the labels to set on it: what the configuration asks for, and the zone
 /// that its machine says it stands in, by the Node's name. A label that is no longer configured stays,
 /// because its owner is unknown.
-#[must_use]
 pub fn missing(
     nodes: &[Labelled],
     wanted: &WantedLabels,

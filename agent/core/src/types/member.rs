@@ -31,7 +31,6 @@ pub enum NodeReady {
 
 impl NodeReady {
     /// Whether the node is Ready, as far as that is known.
-    #[must_use]
     pub fn known(self) -> Known<bool> {
         match self {
             NodeReady::Ready => Known::Yes(true),

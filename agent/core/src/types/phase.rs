@@ -31,7 +31,6 @@ pub enum Phase {
 
 impl Phase {
     /// The word printed for it.
-    #[must_use]
     pub fn word(self) -> &'static str {
         match self {
             Phase::Preparing => "preparing",

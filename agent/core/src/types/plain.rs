@@ -1,13 +1,11 @@
 //! Texts of the docs, for the terminal.
 
 /// Without backticks, and of links their words alone.
-#[must_use]
 pub fn plain(markdown: &str) -> String {
     without_marks(markdown, |_| String::new())
 }
 
 /// Without backticks, and with the place behind the words of a link. `page` is the one below `docs/` that the text stands on.
-#[must_use]
 pub fn plain_with_places(markdown: &str, page: &str) -> String {
     without_marks(markdown, |to| match to {
         _ if to.starts_with('#') => format!(" (docs/{page}{to})"),

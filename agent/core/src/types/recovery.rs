@@ -39,13 +39,11 @@ pub struct Recovery {
 
 impl Recovery {
     /// Whether both are the same decision.
-    #[must_use]
     pub fn is(&self, other: &Recovery) -> bool {
         (self.number, &self.survivor, &self.cluster) == (other.number, &other.survivor, &other.cluster)
     }
 
     /// The text that the survivor signs: part of the format. The length stands before the name, which people choose.
-    #[must_use]
     pub fn statement(&self) -> String {
         let Self { number, cluster, survivor, name, reason, keeps, restores, .. } = self;
         let kind = match restores {
@@ -58,7 +56,6 @@ impl Recovery {
 }
 
 /// The number of a decision; 0 for none.
-#[must_use]
 pub fn number(recovery: Option<&Recovery>) -> u64 {
     recovery.map_or(0, |recovery| recovery.number)
 }

@@ -38,7 +38,6 @@ macro_rules! rules {
 
         impl Rule {
             /// Its stable name, such as `waiting-for-founders`.
-            #[must_use]
             pub const fn name(self) -> &'static str {
                 match self { $($(Self::$rule => $name,)+)+ }
             }
@@ -48,7 +47,6 @@ macro_rules! rules {
             }
 
             /// What is said about it: a text for each column of its section.
-            #[must_use]
             pub const fn texts(self) -> &'static [&'static str] {
                 match self { $($(Self::$rule => &[$($text),+],)+)+ }
             }
@@ -66,7 +64,6 @@ pub use table::{Rule, SECTIONS};
 
 impl Rule {
     /// The rule of this name, with its section; none for a row of the host that has no line of its own, and for a name of another version.
-    #[must_use]
     pub fn named(name: &str) -> Option<(Self, &'static Section)> {
         SECTIONS.iter().find_map(|section| {
             let rule = section.rules.iter().find(|rule| rule.name() == name)?;
@@ -77,7 +74,6 @@ impl Rule {
 
 impl Rule {
     /// What a person must do about it; none where Muster, k3s or time see to it.
-    #[must_use]
     pub fn advice(self) -> Option<&'static str> {
         self.texts().get(1..)?.last().copied().filter(|_| self.resolved_by() != ResolvedBy::Muster)
     }

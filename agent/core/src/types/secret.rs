@@ -9,13 +9,11 @@ use zeroize::Zeroizing;
 pub struct Secret(Zeroizing<String>);
 
 impl Secret {
-    #[must_use]
     pub fn new(text: String) -> Self {
         Self(Zeroizing::new(text))
     }
 
     /// The text itself. Every use is a place to look at: it may go to a key derivation or to a file of mode 0600.
-    #[must_use]
     pub fn expose(&self) -> &str {
         &self.0
     }

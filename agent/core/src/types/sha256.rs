@@ -8,13 +8,11 @@ pub struct Sha256(String);
 
 impl Sha256 {
     /// Reads 64 hexadecimal characters.
-    #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let good = text.len() == 64 && text.bytes().all(|b| b.is_ascii_hexdigit());
         good.then(|| Self(text.to_ascii_lowercase()))
     }
 
-    #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }

@@ -6,7 +6,6 @@ use std::net::{IpAddr, SocketAddr};
 pub const SUPERVISOR_PORT: u16 = 6443;
 
 /// The address under which other nodes reach the supervisor of a server.
-#[must_use]
 pub fn server_url(address: IpAddr) -> String {
     format!("https://{}", SocketAddr::new(address, SUPERVISOR_PORT))
 }

@@ -26,7 +26,6 @@ pub struct Upgrade {
 }
 
 impl Upgrade {
-    #[must_use]
     pub fn new(number: u64, release: &str, cluster: ClusterId) -> Self {
         Self { number, release: release.to_owned(), cluster, outage: false, sums: BTreeMap::new() }
     }
@@ -44,13 +43,11 @@ pub struct MusterRelease {
 }
 
 impl MusterRelease {
-    #[must_use]
     pub fn at(self, stage: MusterStage, cause: &str) -> MusterProgress {
         MusterProgress { release: self, stage, cause: cause.to_owned() }
     }
 
     /// Its version against that of this program. A pre-release counts as its release.
-    #[must_use]
     pub fn compared_to_own(&self) -> Ordering {
         let numbers =
             |text: &str| -> Vec<u64> { text.split(['.', '-', '+']).take(3).flat_map(str::parse).collect() };

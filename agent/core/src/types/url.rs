@@ -6,7 +6,6 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
 /// A text as a part of a path or of a query.
-#[must_use]
 pub fn url_encoded(text: &str) -> String {
     utf8_percent_encode(text, RESERVED).to_string()
 }
@@ -14,7 +13,6 @@ pub fn url_encoded(text: &str) -> String {
 /// The host in `https://10.0.0.1:6443/path`, as it is written there; an address of IPv6 without its brackets.
 /// A URL library would spell it again (`EXAMPLE.org`, `0x7f000001`), and what becomes k3s's configuration
 /// keeps its spelling.
-#[must_use]
 pub fn url_host(url: &str) -> &str {
     let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
     let authority = rest.split('/').next().unwrap_or_default();

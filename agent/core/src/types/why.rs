@@ -33,7 +33,6 @@ impl Why {
     }
 
     /// Whether its rule is one of these.
-    #[must_use]
     pub fn is_any(&self, rules: &[Rule]) -> bool {
         rules.iter().any(|rule| self.rule == *rule)
     }

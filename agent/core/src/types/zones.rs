@@ -29,14 +29,12 @@ impl<'a> Zones<'a> {
     }
 
     /// Servers there.
-    #[must_use]
     pub fn count(&self, zone: &str) -> usize {
         self.0.get(zone).copied().unwrap_or_default()
     }
 
     /// How well a machine fills a place, more is better: a fit one before an unfit one (class 0), then one of a zone with fewer
     /// servers, then the fitter one.
-    #[must_use]
     pub fn rank(&self, zone: &str, class: u8) -> (bool, Reverse<usize>, u8) {
         (class > 0, Reverse(self.count(zone)), class)
     }

@@ -137,7 +137,6 @@ pub struct Sealer {
 impl Sealer {
     /// A sealer for one run of a node. `session` and `secret` must be fresh random bytes: a session used twice
     /// would use nonces twice.
-    #[must_use]
     pub fn new(keys: &GossipKeys, cluster: &str, session: SessionId, mut secret: [u8; 32]) -> Self {
         let ring = Ring::new(keys, cluster);
         let own_key = ring.sealing().session(cluster, &session);
@@ -180,13 +179,11 @@ impl Sealer {
     }
 
     /// Sessions known at present.
-    #[must_use]
     pub fn sessions(&self) -> usize {
         self.sessions.len()
     }
 
     /// Addresses from which sessions have spoken within a time.
-    #[must_use]
     pub fn speakers(&self, now: Duration, within: Duration) -> BTreeSet<IpAddr> {
         let lately = self.sessions.values().filter(|session| now.saturating_sub(session.used) <= within);
         lately.map(|session| session.address.ip().to_canonical()).collect()

@@ -26,7 +26,6 @@ const BODY: usize = 16 + 8 + 16;
 const ANSWER_LIFETIME: Duration = Duration::from_secs(1);
 
 /// The mark of a node's generation at an address: copies of one disk may share the rest.
-#[must_use]
 pub fn mark(node: &str, generation: u64, address: SocketAddr) -> Incarnation {
     let mut text = digest::Context::new(&digest::SHA256);
     text.update(b"muster incarnation\0");

@@ -63,7 +63,6 @@ impl SentMessages {
 
 impl Sealer {
     /// When [`ask`](Self::ask) has something to do; none while nothing is missing.
-    #[must_use]
     pub fn due(&self) -> Option<Duration> {
         self.reassembly.due()
     }

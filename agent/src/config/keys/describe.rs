@@ -36,7 +36,6 @@ impl Key {
 }
 
 /// Puts the texts of the keys into the help of the flags that set them.
-#[must_use]
 pub fn with_texts(command: clap::Command) -> clap::Command {
     command.mut_args(|arg| {
         let flag = arg.get_long().map(|long| format!("--{long}"));
@@ -48,7 +47,6 @@ pub fn with_texts(command: clap::Command) -> clap::Command {
 }
 
 /// Every key with its default and text, for a person who reads help or a manual page.
-#[must_use]
 pub fn all_keys() -> String {
     let mut text =
         String::from("Example:\n  muster config show\n\nEvery setting of muster.toml, with its default:\n");
@@ -59,7 +57,6 @@ pub fn all_keys() -> String {
 }
 
 /// The key that an unknown flag probably meant. Most keys have no flag.
-#[must_use]
 pub fn key_of_flag(flag: &str) -> Option<&'static str> {
     Key::ALL.iter().find(|key| key.flag() == flag).map(|key| key.name())
 }

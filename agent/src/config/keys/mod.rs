@@ -58,7 +58,7 @@ impl Value {
 macro_rules! keys {
     ($($key:ident $name:literal $kind:ident $default:expr, $text:literal $(, $unset:literal)?;)*) => {
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-        pub(super) enum Key {
+        pub(crate) enum Key {
             $($key,)*
         }
 

@@ -62,13 +62,11 @@ impl SourceStamps {
     }
 
     /// The same sources as they are now.
-    #[must_use]
     pub fn again(&self) -> Self {
         Self::take(self.directories.clone(), self.files.clone())
     }
 
     /// Whether the sources are still as they were.
-    #[must_use]
     pub fn holds(&self) -> bool {
         self.again() == *self
     }

@@ -95,7 +95,6 @@ impl Flags {
     }
 
     /// The keys that they set, by name.
-    #[must_use]
     pub fn settings(&self) -> Vec<(&'static str, Json)> {
         let value = |value| match value {
             Value::Text(text) => Json::from(text),

@@ -37,13 +37,11 @@ pub struct BootUrl {
 
 impl BootUrl {
     /// The whole URL; it holds no secret.
-    #[must_use]
     pub fn as_str(&self) -> &str {
         &self.url
     }
 
     /// Whether the download is unencrypted.
-    #[must_use]
     pub fn is_plain(&self) -> bool {
         self.url.starts_with("http://")
     }
@@ -204,7 +202,6 @@ impl ToFetch {
         config.into_iter().chain(one(&line.token_url, FETCHED_TOKEN, true)).collect()
     }
 
-    #[must_use]
     pub fn most_bytes(&self) -> usize {
         if self.secret { crate::identity::token::LONGEST + 16 } else { 64 << 10 }
     }

@@ -45,7 +45,6 @@ pub struct Env {
 
 impl Env {
     /// The environment of this process.
-    #[must_use]
     pub fn of_process() -> Self {
         let mut env = Self::default();
         for (name, value) in std::env::vars_os() {
@@ -62,7 +61,6 @@ impl Env {
     }
 
     /// An environment made of these variables.
-    #[must_use]
     pub fn of(variables: &[(&str, &str)]) -> Self {
         let mut env = Self::default();
         for (name, value) in variables {
@@ -73,7 +71,6 @@ impl Env {
 
     /// The same with the token that systemd would hand to the unit, for a command that is not the unit: the system's credential
     /// first, then the file in the credential store.
-    #[must_use]
     pub fn with_credentials_of_the_unit(mut self, root: &Path) -> Self {
         let places = ["/run/credentials/@system", "/etc/credstore"];
         let file = |place: &str| root.join(place.trim_start_matches('/')).join(CREDENTIAL);
@@ -83,7 +80,6 @@ impl Env {
     }
 
     /// How commands are to print, as MUSTER_OUTPUT says it; empty when it is not set.
-    #[must_use]
     pub fn output(&self) -> String {
         self.variables.get("MUSTER_OUTPUT").map_or_else(String::new, |text| text.trim().to_owned())
     }
@@ -363,7 +359,6 @@ fn renamed(name: &str) -> Option<String> {
 
 /// What the kernel's command line asks to be fetched before the configuration is read. What is wrong with the line is told when the
 /// configuration is read.
-#[must_use]
 pub fn to_fetch(root: &Path) -> Vec<ToFetch> {
     let line = Places::of(root, &Env::default(), &Flags::default()).command_line();
     line.map(|line| ToFetch::of(&line)).unwrap_or_default()

@@ -63,7 +63,6 @@ pub(crate) use aws::role as aws_role;
 /// Seconds since 1970: signatures carry them.
 pub type Wall = dyn Fn() -> i64 + Send + Sync;
 
-#[must_use]
 pub fn wall() -> i64 {
     clock::wall_seconds()
 }

@@ -26,7 +26,6 @@ const PROBE_COUNT: u32 = 3;
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The message, and what to do, if a machine outside the cluster has the address.
-#[must_use]
 pub fn address_in_use(address: IpAddr, by: Hardware) -> (String, &'static str) {
     let by = neighbour::written(by);
     (

@@ -22,14 +22,12 @@ const NEXT: usize = 14 + 6;
 const TYPE: usize = 14 + 40;
 
 /// The Ethernet type of the frames that resolve this address.
-#[must_use]
 pub fn ether_type(address: IpAddr) -> u16 {
     if address.is_ipv4() { ARP } else { IPV6 }
 }
 
 /// Asks who has the address. The request has no sender address, so that no neighbour links the address to
 /// this machine.
-#[must_use]
 pub fn question(own: Hardware, address: IpAddr) -> Vec<u8> {
     match address {
         IpAddr::V4(address) => arp(own, REQUEST, Ipv4Addr::UNSPECIFIED, [0; 6], address),
@@ -44,7 +42,6 @@ pub fn question(own: Hardware, address: IpAddr) -> Vec<u8> {
 
 /// Announces to all neighbours that the address is here now. For IPv4 it sends a request and a reply, because
 /// devices differ in which one they accept.
-#[must_use]
 pub fn announcement(own: Hardware, address: IpAddr) -> Vec<Vec<u8>> {
     match address {
         IpAddr::V4(address) => {
@@ -59,7 +56,6 @@ pub fn announcement(own: Hardware, address: IpAddr) -> Vec<Vec<u8>> {
 }
 
 /// The hardware address of another machine, if this frame says that it has the address.
-#[must_use]
 pub fn holder(frame: &[u8], own: Hardware, address: IpAddr) -> Option<Hardware> {
     let hardware = |at: usize| frame.get(at..at + 6).and_then(|bytes| Hardware::try_from(bytes).ok());
     if frame.get(12..14)? != ether_type(address).to_be_bytes() {
@@ -80,7 +76,6 @@ pub fn holder(frame: &[u8], own: Hardware, address: IpAddr) -> Option<Hardware> 
 }
 
 /// A hardware address as people write it.
-#[must_use]
 pub fn written(hardware: Hardware) -> String {
     hardware.map(|byte| format!("{byte:02x}")).join(":")
 }

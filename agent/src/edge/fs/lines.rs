@@ -46,7 +46,6 @@ impl LineFile {
     }
 
     /// Its length in bytes, without what a failed write left.
-    #[must_use]
     pub fn length(&self) -> u64 {
         self.length
     }

@@ -42,7 +42,6 @@ pub enum FsError {
 
 impl FsError {
     /// The system's own error.
-    #[must_use]
     pub fn io(&self) -> &std::io::Error {
         match self {
             FsError::Read { source, .. } | FsError::Write { source, .. } | FsError::Change { source, .. } => {
@@ -85,7 +84,6 @@ pub fn read_text(path: &Path) -> Result<Option<String>, FsError> {
 }
 
 /// Reads a text file into the three-valued answer.
-#[must_use]
 pub fn known_text(path: &Path) -> Known<String> {
     match read_text(path) {
         Ok(Some(text)) => Known::Yes(text),
@@ -95,7 +93,6 @@ pub fn known_text(path: &Path) -> Known<String> {
 }
 
 /// Whether the path exists: yes, absent, or unknown. Symbolic links are not followed.
-#[must_use]
 pub fn known_there(path: &Path) -> Known<()> {
     match std::fs::symlink_metadata(path) {
         Ok(_) => Known::Yes(()),
@@ -105,7 +102,6 @@ pub fn known_there(path: &Path) -> Known<()> {
 }
 
 /// The names in a directory, sorted; absent when there is no such directory.
-#[must_use]
 pub fn known_names(path: &Path) -> Known<Vec<String>> {
     let entries = match std::fs::read_dir(path) {
         Ok(entries) => entries,
@@ -127,7 +123,6 @@ pub fn known_names(path: &Path) -> Known<Vec<String>> {
 const TEMPORARY: &str = ".muster-";
 
 /// Whether a name is that of one of Muster's temporary files or links. After a crash one may remain.
-#[must_use]
 pub fn is_temporary(name: &str) -> bool {
     let random = name.strip_prefix(TEMPORARY).unwrap_or_default();
     random.len() == 6 && random.bytes().all(|byte| byte.is_ascii_alphanumeric())

@@ -55,7 +55,6 @@ pub struct Mounts(BTreeSet<PathBuf>);
 
 impl Mounts {
     /// The mounts of this moment.
-    #[must_use]
     pub fn now() -> Known<Self> {
         // Of the thread: a test may have mounts of its own.
         let path = Path::new("/proc/thread-self/mountinfo");
@@ -73,7 +72,6 @@ impl Mounts {
 
     /// Whether a file system begins at this directory, which must be a path without links: a mount point, or
     /// a subvolume of btrfs. Its content cannot be renamed to a place outside it.
-    #[must_use]
     pub fn begins(&self, directory: &Path) -> bool {
         let device = |path: &Path| std::fs::symlink_metadata(path).map(|metadata| metadata.dev()).ok();
         let other = match (device(directory), directory.parent().and_then(device)) {
@@ -93,7 +91,6 @@ impl Mounts {
     }
 
     /// Whether something is mounted beneath a directory.
-    #[must_use]
     pub fn beneath(&self, directory: &Path) -> bool {
         self.0.iter().any(|point| point != directory && point.starts_with(directory))
     }

@@ -37,7 +37,6 @@ pub struct ClientCertificate(Secret);
 
 impl ClientCertificate {
     /// Joins the two files.
-    #[must_use]
     pub fn new(certificate: &str, key: &Secret) -> Self {
         Self(Secret::new(format!("{certificate}\n{}", key.expose())))
     }
@@ -90,7 +89,6 @@ pub struct HttpResponse {
 
 impl HttpResponse {
     /// The body as text, for people: one line, at most its first 200 characters.
-    #[must_use]
     pub fn excerpt(&self) -> String {
         let text: String = String::from_utf8_lossy(&self.body).trim().chars().take(200).collect();
         brief(&text)
@@ -129,7 +127,6 @@ impl HttpError {
     /// Whether a process with a trusted certificate answered, though not in HTTP. That is a sign of life. It
     /// is none if a machine is only reachable, because its processes may be stopped, or if the connection
     /// ended before the certificate, because that can be anyone.
-    #[must_use]
     pub fn shows_life(&self) -> bool {
         match self {
             HttpError::Other { connected, .. } => *connected,
@@ -150,7 +147,6 @@ pub struct Http {
 
 impl Http {
     /// Makes no client yet. The first request that needs one makes it.
-    #[must_use]
     pub fn new() -> Self {
         Self::default()
     }

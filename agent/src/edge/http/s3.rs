@@ -37,7 +37,6 @@ pub enum StoreError {
 }
 
 /// An error with a text for people.
-#[must_use]
 pub fn failed(cause: impl std::fmt::Display) -> StoreError {
     StoreError::Failed(brief(&cause.to_string()))
 }
@@ -332,7 +331,6 @@ impl Bucket {
 }
 
 /// What the names of AWS's services end in, in this region.
-#[must_use]
 pub fn aws_domain(region: &str) -> &'static str {
     match region.split('-').next() {
         Some("cn") => "amazonaws.com.cn",

@@ -37,7 +37,6 @@ pub type PendingResponse = Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
 
 pub type Handler = Arc<dyn Fn(&Request<Incoming>) -> PendingResponse + Send + Sync>;
 
-#[must_use]
 pub fn now(answer: Response<Body>) -> PendingResponse {
     Box::pin(std::future::ready(answer))
 }
@@ -75,7 +74,6 @@ impl HttpServer {
     }
 
     /// Serves nothing, and says why.
-    #[must_use]
     pub fn failed(cause: String) -> Self {
         let (at, address) = watch::channel(None);
         let task = spawn(async move {
@@ -95,7 +93,6 @@ impl HttpServer {
     }
 
     /// Why it does not serve, if it does not.
-    #[must_use]
     pub fn failure(&self) -> Option<String> {
         lock(&self.failure).clone()
     }

@@ -29,7 +29,6 @@ pub struct SignedRequest<'a> {
 }
 
 /// The value of the `authorization` header.
-#[must_use]
 pub fn authorization(signer: &RequestSigner<'_>, request: &SignedRequest<'_>) -> String {
     let sha = |bytes: &[u8]| hex::encode(digest::digest(&digest::SHA256, bytes));
     let mut headers: Vec<(&str, String)> = request

@@ -34,14 +34,12 @@ pub struct WebResponse {
 
 impl WebResponse {
     /// A header as text.
-    #[must_use]
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name)?.to_str().ok()
     }
 
     /// How long the server asks for no more requests: `Retry-After`, in seconds or as a date, which counts
     /// from the server's own.
-    #[must_use]
     pub fn retry_after(&self) -> Option<Duration> {
         let said = self.header("retry-after")?.trim();
         if let Ok(seconds) = said.parse() {

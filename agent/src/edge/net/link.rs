@@ -42,7 +42,6 @@ const VPN: [&str; 10] =
 const LOOPBACK: [&str; 5] = ["lo", "dummy*", "ifb*", "sit0", "ip6tnl0"];
 
 /// What an interface of this name is for.
-#[must_use]
 pub fn kind_of(name: &str) -> LinkKind {
     let among = |patterns: &[&str]| {
         patterns.iter().any(|pattern| match pattern.strip_suffix('*') {

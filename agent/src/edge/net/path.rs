@@ -68,7 +68,6 @@ trait PathProbe {
 }
 
 /// Measures the path to an address. Blocks for about 5 s at most.
-#[must_use]
 pub fn measure(to: IpAddr) -> PathMtu {
     match Socket::connect(SocketAddr::new(to, PORT)) {
         Ok(mut socket) => find(&mut socket, SMALL[usize::from(to.is_ipv6())]),

@@ -19,7 +19,6 @@ const PACKAGE_LOCKS: [&str; 4] = [
 const INHIBITORS: &str = "run/systemd/inhibit";
 
 /// What forbids a reboot of the system below `root` at this moment, as a clause.
-#[must_use]
 pub fn of_reboot(root: &Path) -> Option<String> {
     if let Some(lock) = PACKAGE_LOCKS.iter().find(|lock| is_locked(&root.join(lock))) {
         return Some(format!("a package manager holds /{lock}"));

@@ -67,13 +67,11 @@ pub struct UnitState {
 
 impl UnitState {
     /// A process of the unit runs, or is about to: endpoints are worth asking.
-    #[must_use]
     pub fn is_up(&self) -> bool {
         matches!(self.active.as_str(), "active" | "activating" | "reloading") && !self.is_held()
     }
 
     /// Nothing runs, and nothing will start unless the gate lets it.
-    #[must_use]
     pub fn is_down(&self) -> bool {
         matches!(self.active.as_str(), "inactive" | "failed") || self.is_held()
     }
@@ -85,14 +83,12 @@ impl UnitState {
     }
 
     /// The gate refused the last start.
-    #[must_use]
     pub fn was_gated(&self) -> bool {
         self.result == "exec-condition"
     }
 }
 
 /// Reads the blocks that `systemctl show` prints, one for each unit asked, in that order.
-#[must_use]
 pub fn parse_show(text: &str, asked: usize) -> Vec<Known<UnitState>> {
     let mut blocks = text.split("\n\n").filter(|block| !block.trim().is_empty());
     (0..asked).map(|_| blocks.next().map_or_else(|| unread("no block for it"), parse_block)).collect()
@@ -160,7 +156,6 @@ pub trait Init: Send + Sync {
 }
 
 /// The init system of this machine; absent when it is neither of the two.
-#[must_use]
 pub fn detect() -> Known<Arc<dyn Init>> {
     let systemd = fs::known_there(Path::new("/run/systemd/system"));
     if systemd.yes().is_some() {

@@ -32,7 +32,6 @@ impl Default for OpenRc {
 
 impl OpenRc {
     /// OpenRC with its files under this root.
-    #[must_use]
     pub fn at(root: &Path) -> Self {
         Self {
             scripts: root.join("etc/init.d"),

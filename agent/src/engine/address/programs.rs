@@ -83,7 +83,6 @@ pub(crate) fn yields(run_dir: &Path, other: bool) {
 }
 
 /// Whether a running agent reports that another machine has the floating address.
-#[must_use]
 pub(crate) fn is_elsewhere(run_dir: &Path) -> bool {
     let at = fs::known_text(&mark(run_dir)).yes().and_then(|text| text.trim().parse::<u64>().ok());
     at.is_some_and(|at| clock::since_boot().as_secs().saturating_sub(at) < NOTE_LIFETIME_SECONDS)

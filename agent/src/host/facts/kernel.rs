@@ -53,7 +53,6 @@ pub fn parse_module_paths(text: &str) -> BTreeSet<String> {
 }
 
 /// Explains an error of modprobe whose own text is not enough.
-#[must_use]
 pub fn refusal(said: &str) -> Option<&'static str> {
     let has = |words: &str| said.contains(words);
     Some(if has("Key was rejected by service") || has("Required key not available") {

@@ -77,7 +77,6 @@ fn set(keys: &mut Keys, one: &Procedure, values: &[String]) {
 }
 
 /// The values in k3s's files. `None` unless Muster has written `config.yaml`.
-#[must_use]
 pub fn written(paths: &Paths, role: K3sRole) -> Option<FlagValues> {
     let text = fs::known_text(&paths.config());
     let keys = read_mapping(text.yes().filter(|text| is_musters(text))?).ok()?;

@@ -43,7 +43,6 @@ pub(crate) fn is_musters(text: &str) -> bool {
 
 /// Merges the operator's `config.yaml` into the settings, with a reason for each ignored key. muster.toml
 /// wins for the same key or list argument. A key that ends in `+` appends.
-#[must_use]
 pub fn with_users_keys(settings: &K3sSettings, paths: &Paths) -> (K3sSettings, Vec<Why>) {
     let (all, mut notes) = with_users_file(settings, paths);
     notes.extend(overridden(&all, paths));
@@ -208,7 +207,6 @@ fn merged(mut users: BTreeMap<String, Value>, ours: &BTreeMap<String, Value>) ->
 }
 
 /// The operator's configuration, for the node's name and address.
-#[must_use]
 pub fn users_config(paths: &Paths) -> Option<ConfigFile> {
     let file = users_file(paths);
     crate::k3s::parse_config(&file.yes()?.1).ok()
@@ -279,7 +277,6 @@ pub(crate) fn drop_ins(paths: &Paths) -> Vec<OperatorsFile> {
 }
 
 /// Whether the configuration that Muster wrote here names an interface for pods' packets; nothing where it wrote none.
-#[must_use]
 pub fn names_interface(paths: &Paths) -> Option<bool> {
     let text = fs::known_text(&paths.config()).yes()?.clone();
     is_musters(&text).then(|| read_mapping(&text).is_ok_and(|keys| keys.contains_key("flannel-iface")))

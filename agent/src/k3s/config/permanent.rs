@@ -43,7 +43,6 @@ pub struct Permanent {
 
 impl Permanent {
     /// What the state directory has of the cluster with this CA.
-    #[must_use]
     pub fn read(state_dir: &Path, certificate: &CaHash) -> Self {
         let text = fs::known_text(&state_dir.join(FILE));
         let kept = text.yes().and_then(|text| serde_json::from_str::<Self>(text).ok());
@@ -66,25 +65,21 @@ impl Permanent {
     }
 
     /// Whether it describes the cluster whose certificate has this CA.
-    #[must_use]
     pub fn is_of(&self, certificate: &CaHash) -> bool {
         self.certificate == *certificate
     }
 
     /// Whether a CA is the cluster's: that of its certificate, or one that followed it.
-    #[must_use]
     pub fn has(&self, ca: &CaHash) -> bool {
         self.certificate == *ca || self.cas.contains(ca)
     }
 
     /// Maps a successor CA to the one on the certificate.
-    #[must_use]
     pub fn certified(&self, ca: CaHash) -> CaHash {
         if self.has(&ca) { self.certificate.clone() } else { ca }
     }
 
     /// The CA that k3s's tokens must name now.
-    #[must_use]
     pub fn newest(&self) -> &CaHash {
         self.cas.last().unwrap_or(&self.certificate)
     }
@@ -124,7 +119,6 @@ impl Permanent {
         holds
     }
 
-    #[must_use]
     pub fn flags(&self) -> &FlagValues {
         &self.flags
     }
@@ -190,13 +184,11 @@ impl Permanent {
     }
 
     /// Whether an external database keeps the cluster, and the settings do not name it any more.
-    #[must_use]
     pub fn misses_database(&self, settings: &K3sSettings) -> bool {
         settings.datastore.is_none() && self.keys.as_ref().is_some_and(|keys| keys.contains_key(OUTSIDE))
     }
 
     /// Reports an extra configuration file that contradicts the cluster. k3s would read it at its next start.
-    #[must_use]
     pub fn contradicted(&self, paths: &Paths) -> Option<Why> {
         let keys = self.keys.as_ref()?;
         let (path, key) = extra_settings(paths).into_iter().find_map(|(path, says)| {

@@ -25,7 +25,6 @@ pub struct WantedFile {
 
 /// The files of a specification in the order in which they must be written: secrets first, config.yaml last, so that a
 /// configuration never names a token that is not there.
-#[must_use]
 pub fn files(spec: &K3sSpec, paths: &Paths) -> Vec<WantedFile> {
     let file = |name: &str, content: Secret| WantedFile {
         path: paths.config_dir().join(name),
@@ -42,7 +41,6 @@ pub fn files(spec: &K3sSpec, paths: &Paths) -> Vec<WantedFile> {
 }
 
 /// The service of a role for an init system.
-#[must_use]
 pub fn service_file(kind: InitKind, spec: &K3sSpec, paths: &Paths) -> WantedFile {
     let (role, flags) = (spec.role, &fixed_flags(spec));
     let (path, text, mode) = match kind {
@@ -73,7 +71,6 @@ const GRACE_OF_SYSTEM: Duration = Duration::from_secs(20);
 
 /// The kubelet's shutdown settings. k3s 1.32 and newer reads them after its own defaults and before an
 /// operator's settings.
-#[must_use]
 pub fn shutdown_file(paths: &Paths) -> WantedFile {
     let text = format!(
         "apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration\nshutdownGracePeriod: {}s\n\
@@ -86,7 +83,6 @@ pub fn shutdown_file(paths: &Paths) -> WantedFile {
 }
 
 /// config.yaml: keys in alphabetical order, every text in double quotes, so that no value can be read as another type.
-#[must_use]
 pub fn config_text(spec: &K3sSpec) -> String {
     let mut text = format!(
         "# Written by muster for k3s {}; changes are overwritten.\n# Add keys with k3s.{}-config in muster's configuration.\n",
@@ -178,7 +174,6 @@ fn environment_files(role: K3sRole) -> impl Iterator<Item = String> {
 
 /// The systemd unit. `ExecCondition` asks the gate before every start, automatic restarts included; a refusal leaves the unit
 /// inactive without a failure, and systemd does not try again by itself (before release 251 it does, every five seconds).
-#[must_use]
 pub fn unit_text(role: K3sRole, flags: &str, paths: &Paths) -> String {
     let (muster, k3s) = (unit_path(&paths.muster), unit_path(&paths.binary));
     let (state, data) = (unit_path(&paths.state_dir), unit_path(&paths.data_dir));
@@ -226,7 +221,6 @@ pub(crate) fn unit_path(path: &Path) -> String {
 }
 
 /// The OpenRC script. supervise-daemon starts k3s again without running `start_pre`, so the gate is also part of the command.
-#[must_use]
 pub fn openrc_text(role: K3sRole, flags: &str, paths: &Paths) -> String {
     let (service, muster, k3s) = (role.service(), shell_word(&paths.muster), shell_word(&paths.binary));
     let (state, data) = (shell_word(&paths.state_dir), shell_word(&paths.data_dir));

@@ -47,7 +47,6 @@ pub struct Passwords {
 
 impl Passwords {
     /// Those that k3s uses on this machine.
-    #[must_use]
     pub fn of(settings: &Settings) -> Self {
         PasswordHistory::of(settings).in_use(&Paths::new(&settings.k3s.data_dir, &settings.state_dir)).clone()
     }
@@ -157,13 +156,11 @@ impl K3sSpec {
 
 impl K3sSpec {
     /// Whether k3s runs with `secrets-encryption`.
-    #[must_use]
     pub fn encrypts(&self) -> bool {
         self.keys.get(encryption::FLAG).is_some_and(|value| !is_false(value))
     }
 
     /// The same server with or without `secrets-encryption`, whatever the settings say.
-    #[must_use]
     pub fn with_encryption(mut self, encrypts: bool) -> Self {
         match (self.encrypts(), encrypts) {
             (false, true) => self.keys.insert(encryption::FLAG.to_owned(), json!(true)),
@@ -175,7 +172,6 @@ impl K3sSpec {
 
     /// The same server with an external database. Its configuration neither creates nor joins a cluster: the
     /// database's content decides.
-    #[must_use]
     pub fn with_database(mut self, place: &DatabaseAddress) -> Self {
         for key in ["cluster-init", "server"] {
             self.keys.remove(key);

@@ -31,7 +31,6 @@ pub struct Started(BTreeMap<String, String>);
 
 impl Started {
     /// What k3s would start with now; none when something of it cannot be read.
-    #[must_use]
     pub fn now(paths: &Paths) -> Option<Self> {
         let mut parts = BTreeMap::new();
         let config = read_mapping(fs::known_text(&paths.config()).yes()?).ok()?;
@@ -80,7 +79,6 @@ impl Started {
         Some(Self(parts))
     }
 
-    #[must_use]
     pub fn keys(&self) -> Option<KeyState> {
         self.0.get(KEYS).cloned().map(KeyState)
     }
@@ -90,7 +88,6 @@ impl Started {
     }
 
     /// What k3s was started with; none where nobody wrote it down.
-    #[must_use]
     pub fn read(paths: &Paths) -> Option<Self> {
         serde_json::from_str(fs::known_text(&Self::path(paths)).yes()?).ok()
     }
@@ -124,13 +121,11 @@ impl Started {
     }
 
     /// The release with which k3s was started.
-    #[must_use]
     pub fn release(&self, paths: &Paths) -> Option<String> {
         releases(paths).remove(self.0.get(BINARY)?)
     }
 
     /// The names of the settings that are not the same in both.
-    #[must_use]
     pub fn changed(&self, now: &Self) -> Vec<String> {
         let all = self.0.keys().chain(now.0.keys().filter(|key| !self.0.contains_key(*key)));
         let changed = all.filter(|key| *key != BINARY && *key != KEYS && self.0.get(*key) != now.0.get(*key));
@@ -140,7 +135,6 @@ impl Started {
     }
 
     /// Whether k3s was started from the binary that is there now.
-    #[must_use]
     pub fn is_of(&self, now: &Self) -> bool {
         self.0.get(BINARY) == now.0.get(BINARY)
     }

@@ -18,7 +18,6 @@ use crate::types::{Known, Rule, Why, url_host};
 /// Why no cluster may be created here. The datastore is permanent, and its password needs a file of its own; another
 /// installer's service is about to be replaced; and a file that names a server may mean another cluster. `is_ours` says whether a host is
 /// in this group. A member or joining machine accepts its cluster as it is.
-#[must_use]
 pub fn blocks_founding(
     record: Option<&Record>,
     settings: &K3sSettings,

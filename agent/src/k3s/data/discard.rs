@@ -213,7 +213,6 @@ pub fn resolved(path: &Path) -> Result<Option<PathBuf>, DiscardError> {
 }
 
 /// The dangling link that makes a path seem absent, if any. Its disk is missing, so the data may still exist.
-#[must_use]
 pub fn leads_nowhere(path: &Path) -> Option<PathBuf> {
     let there = path.ancestors().find(|at| std::fs::symlink_metadata(at).is_ok())?;
     let link = std::fs::symlink_metadata(there).is_ok_and(|metadata| metadata.is_symlink());
@@ -303,7 +302,6 @@ struct Failed {
 
 impl Discarder {
     /// Why nothing is tried at this moment, if so.
-    #[must_use]
     pub fn waits(&self, now: Duration) -> Option<String> {
         self.failed.as_ref().filter(|failed| now < failed.again).map(|failed| failed.cause.clone())
     }

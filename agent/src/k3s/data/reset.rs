@@ -31,7 +31,6 @@ pub struct ResetFiles {
 
 impl ResetFiles {
     /// Their places in the state directory.
-    #[must_use]
     pub fn new(paths: &Paths, number: u64, attempt: u32) -> Self {
         let name = |end: &str| paths.state_dir.join(format!("recovery-{number}-{attempt}.{end}"));
         Self { config: name("yaml"), log: name("log") }
@@ -39,7 +38,6 @@ impl ResetFiles {
 }
 
 /// Everything that is written for it, in order: token files, its configuration, its service. `spec` names no server.
-#[must_use]
 pub fn files(
     spec: &K3sSpec,
     paths: &Paths,
@@ -77,7 +75,6 @@ pub fn files(
 }
 
 /// Where the snapshot of a backup waits for its restore.
-#[must_use]
 pub fn restored(paths: &Paths, backup: &str) -> PathBuf {
     paths.state_dir.join("restore").join(format!("{backup}.db"))
 }
@@ -145,7 +142,6 @@ pub enum ResetOutcome {
 
 /// Judges a reset that does not run any more by its log and its files. The exit code says nothing, and neither does the flag that
 /// k3s leaves before it has begun.
-#[must_use]
 pub fn judge(log: Option<&str>, wal: &Known<()>) -> ResetOutcome {
     let Some(log) = log else { return ResetOutcome::NotRun };
     if !log.contains(DONE) {
@@ -167,7 +163,6 @@ pub fn judge(log: Option<&str>, wal: &Known<()>) -> ResetOutcome {
 }
 
 /// Where the snapshots of a recovery are copied to: beside the data directory, or in it when it is a file system of its own.
-#[must_use]
 pub fn kept_snapshots(data: &Path, number: u64, data_is_mount: bool) -> PathBuf {
     if data_is_mount {
         return data.join(format!("recovery-{number}/snapshots"));

@@ -36,7 +36,6 @@ pub struct EtcdApi<'a> {
 
 impl<'a> EtcdApi<'a> {
     /// With the certificates that k3s made for it.
-    #[must_use]
     pub fn local(http: &'a Http, paths: &Paths) -> Known<Self> {
         let loopback = |port| {
             [

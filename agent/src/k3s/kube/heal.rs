@@ -34,7 +34,6 @@ pub struct Pod {
 
 /// Why these pods, which a drain has left on a machine, hold its reboot. A terminating pod does not: its budget
 /// has agreed.
-#[must_use]
 pub fn holds_reboot(left: &[Pod]) -> Option<String> {
     let named = |controlled: bool| {
         let mut pods = left.iter().filter(|pod| !pod.terminating && pod.controlled == controlled);

@@ -95,7 +95,6 @@ pub struct NodeInfo {
 
 impl NodeInfo {
     /// Whether a k3s server runs there: one without an etcd of its own has the second label alone.
-    #[must_use]
     pub fn is_server(&self) -> bool {
         self.roles.iter().any(|role| role == "etcd" || role == "control-plane")
     }
@@ -241,7 +240,6 @@ pub struct KubeApi<'a> {
 impl<'a> KubeApi<'a> {
     /// The API of this host in a role: a server's own, or an agent's local balancer. Absent while k3s has not written the
     /// certificates.
-    #[must_use]
     pub fn local(http: &'a Http, role: K3sRole, paths: &Paths, at: SocketAddr) -> Known<Self> {
         let data = &paths.data_dir;
         let (ca, certificate, key) = match role {
@@ -272,7 +270,6 @@ impl<'a> KubeApi<'a> {
     }
 
     /// As [`KubeApi::local`], at a URL such as that of a balancer.
-    #[must_use]
     pub fn through(http: &'a Http, role: K3sRole, paths: &Paths, url: &str) -> Known<Self> {
         let nowhere = SocketAddr::new(std::net::Ipv4Addr::LOCALHOST.into(), 6443);
         let base = url.trim_end_matches('/').to_owned();
@@ -280,7 +277,6 @@ impl<'a> KubeApi<'a> {
     }
 
     /// The API at an address, with an authority (PEM) and a client certificate.
-    #[must_use]
     pub fn new(http: &'a Http, at: SocketAddr, ca: Vec<u8>, certificate: ClientCertificate) -> Self {
         Self { http, base: format!("https://{at}"), trust: Trust::Only(ca), certificate }
     }

@@ -24,14 +24,12 @@ fn directory(data_dir: &Path) -> PathBuf {
 }
 
 /// The archives of k3s's images on this machine.
-#[must_use]
 pub fn names(data_dir: &Path) -> Vec<String> {
     let is_archive = |name: &&String| name.contains(STEM) && name.contains(".tar");
     fs::known_names(&directory(data_dir)).yes().into_iter().flatten().filter(is_archive).cloned().collect()
 }
 
 /// Whether the name of an archive has this release, with or without its build.
-#[must_use]
 pub fn is_of(name: &str, release: &str) -> bool {
     let ends_there =
         |(_, rest): (&str, &str)| !rest.starts_with(|next: char| next.is_ascii_digit() || next == '+');

@@ -45,7 +45,6 @@ pub enum Installed {
 
 impl Installed {
     /// The release that is in place now.
-    #[must_use]
     pub fn version(&self) -> &str {
         let (Self::AlreadySo { version, .. } | Self::Done { version, .. }) = self;
         version

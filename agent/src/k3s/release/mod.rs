@@ -27,7 +27,6 @@ pub enum Arch {
 
 impl Arch {
     /// The architecture that this program was built for, if k3s is released for it.
-    #[must_use]
     pub fn here() -> Option<Self> {
         match std::env::consts::ARCH {
             "x86_64" => Some(Arch::Amd64),
@@ -38,7 +37,6 @@ impl Arch {
     }
 
     /// Name of the binary in a release.
-    #[must_use]
     pub fn asset(self) -> &'static str {
         match self {
             Arch::Amd64 => "k3s",
@@ -48,7 +46,6 @@ impl Arch {
     }
 
     /// Name of the checksum file in a release.
-    #[must_use]
     pub fn sums(self) -> &'static str {
         match self {
             Arch::Amd64 => "sha256sum-amd64.txt",
@@ -124,7 +121,6 @@ pub fn check_elf(head: &[u8], wanted: Arch) -> Result<(), ElfError> {
 
 /// The sum of the first of these names that a checksum file lists: lines of `<64 hex>  <name>`, as `sha256sum` writes them, or
 /// `SHA256 (<name>) = <64 hex>`, as BSD's tools do. A file with one sum and nothing else means that one.
-#[must_use]
 pub fn sum_of(text: &str, names: &[&str]) -> Option<Sha256> {
     let lines = || text.trim_start_matches('\u{feff}').lines().map(str::trim).filter(|line| !line.is_empty());
     let line_for = |wanted: &str| {
@@ -164,7 +160,6 @@ fn said(settings: &K3sSettings, source: &BinarySource, arch: Arch) -> Option<Sha
 }
 
 /// Network sources that supply their own checksum. Anyone who controls one has root on every machine.
-#[must_use]
 pub fn self_verified(settings: &K3sSettings) -> Vec<String> {
     let vouched = |source: &BinarySource| {
         settings.checksums.is_some()
@@ -197,7 +192,6 @@ impl fmt::Display for Location {
 
 impl Location {
     /// Another file in the same directory.
-    #[must_use]
     pub fn beside(&self, name: &str) -> Self {
         match self {
             Location::File(path) => Location::File(path.with_file_name(name)),
@@ -292,7 +286,6 @@ pub fn candidate(
 }
 
 /// `<base>/<version>`, with the version's `+` as the release site and its mirrors want it.
-#[must_use]
 pub fn release_url(base: &str, version: &str) -> String {
     format!("{}/{}", base.trim_end_matches('/'), version.replace('+', "%2B"))
 }

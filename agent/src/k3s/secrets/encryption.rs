@@ -40,13 +40,11 @@ fn flag(name: &str, settings: &K3sSettings, paths: &Paths) -> Option<Value> {
 }
 
 /// Whether the operator asks for encryption.
-#[must_use]
 pub fn is_wanted(settings: &K3sSettings, paths: &Paths) -> bool {
     flag(FLAG, settings, paths).is_some_and(|value| !is_false(&value))
 }
 
 /// Why k3s cannot change keys step by step, so that Secrets stay readable.
-#[must_use]
 pub fn obstacle(settings: &K3sSettings, paths: &Paths, release: &str) -> Option<&'static str> {
     if flag("secrets-encryption-provider", settings, paths).is_some_and(|provider| provider != "aescbc") {
         return Some(
@@ -58,7 +56,6 @@ pub fn obstacle(settings: &K3sSettings, paths: &Paths, release: &str) -> Option<
 }
 
 /// Whether the server on this disk has keys. `None` until a server has started here.
-#[must_use]
 pub fn has_keys(paths: &Paths) -> Option<bool> {
     // k3s writes the passwords before it makes keys, and the token afterwards. A restore begins with the token.
     let has = |name: &&str| fs::known_there(&paths.data_dir.join(name)).yes().is_some();
@@ -72,7 +69,6 @@ pub fn has_keys(paths: &Paths) -> Option<bool> {
 }
 
 /// The flag in the configuration that Muster last wrote here.
-#[must_use]
 pub fn as_configured(paths: &Paths) -> Option<bool> {
     let text = fs::known_text(&paths.config());
     let keys = read_mapping(text.yes().filter(|text| is_musters(text))?).ok()?;
@@ -112,7 +108,6 @@ pub async fn of_server(
 }
 
 /// Reports that the setting was removed from a cluster that has keys.
-#[must_use]
 pub fn kept(settings: &K3sSettings, paths: &Paths) -> Option<Why> {
     let detail = "secrets-encryption is not set, and this cluster has keys for Secrets";
     let next = "k3s keeps running with it, because it could not read the Secrets otherwise. Put it back under \
@@ -122,7 +117,6 @@ pub fn kept(settings: &K3sSettings, paths: &Paths) -> Option<Why> {
 }
 
 /// Absent where k3s does not encrypt Secrets.
-#[must_use]
 pub fn state(paths: &Paths) -> Known<KeyState> {
     let text = fs::known_text(&key_file::state_path(paths));
     text.map(|text| KeyState(text.trim().to_owned()))

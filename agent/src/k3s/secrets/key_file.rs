@@ -21,7 +21,6 @@ const WITHOUT_KEYS: &str = r#"{"kind":"EncryptionConfiguration","apiVersion":"ap
 /// The start of every encrypted value in the datastore.
 pub(crate) const ENCRYPTED: &[u8] = b"k8s:enc:";
 
-#[must_use]
 pub fn path(paths: &Paths) -> PathBuf {
     paths.data_dir.join("server/cred/encryption-config.json")
 }
@@ -62,7 +61,6 @@ impl KeyFile {
 }
 
 /// How many keys this server has. Absent without the file.
-#[must_use]
 pub fn count(paths: &Paths) -> Known<usize> {
     KeyFile::read(paths).map(|file| file.keys().count())
 }

@@ -30,7 +30,6 @@ pub struct JournalFinding {
 
 impl JournalFinding {
     /// The finding as a reason.
-    #[must_use]
     pub fn why(&self) -> Why {
         let rule = self.hazard.rule;
         let text = |column: usize| plain(rule.texts().get(column).copied().unwrap_or_default());
@@ -131,7 +130,6 @@ fn last_start(lines: &[&str]) -> usize {
 
 /// The hazards in the end of a journal that holds a whole start of k3s or more; the newest is the last. `restarted` says that the init
 /// system has started k3s again by itself: what ended it the last time holds until it has come further than then.
-#[must_use]
 pub fn read_runs(tail: &str, restarted: bool) -> Vec<JournalFinding> {
     let lines: Vec<&str> = tail.lines().collect();
     let (before, run) = lines.split_at(last_start(&lines));
@@ -151,7 +149,6 @@ fn ends(line: &str) -> bool {
 }
 
 /// The hazards in a journal tail, in the order in which each was last said: the newest is the last.
-#[must_use]
 pub fn read(tail: &str) -> Vec<JournalFinding> {
     findings(tail.lines())
 }
@@ -170,7 +167,6 @@ fn findings<'a>(lines: impl Iterator<Item = &'a str>) -> Vec<JournalFinding> {
 }
 
 /// The row that a line shows.
-#[must_use]
 pub fn classify(line: &str) -> Option<&'static Hazard> {
     // Since September 2025 a reason arrives quoted and escaped; none of the fragments needs its quotes.
     HAZARDS.iter().find(|row| row.fragments.iter().any(|parts| parts.iter().all(|part| line.contains(part))))

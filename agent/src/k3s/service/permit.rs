@@ -16,7 +16,6 @@ fn path(paths: &Paths) -> PathBuf {
 }
 
 /// Whether the permit was given in this boot and not taken back.
-#[must_use]
 pub fn stands(paths: &Paths) -> bool {
     fs::known_there(&path(paths)).yes().is_some()
 }

@@ -14,13 +14,11 @@ use crate::types::Known;
 const KEPT: &str = ".muster-k3s-v";
 
 /// The path of a kept release.
-#[must_use]
 pub fn path(target: &Path, release: &str) -> PathBuf {
     target.with_file_name(format!(".muster-k3s-{release}"))
 }
 
 /// Whether this is such a place.
-#[must_use]
 pub fn is_kept_release(path: &Path) -> bool {
     path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(KEPT))
 }

@@ -118,7 +118,6 @@ pub struct Tail {
 }
 
 /// Looks for the last whole line in the last bytes of a file.
-#[must_use]
 pub fn tail(bytes: &[u8]) -> Tail {
     let mut end = bytes.len();
     while let Some(at) = bytes[..end].iter().rposition(|&byte| byte == b'\n') {

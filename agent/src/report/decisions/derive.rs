@@ -12,7 +12,6 @@ use crate::ledger::{Data, Record};
 use crate::types::{NodeId, Phase, Rule};
 
 /// The decisions in a commit of the ledger: `new` is on the disk, `old` was there before.
-#[must_use]
 pub fn of_record(own: &NodeId, old: &Record, new: &Record) -> Vec<Decision> {
     let mut made = Vec::new();
     if let Some(annulment) = new.annulment.as_ref().filter(|_| old.annulment != new.annulment) {
@@ -74,7 +73,6 @@ pub fn of_record(own: &NodeId, old: &Record, new: &Record) -> Vec<Decision> {
 }
 
 /// The first line after a start. It replaces lines that a crash kept from the log.
-#[must_use]
 pub fn of_start(own: &NodeId, name: &str, record: &Record) -> Decision {
     let version = env!("CARGO_PKG_VERSION");
     let (_, data) = data_words(&record.data);

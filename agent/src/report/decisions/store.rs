@@ -108,7 +108,6 @@ impl DecisionLog {
     }
 
     /// The end of the chain.
-    #[must_use]
     pub fn head(&self) -> &Head {
         &self.head
     }

@@ -272,7 +272,6 @@ fn sent(net: &Net) -> Result<u64> {
 }
 
 /// The table for people, and for the documentation.
-#[must_use]
 pub fn table(result: &Value) -> String {
     let mut text = String::from(
         "| nodes | loss | | joined | bytes per node per second | CPU per node | RSS | death noticed P50 | P99 | false deaths |\n\

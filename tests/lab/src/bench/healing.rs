@@ -73,7 +73,6 @@ impl Fault {
 }
 
 /// The names of all faults.
-#[must_use]
 pub fn names() -> Vec<&'static str> {
     Fault::ALL.iter().map(|(_, name)| *name).collect()
 }
@@ -284,7 +283,6 @@ fn longest_gap(mut moments: Vec<f64>) -> (f64, f64) {
 }
 
 /// The table for people.
-#[must_use]
 pub fn table(result: &Value) -> String {
     let mut lines = vec![["FAULT", "REMOVED", "FILLED", "API DOWN", "WITHOUT MUSTER"].map(str::to_owned)];
     for row in result["faults"].as_array().into_iter().flatten() {

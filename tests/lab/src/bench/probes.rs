@@ -226,7 +226,6 @@ fn packets(net: &Net) -> Result<u64> {
 }
 
 /// The table for people, and for the documentation.
-#[must_use]
 pub fn table(result: &Value) -> String {
     let mut text = String::from(
         "| network | first peer | all of it | slowest | goal | frames a second |\n|---|---|---|---|---|---|\n",

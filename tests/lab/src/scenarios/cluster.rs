@@ -12,7 +12,6 @@ use crate::lab::{Lab, Spec};
 type Change<'a> = Box<dyn Fn(&Host) -> Result<()> + 'a>;
 
 /// The plan of a cluster: `ctx.cluster().servers(3).agents(1).up()`.
-#[must_use]
 pub(super) struct Cluster<'a> {
     ctx: &'a mut Context,
     servers: u8,

@@ -48,7 +48,6 @@ pub struct Context {
 
 impl Context {
     /// The surroundings for a run with this seed.
-    #[must_use]
     pub fn new(binaries: &Binaries, rootfs: &std::path::Path, name: String, seed: u64) -> Self {
         Self {
             binaries: binaries.clone(),
@@ -64,7 +63,6 @@ impl Context {
     }
 
     /// The configuration of a single host. It has what k3s needs on this machine.
-    #[must_use]
     pub fn conf(&self) -> Conf {
         Spec::new(&self.name, 1, 1, &self.binaries).conf
     }
@@ -93,7 +91,6 @@ impl Context {
     }
 
     /// A time limit: as given with the stand-in, five times as long with a real k3s.
-    #[must_use]
     pub fn limit(&self, seconds: u64) -> Duration {
         Duration::from_secs(if self.binaries.real { seconds * 5 } else { seconds })
     }
@@ -245,7 +242,6 @@ pub fn founder(lab: &Lab, certificate: &Certificate) -> Result<Host> {
 }
 
 /// All hosts but one.
-#[must_use]
 pub fn without(lab: &Lab, one: &Host) -> Vec<Host> {
     lab.hosts.iter().filter(|host| host.index != one.index).cloned().collect()
 }

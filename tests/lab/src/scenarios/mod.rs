@@ -105,7 +105,6 @@ impl Scenario {
     }
 
     /// Why it cannot run with these programs.
-    #[must_use]
     pub fn obstacle(&self, binaries: &Binaries) -> Option<String> {
         let lacks_release = self.upgrades && binaries.next.is_none();
         let release = || lacks_release.then(|| "it needs a second release: --next-k3s PATH".to_owned());

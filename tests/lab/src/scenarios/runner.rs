@@ -35,7 +35,6 @@ pub struct Report {
 
 impl Report {
     /// The report for machines.
-    #[must_use]
     pub fn to_json(&self) -> Value {
         let tenths = |seconds: f64| (seconds * 10.0).round() / 10.0;
         json!({"name": self.name, "passed": self.passed, "seconds": tenths(self.seconds),
@@ -43,7 +42,6 @@ impl Report {
     }
 
     /// The report for people, on one line.
-    #[must_use]
     pub fn to_line(&self) -> String {
         let facts: Vec<String> =
             self.facts.iter().map(|(key, value)| format!("{key}={}", plain(value))).collect();

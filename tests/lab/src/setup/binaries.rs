@@ -72,7 +72,6 @@ impl Profile {
 }
 
 /// The workspace's root.
-#[must_use]
 pub fn workspace() -> PathBuf {
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
     here.ancestors().nth(2).unwrap_or(here).to_owned()

@@ -134,7 +134,6 @@ fn hide(root: &Path, path: &str) -> Result<()> {
 }
 
 /// The file names of a k3s release for this machine's architecture: the binary and its checksums.
-#[must_use]
 pub fn k3s_names() -> (&'static str, &'static str) {
     match std::env::consts::ARCH {
         "aarch64" => ("k3s-arm64", "sha256sum-arm64.txt"),
@@ -144,7 +143,6 @@ pub fn k3s_names() -> (&'static str, &'static str) {
 }
 
 /// A new token, as a person would make one.
-#[must_use]
 pub fn token() -> String {
     hex::encode(rand::rng().random::<[u8; 32]>())
 }

@@ -51,7 +51,7 @@ fn one_machine_alone_starts_k3s_before_the_keys_are_saved() {
     let starts = |database: Known<DatabaseSeen>| {
         let mut seen = alone(&ours);
         seen.database = self::database(Keys::None, None);
-        nominated(&mut seen, &ours);
+        let _ = nominated(&mut seen, &ours);
         seen.database = database;
         let plan = nominated(&mut seen, &ours);
         let starts = plan.acts.iter().any(|act| matches!(act, Act::Start { .. }));

@@ -58,20 +58,17 @@ pub struct Objectors {
 }
 
 impl Objectors {
-    #[must_use]
     pub fn is_nobody(&self) -> bool {
         self.has_no_holder() && self.silent.is_empty() && self.agents.is_empty()
     }
 
     /// Whether no live machine holds the cluster's own data.
-    #[must_use]
     pub fn has_no_holder(&self) -> bool {
         !self.own && self.live.is_empty()
     }
 
     /// The command to run if the disks of all silent machines are gone; `None` while a live machine holds the
     /// data.
-    #[must_use]
     pub fn command(&self, destroyed: &BTreeSet<String>) -> Option<String> {
         let names: BTreeSet<&str> = self.silent.iter().chain(destroyed).map(String::as_str).collect();
         let names: Vec<&str> = names.into_iter().collect();

@@ -14,7 +14,6 @@ use crate::types::zones::Zones;
 use crate::types::{Known, NodeId, Phase, Rule, Why};
 
 /// Judges the founding for a node that knows no certificate and whose own checks (host, ledger, fence) have passed.
-#[must_use]
 pub fn judge(own: &Own, others: &[Other], terms: &Terms, check: &dyn LiveCheck) -> Judgement {
     let same_era = |other: &&Other| other.era == own.era;
     let registers: Registers = others

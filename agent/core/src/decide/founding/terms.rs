@@ -111,7 +111,6 @@ pub enum Move {
 
 impl Move {
     /// Whether it changes the ledger: it is synced before it is published.
-    #[must_use]
     pub fn is_durable(&self) -> bool {
         !matches!(self, Move::Check(_) | Move::StartProvisional)
     }
@@ -129,7 +128,6 @@ pub struct Judgement {
 
 impl Judgement {
     /// Whether it changes the ledger.
-    #[must_use]
     pub fn is_durable(&self) -> bool {
         self.moves.iter().any(Move::is_durable)
     }

@@ -74,7 +74,6 @@ pub fn needed<'a, T>(fact: &'a Known<T>, what: &'static str) -> Result<&'a T, Re
 }
 
 /// What a remedy asks before it is carried out.
-#[must_use]
 pub fn asks(remedy: &Remedy) -> Vec<Question> {
     match remedy {
         Remedy::Remove { address, .. } => {

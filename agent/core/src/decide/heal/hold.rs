@@ -25,7 +25,6 @@ pub enum Off {
 
 impl Off {
     /// The longest duration: at most half of the grace period after which a silent server is replaced.
-    #[must_use]
     pub fn longest(self, grace: Duration) -> Duration {
         match self {
             Off::K3s | Off::Quorum => K3S.min(grace / 2),
@@ -44,13 +43,11 @@ pub struct Hold {
 
 impl Hold {
     /// Begins now.
-    #[must_use]
     pub fn begin(off: Off, now: Duration, lasts: Duration) -> Self {
         Self { off, until_ms: (now + lasts).as_millis() as u64 }
     }
 
     /// Returns `None` for a drill that is over, unreadable or implausibly long, so that k3s runs.
-    #[must_use]
     pub fn read(text: &Known<String>, now: Duration, grace: Duration) -> Option<Self> {
         let hold: Self = serde_json::from_str(text.yes()?).ok()?;
         let left = hold.left(now);
@@ -58,7 +55,6 @@ impl Hold {
     }
 
     /// How much longer it lasts.
-    #[must_use]
     pub fn left(&self, now: Duration) -> Duration {
         Duration::from_millis(self.until_ms).saturating_sub(now)
     }

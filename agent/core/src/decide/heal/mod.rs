@@ -7,7 +7,7 @@
 //!
 //! Once a cluster exists, coordination is Kubernetes' own: one server holds the Lease `kube-system/muster` and alone removes,
 //! promotes and demotes, one change at a time. Everything here is a function from values to values; the effects are in
-//! `engine/real`.
+//! the program's `engine`.
 
 mod choose;
 mod due;

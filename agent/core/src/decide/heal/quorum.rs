@@ -68,13 +68,11 @@ impl fmt::Display for QuorumRefusal {
 }
 
 /// The number of voters that a write needs.
-#[must_use]
 pub fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
 
 /// The servers needed: a majority, or one with an external database.
-#[must_use]
 pub fn needed(members: &[MemberSeen], voters: usize) -> usize {
     match Datastore::of(members) {
         Datastore::Etcd => majority(voters),
@@ -129,7 +127,6 @@ pub fn allows(
 
 /// Whether deleting a Node removes its member now. etcd keeps its last voter, so k3s removes that one only
 /// after another votes.
-#[must_use]
 pub fn may_go(members: &[MemberSeen], name: &str) -> bool {
     let others = voters(members).any(|member| member.node != name);
     others && members.iter().any(|member| member.node == name)

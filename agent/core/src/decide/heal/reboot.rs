@@ -72,7 +72,6 @@ impl RebootOrder {
 }
 
 /// Whether this machine asks the healer for a reboot.
-#[must_use]
 pub fn asks_for_reboot(seen: &Observed) -> bool {
     let Data::Member { role, .. } = seen.record.data else { return false };
     seen.heal.restart.reboot

@@ -66,7 +66,6 @@ pub enum Remedy {
 
 impl Remedy {
     /// The machine it touches, and its name in the decision log.
-    #[must_use]
     pub fn subject(&self) -> (&str, &'static str) {
         match self {
             Remedy::Remove { name, .. } => (name, "remove-server"),

@@ -48,7 +48,6 @@ fn due(seen: &Observed, role: Role) -> impl Iterator<Item = Due> {
 }
 
 /// Whether a restart is due here that waits for nothing but its turn.
-#[must_use]
 pub fn is_due(seen: &Observed) -> bool {
     let Data::Member { role, .. } = seen.record.data else { return false };
     is_barred(seen).is_none() && due(seen, role).any(|due| due.hold.is_none())
@@ -56,7 +55,6 @@ pub fn is_due(seen: &Observed) -> bool {
 
 /// Whether this server asks for its turn. It does not while it waits for something else, so that it blocks no
 /// other server.
-#[must_use]
 pub fn wants_turn(seen: &Observed) -> bool {
     let server = seen.record.is_member_server();
     server && is_due(seen) && !goes_last(seen)

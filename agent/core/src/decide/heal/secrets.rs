@@ -55,7 +55,6 @@ fn loaded<'a>(seen: &'a Observed, request: &KeysRequest) -> Option<&'a KeyState>
 }
 
 /// What a driver publishes.
-#[must_use]
 pub fn keys_claim(seen: &Observed) -> Option<KeysClaim> {
     let request = seen.heal.requests.keys.as_ref()?;
     Some(KeysClaim { loaded: loaded(seen, request).cloned() })
@@ -71,7 +70,6 @@ pub(in crate::decide) fn keys_are_behind(seen: &Observed, heal: &HealSeen) -> bo
 }
 
 /// Whether every server has the new key, and no other one.
-#[must_use]
 pub fn keys_are_rotated(seen: &Observed) -> bool {
     let Some(request) = &seen.heal.requests.keys else { return false };
     loaded(seen, request)
@@ -101,7 +99,6 @@ fn first_key_waits(seen: &Observed, state: &KeyState) -> Option<Cow<'static, str
 }
 
 /// The request with which the healer begins to drive for a cluster's first key, or takes over.
-#[must_use]
 pub fn first_key_request(seen: &Observed) -> Option<KeysRequest> {
     let state = awaiting_driver(seen)?;
     (seen.heal.is_mine(seen.now) && first_key_waits(seen, state).is_none())

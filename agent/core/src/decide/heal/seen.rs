@@ -46,7 +46,6 @@ pub enum Order {
 
 impl Order {
     /// The label's value.
-    #[must_use]
     pub fn word(self) -> &'static str {
         match self {
             Order::Server => "server",
@@ -55,7 +54,6 @@ impl Order {
     }
 
     /// Parses the label's value. An unknown value is no order.
-    #[must_use]
     pub fn read(word: &str) -> Option<Self> {
         [Order::Server, Order::Reboot].into_iter().find(|order| order.word() == word)
     }
@@ -97,14 +95,12 @@ pub struct Held {
 
 impl NodeSeen {
     /// Whether it is known to be Ready.
-    #[must_use]
     pub fn is_ready(&self) -> bool {
         self.ready == Known::Yes(NodeReady::Ready)
     }
 
     /// Whether Kubernetes has lost contact with its kubelet. A Node that is merely not Ready may have just
     /// been registered by the name's new owner.
-    #[must_use]
     pub fn is_left_behind(&self) -> bool {
         matches!(self.ready, Known::Yes(NodeReady::Unheard(_)))
     }
@@ -268,21 +264,18 @@ pub struct RestoreSeen {
 
 impl HealSeen {
     /// How long a Node has been in deletion.
-    #[must_use]
     pub fn going_for(&self, node: &NodeSeen, now: Duration) -> Duration {
         let since = self.since.going.get(&node.uid).filter(|_| node.deleting);
         since.map_or(Duration::ZERO, |since| now.saturating_sub(*since))
     }
 
     /// Whether this node may act as the healer now.
-    #[must_use]
     pub fn is_mine(&self, now: Duration) -> bool {
         self.lease.yes().and_then(|holder| holder.until).is_some_and(|until| now < until)
     }
 
     /// Whether it may still act on what it decided with these facts. `lease` is the Lease as it is now: it
     /// must be this node's, and nobody else can have held it in between.
-    #[must_use]
     pub fn is_still_mine(&self, lease: &Known<Holder>, now: Duration) -> bool {
         let until = |lease: &Known<Holder>| lease.yes().and_then(|holder| holder.until);
         let unbroken =

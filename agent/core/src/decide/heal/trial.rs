@@ -81,7 +81,6 @@ impl Trial {
         self.ready = self.ready.or(Some(now)).filter(|_| is_ready);
     }
 
-    #[must_use]
     pub fn wants_check(&self, now: Duration) -> bool {
         let is_open = !self.passed || self.fault.is_some();
         let interval = if is_open { CHECK_INTERVALS.0 } else { CHECK_INTERVALS.1 };
@@ -122,7 +121,6 @@ impl Trial {
         self.fault = Some((cause, self.fault.as_ref().map_or(now, |(_, since)| *since)));
     }
 
-    #[must_use]
     pub fn wellness(&self, now: Duration) -> Wellness {
         let lasts = |time| self.fault.as_ref().is_some_and(|(_, since)| now.saturating_sub(*since) >= time);
         let unwell = (!self.passed || lasts(READ_GRACE)).then(|| {
@@ -136,7 +134,6 @@ impl Trial {
 }
 
 /// What this machine tells the others. An agent that fails outside a turn holds nobody up.
-#[must_use]
 pub fn unwell_claim(seen: &Observed, role: Role) -> Option<Unwell> {
     let wellness = &seen.heal.restart.wellness;
     let tells = if role == Role::Server { seen.is_ready(role) } else { wellness.in_turn };
@@ -144,7 +141,6 @@ pub fn unwell_claim(seen: &Observed, role: Role) -> Option<Unwell> {
 }
 
 /// The agent for which the other agents wait. Servers pass it on, because most agents hear only from servers.
-#[must_use]
 pub fn agents_wait_claim(seen: &Observed) -> Option<AgentsWait> {
     let certificate = seen.record.certificate.as_ref().filter(|_| seen.record.is_member_server())?;
     let number = seen.record.wanted().map_or(0, |wanted| wanted.number);

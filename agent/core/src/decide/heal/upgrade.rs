@@ -39,7 +39,6 @@ pub(in crate::decide) fn learns(seen: &Observed, certificate: &Certificate) -> O
 }
 
 /// The version of etcd's cluster, for a server whose own etcd does not start and that may have to go back.
-#[must_use]
 pub fn etcd_claim(seen: &Observed) -> Option<u32> {
     let is_not_ready = |claim: &Claim| claim.ready != Some(true);
     seen.heal.restart.etcd.filter(|_| seen.other_servers().any(is_not_ready))

@@ -41,7 +41,6 @@ pub enum Verdict {
 
 impl Verdict {
     /// The word printed for it.
-    #[must_use]
     pub fn word(self) -> &'static str {
         match self {
             Verdict::Healthy => "healthy",
@@ -92,7 +91,6 @@ pub struct Evidence {
 
 impl Evidence {
     /// One line per witness, for people and the decision log.
-    #[must_use]
     pub fn lines(&self) -> Vec<String> {
         let mut lines = vec![
             match self.gossip {
@@ -144,7 +142,6 @@ pub struct OwnServer<'a> {
 }
 
 /// Judges every member, and every live server that is not a member.
-#[must_use]
 pub fn judge(
     own: OwnServer<'_>,
     members: &[MemberSeen],

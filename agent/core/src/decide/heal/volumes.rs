@@ -61,7 +61,6 @@ pub(in crate::decide) fn frees(seen: &Observed, heals: bool) -> Option<(Why, Rem
 }
 
 /// Servers that were replaced for their silence, and whose Nodes keep volumes.
-#[must_use]
 pub fn hold_volumes(seen: &Observed) -> Vec<String> {
     let Some((members, nodes)) = seen.k3s.members.yes().zip(seen.heal.nodes.yes()) else { return Vec::new() };
     let holding = nodes

@@ -78,7 +78,6 @@ impl Witness {
 }
 
 /// Voters whose address has changed, with both addresses. etcd still uses the old one.
-#[must_use]
 pub fn moved<'a>(
     own: &'a Witness,
     voters: &BTreeMap<String, IpAddr>,
@@ -100,7 +99,6 @@ pub fn moved<'a>(
 
 /// The living voter whose data is the newest: none while one of them does not say how far its log reaches. A server that
 /// says so counts even if it is not listed, because it may have joined while this one was off.
-#[must_use]
 pub fn newest<'a>(
     own: &'a Witness,
     voters: &BTreeMap<String, IpAddr>,
@@ -220,7 +218,6 @@ pub struct Outlook {
 
 impl Outlook {
     /// Judges what is known of the voters.
-    #[must_use]
     pub fn of(own: &Witness, voters: &BTreeMap<String, IpAddr>, others: &[Witness]) -> Self {
         let judge = |may_return| lost(own, voters, others, &BTreeSet::new(), may_return);
         let Lost { silent, living } = judge(true).unwrap_or_default();
@@ -235,7 +232,6 @@ impl Outlook {
     }
 
     /// What still prevents the recovery after the operator's declaration about the other servers.
-    #[must_use]
     pub fn against(&self, destroyed: &BTreeSet<String>, may_return: bool) -> Option<NotLost> {
         match self.against.clone()? {
             NotLost::Unconfirmed(_) | NotLost::VotersUnknown if may_return => None,

@@ -23,7 +23,6 @@ pub struct Watcher {
 
 impl Watcher {
     /// Begins to watch.
-    #[must_use]
     pub fn new(now: Duration) -> Self {
         let watch = Watch { settled_since: now, nominee_since: now, started: now, ..Watch::default() };
         Self { watch, last: now, ..Self::default() }

@@ -25,7 +25,6 @@ const ADDED: u64 = 0;
 const UPDATED: u64 = 2;
 
 /// The end of the log in a directory of its files, named in the order in which they were written.
-#[must_use]
 pub fn end(directory: &Path) -> Known<LogEnd> {
     let what = || directory.display().to_string();
     let names = match files(directory) {
@@ -72,7 +71,6 @@ fn end_of(file: impl Read) -> std::io::Result<Option<LogEnd>> {
 
 /// Whether the member that wrote this log votes, by what was committed as far as it knows. etcd's reset needs one that does: it ends at a
 /// learner's log, "removed all voters".
-#[must_use]
 pub fn votes(directory: &Path) -> Known<bool> {
     let names = match files(directory) {
         Known::Yes(names) => names,

@@ -54,7 +54,6 @@ pub enum Kind {
 
 impl Kind {
     /// Whether an operator plans it, so that disruption budgets must hold.
-    #[must_use]
     pub fn keeps_budgets(self) -> bool {
         use Kind::*;
         matches!(
@@ -87,7 +86,6 @@ pub struct Step {
 
 impl Step {
     /// The one of these machines that it happens to. There is at least one server.
-    #[must_use]
     pub fn choose<'a, T>(&self, servers: &'a [T], agents: &'a [T]) -> &'a T {
         let group = if self.prefers_server || agents.is_empty() { servers } else { agents };
         &group[self.position % group.len()]
@@ -114,7 +112,6 @@ pub struct Schedule {
 
 impl Schedule {
     /// The schedule of a seed. If `only` is not empty, other kinds are left out.
-    #[must_use]
     pub fn new(seed: u64, only: &[Kind], can_upgrade: bool) -> Self {
         let kinds = if only.is_empty() { Kind::value_variants() } else { only }.to_vec();
         Self {
