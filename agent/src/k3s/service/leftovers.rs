@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nix::mount::{MntFlags, umount2};
+use nix::net::if_::if_nametoindex;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -27,9 +28,11 @@ const RULE_MARKS: [&str; 4] = ["KUBE-", "CNI-", "FLANNEL", "flanneld"];
 /// Ends all of it. k3s must be stopped. Returns what is left, which a reboot removes.
 pub async fn end(data_dir: &Path) -> Vec<String> {
     let programs = std::fs::canonicalize(data_dir.join("data")).unwrap_or_else(|_| data_dir.join("data"));
-    end_pods(&programs).await;
-    let mut left = unmount();
-    for device in DEVICES.iter().filter(|name| Path::new("/sys/class/net").join(name).exists()) {
+    let mut left = Vec::new();
+    left.extend(end_pods(&programs).await.err().map(|cause| format!("pods may still run: {cause}")));
+    left.extend(unmount().unwrap_or_else(|cause| vec![format!("pods may still have mounts: {cause}")]));
+    // `/sys` may show the devices of another network namespace.
+    for device in DEVICES.iter().filter(|name| if_nametoindex(**name).is_ok()) {
         left.extend(run(&programs, "ip", &["link", "delete", device]).await.err());
     }
     for family in ["iptables", "ip6tables"] {
@@ -39,16 +42,19 @@ pub async fn end(data_dir: &Path) -> Vec<String> {
 }
 
 /// The parent of every process that runs.
-fn parents() -> BTreeMap<i32, i32> {
-    let names = fs::known_names(Path::new("/proc"));
+fn parents(proc: &Path) -> Result<BTreeMap<i32, i32>, String> {
     let parent = |name: &String| {
-        let stat = fs::read_text(&Path::new("/proc").join(name).join("stat")).ok()??;
+        let stat = fs::read_text(&proc.join(name).join("stat")).ok()??;
         // The name in brackets may contain anything. The state and the parent follow it.
         let mut fields = stat.rsplit_once(") ")?.1.split(' ');
         fields.next().filter(|state| *state != "Z")?;
         Some((name.parse().ok()?, fields.next()?.parse().ok()?))
     };
-    names.yes().into_iter().flatten().filter(|name| name.parse::<i32>().is_ok()).filter_map(parent).collect()
+    let names = fs::known_names(proc);
+    let pids = names.yes().into_iter().flatten().filter(|name| name.parse::<i32>().is_ok());
+    let found: BTreeMap<i32, i32> = pids.filter_map(parent).collect();
+    // A readable list has at least this process.
+    if found.is_empty() { Err(format!("{} cannot be read", proc.display())) } else { Ok(found) }
 }
 
 fn descendants(roots: &BTreeSet<i32>, parents: &BTreeMap<i32, i32>) -> BTreeSet<i32> {
@@ -58,41 +64,42 @@ fn descendants(roots: &BTreeSet<i32>, parents: &BTreeMap<i32, i32>) -> BTreeSet<
 }
 
 /// Every pod runs under a shim of k3s's own containerd. The pods of another runtime are left alone.
-async fn end_pods(programs: &Path) {
+async fn end_pods(programs: &Path) -> Result<(), String> {
     let is_shim = |pid: &i32| {
         let program = std::fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default();
         program.starts_with(programs)
             && program.file_name().is_some_and(|name| name.to_string_lossy().starts_with("containerd"))
     };
-    let running = || {
-        let parents = parents();
+    let running = || -> Result<_, String> {
+        let parents = parents(Path::new("/proc"))?;
         let shims: BTreeSet<i32> = parents.keys().copied().filter(is_shim).collect();
-        (descendants(&shims, &parents), shims)
+        Ok((descendants(&shims, &parents), shims))
     };
     // A process may have ended meanwhile.
     let signal =
         |pids: &BTreeSet<i32>, signal| pids.iter().for_each(|pid| _ = kill(Pid::from_raw(*pid), signal));
-    signal(&running().0, Signal::SIGTERM);
+    signal(&running()?.0, Signal::SIGTERM);
     let deadline = clock::since_boot() + STOP_TIMEOUT;
-    while !running().0.is_empty() && clock::since_boot() < deadline {
+    while !running()?.0.is_empty() && clock::since_boot() < deadline {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let (pods, shims) = running();
+    let (pods, shims) = running()?;
     signal(&pods, Signal::SIGKILL);
     signal(&shims, Signal::SIGKILL);
+    Ok(())
 }
 
 /// The mounts of pods, the innermost first.
-fn pod_mounts() -> Vec<PathBuf> {
-    let Known::Yes(mounts) = Mounts::now() else { return Vec::new() };
+fn pod_mounts(mounts: Known<Mounts>) -> Result<Vec<PathBuf>, String> {
+    let Known::Yes(mounts) = mounts else { return Err("the table of mounts cannot be read".to_owned()) };
     let is_of_pod = |point: &&Path| MOUNTS.iter().any(|start| point.to_string_lossy().starts_with(start));
-    mounts.points().rev().filter(is_of_pod).map(Path::to_owned).collect()
+    Ok(mounts.points().rev().filter(is_of_pod).map(Path::to_owned).collect())
 }
 
-fn unmount() -> Vec<String> {
+fn unmount() -> Result<Vec<String>, String> {
     // One path may have several mounts on top of each other.
     for _ in 0..4 {
-        for point in pod_mounts() {
+        for point in pod_mounts(Mounts::now())? {
             if umount2(&point, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW).is_ok()
                 && point.starts_with("/run/netns")
             {
@@ -100,7 +107,10 @@ fn unmount() -> Vec<String> {
             }
         }
     }
-    pod_mounts().iter().map(|point| format!("{} is still mounted", point.display())).collect()
+    Ok(pod_mounts(Mounts::now())?
+        .iter()
+        .map(|point| format!("{} is still mounted", point.display()))
+        .collect())
 }
 
 /// Runs the host's program, or else the one that k3s brings. `None` if there is neither.
@@ -136,6 +146,13 @@ async fn remove_rules(programs: &Path, family: &str) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn what_cannot_be_read_does_not_count_as_ended() {
+        let unmounted = tempfile::tempdir().unwrap();
+        assert!(parents(unmounted.path()).is_err());
+        assert!(pod_mounts(Known::unknown("mountinfo", "denied")).is_err());
+    }
 
     #[test]
     fn only_processes_under_a_shim_belong_to_pods() {
