@@ -22,7 +22,7 @@ use crate::identity::BackupKey;
 use crate::k3s::config::spec::Passwords;
 use crate::ledger;
 use crate::report::span;
-use crate::types::{Known, columns};
+use crate::types::{Known, Rule, Why, columns};
 
 #[derive(Debug, Clone, clap::Subcommand)]
 pub(super) enum BackupCommand {
@@ -166,11 +166,22 @@ fn note(settings: &Settings) -> anyhow::Result<u8> {
     Ok(DONE)
 }
 
+/// What to expect of a backup while etcd writes to files that were replaced.
+fn replaced_data(reasons: &[Why]) -> Option<&'static str> {
+    reasons.iter().any(|why| why.rule == Rule::DataReplaced).then_some(
+        "k3s's data directory was replaced while k3s ran. With a k3s older than v1.36.3, this backup may lack the newest \
+         writes, or fail after 10 minutes. There, save your objects with kubectl get before k3s restarts.",
+    )
+}
+
 /// Makes a backup.
 pub(super) fn taken(flags: &Flags, settings: &Settings) -> anyhow::Result<About> {
     let record = record(&settings.state_dir)?;
     let certificate = record.certificate.context("this machine is in no cluster yet: see muster why")?;
     let status = status::read(flags)?;
+    if let Some(warning) = replaced_data(&status.why) {
+        eprintln!("muster: {warning}");
+    }
     let maker = BackupMaker::new(settings, &status.node.name).context(WORKS_ONLY)?;
     let taken =
         runtime()?.block_on(maker.make(&Http::new(), &certificate, &status.k3s.version, Reason::Hand));
@@ -430,4 +441,16 @@ fn place(flags: &Flags, settings: &Settings, id: &str) -> anyhow::Result<(String
 
 fn store(settings: &Settings) -> anyhow::Result<Option<Arc<Store>>> {
     Ok(Store::new(settings).map_err(|cause| anyhow!(cause))?.map(Arc::new))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_backup_of_replaced_data_begins_with_a_warning() {
+        let reasons = [Why::new(Rule::Serving, "", ""), Why::new(Rule::DataReplaced, "", "")];
+        assert!(replaced_data(&reasons).is_some_and(|warning| warning.contains("kubectl get")));
+        assert_eq!(replaced_data(&reasons[..1]), None);
+    }
 }
