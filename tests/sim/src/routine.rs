@@ -11,8 +11,8 @@ use muster_core::types::{Known, Rule, Why};
 use crate::machine::{Crash, Machine};
 use crate::world::World;
 
-/// More discards than this within [`REPEAT_WINDOW`] are a loop.
-const MAX_DISCARDS: u32 = 6;
+/// More discards or planned restarts than this within [`REPEAT_WINDOW`] are a loop.
+const MAX_REPEATS: u32 = 6;
 const REPEAT_WINDOW: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
@@ -23,8 +23,27 @@ pub struct Routine {
     pub mounted_at: Duration,
     /// Whether k3s's log still ends with the removal of a member whose data is gone.
     pub stale_removal: bool,
-    /// The start of the current window, and the discards in it.
-    discards: (Duration, u32),
+    discards: Repeats,
+    restarts: Repeats,
+}
+
+/// How often an act was done since the current window began.
+#[derive(Debug, Default)]
+struct Repeats {
+    since: Duration,
+    count: u32,
+}
+
+impl Repeats {
+    /// Adds to the count, and returns whether that is a loop.
+    fn add(&mut self, now: Duration, times: u32) -> bool {
+        if now < self.since + REPEAT_WINDOW {
+            self.count += times;
+        } else {
+            *self = Self { since: now, count: 1 };
+        }
+        self.count > MAX_REPEATS
+    }
 }
 
 impl World {
@@ -72,6 +91,7 @@ impl World {
     }
 
     pub fn check_routine_act(&mut self, number: u8, act: &Act) {
+        let now = self.now;
         let machine = self.machine(number);
         match act {
             Act::Discard { .. } => {
@@ -80,6 +100,12 @@ impl World {
             }
             Act::Start { .. } if machine.routine.stopped_until.is_some() => {
                 self.broken(|| format!("node{number} starts a k3s that was stopped by hand"));
+            }
+            Act::Restart { .. } | Act::Reboot { .. } => {
+                let is_loop = machine.routine.restarts.add(now, 1);
+                if is_loop {
+                    self.broken(|| format!("node{number} restarts again and again"));
+                }
             }
             _ => {}
         }
@@ -92,13 +118,11 @@ impl World {
         if !begins(next) || begins(&machine.record) {
             return;
         }
-        let (since, count) = machine.routine.discards;
         // A write that failed and is tried again is still one discard.
-        let count = count + u32::from(!machine.in_doubt);
-        machine.routine.discards = if now < since + REPEAT_WINDOW { (since, count) } else { (now, 1) };
+        let is_loop = machine.routine.discards.add(now, u32::from(!machine.in_doubt));
         if now < machine.routine.mounted_at {
             self.broken(|| format!("node{number} gives up its data before its disk is mounted"));
-        } else if machine.routine.discards.1 > MAX_DISCARDS {
+        } else if is_loop {
             self.broken(|| format!("node{number} moves its data aside again and again"));
         }
     }
@@ -106,8 +130,18 @@ impl World {
 
 #[cfg(test)]
 mod tests {
+    use super::{Duration, Repeats};
     use crate::history::{Kind, Script, run};
     use crate::scene::Scene;
+
+    #[test]
+    fn only_acts_that_follow_each_other_closely_are_a_loop() {
+        let is_loop = |pause: u64| {
+            let mut repeats = Repeats::default();
+            (0..20).any(|round| repeats.add(Duration::from_secs(round * pause), 1))
+        };
+        assert!(is_loop(1) && !is_loop(10));
+    }
 
     #[test]
     fn a_spare_whose_place_is_taken_stays_an_agent() {
