@@ -38,11 +38,14 @@ pub fn blocks_founding(
         let all = unsettled(keys, settings).into_iter().chain(joins_others(keys, is_ours));
         found.extend(all.filter(|one| counts(&one.key)).map(|one| (path.to_owned(), one)));
     };
+    // Muster's own datastore wins over `config.yaml` and the variables. It cannot override a drop-in.
+    let not_overruled: fn(&str) -> bool =
+        if settings.datastore.is_some() { names_server } else { is_elsewhere };
     let mut users = BTreeMap::new();
     match users_file(paths) {
         Known::Yes((path, text)) => match read_mapping(&text) {
             Ok(keys) => {
-                look(&path, &keys, is_elsewhere);
+                look(&path, &keys, not_overruled);
                 users = keys;
             }
             Err(error) => return unread(format!("{} is {error}", path.display())),
@@ -65,7 +68,7 @@ pub fn blocks_founding(
                 elsewhere.push((path.clone(), moved, "k3s is not started with that there"));
                 removed.push((path.clone(), others));
             }
-            ForeignKind::Environment => look(path, &variables(&text), is_elsewhere),
+            ForeignKind::Environment => look(path, &variables(&text), not_overruled),
             ForeignKind::UnitDropIn => {}
         }
     }
@@ -136,13 +139,16 @@ const WORK_IN_CONFIG: [&str; 3] = ["data-dir", "node-ip", "node-name"];
 
 /// Whether a key says that the cluster is kept in a database, or by another server.
 fn is_elsewhere(key: &str) -> bool {
-    ["datastore-endpoint", "server", "s", "K3S_URL"].contains(&key)
+    key == "datastore-endpoint" || names_server(key)
+}
+
+fn names_server(key: &str) -> bool {
+    ["server", "s", "K3S_URL"].contains(&key)
 }
 
 /// The server that k3s is told to join, if it is outside this group.
 fn joins_others(keys: &BTreeMap<String, Value>, is_ours: &dyn Fn(&str) -> bool) -> Option<Unsettled> {
-    let names_server = |key: &&String| ["server", "s", "K3S_URL"].contains(&plain_key(key));
-    let key = keys.keys().find(names_server)?;
+    let key = keys.keys().find(|key| names_server(plain_key(key)))?;
     let url = items(&keys[key]).filter_map(Value::as_str).map(str::trim).find(|url| !url.is_empty())?;
     let reason = "with it this machine would join the cluster of that server. Muster cannot join a cluster that it did not create, and finds \
                   the servers of its own group by itself";
@@ -198,6 +204,8 @@ mod tests {
     use super::super::own::tests::{host, write};
     use super::super::own::with_users_keys;
     use super::*;
+    use crate::config::DatastoreSettings;
+    use crate::database::{DatabaseKind, DatabaseTrust};
     use crate::k3s::testing::settings;
 
     #[test]
@@ -215,6 +223,35 @@ mod tests {
         assert_eq!(with_users_keys(&settings(), &paths).1, []);
         let member = Record { data: Data::Discarding { reason: String::new() }, ..Record::new("lab") };
         assert_eq!(why(Some(&member)), None, "whoever was in a cluster takes it as it is");
+    }
+
+    #[test]
+    fn musters_own_datastore_wins_except_over_a_drop_in() {
+        let other = "datastore-endpoint: postgres://k3s:hunter2@old/k3s\n";
+        let (_root, paths) = host(other);
+        write(&paths, "etc/default/k3s", "K3S_DATASTORE_ENDPOINT=postgres://k3s:hunter2@old/k3s\n");
+        let datastore = Some(DatastoreSettings {
+            kind: DatabaseKind::Postgres,
+            host: "new".into(),
+            port: 5432,
+            database: "k3s".into(),
+            user: "k3s".into(),
+            password: "/etc/muster/database".into(),
+            trust: DatabaseTrust::Plain,
+            client: None,
+            backup_within: std::time::Duration::ZERO,
+        });
+        let why = || {
+            blocks_founding(
+                None,
+                &K3sSettings { datastore: datastore.clone(), ..settings() },
+                &paths,
+                &|_| false,
+            )
+        };
+        assert_eq!(why(), None);
+        write(&paths, "etc/rancher/k3s/config.yaml.d/10.yaml", other);
+        assert!(why().is_some());
     }
 
     #[test]
