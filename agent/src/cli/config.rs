@@ -64,6 +64,7 @@ pub(super) fn check(flags: &Flags, json: bool) -> anyhow::Result<u8> {
             );
             remarks.extend(loaded.kept.map(|why| format!("{}; {}", why.detail, why.next)));
             remarks.extend(loaded.notes);
+            remarks.extend(loaded.dropped);
             let open = loaded.unprotected.iter();
             remarks.extend(open.map(|(what, command)| format!("{what}. Run: {command}")));
             remarks.extend(undated(&settings));

@@ -68,6 +68,8 @@ pub struct Loaded {
     pub unprotected: Vec<(String, String)>,
     /// The settings that come from k3s's own files.
     pub adopted: Adopted,
+    /// Keys that are lost because a later file replaces their table. That may be meant, so it is no finding.
+    pub dropped: Vec<String>,
 }
 
 impl Loaded {
@@ -99,7 +101,7 @@ impl Loaded {
 pub fn load(root: &Path, env: &Env, flags: &Flags) -> Result<Loaded, ConfigErrors> {
     let places = Places::of(root, env, flags);
     let mut fingerprint = places.fingerprint();
-    let SourceValues { mut merged, mut problems, mut doubts, mut notes, emptied } =
+    let SourceValues { mut merged, mut problems, mut doubts, mut notes, emptied, dropped } =
         places.merge(env, flags, &mut fingerprint);
     let past = Past::of(&places, &merged);
     let adopted = Adopted::read(&places, &merged, &mut fingerprint).unwrap_or_else(|problem| {
@@ -193,7 +195,17 @@ pub fn load(root: &Path, env: &Env, flags: &Flags) -> Result<Loaded, ConfigError
                 return Err(ConfigErrors { problems: vec![problem], shown: rows, fingerprint });
             }
             let kept = permanent.and_then(|permanent| permanent.hold(&mut settings.k3s));
-            Ok(Loaded { settings, shown: rows, token_source, fingerprint, notes, kept, unprotected, adopted })
+            Ok(Loaded {
+                settings,
+                shown: rows,
+                token_source,
+                fingerprint,
+                notes,
+                kept,
+                unprotected,
+                adopted,
+                dropped,
+            })
         }
         (checked, _) => {
             let mut problems = checked.err().unwrap_or_default();

@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 
 use super::check::words::spelt;
 use super::keys::{Key, Value};
+use super::plain_key;
 use super::sources::fragment::Fragment;
+use crate::types::brief;
 
 /// Who set a value.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,6 +66,30 @@ impl Merged {
         for (key, (value, line)) in fragment {
             self.set(key, value, SetBy::File { path: path.to_owned(), line });
         }
+    }
+
+    /// Names the keys that this file drops by replacing a table. An empty table is meant to do that.
+    pub(super) fn dropped_by(&self, path: &Path, fragment: &Fragment) -> Vec<String> {
+        let dropped = |(key, (value, line)): (&Key, &(Value, usize))| {
+            let (Value::Table(later), Set { value: Value::Table(earlier), origin }) =
+                (value, self.get(*key)?)
+            else {
+                return None;
+            };
+            let is_kept = |name: &str| later.keys().any(|other| plain_key(other) == name);
+            let lost: Vec<&str> =
+                earlier.keys().map(|name| plain_key(name)).filter(|name| !is_kept(name)).collect();
+            (!lost.is_empty() && !later.is_empty()).then(|| {
+                format!(
+                    "{}:{line} replaces the whole table {} of {origin}, so these keys have no effect: {}. To keep them, \
+                     repeat them in the later file",
+                    path.display(),
+                    key.name(),
+                    brief(&lost.join(", "))
+                )
+            })
+        };
+        fragment.iter().filter_map(dropped).collect()
     }
 
     /// Sets one value, trims it, and normalises the case of keywords.

@@ -945,3 +945,17 @@ fn a_huge_input_gives_a_short_error() {
         assert!(root.refused().concat().len() < 10_000);
     }
 }
+
+#[test]
+fn the_keys_that_a_later_table_drops_are_named() {
+    let root = with_k3s_file("");
+    root.put("/etc/muster/conf.d/10.toml", "[k3s.server-config]\ndebug = true\nnode-label = [\"a=b\"]\n");
+    root.put("/etc/muster/conf.d/20.toml", "[k3s.server-config]\ndebug = false\n");
+    let loaded = root.loaded();
+    assert_eq!(loaded.settings.k3s.server_config.len(), 1);
+    assert_eq!(loaded.why(), []);
+    let [said] = loaded.dropped.as_slice() else { panic!("{:?}", loaded.dropped) };
+    assert!(said.contains("10.toml") && said.contains("no effect: node-label."), "{said}");
+    root.put("/etc/muster/conf.d/20.toml", "[k3s.server-config]\ndebug = false\nnode-label = []\n");
+    assert!(root.loaded().dropped.is_empty());
+}

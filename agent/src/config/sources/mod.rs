@@ -135,6 +135,8 @@ pub(super) struct SourceValues {
     pub(super) notes: Vec<String>,
     /// Lists that a file sets, and the empty variables of their names.
     pub(super) emptied: Vec<(Key, String)>,
+    /// Keys that are lost because a later file replaces their table.
+    pub(super) dropped: Vec<String>,
 }
 
 impl Places {
@@ -296,6 +298,7 @@ impl Places {
     pub(super) fn merge(&self, env: &Env, flags: &Flags, watched: &mut SourceStamps) -> SourceValues {
         let mut merged = Merged::defaults();
         let (mut problems, mut notes, mut emptied) = (Vec::new(), Vec::new(), Vec::new());
+        let mut dropped = Vec::new();
         let mut doubts = self.misplaced(watched);
         doubts.extend(self.misnamed(watched));
         for path in self.files(&mut problems) {
@@ -318,7 +321,10 @@ impl Places {
                     }
                 }
                 Ok(Some(text)) => match fragment::parse(&path, &text) {
-                    Ok(fragment) => merged.lay_file(&path, fragment),
+                    Ok(fragment) => {
+                        dropped.extend(merged.dropped_by(&path, &fragment));
+                        merged.lay_file(&path, fragment);
+                    }
                     Err(problem) => problems.push(problem),
                 },
                 Err(source) => problems.push(ConfigError::Unreadable { path, source }),
@@ -338,7 +344,7 @@ impl Places {
             merged.set(key, value, SetBy::Flag(key.flag()));
         }
         emptied.retain(|(key, _)| !matches!(merged.origin(*key), SetBy::Flag(_)));
-        SourceValues { merged, problems, doubts, notes, emptied }
+        SourceValues { merged, problems, doubts, notes, emptied, dropped }
     }
 }
 
