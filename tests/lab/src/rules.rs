@@ -45,6 +45,9 @@ pub const GOSSIP_PORT: Complaint =
 /// There is no default route, so no address to be reached by.
 pub const NO_ROUTE: Complaint =
     Complaint { rules: &["no-default-route"], phases: &["parked", "preparing"], words: &["route"] };
+/// The pod network contains the host's address.
+pub const POD_NETWORK: Complaint =
+    Complaint { rules: &["host.network.overlap"], phases: &["parked"], words: &["k3s.cluster-cidr"] };
 /// The host is named `localhost`.
 pub const HOST_NAME: Complaint =
     Complaint { rules: &["host-name"], phases: &["parked", "preparing"], words: &["localhost"] };

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 
 use super::Scenario;
 use super::context::Context;
@@ -17,6 +17,11 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("bad-api-port", "port 6443 is taken", api_port),
     Scenario::new("bad-gossip-port", "the gossip port is taken", gossip_port),
     Scenario::new("bad-no-default-route", "there is no default route", no_default_route),
+    Scenario::new(
+        "bad-pod-network",
+        "the host is inside the pod network: doctor, config check, up and why agree, and k3s does not start",
+        pod_network,
+    ),
     Scenario::new("bad-host-name", "the host is named localhost", host_name),
     Scenario::new("bad-read-only-state", "the state directory is read-only", read_only_state),
     Scenario::new("bad-full-state", "the state directory is full", full_state),
@@ -71,6 +76,37 @@ pub(super) fn no_default_route(ctx: &mut Context) -> Result<()> {
         &rules::NO_ROUTE,
         |lab, host| lab.net().default_route(host.index, false),
         |lab, host| lab.net().default_route(host.index, true),
+    )
+}
+
+fn pod_network(ctx: &mut Context) -> Result<()> {
+    const DROP_IN: &str = "/etc/muster/conf.d/90-network.toml";
+    let limit = ctx.limit(40);
+    let refuses = |host: &Host, command: &[&str]| -> Result<()> {
+        let done = host.inside(command, limit)?;
+        let said = format!("{}{}", done.stdout, done.stderr);
+        // The commands wrap their lines at different places.
+        let said = said.split_whitespace().collect::<Vec<_>>().join(" ");
+        ensure!(!done.success() && said.contains("(k3s.cluster-cidr) contains"), "{command:?}: {said}");
+        Ok(())
+    };
+    one(
+        ctx,
+        &rules::POD_NETWORK,
+        |_, host| {
+            let address = host.address();
+            let network = address.split('.').take(2).collect::<Vec<_>>().join(".");
+            host.write(DROP_IN, format!("[k3s]\ncluster-cidr = \"{network}.0.0/16\"\n"))?;
+            refuses(host, &["muster", "doctor"])?;
+            refuses(host, &["muster", "config", "check"])
+        },
+        |_, host| {
+            refuses(host, &["muster", "why"])?;
+            refuses(host, &["muster", "up"])?;
+            ensure!(host.k3s_config().is_none(), "k3s was set up");
+            host.unlink(DROP_IN);
+            host.shell("muster config check && systemctl restart muster").map(drop)
+        },
     )
 }
 
