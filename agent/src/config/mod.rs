@@ -52,7 +52,7 @@ pub use discovery::{
 };
 pub(crate) use explicit::{ExplicitSetting, explicit_settings};
 pub(crate) use k3s_changes::{Procedure, is_kept_for_life, procedures};
-pub(crate) use k3s_flags::{decides_cluster, is_for_agents, plain_key};
+pub(crate) use k3s_flags::{decides_cluster, is_for_agents, is_for_operators, plain_key};
 pub use keys::describe::{all_keys, key_of_flag, with_texts};
 pub(crate) use keys::group_keys::{Unsettled, is_for_group, is_permanent, texts, unsettled};
 pub use load::{Loaded, TokenSource, load, load_making_token, load_without_token};

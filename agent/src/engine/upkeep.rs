@@ -15,6 +15,7 @@ impl Real {
         self.k3s.save_release();
         self.k3s.save_mounts();
         self.k3s.last_run.save();
+        self.k3s.last_good.save();
         if self.database.is_used()
             && let Err(error) = permit::give(&self.k3s.paths, bar(seen).is_none())
         {

@@ -106,7 +106,13 @@ fn own(status: &Status, found: &mut Vec<Finding>) {
             if status.phase == Phase::Parked || person(why) { FixedBy::You } else { FixedBy::Muster };
         found.push(finding(fixed_by, Some(status.since_seconds.max(0.0) as u64), why.clone()));
     }
-    let lasting = [Rule::NodeOfOldName, Rule::RebootHeld, Rule::MachineUnwell, Rule::K3sUpgradeHalted];
+    let lasting = [
+        Rule::NodeOfOldName,
+        Rule::RebootHeld,
+        Rule::MachineUnwell,
+        Rule::K3sUpgradeHalted,
+        Rule::K3sSettingsFailed,
+    ];
     let lasting = status.why.iter().filter(|why| why.is_any(&lasting));
     found.extend(lasting.map(|why| finding(FixedBy::You, None, why.clone())));
     found.extend(status.notes.iter().map(|why| finding(FixedBy::You, None, why.clone())));

@@ -66,6 +66,7 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::MachineUnwell, Looks),
     (Rule::K3sVersionOverruled, Runs),
     (Rule::K3sSettingsChanged, FILES),
+    (Rule::K3sSettingsFailed, FILES),
     (Rule::K3sUpgradeRefused, FILES),
     (Rule::K3sUpgradeWaits, FILES),
     (Rule::PodsByOtherInterface, HOST),

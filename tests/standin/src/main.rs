@@ -76,6 +76,24 @@ fn announce() {
     );
 }
 
+/// Logs k3s's words for an argument that a component does not know. The stand-in has no list of those flags, so
+/// only names that begin with `no-such-` are unknown.
+fn refuses_argument(parsed: &Parsed) -> bool {
+    const COMPONENTS: [(&str, &str); 2] = [
+        ("kube-apiserver-arg", "apiserver exited"),
+        ("kubelet-arg", "kubelet exited: failed to parse kubelet flag"),
+    ];
+    for (flag, words) in COMPONENTS {
+        if let Some(argument) = parsed.list(flag).iter().find(|argument| argument.starts_with("no-such-")) {
+            let name = argument.split('=').next().unwrap_or_default();
+            let cause = format!("{words}: unknown flag: --{name}");
+            logs::error(format!("Shutdown request received: {}", logs::go_quote(&cause)));
+            return true;
+        }
+    }
+    false
+}
+
 async fn dispatch(name: &str, arguments: &[String]) -> Result<(), String> {
     match name {
         "kubectl" => {
@@ -97,12 +115,18 @@ async fn dispatch(name: &str, arguments: &[String]) -> Result<(), String> {
         "server" => {
             announce();
             let parsed = parse("server", rest)?;
+            if refuses_argument(&parsed) {
+                return Ok(());
+            }
             let settings = settings::server(&parsed)?;
             return server::run(settings).await;
         }
         "agent" => {
             announce();
             let parsed = parse("agent", rest)?;
+            if refuses_argument(&parsed) {
+                return Ok(());
+            }
             let settings = settings::agent(&parsed)?;
             return run_agent(settings).await;
         }

@@ -50,6 +50,11 @@ pub const CLOUD_CONTROLLER: Change = by_hand(
     "a Node keeps the provider ID with which it registered",
     "drain each machine, and let it leave and join again",
 );
+pub const LOAD_BALANCERS: Change = by_hand(
+    "kube-system",
+    "the old svclb pods would stay and keep their ports, so the new ones could not start",
+    "delete the svclb DaemonSets in the old namespace once all servers have restarted",
+);
 pub const VPN: Change = by_hand(
     "",
     "the node would get another address than the cluster knows",

@@ -23,7 +23,9 @@ pub enum Whose {
 }
 
 use super::k3s_changes::Change::{self, ByMuster, ForLife, Rolls};
-use super::k3s_changes::{CLOUD_CONTROLLER, PACKET_FILTER, TUNNELS, VPN, pod_network, runtime};
+use super::k3s_changes::{
+    CLOUD_CONTROLLER, LOAD_BALANCERS, PACKET_FILTER, TUNNELS, VPN, pod_network, runtime,
+};
 use Whose::{AllServers, Cluster, Free, Group, GroupCluster, Muster, Servers};
 
 pub const ADDRESS: &str = "nodes find and check each other at this address and port";
@@ -108,7 +110,7 @@ pub const FLAGS: [(&str, Whose, Change); 124] = [
     ("flannel-conf", Free, pod_network("")),
     ("flannel-external-ip", AllServers, Rolls),
     ("flannel-iface", Free, Rolls),
-    ("flannel-ipv6-masq", AllServers, Rolls),
+    ("flannel-ipv6-masq", AllServers, PACKET_FILTER),
     ("helm-controller-arg", Servers, Rolls),
     ("helm-job-image", Servers, Rolls),
     ("https-listen-port", Muster(ADDRESS), ForLife),
@@ -147,7 +149,7 @@ pub const FLAGS: [(&str, Whose, Change); 124] = [
     ("server", Cluster("Muster knows the servers"), ForLife),
     ("service-cidr", Group("k3s.service-cidr"), ForLife),
     ("service-node-port-range", AllServers, Rolls),
-    ("servicelb-namespace", Servers, Rolls),
+    ("servicelb-namespace", Servers, LOAD_BALANCERS),
     ("snapshotter", Free, runtime("overlayfs")),
     ("supervisor-metrics", AllServers, Rolls),
     ("supervisor-port", Muster(ADDRESS), ForLife),
@@ -190,6 +192,11 @@ pub fn whose(key: &str) -> Option<Whose> {
 /// The names of the flags that an operator may set.
 pub fn free() -> impl Iterator<Item = &'static str> {
     FLAGS.iter().filter(|(_, whose, _)| matches!(whose, Free | Servers | AllServers)).map(|(name, ..)| *name)
+}
+
+/// Whether an operator may set it. Muster passes on the flags that it does not know.
+pub fn is_for_operators(key: &str) -> bool {
+    matches!(whose(key), None | Some(Free | Servers | AllServers))
 }
 
 /// Whether an operator may set it for agents: an agent does not start with a flag that it does not know.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::database::{Blocker, bar};
 use super::heal::guard::needed;
 use super::heal::quorum::{MemberChange, needed as needed_of, voters};
-use super::heal::{NODELESS_ALONE, NodeSeen, RENEW_NOW, Reach, guard as remedy, is_back};
+use super::heal::{NODELESS_ALONE, NodeSeen, RENEW_NOW, Reach, guard as remedy, is_back, settings_are_back};
 use super::observed::Observed;
 use super::plan::{Act, K3sWanted};
 pub use crate::decide::heal::guard::{Question, Quorum, Refusal};
@@ -55,7 +55,7 @@ impl GuardFacts {
             heals: false,
             leaf_ends: seen.heal.restart.leaf_ends.clone(),
             nodeless: seen.age(seen.heal.since.nodeless),
-            goes_back: is_back(seen) && !seen.k3s.votes(),
+            goes_back: (is_back(seen) || settings_are_back(seen)) && !seen.k3s.votes(),
             quorum: Known::unknown("the members of etcd", unasked),
             reach: Known::unknown("whether a server answers", unasked),
             node: Known::unknown("the Node", unasked),

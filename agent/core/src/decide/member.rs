@@ -29,6 +29,7 @@ const MEMBER: &[Step] = &[
     heal::was_promoted,
     drill::is_off,
     heal::gives_up_release,
+    heal::tries_settings,
 ];
 
 pub(super) fn decide(case: &Case<'_>) -> Plan {
@@ -167,6 +168,7 @@ fn comes_back(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     let mut plan = acts(phase, starting(seen, role), steps, FAST_TICK);
     heal::registers(seen, role, certificate, &mut plan);
     heal::goes_back(seen, role, &mut plan);
+    plan.acts.extend(heal::restores_settings(seen, role));
     // Report a lost quorum first, because it explains everything else.
     let lost = match role {
         Role::Server => database::hinders(seen).or_else(|| heal::quorum_lost(seen)),

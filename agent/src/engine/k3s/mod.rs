@@ -26,6 +26,7 @@ use crate::engine::Outcome;
 use crate::gossip::PeerView;
 use crate::host::CertificateSeen;
 use crate::k3s::balancer::listed;
+use crate::k3s::config::last_good::LastGood;
 use crate::k3s::config::permanent::Permanent;
 use crate::k3s::config::spec::Passwords;
 use crate::k3s::config::started::Started;
@@ -86,6 +87,7 @@ pub(super) struct K3s {
     /// The binary of the last probe and its release, until that is saved.
     probed_binary: Option<(Started, String)>,
     pub(super) last_run: LastRun,
+    pub(super) last_good: LastGood,
     missing_mount: Option<MissingMount>,
     /// Whether k3s was Ready at the last probe, and its mounts were not recorded since.
     mounts_unrecorded: bool,
@@ -111,6 +113,7 @@ impl K3s {
         let (services, version) = (Arc::clone(&init), Arc::new(RunBinary));
         let probe = Probe::new(paths.clone(), node.to_owned(), password, services, version, Arc::clone(http));
         Self {
+            last_good: LastGood::load(&paths),
             paths,
             passwords,
             history: PasswordHistory::of(settings),

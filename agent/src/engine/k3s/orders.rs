@@ -30,6 +30,7 @@ impl K3s {
     /// Writes its configuration and its unit.
     pub(crate) async fn configure(&mut self, spec: &K3sSpec) -> Outcome {
         self.order_shutdown();
+        let spec = &self.last_good.instead_of(spec);
         let mut files = render::files(spec, &self.paths);
         let unit = render::service_file(self.init.kind(), spec, &self.paths);
         let unit_path = unit.path.clone();
@@ -42,6 +43,7 @@ impl K3s {
             Ok(written) => written,
             Err(error) => return Outcome::Failed(chain(&error)),
         };
+        self.last_good.note_written(spec);
         if written.is_empty() {
             return Outcome::AlreadySo;
         }

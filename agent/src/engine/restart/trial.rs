@@ -38,6 +38,7 @@ impl Real {
             checks.unsaved = (working != saved).then_some(working);
         }
         heal.restart.wellness = checks.trial.wellness(seen.now);
+        heal.restart.settings = self.k3s.last_good.observe(seen, &heal.restart);
     }
 
     pub(crate) fn steer_trial(&mut self, seen: &Observed) {

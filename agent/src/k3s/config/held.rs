@@ -44,6 +44,11 @@ fn value_in(keys: &Keys, one: &Procedure) -> Vec<String> {
     if values == [one.default] || values == [""] { Vec::new() } else { values }
 }
 
+/// Whether going from one set of keys to the other needs more than a restart.
+pub(super) fn differ(before: &Keys, after: &Keys) -> bool {
+    procedures().any(|one| value_in(before, &one) != value_in(after, &one))
+}
+
 /// The value that k3s takes from `keys` and the drop-ins after them.
 fn effective(keys: &Keys, drop_ins: &[OperatorsFile], one: &Procedure) -> Vec<String> {
     let mut value = value_in(keys, one);
@@ -86,12 +91,13 @@ pub fn written(paths: &Paths, role: K3sRole) -> Option<FlagValues> {
 
 /// The values in a server's answer to `/v1-k3s/config`. k3s refuses a joining server that has others.
 pub(crate) fn of_server(config: &Value) -> FlagValues {
-    const FIELDS: [(&str, &str); 5] = [
+    const FIELDS: [(&str, &str); 6] = [
         ("DisableCCM", "disable-cloud-controller"),
         ("DisableKubeProxy", "disable-kube-proxy"),
         ("DisableNPC", "disable-network-policy"),
         ("EgressSelectorMode", "egress-selector-mode"),
         ("FlannelBackend", BACKEND),
+        ("FlannelIPv6Masq", "flannel-ipv6-masq"),
     ];
     let keys: Keys = FIELDS
         .iter()
@@ -168,6 +174,8 @@ mod tests {
             ("", json!({ "disable-network-policy": true }), json!({})),
             ("snapshotter: native", json!({ "snapshotter": "stargz" }), json!({ "snapshotter": "native" })),
             ("docker: true", json!({}), json!({ "docker": true })),
+            ("flannel-ipv6-masq: true", json!({}), json!({ "flannel-ipv6-masq": true })),
+            ("", json!({ "servicelb-namespace": "edge" }), json!({})),
         ] {
             let (settings, notes) = held(runs, "", with(asked));
             assert_eq!(json!(settings.server_config), expected);

@@ -2,6 +2,7 @@
 
 pub(crate) mod config_file;
 pub mod held;
+pub mod last_good;
 pub mod own;
 pub mod permanent;
 pub mod place;

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::Scenario;
 use super::context::Context;
@@ -15,6 +15,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("routine-restore-name", "a renamed host keeps its Node through a restore", restore_name).long(),
     Scenario::new("routine-installer", "k3s's installer leaves a server unit on a worker: it is named, and the worker serves", installer).long(),
     Scenario::new("routine-taints", "a promoted worker gets the taints of a server", taints).long(),
+    Scenario::new("routine-bad-setting", "an argument that k3s does not know: the worker and the server go back to their earlier settings, and say so", bad_setting).long(),
 ];
 
 /// Moves the data to a disk that is mounted only by [`MOUNT`].
@@ -136,7 +137,7 @@ fn installer(ctx: &mut Context) -> Result<()> {
 
 fn taints(ctx: &mut Context) -> Result<()> {
     // This table replaces the lab's own.
-    let kubelet = serde_json::json!(ctx.conf().kubelet_args);
+    let kubelet = json!(ctx.conf().kubelet_args);
     let tainted = format!(
         "[k3s.server-config]\nnode-taint = [\"dedicated=servers:NoSchedule\"]\nkubelet-arg = {kubelet}\n"
     );
@@ -151,4 +152,49 @@ fn taints(ctx: &mut Context) -> Result<()> {
         };
         Ok(nodes(servers[0]).unwrap_or_default().iter().any(is_tainted).then_some(()))
     })
+}
+
+fn bad_setting(ctx: &mut Context) -> Result<()> {
+    const DROP_IN: &str = "/etc/muster/conf.d/90-typo.toml";
+    const TYPO: &str = "no-such-flag=1";
+    let lab = ctx.cluster().servers(1).agents(1).default_waits().unwatched().up()?;
+    let (servers, workers): (Vec<&Host>, Vec<&Host>) =
+        lab.hosts.iter().partition(|host| host.shell("systemctl is-active k3s").is_ok());
+    // These tables replace the lab's own.
+    let kubelet = ctx.conf().kubelet_args;
+    let with_typo = json!([kubelet.as_slice(), &[TYPO.to_owned()]].concat());
+    let of_worker = format!("[k3s.agent-config]\nkubelet-arg = {with_typo}\n");
+    let of_server =
+        format!("[k3s.server-config]\nkube-apiserver-arg = [{TYPO:?}]\nkubelet-arg = {}\n", json!(kubelet));
+    for (host, unit, text) in [(workers[0], "k3s-agent", of_worker), (servers[0], "k3s", of_server)] {
+        ctx.until("the first settings have worked", 60, || {
+            Ok(host.read("/var/lib/muster/k3s-good-settings.json"))
+        })?;
+        host.write(DROP_IN, text)?;
+        host.shell("systemctl restart muster")?;
+        ctx.says(host, "k3s-settings-changed", 30)?;
+        // Muster leaves the restart of an only server to a person.
+        host.shell(&format!("systemctl restart --no-block {unit}"))?;
+        let why = ctx.says(host, "k3s-settings-failed", 90)?;
+        ensure!(why.detail.contains("no-such-flag"), "{}", why.detail);
+        serves(ctx, host)?;
+        ensure!(host.k3s_config().is_some_and(|config| !config.contains(TYPO)), "k3s still has the argument");
+        ctx.until("the server reports it", 30, || {
+            Ok(servers[0].shell("muster health --all; true")?.contains("no-such-flag").then_some(()))
+        })?;
+
+        host.unlink(DROP_IN);
+        host.shell("systemctl restart muster")?;
+        ctx.until("the advice has helped", 60, || {
+            let is_well = |host: &Host| {
+                host.status().is_some_and(|status| {
+                    status.phase == "serving"
+                        && !status.says("k3s-settings-failed")
+                        && !status.says("machine-unwell")
+                })
+            };
+            Ok(lab.hosts.iter().all(is_well).then_some(()))
+        })?;
+    }
+    Ok(())
 }

@@ -28,6 +28,7 @@ mod restart_tests;
 mod secrets;
 mod seen;
 mod self_upgrade;
+mod settings;
 mod shape;
 mod trial;
 mod upgrade;
@@ -57,6 +58,8 @@ pub use seen::{
 };
 pub(super) use self_upgrade::fetches_muster;
 pub use self_upgrade::{Installed, after_fetching};
+pub use settings::{SettingsSeen, SettingsTrial, SettingsVerdict, Untried};
+pub(super) use settings::{restores_settings, settings_are_back, tries_settings};
 pub use shape::VACANCY_DELAY;
 pub use trial::{Check, Trial, Wellness, agents_wait_claim, unwell_claim};
 pub use upgrade::etcd_claim;

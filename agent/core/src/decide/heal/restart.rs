@@ -21,6 +21,7 @@ use super::quorum::voters;
 use super::reboot::system_wants_reboot;
 use super::secrets::keys_change;
 use super::self_upgrade::other_muster;
+use super::settings::{restores_settings, settings_are_back};
 use super::trial;
 use super::upgrade::{goes_back, has_given_up, is_back, other_release};
 use crate::decide::observed::{Binary, Observed};
@@ -72,6 +73,9 @@ pub(in crate::decide) fn in_turn(seen: &Observed, role: Role, certificate: &Cert
     // The others wait for this machine, so it waits for no turn.
     if has_given_up(seen) && is_back(seen) {
         return goes_back(seen, role, plan);
+    }
+    if settings_are_back(seen) {
+        return plan.acts.extend(restores_settings(seen, role));
     }
     let due: Vec<Due> = due(seen, role).collect();
     let patience = due.iter().filter(|due| due.hold.is_none()).map(|due| due.patience).min();

@@ -202,6 +202,7 @@ pub struct RestartSeen {
     /// How many servers the cluster should have.
     pub servers: usize,
     pub wellness: super::Wellness,
+    pub settings: super::SettingsSeen,
     /// Why this host must not start the staged release.
     pub unfit: Option<String>,
     /// The newest release whose images are here; none on a machine that has no archive of images, and pulls them.

@@ -137,7 +137,7 @@ impl Trial {
 pub fn unwell_claim(seen: &Observed, role: Role) -> Option<Unwell> {
     let wellness = &seen.heal.restart.wellness;
     let tells = if role == Role::Server { seen.is_ready(role) } else { wellness.in_turn };
-    wellness.unwell.clone().filter(|_| tells)
+    super::settings::failure_claim(seen).or_else(|| wellness.unwell.clone().filter(|_| tells))
 }
 
 /// The agent for which the other agents wait. Servers pass it on, because most agents hear only from servers.

@@ -23,8 +23,8 @@ use crate::k3s::step::Release;
 use crate::ledger::{Data, Record};
 use crate::types::{Phase, Rule, Upgrade, Why};
 
-/// How long a machine may take to be ready and well with another release.
-const READY_WITHIN: Duration = Duration::from_secs(300);
+/// How long a machine may take to be ready and well with another release or other settings.
+pub(super) const READY_WITHIN: Duration = Duration::from_secs(300);
 /// How long agents wait for the first one to begin. It may be unable to.
 const FIRST_AGENT_TIMEOUT: Duration = Duration::from_secs(180);
 
@@ -124,11 +124,18 @@ pub(in crate::decide) fn is_tried(seen: &Observed, restart: &RestartSeen) -> boo
     let record = &seen.record;
     let Data::Member { role, .. } = record.data else { return false };
     let other = restart.release.runs.as_ref().zip(record.ran.as_ref()).is_some_and(|(runs, ran)| runs != ran);
-    let can_pass = || match role {
-        Role::Server => seen.other_servers().count() + 1 >= majority(record.voters.len()),
+    record.served
+        && other
+        && (!seen.is_ready(role) || restart.wellness.unwell.is_some())
+        && can_pass(seen, role)
+}
+
+/// Whether enough servers are there for this machine to become well.
+pub(super) fn can_pass(seen: &Observed, role: Role) -> bool {
+    match role {
+        Role::Server => seen.other_servers().count() + 1 >= majority(seen.record.voters.len()),
         _ => seen.other_servers().any(Claim::serves),
-    };
-    record.served && other && (!seen.is_ready(role) || restart.wellness.unwell.is_some()) && can_pass()
+    }
 }
 
 /// Whether the running release has failed its trial here.

@@ -167,8 +167,12 @@ rules! {
             | "put the archive next to the release's binary, and list it in the checksum file there";
         MachineUnwell "machine-unwell" Either:
             "a machine's Node may be Ready, but Secrets cannot be read through that server, or a workload of the system has not run since k3s restarted there"
-            | "lets no other machine begin a planned restart. If the release is new, goes back after 5 minutes"
+            | "lets no other machine begin a planned restart. If the release or the settings are new, goes back after 5 minutes"
             | "see [after a restart](operations.md#after-a-restart)";
+        K3sSettingsFailed "k3s-settings-failed" Person:
+            "k3s did not work on this machine after its settings were changed"
+            | "gives k3s the last settings that worked. No other machine begins a planned restart"
+            | "correct or undo the change, and restart Muster. See [after a restart](operations.md#after-a-restart)";
         K3sVersionOverruled "k3s-version-overruled" Muster:
             "`k3s.version` on this machine is newer than the release of its cluster"
             | "uses the release of the cluster"

@@ -1,0 +1,220 @@
+//! Changed settings of k3s are on trial like a new release. If they leave the machine unwell, it goes back to the
+//! last ones that worked, and the others wait.
+
+use std::time::Duration;
+
+use super::RestartSeen;
+use super::due::{RESTART_TIMEOUT, is_barred, restarted_within};
+use super::upgrade::{READY_WITHIN, can_pass};
+use crate::decide::observed::Observed;
+use crate::decide::plan::Act;
+use crate::decide::rules::{Case, Says};
+use crate::gossip::{Role, Unwell};
+use crate::ledger::Data;
+use crate::types::{Rule, Why, brief};
+
+/// How long the machine must stay well. A Node stays Ready for up to 50 s while its k3s ends again and again.
+const PROVEN_AFTER: Duration = Duration::from_secs(60);
+/// The length of the trial if k3s logs that it refuses an argument.
+const REFUSED_WITHIN: Duration = Duration::from_secs(30);
+
+/// The settings with which k3s was started, unless they are known to work.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Untried {
+    /// There are no earlier ones to go back to.
+    First,
+    Changed,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum SettingsVerdict {
+    Good,
+    /// With the cause.
+    Failed(String),
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SettingsSeen {
+    /// Since when changed settings have been on trial.
+    pub tried: Option<Duration>,
+    /// Why the operator's settings did not work, for as long as k3s gets earlier ones instead.
+    pub failed: Option<String>,
+    /// Whether k3s still runs with the settings that failed.
+    pub runs_failed: bool,
+}
+
+/// The memory of one set of settings.
+#[derive(Debug, Default)]
+pub struct SettingsTrial {
+    began: Option<Duration>,
+    well_since: Option<Duration>,
+}
+
+impl SettingsTrial {
+    pub fn began(&self) -> Option<Duration> {
+        self.began
+    }
+
+    /// A moment of being well does not start the time again, because a k3s that keeps ending has such moments.
+    pub fn observe(
+        &mut self,
+        seen: &Observed,
+        restart: &RestartSeen,
+        untried: Option<Untried>,
+    ) -> Option<SettingsVerdict> {
+        let is_left_alone = seen.k3s.stopped_by_hand || seen.k3s.missing_mount.is_some();
+        let is_member = matches!(seen.record.data, Data::Member { role, .. } if can_pass(seen, role));
+        let Some(untried) = untried.filter(|_| is_member && seen.record.served && !is_left_alone) else {
+            *self = Self::default();
+            return None;
+        };
+        let unwell = restart.wellness.unwell.as_ref();
+        if untried == Untried::First {
+            return unwell.is_none().then_some(SettingsVerdict::Good);
+        }
+        let lasts = seen.age(*self.began.get_or_insert(seen.now));
+        let Some(unwell) = unwell else {
+            let well_for = seen.age(*self.well_since.get_or_insert(seen.now));
+            return (well_for >= PROVEN_AFTER).then_some(SettingsVerdict::Good);
+        };
+        self.well_since = None;
+        let refusal =
+            seen.k3s.trouble.iter().find(|why| why.is_any(&[Rule::K3sComponentArgument, Rule::K3sAgentFlag]));
+        let (limit, cause) =
+            refusal.map_or((READY_WITHIN, &*unwell.cause), |why| (REFUSED_WITHIN, &*why.detail));
+        (lasts >= limit).then(|| SettingsVerdict::Failed(brief(cause)))
+    }
+}
+
+/// Reports a trial that has not gone well so far, or that has failed.
+pub(in crate::decide) fn tries_settings(case: &Case<'_>) -> Option<Says> {
+    let RestartSeen { settings, wellness, .. } = &case.seen.heal.restart;
+    if let Some(cause) = &settings.failed {
+        let detail =
+            format!("k3s did not work with its changed settings, and has the earlier ones again: {cause}");
+        let next = "correct or undo the change on every machine, and restart Muster there. Planned restarts of other \
+                    machines wait until then. See docs/operations.md#after-a-restart";
+        return Says::note(Why::new(Rule::K3sSettingsFailed, detail, next));
+    }
+    let lasts = case.seen.age(settings.tried.filter(|_| wellness.unwell.is_some())?).as_secs();
+    let limit = READY_WITHIN.as_secs();
+    let detail =
+        format!("k3s has at most {limit} s to work with its changed settings, of which {lasts} have passed");
+    Says::note(Why::new(Rule::K3sSettingsChanged, detail, "then this machine goes back to the earlier ones"))
+}
+
+/// Whether k3s runs with settings that failed, and the earlier ones are in its files again.
+pub(in crate::decide) fn settings_are_back(seen: &Observed) -> bool {
+    let restart = &seen.heal.restart;
+    restart.settings.runs_failed && !restart.changed.is_empty() && is_barred(seen).is_none()
+}
+
+/// The restart that applies the earlier settings. The others wait for this machine, so it waits for no turn.
+pub(in crate::decide) fn restores_settings(seen: &Observed, role: Role) -> Option<Act> {
+    (settings_are_back(seen) && !restarted_within(seen, RESTART_TIMEOUT))
+        .then_some(Act::Restart { role, next: false })
+}
+
+/// A machine that went back is well again, but the next one would fail in the same way.
+pub(super) fn failure_claim(seen: &Observed) -> Option<Unwell> {
+    let cause = seen.heal.restart.settings.failed.as_ref()?;
+    Some(Unwell {
+        cause: brief(&format!("it went back to its earlier settings of k3s: {cause}")),
+        lasts: true,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::decide::heal::tests::healer;
+    use crate::decide::heal::unwell_claim;
+    use crate::decide::tests::{decide, heal_of, hears, server, settings, view};
+    use crate::types::Known;
+
+    /// One of three servers, none of which has the turn.
+    fn member() -> Observed {
+        let ours = settings(&[]);
+        let (mut seen, born) = healer(&ours);
+        for number in [2, 3] {
+            hears(&mut seen, server(number, &born, &ours), &ours);
+        }
+        heal_of(&mut seen).turn = Known::Absent;
+        seen
+    }
+
+    /// The verdict after these observations: the seconds since the first one, and whether the machine is well.
+    fn verdict(mut seen: Observed, untried: Untried, steps: &[(u64, bool)]) -> Option<SettingsVerdict> {
+        let (mut trial, began, mut last) = (SettingsTrial::default(), seen.now, None);
+        for (seconds, is_well) in steps {
+            assert_eq!(last, None, "a verdict before {seconds} s");
+            seen.now = began + Duration::from_secs(*seconds);
+            let mut restart = RestartSeen::default();
+            restart.wellness.unwell = (!is_well).then(|| Unwell { cause: "no DNS".into(), lasts: false });
+            last = trial.observe(&seen, &restart, Some(untried));
+        }
+        last
+    }
+
+    #[test]
+    fn settings_are_good_after_a_minute_without_a_fault() {
+        let steps = [(0, true), (40, false), (50, true), (109, true), (110, true)];
+        assert_eq!(verdict(member(), Untried::Changed, &steps), Some(SettingsVerdict::Good));
+    }
+
+    #[test]
+    fn settings_fail_after_five_minutes_in_spite_of_good_moments() {
+        let steps = [(0, false), (200, true), (210, false), (299, false), (300, false)];
+        assert_eq!(
+            verdict(member(), Untried::Changed, &steps),
+            Some(SettingsVerdict::Failed("no DNS".into()))
+        );
+    }
+
+    #[test]
+    fn an_argument_that_k3s_refuses_fails_sooner() {
+        let mut seen = member();
+        seen.k3s.trouble.push(Why::new(Rule::K3sComponentArgument, "unknown flag", ""));
+        let failed = verdict(seen, Untried::Changed, &[(0, false), (29, false), (30, false)]);
+        assert_eq!(failed, Some(SettingsVerdict::Failed("unknown flag".into())));
+    }
+
+    #[test]
+    fn settings_are_not_blamed_for_a_stop_by_hand_or_for_missing_servers() {
+        let (mut stopped, mut alone) = (member(), member());
+        stopped.k3s.stopped_by_hand = true;
+        view(&mut alone).peers.clear();
+        for seen in [stopped, alone] {
+            assert_eq!(verdict(seen, Untried::Changed, &[(0, false), (900, false)]), None);
+        }
+    }
+
+    #[test]
+    fn the_first_settings_never_fail() {
+        let steps = [(0, false), (900, false), (901, true)];
+        assert_eq!(verdict(member(), Untried::First, &steps), Some(SettingsVerdict::Good));
+    }
+
+    #[test]
+    fn a_machine_goes_back_without_a_turn_and_the_others_keep_waiting() {
+        let restarts = |seen: &Observed| {
+            decide(seen, &settings(&[])).acts.contains(&Act::Restart { role: Role::Server, next: false })
+        };
+        let mut seen = member();
+        heal_of(&mut seen).restart.settings =
+            SettingsSeen { tried: None, failed: Some("no DNS".into()), runs_failed: true };
+        assert!(!restarts(&seen), "the earlier settings are not written yet");
+        heal_of(&mut seen).restart.changed = vec!["kubelet-arg".into()];
+        assert!(restarts(&seen));
+        let mut down = seen.clone();
+        (down.k3s.api, down.k3s.ready) = (Known::Yes(false), Known::Yes(false));
+        assert!(restarts(&down));
+
+        heal_of(&mut seen).restart.settings.runs_failed = false;
+        assert!(!restarts(&seen), "a later change waits for its turn");
+        assert!(decide(&seen, &settings(&[])).why.iter().any(|why| why.rule == Rule::K3sSettingsFailed));
+        for role in [Role::Server, Role::Agent] {
+            assert!(unwell_claim(&seen, role).is_some_and(|unwell| unwell.cause.contains("no DNS")));
+        }
+    }
+}

@@ -1,0 +1,218 @@
+//! Keeps the operator's flags with which k3s last worked here, and puts them in place of flags that failed.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::held;
+use super::spec::K3sSpec;
+use super::started::Started;
+use crate::config::is_for_operators;
+use crate::decide::Observed;
+use crate::decide::heal::{RestartSeen, SettingsSeen, SettingsTrial, SettingsVerdict, Untried};
+use crate::edge::fs;
+use crate::k3s::Paths;
+use crate::k3s::secrets::encryption;
+use crate::types::chain;
+
+const GOOD_FILE: &str = "k3s-good-settings.json";
+/// It is read every time, because an operator deletes it to try the same flags again.
+const FAILED_FILE: &str = "k3s-failed-settings.json";
+
+/// The keys of `config.yaml` that can go back. No `Debug`: the values may be secret.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+struct Flags {
+    role: String,
+    keys: BTreeMap<String, Value>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Failed {
+    flags: Flags,
+    cause: String,
+}
+
+/// Encryption follows the cluster, and flannel's interface follows the machine's address.
+fn can_go_back(key: &str) -> bool {
+    is_for_operators(key) && key != encryption::FLAG && key != "flannel-iface"
+}
+
+impl Flags {
+    fn of(spec: &K3sSpec) -> Self {
+        let mut keys = spec.keys.clone();
+        keys.retain(|key, _| can_go_back(key));
+        Self { role: spec.role.word().to_owned(), keys }
+    }
+
+    /// A change that needed a procedure cannot be taken back by a restart either.
+    fn can_replace(&self, other: &Self) -> bool {
+        self.role == other.role && !held::differ(&self.keys, &other.keys)
+    }
+}
+
+pub struct LastGood {
+    paths: Paths,
+    good: Option<Flags>,
+    /// The flags in `config.yaml`, once this agent has written or confirmed them.
+    written: Option<Flags>,
+    trial: SettingsTrial,
+    unsaved: Option<SettingsVerdict>,
+    failed: Option<String>,
+    runs_failed: bool,
+}
+
+impl LastGood {
+    pub fn load(paths: &Paths) -> Self {
+        let text = fs::known_text(&paths.state_dir.join(GOOD_FILE));
+        Self {
+            paths: paths.clone(),
+            good: text.yes().and_then(|text| serde_json::from_str(text).ok()),
+            written: None,
+            trial: SettingsTrial::default(),
+            unsaved: None,
+            failed: None,
+            runs_failed: false,
+        }
+    }
+
+    fn failed_file(&self) -> PathBuf {
+        self.paths.state_dir.join(FAILED_FILE)
+    }
+
+    /// The configuration for k3s: the wanted one, unless exactly its flags have failed here.
+    pub fn instead_of(&mut self, wanted: &K3sSpec) -> K3sSpec {
+        let (text, flags, mut spec) =
+            (fs::known_text(&self.failed_file()), Flags::of(wanted), wanted.clone());
+        let failed = text.yes().and_then(|text| serde_json::from_str::<Failed>(text).ok());
+        let good = self.good.as_ref().filter(|good| good.can_replace(&flags));
+        self.failed = None;
+        if let Some((failed, good)) = failed.filter(|failed| failed.flags == flags).zip(good) {
+            spec.keys.retain(|key, _| !can_go_back(key));
+            spec.keys.extend(good.keys.clone());
+            self.failed = Some(failed.cause);
+        } else if text.yes().is_some()
+            && let Err(error) = fs::remove(&self.failed_file())
+        {
+            tracing::debug!(error = %chain(&error), "the record of failed settings could not be deleted");
+        }
+        self.runs_failed &= self.failed.is_some();
+        spec
+    }
+
+    /// Records that this configuration is in k3s's files.
+    pub fn note_written(&mut self, spec: &K3sSpec) {
+        let flags = Some(Flags::of(spec));
+        if flags != self.written {
+            (self.written, self.trial) = (flags, SettingsTrial::default());
+        }
+    }
+
+    /// Whether k3s was started with the files as they are.
+    fn runs_written(&self) -> bool {
+        let both = Started::read(&self.paths).zip(Started::now(&self.paths));
+        both.is_some_and(|(started, now)| started.changed(&now).is_empty())
+    }
+
+    fn untried(&self) -> Option<Untried> {
+        let written = self.written.as_ref().filter(|_| self.written != self.good && self.runs_written())?;
+        let has_way_back = self.good.as_ref().is_some_and(|good| good.can_replace(written));
+        Some(if has_way_back { Untried::Changed } else { Untried::First })
+    }
+
+    /// Call this once `restart` has the machine's wellness.
+    pub fn observe(&mut self, seen: &Observed, restart: &RestartSeen) -> SettingsSeen {
+        let untried = self.untried();
+        self.unsaved = self.trial.observe(seen, restart, untried);
+        self.runs_failed = self.runs_failed && !(self.written == self.good && self.runs_written());
+        SettingsSeen { tried: self.trial.began(), failed: self.failed.clone(), runs_failed: self.runs_failed }
+    }
+
+    /// Saves the last verdict. After a failed write, the next observation gives it again.
+    pub fn save(&mut self) {
+        let Some((verdict, flags)) =
+            self.unsaved.take().and_then(|verdict| Some((verdict, self.written.clone()?)))
+        else {
+            return;
+        };
+        let write = |name: &str, text: serde_json::Result<Vec<u8>>| {
+            fs::write_atomic(&self.paths.state_dir.join(name), &text.unwrap_or_default(), 0o600)
+        };
+        let saved = match verdict {
+            SettingsVerdict::Good => {
+                write(GOOD_FILE, serde_json::to_vec(&flags)).map(|()| self.good = Some(flags))
+            }
+            SettingsVerdict::Failed(cause) => {
+                write(FAILED_FILE, serde_json::to_vec(&Failed { flags, cause }))
+                    .map(|()| self.runs_failed = true)
+            }
+        };
+        if let Err(error) = saved {
+            tracing::warn!(error = %chain(&error), "the result of k3s's changed settings could not be saved; tried again");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::k3s::K3sRole;
+
+    fn spec(keys: Value) -> K3sSpec {
+        K3sSpec { role: K3sRole::Server, keys: serde_json::from_value(keys).unwrap(), secrets: Vec::new() }
+    }
+
+    /// A machine on which the first configuration worked and the second one failed.
+    fn after(good: &K3sSpec, bad: &K3sSpec) -> (tempfile::TempDir, Paths) {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::under(root.path());
+        fs::create_directory(&paths.state_dir, 0o700).unwrap();
+        let mut kept = LastGood::load(&paths);
+        for (spec, verdict) in
+            [(good, SettingsVerdict::Good), (bad, SettingsVerdict::Failed("no DNS".into()))]
+        {
+            kept.note_written(spec);
+            kept.unsaved = Some(verdict);
+            kept.save();
+        }
+        (root, paths)
+    }
+
+    #[test]
+    fn only_the_operators_flags_go_back_and_that_outlasts_a_restart() {
+        let good = spec(json!({ "server": "old", "kubelet-arg": ["max-pods=200"] }));
+        let bad =
+            spec(json!({ "server": "new", "secrets-encryption": true, "kube-apiserver-arg": ["typo=1"] }));
+        let (_root, paths) = after(&good, &bad);
+        let mut kept = LastGood::load(&paths);
+        let expected =
+            json!({ "server": "new", "secrets-encryption": true, "kubelet-arg": ["max-pods=200"] });
+        assert_eq!(json!(kept.instead_of(&bad).keys), expected);
+        assert_eq!(kept.failed.as_deref(), Some("no DNS"));
+    }
+
+    #[test]
+    fn corrected_flags_are_tried_and_end_the_failure() {
+        let (bad, corrected) =
+            (spec(json!({ "kubelet-arg": "typo=1" })), spec(json!({ "kubelet-arg": "v=1" })));
+        let (_root, paths) = after(&spec(json!({})), &bad);
+        let mut kept = LastGood::load(&paths);
+        assert_ne!(kept.instead_of(&bad), bad);
+        assert_eq!(kept.instead_of(&corrected), corrected);
+        assert_eq!(kept.failed, None);
+        assert_eq!(kept.instead_of(&bad), bad, "it may be tried again");
+    }
+
+    #[test]
+    fn neither_a_held_flag_nor_the_flags_of_another_role_go_back() {
+        let bad = spec(json!({ "kube-apiserver-arg": ["encryption-provider-config=/etc/kms.yaml"] }));
+        let (_root, paths) = after(&spec(json!({})), &bad);
+        assert_eq!(LastGood::load(&paths).instead_of(&bad), bad);
+        let bad = spec(json!({ "debug": true }));
+        let (_root, paths) = after(&K3sSpec { role: K3sRole::Agent, ..spec(json!({})) }, &bad);
+        assert_eq!(LastGood::load(&paths).instead_of(&bad), bad);
+    }
+}
