@@ -12,7 +12,7 @@ use crate::cli::{DONE, FAILED, PARKED, WAITING, print_json, runtime};
 use crate::config::Flags;
 use crate::edge::{clock, fs};
 use crate::report::status::StatusSummary;
-use crate::types::Phase;
+use crate::types::{Phase, Rule};
 
 /// How often a wait looks again.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -110,7 +110,8 @@ fn read_status(path: &Path) -> StatusRead {
     let Some(summary) = StatusSummary::read(&text) else {
         return StatusRead::Nothing(format!("{} is not a status", path.display()));
     };
-    let why = summary.why.map(|(rule, detail)| format!(": {rule}: {detail}")).unwrap_or_default();
+    let why = if summary.phase == Phase::Serving { unwell(&text, &summary.name) } else { summary.why };
+    let why = why.map(|(rule, detail)| format!(": {rule}: {detail}")).unwrap_or_default();
     let written = summary.written_unix.or_else(|| std::fs::metadata(path).ok().map(|file| file.mtime()));
     StatusRead::Status {
         phase: summary.phase,
@@ -119,6 +120,16 @@ fn read_status(path: &Path) -> StatusRead {
         why,
         age: clock::wall_seconds().saturating_sub(written.unwrap_or(0)),
     }
+}
+
+/// The rule and the text that say that this machine is not well, although it serves.
+fn unwell(status: &str, name: &str) -> Option<(String, String)> {
+    let status: serde_json::Value = serde_json::from_str(status).ok()?;
+    status["why"].as_array()?.iter().find_map(|why| {
+        let (rule, detail) = why["rule"].as_str().zip(why["detail"].as_str())?;
+        let is_own = rule == Rule::MachineUnwell.name() && detail.split(' ').next() == Some(name);
+        (is_own || rule == Rule::K3sSettingsFailed.name()).then(|| (rule.to_owned(), detail.to_owned()))
+    })
 }
 
 /// Whether a file system has no room at all.
@@ -142,14 +153,14 @@ fn judge(seen: &StatusRead, ready: bool) -> Health {
         return Health { code: FAILED, line };
     }
     let code = if ready || phase == Phase::Parked { code(phase) } else { DONE };
-    let reason = if phase == Phase::Serving { "" } else { why };
-    Health { code, line: format!("{name}: {word}{reason}") }
+    Health { code, line: format!("{name}: {word}{why}") }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::report::status::stuck;
+    use crate::types::Why;
 
     fn word(phase: Phase, age: i64) -> StatusRead {
         let (word, why) = (phase.word().into(), ": some-rule: detail".into());
@@ -194,7 +205,18 @@ mod tests {
 
     #[test]
     fn the_line_names_what_blocks_and_nothing_when_nothing_does() {
-        assert_eq!(judge(&word(Phase::Serving, 0), true).line, "node1: serving");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("status.json");
+        let serving = |unwell: &'static str| {
+            let why = vec![Why::new(Rule::Serving, "server", ""), Why::new(Rule::MachineUnwell, unwell, "")];
+            let mut status = stuck("lab", "node1", why, clock::wall_seconds());
+            status.phase = Phase::Serving;
+            fs::write_atomic(&path, &serde_json::to_vec(&status).unwrap(), 0o644).unwrap();
+            judge(&read_status(&path), true)
+        };
+        assert_eq!(serving("node10 is not well").line, "node1: serving");
+        let line = "node1: serving: machine-unwell: node1 is not well".into();
+        assert_eq!(serving("node1 is not well"), Health { code: DONE, line });
         assert_eq!(judge(&word(Phase::Parked, 0), true).line, "node1: parked: some-rule: detail");
     }
 
