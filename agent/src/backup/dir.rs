@@ -9,7 +9,7 @@ use tempfile::TempDir;
 use super::pack::{self, About, PackError};
 use super::rule;
 use crate::edge::fs::{self, FsError};
-use crate::types::{ClusterId, Known};
+use crate::types::{ClusterId, Known, try_known};
 
 /// File extension of a backup.
 const END: &str = ".muster-backup";
@@ -91,11 +91,7 @@ impl BackupDir {
 
     /// All backups, the oldest first, with the sizes of their files. Files that cannot be read are left out.
     pub fn list(&self) -> Known<Vec<(About, u64)>> {
-        let names = match fs::known_names(&self.0) {
-            Known::Yes(names) => names,
-            Known::Absent => return Known::Yes(Vec::new()),
-            Known::Unknown(unread) => return Known::Unknown(unread),
-        };
+        let Some(names) = try_known!(fs::known_names(&self.0)) else { return Known::Yes(Vec::new()) };
         let mut found: Vec<(About, u64)> = names
             .iter()
             .filter_map(|name| {

@@ -18,7 +18,7 @@ use super::BackupDir;
 use crate::edge::clock;
 use crate::edge::http::challenge::{self, Challenges};
 use crate::edge::http::serve::{Body, Handler, now};
-use crate::edge::http::{Credentials, Http, HttpRequest, Trust};
+use crate::edge::http::{Credentials, Http, HttpRequest};
 use crate::identity::BackupKey;
 
 /// Where they are.
@@ -78,7 +78,7 @@ pub async fn fetch(
     let challenge = challenge::challenge(http, &url, Duration::from_secs(10)).await?;
     let proof = format!("Muster {challenge}:{}", key.proof(&signed_text(&challenge, id)));
     let (began, mut bytes, mut looked) = (clock::since_boot(), 0_u64, 0_u64);
-    let mut take = |part: &[u8]| {
+    let mut write = |part: &[u8]| {
         bytes += part.len() as u64;
         if bytes >= looked {
             looked = bytes + CHECK_EVERY_BYTES;
@@ -89,9 +89,8 @@ pub async fn fetch(
         Ok(Duration::from_millis(bytes * 1_000 / MAX_BYTES_PER_SECOND).saturating_sub(taken))
     };
     let credentials = Credentials::Proof(&proof);
-    let ask =
-        HttpRequest { url: &url, trust: &Trust::Anyone, credentials, deadline: AT_MOST, most_bytes: 4_096 };
-    let answer = http.get_into(&ask, &mut take).await;
+    let ask = HttpRequest { credentials, ..HttpRequest::anonymous(&url, AT_MOST, 4_096) };
+    let answer = http.stream(&ask, None, &mut write).await;
     match answer.map_err(|error| error.to_string())? {
         answer if answer.status == 200 => to.sync_all().map_err(|error| error.to_string()),
         answer => Err(format!("{url} answers {}: {}", answer.status, answer.excerpt())),

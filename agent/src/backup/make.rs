@@ -17,7 +17,7 @@ use crate::identity::successor::ages;
 use crate::k3s::Paths;
 use crate::k3s::etcd::EtcdApi;
 use crate::k3s::passwords::PasswordHistory;
-use crate::types::{Known, Secret};
+use crate::types::Secret;
 
 /// Limits for configuration files: size and number.
 const MOST: (u64, usize) = (1 << 20, 500);
@@ -105,11 +105,8 @@ impl BackupMaker {
 
     /// Downloads a snapshot of etcd into `scratch`.
     async fn snapshot(&self, http: &Http, scratch: &Path) -> Result<PathBuf, String> {
-        let etcd = match EtcdApi::local(http, &self.paths) {
-            Known::Yes(etcd) => etcd,
-            Known::Absent => return Err("this machine has no etcd: take the backup on a server".to_owned()),
-            Known::Unknown(unread) => return Err(unread.to_string()),
-        };
+        let etcd = EtcdApi::local(http, &self.paths)
+            .required("this machine has no etcd: take the backup on a server")?;
         let file = scratch.join("snapshot");
         etcd.snapshot(fs::create_new(&file).map_err(|error| error.to_string())?).await?;
         Ok(file)

@@ -11,7 +11,7 @@ use clap::{Subcommand, ValueEnum};
 use super::{DONE, runtime, settings, status};
 use crate::balance::config::haproxy;
 use crate::config::Flags;
-use crate::edge::http::{Credentials, Http, HttpRequest, Trust};
+use crate::edge::http::{Http, HttpRequest};
 use crate::engine::address::programs::is_elsewhere;
 use crate::gossip::Role;
 use crate::report::Status;
@@ -72,8 +72,7 @@ fn check(flags: &Flags) -> anyhow::Result<u8> {
     let run_dir = status::path(flags).parent().map(Path::to_owned).unwrap_or_default();
     ensure!(!is_elsewhere(&run_dir), "another machine has the floating address");
     let http = Http::new();
-    let (trust, credentials) = (&Trust::Anyone, Credentials::Nothing);
-    let ask = HttpRequest { url: READY, trust, credentials, deadline: API_TIMEOUT, most_bytes: 4_096 };
+    let ask = HttpRequest::anonymous(READY, API_TIMEOUT, 4_096);
     match runtime()?.block_on(http.get(&ask)) {
         Ok(answer) if matches!(answer.status, 200 | 401 | 403) => Ok(DONE),
         Ok(answer) => {

@@ -99,11 +99,8 @@ impl DrillClient {
 
     fn api<'a>(&self, http: &'a Http) -> Result<KubeApi<'a>, String> {
         let endpoint = self.endpoints.get(self.endpoint).ok_or("there is no other server")?;
-        match KubeApi::through(http, K3sRole::Server, &self.paths, endpoint) {
-            Known::Yes(api) => Ok(api),
-            Known::Absent => Err("this server has no admin certificate".to_owned()),
-            Known::Unknown(unread) => Err(unread.to_string()),
-        }
+        KubeApi::through(http, K3sRole::Server, &self.paths, endpoint)
+            .required("this server has no admin certificate")
     }
 
     /// Reads who holds the Lease; empty where nobody does. Every address is tried a few times.

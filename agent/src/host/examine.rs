@@ -16,7 +16,7 @@ use crate::host::facts::examined::{
 };
 use crate::host::{HostFacts, HostFinding, HostVerdict, HostWanted, Scope, Tree, measure, plan, probe_with};
 use crate::profile::Blocks;
-use crate::types::{Known, Why};
+use crate::types::{Known, Why, try_known};
 
 /// The TCP ports that k3s's nodes need to reach on each other.
 pub const PEER_PORTS: [u16; 4] = [6443, 2379, 2380, 10250];
@@ -64,10 +64,7 @@ pub fn examine(data_dir: &Path) -> Examined {
         measured: measure(data_dir),
         disk_free_mib: disk_free(data_dir),
         largest: Vec::new(),
-        clock: match clock::discipline() {
-            Ok(discipline) => Known::Yes(discipline),
-            Err(error) => Known::unknown("the discipline of the clock", error.to_string()),
-        },
+        clock: Known::of_result("the discipline of the clock", clock::discipline()),
         peers: Vec::new(),
         paths: Vec::new(),
         certificates: certificates(data_dir),
@@ -196,11 +193,7 @@ pub(crate) fn certificates(data_dir: &Path) -> Known<Vec<CertificateSeen>> {
     let mut seen = Vec::new();
     for part in ["server/tls", "server/tls/etcd", "agent"] {
         let directory = data_dir.join(part);
-        let names = match fs::known_names(&directory) {
-            Known::Yes(names) => names,
-            Known::Absent => continue,
-            Known::Unknown(unread) => return Known::Unknown(unread),
-        };
+        let Some(names) = try_known!(fs::known_names(&directory)) else { continue };
         for name in names.iter().filter(|name| name.ends_with(".crt")) {
             let path = directory.join(name);
             let unknown = |cause: String| Known::unknown(path.display().to_string(), cause);

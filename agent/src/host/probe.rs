@@ -13,7 +13,7 @@ use crate::host::{
     SysctlFile, Tree, ZramConfig,
 };
 use crate::profile::{LOGIND_FILE, MODULES_FILE, Manager, NETWORK_MANAGER_FILE, Package, SYSCTL_FILE};
-use crate::types::Known;
+use crate::types::{Known, try_known};
 
 pub use live::{container, k3s_process};
 pub(super) use live::{default_route, effect_seen, forwarding as switches, is_bridge_of_pods, routes};
@@ -76,16 +76,13 @@ const SWAP_SERVICES: [&str; 4] =
     ["dphys-swapfile.service", "swapspace.service", "zram-config.service", "zramswap.service"];
 
 fn files(tree: &Tree, scope: Scope) -> FileFacts {
-    let os = match tree.text("/etc/os-release") {
-        Known::Absent => tree.text("/usr/lib/os-release"),
-        known => known,
-    };
+    let os = tree.text("/etc/os-release").or_else(|| tree.text("/usr/lib/os-release"));
     let enabled = enabled(tree);
     let (builtin, loadable) = module_files(tree, scope);
     FileFacts {
         os: os.map(|text| kernel::parse_os_release(&text)),
         fstab: tree.known(FSTAB),
-        systemd: first(["/usr/lib/systemd/system", "/lib/systemd/system"].map(|path| tree.there(path))),
+        systemd: any_there(tree, &["/usr/lib/systemd/system", "/lib/systemd/system"]),
         units: units(tree, scope, &enabled),
         iptables: saved_iptables(tree, &enabled),
         enabled,
@@ -95,74 +92,54 @@ fn files(tree: &Tree, scope: Scope) -> FileFacts {
         modules_file: tree.known(MODULES_FILE),
         sysctl_file: tree.known(SYSCTL_FILE),
         sysctl_others: sysctl_others(tree, scope),
-        network_manager: first(
-            ["/usr/lib/NetworkManager", "/usr/sbin/NetworkManager", "/usr/bin/NetworkManager"]
-                .map(|path| tree.there(path)),
+        network_manager: any_there(
+            tree,
+            &["/usr/lib/NetworkManager", "/usr/sbin/NetworkManager", "/usr/bin/NetworkManager"],
         ),
         network_manager_file: tree.known(NETWORK_MANAGER_FILE),
-        logind: first(
-            ["/usr/lib/systemd/systemd-logind", "/lib/systemd/systemd-logind"].map(|path| tree.there(path)),
-        ),
+        logind: any_there(tree, &["/usr/lib/systemd/systemd-logind", "/lib/systemd/systemd-logind"]),
         logind_file: tree.known(LOGIND_FILE),
         logind_own: logind_own(tree),
-        ufw: match tree.text("/etc/ufw/ufw.conf") {
-            Known::Yes(text) if text.lines().any(|line| line.trim().eq_ignore_ascii_case("enabled=yes")) => {
-                Known::Yes(())
-            }
-            Known::Yes(_) => Known::Absent,
-            known => known.map(|_| ()),
-        },
+        ufw: tree.text("/etc/ufw/ufw.conf").and_then(|text| {
+            let is_enabled = text.lines().any(|line| line.trim().eq_ignore_ascii_case("enabled=yes"));
+            if is_enabled { Known::Yes(()) } else { Known::Absent }
+        }),
         ufw_rules: match (tree.text("/etc/ufw/user.rules"), tree.text("/etc/ufw/user6.rules")) {
-            (Known::Yes(v4), Known::Yes(v6)) => {
-                Known::Yes(firewall::parse_ufw(&v4).into_iter().chain(firewall::parse_ufw(&v6)).collect())
-            }
             (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) => Known::Unknown(unread),
-            (v4, v6) => match (v4, v6) {
-                (Known::Yes(one), _) | (_, Known::Yes(one)) => Known::Yes(firewall::parse_ufw(&one)),
-                _ => Known::Absent,
-            },
+            (Known::Absent, Known::Absent) => Known::Absent,
+            (v4, v6) => Known::Yes(
+                v4.yes().into_iter().chain(v6.yes()).flat_map(|text| firewall::parse_ufw(text)).collect(),
+            ),
         },
         firewalld_policies: FIREWALLD_FILES.map(|path| tree.known(path)),
         nftables_drops: nftables_drops(tree),
         multipath_spares_disks: multipath_spares_disks(tree),
         manager: manager(tree),
         packages: Package::ALL.map(|package| (package, package_there(tree, package))).into(),
-        selinux_policy: first(
-            [
+        selinux_policy: any_there(
+            tree,
+            &[
                 "/usr/share/selinux/packages/k3s.pp",
                 "/var/lib/selinux/targeted/active/modules/100/k3s",
                 "/var/lib/selinux/targeted/active/modules/200/k3s",
                 "/var/lib/selinux/targeted/active/modules/400/k3s",
-            ]
-            .map(|path| tree.there(path)),
+            ],
         ),
-        apparmor_parser: first(
-            ["/usr/sbin/apparmor_parser", "/sbin/apparmor_parser"].map(|path| tree.there(path)),
-        ),
+        apparmor_parser: any_there(tree, &["/usr/sbin/apparmor_parser", "/sbin/apparmor_parser"]),
         machine_id: tree.text("/etc/machine-id").map(|id| id.trim().to_owned()),
     }
 }
 
 /// Whether what a package brings is there.
 pub(super) fn package_there(tree: &Tree, package: Package) -> Known<()> {
-    let mut unread = None;
-    for program in package.programs() {
-        match tree.there(program) {
-            Known::Yes(()) => return Known::Yes(()),
-            Known::Unknown(what) => unread = unread.or(Some(what)),
-            Known::Absent => {}
-        }
-    }
-    unread.map_or(Known::Absent, Known::Unknown)
+    any_there(tree, package.programs())
 }
 
 fn manager(tree: &Tree) -> Known<Manager> {
     for (manager, programs) in Manager::ALL {
         for program in programs {
-            match tree.there(program) {
-                Known::Yes(()) => return Known::Yes(manager),
-                Known::Absent => {}
-                Known::Unknown(unread) => return Known::Unknown(unread),
+            if try_known!(tree.there(program)).is_some() {
+                return Known::Yes(manager);
             }
         }
     }
@@ -170,10 +147,10 @@ fn manager(tree: &Tree) -> Known<Manager> {
 }
 
 /// The first that exists; else the first unknown one; else absent.
-fn first<const N: usize>(looks: [Known<()>; N]) -> Known<()> {
+fn any_there(tree: &Tree, paths: &[&str]) -> Known<()> {
     let mut unread = None;
-    for collect in looks {
-        match collect {
+    for path in paths {
+        match tree.there(path) {
             Known::Yes(()) => return Known::Yes(()),
             Known::Unknown(what) => unread = unread.or(Some(what)),
             Known::Absent => {}
@@ -188,10 +165,7 @@ fn parsed<T>(
     what: &'static str,
     parse: impl FnOnce(&str) -> Result<T, String>,
 ) -> Known<T> {
-    text.and_then(|text| match parse(&text) {
-        Ok(value) => Known::Yes(value),
-        Err(cause) => Known::unknown(what, cause),
-    })
+    text.and_then(|text| Known::of_result(what, parse(&text)))
 }
 
 /// Whether a directory is a place of its own: `/run` of an image is nobody's, and where `/lib` is a link to `/usr/lib` its
@@ -204,25 +178,13 @@ fn is_searched(tree: &Tree, scope: Scope, path: &str) -> bool {
 fn units(tree: &Tree, scope: Scope, enabled: &Known<BTreeSet<String>>) -> Known<BTreeMap<String, HostUnit>> {
     let mut seen = BTreeSet::new();
     for directory in UNIT_DIRECTORIES.iter().filter(|path| is_searched(tree, scope, path)) {
-        match tree.names(directory) {
-            Known::Yes(names) => {
-                seen.extend(
-                    names
-                        .into_iter()
-                        .filter(|name| name.ends_with(".swap") || SWAP_SERVICES.contains(&name.as_str())),
-                );
-            }
-            Known::Absent => {}
-            Known::Unknown(unread) => return Known::Unknown(unread),
-        }
+        let names = try_known!(tree.names(directory)).into_iter().flatten();
+        seen.extend(names.filter(|name| name.ends_with(".swap") || SWAP_SERVICES.contains(&name.as_str())));
     }
     let mut units = BTreeMap::new();
     for name in seen {
-        let wanted = match enabled {
-            Known::Yes(enabled) => name.ends_with(".swap") || enabled.contains(&name),
-            Known::Absent => name.ends_with(".swap"),
-            Known::Unknown(unread) => return Known::Unknown(unread.clone()),
-        };
+        let is_enabled = try_known!(enabled.as_ref()).is_some_and(|enabled| enabled.contains(&name));
+        let wanted = name.ends_with(".swap") || is_enabled;
         let in_etc = tree.known(&format!("{}/{name}", FileFacts::UNITS));
         units.insert(name, HostUnit { in_etc, wanted });
     }
@@ -238,24 +200,15 @@ fn zram(tree: &Tree, scope: Scope) -> Known<Vec<ZramConfig>> {
         if tree.known(&format!("{base}/{BASE}")).yes().is_some() {
             effective.entry(BASE.into()).or_insert(format!("{base}/{BASE}"));
         }
-        match tree.names(&format!("{base}/{BASE}.d")) {
-            Known::Yes(names) => {
-                for name in names.into_iter().filter(|name| name.ends_with(".conf")) {
-                    let relative = format!("{BASE}.d/{name}");
-                    effective.entry(relative.clone()).or_insert(format!("{base}/{relative}"));
-                }
-            }
-            Known::Absent => {}
-            Known::Unknown(unread) => return Known::Unknown(unread),
+        let names = try_known!(tree.names(&format!("{base}/{BASE}.d"))).unwrap_or_default();
+        for name in names.into_iter().filter(|name| name.ends_with(".conf")) {
+            let relative = format!("{BASE}.d/{name}");
+            effective.entry(relative.clone()).or_insert(format!("{base}/{relative}"));
         }
     }
     let mut configs = Vec::new();
     for (relative, path) in effective {
-        let text = match tree.text(&path) {
-            Known::Yes(text) => text,
-            Known::Absent => continue,
-            Known::Unknown(unread) => return Known::Unknown(unread),
-        };
+        let Some(text) = try_known!(tree.text(&path)) else { continue };
         let override_path = format!("/etc/systemd/{relative}");
         let in_etc = tree.known(&override_path);
         configs.push(ZramConfig { devices: swap::parse_zram(&text), path, override_path, in_etc });
@@ -267,7 +220,7 @@ fn zram(tree: &Tree, scope: Scope) -> Known<Vec<ZramConfig>> {
 fn module_files(tree: &Tree, scope: Scope) -> (Known<BTreeSet<String>>, Known<BTreeSet<String>>) {
     let kernels = match scope {
         Scope::Live => tree.text("/proc/sys/kernel/osrelease").map(|release| vec![release.trim().to_owned()]),
-        Scope::Image => first_names(tree, ["/usr/lib/modules", "/lib/modules"]),
+        Scope::Image => tree.names("/usr/lib/modules").or_else(|| tree.names("/lib/modules")),
     };
     let kernels = match kernels {
         Known::Yes(kernels) => kernels,
@@ -277,15 +230,11 @@ fn module_files(tree: &Tree, scope: Scope) -> (Known<BTreeSet<String>>, Known<BT
     let common = |file: &str| {
         let mut sets: Option<BTreeSet<String>> = None;
         for release in &kernels {
-            let text = match tree.text(&format!("/lib/modules/{release}/{file}")) {
-                Known::Absent => tree.text(&format!("/usr/lib/modules/{release}/{file}")),
-                known => known,
-            };
-            let set = match text {
-                Known::Yes(text) => kernel::parse_module_paths(&text),
-                Known::Absent => continue,
-                Known::Unknown(unread) => return Known::Unknown(unread),
-            };
+            let text = tree
+                .text(&format!("/lib/modules/{release}/{file}"))
+                .or_else(|| tree.text(&format!("/usr/lib/modules/{release}/{file}")));
+            let Some(text) = try_known!(text) else { continue };
+            let set = kernel::parse_module_paths(&text);
             sets = Some(sets.map_or(set.clone(), |before| before.intersection(&set).cloned().collect()));
         }
         sets.map_or(Known::Absent, Known::Yes)
@@ -295,33 +244,16 @@ fn module_files(tree: &Tree, scope: Scope) -> (Known<BTreeSet<String>>, Known<BT
     (common("modules.builtin"), loadable)
 }
 
-fn first_names<const N: usize>(tree: &Tree, paths: [&str; N]) -> Known<Vec<String>> {
-    for path in paths {
-        match tree.names(path) {
-            Known::Absent => {}
-            known => return known,
-        }
-    }
-    Known::Absent
-}
-
 /// The file below `/etc` that sets logind's bound, but for Muster's and the one that the kubelet writes where the bound is too small.
 fn logind_own(tree: &Tree) -> Known<String> {
     const DIRECTORY: &str = "/etc/systemd/logind.conf.d";
-    let names = match tree.names(DIRECTORY) {
-        Known::Yes(names) => names,
-        Known::Absent => Vec::new(),
-        Known::Unknown(unread) => return Known::Unknown(unread),
-    };
+    let names = try_known!(tree.names(DIRECTORY)).unwrap_or_default();
     let others = names.iter().filter(|name| name.ends_with(".conf") && *name != "99-kubelet.conf");
     let paths = others.map(|name| format!("{DIRECTORY}/{name}")).filter(|path| path != LOGIND_FILE);
     for path in paths.chain(["/etc/systemd/logind.conf".to_owned()]) {
-        match tree.text(&path) {
-            Known::Yes(text) if text.lines().any(|line| line.trim().starts_with("InhibitDelayMaxSec")) => {
-                return Known::Yes(path);
-            }
-            Known::Yes(_) | Known::Absent => {}
-            Known::Unknown(unread) => return Known::Unknown(unread),
+        let text = try_known!(tree.text(&path)).unwrap_or_default();
+        if text.lines().any(|line| line.trim().starts_with("InhibitDelayMaxSec")) {
+            return Known::Yes(path);
         }
     }
     Known::Absent
@@ -330,20 +262,14 @@ fn logind_own(tree: &Tree) -> Known<String> {
 fn sysctl_others(tree: &Tree, scope: Scope) -> Known<Vec<SysctlFile>> {
     let mut files = Vec::new();
     for directory in sysctl::DIRECTORIES.iter().filter(|path| is_searched(tree, scope, path)) {
-        let names = match tree.names(directory) {
-            Known::Yes(names) => names,
-            Known::Absent => continue,
-            Known::Unknown(unread) => return Known::Unknown(unread),
-        };
+        let Some(names) = try_known!(tree.names(directory)) else { continue };
         for name in names.into_iter().filter(|name| name.ends_with(".conf")) {
             let path = format!("{directory}/{name}");
             if path == SYSCTL_FILE {
                 continue;
             }
-            match tree.text(&path) {
-                Known::Yes(text) => files.push(SysctlFile { sets: sysctl::parse_file(&text), path, name }),
-                Known::Absent => {}
-                Known::Unknown(unread) => return Known::Unknown(unread),
+            if let Some(text) = try_known!(tree.text(&path)) {
+                files.push(SysctlFile { sets: sysctl::parse_file(&text), path, name });
             }
         }
     }

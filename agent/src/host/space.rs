@@ -51,21 +51,8 @@ fn largest(data_dir: &Path, elsewhere: &[PathBuf]) -> Vec<String> {
 
 /// The size of a directory on this disk, without links and other disks.
 fn size(path: &Path, disk: u64) -> u64 {
-    let (mut bytes, mut counted, mut open) = (0, 0, vec![path.to_owned()]);
-    while let Some(path) = open.pop() {
-        let Ok(metadata) = std::fs::symlink_metadata(&path) else { continue };
-        if metadata.dev() != disk || counted >= FILE_LIMIT {
-            continue;
-        }
-        counted += 1;
-        bytes += metadata.blocks() * 512;
-        if metadata.is_dir()
-            && let Ok(entries) = std::fs::read_dir(&path)
-        {
-            open.extend(entries.flatten().map(|entry| entry.path()));
-        }
-    }
-    bytes
+    let mut files = 0..FILE_LIMIT;
+    fs::disk_usage(path, |metadata| metadata.dev() == disk && files.next().is_some())
 }
 
 #[cfg(test)]

@@ -161,10 +161,10 @@ pub(crate) fn answers(data: &[u8]) {
         0 => members(body),
         1 => {
             let _ = parse_health(body);
-            let answer = HttpResponse { status: 503, body: body.to_vec() };
+            let answer = HttpResponse { status: 503, body: body.to_vec(), ..HttpResponse::default() };
             unread(format!("{}: {}", answer.status, answer.excerpt()));
         }
-        2 => match kube::read_node(body) {
+        2 => match serde_json::from_slice::<kube::NodeInfo>(body) {
             Ok(node) => {
                 if let Known::Yes(NodeReady::Unheard(reason)) = &node.ready {
                     check_line(reason, LONGEST);
@@ -181,7 +181,7 @@ pub(crate) fn answers(data: &[u8]) {
             Err(error) => unread(error.to_string()),
         },
         4 => {
-            let answer = HttpResponse { status: 409, body: body.to_vec() };
+            let answer = HttpResponse { status: 409, body: body.to_vec(), ..HttpResponse::default() };
             let _ = kube::says_not_found(body);
             check_line(&kube::refused("the deletion of node node1", &answer).to_string(), LONGEST);
         }

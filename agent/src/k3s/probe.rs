@@ -25,10 +25,10 @@ use super::service::logtext::{self, JournalFinding};
 use super::service::permit;
 use super::supervisor::{DEADLINE, SupervisorApi};
 use super::{ConfigFile, K3sRole, Paths, TokenFile};
-use crate::edge::http::{Credentials, Http, HttpError, HttpRequest, Trust};
+use crate::edge::http::{Http, HttpError, HttpRequest};
 use crate::edge::systemd::{Init, UnitState};
 use crate::edge::{clock, fs};
-use crate::types::{Datastore, Known, Secret, lock, server_url};
+use crate::types::{Datastore, Known, Secret, lock, server_url, try_known, try_yes};
 
 /// Lines of the journal that are read: two starts of k3s, at about 600 lines each.
 const TAIL_LINES: usize = 1_500;
@@ -151,11 +151,7 @@ impl Probe {
 
     async fn probe_binary(&self) -> Known<InstalledBinary> {
         let path = &self.paths.binary;
-        let identity = match identity(path) {
-            Known::Yes(identity) => identity,
-            Known::Absent => return Known::Absent,
-            Known::Unknown(unread) => return Known::Unknown(unread),
-        };
+        let identity = try_yes!(identity(path));
         if let Some((seen, binary)) = &*lock(&self.binary)
             && *seen == identity
         {
@@ -166,10 +162,10 @@ impl Probe {
             Ok(None) => return Known::Absent,
             Err(error) => Known::unknown(path.display().to_string(), error.io().to_string()),
         };
-        let version_line = match self.version.version_line(path).await {
-            Ok(line) => Known::Yes(line),
-            Err(error) => Known::unknown(format!("the version of {}", path.display()), error.to_string()),
-        };
+        let version_line = Known::of_result(
+            format!("the version of {}", path.display()),
+            self.version.version_line(path).await,
+        );
         let version = version_line.as_ref().and_then(|line| {
             parse_version(line).map_or(Known::Absent, |version| Known::Yes(version.to_owned()))
         });
@@ -220,21 +216,9 @@ impl Probe {
                     (K3sRole::Server, Datastore::Database) | (K3sRole::Agent, _) => Known::Absent,
                 }
             },
-            async {
-                match &api {
-                    Known::Yes(api) => api.ready().await,
-                    Known::Absent => Known::Absent,
-                    Known::Unknown(unread) => Known::Unknown(unread.clone()),
-                }
-            },
-            async {
-                match &api {
-                    Known::Yes(api) => api.node(&self.node_name).await,
-                    // Without its own certificate the node has never registered from this disk.
-                    Known::Absent => Known::Absent,
-                    Known::Unknown(unread) => Known::Unknown(unread.clone()),
-                }
-            },
+            async { try_yes!(api.as_ref()).ready().await },
+            // Without its own certificate the node has never registered from this disk.
+            async { try_yes!(api.as_ref()).node(&self.node_name).await },
         );
         let etcd_healthy = match (role, datastore) {
             // The API is ready only while its datastore answers.
@@ -244,16 +228,9 @@ impl Probe {
         EndpointFacts { ping, ca, members, etcd_healthy, api_ready, node }
     }
 
-    async fn members(
-        &self,
-        supervisor: &SupervisorApi<'_>,
-        base: &str,
-    ) -> Known<Vec<super::facts::ListedMember>> {
-        match ca_of_servers(&self.paths) {
-            Known::Yes(ca) => supervisor.members(base, &ca, self.server_password.as_ref()).await,
-            Known::Absent => Known::Absent,
-            Known::Unknown(unread) => Known::Unknown(unread),
-        }
+    async fn members(&self, supervisor: &SupervisorApi<'_>, base: &str) -> Known<Vec<ListedMember>> {
+        let ca = try_yes!(ca_of_servers(&self.paths));
+        supervisor.members(base, &ca, self.server_password.as_ref()).await
     }
 
     /// Whether this member is in touch with a quorum. An alarm stops writes, and takes no vote from anybody: a full database is no lost
@@ -261,13 +238,7 @@ impl Probe {
     async fn etcd_health(&self) -> Known<bool> {
         for at in loopbacks(self.ports.etcd_health) {
             let url = format!("http://{at}/health?exclude=NOSPACE&exclude=CORRUPT");
-            let ask = HttpRequest {
-                url: &url,
-                trust: &Trust::Anyone,
-                credentials: Credentials::Nothing,
-                deadline: DEADLINE,
-                most_bytes: 4096,
-            };
+            let ask = HttpRequest::anonymous(&url, DEADLINE, 4096);
             return match self.http.get(&ask).await {
                 // etcd answers 503 with the same body when it is not healthy.
                 Ok(answer) => match parse_health(&answer.body) {
@@ -283,11 +254,7 @@ impl Probe {
 
     async fn read_journal(&self, facts: &K3sFacts) -> Known<Vec<JournalFinding>> {
         let ready = facts.node_ready() == Known::Yes(true);
-        let role = match journal_of(&facts.server_unit, &facts.agent_unit, ready) {
-            Known::Yes(role) => role,
-            Known::Absent => return Known::Absent,
-            Known::Unknown(unread) => return Known::Unknown(unread),
-        };
+        let role = try_yes!(journal_of(&facts.server_unit, &facts.agent_unit, ready));
         let of = (role, facts.unit(role).yes().cloned().unwrap_or_default());
         let now = clock::since_boot();
         if let Some(last) = &*lock(&self.journal)
@@ -296,14 +263,10 @@ impl Probe {
         {
             return last.findings.clone();
         }
-        let findings = match self.init.tail(role.service(), TAIL_LINES).await {
-            Known::Yes(tail) => match logtext::read_runs(&tail, of.1.restarts > 0) {
-                findings if findings.is_empty() => Known::Absent,
-                findings => Known::Yes(findings),
-            },
-            Known::Absent => Known::Absent,
-            Known::Unknown(unread) => Known::Unknown(unread),
-        };
+        let findings = self.init.tail(role.service(), TAIL_LINES).await.and_then(|tail| {
+            let findings = logtext::read_runs(&tail, of.1.restarts > 0);
+            if findings.is_empty() { Known::Absent } else { Known::Yes(findings) }
+        });
         let journal = JournalCache { at: now, of, findings: findings.clone() };
         *lock(&self.journal) = Some(journal);
         findings
@@ -355,26 +318,20 @@ fn loopbacks(port: u16) -> [SocketAddr; 2] {
 }
 
 fn identity(path: &Path) -> Known<FileIdentity> {
-    match std::fs::metadata(path) {
-        Ok(metadata) => Known::Yes(FileIdentity {
-            path: path.to_owned(),
-            device: metadata.dev(),
-            inode: metadata.ino(),
-            size: metadata.size(),
-            modified: (metadata.mtime(), metadata.mtime_nsec()),
-        }),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Known::Absent,
-        Err(error) => Known::unknown(path.display().to_string(), error.to_string()),
-    }
+    fs::known_metadata(path).map(|metadata| FileIdentity {
+        path: path.to_owned(),
+        device: metadata.dev(),
+        inode: metadata.ino(),
+        size: metadata.size(),
+        modified: (metadata.mtime(), metadata.mtime_nsec()),
+    })
 }
 
 /// config.yaml as it is on disk. One that cannot be parsed is unknown, not absent.
 pub fn config(paths: &Paths) -> Known<ConfigFile> {
     let path = paths.config();
-    fs::known_text(&path).and_then(|text| match crate::k3s::parse_config(&text) {
-        Ok(config) => Known::Yes(config),
-        Err(error) => Known::unknown(path.display().to_string(), error.to_string()),
-    })
+    fs::known_text(&path)
+        .and_then(|text| Known::of_result(path.display().to_string(), crate::k3s::parse_config(&text)))
 }
 
 /// The token file that a configuration names.
@@ -433,14 +390,8 @@ pub fn ca_of_servers(paths: &Paths) -> Known<CaBundle> {
 }
 
 fn ca_bundle(path: &Path) -> Known<CaBundle> {
-    match fs::read(path) {
-        Ok(Some(pem)) => match CaBundle::from_pem(pem) {
-            Ok(bundle) => Known::Yes(bundle),
-            Err(error) => Known::unknown(path.display().to_string(), error.to_string()),
-        },
-        Ok(None) => Known::Absent,
-        Err(error) => Known::unknown(path.display().to_string(), error.io().to_string()),
-    }
+    fs::known_bytes(path)
+        .and_then(|pem| Known::of_result(path.display().to_string(), CaBundle::from_pem(pem)))
 }
 
 /// The files other than `config.yaml` that k3s or its service reads, in k3s's order.
@@ -458,40 +409,26 @@ pub(super) fn extra_config_files(paths: &Paths) -> Known<Vec<(ForeignKind, PathB
         directories.push((ForeignKind::UnitDropIn, units.join(format!("{service}.service.d"))));
     }
     for (kind, directory) in directories {
-        match fs::known_names(&directory) {
-            Known::Yes(names) => {
-                // k3s ignores the case of file extensions; systemd does not.
-                let ends = |name: &String| match kind {
-                    ForeignKind::ConfigDropIn => {
-                        let name = name.to_ascii_lowercase();
-                        name.ends_with(".yaml") || name.ends_with(".yml")
-                    }
-                    ForeignKind::Environment | ForeignKind::UnitDropIn => name.ends_with(".conf"),
-                };
-                let read = names.into_iter().filter(ends);
-                files.extend(read.map(|name| (kind, directory.join(name))));
+        let names = try_known!(fs::known_names(&directory)).unwrap_or_default();
+        // k3s ignores the case of file extensions; systemd does not.
+        let ends = |name: &String| match kind {
+            ForeignKind::ConfigDropIn => {
+                let name = name.to_ascii_lowercase();
+                name.ends_with(".yaml") || name.ends_with(".yml")
             }
-            Known::Absent => {}
-            Known::Unknown(unread) => return Known::Unknown(unread),
-        }
+            ForeignKind::Environment | ForeignKind::UnitDropIn => name.ends_with(".conf"),
+        };
+        files.extend(names.into_iter().filter(ends).map(|name| (kind, directory.join(name))));
     }
     Known::Yes(files)
 }
 
 /// Files that are not ours and say something about which cluster k3s is in; absent when there are none.
 pub fn foreign(paths: &Paths) -> Known<Vec<Foreign>> {
-    let files = match extra_config_files(paths) {
-        Known::Yes(files) => files,
-        Known::Absent => return Known::Absent,
-        Known::Unknown(unread) => return Known::Unknown(unread),
-    };
+    let files = try_yes!(extra_config_files(paths));
     let mut found = Vec::new();
     for (kind, path) in files {
-        let text = match text_for_k3s(&path) {
-            Known::Yes(text) => text,
-            Known::Absent => continue,
-            Known::Unknown(unread) => return Known::Unknown(unread),
-        };
+        let Some(text) = try_known!(text_for_k3s(&path)) else { continue };
         let keys = match kind {
             ForeignKind::ConfigDropIn => critical_keys_of(&text),
             ForeignKind::Environment | ForeignKind::UnitDropIn => variables_of(&text),
@@ -505,11 +442,7 @@ pub fn foreign(paths: &Paths) -> Known<Vec<Foreign>> {
 
 /// The text of a file as k3s reads it.
 pub(super) fn text_for_k3s(path: &Path) -> Known<String> {
-    match fs::read(path) {
-        Ok(Some(bytes)) => Known::Yes(as_k3s_reads(&bytes)),
-        Ok(None) => Known::Absent,
-        Err(error) => Known::unknown(path.display().to_string(), error.io().to_string()),
-    }
+    fs::known_bytes(path).map(|bytes| as_k3s_reads(&bytes))
 }
 
 /// Decodes a text as k3s's YAML library does: also UTF-16, with or without a BOM, and with any line endings.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::ca::CaBundle;
 use super::facts::{ListedMember, parse_members};
 use crate::edge::http::{Credentials, Http, HttpError, HttpRequest, HttpResponse, Trust};
-use crate::types::{CaHash, Known, Secret};
+use crate::types::{CaHash, Known, Secret, try_yes};
 
 /// The timeout of one call.
 pub const DEADLINE: Duration = Duration::from_secs(3);
@@ -25,25 +25,23 @@ impl<'a> SupervisorApi<'a> {
         Self { http }
     }
 
-    async fn get(
-        &self,
-        url: &str,
-        trust: &Trust,
-        credentials: Credentials<'_>,
-    ) -> Result<HttpResponse, HttpError> {
-        self.http
-            .get(&HttpRequest { url, trust, credentials, deadline: DEADLINE, most_bytes: 1024 * 1024 })
-            .await
+    /// The answer, if its status is 200. Absent when nothing listens.
+    async fn get(&self, url: &str, trust: &Trust, credentials: Credentials<'_>) -> Known<HttpResponse> {
+        let request = HttpRequest { url, trust, credentials, deadline: DEADLINE, most_bytes: 1024 * 1024 };
+        match self.http.get(&request).await {
+            Ok(answer) if answer.status == 200 => Known::Yes(answer),
+            Ok(answer) => Known::unknown(url.to_owned(), format!("{}: {}", answer.status, answer.excerpt())),
+            Err(HttpError::Refused { .. }) => Known::Absent,
+            Err(error) => Known::unknown(url.to_owned(), error.to_string()),
+        }
     }
 
     /// Whether a supervisor listens there; absent when the machine says that nothing does. Not a proof of membership.
     pub async fn ping(&self, base: &str) -> Known<()> {
         let url = format!("{base}/ping");
-        match self.get(&url, &Trust::Anyone, Credentials::Nothing).await {
-            Ok(answer) if answer.status == 200 && answer.body.trim_ascii() == b"pong" => Known::Yes(()),
-            Ok(answer) => Known::unknown(url, format!("{}: {}", answer.status, answer.excerpt())),
-            Err(HttpError::Refused { .. }) => Known::Absent,
-            Err(error) => Known::unknown(url, error.to_string()),
+        match try_yes!(self.get(&url, &Trust::Anyone, Credentials::Nothing).await) {
+            answer if answer.body.trim_ascii() == b"pong" => Known::Yes(()),
+            answer => Known::unknown(url, format!("{}: {}", answer.status, answer.excerpt())),
         }
     }
 
@@ -52,25 +50,16 @@ impl<'a> SupervisorApi<'a> {
     /// listens there.
     pub async fn cacerts(&self, base: &str) -> Known<CaBundle> {
         let url = format!("{base}/cacerts");
-        let fetch = async |trust: &Trust| -> Result<CaBundle, Known<CaBundle>> {
-            match self.get(&url, trust, Credentials::Nothing).await {
-                Ok(answer) if answer.status == 200 => CaBundle::from_pem(answer.body)
-                    .map_err(|error| Known::unknown(url.clone(), error.to_string())),
-                Ok(answer) => {
-                    Err(Known::unknown(url.clone(), format!("{}: {}", answer.status, answer.excerpt())))
-                }
-                Err(HttpError::Refused { .. }) => Err(Known::Absent),
-                Err(error) => Err(Known::unknown(url.clone(), error.to_string())),
-            }
+        let fetch = async |trust: &Trust| {
+            let answer = self.get(&url, trust, Credentials::Nothing).await;
+            answer.and_then(|answer| Known::of_result(url.clone(), CaBundle::from_pem(answer.body)))
         };
-        let first = match fetch(&Trust::Anyone).await {
-            Ok(bundle) => bundle,
-            Err(known) => return known,
-        };
-        match fetch(&Trust::Only(first.pinned())).await {
-            Ok(second) if second == first => Known::Yes(first),
-            Ok(_) => Known::unknown(url.clone(), "two answers in a row differ"),
-            Err(known) => known,
+        let first = try_yes!(fetch(&Trust::Anyone).await);
+        let second = try_yes!(fetch(&Trust::Only(first.pinned())).await);
+        if second == first {
+            Known::Yes(first)
+        } else {
+            Known::unknown(url.clone(), "two answers in a row differ")
         }
     }
 
@@ -96,21 +85,13 @@ impl<'a> SupervisorApi<'a> {
         let mut answer = self.get(&url, &trust, credentials).await;
         // etcd refuses what it is asked while its leader changes. That says nothing of its members.
         for _ in 0..3 {
-            if !answer.as_ref().is_ok_and(|answer| answer.excerpt().contains(LEADER_CHANGED)) {
+            if !matches!(&answer, Known::Unknown(unread) if unread.cause.contains(LEADER_CHANGED)) {
                 break;
             }
             tokio::time::sleep(LEADS_SOON).await;
             answer = self.get(&url, &trust, credentials).await;
         }
-        match answer {
-            Ok(answer) if answer.status == 200 => match parse_members(&answer.body) {
-                Ok(members) => Known::Yes(members),
-                Err(error) => Known::unknown(url, error.to_string()),
-            },
-            Ok(answer) => Known::unknown(url, format!("{}: {}", answer.status, answer.excerpt())),
-            Err(HttpError::Refused { .. }) => Known::Absent,
-            Err(error) => Known::unknown(url, error.to_string()),
-        }
+        answer.and_then(|answer| Known::of_result(url, parse_members(&answer.body)))
     }
 }
 

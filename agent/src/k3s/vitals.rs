@@ -5,10 +5,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 
 use super::kube::KubeApi;
-use crate::edge::http::{Credentials, Http, HttpRequest, Trust};
-use crate::types::Known;
+use super::kube::objects::{List, Object};
+use crate::edge::http::{Http, HttpRequest};
+use crate::types::{Known, try_yes};
 
 const DEADLINE: Duration = Duration::from_secs(5);
 /// etcd's metrics take a tenth of it.
@@ -131,27 +133,13 @@ pub struct Lacking {
 
 /// The Deployments or DaemonSets of a list that lack pods.
 pub fn lacking(kind: &str, body: &[u8]) -> Result<Vec<Lacking>, serde_json::Error> {
-    #[derive(Deserialize)]
-    struct List {
-        items: Vec<Item>,
-    }
-    #[derive(Deserialize)]
-    struct Item {
-        metadata: Metadata,
-        #[serde(default)]
-        status: Status,
-    }
-    #[derive(Deserialize)]
-    struct Metadata {
-        name: String,
-    }
     #[derive(Default, Deserialize)]
     #[serde(default, rename_all = "camelCase")]
     struct Status {
         unavailable_replicas: u64,
         number_unavailable: u64,
     }
-    let list: List = serde_json::from_slice(body)?;
+    let list: List<Object<IgnoredAny, Status>> = serde_json::from_slice(body)?;
     let lacks = list.items.into_iter().map(|item| Lacking {
         name: format!("{kind}/{}", item.metadata.name),
         pods: item.status.unavailable_replicas.max(item.status.number_unavailable),
@@ -162,13 +150,7 @@ pub fn lacking(kind: &str, body: &[u8]) -> Result<Vec<Lacking>, serde_json::Erro
 /// Asks etcd for its metrics, which k3s serves on loopback alone.
 pub async fn etcd_metrics(http: &Http, loopback: IpAddr) -> Known<EtcdMetrics> {
     let url = format!("http://{}/metrics", SocketAddr::new(loopback, 2381));
-    let ask = HttpRequest {
-        url: &url,
-        trust: &Trust::Anyone,
-        credentials: Credentials::Nothing,
-        deadline: DEADLINE,
-        most_bytes: MAX_METRICS_BYTES,
-    };
+    let ask = HttpRequest::anonymous(&url, DEADLINE, MAX_METRICS_BYTES);
     match http.get(&ask).await {
         Ok(answer) if answer.status == 200 => {
             Known::Yes(EtcdMetrics::parse(&String::from_utf8_lossy(&answer.body)))
@@ -183,14 +165,11 @@ pub async fn system(api: &KubeApi<'_>) -> Known<Vec<Lacking>> {
     let mut all = Vec::new();
     for kind in ["deployment", "daemonset"] {
         let path = format!("/apis/apps/v1/namespaces/kube-system/{kind}s?limit=500");
-        match api.get(&path, MAX_METRICS_BYTES).await {
-            Ok(answer) if answer.status == 200 => match lacking(kind, &answer.body) {
-                Ok(found) => all.extend(found),
-                Err(error) => return Known::unknown(path, error.to_string()),
-            },
-            Ok(answer) => return Known::unknown(path, answer.status.to_string()),
-            Err(error) => return Known::unknown(path, error.to_string()),
+        let answer = try_yes!(Known::of_result(path.clone(), api.get(&path, MAX_METRICS_BYTES).await));
+        if answer.status != 200 {
+            return Known::unknown(path, answer.status.to_string());
         }
+        all.extend(try_yes!(Known::of_result(path, lacking(kind, &answer.body))));
     }
     all.sort();
     Known::Yes(all)

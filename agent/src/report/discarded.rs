@@ -1,12 +1,11 @@
 //! Data that was moved aside and is still on this machine.
 
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
 use crate::edge::fs;
-use crate::types::{Known, Unread};
+use crate::types::Unread;
 
 /// The suffix of such a directory, followed by its number.
 const MARK: &str = "discarded-";
@@ -56,11 +55,7 @@ pub fn list(data: &Path) -> Result<Vec<DiscardedDir>, Unread> {
         (data.to_owned(), MARK.to_owned()),
         (data.join("server/db"), MARK.to_owned()),
     ] {
-        let names = match fs::known_names(&place) {
-            Known::Yes(names) => names,
-            Known::Absent => continue,
-            Known::Unknown(unread) => return Err(unread),
-        };
+        let Some(names) = fs::known_names(&place).into_result()? else { continue };
         let mut here: Vec<DiscardedDir> = names
             .iter()
             .filter_map(|name| {
@@ -92,18 +87,7 @@ pub fn sum(data: &Path) -> Result<Discarded, Unread> {
 
 /// The size of a directory on the disk, without following links. Unreadable parts are not counted.
 fn size(path: &Path) -> u64 {
-    let mut bytes = 0;
-    let mut open = vec![path.to_owned()];
-    while let Some(path) = open.pop() {
-        let Ok(metadata) = std::fs::symlink_metadata(&path) else { continue };
-        bytes += metadata.blocks() * 512;
-        if metadata.is_dir()
-            && let Ok(entries) = std::fs::read_dir(&path)
-        {
-            open.extend(entries.flatten().map(|entry| entry.path()));
-        }
-    }
-    bytes
+    fs::disk_usage(path, |_| true)
 }
 
 /// `3 directories, 192 MiB`.

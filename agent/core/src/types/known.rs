@@ -48,6 +48,30 @@ impl fmt::Display for Unread {
     }
 }
 
+impl std::error::Error for Unread {}
+
+/// Like `?`, in a function that returns [`Known`]: gives an `Option`, and returns early if the fact is unknown.
+#[macro_export]
+macro_rules! try_known {
+    ($known:expr) => {
+        match $known.into_result() {
+            Ok(value) => value,
+            Err(unread) => return $crate::types::Known::Unknown(unread),
+        }
+    };
+}
+
+/// Like `?`, in a function that returns [`Known`]: gives the value, and returns early if it is absent or unknown.
+#[macro_export]
+macro_rules! try_yes {
+    ($known:expr) => {
+        match $crate::try_known!($known) {
+            Some(value) => value,
+            None => return $crate::types::Known::Absent,
+        }
+    };
+}
+
 impl<T> Known<T> {
     /// An unknown with its words. A cause that is not a constant of ours is often another program's: it is made [`brief`].
     pub fn unknown(what: impl Into<Cow<'static, str>>, cause: impl Into<Cow<'static, str>>) -> Self {
@@ -56,6 +80,30 @@ impl<T> Known<T> {
             ours @ Cow::Borrowed(_) => ours,
         };
         Known::Unknown(Unread { what: what.into(), cause })
+    }
+
+    /// The result of reading `what`: an error makes it unknown.
+    pub fn of_result(what: impl Into<Cow<'static, str>>, result: Result<T, impl fmt::Display>) -> Self {
+        result.map_or_else(|error| Self::unknown(what, error.to_string()), Known::Yes)
+    }
+
+    /// The value or `None`, and an error if it is unknown.
+    pub fn into_result(self) -> Result<Option<T>, Unread> {
+        match self {
+            Known::Yes(value) => Ok(Some(value)),
+            Known::Absent => Ok(None),
+            Known::Unknown(unread) => Err(unread),
+        }
+    }
+
+    /// The value, or the reason why there is none: `absent`, or the failed read.
+    pub fn required(self, absent: &str) -> Result<T, String> {
+        self.into_result().map_err(|unread| unread.to_string())?.ok_or_else(|| absent.to_owned())
+    }
+
+    /// This answer, or the one from another place if it is absent.
+    pub fn or_else(self, other: impl FnOnce() -> Self) -> Self {
+        if self.is_absent() { other() } else { self }
     }
 
     /// The value, if it is known to be there.
@@ -78,20 +126,12 @@ impl<T> Known<T> {
 
     /// The same answer about something made from the value.
     pub fn map<U>(self, f: impl FnOnce(T) -> U) -> Known<U> {
-        match self {
-            Known::Yes(value) => Known::Yes(f(value)),
-            Known::Absent => Known::Absent,
-            Known::Unknown(unread) => Known::Unknown(unread),
-        }
+        Known::Yes(f(try_yes!(self)))
     }
 
     /// The answer to the next question, which the value leads to.
     pub fn and_then<U>(self, f: impl FnOnce(T) -> Known<U>) -> Known<U> {
-        match self {
-            Known::Yes(value) => f(value),
-            Known::Absent => Known::Absent,
-            Known::Unknown(unread) => Known::Unknown(unread),
-        }
+        f(try_yes!(self))
     }
 
     /// The same answer, borrowed.

@@ -41,3 +41,5 @@ pub use supervisor::{SUPERVISOR_PORT, server_url};
 pub use upgrade::{MusterProgress, MusterRelease, MusterStage, Upgrade};
 pub use url::{url_encoded, url_host};
 pub use why::Why;
+
+pub use crate::{try_known, try_yes};

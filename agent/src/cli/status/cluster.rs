@@ -14,7 +14,7 @@ use crate::balance::LOOKS_ONLY;
 use crate::cli::{DONE, FAILED, PARKED, WAITING, print_json, runtime, settings, status};
 use crate::config::Flags;
 use crate::edge::clock;
-use crate::edge::http::{Credentials, Http, HttpRequest, Trust};
+use crate::edge::http::{Http, HttpRequest};
 use crate::gossip::Role;
 use crate::report::findings::{Finding, FindingContext, FixedBy, findings};
 use crate::report::{Status, headline, span};
@@ -113,13 +113,7 @@ async fn asked(status: &Status, port: u16) -> BTreeMap<String, bool> {
 
 async fn takes_requests(http: &Http, address: IpAddr, port: u16) -> Option<bool> {
     let url = format!("http://{}/ready?{LOOKS_ONLY}", SocketAddr::new(address, port));
-    let ask = HttpRequest {
-        url: &url,
-        trust: &Trust::Anyone,
-        credentials: Credentials::Nothing,
-        deadline: SERVER_TIMEOUT,
-        most_bytes: 1_024,
-    };
+    let ask = HttpRequest::anonymous(&url, SERVER_TIMEOUT, 1_024);
     match http.get(&ask).await.ok()?.status {
         200 => Some(true),
         503 => Some(false),

@@ -10,7 +10,8 @@ use serde_json::Value;
 use super::{Failure, Wall};
 use crate::config::{CloudSettings, TokenText, is_variable, read_token};
 use crate::edge::clock;
-use crate::edge::http::web::{Web, WebRequest, WebResponse};
+use crate::edge::http::HttpResponse;
+use crate::edge::http::web::{Web, WebRequest};
 use crate::types::{Secret, brief};
 
 /// Longest time for one exchange with an API, and with the metadata service on the link.
@@ -54,7 +55,7 @@ impl<'a> CloudRequest<'a> {
 
 impl Api {
     /// Sends the request. Any status is an answer.
-    pub(super) async fn send(&self, request: &CloudRequest<'_>) -> Result<WebResponse, Failure> {
+    pub(super) async fn send(&self, request: &CloudRequest<'_>) -> Result<HttpResponse, Failure> {
         let near = request.url.starts_with(METADATA);
         let call = WebRequest {
             method: request.method.clone(),
@@ -69,7 +70,7 @@ impl Api {
     }
 
     /// Sends the request. Only a successful status is an answer.
-    pub(super) async fn ask(&self, request: &CloudRequest<'_>) -> Result<WebResponse, Failure> {
+    pub(super) async fn ask(&self, request: &CloudRequest<'_>) -> Result<HttpResponse, Failure> {
         accept(request.what, self.send(request).await?)
     }
 
@@ -79,14 +80,14 @@ impl Api {
     }
 }
 
-pub(super) fn read_json(what: &str, reply: &WebResponse) -> Result<Value, Failure> {
+pub(super) fn read_json(what: &str, reply: &HttpResponse) -> Result<Value, Failure> {
     // Errors do not quote the body, because it may contain a credential.
     serde_json::from_slice(&reply.body).map_err(|_| Failure::new(format!("{what}: the answer is not JSON")))
 }
 
 /// Turns a failed response into an error with the status and the server's own code. It never quotes the whole
 /// response, which may repeat the request.
-pub(super) fn accept(what: &str, reply: WebResponse) -> Result<WebResponse, Failure> {
+pub(super) fn accept(what: &str, reply: HttpResponse) -> Result<HttpResponse, Failure> {
     if (200..300).contains(&reply.status) {
         return Ok(reply);
     }

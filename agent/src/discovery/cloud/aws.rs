@@ -16,9 +16,10 @@ use super::{
 };
 use crate::config::{CloudKind, CloudSettings, Find};
 use crate::edge::clock;
+use crate::edge::http::HttpResponse;
 use crate::edge::http::s3::aws_domain;
 use crate::edge::http::sigv4::{self, RequestSigner, SignedRequest};
-use crate::edge::http::web::{Web, WebResponse};
+use crate::edge::http::web::Web;
 use crate::types::{Secret, url_encoded};
 
 /// The requested lifetime of a token for the metadata service.
@@ -89,7 +90,7 @@ impl Aws {
     }
 
     /// Asks the metadata service, with its token. If it rejects the token, a new one is used once.
-    async fn metadata(&mut self, api: &Api, path: &str) -> Result<Option<WebResponse>, Failure> {
+    async fn metadata(&mut self, api: &Api, path: &str) -> Result<Option<HttpResponse>, Failure> {
         let base = base(&self.settings.metadata, METADATA).to_owned();
         for _ in 0..2 {
             let token = match self.token.good() {
@@ -196,7 +197,7 @@ impl Aws {
         service: &str,
         action: &str,
         parameters: &[(&str, String)],
-    ) -> Result<WebResponse, Failure> {
+    ) -> Result<HttpResponse, Failure> {
         let identity = self.identity(api).await?;
         let credentials = self.credentials(api).await?;
         let region = self.settings.region.clone().unwrap_or(identity.region);

@@ -11,7 +11,7 @@ use super::{
     OwnInstance, Provider, accept, base, bearer, endless, ip, items, next_page, read_json, text,
 };
 use crate::config::{CloudSettings, Find};
-use crate::edge::http::web::WebResponse;
+use crate::edge::http::HttpResponse;
 use crate::types::{Secret, url_encoded};
 
 const API: &str = "https://management.azure.com";
@@ -76,7 +76,7 @@ impl Azure {
         Ok(self.token.keep(bearer(&Secret::new(token.to_owned())), Duration::from_secs(life)))
     }
 
-    async fn get(&mut self, api: &Api, what: &str, url: &str) -> Result<WebResponse, Failure> {
+    async fn get(&mut self, api: &Api, what: &str, url: &str) -> Result<HttpResponse, Failure> {
         let mut again = true;
         loop {
             let token = self.token(api).await?;

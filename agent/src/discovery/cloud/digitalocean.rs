@@ -8,7 +8,7 @@ use super::{
     Provider, accept, base, bearer, endless, ip, items, read_json, secret_file, text,
 };
 use crate::config::{CloudSettings, Find};
-use crate::edge::http::web::WebResponse;
+use crate::edge::http::HttpResponse;
 use crate::types::url_encoded;
 
 const API: &str = "https://api.digitalocean.com";
@@ -22,7 +22,7 @@ impl DigitalOcean {
         Self { settings }
     }
 
-    async fn get(&self, api: &Api, what: &str, url: String) -> Result<WebResponse, Failure> {
+    async fn get(&self, api: &Api, what: &str, url: String) -> Result<HttpResponse, Failure> {
         let token = bearer(&secret_file(&self.settings).await?);
         api.send(&CloudRequest { secrets: vec![("authorization", &token)], ..CloudRequest::get(what, url) })
             .await

@@ -11,6 +11,7 @@ use super::{
     OwnInstance, Provider, accept, base, bearer, endless, ip, items, read_json, text,
 };
 use crate::config::{CloudSettings, Find};
+use crate::edge::http::HttpResponse;
 use crate::types::{Secret, url_encoded};
 
 const API: &str = "https://compute.googleapis.com";
@@ -56,12 +57,7 @@ impl Gcp {
         Ok(self.token.keep(bearer(&Secret::new(token.to_owned())), Duration::from_secs(life)))
     }
 
-    async fn get(
-        &mut self,
-        api: &Api,
-        what: &str,
-        path: &str,
-    ) -> Result<crate::edge::http::web::WebResponse, Failure> {
+    async fn get(&mut self, api: &Api, what: &str, path: &str) -> Result<HttpResponse, Failure> {
         let url = format!("{}/compute/v1/{path}", base(&self.settings.endpoint, API));
         let mut again = true;
         loop {

@@ -10,7 +10,7 @@ use super::{
     Provider, accept, base, bearer, endless, ip, items, read_json, secret_file, text,
 };
 use crate::config::{CloudSettings, Find};
-use crate::edge::http::web::WebResponse;
+use crate::edge::http::HttpResponse;
 use crate::types::url_encoded;
 
 const API: &str = "https://api.hetzner.cloud";
@@ -24,7 +24,7 @@ impl Hetzner {
         Self { settings }
     }
 
-    async fn get(&self, api: &Api, what: &str, path: &str) -> Result<WebResponse, Failure> {
+    async fn get(&self, api: &Api, what: &str, path: &str) -> Result<HttpResponse, Failure> {
         let token = bearer(&secret_file(&self.settings).await?);
         let url = format!("{}/v1/{path}", base(&self.settings.endpoint, API));
         api.send(&CloudRequest { secrets: vec![("authorization", &token)], ..CloudRequest::get(what, url) })

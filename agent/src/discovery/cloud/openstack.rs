@@ -12,7 +12,7 @@ use super::{
     OwnInstance, Provider, accept, base, endless, ip, items, read_json, secret_file, text,
 };
 use crate::config::{CloudSettings, Find};
-use crate::edge::http::web::WebResponse;
+use crate::edge::http::HttpResponse;
 use crate::types::{Secret, url_encoded};
 
 /// Minimum life of a Keystone token. Its own expiry is by a clock that may differ from ours, so a refused token is renewed.
@@ -69,7 +69,7 @@ impl OpenStack {
         api: &Api,
         what: &str,
         url: impl Fn(&str) -> String,
-    ) -> Result<WebResponse, Failure> {
+    ) -> Result<HttpResponse, Failure> {
         let mut again = true;
         loop {
             let token = self.token(api).await?;

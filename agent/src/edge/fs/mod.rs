@@ -83,12 +83,28 @@ pub fn read_text(path: &Path) -> Result<Option<String>, FsError> {
     })
 }
 
+/// Reads a file into the three-valued answer.
+pub fn known_bytes(path: &Path) -> Known<Vec<u8>> {
+    known(path, read(path))
+}
+
 /// Reads a text file into the three-valued answer.
 pub fn known_text(path: &Path) -> Known<String> {
-    match read_text(path) {
-        Ok(Some(text)) => Known::Yes(text),
-        Ok(None) => Known::Absent,
+    known(path, read_text(path))
+}
+
+fn known<T>(path: &Path, content: Result<Option<T>, FsError>) -> Known<T> {
+    match content {
+        Ok(content) => content.map_or(Known::Absent, Known::Yes),
         Err(error) => Known::unknown(path.display().to_string(), error.io().to_string()),
+    }
+}
+
+/// The metadata of what a path leads to.
+pub fn known_metadata(path: &Path) -> Known<std::fs::Metadata> {
+    match std::fs::metadata(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Known::Absent,
+        result => Known::of_result(path.display().to_string(), result),
     }
 }
 
@@ -135,19 +151,48 @@ pub fn is_temporary(name: &str) -> bool {
 /// # Errors
 /// When any part fails; the old content is then untouched.
 pub fn write_atomic(path: &Path, content: &[u8], mode: u32) -> Result<(), FsError> {
+    replace(path, content, mode, None, Durability::Synced)
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Durability {
+    Synced,
+    Volatile,
+}
+
+/// Writes a temporary file next to the target, and renames it into place.
+fn replace(
+    path: &Path,
+    content: &[u8],
+    mode: u32,
+    owner: Option<(u32, u32)>,
+    durability: Durability,
+) -> Result<(), FsError> {
     let fail = |doing| move |source| FsError::Write { path: path.to_owned(), doing, source };
     let directory = path.parent().unwrap_or_else(|| Path::new("/"));
     let mut temporary = tempfile::Builder::new()
         .prefix(TEMPORARY)
-        .permissions(Permissions::from_mode(mode))
+        .permissions(Permissions::from_mode(0o600))
         .tempfile_in(directory)
         .map_err(fail("making a temporary file beside it"))?;
-    // The umask changes the builder's permissions, so the mode is set again.
+    if let Some((uid, gid)) = owner {
+        let made = temporary.as_file().metadata().map_err(fail("looking at the temporary file"))?;
+        if (made.uid(), made.gid()) != (uid, gid) {
+            std::os::unix::fs::fchown(temporary.as_file(), Some(uid), Some(gid))
+                .map_err(fail("setting its owner"))?;
+        }
+    }
+    // After the owner: changing an owner clears the set-id bits.
     temporary.as_file().set_permissions(Permissions::from_mode(mode)).map_err(fail("setting its mode"))?;
     temporary.write_all(content).map_err(fail("writing its content"))?;
-    temporary.as_file().sync_all().map_err(fail("syncing it"))?;
+    if durability == Durability::Synced {
+        temporary.as_file().sync_all().map_err(fail("syncing it"))?;
+    }
     temporary.persist(path).map_err(|error| fail("renaming it into place")(error.error))?;
-    sync_directory(directory).map_err(fail("syncing its directory"))
+    match durability {
+        Durability::Synced => sync_directory(directory).map_err(fail("syncing its directory")),
+        Durability::Volatile => Ok(()),
+    }
 }
 
 /// Writes a file that is needed only until the next boot, such as the status. A reader sees all of it or
@@ -156,16 +201,7 @@ pub fn write_atomic(path: &Path, content: &[u8], mode: u32) -> Result<(), FsErro
 /// # Errors
 /// When any part fails; the old content is then untouched.
 pub fn write_volatile(path: &Path, content: &[u8], mode: u32) -> Result<(), FsError> {
-    let fail = |doing| move |source| FsError::Write { path: path.to_owned(), doing, source };
-    let directory = path.parent().unwrap_or_else(|| Path::new("/"));
-    let mut temporary = tempfile::Builder::new()
-        .prefix(TEMPORARY)
-        .tempfile_in(directory)
-        .map_err(fail("making a temporary file beside it"))?;
-    temporary.as_file().set_permissions(Permissions::from_mode(mode)).map_err(fail("setting its mode"))?;
-    temporary.write_all(content).map_err(fail("writing its content"))?;
-    temporary.persist(path).map_err(|error| fail("renaming it into place")(error.error))?;
-    Ok(())
+    replace(path, content, mode, None, Durability::Volatile)
 }
 
 /// Overwrites an existing file without needing more space: the rest of its old length becomes spaces. This is
@@ -309,24 +345,23 @@ pub fn open_append(path: &Path, mode: u32) -> Result<File, FsError> {
 /// # Errors
 /// When any part fails; the old content is then untouched.
 pub fn write_atomic_owned(path: &Path, content: &[u8], mode: u32, owner: (u32, u32)) -> Result<(), FsError> {
-    let fail = |doing| move |source| FsError::Write { path: path.to_owned(), doing, source };
-    let directory = path.parent().unwrap_or_else(|| Path::new("/"));
-    let mut temporary = tempfile::Builder::new()
-        .prefix(TEMPORARY)
-        .permissions(Permissions::from_mode(0o600))
-        .tempfile_in(directory)
-        .map_err(fail("making a temporary file beside it"))?;
-    let made = temporary.as_file().metadata().map_err(fail("looking at the temporary file"))?;
-    if (made.uid(), made.gid()) != owner {
-        std::os::unix::fs::fchown(temporary.as_file(), Some(owner.0), Some(owner.1))
-            .map_err(fail("setting its owner"))?;
+    replace(path, content, mode, Some(owner), Durability::Synced)
+}
+
+/// The space that a directory takes on the disk, without following links. Entries that cannot be read, or that
+/// `counts` refuses, are left out with everything in them.
+pub fn disk_usage(path: &Path, mut counts: impl FnMut(&std::fs::Metadata) -> bool) -> u64 {
+    let (mut bytes, mut open) = (0, vec![path.to_owned()]);
+    while let Some(path) = open.pop() {
+        let Some(metadata) = std::fs::symlink_metadata(&path).ok().filter(&mut counts) else { continue };
+        bytes += metadata.blocks() * 512;
+        if metadata.is_dir()
+            && let Ok(entries) = std::fs::read_dir(&path)
+        {
+            open.extend(entries.flatten().map(|entry| entry.path()));
+        }
     }
-    // After the owner: changing an owner clears the set-id bits.
-    temporary.as_file().set_permissions(Permissions::from_mode(mode)).map_err(fail("setting its mode"))?;
-    temporary.write_all(content).map_err(fail("writing its content"))?;
-    temporary.as_file().sync_all().map_err(fail("syncing it"))?;
-    temporary.persist(path).map_err(|error| fail("renaming it into place")(error.error))?;
-    sync_directory(directory).map_err(fail("syncing its directory"))
+    bytes
 }
 
 /// Replaces a file or link with a symbolic link, atomically and synced.

@@ -58,11 +58,9 @@ impl Mounts {
     pub fn now() -> Known<Self> {
         // Of the thread: a test may have mounts of its own.
         let path = Path::new("/proc/thread-self/mountinfo");
-        match fs::read(path) {
-            Ok(Some(text)) => Known::Yes(Self::parse(&text)),
-            Ok(None) => Known::unknown(path.display().to_string(), "it is not there"),
-            Err(error) => Known::unknown(path.display().to_string(), error.io().to_string()),
-        }
+        let text =
+            fs::known_bytes(path).or_else(|| Known::unknown(path.display().to_string(), "it is not there"));
+        text.map(|text| Self::parse(&text))
     }
 
     /// The mount points in the text of `mountinfo`.
@@ -79,10 +77,6 @@ impl Mounts {
             _ => false,
         };
         other || self.0.contains(directory)
-    }
-
-    pub fn into_points(self) -> BTreeSet<PathBuf> {
-        self.0
     }
 
     /// All mount points, each after those that it lies in.

@@ -13,7 +13,7 @@ use hyper::header::AUTHORIZATION;
 use hyper::{Request, Response, StatusCode};
 
 use super::serve::Body;
-use super::{Credentials, Http, HttpRequest, Trust};
+use super::{Http, HttpRequest};
 use crate::edge::clock;
 use crate::types::lock;
 
@@ -59,13 +59,7 @@ impl Challenges {
 
 /// Asks for a challenge.
 pub async fn challenge(http: &Http, url: &str, deadline: Duration) -> Result<String, String> {
-    let ask = HttpRequest {
-        url,
-        trust: &Trust::Anyone,
-        credentials: Credentials::Nothing,
-        deadline,
-        most_bytes: 4_096,
-    };
+    let ask = HttpRequest::anonymous(url, deadline, 4_096);
     let first = http.get(&ask).await.map_err(|error| error.to_string())?;
     match (first.status, String::from_utf8(first.body)) {
         (401, Ok(text)) if text.len() == 32 => Ok(text),

@@ -13,12 +13,15 @@ pub mod web;
 use std::collections::HashMap;
 use std::error::Error as StdError;
 use std::io::ErrorKind;
+use std::path::PathBuf;
 use std::sync::{Mutex, Once};
 use std::time::Duration;
 
-use reqwest::{Certificate, Client, ClientBuilder, Identity, Method, RequestBuilder, Response, redirect};
+use reqwest::header::HeaderMap;
+use reqwest::{Certificate, Client, ClientBuilder, Identity, Method, RequestBuilder, redirect};
 
-use crate::types::{Secret, brief, first_cause, lock};
+use crate::edge::fs;
+use crate::types::{Known, Secret, brief, first_cause, lock, try_known};
 
 /// Clients kept at once; a node talks to itself and to a handful of peers.
 const MOST_CLIENTS: usize = 16;
@@ -39,6 +42,32 @@ impl ClientCertificate {
     /// Joins the two files.
     pub fn new(certificate: &str, key: &Secret) -> Self {
         Self(Secret::new(format!("{certificate}\n{}", key.expose())))
+    }
+}
+
+/// The only authority that a client trusts, and the certificate that it shows.
+pub struct MutualTls {
+    pub trust: Trust,
+    pub certificate: ClientCertificate,
+}
+
+impl MutualTls {
+    /// Reads the files of the authority, the certificate and its key. Absent while one is missing.
+    pub fn read(files: [PathBuf; 3]) -> Known<Self> {
+        let [ca, certificate, key] = files.map(|path| fs::known_text(&path));
+        let key = key.map(Secret::new);
+        let (Some(ca), Some(certificate), Some(key)) =
+            (try_known!(ca), try_known!(certificate), try_known!(key))
+        else {
+            return Known::Absent;
+        };
+        let certificate = ClientCertificate::new(&certificate, &key);
+        Known::Yes(Self { trust: Trust::Only(ca.into_bytes()), certificate })
+    }
+
+    pub fn request<'a>(&'a self, url: &'a str, deadline: Duration, most_bytes: usize) -> HttpRequest<'a> {
+        let credentials = Credentials::Certificate(&self.certificate);
+        HttpRequest { url, trust: &self.trust, credentials, deadline, most_bytes }
     }
 }
 
@@ -66,6 +95,13 @@ pub struct HttpRequest<'a> {
     pub most_bytes: usize,
 }
 
+impl<'a> HttpRequest<'a> {
+    /// A request without credentials that trusts [anyone](Trust::Anyone).
+    pub fn anonymous(url: &'a str, deadline: Duration, most_bytes: usize) -> Self {
+        Self { url, trust: &Trust::Anyone, credentials: Credentials::Nothing, deadline, most_bytes }
+    }
+}
+
 const JSON: &str = "application/json";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,14 +116,31 @@ pub enum WriteMode {
     StrategicMerge,
 }
 
-/// A response with any status.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// A response with any status. It has no `Debug`, because headers and body may contain secrets.
+#[derive(Default)]
 pub struct HttpResponse {
     pub status: u16,
+    pub headers: HeaderMap,
     pub body: Vec<u8>,
 }
 
 impl HttpResponse {
+    /// A header as text.
+    pub fn header(&self, name: &str) -> Option<&str> {
+        self.headers.get(name)?.to_str().ok()
+    }
+
+    /// How long the server asks for no more requests: `Retry-After`, in seconds or as a date, which counts
+    /// from the server's own.
+    pub fn retry_after(&self) -> Option<Duration> {
+        let said = self.header("retry-after")?.trim();
+        if let Ok(seconds) = said.parse() {
+            return Some(Duration::from_secs(seconds));
+        }
+        let now = httpdate::parse_http_date(self.header("date")?).ok()?;
+        httpdate::parse_http_date(said).ok()?.duration_since(now).ok()
+    }
+
     /// The body as text, for people: one line, at most its first 200 characters.
     pub fn excerpt(&self) -> String {
         let text: String = String::from_utf8_lossy(&self.body).trim().chars().take(200).collect();
@@ -186,55 +239,19 @@ impl Http {
         self.send(Method::DELETE, request, Some((JSON, body))).await
     }
 
-    /// GET for a body of any length: with status 200, each part goes to `take`.
+    /// GET, or POST if there is a JSON body, for an answer of any length: with status 200, each part goes to `sink`.
     ///
     /// # Errors
-    /// As [`Http::get`], and when `take` fails.
-    pub async fn get_into(
+    /// As [`Http::get`], and when `sink` fails.
+    pub async fn stream(
         &self,
         request: &HttpRequest<'_>,
-        take: BodySink<'_>,
+        body: Option<Vec<u8>>,
+        sink: BodySink<'_>,
     ) -> Result<HttpResponse, HttpError> {
-        self.send_into(Method::GET, request, None, take).await
-    }
-
-    /// POST with a JSON body, for an answer of any length.
-    ///
-    /// # Errors
-    /// As [`Http::get_into`].
-    pub async fn post_into(
-        &self,
-        request: &HttpRequest<'_>,
-        body: Vec<u8>,
-        take: BodySink<'_>,
-    ) -> Result<HttpResponse, HttpError> {
-        self.send_into(Method::POST, request, Some((JSON, body)), take).await
-    }
-
-    async fn send_into(
-        &self,
-        method: Method,
-        request: &HttpRequest<'_>,
-        body: Option<(&'static str, Vec<u8>)>,
-        take: BodySink<'_>,
-    ) -> Result<HttpResponse, HttpError> {
-        let fail = |error: reqwest::Error| why_failed(request.url, request.deadline, &error);
-        let mut response = self.request(method, request, body)?.send().await.map_err(fail)?;
-        if response.status().as_u16() != 200 {
-            return read_response(request, response).await;
-        }
-        while let Some(chunk) = response.chunk().await.map_err(fail)? {
-            let taken = take(&chunk);
-            let pause = taken.map_err(|error| HttpError::Other {
-                url: request.url.to_owned(),
-                cause: error.to_string(),
-                connected: true,
-            })?;
-            if !pause.is_zero() {
-                tokio::time::sleep(pause).await;
-            }
-        }
-        Ok(HttpResponse { status: 200, body: Vec::new() })
+        let method = if body.is_some() { Method::POST } else { Method::GET };
+        let sent = self.request(method, request, body.map(|body| (JSON, body)))?;
+        exchange(sent, request.url, request.deadline, request.most_bytes, Some(sink)).await
     }
 
     async fn send(
@@ -243,8 +260,8 @@ impl Http {
         request: &HttpRequest<'_>,
         body: Option<(&'static str, Vec<u8>)>,
     ) -> Result<HttpResponse, HttpError> {
-        let fail = |error: reqwest::Error| why_failed(request.url, request.deadline, &error);
-        read_response(request, self.request(method, request, body)?.send().await.map_err(fail)?).await
+        let sent = self.request(method, request, body)?;
+        exchange(sent, request.url, request.deadline, request.most_bytes, None).await
     }
 
     fn request(
@@ -253,8 +270,7 @@ impl Http {
         request: &HttpRequest<'_>,
         body: Option<(&'static str, Vec<u8>)>,
     ) -> Result<RequestBuilder, HttpError> {
-        let client = self.client(request)?;
-        let mut sent = client.request(method, request.url).timeout(request.deadline);
+        let mut sent = self.client(request)?.request(method, request.url);
         match request.credentials {
             Credentials::Password { user, password } => {
                 sent = sent.basic_auth(user, Some(password.expose()));
@@ -282,14 +298,7 @@ impl Http {
             plain_builder().no_proxy().redirect(redirect::Policy::none()).pool_max_idle_per_host(2);
         builder = match request.trust {
             Trust::Anyone => builder.tls_danger_accept_invalid_certs(true),
-            Trust::Only(pem) => {
-                let roots =
-                    Certificate::from_pem_bundle(pem).map_err(|error| prepare(first_cause(&error)))?;
-                if roots.is_empty() {
-                    return Err(prepare("the authority's file holds no certificate".into()));
-                }
-                builder.tls_certs_only(roots)
-            }
+            Trust::Only(pem) => builder.tls_certs_only(authorities(pem).map_err(prepare)?),
         };
         if let Credentials::Certificate(ClientCertificate(pem)) = request.credentials {
             let identity =
@@ -308,32 +317,42 @@ impl Http {
 /// Receives a part of a body, and returns how long to wait before the next one.
 pub type BodySink<'a> = &'a mut (dyn FnMut(&[u8]) -> std::io::Result<Duration> + Send);
 
-async fn read_response(request: &HttpRequest<'_>, response: Response) -> Result<HttpResponse, HttpError> {
-    let status = response.status().as_u16();
-    let mut body = Vec::new();
-    read_body(response, request.url, request.deadline, request.most_bytes, &mut body).await?;
-    Ok(HttpResponse { status, body })
-}
-
-/// Reads the body of an answer to its end, unless it is longer than it may be.
-pub(crate) async fn read_body(
-    mut response: Response,
+/// Sends a request and reads the answer to its end. A `sink` gets the body of status 200, whatever its length.
+async fn exchange(
+    request: RequestBuilder,
     url: &str,
     deadline: Duration,
     most_bytes: usize,
-    body: &mut Vec<u8>,
-) -> Result<(), HttpError> {
-    while let Some(chunk) = response.chunk().await.map_err(|error| why_failed(url, deadline, &error))? {
-        if body.len() + chunk.len() > most_bytes {
+    sink: Option<BodySink<'_>>,
+) -> Result<HttpResponse, HttpError> {
+    let fail = |error: reqwest::Error| why_failed(url, deadline, &error);
+    let mut response = request.timeout(deadline).send().await.map_err(fail)?;
+    let (status, headers, mut body) = (response.status().as_u16(), response.headers().clone(), Vec::new());
+    let mut sink = sink.filter(|_| status == 200);
+    while let Some(chunk) = response.chunk().await.map_err(fail)? {
+        if let Some(sink) = &mut sink {
+            let failed = |cause: String| HttpError::Other { url: url.to_owned(), cause, connected: true };
+            let pause = sink(&chunk).map_err(|error| failed(error.to_string()))?;
+            if !pause.is_zero() {
+                tokio::time::sleep(pause).await;
+            }
+        } else if body.len() + chunk.len() > most_bytes {
             return Err(HttpError::TooLong { url: url.to_owned(), most_bytes });
+        } else {
+            body.extend_from_slice(&chunk);
         }
-        body.extend_from_slice(&chunk);
     }
-    Ok(())
+    Ok(HttpResponse { status, headers, body })
+}
+
+/// The certificates in a PEM text. There must be at least one.
+fn authorities(pem: &[u8]) -> Result<Vec<Certificate>, String> {
+    let roots = Certificate::from_pem_bundle(pem).map_err(|error| first_cause(&error))?;
+    if roots.is_empty() { Err("the authority's file holds no certificate".to_owned()) } else { Ok(roots) }
 }
 
 /// A client builder with the TLS provider installed: reqwest is built without one.
-pub(crate) fn plain_builder() -> ClientBuilder {
+fn plain_builder() -> ClientBuilder {
     static PROVIDER: Once = Once::new();
     PROVIDER.call_once(|| {
         // An error means that one is installed already, which is fine.

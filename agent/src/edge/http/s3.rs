@@ -11,8 +11,9 @@ use base64::Engine;
 use reqwest::{Method, Url};
 use roxmltree::Document;
 
+use super::HttpResponse;
 use super::sigv4::{self, RequestSigner, SignedRequest};
-use super::web::{Web, WebRequest, WebResponse};
+use super::web::{Web, WebRequest};
 use crate::edge::clock;
 use crate::types::{Secret, brief, url_encoded};
 
@@ -129,7 +130,7 @@ impl Bucket {
         query: &[(&str, &str)],
         headers: &[(&str, &str)],
         body: &[u8],
-    ) -> Result<WebResponse, StoreError> {
+    ) -> Result<HttpResponse, StoreError> {
         let keys = self.access.keys().await?;
         // The role's domain is that of the machine's own region.
         let domain = keys.domain.as_deref().filter(|_| self.region.is_none() || self.region == keys.region);
@@ -196,7 +197,7 @@ impl Bucket {
     }
 
     /// A part of an object, if it exists.
-    pub async fn get(&self, key: &str, from: u64, length: usize) -> Result<Option<WebResponse>, StoreError> {
+    pub async fn get(&self, key: &str, from: u64, length: usize) -> Result<Option<HttpResponse>, StoreError> {
         let range = format!("bytes={from}-{}", from + length as u64 - 1);
         found(self.send(Method::GET, Some(key), &[], &[("range", &range)], &[]).await?)
     }
@@ -205,7 +206,7 @@ impl Bucket {
     ///
     /// # Errors
     /// As [`Bucket::get`].
-    pub async fn get_whole(&self, key: &str) -> Result<Option<WebResponse>, StoreError> {
+    pub async fn get_whole(&self, key: &str) -> Result<Option<HttpResponse>, StoreError> {
         found(self.send(Method::GET, Some(key), &[], &[], &[]).await?)
     }
 
@@ -340,7 +341,7 @@ pub fn aws_domain(region: &str) -> &'static str {
 }
 
 /// Whether the same request may succeed a moment later: the store is busy, or the connection stalled or changed a byte.
-fn may_improve(method: &Method, reply: &WebResponse) -> bool {
+fn may_improve(method: &Method, reply: &HttpResponse) -> bool {
     match reply.status {
         429 | 500 | 502..=504 => true,
         400 => matches!(&*code(reply), "RequestTimeout" | "BadDigest"),
@@ -350,7 +351,7 @@ fn may_improve(method: &Method, reply: &WebResponse) -> bool {
     }
 }
 
-fn found(reply: WebResponse) -> Result<Option<WebResponse>, StoreError> {
+fn found(reply: HttpResponse) -> Result<Option<HttpResponse>, StoreError> {
     match reply.status {
         200 | 206 => Ok(Some(reply)),
         404 => Ok(None),
@@ -359,7 +360,7 @@ fn found(reply: WebResponse) -> Result<Option<WebResponse>, StoreError> {
 }
 
 /// The body of a success as text.
-fn answer(reply: &WebResponse) -> Result<Option<String>, StoreError> {
+fn answer(reply: &HttpResponse) -> Result<Option<String>, StoreError> {
     match reply.status {
         200..=299 => Ok(String::from_utf8(reply.body.clone()).ok()),
         _ => Err(refused(reply)),
@@ -373,12 +374,12 @@ fn tag(text: &str, name: &str) -> Option<String> {
 }
 
 /// The store's name for an error; empty where it gives none.
-fn code(reply: &WebResponse) -> String {
+fn code(reply: &HttpResponse) -> String {
     tag(&String::from_utf8_lossy(&reply.body), "Code").unwrap_or_default()
 }
 
 /// Turns an error response into a text that helps.
-fn refused(reply: &WebResponse) -> StoreError {
+fn refused(reply: &HttpResponse) -> StoreError {
     let code = code(reply);
     let in_body = || tag(&String::from_utf8_lossy(&reply.body), "Region");
     let region = reply.header("x-amz-bucket-region").map(str::to_owned).or_else(in_body);

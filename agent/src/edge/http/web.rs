@@ -4,10 +4,10 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use reqwest::header::{CONTENT_LENGTH, HeaderMap, HeaderName, HeaderValue};
+use reqwest::header::{CONTENT_LENGTH, HeaderMap, HeaderName, HeaderValue, RANGE};
 use reqwest::{Client, Method, Proxy, redirect};
 
-use super::{HttpError, plain_builder, read_body, why_failed};
+use super::{HttpError, HttpResponse, exchange, plain_builder};
 use crate::types::Secret;
 
 pub struct WebRequest<'a> {
@@ -23,31 +23,6 @@ pub struct WebRequest<'a> {
     pub deadline: Duration,
     /// The longest body that is accepted, in bytes.
     pub most_bytes: usize,
-}
-
-/// A response with any status. It is never printed, because headers and body may contain secrets.
-pub struct WebResponse {
-    pub status: u16,
-    pub body: Vec<u8>,
-    headers: HeaderMap,
-}
-
-impl WebResponse {
-    /// A header as text.
-    pub fn header(&self, name: &str) -> Option<&str> {
-        self.headers.get(name)?.to_str().ok()
-    }
-
-    /// How long the server asks for no more requests: `Retry-After`, in seconds or as a date, which counts
-    /// from the server's own.
-    pub fn retry_after(&self) -> Option<Duration> {
-        let said = self.header("retry-after")?.trim();
-        if let Ok(seconds) = said.parse() {
-            return Some(Duration::from_secs(seconds));
-        }
-        let now = httpdate::parse_http_date(self.header("date")?).ok()?;
-        httpdate::parse_http_date(said).ok()?.duration_since(now).ok()
-    }
 }
 
 /// Two clients: a direct one, and one that uses the environment's proxies.
@@ -85,11 +60,7 @@ impl Web {
 
     fn build(proxy: Option<&str>, authorities: Option<&[u8]>) -> Result<Self, String> {
         let builder = || plain_builder().redirect(redirect::Policy::none()).pool_max_idle_per_host(1);
-        let more = authorities.map(reqwest::Certificate::from_pem_bundle).transpose();
-        let more = more.map_err(|error| error.to_string())?.unwrap_or_default();
-        if authorities.is_some() && more.is_empty() {
-            return Err("the authority's file holds no certificate".to_owned());
-        }
+        let more = authorities.map(super::authorities).transpose()?.unwrap_or_default();
         // Metadata services speak plain HTTP: a machine without certificate authorities must reach them, too.
         let no_authority = Vec::<reqwest::Certificate>::new();
         let direct = builder().no_proxy().tls_certs_only(no_authority).build();
@@ -107,7 +78,7 @@ impl Web {
     ///
     /// # Errors
     /// When there is no whole answer; an answer with any status is not an error.
-    pub async fn call(&self, call: &WebRequest<'_>) -> Result<WebResponse, HttpError> {
+    pub async fn call(&self, call: &WebRequest<'_>) -> Result<HttpResponse, HttpError> {
         let prepare = |cause: &str| HttpError::Prepare { url: call.url.to_owned(), cause: cause.to_owned() };
         let mut headers = HeaderMap::new();
         for (name, value) in call.headers {
@@ -129,18 +100,27 @@ impl Web {
         if matches!(call.method, Method::PUT | Method::POST) && call.body.as_ref().is_none_or(Vec::is_empty) {
             headers.insert(CONTENT_LENGTH, HeaderValue::from_static("0"));
         }
-        let mut request =
-            client.request(call.method.clone(), call.url).headers(headers).timeout(call.deadline);
+        let mut request = client.request(call.method.clone(), call.url).headers(headers);
         if let Some(body) = &call.body {
             request = request.body(body.clone());
         }
-        let sent = request.send().await;
-        let response = sent.map_err(|error| why_failed(call.url, call.deadline, &error))?;
-        let (status, headers) = (response.status().as_u16(), response.headers().clone());
-        let mut body = Vec::new();
-        read_body(response, call.url, call.deadline, call.most_bytes, &mut body).await?;
-        Ok(WebResponse { status, body, headers })
+        exchange(request, call.url, call.deadline, call.most_bytes, None).await
     }
+}
+
+/// Begins a download at byte `from`. It follows redirects, though none from HTTPS to HTTP, and uses the proxies of
+/// the environment: mirrors may be behind one. It fails when it stalls; its total time is unlimited.
+pub async fn download(url: &str, from: u64, stall_timeout: Duration) -> reqwest::Result<reqwest::Response> {
+    let client = plain_builder()
+        .read_timeout(stall_timeout)
+        .https_only(url.starts_with("https://"))
+        .redirect(redirect::Policy::limited(5))
+        .build()?;
+    let mut request = client.get(url);
+    if from > 0 {
+        request = request.header(RANGE, format!("bytes={from}-"));
+    }
+    request.send().await
 }
 
 /// Whether a URL's host is a loopback or link-local address, as of metadata services. A proxy would ask its
@@ -231,7 +211,7 @@ mod tests {
             "https://api.example.test/v1 http://api.example.test/v1 http://127.0.0.1:{port}/link http://localhost:{port}/name"
         );
         let program = std::env::current_exe().unwrap();
-        let name = "edge::web::tests::as_its_environment_says";
+        let name = "edge::http::web::tests::as_its_environment_says";
         let args = ["--exact", name, "--ignored", "--nocapture"].map(str::to_owned);
         for (spared, last) in [("", "by proxy"), ("other.test,localhost", "direct")] {
             proxy.seen.lock().unwrap().clear();

@@ -9,7 +9,7 @@ use async_trait::async_trait;
 
 use super::{COMMAND_TIMEOUT, Init, InitError, InitKind, QUERY_TIMEOUT, UnitState};
 use crate::edge::{exec, fs};
-use crate::types::Known;
+use crate::types::{Known, try_yes};
 
 /// OpenRC, by `rc-service` and `rc-update`; logs are the files that our init scripts write.
 #[derive(Debug, Clone)]
@@ -56,11 +56,7 @@ impl OpenRc {
     }
 
     async fn state(&self, service: &str) -> Known<UnitState> {
-        match fs::known_there(&self.scripts.join(service)) {
-            Known::Yes(()) => {}
-            Known::Absent => return Known::Absent,
-            Known::Unknown(unread) => return Known::Unknown(unread),
-        }
+        try_yes!(fs::known_there(&self.scripts.join(service)));
         let enabled = fs::known_there(&self.runlevel.join(service)).yes().is_some();
         match exec::output(&self.service, &[service, "status"], QUERY_TIMEOUT).await {
             Err(error) => Known::unknown(format!("service {service}"), error.to_string()),

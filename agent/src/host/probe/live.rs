@@ -15,7 +15,7 @@ use crate::host::facts::template::ContainerdTemplate;
 use crate::host::facts::{kernel, network, swap, sysctl};
 use crate::host::{Cgroups, FileState, Listener, LiveFacts, Tree};
 use crate::profile::{Effect, Protocol, ROWS, RowKind};
-use crate::types::Known;
+use crate::types::{Known, try_known, try_yes};
 
 pub(super) fn live(tree: &Tree, heard: Option<Known<Vec<Listener>>>) -> LiveFacts {
     // Without `sock_diag` the kernel walks its whole table of sockets, which takes long. So this runs in parallel.
@@ -70,13 +70,12 @@ fn all_but_listeners(tree: &Tree) -> LiveFacts {
             kernel::parse_cpu_list(text).ok_or_else(|| format!("not a list of processors: {text:?}"))
         }),
         clock: Known::Yes(clock::wall_seconds()),
-        cgroups: match tree.text("/sys/fs/cgroup/cgroup.controllers") {
-            Known::Yes(text) => Known::Yes(Cgroups::V2(kernel::parse_controllers(&text))),
-            Known::Absent => {
+        cgroups: tree
+            .text("/sys/fs/cgroup/cgroup.controllers")
+            .map(|text| Cgroups::V2(kernel::parse_controllers(&text)))
+            .or_else(|| {
                 tree.text("/proc/cgroups").map(|text| Cgroups::V1(kernel::parse_proc_cgroups(&text)))
-            }
-            Known::Unknown(unread) => Known::Unknown(unread),
-        },
+            }),
         route4: default_route(&routes4),
         route6: default_route(&routes6),
         routes: match (routes4, routes6) {
@@ -212,11 +211,7 @@ fn mount_of(tree: &Tree, path: &Path) -> Known<Mount> {
 
 /// A process of k3s on this machine. One in a container has a number there, too, and is that container's.
 pub fn k3s_process(tree: &Tree) -> Known<String> {
-    let processes = match tree.names("/proc") {
-        Known::Yes(names) => names,
-        Known::Absent => return Known::Absent,
-        Known::Unknown(unread) => return Known::Unknown(unread),
-    };
+    let processes = try_yes!(tree.names("/proc"));
     for pid in processes.iter().filter(|name| name.bytes().all(|byte| byte.is_ascii_digit())) {
         let name = tree.text(&format!("/proc/{pid}/comm"));
         // The names that k3s gives itself; its scripts and its short-lived commands have others.
@@ -242,20 +237,12 @@ pub(in crate::host) fn forwarding(tree: &Tree) -> Known<BTreeMap<String, String>
     let mut all = BTreeMap::new();
     for family in ["ipv4", "ipv6"] {
         let directory = format!("/proc/sys/net/{family}/conf");
-        let names = match tree.names(&directory) {
-            Known::Yes(names) => names,
-            Known::Absent => continue,
-            Known::Unknown(unread) => return Known::Unknown(unread),
-        };
+        let Some(names) = try_known!(tree.names(&directory)) else { continue };
         let of_pods = |name: &str| kind_of(name) == LinkKind::Container && !is_bridge_of_pods(name);
         for name in names.iter().filter(|name| !matches!(name.as_str(), "all" | "lo") && !of_pods(name)) {
-            match tree.text(&format!("{directory}/{name}/forwarding")) {
-                Known::Yes(value) => {
-                    all.insert(format!("net/{family}/conf/{name}/forwarding"), value.trim().to_owned());
-                }
-                // The interface went away between the two looks.
-                Known::Absent => {}
-                Known::Unknown(unread) => return Known::Unknown(unread),
+            // Absent: the interface went away between the two looks.
+            if let Some(value) = try_known!(tree.text(&format!("{directory}/{name}/forwarding"))) {
+                all.insert(format!("net/{family}/conf/{name}/forwarding"), value.trim().to_owned());
             }
         }
     }
@@ -268,23 +255,15 @@ pub(in crate::host) fn is_bridge_of_pods(name: &str) -> bool {
 }
 
 fn init_limits(tree: &Tree) -> Known<InitLimits> {
-    match (tree.text("/proc/1/limits"), tree.text("/proc/1/status")) {
-        (Known::Yes(limits), Known::Yes(status)) => match parse_init_limits(&limits, &status) {
-            Ok(limits) => Known::Yes(limits),
-            Err(cause) => Known::unknown("/proc/1/limits", cause),
-        },
-        (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) => Known::Unknown(unread),
-        (Known::Absent, _) | (_, Known::Absent) => Known::Absent,
-    }
+    let (limits, status) = (try_known!(tree.text("/proc/1/limits")), try_yes!(tree.text("/proc/1/status")));
+    limits.map_or(Known::Absent, |limits| {
+        Known::of_result("/proc/1/limits", parse_init_limits(&limits, &status))
+    })
 }
 
 fn links(tree: &Tree) -> Known<BTreeMap<String, Link>> {
     const CLASS: &str = "/sys/class/net";
-    let names = match tree.names(CLASS) {
-        Known::Yes(names) => names,
-        Known::Absent => return Known::Absent,
-        Known::Unknown(unread) => return Known::Unknown(unread),
-    };
+    let names = try_yes!(tree.names(CLASS));
     let mut links = BTreeMap::new();
     for name in names.into_iter().filter(|name| kind_of(name) != LinkKind::Container) {
         // `bonding_masters` is a file among the directories, and a link may go away between two looks.
@@ -302,18 +281,14 @@ fn links(tree: &Tree) -> Known<BTreeMap<String, Link>> {
 }
 
 fn advertised(tree: &Tree, routes: &Known<Vec<Route>>) -> Known<Vec<(String, String)>> {
-    let routes = match routes {
-        Known::Yes(routes) => routes,
-        Known::Absent => return Known::Absent,
-        Known::Unknown(unread) => return Known::Unknown(unread.clone()),
-    };
+    let routes = try_yes!(routes.as_ref());
     let mut learned = Vec::new();
     for route in routes.iter().filter(|route| route.is_default() && route.advertised) {
-        match tree.text(&format!("/proc/sys/net/ipv6/conf/{}/accept_ra", route.interface)) {
-            Known::Yes(value) => learned.push((route.interface.clone(), value.trim().to_owned())),
-            // The interface went away between the two looks.
-            Known::Absent => {}
-            Known::Unknown(unread) => return Known::Unknown(unread),
+        // Absent: the interface went away between the two looks.
+        if let Some(value) =
+            try_known!(tree.text(&format!("/proc/sys/net/ipv6/conf/{}/accept_ra", route.interface)))
+        {
+            learned.push((route.interface.clone(), value.trim().to_owned()));
         }
     }
     Known::Yes(learned)
@@ -341,11 +316,11 @@ fn listeners(tree: &Tree) -> Known<Vec<Listener>> {
     ];
     let mut all = Vec::new();
     for (path, protocol) in files {
-        match parsed(tree.text(path), path, |text| network::parse_sockets(text, protocol)) {
-            Known::Yes(listeners) => all.extend(listeners),
-            // A kernel without IPv6.
-            Known::Absent => {}
-            Known::Unknown(unread) => return Known::Unknown(unread),
+        // Absent: a kernel without IPv6.
+        if let Some(listeners) =
+            try_known!(parsed(tree.text(path), path, |text| network::parse_sockets(text, protocol)))
+        {
+            all.extend(listeners);
         }
     }
     Known::Yes(all)
@@ -354,10 +329,8 @@ fn listeners(tree: &Tree) -> Known<Vec<Listener>> {
 fn name_servers(tree: &Tree) -> Known<Vec<(String, Vec<String>)>> {
     let mut files = Vec::new();
     for path in ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"] {
-        match tree.text(path) {
-            Known::Yes(text) => files.push((path.to_owned(), network::parse_name_servers(&text))),
-            Known::Absent => {}
-            Known::Unknown(unread) => return Known::Unknown(unread),
+        if let Some(text) = try_known!(tree.text(path)) {
+            files.push((path.to_owned(), network::parse_name_servers(&text)));
         }
     }
     Known::Yes(files)

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::host::facts::{SavedRules, firewall, iptables, multipath};
 use crate::host::{FileFacts, Tree};
-use crate::types::Known;
+use crate::types::{Known, try_known, try_yes};
 
 /// The rule files of nftables on Debian and SUSE, on RHEL, and on Alpine.
 const NFTABLES: [&str; 3] = ["/etc/nftables.conf", "/etc/sysconfig/nftables.conf", "/etc/nftables.nft"];
@@ -35,10 +35,8 @@ pub(super) fn saved_iptables(tree: &Tree, enabled: &Known<BTreeSet<String>>) -> 
         if is_disabled && places.iter().any(|place| tree.there(place).yes().is_some()) {
             continue;
         }
-        match tree.text(path) {
-            Known::Yes(text) => files.push(SavedRules { path, ipv6, closed: iptables::closed_chains(&text) }),
-            Known::Absent => {}
-            Known::Unknown(unread) => return Known::Unknown(unread),
+        if let Some(text) = try_known!(tree.text(path)) {
+            files.push(SavedRules { path, ipv6, closed: iptables::closed_chains(&text) });
         }
     }
     Known::Yes(files)
@@ -76,18 +74,12 @@ pub(super) fn nftables_drops(tree: &Tree) -> Known<BTreeSet<String>> {
     let mut drops = BTreeSet::new();
     let mut there = false;
     for main in NFTABLES {
-        let text = match tree.text(main) {
-            Known::Yes(text) => text,
-            Known::Absent => continue,
-            Known::Unknown(unread) => return Known::Unknown(unread),
-        };
+        let Some(text) = try_known!(tree.text(main)) else { continue };
         there = true;
         for included in firewall::nftables_includes(&text).iter().flat_map(|path| matching_files(tree, path))
         {
-            match tree.text(&included) {
-                Known::Yes(text) if firewall::parse_nftables(&text) => drops.extend([included]),
-                Known::Yes(_) | Known::Absent => {}
-                Known::Unknown(unread) => return Known::Unknown(unread),
+            if try_known!(tree.text(&included)).is_some_and(|text| firewall::parse_nftables(&text)) {
+                drops.insert(included);
             }
         }
         if firewall::parse_nftables(&text) {
@@ -100,18 +92,12 @@ pub(super) fn nftables_drops(tree: &Tree) -> Known<BTreeSet<String>> {
 /// Services of OpenRC's runlevels, by the names that their units have under systemd. Whoever has systemd starts nothing by these.
 fn runlevels(tree: &Tree) -> Known<BTreeSet<String>> {
     const RUNLEVELS: &str = "/etc/runlevels";
-    let levels = match tree.names(RUNLEVELS) {
-        Known::Yes(levels) => levels,
-        Known::Absent => return Known::Absent,
-        Known::Unknown(unread) => return Known::Unknown(unread),
-    };
+    let levels = try_yes!(tree.names(RUNLEVELS));
     let mut enabled = BTreeSet::new();
     for level in levels {
-        match tree.names(&format!("{RUNLEVELS}/{level}")) {
-            Known::Yes(names) => enabled.extend(names.into_iter().map(|name| format!("{name}.service"))),
-            // A file among the directories.
-            Known::Absent => {}
-            Known::Unknown(unread) => return Known::Unknown(unread),
+        // Absent: a file among the directories.
+        if let Some(names) = try_known!(tree.names(&format!("{RUNLEVELS}/{level}"))) {
+            enabled.extend(names.into_iter().map(|name| format!("{name}.service")));
         }
     }
     Known::Yes(enabled)
@@ -125,18 +111,12 @@ pub(super) fn enabled(tree: &Tree) -> Known<BTreeSet<String>> {
     if is_openrc(tree) && !tree.there("/etc/runlevels").is_absent() {
         return runlevels(tree);
     }
-    let directories = match tree.names(FileFacts::UNITS) {
-        Known::Yes(names) => names,
-        Known::Absent => return Known::Absent,
-        Known::Unknown(unread) => return Known::Unknown(unread),
-    };
+    let directories = try_yes!(tree.names(FileFacts::UNITS));
     let mut enabled = BTreeSet::new();
     for directory in directories.iter().filter(|name| name.ends_with(".wants") || name.ends_with(".requires"))
     {
-        match tree.names(&format!("{}/{directory}", FileFacts::UNITS)) {
-            Known::Yes(names) => enabled.extend(names),
-            Known::Absent => {}
-            Known::Unknown(unread) => return Known::Unknown(unread),
+        if let Some(names) = try_known!(tree.names(&format!("{}/{directory}", FileFacts::UNITS))) {
+            enabled.extend(names);
         }
     }
     Known::Yes(enabled)

@@ -69,7 +69,7 @@ fn recorded(paths: &Paths) -> BTreeSet<PathBuf> {
 /// The mount points that k3s sees. Muster's own sandbox has more.
 fn mounted(paths: &Paths) -> Option<BTreeSet<PathBuf>> {
     let text = fs::read(&paths.root.join("proc/1/mountinfo")).ok()??;
-    Some(Mounts::parse(&text).into_points())
+    Some(Mounts::parse(&text).points().map(Path::to_owned).collect())
 }
 
 /// The mount points of fstab, unless they are `noauto`, and of the operator's mount units.

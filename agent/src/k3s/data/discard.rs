@@ -237,19 +237,11 @@ fn unread(path: &Path, error: &std::io::Error) -> DiscardError {
 }
 
 fn names(path: &Path) -> Result<Vec<String>, DiscardError> {
-    match fs::known_names(path) {
-        Known::Yes(names) => Ok(names),
-        Known::Absent => Ok(Vec::new()),
-        Known::Unknown(unread) => Err(DiscardError::Unread(unread)),
-    }
+    Ok(fs::known_names(path).into_result().map_err(DiscardError::Unread)?.unwrap_or_default())
 }
 
 fn is_there(path: &Path) -> Result<bool, DiscardError> {
-    match fs::known_there(path) {
-        Known::Yes(()) => Ok(true),
-        Known::Absent => Ok(false),
-        Known::Unknown(unread) => Err(DiscardError::Unread(unread)),
-    }
+    Ok(fs::known_there(path).into_result().map_err(DiscardError::Unread)?.is_some())
 }
 
 /// One more than the highest number that names with this prefix carry; 1 when there is none.

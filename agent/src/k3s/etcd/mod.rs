@@ -12,9 +12,8 @@ use serde_json::{Value, json};
 
 use super::Paths;
 use super::vitals::EtcdState;
-use crate::edge::fs;
-use crate::edge::http::{ClientCertificate, Credentials, Http, HttpError, HttpRequest, Trust, WriteMode};
-use crate::types::{Known, Secret};
+use crate::edge::http::{BodySink, Http, HttpError, HttpResponse, MutualTls, WriteMode};
+use crate::types::{Known, brief};
 use bootstrap::Entries;
 use parts::Parts;
 
@@ -30,8 +29,7 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 pub struct EtcdApi<'a> {
     http: &'a Http,
     at: Vec<SocketAddr>,
-    trust: Trust,
-    certificate: ClientCertificate,
+    tls: MutualTls,
 }
 
 impl<'a> EtcdApi<'a> {
@@ -48,19 +46,8 @@ impl<'a> EtcdApi<'a> {
 
     fn at(http: &'a Http, paths: &Paths, at: Vec<SocketAddr>) -> Known<Self> {
         let directory = paths.data_dir.join("server/tls/etcd");
-        let read = |name: &str| fs::known_text(&directory.join(name));
-        match (read("server-ca.crt"), read("client.crt"), read("client.key").map(Secret::new)) {
-            (Known::Yes(ca), Known::Yes(certificate), Known::Yes(key)) => Known::Yes(Self {
-                http,
-                at,
-                trust: Trust::Only(ca.into_bytes()),
-                certificate: ClientCertificate::new(&certificate, &key),
-            }),
-            (Known::Unknown(unread), _, _)
-            | (_, Known::Unknown(unread), _)
-            | (_, _, Known::Unknown(unread)) => Known::Unknown(unread),
-            _ => Known::Absent,
-        }
+        let files = ["server-ca.crt", "client.crt", "client.key"].map(|name| directory.join(name));
+        MutualTls::read(files).map(|tls| Self { http, at, tls })
     }
 
     /// The cluster's revision, as this member knows it.
@@ -81,14 +68,7 @@ impl<'a> EtcdApi<'a> {
         let mut failed = "no address of etcd is known".to_owned();
         for at in &self.at {
             let url = format!("https://{at}/v3/maintenance/status");
-            let credentials = Credentials::Certificate(&self.certificate);
-            let ask = HttpRequest {
-                url: &url,
-                trust: &self.trust,
-                credentials,
-                deadline: DEADLINE,
-                most_bytes: 64 * 1024,
-            };
+            let ask = self.tls.request(&url, DEADLINE, 64 * 1024);
             let answer = self.http.write(WriteMode::Create, &ask, b"{}".to_vec()).await;
             match answer.ok().and_then(|answer| read(&answer.body)) {
                 Some(found) => return Ok(found),
@@ -104,32 +84,9 @@ impl<'a> EtcdApi<'a> {
     /// etcd does not answer, or ends too early; or the disk fails.
     pub async fn snapshot(&self, to: std::fs::File) -> Result<(), String> {
         let mut parts = Parts::new(std::io::BufWriter::with_capacity(1 << 20, to));
-        let mut failed = "no address of etcd is known".to_owned();
-        for at in &self.at {
-            let url = format!("https://{at}/v3/maintenance/snapshot");
-            let credentials = Credentials::Certificate(&self.certificate);
-            let ask = HttpRequest {
-                url: &url,
-                trust: &self.trust,
-                credentials,
-                deadline: SNAPSHOT_TIMEOUT,
-                most_bytes: 64 * 1024,
-            };
-            let mut take = |bytes: &[u8]| parts.take(bytes).map(|()| Duration::ZERO);
-            match self.http.post_into(&ask, b"{}".to_vec(), &mut take).await {
-                Ok(answer) if answer.status == 200 => {
-                    return parts.finish().map_err(|error| error.to_string());
-                }
-                Ok(answer) => {
-                    return Err(format!("etcd at {at} answers {}: {}", answer.status, answer.excerpt()));
-                }
-                Err(error @ (HttpError::Refused { .. } | HttpError::Other { connected: false, .. })) => {
-                    failed = error.to_string();
-                }
-                Err(error) => return Err(error.to_string()),
-            }
-        }
-        Err(failed)
+        let mut write = |bytes: &[u8]| parts.push(bytes).map(|()| Duration::ZERO);
+        self.send("maintenance/snapshot", &json!({}), Some(&mut write)).await?;
+        parts.finish().map_err(|error| error.to_string())
     }
 
     /// The keys from `from` up to, but without, `to` whose values match.
@@ -142,8 +99,6 @@ impl<'a> EtcdApi<'a> {
         to: &str,
         matches: fn(&[u8]) -> bool,
     ) -> Result<Vec<String>, String> {
-        use base64::Engine as _;
-        use base64::engine::general_purpose::STANDARD;
         let (mut found, mut from) = (Vec::new(), from.as_bytes().to_vec());
         loop {
             let range =
@@ -169,9 +124,8 @@ impl<'a> EtcdApi<'a> {
 
     async fn range(&self, range: &serde_json::Value) -> Result<serde_json::Value, String> {
         for at in &self.at {
-            let (url, trust) = (format!("https://{at}/v3/kv/range"), &self.trust);
-            let credentials = Credentials::Certificate(&self.certificate);
-            let ask = HttpRequest { url: &url, trust, credentials, deadline: DEADLINE, most_bytes: 64 << 20 };
+            let url = format!("https://{at}/v3/kv/range");
+            let ask = self.tls.request(&url, DEADLINE, 64 << 20);
             let answer = self.http.write(WriteMode::Create, &ask, range.to_string().into_bytes()).await;
             let answer = answer.ok().filter(|answer| answer.status == 200);
             if let Some(page) = answer.and_then(|answer| serde_json::from_slice(&answer.body).ok()) {
@@ -224,26 +178,31 @@ impl<'a> EtcdApi<'a> {
         self.post("kv/txn", &json!({ "compare": [exists], "success": deletions })).await.map(drop)
     }
 
-    /// Sends one request, to the first address that takes a connection.
     async fn post(&self, path: &str, body: &Value) -> Result<Value, String> {
+        let (at, answer) = self.send(path, body, None).await?;
+        serde_json::from_slice(&answer.body).map_err(|_| format!("etcd at {at} does not answer in JSON"))
+    }
+
+    /// Sends one request, to the first address that takes a connection. A `sink` gets a snapshot as it arrives.
+    async fn send(
+        &self,
+        path: &str,
+        body: &Value,
+        mut sink: Option<BodySink<'_>>,
+    ) -> Result<(SocketAddr, HttpResponse), String> {
         let mut failed = "no address of etcd is known".to_owned();
+        let deadline = if sink.is_some() { SNAPSHOT_TIMEOUT } else { DEADLINE };
         for at in &self.at {
-            let url = format!("https://{at}/v3/{path}");
-            let credentials = Credentials::Certificate(&self.certificate);
-            let ask = HttpRequest {
-                url: &url,
-                trust: &self.trust,
-                credentials,
-                deadline: DEADLINE,
-                most_bytes: 1024 * 1024,
+            let (url, body) = (format!("https://{at}/v3/{path}"), body.to_string().into_bytes());
+            let ask = self.tls.request(&url, deadline, if sink.is_some() { 64 * 1024 } else { 1024 * 1024 });
+            let answer = match &mut sink {
+                Some(sink) => self.http.stream(&ask, Some(body), &mut **sink).await,
+                None => self.http.write(WriteMode::Create, &ask, body).await,
             };
-            match self.http.write(WriteMode::Create, &ask, body.to_string().into_bytes()).await {
-                Ok(answer) if answer.status == 200 => {
-                    return serde_json::from_slice(&answer.body)
-                        .map_err(|_| format!("etcd at {at} does not answer in JSON"));
-                }
+            match answer {
+                Ok(answer) if answer.status == 200 => return Ok((*at, answer)),
                 Ok(answer) => {
-                    let said = String::from_utf8_lossy(&answer.body).trim().to_owned();
+                    let said = brief(&String::from_utf8_lossy(&answer.body));
                     return Err(format!("etcd at {at} answers {}: {said}", answer.status));
                 }
                 // No request was sent. A machine without IPv6 has no such loopback address.

@@ -9,7 +9,7 @@ use super::{KubeApi, KubeError, refused, says_not_found};
 use crate::edge::http::WriteMode;
 use crate::k3s::lease::LeaseSeen;
 use crate::types::labels::{CORDONED, DESTROYED, ORDER, OUT_OF_SERVICE};
-use crate::types::{Known, chain, url_encoded};
+use crate::types::{Known, chain, try_yes, url_encoded};
 
 /// Path of Leases in the namespace of the system.
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
@@ -78,38 +78,20 @@ impl KubeApi<'_> {
         body: &Value,
         what: &str,
     ) -> Result<(), KubeError> {
-        let url = self.url(path);
-        let answer = self
-            .http
-            .write(write, &self.ask(&url, 1024 * 1024), body.to_string().into_bytes())
-            .await
-            .map_err(KubeError::Http)?;
+        let answer = self.write(write, path, body.to_string().into_bytes(), 1024 * 1024).await?;
         if matches!(answer.status, 200..=202) { Ok(()) } else { Err(refused(what, &answer)) }
     }
 
     /// A Lease of Muster's; absent only when the API says that there is none.
     pub async fn lease(&self, name: &str) -> Known<LeaseSeen> {
         let what = format!("the Lease kube-system/{name}");
-        let answer = match self.get(&format!("{LEASES}/{name}"), 256 * 1024).await {
-            Ok(answer) => answer,
-            Err(error) => return Known::unknown(what, error.to_string()),
-        };
-        match answer.status {
-            200 => match serde_json::from_slice::<LeaseObject>(&answer.body) {
-                Ok(object) => Known::Yes(LeaseSeen {
-                    holder: object.spec.holder_identity.unwrap_or_default(),
-                    renewed: object.spec.renew_time.unwrap_or_default(),
-                    transitions: object.spec.lease_transitions.unwrap_or_default(),
-                    version: object.metadata.resource_version,
-                }),
-                Err(error) => Known::unknown(what, error.to_string()),
-            },
-            404 if says_not_found(&answer.body) => Known::Absent,
-            _ => {
-                let cause = refused(&what, &answer).to_string();
-                Known::unknown(what, cause)
-            }
-        }
+        let object: LeaseObject = try_yes!(self.find(&format!("{LEASES}/{name}"), 256 * 1024, what).await);
+        Known::Yes(LeaseSeen {
+            holder: object.spec.holder_identity.unwrap_or_default(),
+            renewed: object.spec.renew_time.unwrap_or_default(),
+            transitions: object.spec.lease_transitions.unwrap_or_default(),
+            version: object.metadata.resource_version,
+        })
     }
 
     /// Creates the Lease, or writes it over the version that was read. `now` is the wall clock as Kubernetes prints it; nobody
@@ -156,21 +138,7 @@ impl KubeApi<'_> {
             uid: String,
         }
         let what = format!("the password of node {node}");
-        let answer = match self.get(&password_path(node), 256 * 1024).await {
-            Ok(answer) => answer,
-            Err(error) => return Known::unknown(what, error.to_string()),
-        };
-        match answer.status {
-            200 => match serde_json::from_slice::<Secret>(&answer.body) {
-                Ok(secret) => Known::Yes(secret.metadata.uid),
-                Err(error) => Known::unknown(what, error.to_string()),
-            },
-            404 if says_not_found(&answer.body) => Known::Absent,
-            _ => {
-                let cause = refused(&what, &answer).to_string();
-                Known::unknown(what, cause)
-            }
-        }
+        self.find::<Secret>(&password_path(node), 256 * 1024, what).await.map(|secret| secret.metadata.uid)
     }
 
     /// Deletes the Secret with a node's password, if it still is the one with this uid: the next machine of that name sets its own.
@@ -229,14 +197,8 @@ impl KubeApi<'_> {
         uid: &str,
         patch: impl FnOnce(&Value) -> Value,
     ) -> Result<(), KubeError> {
-        let what = format!("node {name}");
-        let answer =
-            self.get(&format!("/api/v1/nodes/{name}"), 1024 * 1024).await.map_err(KubeError::Http)?;
-        if answer.status != 200 {
-            return Err(refused(&what, &answer));
-        }
         let node: Value =
-            serde_json::from_slice(&answer.body).map_err(|source| KubeError::Body { what, source })?;
+            self.read(&format!("/api/v1/nodes/{name}"), 1024 * 1024, &format!("node {name}")).await?;
         self.merge_node(name, patch(&node), Some(uid)).await
     }
 
@@ -245,10 +207,7 @@ impl KubeApi<'_> {
     pub async fn movable_pods(&self, node: &str) -> Result<Vec<Pod>, KubeError> {
         let what = format!("the pods of node {node}");
         let select = url_encoded(&format!("spec.nodeName={node}"));
-        let answer = self
-            .get(&format!("/api/v1/pods?fieldSelector={select}"), PODS_BYTES)
-            .await
-            .map_err(KubeError::Http)?;
+        let answer = self.get(&format!("/api/v1/pods?fieldSelector={select}"), PODS_BYTES).await?;
         if answer.status != 200 {
             return Err(refused(&what, &answer));
         }
@@ -262,12 +221,7 @@ impl KubeApi<'_> {
             "apiVersion": "policy/v1", "kind": "Eviction",
             "metadata": { "name": pod.name, "namespace": pod.namespace }
         });
-        let url = self.url(&path);
-        let answer = self
-            .http
-            .write(WriteMode::Create, &self.ask(&url, 256 * 1024), body.to_string().into_bytes())
-            .await
-            .map_err(KubeError::Http)?;
+        let answer = self.write(WriteMode::Create, &path, body.to_string().into_bytes(), 256 * 1024).await?;
         match answer.status {
             200..=202 => Ok(true),
             404 if says_not_found(&answer.body) => Ok(true),

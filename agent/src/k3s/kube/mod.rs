@@ -4,6 +4,7 @@
 //! cluster's CA as the only authority.
 
 pub mod heal;
+pub(crate) mod objects;
 pub mod taints;
 pub mod workloads;
 
@@ -11,12 +12,14 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use objects::{Condition, List, Object};
 use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::Value;
 
 use super::{K3sRole, Paths};
-use crate::edge::fs;
-use crate::edge::http::{ClientCertificate, Credentials, Http, HttpError, HttpRequest, HttpResponse, Trust};
-use crate::types::{Known, NodeReady, Secret, brief, url_encoded};
+use crate::edge::http::{ClientCertificate, Http, HttpError, HttpResponse, MutualTls, Trust, WriteMode};
+use crate::types::{Known, NodeReady, brief, url_encoded};
 
 /// The timeout of one call.
 const DEADLINE: Duration = Duration::from_secs(3);
@@ -40,7 +43,7 @@ const ROLE_PREFIX: &str = "node-role.kubernetes.io/";
 pub enum KubeError {
     /// No whole answer. A deletion may or may not have been taken.
     #[error("the API did not answer")]
-    Http(#[source] HttpError),
+    Http(#[from] HttpError),
     /// An answer with a status that is not success; nothing changed.
     #[error("the API answered {status} to {what}: {message}")]
     Status {
@@ -63,7 +66,8 @@ pub enum KubeError {
 }
 
 /// A node, as far as Muster looks at it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(from = "NodeObject")]
 pub struct NodeInfo {
     pub name: String,
     /// Uid: tells a node from another one that later took its name.
@@ -100,15 +104,7 @@ impl NodeInfo {
     }
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct NodeObject {
-    metadata: Metadata,
-    #[serde(default)]
-    spec: Spec,
-    #[serde(default)]
-    status: NodeStatus,
-}
+type NodeObject = Object<Spec, NodeStatus>;
 
 #[derive(Deserialize, Default)]
 struct Spec {
@@ -123,37 +119,13 @@ struct Taint {
     key: String,
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Metadata {
-    name: String,
-    #[serde(default)]
-    uid: String,
-    #[serde(default)]
-    labels: BTreeMap<String, String>,
-    #[serde(default)]
-    annotations: BTreeMap<String, String>,
-    deletion_timestamp: Option<String>,
-}
-
 #[derive(Deserialize, Default)]
 #[serde(rename_all = "camelCase", default)]
 struct NodeStatus {
     conditions: Vec<Condition>,
     addresses: Vec<NodeAddress>,
     node_info: System,
-    volumes_attached: Vec<serde::de::IgnoredAny>,
-}
-
-#[derive(Deserialize)]
-struct Condition {
-    #[serde(rename = "type")]
-    kind: String,
-    status: String,
-    #[serde(default)]
-    reason: String,
-    #[serde(default)]
-    message: String,
+    volumes_attached: Vec<IgnoredAny>,
 }
 
 #[derive(Deserialize)]
@@ -167,19 +139,6 @@ struct NodeAddress {
 #[serde(rename_all = "camelCase", default)]
 struct System {
     kubelet_version: String,
-}
-
-#[derive(Deserialize)]
-struct NodeList {
-    items: Vec<NodeObject>,
-    #[serde(default)]
-    metadata: ListMetadata,
-}
-
-#[derive(Deserialize, Default)]
-struct ListMetadata {
-    #[serde(rename = "continue", default)]
-    next: String,
 }
 
 impl From<NodeObject> for NodeInfo {
@@ -231,42 +190,21 @@ impl From<NodeObject> for NodeInfo {
 
 /// The API as this host may use it.
 pub struct KubeApi<'a> {
-    pub(super) http: &'a Http,
+    http: &'a Http,
     base: String,
-    trust: Trust,
-    certificate: ClientCertificate,
+    tls: MutualTls,
 }
 
 impl<'a> KubeApi<'a> {
     /// The API of this host in a role: a server's own, or an agent's local balancer. Absent while k3s has not written the
     /// certificates.
     pub fn local(http: &'a Http, role: K3sRole, paths: &Paths, at: SocketAddr) -> Known<Self> {
-        let data = &paths.data_dir;
-        let (ca, certificate, key) = match role {
-            K3sRole::Server => {
-                let tls = data.join("server/tls");
-                (tls.join("server-ca.crt"), tls.join("client-admin.crt"), tls.join("client-admin.key"))
-            }
-            K3sRole::Agent => {
-                let agent = data.join("agent");
-                (
-                    agent.join("server-ca.crt"),
-                    agent.join("client-kubelet.crt"),
-                    agent.join("client-kubelet.key"),
-                )
-            }
+        let (directory, names) = match role {
+            K3sRole::Server => ("server/tls", ["server-ca.crt", "client-admin.crt", "client-admin.key"]),
+            K3sRole::Agent => ("agent", ["server-ca.crt", "client-kubelet.crt", "client-kubelet.key"]),
         };
-        let (ca, certificate, key) =
-            (fs::known_text(&ca), fs::known_text(&certificate), fs::known_text(&key));
-        match (ca, certificate, key.map(Secret::new)) {
-            (Known::Yes(ca), Known::Yes(certificate), Known::Yes(key)) => {
-                Known::Yes(Self::new(http, at, ca.into_bytes(), ClientCertificate::new(&certificate, &key)))
-            }
-            (Known::Unknown(unread), _, _)
-            | (_, Known::Unknown(unread), _)
-            | (_, _, Known::Unknown(unread)) => Known::Unknown(unread),
-            _ => Known::Absent,
-        }
+        let files = names.map(|name| paths.data_dir.join(directory).join(name));
+        MutualTls::read(files).map(|tls| Self { http, base: format!("https://{at}"), tls })
     }
 
     /// As [`KubeApi::local`], at a URL such as that of a balancer.
@@ -278,26 +216,63 @@ impl<'a> KubeApi<'a> {
 
     /// The API at an address, with an authority (PEM) and a client certificate.
     pub fn new(http: &'a Http, at: SocketAddr, ca: Vec<u8>, certificate: ClientCertificate) -> Self {
-        Self { http, base: format!("https://{at}"), trust: Trust::Only(ca), certificate }
-    }
-
-    pub(super) fn url(&self, path: &str) -> String {
-        format!("{}{path}", self.base)
-    }
-
-    pub(super) fn ask<'b>(&'b self, url: &'b str, most_bytes: usize) -> HttpRequest<'b> {
-        HttpRequest {
-            url,
-            trust: &self.trust,
-            credentials: Credentials::Certificate(&self.certificate),
-            deadline: DEADLINE,
-            most_bytes,
-        }
+        Self { http, base: format!("https://{at}"), tls: MutualTls { trust: Trust::Only(ca), certificate } }
     }
 
     pub(super) async fn get(&self, path: &str, most_bytes: usize) -> Result<HttpResponse, HttpError> {
+        self.http.get(&self.tls.request(&format!("{}{path}", self.base), DEADLINE, most_bytes)).await
+    }
+
+    pub(super) async fn write(
+        &self,
+        mode: WriteMode,
+        path: &str,
+        body: Vec<u8>,
+        most_bytes: usize,
+    ) -> Result<HttpResponse, HttpError> {
         let url = format!("{}{path}", self.base);
-        self.http.get(&self.ask(&url, most_bytes)).await
+        self.http.write(mode, &self.tls.request(&url, DEADLINE, most_bytes), body).await
+    }
+
+    pub(super) async fn send_delete(
+        &self,
+        path: &str,
+        options: &Value,
+        most_bytes: usize,
+    ) -> Result<HttpResponse, HttpError> {
+        let url = format!("{}{path}", self.base);
+        self.http
+            .delete(&self.tls.request(&url, DEADLINE, most_bytes), options.to_string().into_bytes())
+            .await
+    }
+
+    /// Reads an object or a list that must exist.
+    pub(super) async fn read<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        most_bytes: usize,
+        what: &str,
+    ) -> Result<T, KubeError> {
+        let answer = self.get(path, most_bytes).await?;
+        if answer.status != 200 {
+            return Err(refused(what, &answer));
+        }
+        serde_json::from_slice(&answer.body)
+            .map_err(|source| KubeError::Body { what: what.to_owned(), source })
+    }
+
+    /// Reads an object; absent only when the API says that there is none.
+    async fn find<T: DeserializeOwned>(&self, path: &str, most_bytes: usize, what: String) -> Known<T> {
+        match self.get(path, most_bytes).await {
+            Ok(answer) if answer.status == 200 => {
+                Known::of_result(what, serde_json::from_slice(&answer.body))
+            }
+            Ok(answer) if answer.status == 404 && says_not_found(&answer.body) => Known::Absent,
+            Ok(answer) => {
+                Known::unknown(what, format!("the API answered {}: {}", answer.status, message(&answer)))
+            }
+            Err(error) => Known::unknown(what, error.to_string()),
+        }
     }
 
     /// `/readyz`: false if the API answered with a status other than 200, absent if nothing listens.
@@ -314,23 +289,14 @@ impl<'a> KubeApi<'a> {
 
     /// How many objects a list holds; absent when nothing listens.
     pub async fn count(&self, path: &str) -> Known<usize> {
-        #[derive(Deserialize)]
-        struct List {
-            #[serde(default)]
-            metadata: Rest,
-            items: Vec<serde::de::IgnoredAny>,
-        }
-        /// What a list with a limit leaves out.
-        #[derive(Default, Deserialize)]
-        #[serde(default, rename_all = "camelCase")]
-        struct Rest {
-            remaining_item_count: usize,
-        }
         match self.get(path, 8 * PAGE_BYTES).await {
-            Ok(answer) if answer.status == 200 => match serde_json::from_slice::<List>(&answer.body) {
-                Ok(list) => Known::Yes(list.items.len() + list.metadata.remaining_item_count),
-                Err(error) => Known::unknown(path.to_owned(), error.to_string()),
-            },
+            Ok(answer) if answer.status == 200 => {
+                let list = Known::of_result(
+                    path.to_owned(),
+                    serde_json::from_slice::<List<IgnoredAny>>(&answer.body),
+                );
+                list.map(|list| list.items.len() + list.metadata.remaining_item_count)
+            }
             Ok(answer) => Known::unknown(path.to_owned(), format!("the API answered {}", answer.status)),
             Err(HttpError::Refused { .. }) => Known::Absent,
             Err(error) => Known::unknown(path.to_owned(), error.to_string()),
@@ -339,19 +305,7 @@ impl<'a> KubeApi<'a> {
 
     /// A node by name; absent only when the API says that there is none.
     pub async fn node(&self, name: &str) -> Known<NodeInfo> {
-        let what = format!("node {name}");
-        let answer = match self.get(&format!("/api/v1/nodes/{name}"), 1024 * 1024).await {
-            Ok(answer) => answer,
-            Err(error) => return Known::unknown(what, error.to_string()),
-        };
-        match answer.status {
-            200 => match read_node(&answer.body) {
-                Ok(node) => Known::Yes(node),
-                Err(error) => Known::unknown(what, error.to_string()),
-            },
-            404 if says_not_found(&answer.body) => Known::Absent,
-            status => Known::unknown(what, format!("the API answered {status}: {}", message(&answer))),
-        }
+        self.find(&format!("/api/v1/nodes/{name}"), 1024 * 1024, format!("node {name}")).await
     }
 
     /// All nodes, or those that a label selector names. Needs the admin certificate: a kubelet may not list them on every release.
@@ -372,7 +326,7 @@ impl<'a> KubeApi<'a> {
                 if next.is_empty() { "" } else { "&continue=" },
                 next
             );
-            let answer = self.get(&path, PAGE_BYTES).await.map_err(KubeError::Http)?;
+            let answer = self.get(&path, PAGE_BYTES).await?;
             if answer.status != 200 {
                 return Err(refused(what, &answer));
             }
@@ -402,15 +356,10 @@ impl<'a> KubeApi<'a> {
 
     /// Deletes the object at a path if it has this uid. Returns whether it existed.
     pub(super) async fn delete(&self, path: &str, uid: &str, what: &str) -> Result<bool, KubeError> {
-        let url = self.url(path);
         let body = serde_json::json!({
             "kind": "DeleteOptions", "apiVersion": "v1", "preconditions": { "uid": uid }
         });
-        let answer = self
-            .http
-            .delete(&self.ask(&url, 1024 * 1024), body.to_string().into_bytes())
-            .await
-            .map_err(KubeError::Http)?;
+        let answer = self.send_delete(path, &body, 1024 * 1024).await?;
         match answer.status {
             200 | 202 => Ok(true),
             404 if says_not_found(&answer.body) => Ok(false),
@@ -419,16 +368,11 @@ impl<'a> KubeApi<'a> {
     }
 }
 
-/// Reads a node.
-pub(super) fn read_node(body: &[u8]) -> Result<NodeInfo, serde_json::Error> {
-    serde_json::from_slice::<NodeObject>(body).map(NodeInfo::from)
-}
-
 /// Parses a page of nodes and the query token for the next page, if any.
 pub(super) fn read_page(body: &[u8]) -> Result<(Vec<NodeInfo>, Option<String>), serde_json::Error> {
-    let NodeList { items, metadata } = serde_json::from_slice(body)?;
+    let List { items, metadata } = serde_json::from_slice(body)?;
     let more = (!metadata.next.is_empty()).then(|| url_encoded(&metadata.next));
-    Ok((items.into_iter().map(NodeInfo::from).collect(), more))
+    Ok((items, more))
 }
 
 pub(super) fn refused(what: &str, answer: &HttpResponse) -> KubeError {

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
-use super::{KubeApi, KubeError, refused};
+use super::KubeApi;
+use super::objects::{self, Condition, Object};
 use crate::k3s::K3sRole;
 use crate::types::{chain, url_encoded};
 
@@ -17,33 +18,8 @@ const SYSTEM: &str = "kube-system";
 /// key, that one would break the other servers.
 const NO_SECRETS: &str = "/api/v1/secrets?labelSelector=muster.internal%2Fnone";
 
-#[derive(Deserialize)]
-struct List {
-    items: Vec<Object>,
-}
-
-/// The fields of a Deployment and of a pod that matter here.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Object {
-    metadata: Metadata,
-    spec: Spec,
-    status: Status,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct Metadata {
-    name: String,
-    namespace: String,
-    owner_references: Vec<Owner>,
-}
-
-#[derive(Deserialize)]
-struct Owner {
-    kind: String,
-    name: String,
-}
+/// A list of Deployments or pods, with the fields that matter here.
+type List = objects::List<Object<Spec, Status>>;
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -57,13 +33,6 @@ struct Spec {
 struct Status {
     available_replicas: u64,
     conditions: Vec<Condition>,
-}
-
-#[derive(Deserialize)]
-struct Condition {
-    #[serde(rename = "type")]
-    kind: String,
-    status: String,
 }
 
 /// Whether each workload runs: this machine's pods of the system's DaemonSets, and on a server the Deployments of
@@ -87,14 +56,7 @@ pub async fn check(api: &KubeApi<'_>, role: K3sRole, node: &str) -> Result<BTree
 }
 
 async fn read<T: DeserializeOwned>(api: &KubeApi<'_>, path: &str, kind: &str) -> Result<T, String> {
-    let what = || "a list".to_owned();
-    let list = match api.get(path, LIST_BYTES).await {
-        Ok(answer) if answer.status == 200 => {
-            serde_json::from_slice(&answer.body).map_err(|source| KubeError::Body { what: what(), source })
-        }
-        Ok(answer) => Err(refused(&what(), &answer)),
-        Err(error) => Err(KubeError::Http(error)),
-    };
+    let list = api.read(path, LIST_BYTES, "a list").await;
     list.map_err(|error| format!("{kind} cannot be read through it: {}", chain(&error)))
 }
 
@@ -148,7 +110,7 @@ mod tests {
     fn only_the_systems_daemons_count_and_an_ended_pod_does_not_hide_its_successor() {
         let pod = |namespace, kind, priority, ready| {
             json!({
-                "metadata": { "namespace": namespace, "ownerReferences": [{ "kind": kind, "name": "x" }] },
+                "metadata": { "name": "x-1", "namespace": namespace, "ownerReferences": [{ "kind": kind, "name": "x" }] },
                 "spec": { "priorityClassName": priority },
                 "status": { "conditions": [{ "type": "Ready", "status": ready }] },
             })

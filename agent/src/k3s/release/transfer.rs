@@ -5,11 +5,11 @@ use std::io::{Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use reqwest::{StatusCode, header, redirect};
+use reqwest::{StatusCode, header};
 use tokio::sync::watch;
 
 use super::{ElfError, Sha256, SourceError};
-use crate::edge::http::{plain_builder, why_failed};
+use crate::edge::http::{web, why_failed};
 
 /// A transfer is aborted after stalling this long. Its total time is unlimited.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -222,20 +222,9 @@ fn begins_at(response: &reqwest::Response, have: u64) -> bool {
     range.and_then(|range| range.strip_prefix("bytes ")?.split('-').next()?.parse().ok()) == Some(have)
 }
 
-/// Asks for a URL from a byte on. Proxies of the environment are used here and for cloud APIs: mirrors may be behind one.
+/// Asks for a URL from a byte on.
 pub(crate) async fn get(url: &str, from: u64) -> Result<reqwest::Response, AttemptError> {
-    let secure = url.starts_with("https://");
-    let client = plain_builder()
-        .read_timeout(STALL_TIMEOUT)
-        .https_only(secure)
-        .redirect(redirect::Policy::limited(5))
-        .build()
-        .map_err(|error| read_error(url, &error))?;
-    let mut request = client.get(url);
-    if from > 0 {
-        request = request.header(header::RANGE, format!("bytes={from}-"));
-    }
-    let response = request.send().await.map_err(|error| read_error(url, &error))?;
+    let response = web::download(url, from, STALL_TIMEOUT).await.map_err(|error| read_error(url, &error))?;
     match response.status() {
         status if status.is_success() => Ok(response),
         StatusCode::RANGE_NOT_SATISFIABLE if from > 0 => Ok(response),

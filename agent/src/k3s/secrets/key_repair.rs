@@ -88,18 +88,17 @@ impl KeyRepair<'_> {
     /// Writes a Secret until etcd has it unencrypted.
     async fn await_reload(&self) -> anyhow::Result<()> {
         let (name, all) = (format!("muster-repair-{}", self.node), "/api/v1/namespaces/kube-system/secrets");
-        let (all, one) = (self.api.url(all), self.api.url(&format!("{all}/{name}")));
         let key = format!("{}kube-system/{name}", SECRETS.0);
         let secret =
             json!({ "apiVersion": "v1", "kind": "Secret", "metadata": { "name": name } }).to_string();
-        let (http, until) = (self.api.http, clock::since_boot() + RELOAD_TIMEOUT);
+        let until = clock::since_boot() + RELOAD_TIMEOUT;
         loop {
-            let request = self.api.ask(&all, SECRET_BYTES);
-            let answer = http.write(WriteMode::Create, &request, secret.clone().into_bytes()).await?;
+            let answer =
+                self.api.write(WriteMode::Create, all, secret.clone().into_bytes(), SECRET_BYTES).await?;
             // 409: an interrupted repair left it behind.
             ensure!(matches!(answer.status, 201 | 409), refused("a test Secret", &answer));
             let is_plain = self.encrypted((&key, &format!("{key}\0"))).await?.is_empty();
-            http.delete(&self.api.ask(&one, SECRET_BYTES), b"{}".to_vec()).await?;
+            self.api.send_delete(&format!("{all}/{name}"), &json!({}), SECRET_BYTES).await?;
             if is_plain && answer.status == 201 {
                 return Ok(());
             }
@@ -121,8 +120,7 @@ impl KeyRepair<'_> {
         let path = format!("/api/v1/namespaces/{namespace}/secrets/{name}");
         let answer = self.api.get(&path, SECRET_BYTES).await?;
         if answer.status == 200 {
-            let url = self.api.url(&path);
-            self.api.http.write(WriteMode::Replace, &self.api.ask(&url, SECRET_BYTES), answer.body).await?;
+            self.api.write(WriteMode::Replace, &path, answer.body, SECRET_BYTES).await?;
         }
         Ok(())
     }

@@ -23,11 +23,7 @@ pub type LogIdentity = (u64, u64);
 
 pub fn log_identity(data_dir: &Path) -> Known<LogIdentity> {
     let path = data_dir.join("server/db/etcd/member/wal");
-    match std::fs::metadata(&path) {
-        Ok(metadata) => Known::Yes((metadata.dev(), metadata.ino())),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Known::Absent,
-        Err(error) => Known::unknown(path.display().to_string(), error.to_string()),
-    }
+    fs::known_metadata(&path).map(|metadata| (metadata.dev(), metadata.ino()))
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

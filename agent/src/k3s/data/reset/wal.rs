@@ -9,7 +9,7 @@ use std::io::{BufReader, ErrorKind, Read};
 use std::path::Path;
 
 use crate::edge::fs;
-use crate::types::{Known, LogEnd};
+use crate::types::{Known, LogEnd, try_yes};
 
 /// Longest record that is read; etcd's own bound on a request is far below it.
 const MAX_RECORD_BYTES: u64 = 256 << 20;
@@ -27,11 +27,7 @@ const UPDATED: u64 = 2;
 /// The end of the log in a directory of its files, named in the order in which they were written.
 pub fn end(directory: &Path) -> Known<LogEnd> {
     let what = || directory.display().to_string();
-    let names = match files(directory) {
-        Known::Yes(names) => names,
-        Known::Absent => return Known::Absent,
-        Known::Unknown(unread) => return Known::Unknown(unread),
-    };
+    let names = try_yes!(files(directory));
     // A new file begins without an entry.
     for name in names.iter().rev() {
         let end =
@@ -72,11 +68,7 @@ fn end_of(file: impl Read) -> std::io::Result<Option<LogEnd>> {
 /// Whether the member that wrote this log votes, by what was committed as far as it knows. etcd's reset needs one that does: it ends at a
 /// learner's log, "removed all voters".
 pub fn votes(directory: &Path) -> Known<bool> {
-    let names = match files(directory) {
-        Known::Yes(names) => names,
-        Known::Absent => return Known::Absent,
-        Known::Unknown(unread) => return Known::Unknown(unread),
-    };
+    let names = try_yes!(files(directory));
     let mut membership = Membership::default();
     for name in names {
         let read = File::open(directory.join(name)).and_then(|file| {
