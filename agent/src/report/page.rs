@@ -7,10 +7,9 @@ mod machines;
 mod tests;
 mod text;
 
-use std::fmt::Write;
-
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use maud::{DOCTYPE, Markup, PreEscaped, html};
 use ring::digest::{SHA256, digest};
 
 use super::decisions::chain::Entry;
@@ -71,34 +70,6 @@ impl HealthLevel {
 pub fn page(status: &Status, findings: &[Finding], decisions: &[Entry], now: i64) -> String {
     let age = now.saturating_sub(status.written_unix);
     let level = HealthLevel::of(status, findings, age);
-    let mut html = String::with_capacity(32 * 1024);
-    head(&mut html, status, level, age, now);
-    html.push_str("<main>");
-    if !findings.is_empty() {
-        what_to_do(&mut html, findings);
-    }
-    machines::section(&mut html, status);
-    html.push_str("<div class=\"facts\">");
-    voters(&mut html, status);
-    match &status.vitals.datastore {
-        Some(datastore) => datastore::section(&mut html, datastore, |at| ago(now, at)),
-        None => leader(&mut html, status),
-    }
-    address(&mut html, status);
-    this_machine(&mut html, status);
-    changes(&mut html, status, decisions, now);
-    backup(&mut html, status, now);
-    html.push_str("</div>");
-    let _ = writeln!(
-        html,
-        "</main><footer><p>The same in a terminal: <code>muster health --all</code>, <code>muster status</code>, <code>muster why</code>, \
-         <code>muster log</code></p><p>Muster {}. This page loads itself again every {RELOAD_SECONDS}&nbsp;s.</p></footer></body></html>",
-        name(&status.version)
-    );
-    html
-}
-
-fn head(html: &mut String, status: &Status, level: HealthLevel, age: i64, now: i64) {
     let (class, sign, word) = level.shown();
     let line = if age > OLD {
         let ago = span(age.unsigned_abs());
@@ -114,64 +85,102 @@ fn head(html: &mut String, status: &Status, level: HealthLevel, age: i64, now: i
         HealthLevel::Fixed => "%238a5a00",
         HealthLevel::You => "%23b3322a",
     };
-    let _ = write!(
-        html,
-        "<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\">\
-         <meta http-equiv=\"Content-Security-Policy\" content=\"{}\">\
-         <meta http-equiv=\"refresh\" content=\"{RELOAD_SECONDS}\">\
-         <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\"><meta name=\"color-scheme\" content=\"light dark\">\
-         <title>{sign} {word}: {}</title>\
-         <link rel=\"icon\" href=\"data:image/svg+xml,%3Csvg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 16 16'%3E%3Crect \
-         width='16' height='16' rx='4' fill='{colour}'/%3E%3C/svg%3E\">\
-         <style>{STYLE}</style></head><body class=\"{class}\">\
-         <header><p class=\"where\"><span>Cluster <b>{}</b></span> <span>as <b>{}</b> knows it</span> <span>{} UTC</span></p>\
-         <p class=\"level\"><i aria-hidden=\"true\">{sign}</i>{word}</p><h1>{}</h1></header>",
-        policy(),
-        name(&status.cluster),
-        name(&status.cluster),
-        name(&status.node.name),
-        clock(now),
-        title(&unbroken(&line)),
+    let icon = format!(
+        "data:image/svg+xml,%3Csvg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 16 16'%3E%3Crect \
+         width='16' height='16' rx='4' fill='{colour}'/%3E%3C/svg%3E"
     );
+    let page = html! {
+        (DOCTYPE)
+        html lang="en" {
+            head {
+                meta charset="utf-8";
+                meta http-equiv="Content-Security-Policy" content=(policy());
+                meta http-equiv="refresh" content=(RELOAD_SECONDS);
+                meta name="viewport" content="width=device-width, initial-scale=1";
+                meta name="color-scheme" content="light dark";
+                title { (sign) " " (word) ": " (name(&status.cluster)) }
+                link rel="icon" href=(icon);
+                style { (PreEscaped(STYLE)) }
+            }
+            body class=(class) {
+                header {
+                    p class="where" {
+                        span { "Cluster " b { (name(&status.cluster)) } } " "
+                        span { "as " b { (name(&status.node.name)) } " knows it" } " "
+                        span { (clock(now)) " UTC" }
+                    }
+                    p.level { i aria-hidden="true" { (sign) } (word) }
+                    h1 { (title(&unbroken(&line))) }
+                }
+                main {
+                    @if !findings.is_empty() { (what_to_do(findings)) }
+                    (machines::section(status))
+                    div.facts {
+                        (voters(status))
+                        @if let Some(datastore) = &status.vitals.datastore {
+                            (datastore::section(datastore, |at| ago(now, at)))
+                        } @else {
+                            (leader(status))
+                        }
+                        (address(status))
+                        (this_machine(status))
+                        (changes(status, decisions, now))
+                        (backup(status, now))
+                    }
+                }
+                footer {
+                    p {
+                        "The same in a terminal: " code { "muster health --all" } ", " code { "muster status" } ", "
+                        code { "muster why" } ", " code { "muster log" }
+                    }
+                    p { "Muster " (name(&status.version)) ". This page loads itself again every " (RELOAD_SECONDS) "\u{a0}s." }
+                }
+            }
+        }
+    };
+    page.into_string() + "\n"
 }
 
-fn what_to_do(html: &mut String, findings: &[Finding]) {
-    html.push_str("<section class=\"findings\"><h2>What is wrong, and what to do</h2><ul>");
-    let mut at = 0;
-    while let Some(first) = findings.get(at) {
-        let same = |other: &&Finding| (other.fixed_by, &other.why.rule) == (first.fixed_by, &first.why.rule);
-        let all = findings[at..].iter().take_while(same).count();
-        for (number, finding) in findings[at..at + all].iter().take(MAX_FINDINGS_PER_RULE).enumerate() {
-            let (class, sign, who) = match finding.fixed_by {
-                FixedBy::You => ("unwell", "!", "For you"),
-                FixedBy::Muster => ("coming", "…", "Muster does it"),
-                FixedBy::Nobody => ("unknown", "–", "Nothing to do"),
-            };
-            let since = finding
-                .since_seconds
-                .map_or_else(String::new, |seconds| format!(" <span>for {}</span>", time(seconds)));
-            let _ = write!(
-                html,
-                "<li class=\"{class}\"><p class=\"who\"><i aria-hidden=\"true\">{sign}</i>{who}</p><div><p><b>{}</b>{since}</p><p>{}</p>",
-                sentence(&finding.why.detail),
-                sentence(&finding.why.next)
-            );
-            if number + 1 == MAX_FINDINGS_PER_RULE && all > MAX_FINDINGS_PER_RULE {
-                let _ = write!(
-                    html,
-                    "<p class=\"more\">and {} more like this: <code>muster health --all</code></p>",
-                    all - MAX_FINDINGS_PER_RULE
-                );
+fn what_to_do(findings: &[Finding]) -> Markup {
+    let by_rule = findings.chunk_by(|a, b| (a.fixed_by, &a.why.rule) == (b.fixed_by, &b.why.rule));
+    let shown = |fixed_by| match fixed_by {
+        FixedBy::You => ("unwell", "!", "For you"),
+        FixedBy::Muster => ("coming", "…", "Muster does it"),
+        FixedBy::Nobody => ("unknown", "–", "Nothing to do"),
+    };
+    html! {
+        section.findings {
+            h2 { "What is wrong, and what to do" }
+            ul {
+                @for all in by_rule {
+                    @for (number, finding) in all.iter().take(MAX_FINDINGS_PER_RULE).enumerate() {
+                        @let (class, sign, who) = shown(finding.fixed_by);
+                        li class=(class) {
+                            p.who { i aria-hidden="true" { (sign) } (who) }
+                            div {
+                                p {
+                                    b { (sentence(&finding.why.detail)) }
+                                    @if let Some(seconds) = finding.since_seconds { " " span { "for " (time(seconds)) } }
+                                }
+                                p { (sentence(&finding.why.next)) }
+                                @if number + 1 == MAX_FINDINGS_PER_RULE && all.len() > MAX_FINDINGS_PER_RULE {
+                                    p.more {
+                                        "and " (all.len() - MAX_FINDINGS_PER_RULE) " more like this: "
+                                        code { "muster health --all" }
+                                    }
+                                }
+                            }
+                            code { (name(&finding.why.rule)) }
+                        }
+                    }
+                }
             }
-            let _ = write!(html, "</div><code>{}</code></li>", name(&finding.why.rule));
         }
-        at += all;
     }
-    html.push_str("</ul></section>");
 }
 
 /// The voters: on a server from its ledger, on an agent from the servers' claims.
-fn voters(html: &mut String, status: &Status) {
+fn voters(status: &Status) -> Markup {
     let own = &status.node.name;
     let mut all = Vec::new();
     let said = |votes: Option<bool>| match votes {
@@ -195,63 +204,54 @@ fn voters(html: &mut String, status: &Status) {
             all.push((voter.as_str(), None));
         }
     }
-    let _ = write!(html, "<section><h2>Who {}</h2>", headline::serves_how(status, 1));
-    if all.is_empty() {
-        html.push_str("<p class=\"lead\">Not known</p></section>");
-        return;
-    }
     let vote = all.iter().filter(|(_, state)| state.is_none()).count();
     let unknown = all.iter().filter(|(_, state)| state.is_some_and(|(mark, ..)| mark == "unknown")).count();
-    let unknown = if unknown > 0 { format!(", {unknown} not known") } else { String::new() };
-    let _ = write!(html, "<p class=\"lead\">{vote} of {}{unknown}</p>", all.len().max(status.wanted.servers));
-    listed(html, "names", &all, 12, "muster status", |html, (voter, state)| {
-        let (class, sign, word) = state.unwrap_or(("well", "✓", ""));
-        let _ = write!(
-            html,
-            "<i class=\"{class}\" aria-hidden=\"true\">{sign}</i>{} <span>{word}</span>",
-            name(voter)
-        );
-    });
-    html.push_str("</section>");
+    html! {
+        section {
+            h2 { "Who " (headline::serves_how(status, 1)) }
+            p.lead {
+                @if all.is_empty() { "Not known" } @else { (vote) " of " (all.len().max(status.wanted.servers)) }
+                @if unknown > 0 { ", " (unknown) " not known" }
+            }
+            (listed("names", &all, 12, "muster status", |(voter, state)| html! {
+                @let (class, sign, word) = state.unwrap_or(("well", "✓", ""));
+                i class=(class) aria-hidden="true" { (sign) } (name(voter)) " " span { (word) }
+            }))
+        }
+    }
 }
 
-fn leader(html: &mut String, status: &Status) {
+/// A section with one fact and a line about it.
+fn fact(heading: &str, lead: &str, more: &str) -> Markup {
+    html! { section { h2 { (heading) } p.lead { (name(lead)) } p { (more) } } }
+}
+
+fn leader(status: &Status) -> Markup {
     let leader = status.vitals.etcd.as_ref().and_then(|etcd| etcd.leader.as_deref());
     let (lead, more) = match (leader, status.node.role) {
         (Some(leader), _) => (leader, "leads etcd"),
         (None, Role::Server) => ("Not known", "no leader of etcd is known here"),
         (None, _) => ("Not known here", "servers know who leads etcd"),
     };
-    let _ = write!(
-        html,
-        "<section><h2>Who leads</h2><p class=\"lead\">{}</p><p>{more}</p></section>",
-        name(lead)
-    );
+    fact("Who leads", lead, more)
 }
 
-fn address(html: &mut String, status: &Status) {
+fn address(status: &Status) -> Markup {
     let (lead, more) = match (&status.floating_address, status.node.role) {
         (Some(floating), _) => match &floating.holder {
             Some(holder) => {
-                let since = floating
-                    .since_seconds
-                    .map_or_else(String::new, |seconds| format!(", for {}", time(seconds)));
-                (name(holder).to_string(), format!("holds {}{since}", floating.address))
+                let since = floating.since_seconds.map(|seconds| format!(", for {}", time(seconds)));
+                (holder.as_str(), format!("holds {}{}", floating.address, since.unwrap_or_default()))
             }
-            None => ("Not known".to_owned(), format!("no server is known to hold {}", floating.address)),
+            None => ("Not known", format!("no server is known to hold {}", floating.address)),
         },
-        (None, Role::Server) => {
-            ("No floating address".to_owned(), "each server answers at its own".to_owned())
-        }
-        _ => ("Not known here".to_owned(), "servers know who holds it".to_owned()),
+        (None, Role::Server) => ("No floating address", "each server answers at its own".to_owned()),
+        _ => ("Not known here", "servers know who holds it".to_owned()),
     };
-    let _ = write!(
-        html,
-        "<section><h2>The API’s address</h2><p class=\"lead\">{lead}</p><p>{more}</p></section>"
-    );
+    fact("The API’s address", lead, &more)
 }
 
-fn this_machine(html: &mut String, status: &Status) {
+fn this_machine(status: &Status) -> Markup {
     let (node, k3s) = (&status.node, &status.k3s);
     let role = match node.role {
         Role::Server => "server",
@@ -259,125 +259,105 @@ fn this_machine(html: &mut String, status: &Status) {
         Role::Undecided | Role::Unknown => "no role yet",
     };
     let address = node.address.map_or_else(|| "address not known".to_owned(), |address| address.to_string());
-    let _ = write!(
-        html,
-        "<section><h2>This machine</h2><p class=\"lead\">{} for {}</p><p>{}, {role}, {address}</p>",
-        capital(status.phase.word()),
-        time(status.since_seconds.max(0.0) as u64),
-        name(&node.name),
-    );
     // If the machine does not serve, its first reason is among the findings.
     let (heading, first) =
         if status.phase == Phase::Serving { ("Is doing", None) } else { ("Waits for", status.why.first()) };
-    let reasons: Vec<_> = first
-        .map(|why| (why, ""))
-        .into_iter()
-        .chain(status.why.iter().skip(1).map(|why| (why, &*why.next)))
-        .collect();
-    if !reasons.is_empty() {
-        let _ = write!(html, "<h3>{heading}</h3>");
-    }
-    listed(html, "why", &reasons, MAX_FINDINGS_PER_RULE, "muster why", |html, (why, next)| {
-        let _ = write!(html, "{} <span>{}</span>", sentence(&why.detail), sentence(next));
-    });
+    let others = status.why.iter().skip(1).map(|why| (why, &*why.next));
+    let reasons: Vec<_> = first.map(|why| (why, "")).into_iter().chain(others).collect();
     let word = |fact: Option<bool>| match fact {
         Some(true) => "yes",
         Some(false) => "no",
         None => "not known",
     };
     let version = if k3s.version.is_empty() { "version not known" } else { &*k3s.version };
-    let _ = write!(html, "<dl><dt>k3s</dt><dd>{}, {}</dd>", name(version), name(&k3s.unit));
-    let _ = write!(html, "<dt>Node is Ready</dt><dd>{}</dd>", word(k3s.ready));
-    if node.role == Role::Server {
-        let _ = write!(html, "<dt>API is ready</dt><dd>{}</dd>", word(k3s.api));
+    html! {
+        section {
+            h2 { "This machine" }
+            p.lead { (capital(status.phase.word())) " for " (time(status.since_seconds.max(0.0) as u64)) }
+            p { (name(&node.name)) ", " (role) ", " (address) }
+            @if !reasons.is_empty() { h3 { (heading) } }
+            (listed("why", &reasons, MAX_FINDINGS_PER_RULE, "muster why", |(why, next)| html! {
+                (sentence(&why.detail)) " " span { (sentence(next)) }
+            }))
+            dl {
+                dt { "k3s" } dd { (name(version)) ", " (name(&k3s.unit)) }
+                dt { "Node is Ready" } dd { (word(k3s.ready)) }
+                @if node.role == Role::Server { dt { "API is ready" } dd { (word(k3s.api)) } }
+            }
+        }
     }
-    html.push_str("</dl></section>");
 }
 
-fn changes(html: &mut String, status: &Status, decisions: &[Entry], now: i64) {
-    html.push_str("<section class=\"changes\"><h2>Changed in the last hour</h2>");
+fn changes(status: &Status, decisions: &[Entry], now: i64) -> Markup {
     let lately =
         |entry: &&Entry| (0..HOUR).contains(&now.saturating_sub(entry.unix_ms.div_euclid(1_000)).max(0));
     let newest: Vec<&Entry> = decisions.iter().rev().filter(lately).collect();
-    if newest.is_empty() {
-        // Without an open log there is no hash.
-        let known = !status.decisions.head.is_empty();
-        let _ = write!(html, "<p class=\"lead\">{}</p>", if known { "Nothing" } else { "Not known" });
+    html! {
+        section.changes {
+            h2 { "Changed in the last hour" }
+            @if newest.is_empty() {
+                // Without an open log there is no hash.
+                p.lead { @if status.decisions.head.is_empty() { "Not known" } @else { "Nothing" } }
+            }
+            (listed("log", &newest[..newest.len().min(MAX_CHANGES)], MAX_CHANGES, "", |entry| html! {
+                @let decision = &entry.decision;
+                time { (clock(entry.unix_ms.div_euclid(1_000))) }
+                div {
+                    // Many sentences begin with the name of the subject.
+                    b { @if !decision.detail.starts_with(&decision.subject) { (name(&decision.subject)) } }
+                    " " (sentence(&decision.detail)) " " code { (name(&decision.rule)) }
+                }
+            }))
+            @if newest.len() > MAX_CHANGES { p.more { "All of them: " code { "muster log --since 1h" } } }
+        }
     }
-    listed(html, "log", &newest[..newest.len().min(MAX_CHANGES)], MAX_CHANGES, "", |html, entry| {
-        let decision = &entry.decision;
-        // Many sentences begin with the name of the subject.
-        let subject = if decision.detail.starts_with(&decision.subject) { "" } else { &*decision.subject };
-        let _ = write!(
-            html,
-            "<time>{}</time><div><b>{}</b> {} <code>{}</code></div>",
-            clock(entry.unix_ms.div_euclid(1_000)),
-            name(subject),
-            sentence(&decision.detail),
-            name(&decision.rule)
-        );
-    });
-    if newest.len() > MAX_CHANGES {
-        html.push_str("<p class=\"more\">All of them: <code>muster log --since 1h</code></p>");
-    }
-    html.push_str("</section>");
 }
 
 fn ago(now: i64, unix: i64) -> String {
     time(now.saturating_sub(unix).max(0).unsigned_abs())
 }
 
-fn backup(html: &mut String, status: &Status, now: i64) {
+fn backup(status: &Status, now: i64) -> Markup {
+    const MAX_HOLDERS: usize = 6;
     // If a database has the cluster, the backup has only files.
     let files = status.vitals.datastore.is_some();
-    let what = if files { "Newest backup of the configuration" } else { "Newest backup" };
-    let _ = write!(html, "<section><h2>{what}</h2>");
-    match &status.backup {
-        Some(backup) => {
-            let tried =
-                backup.drilled_unix.map_or_else(|| "never".to_owned(), |at| format!("{} ago", ago(now, at)));
-            let drill =
-                if files { String::new() } else { format!("<dt>Tried in a drill</dt><dd>{tried}</dd>") };
-            let on: Vec<String> = backup.on.iter().take(6).map(|on| name(on).to_string()).collect();
-            let more = if backup.on.len() > on.len() { " and others" } else { "" };
-            let _ = write!(
-                html,
-                "<p class=\"lead\">{} ago</p><dl><dt>On</dt><dd>{}{more}</dd><dt>In a store</dt><dd>{}</dd>{drill}</dl>",
-                ago(now, backup.taken_unix),
-                if on.is_empty() { "not known".to_owned() } else { on.join(", ") },
-                if backup.stored { "yes" } else { "no" },
-            );
+    html! {
+        section {
+            h2 { "Newest backup" @if files { " of the configuration" } }
+            @if let Some(backup) = &status.backup {
+                p.lead { (ago(now, backup.taken_unix)) " ago" }
+                dl {
+                    dt { "On" }
+                    dd {
+                        @for (at, on) in backup.on.iter().take(MAX_HOLDERS).enumerate() { @if at > 0 { ", " } (name(on)) }
+                        @if backup.on.is_empty() { "not known" } @else if backup.on.len() > MAX_HOLDERS { " and others" }
+                    }
+                    dt { "In a store" } dd { @if backup.stored { "yes" } @else { "no" } }
+                    @if !files {
+                        dt { "Tried in a drill" }
+                        dd { @if let Some(at) = backup.drilled_unix { (ago(now, at)) " ago" } @else { "never" } }
+                    }
+                }
+            } @else if status.wanted.backup_seconds == 0 {
+                p.lead { "Not known" }
+                p { "This machine makes no backups." }
+            } @else {
+                p.lead { "None is known" }
+            }
         }
-        None if status.wanted.backup_seconds == 0 => {
-            html.push_str("<p class=\"lead\">Not known</p><p>This machine makes no backups.</p>");
-        }
-        None => html.push_str("<p class=\"lead\">None is known</p>"),
     }
-    html.push_str("</section>");
 }
 
 /// A list with at most so many items, and where the others are.
-fn listed<T>(
-    html: &mut String,
-    class: &str,
-    items: &[T],
-    most: usize,
-    rest: &str,
-    item: impl Fn(&mut String, &T),
-) {
-    if items.is_empty() {
-        return;
+fn listed<T>(class: &str, items: &[T], most: usize, rest: &str, item: impl Fn(&T) -> Markup) -> Markup {
+    html! {
+        @if !items.is_empty() {
+            ul class=(class) {
+                @for one in items.iter().take(most) { li { (item(one)) } }
+                @if items.len() > most { li.more { "and " (items.len() - most) " more: " code { (rest) } } }
+            }
+        }
     }
-    let _ = write!(html, "<ul class=\"{class}\">");
-    for one in items.iter().take(most) {
-        html.push_str("<li>");
-        item(html, one);
-        html.push_str("</li>");
-    }
-    if let Some(more) = items.len().checked_sub(most).filter(|more| *more > 0) {
-        let _ = write!(html, "<li class=\"more\">and {more} more: <code>{rest}</code></li>");
-    }
-    html.push_str("</ul>");
 }
 
 fn capital(word: &str) -> String {

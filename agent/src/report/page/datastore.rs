@@ -1,17 +1,17 @@
 //! The section about an external database that keeps the cluster.
 
-use std::fmt::Write;
+use maud::{Markup, html};
 
 use super::text::name;
 use crate::report::StatusDatastore;
 
 /// Shows the kind and address of the database, whether it answers, and when its last backup was reported.
 /// `ago` formats a time.
-pub(super) fn section(html: &mut String, datastore: &StatusDatastore, ago: impl Fn(i64) -> String) {
+pub(super) fn section(datastore: &StatusDatastore, ago: impl Fn(i64) -> String) -> Markup {
     let (lead, more) = match datastore.answers {
-        Some(true) => ("Answers", ""),
-        Some(false) => ("Does not answer", "<p>The API is down meanwhile, and pods keep running.</p>"),
-        None => ("Not known here", "<p>Servers know whether it answers.</p>"),
+        Some(true) => ("Answers", None),
+        Some(false) => ("Does not answer", Some("The API is down meanwhile, and pods keep running.")),
+        None => ("Not known here", Some("Servers know whether it answers.")),
     };
     let (kind, place) = datastore.address.split_once("://").unwrap_or(("", &datastore.address));
     let (host, database) = place.rsplit_once('/').unwrap_or((place, ""));
@@ -27,13 +27,17 @@ pub(super) fn section(html: &mut String, datastore: &StatusDatastore, ago: impl 
         (None, Some(true), _) => "nobody noted it".to_owned(),
         _ => "not known".to_owned(),
     };
-    let _ = write!(
-        html,
-        "<section><h2>The database</h2><p class=\"lead\">{lead}</p>{more}\
-         <dl><dt>Kind</dt><dd>{}</dd><dt>Host</dt><dd>{}</dd><dt>Name</dt><dd>{}</dd>\
-         <dt>Backed up</dt><dd>{backup}</dd></dl></section>",
-        name(kind),
-        name(host),
-        name(database)
-    );
+    html! {
+        section {
+            h2 { "The database" }
+            p.lead { (lead) }
+            @if let Some(more) = more { p { (more) } }
+            dl {
+                dt { "Kind" } dd { (name(kind)) }
+                dt { "Host" } dd { (name(host)) }
+                dt { "Name" } dd { (name(database)) }
+                dt { "Backed up" } dd { (backup) }
+            }
+        }
+    }
 }

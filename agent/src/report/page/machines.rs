@@ -1,7 +1,8 @@
 //! The picture of the machines, by zone. Few machines are cards with names; many are squares, and the exceptions are listed by name.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write;
+
+use maud::{Markup, html};
 
 use super::text::{name, sentence};
 use super::{listed, time};
@@ -126,7 +127,7 @@ fn machines(status: &Status) -> Vec<MachineRow<'_>> {
     machines
 }
 
-pub(super) fn section(html: &mut String, status: &Status) {
+pub(super) fn section(status: &Status) -> Markup {
     let machines = machines(status);
     let servers = machines.iter().filter(|machine| machine.role == Role::Server).count();
     let agents = machines.iter().filter(|machine| machine.role == Role::Agent).count();
@@ -147,69 +148,53 @@ pub(super) fn section(html: &mut String, status: &Status) {
     let roles = roles.into_iter().filter(|(count, _)| *count > 0);
     let roles: Vec<_> =
         roles.map(|(count, words)| format!("{count} {}", words[usize::from(count > 1)])).collect();
-    let _ =
-        write!(html, "<section class=\"wide\"><h2>Machines</h2><p class=\"lead\">{}</p>", roles.join(", "));
     let large = machines.len() > CARDS;
-    if large {
-        legend(html, &machines);
-    }
-    html.push_str("<div class=\"zones\">");
-    for (zone, machines) in &zones {
-        html.push_str("<div class=\"zone\">");
-        if !zone.is_empty() {
-            let _ = write!(html, "<h3>Zone {}</h3>", name(zone));
-        } else if zones.len() > 1 {
-            html.push_str("<h3>Zone not known</h3>");
+    html! {
+        section.wide {
+            h2 { "Machines" }
+            p.lead { (roles.join(", ")) }
+            @if large { (legend(&machines)) }
+            div.zones {
+                @for (zone, machines) in &zones {
+                    div.zone {
+                        @if !zone.is_empty() { h3 { "Zone " (name(zone)) } }
+                        @else if zones.len() > 1 { h3 { "Zone not known" } }
+                        @if large { (squares(machines)) } @else { (cards(machines)) }
+                    }
+                }
+            }
+            @if large { (exceptions(&machines)) }
         }
-        if large {
-            squares(html, machines)
-        } else {
-            cards(html, machines)
-        }
-        html.push_str("</div>");
     }
-    html.push_str("</div>");
-    if large {
-        exceptions(html, &machines);
-    }
-    html.push_str("</section>");
 }
 
-fn cards(html: &mut String, machines: &[&MachineRow<'_>]) {
-    html.push_str("<ul class=\"cards\">");
-    for machine in machines {
-        let (class, sign, _) = machine.mark.shown();
-        let _ = write!(
-            html,
-            "<li class=\"{class}\"><i aria-hidden=\"true\">{sign}</i><div><b>{}</b> <span>{}</span><p>{}</p></div></li>",
-            name(machine.name),
-            machine.role(),
-            sentence(&machine.state)
-        );
+fn cards(machines: &[&MachineRow<'_>]) -> Markup {
+    html! {
+        ul.cards {
+            @for machine in machines {
+                @let (class, sign, _) = machine.mark.shown();
+                li class=(class) {
+                    i aria-hidden="true" { (sign) }
+                    div { b { (name(machine.name)) } " " span { (machine.role()) } p { (sentence(&machine.state)) } }
+                }
+            }
+        }
     }
-    html.push_str("</ul>");
 }
 
-fn squares(html: &mut String, machines: &[&MachineRow<'_>]) {
-    let _ = write!(html, "<div class=\"squares\" role=\"img\" aria-label=\"{}\">", counted(machines));
-    for machine in machines {
-        let (class, sign, _) = machine.mark.shown();
-        let server = machine.role == Role::Server;
-        let sign = match (machine.mark, server) {
-            (MachineState::Well, true) => "S",
-            (MachineState::Well, false) => "",
-            _ => sign,
-        };
-        let server = if server { " server" } else { "" };
-        let _ = write!(
-            html,
-            "<i class=\"{class}{server}\" title=\"{}: {}, {}\">{sign}</i>",
-            name(machine.name),
-            machine.role(),
-            name(&machine.state)
-        );
+fn squares(machines: &[&MachineRow<'_>]) -> Markup {
+    html! {
+        div.squares role="img" aria-label=(counted(machines)) {
+            @for machine in machines {
+                @let (class, sign, _) = machine.mark.shown();
+                @let is_server = machine.role == Role::Server;
+                i class={ (class) @if is_server { " server" } }
+                    title={ (name(machine.name)) ": " (machine.role()) ", " (name(&machine.state)) } {
+                    @if machine.mark != MachineState::Well { (sign) } @else if is_server { "S" }
+                }
+            }
+        }
     }
-    html.push_str("</div>");
 }
 
 /// How many machines are in each state: `97 well, 2 silent`.
@@ -220,36 +205,33 @@ fn counted(machines: &[&MachineRow<'_>]) -> String {
     counts.collect::<Vec<_>>().join(", ")
 }
 
-fn legend(html: &mut String, machines: &[MachineRow<'_>]) {
-    html.push_str("<ul class=\"legend\"><li><i class=\"well server\" aria-hidden=\"true\">S</i>server</li>");
-    for mark in MachineState::ALL.into_iter().rev() {
-        let count = machines.iter().filter(|machine| machine.mark == mark).count();
-        let (class, sign, word) = mark.shown();
-        let sign = if mark == MachineState::Well { "" } else { sign };
-        if count > 0 {
-            let _ =
-                write!(html, "<li><i class=\"{class}\" aria-hidden=\"true\">{sign}</i>{count} {word}</li>");
+fn legend(machines: &[MachineRow<'_>]) -> Markup {
+    html! {
+        ul.legend {
+            li { i.well.server aria-hidden="true" { "S" } "server" }
+            @for mark in MachineState::ALL.into_iter().rev() {
+                @let count = machines.iter().filter(|machine| machine.mark == mark).count();
+                @let (class, sign, word) = mark.shown();
+                @if count > 0 {
+                    li {
+                        i class=(class) aria-hidden="true" { @if mark != MachineState::Well { (sign) } }
+                        (count) " " (word)
+                    }
+                }
+            }
         }
     }
-    html.push_str("</ul>");
 }
 
-fn exceptions(html: &mut String, machines: &[MachineRow<'_>]) {
+fn exceptions(machines: &[MachineRow<'_>]) -> Markup {
     let mut others: Vec<_> = machines.iter().filter(|machine| machine.mark != MachineState::Well).collect();
-    if others.is_empty() {
-        return;
-    }
     others.sort_by_key(|machine| machine.mark);
-    html.push_str("<h3>Exceptions</h3>");
-    listed(html, "exceptions", &others, EXCEPTIONS, "muster status", |html, machine| {
-        let zone = if machine.zone.is_empty() { "" } else { " in zone " };
-        let _ = write!(
-            html,
-            "<b>{}</b> <span>{}{zone}{}</span> {}",
-            name(machine.name),
-            machine.role(),
-            name(machine.zone),
-            sentence(&machine.state)
-        );
-    });
+    html! {
+        @if !others.is_empty() { h3 { "Exceptions" } }
+        (listed("exceptions", &others, EXCEPTIONS, "muster status", |machine| html! {
+            b { (name(machine.name)) } " "
+            span { (machine.role()) @if !machine.zone.is_empty() { " in zone " (name(machine.zone)) } } " "
+            (sentence(&machine.state))
+        }))
+    }
 }
