@@ -133,7 +133,7 @@ async fn attempt(
     init: &dyn Init,
     sandbox: &Path,
 ) -> Result<u64, Attempt> {
-    let paths = Paths::new(&settings.k3s.data_dir, &settings.state_dir);
+    let paths = Paths::of(settings);
     fs::remove_tree(sandbox).map_err(unfit)?;
     fs::create_directory(sandbox, 0o700).map_err(unfit)?;
     // After a disaster the copies count, not the file on this disk.

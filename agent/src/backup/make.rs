@@ -52,7 +52,7 @@ impl BackupMaker {
             .collect();
         Some(Self {
             backup_dir: BackupDir::new(&settings.state_dir),
-            paths: Paths::new(&settings.k3s.data_dir, &settings.state_dir),
+            paths: Paths::of(settings),
             key,
             cluster: settings.cluster.clone(),
             name: name.to_owned(),

@@ -2,15 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use clap::{Subcommand, ValueEnum};
 
-use super::{DONE, runtime, settings, status};
+use super::{DONE, Invocation, runtime};
 use crate::balance::config::haproxy;
-use crate::config::Flags;
 use crate::edge::http::{Http, HttpRequest};
 use crate::engine::address::programs::is_elsewhere;
 use crate::gossip::Role;
@@ -45,10 +43,10 @@ pub(super) enum Balancer {
     Haproxy,
 }
 
-pub(super) fn address(flags: &Flags, command: &AddressCommand) -> anyhow::Result<u8> {
-    let AddressCommand::Config { balancer: Balancer::Haproxy } = command else { return check(flags) };
-    let port = settings(flags)?.settings.gossip_port;
-    let status = status::read(flags)?;
+pub(super) fn address(ctx: &Invocation, command: &AddressCommand) -> anyhow::Result<u8> {
+    let AddressCommand::Config { balancer: Balancer::Haproxy } = command else { return check(ctx) };
+    let port = ctx.settings()?.gossip_port;
+    let status = ctx.status()?;
     let servers = servers(&status);
     ensure!(!servers.is_empty(), "no server is known yet: muster why says what this machine waits for");
     let servers: Vec<_> = servers.into_iter().map(|(name, ip)| (name.to_owned(), ip)).collect();
@@ -68,8 +66,8 @@ fn servers(status: &Status) -> BTreeMap<&str, IpAddr> {
 }
 
 /// Without a certificate, the only answer to expect from an API is a refusal.
-fn check(flags: &Flags) -> anyhow::Result<u8> {
-    let run_dir = status::path(flags).parent().map(Path::to_owned).unwrap_or_default();
+fn check(ctx: &Invocation) -> anyhow::Result<u8> {
+    let run_dir = ctx.run_dir();
     ensure!(!is_elsewhere(&run_dir), "another machine has the floating address");
     let http = Http::new();
     let ask = HttpRequest::anonymous(READY, API_TIMEOUT, 4_096);

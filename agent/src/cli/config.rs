@@ -2,8 +2,8 @@
 
 use anyhow::{Context, bail};
 
-use super::{DONE, FAILED, print_json};
-use crate::config::{ConfigError, Env, Flags, FoundingMode, Settings, load, load_without_token, table};
+use super::{DONE, FAILED, Invocation, print_json};
+use crate::config::{ConfigError, Env, FoundingMode, Settings, load, load_without_token, table};
 use crate::edge::clock;
 use crate::engine::permission::today;
 use crate::gossip::WantedRole;
@@ -18,13 +18,13 @@ use crate::k3s::{K3sRole, Paths, release};
 use crate::ledger::Data;
 use crate::types::{Known, Why, url_host};
 
-pub(super) fn show(flags: &Flags, verbose: bool, json: bool) -> anyhow::Result<u8> {
-    let (shown, problems) = match load(std::path::Path::new("/"), &Env::of_process(), flags) {
+pub(super) fn show(ctx: &Invocation, verbose: bool) -> anyhow::Result<u8> {
+    let (shown, problems) = match load(std::path::Path::new("/"), &Env::of_process(), &ctx.flags) {
         Ok(loaded) => (loaded.shown, None),
         // Show what could be merged anyway, because it helps to fix the rest.
         Err(errors) => (errors.shown.clone(), Some(errors.to_string())),
     };
-    if json {
+    if ctx.json {
         print_json(&shown)?;
     } else if verbose {
         print!("{}", table(&shown));
@@ -48,11 +48,11 @@ pub(super) fn show(flags: &Flags, verbose: bool, json: bool) -> anyhow::Result<u
 
 /// Prints each fault of the configuration on one line. A first boot runs this before or while the agent
 /// starts.
-pub(super) fn check(flags: &Flags, json: bool) -> anyhow::Result<u8> {
+pub(super) fn check(ctx: &Invocation) -> anyhow::Result<u8> {
     let root = std::path::Path::new("/");
     let env = Env::of_process().with_credentials_of_the_unit(root);
     let mut remarks = Vec::new();
-    let (problems, holds, settings): (Vec<String>, _, _) = match load(root, &env, flags) {
+    let (problems, holds, settings): (Vec<String>, _, _) = match load(root, &env, &ctx.flags) {
         Ok(loaded) => {
             let settings = loaded.settings;
             let holds = format!(
@@ -74,24 +74,24 @@ pub(super) fn check(flags: &Flags, json: bool) -> anyhow::Result<u8> {
         }
         Err(errors) if errors.lone_token().is_some() => {
             let holds = "one machine, which will make a token of its own".to_owned();
-            (Vec::new(), holds, load_without_token(root, &env, flags).ok())
+            (Vec::new(), holds, load_without_token(root, &env, &ctx.flags).ok())
         }
         Err(errors) => (errors.problems.iter().map(ConfigError::line).collect(), String::new(), None),
     };
     // A configuration in another directory belongs to another machine.
-    let here = settings.filter(|_| flags.config_dir.is_none());
+    let here = settings.filter(|_| ctx.flags.config_dir.is_none());
     let unsettled = here.as_ref().and_then(unsettled);
     if unsettled.is_none() {
         remarks.extend(here.iter().flat_map(without_effect));
     }
-    let found = here.map(|settings| before_start(&super::host::wanted_here(flags, &settings)));
+    let found = here.map(|settings| before_start(&super::host::wanted_here(ctx, &settings)));
     let Obstacles { permanent: mut host, others } = found.unwrap_or_default();
     remarks.extend(others.iter().map(|why| format!("k3s cannot start yet: {}; {}", why.detail, why.next)));
     host.extend(unsettled);
     let host: Vec<String> =
         host.iter().map(|why| format!("{}: {}; {}", why.rule, why.detail, why.next)).collect();
     let well = problems.is_empty() && host.is_empty();
-    if json {
+    if ctx.json {
         let all: Vec<&String> = problems.iter().chain(&host).collect();
         let mut said = serde_json::json!({ "holds": well, "problems": all });
         if !remarks.is_empty() {
@@ -154,14 +154,14 @@ fn self_verified(settings: &Settings) -> Option<String> {
 fn unsettled(settings: &Settings) -> Option<Why> {
     let founds = settings.founding == FoundingMode::Auto && settings.role != WantedRole::Agent;
     let record = crate::ledger::peek(&settings.state_dir).ok()?;
-    let paths = Paths::new(&settings.k3s.data_dir, &settings.state_dir);
+    let paths = Paths::of(settings);
     blocks_founding(record.as_ref(), &settings.k3s, &paths, &|host| settings.names_host(host))
         .filter(|_| founds)
 }
 
 /// Keys that Muster overrides, and changes that it holds back.
 fn without_effect(settings: &Settings) -> Vec<String> {
-    let paths = Paths::new(&settings.k3s.data_dir, &settings.state_dir);
+    let paths = Paths::of(settings);
     let mut k3s = settings.k3s.clone();
     k3s.tls_san.extend(settings.api_addresses.iter().map(|url| url_host(url).to_owned()));
     let (mut k3s, mut ignored) = with_users_keys(&k3s, &paths);
@@ -195,13 +195,13 @@ pub(super) fn new_token(founds_for: u16, json: bool) -> anyhow::Result<u8> {
 }
 
 /// Prints the worker token that follows from this machine's cluster token.
-pub(super) fn worker_token(flags: &Flags, json: bool) -> anyhow::Result<u8> {
-    let keys = super::settings(flags)?.settings.cluster_keys();
+pub(super) fn worker_token(ctx: &Invocation) -> anyhow::Result<u8> {
+    let keys = ctx.settings()?.cluster_keys();
     let keys = keys.context(
         "this machine has a worker token itself, and prints no token. Run this on a machine with the cluster token, or copy the \
          file of this one",
     )?;
-    print_token(keys.worker_token.expose(), json)
+    print_token(keys.worker_token.expose(), ctx.json)
 }
 
 pub(super) fn print_token(token: &str, json: bool) -> anyhow::Result<u8> {

@@ -4,15 +4,14 @@ use std::net::{IpAddr, SocketAddr};
 
 use anyhow::Context;
 
-use super::{DONE, WAITING, print_json, runtime, settings};
-use crate::config::Flags;
+use super::{DONE, Invocation, WAITING, print_json, runtime};
 use crate::discovery::{self, SourceInputs};
 use crate::engine::start::{gossip_keys, node_address};
 use crate::gossip::Prober;
 use crate::ledger;
 
-pub(super) fn discover(flags: &Flags, json: bool) -> anyhow::Result<u8> {
-    let settings = settings(flags)?.settings;
+pub(super) fn discover(ctx: &Invocation) -> anyhow::Result<u8> {
+    let settings = ctx.settings()?;
     let chosen = node_address(&settings).context("the address of this node")?;
     let own = SocketAddr::new(chosen.ip, settings.gossip_port);
     let report = runtime()?.block_on(async {
@@ -37,7 +36,7 @@ pub(super) fn discover(flags: &Flags, json: bool) -> anyhow::Result<u8> {
         };
         anyhow::Ok(discovery::lookup_once(discovery::sources(&settings, means), own).await)
     })?;
-    if json {
+    if ctx.json {
         print_json(&report)?;
     } else {
         println!("{} looks for peers of cluster {}", chosen.ip, settings.cluster);

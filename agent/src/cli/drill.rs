@@ -11,8 +11,8 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use before::hindered;
 
 use super::status::cluster::check_cluster;
-use super::{DONE, FAILED, backup, print_json, runtime, settings_here, state_dir};
-use crate::config::{Flags, Settings};
+use super::{DONE, FAILED, Invocation, backup, print_json, runtime};
+use crate::config::Settings;
 use crate::decide::heal::{Hold, Off};
 use crate::drill::{ClientReport, DrillClient, DrillOutcome, DrillRecord, Gathering, shortfall};
 use crate::edge::http::Http;
@@ -119,18 +119,18 @@ impl DrillCommand {
     }
 }
 
-pub(super) fn drill(flags: &Flags, command: DrillCommand, json: bool) -> anyhow::Result<u8> {
+pub(super) fn drill(ctx: &Invocation, command: DrillCommand) -> anyhow::Result<u8> {
     if matches!(command, DrillCommand::Last) {
-        return last(flags, json);
+        return last(ctx);
     }
-    let settings = settings_here(flags)?.settings;
+    let settings = ctx.settings_here()?;
     if let DrillCommand::Quorum { .. } | DrillCommand::Restore { .. } = &command
         && let Some(cause) = backup::outside(&settings)
     {
         bail!(cause);
     }
     let runtime = runtime()?;
-    let looked = runtime.block_on(check_cluster(flags))?;
+    let looked = runtime.block_on(check_cluster(ctx))?;
     let record = DrillRecord {
         drill: command.name().to_owned(),
         node: looked.status.node.name.clone(),
@@ -140,7 +140,7 @@ pub(super) fn drill(flags: &Flags, command: DrillCommand, json: bool) -> anyhow:
         client: None,
         well_after_seconds: None,
     };
-    let mut drill = Drill { flags, settings, json, record, cut_short: false };
+    let mut drill = Drill { ctx, settings, record, cut_short: false };
     for line in drill.notice(&command, &looked.status) {
         drill.say(line);
     }
@@ -157,10 +157,10 @@ pub(super) fn drill(flags: &Flags, command: DrillCommand, json: bool) -> anyhow:
     }
 }
 
-fn last(flags: &Flags, json: bool) -> anyhow::Result<u8> {
-    let record = DrillRecord::last(&state_dir(flags))?;
+fn last(ctx: &Invocation) -> anyhow::Result<u8> {
+    let record = DrillRecord::last(&ctx.state_dir())?;
     match &record {
-        _ if json => print_json(&record)?,
+        _ if ctx.json => print_json(&record)?,
         Some(record) => print!("{}", record.text(clock::wall_seconds())),
         None => println!("There was no drill on this machine. To see what there is: muster drill --help"),
     }
@@ -168,9 +168,8 @@ fn last(flags: &Flags, json: bool) -> anyhow::Result<u8> {
 }
 
 struct Drill<'a> {
-    flags: &'a Flags,
+    ctx: &'a Invocation,
     settings: Settings,
-    json: bool,
     record: DrillRecord,
     /// Whether a person ended it before its time.
     cut_short: bool,
@@ -179,7 +178,7 @@ struct Drill<'a> {
 impl Drill<'_> {
     fn say(&mut self, line: impl Into<String>) {
         let line = line.into();
-        if !self.json {
+        if !self.ctx.json {
             println!("{line}");
         }
         self.record.said.push(line);
@@ -188,7 +187,7 @@ impl Drill<'_> {
     /// Ends before anything was done.
     fn refuse(&mut self, cause: &str) -> anyhow::Result<u8> {
         self.say(cause);
-        if self.json {
+        if self.ctx.json {
             print_json(&self.record)?;
         }
         Ok(FAILED)
@@ -205,7 +204,7 @@ impl Drill<'_> {
         };
         self.record.outcome = if passed { DrillOutcome::Passed } else { DrillOutcome::Failed };
         self.record.keep(&self.settings.state_dir)?;
-        if self.json {
+        if self.ctx.json {
             print_json(&self.record)?;
         } else {
             print!("\n{}", self.record.result(clock::wall_seconds()));
@@ -222,7 +221,7 @@ impl Drill<'_> {
     fn restore(&mut self, id: &str) -> anyhow::Result<u8> {
         self.begins()?;
         let mut found = String::new();
-        let drilled = backup::bring_back(self.flags, &self.settings, id, |id| id.clone_into(&mut found));
+        let drilled = backup::bring_back(self.ctx, &self.settings, id, |id| id.clone_into(&mut found));
         let went = drilled.map(|drilled| {
             self.say(format!("The backup was {found}. {}", backup::drilled_text(&drilled)));
             drilled.failed.is_none()
@@ -231,7 +230,7 @@ impl Drill<'_> {
     }
 
     async fn run(&mut self, command: &DrillCommand, status: &Status) -> anyhow::Result<u8> {
-        let paths = Paths::new(&self.settings.k3s.data_dir, &self.settings.state_dir);
+        let paths = Paths::of(&self.settings);
         let stamp = clock::random::<4>()?.map(|byte| format!("{byte:02x}")).concat();
         let holder = format!("{} {} {stamp}", command.name(), status.node.name);
         let mut client = DrillClient::new(&paths, self.endpoints(status), holder);
@@ -244,7 +243,7 @@ impl Drill<'_> {
             return self.refuse(&format!("Nothing was done: {cause:#}."));
         }
         // From here on no other drill can start, but one may just have ended.
-        let looked = check_cluster(self.flags).await?;
+        let looked = check_cluster(self.ctx).await?;
         if let Some(cause) = hindered(&looked, command) {
             client.end().await;
             return self.refuse(&cause);
@@ -327,7 +326,7 @@ impl Drill<'_> {
         while !is_off().await {
             if clock::since_boot().saturating_sub(began) >= STOP_TIMEOUT || fs::known_there(&path).is_absent()
             {
-                let status = super::status::read(self.flags)?;
+                let status = self.ctx.status()?;
                 let said = status.why.iter().find(|why| why.rule == Rule::DrillRefused);
                 let cause = said.map_or("the agent did not stop k3s", |why| &*why.detail).to_owned();
                 fs::remove(&path)?;
@@ -362,7 +361,7 @@ impl Drill<'_> {
     /// Another server takes the floating address.
     async fn let_go(&mut self, before: &Status, stop: &mut Stop) -> anyhow::Result<bool> {
         let hold = self.hold(Off::Address, FAILOVER_TIMEOUT)?;
-        let paths = Paths::new(&self.settings.k3s.data_dir, &self.settings.state_dir);
+        let paths = Paths::of(&self.settings);
         let own = before.node.address.map(server_url).context("this machine has no address")?;
         let http = Http::new();
         while !hold.left(clock::since_boot()).is_zero() && !stop.within(POLL_INTERVAL).await {
@@ -388,7 +387,7 @@ impl Drill<'_> {
         let began = clock::since_boot();
         self.say("Waiting until the cluster is healthy again.");
         loop {
-            let looked = check_cluster(self.flags).await?;
+            let looked = check_cluster(self.ctx).await?;
             let waited = clock::since_boot().saturating_sub(began);
             let hindered = hindered(&looked, &DrillCommand::Last);
             if hindered.is_none() && looked.status.phase == Phase::Serving {

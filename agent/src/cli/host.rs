@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{anyhow, bail};
 
-use super::{AGENT_ONLY, DONE, FAILED, NEITHER, print_json, runtime};
-use crate::config::{ConfigError, ConfigErrors, Env, Flags, Settings, load, load_without_token};
+use super::{AGENT_ONLY, DONE, FAILED, Invocation, NEITHER, is_root, print_json, runtime};
+use crate::config::{ConfigError, ConfigErrors, Env, Settings, load, load_without_token};
 use crate::edge::address::floating::{NetworkCard, address_in_use};
 use crate::edge::http::Http;
 use crate::edge::net::netif::AddressError;
@@ -22,28 +22,24 @@ use crate::types::{Known, chain};
 
 const LIVE_ROOT: &str = "/";
 
-pub(super) fn plan(flags: &Flags, root: &Path, json: bool) -> anyhow::Result<u8> {
+pub(super) fn plan(ctx: &Invocation, root: &Path) -> anyhow::Result<u8> {
     let root = &image(root)?;
-    let (wanted, _) = wanted(flags, root)?;
+    let (wanted, _) = wanted(ctx, root)?;
     let plan = host::plan(&read_facts(root, &wanted), &wanted);
-    if json {
-        print_json(&plan)?;
-    } else {
-        print!("{}", host::render_table(&plan));
-    }
+    ctx.print(&plan, || host::render_table(&plan))?;
     Ok(DONE)
 }
 
-pub(super) fn apply(flags: &Flags, root: &Path, json: bool) -> anyhow::Result<u8> {
+pub(super) fn apply(ctx: &Invocation, root: &Path) -> anyhow::Result<u8> {
     let root = &image(root)?;
-    let (wanted, state_dir) = wanted(flags, root)?;
+    let (wanted, state_dir) = wanted(ctx, root)?;
     let mut machine = LocalMachine::at(root, &state_dir);
     let prepared = runtime()?.block_on(host::prepare(&mut machine, &wanted));
     let prepared = match prepared {
         Err(error) if wanted.unprivileged => bail!("{}. Run it as root: sudo muster apply", chain(&error)),
         prepared => prepared?,
     };
-    if json {
+    if ctx.json {
         print_json(&prepared)?;
     } else {
         print!("{}", host::render_reports(&prepared.reports));
@@ -63,12 +59,12 @@ fn failed(prepared: &Prepared, live: bool) -> usize {
     if live && failed < prepared.reports.len() { 0 } else { failed }
 }
 
-pub(super) fn revert(flags: &Flags, root: &Path, yes: bool, json: bool) -> anyhow::Result<u8> {
+pub(super) fn revert(ctx: &Invocation, root: &Path, yes: bool) -> anyhow::Result<u8> {
     let root = &image(root)?;
     // What is on disk is undone whatever the configuration says now.
-    let state_dir = match load_without_token(root, &Env::of_process(), flags) {
+    let state_dir = match load_without_token(root, &Env::of_process(), &ctx.flags) {
         Ok(settings) => settings.state_dir,
-        Err(_) => super::state_dir(flags),
+        Err(_) => ctx.state_dir(),
     };
     if root == Path::new(LIVE_ROOT) {
         let tree = Tree::new(root);
@@ -86,7 +82,7 @@ pub(super) fn revert(flags: &Flags, root: &Path, yes: bool, json: bool) -> anyho
     }
     let mut machine = LocalMachine::at(root, &state_dir);
     let reports = runtime()?.block_on(host::revert(&mut machine))?;
-    if json {
+    if ctx.json {
         print_json(&reports)?;
     } else if reports.is_empty() {
         println!("Nothing to undo: Muster has no record of a change here.");
@@ -137,14 +133,14 @@ impl Depends {
 /// The advice for a machine whose address cannot be chosen.
 const NO_ADDRESS_ADVICE: &str = "set interface or node-ip in /etc/muster/muster.toml, or give the machine the address; Muster looks again by itself";
 
-pub(super) fn doctor(flags: &Flags, peers: &[ProbeTarget], verbose: bool, json: bool) -> anyhow::Result<u8> {
+pub(super) fn doctor(ctx: &Invocation, peers: &[ProbeTarget], verbose: bool) -> anyhow::Result<u8> {
     let root = Path::new(LIVE_ROOT);
     let env = Env::of_process();
     // A single machine makes a token of its own.
-    let errors = load(root, &env, flags).err().filter(|errors| errors.lone_token().is_none());
-    let (mut wanted, data_dir, state_dir, address) = match load_without_token(root, &env, flags) {
+    let errors = load(root, &env, &ctx.flags).err().filter(|errors| errors.lone_token().is_none());
+    let (mut wanted, data_dir, state_dir, address) = match load_without_token(root, &env, &ctx.flags) {
         Ok(settings) => {
-            let mut wanted = wanted_here(flags, &settings);
+            let mut wanted = wanted_here(ctx, &settings);
             wanted.counts = Some((settings.servers, settings.founders));
             let address = match node_address(&settings) {
                 Ok(choice) => {
@@ -164,11 +160,11 @@ pub(super) fn doctor(flags: &Flags, peers: &[ProbeTarget], verbose: bool, json: 
             (wanted, settings.k3s.data_dir, settings.state_dir, address)
         }
         Err(_) => {
-            let state_dir = super::state_dir(flags);
+            let state_dir = ctx.state_dir();
             let wanted = HostWanted {
                 k3s_runs: has_data(&state_dir),
-                k3s_version: super::status::k3s_release(flags).unwrap_or_default(),
-                unprivileged: is_unprivileged(),
+                k3s_version: super::status::k3s_release(ctx).unwrap_or_default(),
+                unprivileged: !is_root(),
                 ..HostWanted::default()
             };
             let address = "not chosen: the configuration has an error".to_owned();
@@ -179,7 +175,7 @@ pub(super) fn doctor(flags: &Flags, peers: &[ProbeTarget], verbose: bool, json: 
         let harmless = errors.problems.iter().all(|problem| lacks_token(problem, wanted.unprivileged));
         (errors.to_string(), harmless)
     });
-    (wanted.shared, wanted.voters) = super::status::host_warnings(flags);
+    (wanted.shared, wanted.voters) = super::status::host_warnings(ctx);
     let aside = discarded::sum(&data_dir).ok().filter(discarded::Discarded::is_large);
     wanted.aside = aside.map(|aside| discarded::words(aside.count, aside.bytes));
     let mut facts = read_facts(root, &wanted);
@@ -194,11 +190,7 @@ pub(super) fn doctor(flags: &Flags, peers: &[ProbeTarget], verbose: bool, json: 
     }
     facts.examined = Some(examined);
     let diagnosis = host::diagnose(&facts, &wanted, address);
-    if json {
-        print_json(&diagnosis)?;
-    } else {
-        print!("{}", host::render_diagnosis(&diagnosis, verbose));
-    }
+    ctx.print(&diagnosis, || host::render_diagnosis(&diagnosis, verbose))?;
     // No verdict on what could not be seen.
     Ok(if diagnosis.is_open() { FAILED } else { code(diagnosis.fit, diagnosis.suffices()) })
 }
@@ -219,10 +211,6 @@ fn lacks_token(problem: &ConfigError, unprivileged: bool) -> bool {
         ConfigError::TokenUnreadable { .. } => unprivileged,
         _ => false,
     }
-}
-
-fn is_unprivileged() -> bool {
-    !nix::unistd::geteuid().is_root()
 }
 
 /// The doctor's exit code: what the machine can be, and whether that is what its configuration asks for.
@@ -281,14 +269,14 @@ fn read_facts(root: &Path, wanted: &HostWanted) -> HostFacts {
 
 /// The wanted state of the host. A machine and an image are prepared before they have a token; a configuration with an error
 /// is never replaced by the defaults.
-fn wanted(flags: &Flags, root: &Path) -> anyhow::Result<(HostWanted, PathBuf)> {
+fn wanted(ctx: &Invocation, root: &Path) -> anyhow::Result<(HostWanted, PathBuf)> {
     let refused = |errors: ConfigErrors| {
         let lines: Vec<String> = errors.problems.iter().map(ConfigError::line).collect();
         anyhow!("the configuration has an error. Nothing was changed.\n{}", lines.join("\n"))
     };
-    let settings = load_without_token(root, &Env::of_process(), flags).map_err(refused)?;
+    let settings = load_without_token(root, &Env::of_process(), &ctx.flags).map_err(refused)?;
     let wanted = if root == Path::new(LIVE_ROOT) {
-        wanted_here(flags, &settings)
+        wanted_here(ctx, &settings)
     } else {
         HostWanted::of(&settings, false, true)
     };
@@ -297,15 +285,15 @@ fn wanted(flags: &Flags, root: &Path) -> anyhow::Result<(HostWanted, PathBuf)> {
 
 /// The wanted state of this machine, for the release that runs here or will be installed. Every command
 /// that judges the machine starts from it.
-pub(super) fn wanted_here(flags: &Flags, settings: &Settings) -> HostWanted {
+pub(super) fn wanted_here(ctx: &Invocation, settings: &Settings) -> HostWanted {
     let wanted = HostWanted::of(settings, has_data(&settings.state_dir), true);
     // Once a cluster is known, its servers decide the release, and the agent reports it.
     let reported =
-        if wanted.knows_cluster || wanted.k3s_runs { super::status::k3s_release(flags) } else { None };
+        if wanted.knows_cluster || wanted.k3s_runs { super::status::k3s_release(ctx) } else { None };
     let to_install = || Some(runtime().ok()?.block_on(host::release_to_install(&settings.k3s)));
     HostWanted {
         k3s_version: reported.or_else(to_install).unwrap_or_else(|| settings.k3s.version.clone()),
-        unprivileged: is_unprivileged(),
+        unprivileged: !is_root(),
         ..wanted
     }
 }

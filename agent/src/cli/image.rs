@@ -1,7 +1,7 @@
 //! `muster image seal`, `verify`: for image builders.
 
 use super::args::ImageArgs;
-use super::{DONE, FAILED, print_json};
+use super::{DONE, FAILED, Invocation};
 use crate::image::{self, ImageOptions};
 
 impl ImageArgs {
@@ -15,22 +15,14 @@ impl ImageArgs {
     }
 }
 
-pub(super) fn seal(args: &ImageArgs, this_machine: bool, json: bool) -> anyhow::Result<u8> {
+pub(super) fn seal(ctx: &Invocation, args: &ImageArgs, this_machine: bool) -> anyhow::Result<u8> {
     let sealed = image::seal(&args.order(this_machine))?;
-    if json {
-        print_json(&sealed)?;
-    } else {
-        print!("{}", image::render_sealed(&sealed));
-    }
+    ctx.print(&sealed, || image::render_sealed(&sealed))?;
     Ok(if sealed.verified.findings.is_empty() { DONE } else { FAILED })
 }
 
-pub(super) fn verify(args: &ImageArgs, json: bool) -> anyhow::Result<u8> {
+pub(super) fn verify(ctx: &Invocation, args: &ImageArgs) -> anyhow::Result<u8> {
     let verified = image::verify(&args.order(false))?;
-    if json {
-        print_json(&verified)?;
-    } else {
-        print!("{}", image::render_verified(&verified));
-    }
+    ctx.print(&verified, || image::render_verified(&verified))?;
     Ok(if verified.findings.is_empty() { DONE } else { FAILED })
 }

@@ -12,8 +12,8 @@ use zeroize::Zeroizing;
 
 use super::rollout::{ServingServer, refuse_old_machines};
 use super::up::METADATA_UNIT;
-use super::{DONE, FAILED, output, settings};
-use crate::config::{Env, ExplicitSetting, Flags, explicit_settings};
+use super::{DONE, FAILED, Invocation, output};
+use crate::config::{Env, ExplicitSetting, explicit_settings};
 use crate::edge::fs;
 use crate::engine::upgrade::self_upgrade::store;
 use crate::gossip::Role;
@@ -55,10 +55,10 @@ struct Invitation<'a> {
     files: Vec<(PathBuf, Zeroizing<String>)>,
 }
 
-pub(super) fn invite(flags: &Flags, args: InviteArgs) -> anyhow::Result<u8> {
-    let ServingServer { settings: own, status, .. } = ServingServer::here(flags, "muster invite")?;
+pub(super) fn invite(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
+    let ServingServer { settings: own, status, .. } = ServingServer::here(ctx, "muster invite")?;
     refuse_old_machines(&status, "hand out its program", |one| one.id == status.node.id)?;
-    if let Some(why) = settings(flags)?.kept {
+    if let Some(why) = ctx.load()?.kept {
         bail!("{}, so a new machine would get wrong settings. First: {}", why.detail, why.next);
     }
     let keys = own.cluster_keys().context("this machine has no cluster token")?;
@@ -67,7 +67,7 @@ pub(super) fn invite(flags: &Flags, args: InviteArgs) -> anyhow::Result<u8> {
     let machines = status.machines();
     let servers: Vec<IpAddr> =
         machines.iter().filter(|one| one.live && one.role == Role::Server).map(|one| one.address).collect();
-    let explicit = explicit_settings(Path::new("/"), &Env::of_process(), flags);
+    let explicit = explicit_settings(Path::new("/"), &Env::of_process(), &ctx.flags);
     let mut files = files(&copied(explicit, args.worker), &servers, args.worker)?;
     files.push((TOKEN_FILE.into(), Zeroizing::new(token.to_owned())));
     let program = fs::read(Path::new("/proc/self/exe"))?.context("this program cannot be read")?;
@@ -200,6 +200,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+    use crate::config::Flags;
     use crate::config::{FoundingMode, Settings, load};
     use crate::edge::exec;
     use crate::gossip::WantedRole;

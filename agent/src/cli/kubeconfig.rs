@@ -3,7 +3,6 @@
 //! The client certificate is signed here, with the CA that k3s keeps on each server. Nothing is stored and no API is asked, so it works
 //! while the API is down.
 
-use std::net::IpAddr;
 use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
@@ -18,10 +17,9 @@ use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::ParsedCertificate;
 use x509_parser::pem::Pem;
 
-use super::{DONE, settings, status};
-use crate::config::Flags;
+use super::{DONE, Invocation};
 use crate::edge::{clock, fs};
-use crate::types::url_host;
+use crate::types::{server_url, url_host};
 
 /// The group that Kubernetes lets do everything.
 const MASTERS: &str = "system:masters";
@@ -46,14 +44,14 @@ pub(super) struct KubeconfigArgs {
     server: Option<String>,
 }
 
-pub(super) fn kubeconfig(flags: &Flags, args: &KubeconfigArgs) -> anyhow::Result<u8> {
-    let loaded = settings(flags)?;
-    let tls = loaded.settings.k3s.data_dir.join("server/tls");
-    let own = status::read(flags).ok().and_then(|status| status.node.address).map(url_of);
+pub(super) fn kubeconfig(ctx: &Invocation, args: &KubeconfigArgs) -> anyhow::Result<u8> {
+    let settings = ctx.settings()?;
+    let tls = settings.k3s.data_dir.join("server/tls");
+    let own = ctx.status().ok().and_then(|status| status.node.address).map(server_url);
     let serving = fs::known_text(&tls.join("dynamic-cert.json"));
     let serving = serving.yes().and_then(|text| serving_certificate(text));
     let is_named = |url: &str| serving.as_deref().is_none_or(|serving| names(serving, url));
-    let configured = &loaded.settings.api_addresses;
+    let configured = &settings.api_addresses;
     let server = args.server.as_ref().or_else(|| address(configured, own.as_ref(), is_named));
     let server =
         server.context("this server's address is not known yet; name one: --server https://ADDRESS:6443")?;
@@ -76,7 +74,7 @@ pub(super) fn kubeconfig(flags: &Flags, args: &KubeconfigArgs) -> anyhow::Result
         server: read(&tls.join("server-ca.crt"))?,
     };
     let client = authority.sign(user, group, clock::wall_seconds(), i64::from(args.days))?;
-    print!("{}", render(&loaded.settings.cluster, user, server, &authority.server, &client));
+    print!("{}", render(&settings.cluster, user, server, &authority.server, &client));
     if args.user.is_some() && group.is_none() {
         eprintln!(
             "muster: {user} may do nothing until you give it rights, such as: \
@@ -116,13 +114,6 @@ fn read(path: &Path) -> anyhow::Result<String> {
     fs::read_text(path)?.with_context(|| {
         format!("{} is not there. Run this command on a server of the cluster, as root", path.display())
     })
-}
-
-fn url_of(address: IpAddr) -> String {
-    match address {
-        IpAddr::V4(address) => format!("https://{address}:6443"),
-        IpAddr::V6(address) => format!("https://[{address}]:6443"),
-    }
 }
 
 /// What k3s keeps under `server/tls`, as text.

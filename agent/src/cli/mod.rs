@@ -7,6 +7,7 @@ mod address;
 mod args;
 mod backup;
 mod config;
+mod context;
 mod discover;
 mod drill;
 mod founding;
@@ -27,14 +28,13 @@ mod uninstall;
 mod up;
 mod upgrade;
 
-use std::net::{IpAddr, Ipv4Addr};
-use std::path::PathBuf;
 use std::process::ExitCode;
 
 use args::{Cli, Command, ConfigCommand, FoundingCommand, ImageCommand, OutputKind, TokenCommand};
 use clap::FromArgMatches;
+use context::{Invocation, is_root, require_root, required, unconfirmed};
 
-use crate::config::{Env, Flags, Loaded, load, with_texts};
+use crate::config::{Env, with_texts};
 use crate::edge::task::Runtime;
 use crate::ledger::{self, Record};
 
@@ -129,7 +129,7 @@ pub fn main() -> ExitCode {
             return ExitCode::from(USAGE);
         }
     };
-    let flags = cli.settings;
+    let ctx = &Invocation { flags: cli.settings, json };
     let only_shows = cli.command.only_shows();
     // ring is the one provider; reqwest takes the process's default. A second install is refused, and harmless.
     let _ = rustls::crypto::ring::default_provider().install_default();
@@ -138,70 +138,66 @@ pub fn main() -> ExitCode {
         sigpipe::reset();
     }
     let code = match cli.command {
-        Command::Run => service::run::run(&flags),
-        Command::Up(detail) => up::up(&flags, detail),
-        Command::Plan(args) => host::plan(&flags, &args.root, json),
-        Command::Apply(args) => host::apply(&flags, &args.root, json),
-        Command::Revert { host: args, yes } => host::revert(&flags, &args.root, yes, json),
-        Command::Doctor { peers, verbose } => host::doctor(&flags, &peers, verbose, json),
-        Command::Status(args) => status::status(&flags, args, json),
+        Command::Run => service::run::run(&ctx.flags),
+        Command::Up(detail) => up::up(ctx, detail),
+        Command::Plan(args) => host::plan(ctx, &args.root),
+        Command::Apply(args) => host::apply(ctx, &args.root),
+        Command::Revert { host: args, yes } => host::revert(ctx, &args.root, yes),
+        Command::Doctor { peers, verbose } => host::doctor(ctx, &peers, verbose),
+        Command::Status(args) => status::status(ctx, args),
         Command::Why { explain: Some(Some(rule)) } => status::explain::explain(&rule, json),
         Command::Why { explain: Some(None) } => status::explain::all(json),
-        Command::Why { explain: None } => status::why(&flags, json),
-        Command::Leave { on_poweroff: true, .. } => remove::leave::leave_on_poweroff(&flags),
+        Command::Why { explain: None } => status::why(ctx),
+        Command::Leave { on_poweroff: true, .. } => remove::leave::leave_on_poweroff(ctx),
         Command::Leave { reason, yes, cancel, wait, .. } => {
-            remove::leave::leave(&flags, &reason, yes, cancel, wait)
+            remove::leave::leave(ctx, &reason, yes, cancel, wait)
         }
-        Command::Invite(args) => invite::invite(&flags, args),
-        Command::Remove(args) => remove::remove(&flags, &args),
-        Command::Uninstall(args) => uninstall::uninstall(&flags, args),
-        Command::Support(args) => support::support(&flags, args, json),
-        Command::Log(args) => status::log::log(&flags, &args, json),
-        Command::Discarded(args) => remove::discarded::discarded(&flags, args, json),
-        Command::Discover => discover::discover(&flags, json),
-        Command::Health { all: true, .. } => status::cluster::cluster(&flags, json),
+        Command::Invite(args) => invite::invite(ctx, args),
+        Command::Remove(args) => remove::remove(ctx, &args),
+        Command::Uninstall(args) => uninstall::uninstall(ctx, args),
+        Command::Support(args) => support::support(ctx, args),
+        Command::Log(args) => status::log::log(ctx, &args),
+        Command::Discarded(args) => remove::discarded::discarded(ctx, args),
+        Command::Discover => discover::discover(ctx),
+        Command::Health { all: true, .. } => status::cluster::cluster(ctx),
         Command::Health { ready, wait, .. } => {
             let wait = wait.map(std::time::Duration::from_secs);
-            status::health::health(&flags, status::health::HealthQuery { ready, wait }, json)
+            status::health::health(ctx, status::health::HealthQuery { ready, wait })
         }
         Command::Recover { survivor, destroyed, although_they_may_return, reason, from, yes, wait } => {
             let may_return = although_they_may_return;
             recover::recover(
-                &flags,
+                ctx,
                 args::RecoverArgs { survivor, destroyed, may_return, reason, yes, from, wait },
             )
         }
-        Command::Reset { args, wait } => match remove::reset::reset(&flags, args) {
-            Ok(DONE) if wait.is_wanted() && status::read(&flags).is_ok() => {
-                up::arrival::follow_until_ready(&flags)
-            }
+        Command::Reset { args, wait } => match remove::reset::reset(ctx, args) {
+            Ok(DONE) if wait.is_wanted() && ctx.status().is_ok() => up::arrival::follow_until_ready(ctx),
             other => other,
         },
-        Command::Backup(command) => backup::backup(&flags, command, json),
-        Command::Drill(command) => drill::drill(&flags, command, json),
-        Command::Upgrade { command } => upgrade::upgrade(&flags, command, json),
-        Command::Fold { into, yes } => recover::fold(&flags, &into, yes),
-        Command::Founding(FoundingCommand::Show) => founding::show(&flags, json),
-        Command::Founding(FoundingCommand::Open { reason, yes }) => {
-            founding::open::open(&flags, &reason, yes)
-        }
+        Command::Backup(command) => backup::backup(ctx, command),
+        Command::Drill(command) => drill::drill(ctx, command),
+        Command::Upgrade { command } => upgrade::upgrade(ctx, command),
+        Command::Fold { into, yes } => recover::fold(ctx, &into, yes),
+        Command::Founding(FoundingCommand::Show) => founding::show(ctx),
+        Command::Founding(FoundingCommand::Open { reason, yes }) => founding::open::open(ctx, &reason, yes),
         Command::Founding(FoundingCommand::Annul { reason, destroyed, yes }) => {
-            founding::annul(&flags, &reason, destroyed, yes)
+            founding::annul(ctx, &reason, destroyed, yes)
         }
-        Command::Config(ConfigCommand::Show(detail)) => config::show(&flags, detail.is_verbose(), json),
-        Command::Config(ConfigCommand::Check) => config::check(&flags, json),
+        Command::Config(ConfigCommand::Show(detail)) => config::show(ctx, detail.is_verbose()),
+        Command::Config(ConfigCommand::Check) => config::check(ctx),
         Command::Token(TokenCommand::New { founds_for }) => config::new_token(founds_for, json),
-        Command::Token(TokenCommand::Worker) => config::worker_token(&flags, json),
-        Command::Token(TokenCommand::Rotate(args)) => token::rotate(&flags, args, json),
-        Command::Secrets(command) => secrets::secrets(&flags, command),
-        Command::Token(TokenCommand::Show) => token::show(&flags, json),
-        Command::Kubeconfig(args) => kubeconfig::kubeconfig(&flags, &args),
-        Command::Address(command) => address::address(&flags, &command),
-        Command::Metrics(command) => status::metrics::metrics(&flags, command),
-        Command::Gate { role, k3s_data_dir } => service::gate::gate(&flags, role, k3s_data_dir),
+        Command::Token(TokenCommand::Worker) => config::worker_token(ctx),
+        Command::Token(TokenCommand::Rotate(args)) => token::rotate(ctx, args),
+        Command::Secrets(command) => secrets::secrets(ctx, command),
+        Command::Token(TokenCommand::Show) => token::show(ctx),
+        Command::Kubeconfig(args) => kubeconfig::kubeconfig(ctx, &args),
+        Command::Address(command) => address::address(ctx, &command),
+        Command::Metrics(command) => status::metrics::metrics(ctx, command),
+        Command::Gate { role, k3s_data_dir } => service::gate::gate(ctx, role, k3s_data_dir),
         Command::Clock => host::clock(),
-        Command::Image(ImageCommand::Seal { image, this_machine }) => image::seal(&image, this_machine, json),
-        Command::Image(ImageCommand::Verify { image }) => image::verify(&image, json),
+        Command::Image(ImageCommand::Seal { image, this_machine }) => image::seal(ctx, &image, this_machine),
+        Command::Image(ImageCommand::Verify { image }) => image::verify(ctx, &image),
         Command::Completion { shell } => args::help::completion(shell),
         Command::Version => version(json),
     };
@@ -213,7 +209,7 @@ pub fn main() -> ExitCode {
         }
         Ok(code) => ExitCode::from(code),
         Err(error) => {
-            terminal::screen::error(&with_advice(format!("{error:#}"), nix::unistd::geteuid().is_root()));
+            terminal::screen::error(&with_advice(format!("{error:#}"), is_root()));
             ExitCode::from(FAILED)
         }
     }
@@ -238,38 +234,10 @@ fn version(json: bool) -> anyhow::Result<u8> {
     Ok(DONE)
 }
 
-/// The state directory, even if the rest of the configuration is invalid: what is on disk must stay readable.
-fn state_dir(flags: &Flags) -> PathBuf {
-    let shown = match load(std::path::Path::new("/"), &Env::of_process(), flags) {
-        Ok(loaded) => return loaded.settings.state_dir,
-        Err(errors) => errors.shown,
-    };
-    let row = shown.iter().find(|row| row.key == "state-dir").and_then(|row| row.value.as_str());
-    PathBuf::from(row.unwrap_or("/var/lib/muster"))
-}
-
-/// The whole configuration, or its problems as one error.
-fn settings(flags: &Flags) -> anyhow::Result<Loaded> {
-    load(std::path::Path::new("/"), &Env::of_process(), flags).map_err(|errors| anyhow::anyhow!("{errors}"))
-}
-
-/// The same, for commands that need a machine on which Muster has run: elsewhere they say that first.
-fn settings_here(flags: &Flags) -> anyhow::Result<Loaded> {
-    settings(flags).or_else(|error| record(&state_dir(flags)).and(Err(error)))
-}
-
 /// The ledger's record; an error where Muster has never run.
 fn record(state_dir: &std::path::Path) -> anyhow::Result<Record> {
     let record = ledger::peek(state_dir)?;
     record.ok_or_else(|| anyhow::anyhow!("Muster has not run on this machine. To start it: muster up"))
-}
-
-/// k3s's data directory, and where it answers on this machine.
-fn local_k3s(flags: &Flags) -> (std::path::PathBuf, IpAddr) {
-    match settings(flags) {
-        Ok(loaded) => (loaded.settings.k3s.data_dir, crate::k3s::loopback(&loaded.settings.k3s.service_cidr)),
-        Err(_) => ("/var/lib/rancher/k3s".into(), Ipv4Addr::LOCALHOST.into()),
-    }
 }
 
 /// A runtime for commands that wait for something.

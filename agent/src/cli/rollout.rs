@@ -6,8 +6,8 @@ use anyhow::{Context, bail};
 
 use super::terminal::follow::{Ending, Progress, Step, follow};
 use super::terminal::screen;
-use super::{DONE, WAITING, backup, record, settings, status};
-use crate::config::{Flags, Settings};
+use super::{DONE, Invocation, WAITING, backup, record, require_root};
+use crate::config::Settings;
 use crate::edge::clock;
 use crate::gossip::Role;
 use crate::ledger::{Data, Record};
@@ -16,7 +16,7 @@ use crate::report::{Status, StatusPeer, listed};
 use crate::types::{ClusterId, Phase, Rule};
 
 pub(super) struct ServingServer<'a> {
-    flags: &'a Flags,
+    ctx: &'a Invocation,
     pub(super) settings: Settings,
     pub(super) record: Record,
     pub(super) status: Status,
@@ -25,12 +25,10 @@ pub(super) struct ServingServer<'a> {
 
 impl<'a> ServingServer<'a> {
     /// Refuses the command anywhere else.
-    pub(super) fn here(flags: &'a Flags, command: &str) -> anyhow::Result<Self> {
-        if !nix::unistd::geteuid().is_root() {
-            bail!("{command} changes the cluster. Run it as root");
-        }
-        let settings = settings(flags)?.settings;
-        let (record, status) = (record(&settings.state_dir)?, status::read(flags)?);
+    pub(super) fn here(ctx: &'a Invocation, command: &str) -> anyhow::Result<Self> {
+        require_root(&format!("{command} changes the cluster"))?;
+        let settings = ctx.settings()?;
+        let (record, status) = (record(&settings.state_dir)?, ctx.status()?);
         let cluster = match &record.data {
             Data::Member { role: Role::Server, cluster } if status.phase == Phase::Serving => {
                 Some(cluster.clone())
@@ -40,7 +38,7 @@ impl<'a> ServingServer<'a> {
         let cluster = cluster.context(
             "this machine is not a healthy server. Nothing was changed. To find one: muster status",
         )?;
-        Ok(Self { flags, settings, record, status, cluster })
+        Ok(Self { ctx, settings, record, status, cluster })
     }
 
     pub(super) fn restart_stops_api(&self) -> bool {
@@ -61,7 +59,7 @@ impl<'a> ServingServer<'a> {
 
     pub(super) fn back_up(&self) -> anyhow::Result<()> {
         match backup::outside(&self.settings) {
-            None => println!("Backup {} is made and checked.", backup::taken(self.flags, &self.settings)?.id),
+            None => println!("Backup {} is made and checked.", backup::taken(self.ctx, &self.settings)?.id),
             Some(_) => println!("The cluster is in an external database: Muster has made no backup of it."),
         }
         Ok(())
@@ -80,7 +78,7 @@ impl<'a> ServingServer<'a> {
             _ => "Change the key",
         };
         let until = clock::since_boot() + patience;
-        let code = follow(self.flags, |status| {
+        let code = follow(self.ctx, |status| {
             let own = status.why.iter().chain(&status.host).find(|why| why.rule == rule);
             let blocks = status.why.first().filter(|_| status.phase != Phase::Serving);
             let note = own.map(|why| why.next.to_string());

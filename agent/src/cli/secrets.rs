@@ -6,8 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 
 use super::rollout::ServingServer;
-use super::{DONE, FAILED, WAITING, record, runtime, settings_here, status};
-use crate::config::Flags;
+use super::{DONE, FAILED, Invocation, WAITING, record, require_root, runtime};
 use crate::decide::heal::KeysRequest;
 use crate::edge::fs;
 use crate::edge::http::Http;
@@ -47,18 +46,16 @@ pub(super) enum SecretsCommand {
     Repair,
 }
 
-pub(super) fn secrets(flags: &Flags, command: SecretsCommand) -> anyhow::Result<u8> {
+pub(super) fn secrets(ctx: &Invocation, command: SecretsCommand) -> anyhow::Result<u8> {
     match command {
-        SecretsCommand::Rotate { yes } => rotate(flags, yes),
-        SecretsCommand::Repair => repair(flags),
+        SecretsCommand::Rotate { yes } => rotate(ctx, yes),
+        SecretsCommand::Repair => repair(ctx),
     }
 }
 
-fn repair(flags: &Flags) -> anyhow::Result<u8> {
-    if !nix::unistd::geteuid().is_root() {
-        bail!("muster secrets repair changes the cluster. Run it as root");
-    }
-    let settings = settings_here(flags)?.settings;
+fn repair(ctx: &Invocation) -> anyhow::Result<u8> {
+    require_root("muster secrets repair changes the cluster")?;
+    let settings = ctx.settings_here()?;
     if !record(&settings.state_dir)?.is_member_server() {
         bail!("this machine is not a server. Nothing was changed. To find one: muster status");
     }
@@ -67,8 +64,7 @@ fn repair(flags: &Flags) -> anyhow::Result<u8> {
             "this repair needs k3s's own etcd, and the cluster is in an external database. Nothing was changed"
         );
     }
-    let (paths, node) =
-        (&Paths::new(&settings.k3s.data_dir, &settings.state_dir), &status::read(flags)?.node.name);
+    let (paths, node) = (&Paths::of(&settings), &ctx.status()?.node.name);
     let (http, password) = (&Http::new(), &Passwords::of(&settings).server);
     let loopback = loopback(&settings.k3s.service_cidr);
     let api = KubeApi::local(http, K3sRole::Server, paths, SocketAddr::new(loopback, API_SERVER_PORT));
@@ -97,12 +93,12 @@ fn repair(flags: &Flags) -> anyhow::Result<u8> {
     }
 }
 
-fn rotate(flags: &Flags, yes: bool) -> anyhow::Result<u8> {
-    let reasons = status::read(flags).map(|status| status.why).unwrap_or_default();
+fn rotate(ctx: &Invocation, yes: bool) -> anyhow::Result<u8> {
+    let reasons = ctx.status().map(|status| status.why).unwrap_or_default();
     if let Some(why) = reasons.iter().find(|why| why.rule == Rule::SecretsKeysDiffer) {
         bail!("{}. Nothing was changed; {}", why.detail, why.next);
     }
-    let server = ServingServer::here(flags, "muster secrets rotate")?;
+    let server = ServingServer::here(ctx, "muster secrets rotate")?;
     let (settings, state_dir) = (&server.settings, &server.settings.state_dir);
     let paths = Paths::new(&settings.k3s.data_dir, state_dir);
     let state = || encryption::state(&paths).yes().cloned();

@@ -111,7 +111,7 @@ impl HostWanted {
     /// The wanted state by the settings. The caller knows `k3s_runs` and `agent_runs`.
     pub fn of(settings: &Settings, k3s_runs: bool, agent_runs: bool) -> Self {
         // As k3s gets it, with the keys in the user's own file.
-        let paths = Paths::new(&settings.k3s.data_dir, &settings.state_dir);
+        let paths = Paths::of(settings);
         let k3s = with_users_keys(&settings.k3s, &paths).0;
         let mut skip = settings.host.skip.clone();
         let options = K3sOptions::read(settings, &k3s, &paths);

@@ -101,6 +101,10 @@ impl Paths {
         }
     }
 
+    pub fn of(settings: &crate::config::Settings) -> Self {
+        Self::new(&settings.k3s.data_dir, &settings.state_dir)
+    }
+
     /// The same with units that call `muster` where it is installed: `/usr/bin` when this program runs from there, as a package
     /// puts it; else the usual place, whatever copy a person has started. Units outlive the run that wrote them.
     pub fn with_muster_run_from(self, program: Option<&Path>) -> Self {

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use anyhow::{Context, anyhow, bail};
 use serde::Serialize;
 
-use super::{DONE, FAILED, print_json, record, runtime, settings_here, status};
+use super::{DONE, FAILED, Invocation, print_json, record, runtime};
 use crate::backup::drill::DrillResult;
 use crate::backup::store::Store;
 use crate::backup::{About, BackupDir, BackupMaker, Finder, Manifest, Reason, drill, pack, snapshot};
-use crate::config::{Flags, Settings};
+use crate::config::Settings;
 use crate::database;
 use crate::decide::cluster_of;
 use crate::edge::http::Http;
@@ -82,21 +82,21 @@ struct BackupRow<'a> {
     on: Vec<String>,
 }
 
-pub(super) fn backup(flags: &Flags, command: BackupCommand, json: bool) -> anyhow::Result<u8> {
+pub(super) fn backup(ctx: &Invocation, command: BackupCommand) -> anyhow::Result<u8> {
     // In the sandbox there is neither a configuration nor a token.
     if let BackupCommand::Count { room } = &command {
         runtime()?.block_on(drill::count(room)).map_err(|cause| anyhow!(cause))?;
         return Ok(DONE);
     }
-    let settings = settings_here(flags)?.settings;
+    let settings = ctx.settings_here()?;
     match command {
-        BackupCommand::Now => now(flags, &settings, json),
+        BackupCommand::Now => now(ctx, &settings),
         BackupCommand::Note => note(&settings),
-        BackupCommand::List => list(flags, &settings, json),
+        BackupCommand::List => list(ctx, &settings),
         BackupCommand::Show { id } => {
-            let found = LocalBackup::get(flags, &settings, &id)?;
+            let found = LocalBackup::get(ctx, &settings, &id)?;
             let (about, manifest) = found.open(None)?;
-            if json {
+            if ctx.json {
                 print_json(&serde_json::json!({ "about": about, "manifest": manifest }))?;
             } else {
                 describe(&about, &manifest);
@@ -106,11 +106,11 @@ pub(super) fn backup(flags: &Flags, command: BackupCommand, json: bool) -> anyho
             }
             Ok(DONE)
         }
-        BackupCommand::Verify { id } => verify(flags, &settings, &id, json),
-        BackupCommand::Drill { id } => tried(flags, &settings, &id),
+        BackupCommand::Verify { id } => verify(ctx, &settings, &id),
+        BackupCommand::Drill { id } => tried(ctx, &settings, &id),
         BackupCommand::Count { .. } => Ok(FAILED),
         BackupCommand::Get { id, to } => {
-            let found = LocalBackup::get(flags, &settings, &id)?;
+            let found = LocalBackup::get(ctx, &settings, &id)?;
             std::fs::DirBuilder::new()
                 .create(&to)
                 .with_context(|| format!("cannot create {}", to.display()))?;
@@ -175,10 +175,10 @@ fn replaced_data(reasons: &[Why]) -> Option<&'static str> {
 }
 
 /// Makes a backup.
-pub(super) fn taken(flags: &Flags, settings: &Settings) -> anyhow::Result<About> {
+pub(super) fn taken(ctx: &Invocation, settings: &Settings) -> anyhow::Result<About> {
     let record = record(&settings.state_dir)?;
     let certificate = record.certificate.context("this machine is in no cluster yet: see muster why")?;
-    let status = status::read(flags)?;
+    let status = ctx.status()?;
     if let Some(warning) = replaced_data(&status.why) {
         eprintln!("muster: {warning}");
     }
@@ -188,9 +188,9 @@ pub(super) fn taken(flags: &Flags, settings: &Settings) -> anyhow::Result<About>
     taken.map_err(|cause| anyhow!("no backup was made: {cause}"))
 }
 
-fn now(flags: &Flags, settings: &Settings, json: bool) -> anyhow::Result<u8> {
-    let about = taken(flags, settings)?;
-    if json {
+fn now(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
+    let about = taken(ctx, settings)?;
+    if ctx.json {
         print_json(&about)?;
         return Ok(DONE);
     }
@@ -207,14 +207,14 @@ fn now(flags: &Flags, settings: &Settings, json: bool) -> anyhow::Result<u8> {
     Ok(DONE)
 }
 
-fn list(flags: &Flags, settings: &Settings, json: bool) -> anyhow::Result<u8> {
+fn list(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
     let found = BackupDir::new(&settings.state_dir).list();
     let found = match found {
         Known::Yes(found) => found,
         Known::Absent => Vec::new(),
         Known::Unknown(unread) => bail!("{unread}"),
     };
-    let newest = status::read(flags).ok().and_then(|status| status.backup);
+    let newest = ctx.status().ok().and_then(|status| status.backup);
     let on =
         |id: &str| newest.as_ref().filter(|one| one.id == id).map(|one| one.on.clone()).unwrap_or_default();
     let rows: Vec<BackupRow> = found
@@ -222,7 +222,7 @@ fn list(flags: &Flags, settings: &Settings, json: bool) -> anyhow::Result<u8> {
         .rev()
         .map(|(about, bytes)| BackupRow { about, bytes: *bytes, on: on(&about.id) })
         .collect();
-    if json {
+    if ctx.json {
         print_json(&rows)?;
         return Ok(DONE);
     }
@@ -305,8 +305,8 @@ pub(super) fn describe(about: &About, manifest: &Manifest) {
     );
 }
 
-fn tried(flags: &Flags, settings: &Settings, id: &str) -> anyhow::Result<u8> {
-    let drilled = bring_back(flags, settings, id, |id| {
+fn tried(ctx: &Invocation, settings: &Settings, id: &str) -> anyhow::Result<u8> {
+    let drilled = bring_back(ctx, settings, id, |id| {
         println!(
             "Muster restores backup {id} in a sandbox, which takes a minute. Nothing in it reaches the \
              cluster."
@@ -327,7 +327,7 @@ pub(super) fn drilled_text(drilled: &DrillResult) -> String {
 
 /// Names a backup, then restores it in a local sandbox.
 pub(super) fn bring_back(
-    flags: &Flags,
+    ctx: &Invocation,
     settings: &Settings,
     id: &str,
     say: impl FnOnce(&str),
@@ -336,7 +336,7 @@ pub(super) fn bring_back(
         bail!(cause);
     }
     let key = settings.backup_key().context(WORKS_ONLY)?;
-    let (id, peers) = place(flags, settings, id)?;
+    let (id, peers) = place(ctx, settings, id)?;
     let Known::Yes(init) = systemd::detect() else { bail!("the sandbox needs systemd") };
     say(&id);
     let backup_dir = BackupDir::new(&settings.state_dir);
@@ -345,8 +345,8 @@ pub(super) fn bring_back(
     drilled.map_err(|cause| anyhow!("backup {id} cannot be tested on this machine: {cause}"))
 }
 
-fn verify(flags: &Flags, settings: &Settings, id: &str, json: bool) -> anyhow::Result<u8> {
-    let found = LocalBackup::get(flags, settings, id)?;
+fn verify(ctx: &Invocation, settings: &Settings, id: &str) -> anyhow::Result<u8> {
+    let found = LocalBackup::get(ctx, settings, id)?;
     let room = found.backup_dir.scratch_dir()?;
     let checked = found.open(Some(room.path())).and_then(|(about, manifest)| {
         if !manifest.has_cluster() {
@@ -360,11 +360,11 @@ fn verify(flags: &Flags, settings: &Settings, id: &str, json: bool) -> anyhow::R
         Ok((about, manifest))
     });
     match checked {
-        Ok((about, manifest)) if json => {
+        Ok((about, manifest)) if ctx.json => {
             print_json(&serde_json::json!({ "intact": true, "about": about, "manifest": manifest }))?;
             Ok(DONE)
         }
-        Err(error) if json => {
+        Err(error) if ctx.json => {
             print_json(&serde_json::json!({ "intact": false, "problem": format!("{error:#}") }))?;
             Ok(FAILED)
         }
@@ -392,11 +392,11 @@ pub(super) struct LocalBackup {
 
 impl LocalBackup {
     /// Finds it here, or fetches it from a machine that has it, or from the store.
-    pub(super) fn get(flags: &Flags, settings: &Settings, id: &str) -> anyhow::Result<Self> {
+    pub(super) fn get(ctx: &Invocation, settings: &Settings, id: &str) -> anyhow::Result<Self> {
         let backup_dir = BackupDir::new(&settings.state_dir);
         let key = settings.backup_key().context(WORKS_ONLY)?;
         let (runtime, store) = (runtime()?, store(settings)?);
-        let (id, peers) = place(flags, settings, id)?;
+        let (id, peers) = place(ctx, settings, id)?;
         let scratch = backup_dir.scratch_dir()?;
         let finder =
             Finder { backup_dir: backup_dir.clone(), key: key.clone(), store, http: Arc::new(Http::new()) };
@@ -417,8 +417,8 @@ impl LocalBackup {
 }
 
 /// The whole name of a backup, and the machines that have it.
-fn place(flags: &Flags, settings: &Settings, id: &str) -> anyhow::Result<(String, Vec<SocketAddr>)> {
-    let status = status::read(flags).ok();
+fn place(ctx: &Invocation, settings: &Settings, id: &str) -> anyhow::Result<(String, Vec<SocketAddr>)> {
+    let status = ctx.status().ok();
     let newest = status.as_ref().and_then(|status| status.backup.as_ref());
     let here = BackupDir::new(&settings.state_dir).list().yes().cloned().unwrap_or_default();
     let id = match (id, newest, here.last(), store(settings)?) {

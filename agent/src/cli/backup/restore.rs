@@ -9,8 +9,7 @@ use crate::backup::pack::SNAPSHOT;
 use crate::backup::store::Store;
 use crate::backup::{rule, snapshot};
 use crate::cli::args::RecoverArgs;
-use crate::cli::{DONE, FAILED, runtime};
-use crate::config::Flags;
+use crate::cli::{DONE, FAILED, Invocation, runtime};
 use crate::decide::recover::RecoverRequest;
 use crate::edge::clock;
 use crate::edge::http::Http;
@@ -28,18 +27,18 @@ use crate::types::recovery::number;
 
 /// `muster recover --from`: the cluster as it was when a backup was made.
 pub(crate) fn living(
-    flags: &Flags,
+    ctx: &Invocation,
     id: &str,
     args: &RecoverArgs,
     record: &Record,
     status: &Status,
 ) -> anyhow::Result<u8> {
-    let settings = crate::cli::settings(flags)?.settings;
+    let settings = ctx.settings()?;
     let own = &status.node.name;
     if let Some(name) = args.survivor.as_ref().filter(|name| *name != own) {
         bail!("--survivor {name}: this machine is {own}; run it there");
     }
-    let found = LocalBackup::get(flags, &settings, id)?;
+    let found = LocalBackup::get(ctx, &settings, id)?;
     let room = found.backup_dir.scratch_dir()?;
     let (about, manifest) = found.open(Some(room.path()))?;
     let certificate = record.certificate.as_ref().context("no certificate is known here")?;
@@ -52,7 +51,7 @@ pub(crate) fn living(
         bail!("backup {} needs the k3s token that it was made with, and this machine has another", about.id);
     }
     step::step(&about.k3s, &status.k3s.version).map_err(|cause| anyhow!(cause))?;
-    let paths = Paths::new(&settings.k3s.data_dir, &settings.state_dir);
+    let paths = Paths::of(&settings);
     let now = runtime()?.block_on(async {
         let http = Http::new();
         match EtcdApi::local(&http, &paths) {
@@ -95,12 +94,17 @@ pub(crate) fn living(
     };
     requests::leave(&settings.state_dir, &request)?;
     println!("\nMuster carries it out.");
-    crate::cli::recover::follow_recovery(flags, args, request.after)
+    crate::cli::recover::follow_recovery(ctx, args, request.after)
 }
 
 /// On a machine that knows no cluster: the group creates one from a backup in the store.
-pub(crate) fn all_lost(flags: &Flags, id: &str, args: &RecoverArgs, record: &Record) -> anyhow::Result<u8> {
-    let settings = crate::cli::settings(flags)?.settings;
+pub(crate) fn all_lost(
+    ctx: &Invocation,
+    id: &str,
+    args: &RecoverArgs,
+    record: &Record,
+) -> anyhow::Result<u8> {
+    let settings = ctx.settings()?;
     settings.backup_key().context(WORKS_ONLY)?;
     let store = Store::new(&settings).map_err(|cause| anyhow!(cause))?;
     let store = store.with_context(|| {
@@ -164,5 +168,5 @@ pub(crate) fn all_lost(flags: &Flags, id: &str, args: &RecoverArgs, record: &Rec
         "\nAll machines that reach this one take part, for the next {} minutes. To follow it: muster why",
         REQUEST_LIFETIME.as_secs() / 60
     );
-    if args.wait.is_wanted() { crate::cli::up::arrival::follow_until_ready(flags) } else { Ok(DONE) }
+    if args.wait.is_wanted() { crate::cli::up::arrival::follow_until_ready(ctx) } else { Ok(DONE) }
 }

@@ -6,18 +6,16 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context, bail};
 
-use super::{DONE, FAILED, print_json, record, settings, state_dir, status};
-use crate::config::Flags;
+use super::{DONE, FAILED, Invocation, print_json, record, status};
 use crate::decide::AnnulRequest;
 use crate::decide::founding::annul::Objectors;
-use crate::edge::clock;
 use crate::engine::requests;
 use crate::ledger::{Data, Record};
 use crate::types::Rule;
 
-pub(super) fn show(flags: &Flags, json: bool) -> anyhow::Result<u8> {
-    let record = record(&state_dir(flags))?;
-    if json {
+pub(super) fn show(ctx: &Invocation) -> anyhow::Result<u8> {
+    let record = ctx.record()?;
+    if ctx.json {
         print_json(&record)?;
         return Ok(DONE);
     }
@@ -47,7 +45,7 @@ pub(super) fn show(flags: &Flags, json: bool) -> anyhow::Result<u8> {
         )
     );
     let heard: Vec<&str> = record.heard.iter().map(|id| id.short()).collect();
-    match settings(flags) {
+    match ctx.load() {
         Ok(loaded) => {
             let most = crate::founding::quorum::most_voters(loaded.settings.founders);
             println!("voters heard: {} ({}), safe for at most {most}", heard.len(), heard.join(", "));
@@ -60,8 +58,8 @@ pub(super) fn show(flags: &Flags, json: bool) -> anyhow::Result<u8> {
     Ok(DONE)
 }
 
-pub(super) fn annul(flags: &Flags, reason: &str, destroyed: Vec<String>, yes: bool) -> anyhow::Result<u8> {
-    let state_dir = state_dir(flags);
+pub(super) fn annul(ctx: &Invocation, reason: &str, destroyed: Vec<String>, yes: bool) -> anyhow::Result<u8> {
+    let state_dir = ctx.state_dir();
     let record = record(&state_dir)?;
     if reason.trim().is_empty() {
         bail!("an annulment needs a reason: it is kept in the ledger of every node");
@@ -77,7 +75,7 @@ pub(super) fn annul(flags: &Flags, reason: &str, destroyed: Vec<String>, yes: bo
         None => println!("Era {}: no certificate is known here.", record.era),
     }
     let destroyed: BTreeSet<String> = destroyed.into_iter().collect();
-    let against = against(flags, &record, &destroyed)?;
+    let against = against(ctx, &record, &destroyed)?;
     if let Some(against) = against.as_ref().filter(|against| !against.is_nobody()) {
         println!("Refused: {against}.");
         println!(
@@ -97,12 +95,12 @@ pub(super) fn annul(flags: &Flags, reason: &str, destroyed: Vec<String>, yes: bo
         return Ok(FAILED);
     }
     // This request also allows creating the next era's cluster, whatever the token's age.
-    let run_dir = status::path(flags).parent().map(std::path::Path::to_owned).unwrap_or_default();
+    let run_dir = ctx.run_dir();
     crate::engine::permission::request_opening(&run_dir, record.era.saturating_add(1), reason.trim(), None)?;
     let request = AnnulRequest { era: record.era, reason: reason.trim().to_owned(), destroyed };
     requests::leave(&state_dir, &request)?;
     if against.is_none()
-        && let Some(why) = status::refusal(flags, &[Rule::AnnulmentRefused])?
+        && let Some(why) = status::refusal(ctx, &[Rule::AnnulmentRefused])?
     {
         println!("Refused: {}; {}.", why.detail, why.next);
         return Ok(FAILED);
@@ -140,7 +138,7 @@ fn next_steps(against: &Objectors, destroyed: &BTreeSet<String>) -> Vec<String> 
 /// The objectors that the agent reports, without those declared destroyed. `None` for an older agent, which
 /// judges only when it gets the request.
 fn against(
-    flags: &Flags,
+    ctx: &Invocation,
     record: &Record,
     destroyed: &BTreeSet<String>,
 ) -> anyhow::Result<Option<Objectors>> {
@@ -150,8 +148,8 @@ fn against(
         return Ok(Some(Objectors { own: true, ..Objectors::default() }));
     }
     let start = "nobody can tell who holds the cluster's data; nothing was changed. Start Muster first: systemctl start muster";
-    let status = status::read(flags).context(start)?;
-    if clock::wall_seconds().saturating_sub(status.written_unix) > status::OLD {
+    let status = ctx.status().context(start)?;
+    if status::is_old(&status) {
         bail!("the agent does not run, so {start}");
     }
     Ok(status.against.map(|mut against| {

@@ -3,8 +3,8 @@
 use anyhow::{anyhow, bail};
 
 use crate::backup::store::Store;
-use crate::cli::{DONE, FAILED, record, runtime, settings, state_dir};
-use crate::config::{Flags, FoundingMode, Settings};
+use crate::cli::{DONE, FAILED, Invocation, runtime};
+use crate::config::{FoundingMode, Settings};
 use crate::database::{self, Keys};
 use crate::engine::permission::{REQUEST_LIFETIME, request_opening, today};
 use crate::engine::start::node_name;
@@ -38,8 +38,8 @@ fn founder_in_database(settings: &Settings) -> anyhow::Result<Option<String>> {
     }
 }
 
-pub(crate) fn open(flags: &Flags, reason: &str, yes: bool) -> anyhow::Result<u8> {
-    let record = record(&state_dir(flags))?;
+pub(crate) fn open(ctx: &Invocation, reason: &str, yes: bool) -> anyhow::Result<u8> {
+    let record = ctx.record()?;
     if reason.trim().is_empty() {
         bail!("--reason is empty. Say why, such as --reason \"all old servers were deleted\"");
     }
@@ -51,7 +51,7 @@ pub(crate) fn open(flags: &Flags, reason: &str, yes: bool) -> anyhow::Result<u8>
         println!("If that cluster was never fully created, see muster founding annul.");
         return Ok(FAILED);
     }
-    let loaded = settings(flags)?.settings;
+    let loaded = ctx.settings()?;
     if loaded.founding == FoundingMode::Never {
         bail!(
             "this machine has founding = \"never\" and would not take part: set founding = \"auto\" first, and restart muster"

@@ -8,20 +8,19 @@ use anyhow::bail;
 use crate::cli::args::RecoverArgs;
 use crate::cli::terminal::follow::{Ending, Progress, Stage, Step, follow};
 use crate::cli::terminal::screen;
-use crate::cli::{DONE, FAILED, local_k3s, runtime, state_dir, status};
-use crate::config::Flags;
+use crate::cli::{DONE, FAILED, Invocation, runtime};
 use crate::edge::http::Http;
+use crate::k3s::K3sRole;
 use crate::k3s::kube::{KubeApi, NodeInfo};
-use crate::k3s::{K3sRole, Paths};
 use crate::report::{Status, span};
 use crate::types::labels::{DESTROYED, OUT_OF_SERVICE};
 use crate::types::{Known, Rule};
 
 /// Returns `None` if this machine reaches no API with a quorum.
-pub(crate) fn say(flags: &Flags, args: &RecoverArgs) -> anyhow::Result<Option<u8>> {
+pub(crate) fn say(ctx: &Invocation, args: &RecoverArgs) -> anyhow::Result<Option<u8>> {
     let (http, runtime) = (Http::new(), runtime()?);
-    let Some(api) = runtime.block_on(ready_api(flags, &http)) else { return Ok(None) };
-    if !runtime.block_on(declare(flags, args, &api))? {
+    let Some(api) = runtime.block_on(ready_api(ctx, &http)) else { return Ok(None) };
+    if !runtime.block_on(declare(ctx, args, &api))? {
         return Ok(Some(FAILED));
     }
     if !args.wait.is_wanted() {
@@ -55,20 +54,20 @@ pub(crate) fn say(flags: &Flags, args: &RecoverArgs) -> anyhow::Result<Option<u8
         };
         Progress { steps, notes: Vec::new(), ending }
     };
-    follow(flags, progress).map(Some)
+    follow(ctx, progress).map(Some)
 }
 
 /// The API of this server, if it takes requests.
-pub(crate) async fn ready_api<'a>(flags: &Flags, http: &'a Http) -> Option<KubeApi<'a>> {
-    let (data_dir, loopback) = local_k3s(flags);
-    let (paths, at) = (Paths::new(&data_dir, &state_dir(flags)), SocketAddr::new(loopback, 6443));
+pub(crate) async fn ready_api<'a>(ctx: &Invocation, http: &'a Http) -> Option<KubeApi<'a>> {
+    let (paths, loopback) = ctx.local_k3s();
+    let at = SocketAddr::new(loopback, 6443);
     let Known::Yes(api) = KubeApi::local(http, K3sRole::Server, &paths, at) else { return None };
     (api.ready().await == Known::Yes(true)).then_some(api)
 }
 
 /// Marks the Nodes as destroyed. False if `--yes` is missing.
-async fn declare(flags: &Flags, args: &RecoverArgs, api: &KubeApi<'_>) -> anyhow::Result<bool> {
-    let peers = status::read(flags).map(|status| status.peers).unwrap_or_default();
+async fn declare(ctx: &Invocation, args: &RecoverArgs, api: &KubeApi<'_>) -> anyhow::Result<bool> {
+    let peers = ctx.status().map(|status| status.peers).unwrap_or_default();
     let mut nodes = Vec::new();
     for name in &args.destroyed {
         let live = peers.iter().any(|peer| peer.live && peer.name == *name);

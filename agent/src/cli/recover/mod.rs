@@ -13,7 +13,7 @@ use anyhow::bail;
 use super::args::RecoverArgs;
 use super::backup::{self, restore};
 use super::terminal::follow::{Ending, Progress, Step, follow};
-use super::{DONE, FAILED, local_k3s, record, runtime, settings, state_dir, status};
+use super::{DONE, FAILED, Invocation, record, runtime, status, unconfirmed};
 use crate::config::Flags;
 use crate::decide::heal::quorum::majority;
 use crate::decide::recover::{FoldRequest, Outlook, RecoverRequest};
@@ -35,26 +35,26 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Reasons that indicate a second cluster.
 const DISPUTES: [Rule; 3] = [Rule::RecoveryAgainstQuorum, Rule::RecoveryUnproven, Rule::RecoveryDisputed];
 
-pub(super) fn recover(flags: &Flags, args: RecoverArgs) -> anyhow::Result<u8> {
+pub(super) fn recover(ctx: &Invocation, args: RecoverArgs) -> anyhow::Result<u8> {
     // With a quorum, only the pods of those machines need recovering.
     if !args.destroyed.is_empty()
         && args.survivor.is_none()
         && !args.may_return
-        && let Some(code) = destroyed::say(flags, &args)?
+        && let Some(code) = destroyed::say(ctx, &args)?
     {
         return Ok(code);
     }
     // A recovery works even with broken settings.
-    if let Some(cause) = settings(flags).ok().and_then(|loaded| backup::outside(&loaded.settings)) {
+    if let Some(cause) = ctx.load().ok().and_then(|loaded| backup::outside(&loaded.settings)) {
         bail!(cause);
     }
-    let state_dir = state_dir(flags);
+    let state_dir = ctx.state_dir();
     let record = record(&state_dir)?;
-    let status = status::read(flags)?;
+    let status = ctx.status()?;
     status::warn_if_old(&status);
     let Some(certificate) = &record.certificate else {
         if let Some(backup) = &args.from {
-            return restore::all_lost(flags, backup, &args, &record);
+            return restore::all_lost(ctx, backup, &args, &record);
         }
         bail!(
             "no certificate is known here: there is no cluster to recover; see muster why. To restore a \
@@ -69,16 +69,16 @@ pub(super) fn recover(flags: &Flags, args: RecoverArgs) -> anyhow::Result<u8> {
         Data::Member { role: Role::Server, .. } => {}
         // New machines that heard of the lost cluster from its agents have nothing of it.
         Data::None | Data::Joining { .. } if args.from.is_some() && !serves(&status) => {
-            return restore::all_lost(flags, args.from.as_deref().unwrap_or("latest"), &args, &record);
+            return restore::all_lost(ctx, args.from.as_deref().unwrap_or("latest"), &args, &record);
         }
         _ => bail!(
             "this machine has no data of a server of the cluster. Nothing was changed. {}",
             elsewhere(&status)
         ),
     }
-    let paths = Paths::new(&data_dir(flags), &state_dir);
+    let paths = ctx.local_k3s().0;
     if let Some(backup) = &args.from {
-        return restore::living(flags, backup, &args, &record, &status);
+        return restore::living(ctx, backup, &args, &record, &status);
     }
     println!(
         "Cluster {}, created by {}; recoveries so far: {}.",
@@ -87,11 +87,11 @@ pub(super) fn recover(flags: &Flags, args: RecoverArgs) -> anyhow::Result<u8> {
         number(record.recovery.as_ref())
     );
     evidence(&record, &status, &paths);
-    survive(flags, &args, &record, status)
+    survive(ctx, &args, &record, status)
 }
 
 /// Prints the agent's judgement, and asks it to make this server the survivor.
-fn survive(flags: &Flags, args: &RecoverArgs, record: &Record, status: Status) -> anyhow::Result<u8> {
+fn survive(ctx: &Invocation, args: &RecoverArgs, record: &Record, status: Status) -> anyhow::Result<u8> {
     let own = &status.node.name;
     let voters = &record.voters;
     let destroyed: BTreeSet<String> = args.destroyed.iter().cloned().collect();
@@ -128,26 +128,26 @@ fn survive(flags: &Flags, args: &RecoverArgs, record: &Record, status: Status) -
         restores: None,
         asked_unix: clock::wall_seconds(),
     };
-    requests::leave(&state_dir(flags), &request)?;
+    requests::leave(&ctx.state_dir(), &request)?;
     // An older agent judges when it is asked.
     if outlook.is_none()
-        && let Some(why) = status::refusal(flags, &[Rule::RecoveryRefused])?
+        && let Some(why) = status::refusal(ctx, &[Rule::RecoveryRefused])?
     {
         println!("\nNothing was changed: {}.", why.detail);
         return Ok(FAILED);
     }
     println!("\nMuster carries it out, and refuses if a server serves again.");
-    follow_recovery(flags, args, request.after)
+    follow_recovery(ctx, args, request.after)
 }
 
 /// Follows the recovery after the one of this number, if the operator waits for it.
-pub(super) fn follow_recovery(flags: &Flags, args: &RecoverArgs, after: u64) -> anyhow::Result<u8> {
+pub(super) fn follow_recovery(ctx: &Invocation, args: &RecoverArgs, after: u64) -> anyhow::Result<u8> {
     if !args.wait.is_wanted() {
         println!("To follow it: muster why");
         return Ok(DONE);
     }
-    let state_dir = state_dir(flags);
-    follow(flags, |status| {
+    let state_dir = ctx.state_dir();
+    follow(ctx, |status| {
         let record = record(&state_dir).ok().filter(|record| number(record.recovery.as_ref()) > after);
         recovery_progress(status, record.map(|record| record.is_member_server()))
     })
@@ -322,19 +322,15 @@ fn newest_file(directory: &Path) -> Option<(String, i64)> {
     Some((name, clock::wall_seconds().saturating_sub(at).max(0)))
 }
 
-fn data_dir(flags: &Flags) -> std::path::PathBuf {
-    local_k3s(flags).0
-}
-
-pub(super) fn fold(flags: &Flags, into: &str, yes: bool) -> anyhow::Result<u8> {
-    let state_dir = state_dir(flags);
+pub(super) fn fold(ctx: &Invocation, into: &str, yes: bool) -> anyhow::Result<u8> {
+    let state_dir = ctx.state_dir();
     let record = record(&state_dir)?;
-    let status = status::read(flags)?;
+    let status = ctx.status()?;
     status::warn_if_old(&status);
     let Some(certificate) = &record.certificate else {
         bail!("no certificate is known here: this machine is in no cluster; see muster why")
     };
-    let Some(peer) = heard(flags, status, into)? else {
+    let Some(peer) = heard(ctx, status, into)? else {
         bail!(
             "{into} has not answered for {} s. To see which machines answer: muster status",
             HEARD_WITHIN.as_secs()
@@ -348,10 +344,10 @@ pub(super) fn fold(flags: &Flags, into: &str, yes: bool) -> anyhow::Result<u8> {
     let server = record.is_member_server();
     if server {
         println!("Members of its side, as last listed here: {}.", names(&record.voters));
-        let paths = Paths::new(&data_dir(flags), &state_dir);
+        let (paths, loopback) = ctx.local_k3s();
         println!(
             "What its side has, and the other may not have: {}.",
-            runtime()?.block_on(holdings(&paths, local_k3s(flags).1))
+            runtime()?.block_on(holdings(&paths, loopback))
         );
     }
     println!(
@@ -370,8 +366,7 @@ pub(super) fn fold(flags: &Flags, into: &str, yes: bool) -> anyhow::Result<u8> {
          side."
     );
     if !yes {
-        println!("Nothing was done. To do it, add --yes.");
-        return Ok(FAILED);
+        return Ok(unconfirmed());
     }
     let request = FoldRequest { into: peer.address.to_string(), asked_unix: clock::wall_seconds() };
     requests::leave(&state_dir, &request)?;
@@ -381,7 +376,7 @@ pub(super) fn fold(flags: &Flags, into: &str, yes: bool) -> anyhow::Result<u8> {
 
 /// Waits until the target machine is live in gossip. After a partition heals, the advice to fold can appear
 /// before that machine is heard directly.
-fn heard(flags: &Flags, mut status: Status, into: &str) -> anyhow::Result<Option<StatusPeer>> {
+fn heard(ctx: &Invocation, mut status: Status, into: &str) -> anyhow::Result<Option<StatusPeer>> {
     let (runtime, began) = (runtime()?, clock::since_boot());
     loop {
         let waited = clock::since_boot().saturating_sub(began);
@@ -400,7 +395,7 @@ fn heard(flags: &Flags, mut status: Status, into: &str) -> anyhow::Result<Option
         }
         // Within the runtime: a sleep that is made outside of one panics.
         runtime.block_on(async { tokio::time::sleep(POLL_INTERVAL).await });
-        status = status::read(flags)?;
+        status = ctx.status()?;
     }
 }
 
@@ -427,6 +422,7 @@ async fn holdings(paths: &Paths, loopback: IpAddr) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::Flags;
     use crate::report::file::{status_path, write_status};
     use crate::report::status::stuck;
 

@@ -4,9 +4,8 @@ use std::path::Path;
 
 use anyhow::{Context, bail};
 
-use crate::cli::{DONE, FAILED, print_json, record, settings_here, state_dir, status};
-use crate::config::Flags;
-use crate::edge::{clock, fs};
+use crate::cli::{DONE, FAILED, Invocation, print_json, status};
+use crate::edge::fs;
 use crate::gossip::Role;
 use crate::ledger::Data;
 use crate::report::Status;
@@ -27,10 +26,10 @@ pub(crate) struct DiscardedArgs {
     yes: bool,
 }
 
-pub(crate) fn discarded(flags: &Flags, args: DiscardedArgs, json: bool) -> anyhow::Result<u8> {
-    let data = settings_here(flags)?.settings.k3s.data_dir;
+pub(crate) fn discarded(ctx: &Invocation, args: DiscardedArgs) -> anyhow::Result<u8> {
+    let data = ctx.settings_here()?.k3s.data_dir;
     let found = list(&data).map_err(|unread| anyhow::anyhow!("{unread}"))?;
-    if json && !args.remove {
+    if ctx.json && !args.remove {
         print_json(&found)?;
         return Ok(DONE);
     }
@@ -49,7 +48,7 @@ pub(crate) fn discarded(flags: &Flags, args: DiscardedArgs, json: bool) -> anyho
         println!("Only the newest is left. To remove it, too: muster discarded --remove --all --yes");
         return Ok(DONE);
     }
-    if let Some(refusal) = refusal(flags)? {
+    if let Some(refusal) = refusal(ctx)? {
         println!("Nothing was removed: {refusal}.");
         return Ok(FAILED);
     }
@@ -84,11 +83,10 @@ fn show(found: &[DiscardedDir]) {
 }
 
 /// Why nothing may be removed now: what was moved aside may be the last copy of a cluster that does not serve.
-fn refusal(flags: &Flags) -> anyhow::Result<Option<String>> {
-    let record = record(&state_dir(flags))?;
-    let status = status::read(flags)?;
-    let age = clock::wall_seconds().saturating_sub(status.written_unix);
-    Ok(judge(&record.data, &status, age))
+fn refusal(ctx: &Invocation) -> anyhow::Result<Option<String>> {
+    let record = ctx.record()?;
+    let status = ctx.status()?;
+    Ok(judge(&record.data, &status, status::age(&status)))
 }
 
 fn judge(data: &Data, status: &Status, age: i64) -> Option<String> {

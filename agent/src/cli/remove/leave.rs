@@ -5,8 +5,7 @@ use std::time::Duration;
 use anyhow::Context;
 
 use crate::cli::terminal::follow::{Ending, Progress, Step, Wait, follow};
-use crate::cli::{DONE, FAILED, record, runtime, settings, state_dir};
-use crate::config::Flags;
+use crate::cli::{DONE, FAILED, Invocation, record, runtime, unconfirmed};
 use crate::decide::heal::LeaveRequest;
 use crate::edge::{clock, exec};
 use crate::engine::requests;
@@ -23,11 +22,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(220);
 
 /// Leaves if systemd is on its way to power off or to halt, and waits until the agent says that it is out, or that it stays.
-pub(crate) fn leave_on_poweroff(flags: &Flags) -> anyhow::Result<u8> {
-    runtime()?.block_on(leaves_on_poweroff(flags))
+pub(crate) fn leave_on_poweroff(ctx: &Invocation) -> anyhow::Result<u8> {
+    runtime()?.block_on(leaves_on_poweroff(ctx))
 }
 
-async fn leaves_on_poweroff(flags: &Flags) -> anyhow::Result<u8> {
+async fn leaves_on_poweroff(ctx: &Invocation) -> anyhow::Result<u8> {
     let jobs = exec::run("systemctl", &["list-jobs", "--no-legend", "--plain"], SYSTEMD_TIMEOUT)
         .await
         .context("ask systemd what it is about to do")?;
@@ -35,12 +34,12 @@ async fn leaves_on_poweroff(flags: &Flags) -> anyhow::Result<u8> {
         println!("this machine is not being powered off: it stays a member");
         return Ok(DONE);
     }
-    let run_dir = crate::cli::status::path(flags).parent().map(std::path::Path::to_owned).unwrap_or_default();
+    let run_dir = ctx.run_dir();
     // On a file system of this boot: a machine that is powered on again joins.
     requests::leave_for_this_boot(&run_dir, &LeaveRequest { reason: "powered off".to_owned() })?;
     let end = clock::since_boot() + LEAVE_TIMEOUT;
     while clock::since_boot() < end {
-        let status = crate::cli::status::read(flags)?;
+        let status = ctx.status()?;
         let says = |rule: Rule| status.why.iter().find(|why| why.rule == rule);
         if let Some(why) = says(Rule::LeaveRefused) {
             println!("this machine goes down as a member: {}", why.detail);
@@ -73,8 +72,14 @@ fn goes_down(jobs: &str) -> bool {
     starts("poweroff.target") || starts("halt.target")
 }
 
-pub(crate) fn leave(flags: &Flags, reason: &str, yes: bool, cancel: bool, wait: Wait) -> anyhow::Result<u8> {
-    let state_dir = state_dir(flags);
+pub(crate) fn leave(
+    ctx: &Invocation,
+    reason: &str,
+    yes: bool,
+    cancel: bool,
+    wait: Wait,
+) -> anyhow::Result<u8> {
+    let state_dir = ctx.state_dir();
     if cancel {
         if !requests::withdraw::<LeaveRequest>(&state_dir)? {
             println!("this machine was not told to leave, so there is nothing to take back");
@@ -89,7 +94,7 @@ pub(crate) fn leave(flags: &Flags, reason: &str, yes: bool, cancel: bool, wait: 
     match &record.data {
         Data::Member { role: Role::Server, .. } => {
             // A machine can leave even with broken settings.
-            let outside = settings(flags).is_ok_and(|loaded| loaded.settings.k3s.datastore.is_some());
+            let outside = ctx.load().is_ok_and(|loaded| loaded.settings.k3s.datastore.is_some());
             match record.voters.len().saturating_sub(1) {
                 _ if outside => {
                     println!("This machine is a server.");
@@ -112,22 +117,18 @@ pub(crate) fn leave(flags: &Flags, reason: &str, yes: bool, cancel: bool, wait: 
         _ => println!("This machine is in no cluster now; it will not join one."),
     }
     if !yes {
-        println!("Nothing was done. To do it, add --yes.");
-        return Ok(FAILED);
+        return Ok(unconfirmed());
     }
     requests::leave(&state_dir, &LeaveRequest { reason: reason.trim().to_owned() })?;
     if !wait.is_wanted() {
         println!("Muster carries it out. To follow it: muster why. To take it back: muster leave --cancel");
         return Ok(DONE);
     }
-    let code = follow(flags, leaving)?;
+    let code = follow(ctx, leaving)?;
     if code == DONE {
         println!("This machine has left. To join again: muster leave --cancel");
         if matches!(record.data, Data::Member { role: Role::Agent, .. }) {
-            println!(
-                "To delete its Node, on a server: muster remove {}",
-                crate::cli::status::read(flags)?.node.name
-            );
+            println!("To delete its Node, on a server: muster remove {}", ctx.status()?.node.name);
         }
     }
     Ok(code)

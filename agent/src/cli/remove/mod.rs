@@ -15,8 +15,7 @@ use super::recover::destroyed::{lives, ready_api};
 use super::rollout::ServingServer;
 use super::terminal::follow::{Ending, Progress, Step, Wait, follow};
 use super::terminal::screen;
-use super::{DONE, FAILED, runtime};
-use crate::config::Flags;
+use super::{DONE, FAILED, Invocation, runtime};
 use crate::edge::clock;
 use crate::edge::http::Http;
 use crate::engine::heal::leave_order;
@@ -46,15 +45,15 @@ enum Removal {
     DeleteSilentNode,
 }
 
-pub(super) fn remove(flags: &Flags, args: &RemoveArgs) -> anyhow::Result<u8> {
-    let ServingServer { status, .. } = ServingServer::here(flags, "muster remove")?;
+pub(super) fn remove(ctx: &Invocation, args: &RemoveArgs) -> anyhow::Result<u8> {
+    let ServingServer { status, .. } = ServingServer::here(ctx, "muster remove")?;
     let name = &*args.name;
     if name == status.node.name {
         screen::paragraph(&format!(
             "{name} is this machine. It leaves the cluster, and its data is moved aside."
         ));
         return if screen::is_confirmed(args.yes) {
-            leave::leave(flags, "muster remove", true, false, Wait::ALWAYS)
+            leave::leave(ctx, "muster remove", true, false, Wait::ALWAYS)
         } else {
             Ok(FAILED)
         };
@@ -63,7 +62,7 @@ pub(super) fn remove(flags: &Flags, args: &RemoveArgs) -> anyhow::Result<u8> {
     crate::config::node_name(name)
         .map_err(|cause| anyhow!("{name:?} is not the name of a machine: {cause}"))?;
     let (http, runtime) = (Http::new(), runtime()?);
-    let Some(api) = runtime.block_on(ready_api(flags, &http)) else {
+    let Some(api) = runtime.block_on(ready_api(ctx, &http)) else {
         bail!("the API of this server takes no requests. Nothing was changed. See: muster why");
     };
     let node = match runtime.block_on(api.node(name)) {
@@ -97,7 +96,7 @@ pub(super) fn remove(flags: &Flags, args: &RemoveArgs) -> anyhow::Result<u8> {
         let order = leave_order::order(identity, &status.node.name, clock::wall_seconds());
         let fields = json!({ "metadata": { "annotations": { leave_order::ANNOTATION: order } } });
         runtime.block_on(api.merge_node(name, fields, Some(&node.uid)))?;
-        let code = follow(flags, |status| progress(status, name, identity))?;
+        let code = follow(ctx, |status| progress(status, name, identity))?;
         if code != DONE {
             return Ok(code);
         }

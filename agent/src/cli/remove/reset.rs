@@ -6,13 +6,12 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::path::Path;
 use std::time::Duration;
 
 use anyhow::bail;
 
-use crate::cli::{DONE, FAILED, runtime, status};
-use crate::config::{Env, Flags, FoundingMode, Settings, load};
+use crate::cli::{DONE, FAILED, Invocation, require_root, required, runtime, unconfirmed};
+use crate::config::{FoundingMode, Settings};
 use crate::decide::heal::quorum::majority;
 use crate::edge::fs;
 use crate::edge::fs::mounts::Mounts;
@@ -167,11 +166,7 @@ pub(crate) async fn may_uninstall(
 /// What is moved, the database first.
 fn moves(paths: &Paths, mounts: &Mounts) -> anyhow::Result<Vec<Rename>> {
     let mut moves = discard::plan(paths, mounts)?;
-    let names = match fs::known_names(&paths.state_dir) {
-        Known::Yes(names) => names,
-        Known::Absent => Vec::new(),
-        Known::Unknown(unread) => bail!("{unread}"),
-    };
+    let names = fs::known_names(&paths.state_dir).into_result()?.unwrap_or_default();
     let number = (1..).find(|number| !names.contains(&format!("before-reset-{number}"))).unwrap_or(1);
     let aside = paths.state_dir.join(format!("before-reset-{number}"));
     for name in [IDENTITY, data_mounts::FILE]
@@ -184,35 +179,25 @@ fn moves(paths: &Paths, mounts: &Mounts) -> anyhow::Result<Vec<Rename>> {
     Ok(moves)
 }
 
-pub(crate) fn reset(flags: &Flags, args: ResetArgs) -> anyhow::Result<u8> {
-    runtime()?.block_on(resets(flags, args))
+pub(crate) fn reset(ctx: &Invocation, args: ResetArgs) -> anyhow::Result<u8> {
+    runtime()?.block_on(resets(ctx, args))
 }
 
-async fn resets(flags: &Flags, args: ResetArgs) -> anyhow::Result<u8> {
-    if !nix::unistd::geteuid().is_root() {
-        bail!("muster reset changes this machine. Run it as root");
-    }
-    let loaded = load(Path::new("/"), &Env::of_process(), flags);
-    let settings = match &loaded {
-        Ok(loaded) => &loaded.settings,
-        // A new node begins with these settings: they must be right.
-        Err(errors) => bail!("{errors}\nNothing was changed"),
-    };
+async fn resets(ctx: &Invocation, args: ResetArgs) -> anyhow::Result<u8> {
+    require_root("muster reset changes this machine")?;
+    // A new node begins with these settings: they must be right.
+    let settings = &ctx.settings().map_err(|errors| anyhow::anyhow!("{errors}\nNothing was changed"))?;
     let state_dir = settings.state_dir.clone();
     let paths = Paths::new(&settings.k3s.data_dir, &state_dir);
     // An unreadable ledger is a good reason for a reset.
     let record = ledger::peek(&state_dir).ok().flatten();
-    let heard: BTreeSet<IpAddr> = status::read(flags).map_or_else(
+    let heard: BTreeSet<IpAddr> = ctx.status().map_or_else(
         |_| BTreeSet::new(),
         |status| {
             status.peers.iter().filter(|peer| peer.role == Role::Server).map(|peer| peer.address).collect()
         },
     );
-    let mounts = match Mounts::now() {
-        Known::Yes(mounts) => mounts,
-        Known::Absent => bail!("the kernel lists no file systems. Nothing was changed"),
-        Known::Unknown(unread) => bail!("{unread}. Nothing was changed"),
-    };
+    let mounts = required(Mounts::now(), "the kernel lists no file systems")?;
     let look_again = async || {
         let (mut seen, mut whom, password) = read_facts(&paths, record.as_ref());
         whom.extend(&heard);
@@ -249,14 +234,9 @@ async fn resets(flags: &Flags, args: ResetArgs) -> anyhow::Result<u8> {
     println!("  2  what ties the machine to its cluster is moved aside, not deleted");
     println!("  3  Muster starts again");
     if !args.yes {
-        println!("Nothing was done. To do it, add --yes.");
-        return Ok(FAILED);
+        return Ok(unconfirmed());
     }
-    let init = match systemd::detect() {
-        Known::Yes(init) => init,
-        Known::Absent => bail!("neither systemd nor OpenRC runs here. Nothing was changed"),
-        Known::Unknown(unread) => bail!("{unread}. Nothing was changed"),
-    };
+    let init = required(systemd::detect(), "neither systemd nor OpenRC runs here")?;
     init.stop("muster", STOP_TIMEOUT).await?;
     let done =
         gives_up(&*init, &paths, &mounts, async || judge(&look_again().await, args.give_up_cluster)).await;

@@ -4,8 +4,7 @@ use std::io::IsTerminal;
 use std::path::PathBuf;
 
 use crate::cli::args::GateRole;
-use crate::cli::{DONE, FAILED, settings};
-use crate::config::Flags;
+use crate::cli::{DONE, FAILED, Invocation};
 use crate::decide::gate::may_start;
 use crate::k3s::config::started::Started;
 use crate::k3s::gate::GateLedger;
@@ -14,13 +13,13 @@ use crate::k3s::{K3sRole, Paths, probe};
 use crate::ledger;
 use crate::types::Known;
 
-pub(crate) fn gate(flags: &Flags, role: GateRole, data_dir: Option<PathBuf>) -> anyhow::Result<u8> {
+pub(crate) fn gate(ctx: &Invocation, role: GateRole, data_dir: Option<PathBuf>) -> anyhow::Result<u8> {
     // The unit names both directories: an existing member must start even if the configuration is
     // half-written.
-    let (state_dir, data_dir) = match (&flags.state_dir, data_dir) {
+    let (state_dir, data_dir) = match (&ctx.flags.state_dir, data_dir) {
         (Some(state_dir), Some(data_dir)) => (PathBuf::from(state_dir), data_dir),
         _ => {
-            let settings = settings(flags)?.settings;
+            let settings = ctx.settings()?;
             (settings.state_dir, settings.k3s.data_dir)
         }
     };

@@ -11,8 +11,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 
 use crate::balance::LOOKS_ONLY;
-use crate::cli::{DONE, FAILED, PARKED, WAITING, print_json, runtime, settings, status};
-use crate::config::Flags;
+use crate::cli::{DONE, FAILED, Invocation, PARKED, WAITING, print_json, runtime, status};
 use crate::edge::clock;
 use crate::edge::http::{Http, HttpRequest};
 use crate::gossip::Role;
@@ -33,12 +32,12 @@ pub(crate) struct ClusterHealth {
 }
 
 /// Looks for everything that is wrong.
-pub(crate) async fn check_cluster(flags: &Flags) -> anyhow::Result<ClusterHealth> {
-    let status = status::read(flags)?;
+pub(crate) async fn check_cluster(ctx: &Invocation) -> anyhow::Result<ClusterHealth> {
+    let status = ctx.status()?;
     let now_unix = clock::wall_seconds();
     let old = now_unix.saturating_sub(status.written_unix).abs() > status::OLD;
     // A user who may not read the settings does not know the port, but still gets the other findings.
-    let takes_requests = match settings(flags) {
+    let takes_requests = match ctx.load() {
         Ok(loaded) if !old => asked(&status, loaded.settings.gossip_port).await,
         _ => BTreeMap::new(),
     };
@@ -49,11 +48,11 @@ pub(crate) async fn check_cluster(flags: &Flags) -> anyhow::Result<ClusterHealth
     Ok(ClusterHealth { status, old, found, unsure })
 }
 
-pub(crate) fn cluster(flags: &Flags, json: bool) -> anyhow::Result<u8> {
-    let ClusterHealth { status, old, found, .. } = runtime()?.block_on(check_cluster(flags))?;
+pub(crate) fn cluster(ctx: &Invocation) -> anyhow::Result<u8> {
+    let ClusterHealth { status, old, found, .. } = runtime()?.block_on(check_cluster(ctx))?;
     let now_unix = clock::wall_seconds();
     let code = if old { FAILED } else { code(&found) };
-    if json {
+    if ctx.json {
         let line = headline(&status);
         print_json(&serde_json::json!({
             "healthy": code == DONE, "code": code, "line": line, "age_seconds": now_unix - status.written_unix, "findings": found

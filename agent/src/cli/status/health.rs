@@ -7,9 +7,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
-use super::{NOT_RUNNING, OLD, code, path};
-use crate::cli::{DONE, FAILED, PARKED, WAITING, print_json, runtime};
-use crate::config::Flags;
+use super::{NOT_RUNNING, OLD, code};
+use crate::cli::{DONE, FAILED, Invocation, PARKED, WAITING, print_json, runtime};
 use crate::edge::{clock, fs};
 use crate::report::status::StatusSummary;
 use crate::types::{Phase, Rule};
@@ -45,9 +44,9 @@ struct Health {
     line: String,
 }
 
-pub(crate) fn health(flags: &Flags, asked: HealthQuery, json: bool) -> anyhow::Result<u8> {
-    let (seen, health) = runtime()?.block_on(awaited(&path(flags), asked));
-    if json {
+pub(crate) fn health(ctx: &Invocation, asked: HealthQuery) -> anyhow::Result<u8> {
+    let (seen, health) = runtime()?.block_on(awaited(&ctx.status_path(), asked));
+    if ctx.json {
         let (phase, age) = match &seen {
             StatusRead::Nothing(_) | StatusRead::Full(_) => (None, None),
             StatusRead::Status { word, age, .. } => (Some(word), Some(*age)),

@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 
-use crate::cli::{DONE, FAILED, print_json, runtime, state_dir, status};
-use crate::config::Flags;
+use crate::cli::{DONE, FAILED, Invocation, print_json, runtime};
 use crate::edge::clock;
 use crate::edge::fs::{self, lines};
 use crate::report::Status;
@@ -65,10 +64,10 @@ impl KindArg {
     }
 }
 
-pub(crate) fn log(flags: &Flags, args: &LogArgs, json: bool) -> anyhow::Result<u8> {
-    let directory = state_dir(flags);
+pub(crate) fn log(ctx: &Invocation, args: &LogArgs) -> anyhow::Result<u8> {
+    let directory = ctx.state_dir();
     // Read the status first, so that the log contains everything it mentions.
-    let told = fs::read_text(&status::path(flags)).ok().flatten();
+    let told = fs::read_text(&ctx.status_path()).ok().flatten();
     let told: Option<Status> = told.and_then(|text| serde_json::from_str(&text).ok());
     let [older, newer] = read_files(&directory)?;
     if older.is_none() && newer.is_none() {
@@ -77,7 +76,7 @@ pub(crate) fn log(flags: &Flags, args: &LogArgs, json: bool) -> anyhow::Result<u
     let older = older.as_deref().map(|bytes| ChainFile { name: files::OLDER, bytes });
     let newer = ChainFile { name: files::NEWER, bytes: newer.as_deref().unwrap_or_default() };
     if args.verify {
-        return verify(older, newer, told.as_ref(), json);
+        return verify(older, newer, told.as_ref(), ctx.json);
     }
     let since = args.since.map_or(i64::MIN, |since| clock::wall_milliseconds().saturating_sub(since));
     let wanted = |entry: &Entry| {
@@ -88,7 +87,7 @@ pub(crate) fn log(flags: &Flags, args: &LogArgs, json: bool) -> anyhow::Result<u
     if let Some(lines) = args.lines {
         shown.drain(..shown.len().saturating_sub(lines));
     }
-    if json {
+    if ctx.json {
         for one in &shown {
             println!("{}", one.line);
         }
@@ -101,7 +100,7 @@ pub(crate) fn log(flags: &Flags, args: &LogArgs, json: bool) -> anyhow::Result<u
         eprintln!("muster: the log is not whole: {fault}; muster log --verify names everything");
     }
     if args.follow {
-        return runtime()?.block_on(follow(&directory, walked.head.n, wanted, json));
+        return runtime()?.block_on(follow(&directory, walked.head.n, wanted, ctx.json));
     }
     Ok(DONE)
 }

@@ -4,8 +4,7 @@ use std::path::PathBuf;
 
 use clap::Subcommand;
 
-use crate::cli::{DONE, status};
-use crate::config::Flags;
+use crate::cli::{DONE, Invocation};
 use crate::edge::fs;
 use crate::report::metrics;
 
@@ -37,10 +36,10 @@ pub(crate) enum MetricsCommand {
     Dashboard,
 }
 
-pub(crate) fn metrics(flags: &Flags, command: MetricsCommand) -> anyhow::Result<u8> {
+pub(crate) fn metrics(ctx: &Invocation, command: MetricsCommand) -> anyhow::Result<u8> {
     match command {
         MetricsCommand::Show { to } => {
-            let text = metrics::text(&status::read(flags)?);
+            let text = metrics::text(&ctx.status()?);
             match to {
                 Some(file) => fs::write_volatile(&file, text.as_bytes(), 0o644)?,
                 None => print!("{text}"),

@@ -6,15 +6,14 @@ pub(super) mod health;
 pub(super) mod log;
 pub(super) mod metrics;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context;
 use console::Term;
 
 use super::terminal::screen::{self, Detail, Screen, without_counters};
-use super::{DONE, FAILED, PARKED, WAITING, print_json, runtime, settings};
-use crate::config::Flags;
+use super::{DONE, FAILED, Invocation, PARKED, WAITING, print_json, runtime};
 use crate::edge::{clock, fs};
 use crate::report::status::StatusSummary;
 use crate::report::{Status, headline, span, status_table, summary, why_text, wrap};
@@ -37,18 +36,18 @@ pub(super) struct StatusArgs {
     detail: Detail,
 }
 
-pub(super) fn status(flags: &Flags, args: StatusArgs, json: bool) -> anyhow::Result<u8> {
-    let path = path(flags);
+pub(super) fn status(ctx: &Invocation, args: StatusArgs) -> anyhow::Result<u8> {
+    let path = ctx.status_path();
     let shown = || {
         let status = read_at(&path)?;
-        Ok(if json {
+        Ok(if ctx.json {
             serde_json::to_string(&status)? + "\n"
         } else {
             text(&status, args.detail.is_verbose())
         })
     };
     if args.watch {
-        return watch(json, shown);
+        return watch(ctx.json, shown);
     }
     print!("{}", shown()?);
     Ok(DONE)
@@ -86,7 +85,7 @@ fn watch(json: bool, shown: impl Fn() -> anyhow::Result<String>) -> anyhow::Resu
     Ok(DONE)
 }
 
-fn age(status: &Status) -> i64 {
+pub(super) fn age(status: &Status) -> i64 {
     clock::wall_seconds().saturating_sub(status.written_unix)
 }
 
@@ -95,9 +94,9 @@ pub(super) fn is_old(status: &Status) -> bool {
     age(status) > OLD
 }
 
-pub(super) fn why(flags: &Flags, json: bool) -> anyhow::Result<u8> {
-    let status = read(flags)?;
-    if json {
+pub(super) fn why(ctx: &Invocation) -> anyhow::Result<u8> {
+    let status = ctx.status()?;
+    if ctx.json {
         let Status { phase, why, host, notes, .. } = &status;
         print_json(&serde_json::json!({ "phase": phase, "why": why, "host": host, "notes": notes }))?;
     } else {
@@ -106,7 +105,7 @@ pub(super) fn why(flags: &Flags, json: bool) -> anyhow::Result<u8> {
         print!("{}", explain::on_this_machine(&why_text(&status)));
     }
     // An old status says nothing of now: the agent has ended since, or hangs.
-    let old = clock::wall_seconds().saturating_sub(status.written_unix).abs() > OLD;
+    let old = age(&status).abs() > OLD;
     Ok(if old { FAILED } else { code(status.phase) })
 }
 
@@ -117,10 +116,6 @@ pub(super) fn code(phase: Phase) -> u8 {
         Phase::Parked => PARKED,
         _ => WAITING,
     }
-}
-
-pub(super) fn read(flags: &Flags) -> anyhow::Result<Status> {
-    read_at(&path(flags))
 }
 
 pub(super) fn read_at(path: &Path) -> anyhow::Result<Status> {
@@ -145,11 +140,11 @@ pub(super) fn read_at(path: &Path) -> anyhow::Result<Status> {
 }
 
 /// Waits a few seconds for the agent to refuse a new request. An older agent reports no objection in advance.
-pub(super) fn refusal(flags: &Flags, rules: &[Rule]) -> anyhow::Result<Option<Why>> {
+pub(super) fn refusal(ctx: &Invocation, rules: &[Rule]) -> anyhow::Result<Option<Why>> {
     runtime()?.block_on(async {
         for _ in 0..ANSWER_TIMEOUT_SECONDS {
             tokio::time::sleep(Duration::from_secs(1)).await;
-            if let Some(why) = read(flags)?.why.into_iter().find(|why| why.is_any(rules)) {
+            if let Some(why) = ctx.status()?.why.into_iter().find(|why| why.is_any(rules)) {
                 return Ok(Some(why));
             }
         }
@@ -157,30 +152,23 @@ pub(super) fn refusal(flags: &Flags, rules: &[Rule]) -> anyhow::Result<Option<Wh
     })
 }
 
-/// The status file, also when the configuration cannot be read: then it is in the usual place, with the reason in it.
-pub(super) fn path(flags: &Flags) -> PathBuf {
-    let run_dir = flags.run_dir.clone().map(PathBuf::from);
-    let run_dir = run_dir.or_else(|| settings(flags).ok().map(|loaded| loaded.settings.run_dir));
-    crate::report::file::status_path(&run_dir.unwrap_or_else(|| PathBuf::from("/run/muster")))
-}
-
 /// A running agent's warnings about this machine, and the number of voters that it knows.
-pub(super) fn host_warnings(flags: &Flags) -> (Vec<Why>, Option<usize>) {
-    let Ok(status) = read(flags) else { return (Vec::new(), None) };
-    if clock::wall_seconds().saturating_sub(status.written_unix) > OLD {
+pub(super) fn host_warnings(ctx: &Invocation) -> (Vec<Why>, Option<usize>) {
+    let Ok(status) = ctx.status() else { return (Vec::new(), None) };
+    if is_old(&status) {
         return (Vec::new(), None);
     }
     (status.host, Some(status.k3s.voters.len()).filter(|voters| *voters > 0))
 }
 
 /// The current or wanted k3s release, from the agent's last status.
-pub(super) fn k3s_release(flags: &Flags) -> Option<String> {
-    read(flags).ok().map(|status| status.k3s.version).filter(|version| !version.is_empty())
+pub(super) fn k3s_release(ctx: &Invocation) -> Option<String> {
+    ctx.status().ok().map(|status| status.k3s.version).filter(|version| !version.is_empty())
 }
 
 /// Says so when the agent has written nothing for long, and tells whether it did.
 pub(super) fn warn_if_old(status: &Status) -> bool {
-    let age = clock::wall_seconds().saturating_sub(status.written_unix);
+    let age = age(status);
     if age > OLD {
         println!("{}\n", silent(status, age));
     }

@@ -10,8 +10,8 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 
 use super::terminal::screen;
-use super::{DONE, print_json, runtime};
-use crate::config::{Env, Flags};
+use super::{DONE, Invocation, print_json, require_root, runtime};
+use crate::config::Env;
 use crate::edge::systemd::{self, InitKind};
 use crate::edge::{clock, exec, fs};
 use crate::types::{Known, chain};
@@ -38,20 +38,19 @@ pub(super) struct SupportArgs {
     to: Option<PathBuf>,
 }
 
-pub(super) fn support(flags: &Flags, args: SupportArgs, json: bool) -> anyhow::Result<u8> {
-    if !nix::unistd::geteuid().is_root() {
-        bail!("muster support must read this machine's secrets in order to leave them out. Run it as root");
-    }
+pub(super) fn support(ctx: &Invocation, args: SupportArgs) -> anyhow::Result<u8> {
+    require_root("muster support must read this machine's secrets in order to leave them out")?;
     let name = format!("muster-support-{}", clock::utc(clock::wall_seconds()).replace([':', '-'], ""));
     let to = std::path::absolute(args.to.unwrap_or_else(|| format!("{name}.tar.gz").into()))?;
     if !fs::known_there(&to).is_absent() {
         bail!("{} exists already. Name another file with --to", to.display());
     }
     let root = Path::new("/");
-    let redactor = Redactor::of_machine(root, &Env::of_process().with_credentials_of_the_unit(root), flags);
-    let files = runtime()?.block_on(collect(flags))?;
+    let redactor =
+        Redactor::of_machine(root, &Env::of_process().with_credentials_of_the_unit(root), &ctx.flags);
+    let files = runtime()?.block_on(collect(ctx))?;
     fs::write_atomic(&to, &pack(&name, &files, &redactor)?, 0o600)?;
-    if json {
+    if ctx.json {
         print_json(&serde_json::json!({ "archive": to }))?;
         return Ok(DONE);
     }
@@ -63,11 +62,14 @@ pub(super) fn support(flags: &Flags, args: SupportArgs, json: bool) -> anyhow::R
     Ok(DONE)
 }
 
-async fn collect(flags: &Flags) -> anyhow::Result<Vec<(String, String)>> {
+async fn collect(ctx: &Invocation) -> anyhow::Result<Vec<(String, String)>> {
     let program = std::env::current_exe().context("cannot find this program")?.display().to_string();
-    let config_dir = flags.config_dir.as_ref().map(|path| path.display().to_string());
-    let places =
-        [("--config-dir", &config_dir), ("--state-dir", &flags.state_dir), ("--run-dir", &flags.run_dir)];
+    let config_dir = ctx.flags.config_dir.as_ref().map(|path| path.display().to_string());
+    let places = [
+        ("--config-dir", &config_dir),
+        ("--state-dir", &ctx.flags.state_dir),
+        ("--run-dir", &ctx.flags.run_dir),
+    ];
     let places: Vec<&str> =
         places.iter().filter_map(|(flag, value)| Some([*flag, value.as_deref()?])).flatten().collect();
     let mut files = Vec::new();
@@ -118,6 +120,7 @@ mod tests {
     use std::io::Read;
 
     use super::*;
+    use crate::config::Flags;
     use crate::config::{NextToken, Stage, load};
     use crate::identity::successor;
     use crate::k3s::config::spec::Passwords;

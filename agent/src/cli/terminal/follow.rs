@@ -11,8 +11,7 @@ use console::Term;
 
 use super::screen::{self, Screen, without_counters};
 use crate::cli::status::{self, explain};
-use crate::cli::{DONE, FAILED, PARKED, runtime};
-use crate::config::Flags;
+use crate::cli::{DONE, FAILED, Invocation, PARKED, runtime};
 use crate::edge::clock;
 use crate::report::{Status, span, wrap};
 use crate::types::{Phase, Rule, Why, brief};
@@ -147,8 +146,8 @@ pub(crate) fn reason(why: &Why) -> String {
 }
 
 /// Shows the progress on standard error until the work ends, prints the ending, and returns its exit code.
-pub(crate) fn follow(flags: &Flags, mut progress: impl FnMut(&Status) -> Progress) -> anyhow::Result<u8> {
-    let (runtime, began, path) = (runtime()?, clock::since_boot(), status::path(flags));
+pub(crate) fn follow(ctx: &Invocation, mut progress: impl FnMut(&Status) -> Progress) -> anyhow::Result<u8> {
+    let (runtime, began, path) = (runtime()?, clock::since_boot(), ctx.status_path());
     let (mut display, mut timer) = (Display::new(), EndingTimer::default());
     let mut heard = began;
     loop {

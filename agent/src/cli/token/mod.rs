@@ -10,9 +10,9 @@ use anyhow::{Context, bail};
 
 use super::config::print_token;
 use super::rollout::{ServingServer, refuse_old_machines};
-use super::{DONE, FAILED, backup, output, settings};
+use super::{DONE, FAILED, Invocation, backup, output};
 use crate::config::token::next_token_file;
-use crate::config::{Flags, NextToken, Stage};
+use crate::config::{NextToken, Stage};
 use crate::edge::clock;
 use crate::gossip::Role;
 use crate::identity::successor;
@@ -38,15 +38,15 @@ pub(super) struct RotateArgs {
 }
 
 /// Prints the cluster token.
-pub(super) fn show(flags: &Flags, json: bool) -> anyhow::Result<u8> {
-    let settings = settings(flags)?.settings;
+pub(super) fn show(ctx: &Invocation) -> anyhow::Result<u8> {
+    let settings = ctx.settings()?;
     let token = settings.token.cluster().context(WORKS_ONLY)?;
     if unfinished(&settings.state_dir, token).is_some_and(|next| next.stage == Stage::Known) {
         eprintln!(
             "A change of the token has begun, and this is the old one. For the new one: muster token rotate"
         );
     }
-    print_token(token.expose(), json)
+    print_token(token.expose(), ctx.json)
 }
 
 fn unfinished(state_dir: &Path, token: &Secret) -> Option<NextToken> {
@@ -99,13 +99,13 @@ fn begin(server: &ServingServer<'_>, token: &Secret, args: RotateArgs) -> anyhow
 }
 
 /// Gives the cluster another token, and waits until every machine that runs uses it.
-pub(super) fn rotate(flags: &Flags, args: RotateArgs, json: bool) -> anyhow::Result<u8> {
-    let server = ServingServer::here(flags, "muster token rotate")?;
+pub(super) fn rotate(ctx: &Invocation, args: RotateArgs) -> anyhow::Result<u8> {
+    let server = ServingServer::here(ctx, "muster token rotate")?;
     let state_dir = &server.settings.state_dir;
     let old = server.settings.token.cluster().context(WORKS_ONLY)?;
     let new = begin(&server, old, args)?;
     // The change continues without this command, so the token is printed before anything can interrupt it.
-    print_token(new.expose(), json)?;
+    print_token(new.expose(), ctx.json)?;
     if let Some(cause) = output::lost() {
         eprintln!("The new token could not be printed: {cause}. When the change is over: muster token show");
     }
@@ -115,14 +115,14 @@ pub(super) fn rotate(flags: &Flags, args: RotateArgs, json: bool) -> anyhow::Res
              waits for: muster why"
         );
     }
-    let settings = super::settings(flags)?.settings;
+    let settings = ctx.settings()?;
     if settings.token.cluster() != Some(&new) {
         bail!(
             "another server changed the token at the same time, and its token won. Discard the one that was printed, and run: muster token show"
         );
     }
     if backup::outside(&settings).is_none() {
-        match backup::taken(flags, &settings) {
+        match backup::taken(ctx, &settings) {
             Ok(about) => eprintln!("Backup {} was made. It opens with the new token alone.", about.id),
             Err(error) => eprintln!("No backup was made: {error:#}. Run: muster backup now"),
         }

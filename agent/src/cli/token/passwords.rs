@@ -38,7 +38,7 @@ pub(crate) fn follow(server: &ServingServer<'_>, settings: &Settings, waits: boo
     eprintln!("Machines with a worker token need the new one. To print it: muster token worker");
     let changed = waits && {
         let (runtime, http) = (runtime()?, Http::new());
-        let paths = Paths::new(&settings.k3s.data_dir, &settings.state_dir);
+        let paths = Paths::of(settings);
         let wanted = PasswordHistory::of(settings).newest().id();
         // The old entry is deleted only when every server runs with the new password.
         let is_over = || match EtcdApi::local(&http, &paths) {

@@ -18,8 +18,8 @@ use anyhow::bail;
 use super::remove::{leave, reset};
 use super::terminal::follow::{Progress, follow};
 use super::terminal::screen;
-use super::{DONE, FAILED, runtime, state_dir, status};
-use crate::config::{Env, Flags, explicit_settings};
+use super::{DONE, FAILED, Invocation, require_root, required, runtime, status};
+use crate::config::{Env, explicit_settings};
 use crate::decide::heal::LeaveRequest;
 use crate::edge::fs;
 use crate::edge::fs::mounts::Mounts;
@@ -62,17 +62,11 @@ struct Uninstall {
     servers: BTreeSet<IpAddr>,
 }
 
-pub(super) fn uninstall(flags: &Flags, args: UninstallArgs) -> anyhow::Result<u8> {
-    if !nix::unistd::geteuid().is_root() {
-        bail!("muster uninstall changes this machine. Run it as root");
-    }
-    let init = match systemd::detect() {
-        Known::Yes(init) => init,
-        Known::Absent => bail!("neither systemd nor OpenRC runs here. Nothing was changed"),
-        Known::Unknown(unread) => bail!("{unread}. Nothing was changed"),
-    };
-    let (runtime, status) = (runtime()?, status::read(flags).ok());
-    let paths = Paths::new(&data_dir(flags), &state_dir(flags));
+pub(super) fn uninstall(ctx: &Invocation, args: UninstallArgs) -> anyhow::Result<u8> {
+    require_root("muster uninstall changes this machine")?;
+    let init = required(systemd::detect(), "neither systemd nor OpenRC runs here")?;
+    let (runtime, status) = (runtime()?, ctx.status().ok());
+    let paths = Paths::new(&data_dir(ctx), &ctx.state_dir());
     let is_member = status.as_ref().is_some_and(|status| {
         !status::is_old(status) && status.certificate.is_some() && status.phase != Phase::Parked
     });
@@ -91,7 +85,7 @@ pub(super) fn uninstall(flags: &Flags, args: UninstallArgs) -> anyhow::Result<u8
     if !screen::is_confirmed(args.yes) {
         return Ok(FAILED);
     }
-    if plan.leaves && !leave(flags, &plan.paths.state_dir)? {
+    if plan.leaves && !leave(ctx, &plan.paths.state_dir)? {
         bail!("this machine could not leave its cluster, and nothing was removed");
     }
     runtime.block_on(plan.stop(&*init))?;
@@ -109,8 +103,8 @@ pub(super) fn uninstall(flags: &Flags, args: UninstallArgs) -> anyhow::Result<u8
 }
 
 /// k3s's data directory, even if the rest of the configuration is invalid.
-fn data_dir(flags: &Flags) -> PathBuf {
-    let settings = explicit_settings(Path::new("/"), &Env::of_process(), flags);
+fn data_dir(ctx: &Invocation) -> PathBuf {
+    let settings = explicit_settings(Path::new("/"), &Env::of_process(), &ctx.flags);
     let set = settings
         .iter()
         .find(|setting| setting.key == "k3s.data-dir")
@@ -131,10 +125,10 @@ fn owns_k3s(paths: &Paths) -> bool {
 }
 
 /// False if the machine remains a member.
-fn leave(flags: &Flags, state_dir: &Path) -> anyhow::Result<bool> {
+fn leave(ctx: &Invocation, state_dir: &Path) -> anyhow::Result<bool> {
     let was_asked = !matches!(requests::read::<LeaveRequest>(state_dir), Ok(None));
     requests::leave(state_dir, &LeaveRequest { reason: "muster uninstall".to_owned() })?;
-    let code = follow(flags, |status| {
+    let code = follow(ctx, |status| {
         let progress = leave::leaving(status);
         let ending = progress
             .ending

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use crate::cli::terminal::follow::{Ending, Progress, Step, follow, reason};
-use crate::cli::{DONE, status};
-use crate::config::Flags;
+use crate::cli::{DONE, Invocation};
 use crate::edge::clock;
 use crate::gossip::Role;
 use crate::report::findings::{FindingContext, FixedBy, findings};
@@ -22,9 +21,9 @@ const STEPS: [&str; 5] = [
 const USUAL_SECONDS: [u64; 5] = [0, 20, 15, 45, 75];
 
 /// Follows this machine until it serves, and says what to do next.
-pub(crate) fn follow_until_ready(flags: &Flags) -> anyhow::Result<u8> {
+pub(crate) fn follow_until_ready(ctx: &Invocation) -> anyhow::Result<u8> {
     let (mut arrival, began) = (Arrival::default(), clock::wall_seconds());
-    let code = follow(flags, |status| {
+    let code = follow(ctx, |status| {
         // Muster has just been restarted, and the file may still be the one of its last run.
         if status.written_unix < began {
             Progress::default()
@@ -33,7 +32,7 @@ pub(crate) fn follow_until_ready(flags: &Flags) -> anyhow::Result<u8> {
         }
     })?;
     if code == DONE {
-        print!("\n{}", next_steps(&status::read(flags)?));
+        print!("\n{}", next_steps(&ctx.status()?));
     }
     Ok(code)
 }

@@ -11,8 +11,8 @@ use anyhow::{Context, bail};
 use super::service::run;
 use super::status::{self, explain};
 use super::terminal::screen::Detail;
-use super::{FAILED, runtime};
-use crate::config::{Env, Flags, load_making_token};
+use super::{FAILED, Invocation, require_root, runtime};
+use crate::config::{Env, load_making_token};
 use crate::edge::clock;
 use crate::edge::fs::{self, text};
 use crate::edge::systemd::{self, InitKind};
@@ -32,20 +32,18 @@ const ADVICE_DELAY: Duration = Duration::from_secs(10);
 /// Where the settings of the command line are kept for the service.
 const KEPT: &str = "/etc/muster/conf.d/50-up.toml";
 
-pub(super) fn up(flags: &Flags, detail: Detail) -> anyhow::Result<u8> {
-    if !nix::unistd::geteuid().is_root() {
-        bail!("muster up installs a service. Run it as root");
-    }
-    let loaded = load_making_token(Path::new("/"), &Env::of_process(), flags, clock::random)
+pub(super) fn up(ctx: &Invocation, detail: Detail) -> anyhow::Result<u8> {
+    require_root("muster up installs a service")?;
+    let loaded = load_making_token(Path::new("/"), &Env::of_process(), &ctx.flags, clock::random)
         .map_err(|errors| anyhow::anyhow!("{errors}"))?;
     let settings = loaded.settings;
-    if flags.config_dir.is_some() {
+    if ctx.flags.config_dir.is_some() {
         bail!(
             "the service reads /etc/muster: copy the files of --config-dir there, and run muster up without it"
         );
     }
     let verbose = detail.is_verbose();
-    keep(flags, verbose)?;
+    keep(ctx, verbose)?;
     install_binary(verbose)?;
     let status_file = run::status_file(&settings);
     // An old status must not be taken for the new agent's.
@@ -53,16 +51,16 @@ pub(super) fn up(flags: &Flags, detail: Detail) -> anyhow::Result<u8> {
     let runtime = runtime()?;
     runtime.block_on(start_service(verbose))?;
     if !verbose {
-        return arrival::follow_until_ready(flags);
+        return arrival::follow_until_ready(ctx);
     }
     println!("Muster runs as a service. This shows what it does; Ctrl-C does not stop it");
     runtime.block_on(print_reasons(&status_file))
 }
 
 /// Saves the flags for later boots, and keeps those saved earlier.
-fn keep(flags: &Flags, verbose: bool) -> anyhow::Result<()> {
+fn keep(ctx: &Invocation, verbose: bool) -> anyhow::Result<()> {
     fs::create_directory(Path::new("/etc/muster/conf.d"), 0o755)?;
-    let set = flags.settings();
+    let set = ctx.flags.settings();
     if set.is_empty() {
         return Ok(());
     }

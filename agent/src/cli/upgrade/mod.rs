@@ -12,8 +12,8 @@ use serde::Serialize;
 use super::rollout::ServingServer;
 use super::terminal::follow::{Ending, Progress, Stage, Step, Wait, follow};
 use super::terminal::screen;
-use super::{DONE, print_json, state_dir, status};
-use crate::config::{Flags, K3sSettings, k3s_version};
+use super::{DONE, Invocation, print_json};
+use crate::config::{K3sSettings, k3s_version};
 use crate::engine::requests;
 use crate::gossip::Role;
 use crate::k3s::release::{Arch, Sha256, self_verified};
@@ -75,13 +75,13 @@ fn sum(text: &str) -> Result<(String, String), String> {
     Ok((arch.to_owned(), sum.to_string()))
 }
 
-pub(super) fn upgrade(flags: &Flags, command: Option<UpgradeCommand>, json: bool) -> anyhow::Result<u8> {
+pub(super) fn upgrade(ctx: &Invocation, command: Option<UpgradeCommand>) -> anyhow::Result<u8> {
     match command {
         Some(UpgradeCommand::K3s { release, yes, sha256, wait }) => {
-            k3s(flags, &release, yes, sha256.into_iter().collect(), wait)
+            k3s(ctx, &release, yes, sha256.into_iter().collect(), wait)
         }
-        Some(UpgradeCommand::Muster { files, wait }) => self_upgrade::begin(flags, &files, wait),
-        None => show(flags, json),
+        Some(UpgradeCommand::Muster { files, wait }) => self_upgrade::begin(ctx, &files, wait),
+        None => show(ctx),
     }
 }
 
@@ -189,11 +189,11 @@ fn k3s_progress(status: &Status, release: &str) -> Progress {
 }
 
 /// The newest request, also if Muster has not taken it up yet. Only root can read that one.
-fn request(flags: &Flags, status: &Status) -> Option<Upgrade> {
+fn request(ctx: &Invocation, status: &Status) -> Option<Upgrade> {
     let is_ours = |request: &Upgrade| {
         status.certificate.as_ref().is_some_and(|ours| ours.cluster_id == request.cluster)
     };
-    let new = requests::read::<Upgrade>(&state_dir(flags)).ok().flatten().filter(is_ours);
+    let new = requests::read::<Upgrade>(&ctx.state_dir()).ok().flatten().filter(is_ours);
     new.max(status.wanted.k3s.clone())
 }
 
@@ -243,11 +243,11 @@ fn table(status: &Status, request: Option<&Upgrade>) -> String {
     table
 }
 
-fn show(flags: &Flags, json: bool) -> anyhow::Result<u8> {
-    let status = &status::read(flags)?;
+fn show(ctx: &Invocation) -> anyhow::Result<u8> {
+    let status = &ctx.status()?;
     let about: Vec<&Why> = status.why.iter().chain(&status.host).filter(|why| why.is_any(ABOUT)).collect();
-    let wanted = request(flags, status);
-    if json {
+    let wanted = request(ctx, status);
+    if ctx.json {
         print_json(&serde_json::json!({ "wanted": wanted, "machines": machines(status), "why": about }))?;
         return Ok(DONE);
     }
@@ -259,13 +259,13 @@ fn show(flags: &Flags, json: bool) -> anyhow::Result<u8> {
 }
 
 fn k3s(
-    flags: &Flags,
+    ctx: &Invocation,
     release: &str,
     yes: bool,
     sums: BTreeMap<String, String>,
     wait: Wait,
 ) -> anyhow::Result<u8> {
-    let here = ServingServer::here(flags, "muster upgrade k3s")?;
+    let here = ServingServer::here(ctx, "muster upgrade k3s")?;
     let ServingServer { settings, record, status, .. } = &here;
     let named = &settings.k3s.version;
     if settings.k3s.version_named && Release::parse(named) > Release::parse(release) {
@@ -305,7 +305,7 @@ fn k3s(
         "Every server gets {release} now. Then they restart one at a time, and the agents follow."
     ));
     if wait.is_wanted() {
-        return follow(flags, |status| k3s_progress(status, release));
+        return follow(ctx, |status| k3s_progress(status, release));
     }
     println!("To see the progress: muster upgrade");
     Ok(DONE)

@@ -10,8 +10,7 @@ use super::awaited_machines;
 use crate::cli::rollout::{ServingServer, refuse_old_machines};
 use crate::cli::terminal::follow::{Ending, Progress, Stage, Step, Wait, follow};
 use crate::cli::terminal::screen;
-use crate::cli::{DONE, FAILED, runtime};
-use crate::config::Flags;
+use crate::cli::{DONE, FAILED, Invocation, runtime};
 use crate::edge::{exec, fs};
 use crate::engine::requests;
 use crate::engine::upgrade::self_upgrade::{LARGEST, progress, store};
@@ -20,8 +19,8 @@ use crate::k3s::release::{Arch, check_elf};
 use crate::report::{Status, StatusPeer, listed};
 use crate::types::{MusterRelease, MusterStage};
 
-pub(crate) fn begin(flags: &Flags, files: &[PathBuf], wait: Wait) -> anyhow::Result<u8> {
-    let server = ServingServer::here(flags, "muster upgrade muster")?;
+pub(crate) fn begin(ctx: &Invocation, files: &[PathBuf], wait: Wait) -> anyhow::Result<u8> {
+    let server = ServingServer::here(ctx, "muster upgrade muster")?;
     refuse_old_machines(&server.status, "upgrade itself", StatusPeer::runs_k3s)?;
     let release =
         release(&server, files).map_err(|error| anyhow::anyhow!("{error:#}. Nothing was changed"))?;
@@ -31,7 +30,7 @@ pub(crate) fn begin(flags: &Flags, files: &[PathBuf], wait: Wait) -> anyhow::Res
         release.version
     ));
     if wait.is_wanted() {
-        return follow(flags, |status| cluster_progress(status, &release));
+        return follow(ctx, |status| cluster_progress(status, &release));
     }
     println!("To see the progress: muster upgrade");
     Ok(DONE)

@@ -48,7 +48,7 @@ pub struct Passwords {
 impl Passwords {
     /// Those that k3s uses on this machine.
     pub fn of(settings: &Settings) -> Self {
-        PasswordHistory::of(settings).in_use(&Paths::new(&settings.k3s.data_dir, &settings.state_dir)).clone()
+        PasswordHistory::of(settings).in_use(&Paths::of(settings)).clone()
     }
 }
 
