@@ -49,7 +49,7 @@ impl Checker<'_> {
                 self.refuse(key, "", what.into());
             }
         }
-        let tls = self.choice(Key::DatastoreTls, &[("on", true), ("off", false)]);
+        let tls = self.choice(Key::DatastoreTls, |word| word == "on");
         let authority = self.text(Key::DatastoreCaFile, names::absolute);
         let client = self.pair();
         let backup_within = self.whole(Key::DatastoreBackupWithinH, |hours| match hours {

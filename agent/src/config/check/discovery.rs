@@ -36,7 +36,7 @@ impl Checker<'_> {
             _ => Err("use 16 to 10000 probes per second".into()),
         });
         let sweep = self.sweep(lone);
-        let mdns = self.choice(Key::DiscoveryMdns, &[("on", true), ("off", false)]);
+        let mdns = self.choice(Key::DiscoveryMdns, |word| word == "on");
         let timeout = self.whole(Key::DiscoveryExecTimeoutMs, |number| match number {
             100..=60_000 => Ok(Duration::from_millis(number)),
             _ => Err("use 100 to 60000 milliseconds".into()),
@@ -82,42 +82,13 @@ impl Checker<'_> {
     fn cloud(&mut self, kind: CloudKind, key: Key) -> Option<CloudSettings> {
         let find = self.text(key, |text| find(kind, text));
         let base = |text: &str| names::url(text, &["https", "http"]);
-        let (endpoint, metadata, region, file, credential) = match kind {
-            CloudKind::Aws => (
-                Some(Key::DiscoveryAwsEndpoint),
-                Key::DiscoveryAwsMetadata,
-                Some(Key::DiscoveryAwsRegion),
-                None,
-                None,
-            ),
-            CloudKind::Gcp => (Some(Key::DiscoveryGcpEndpoint), Key::DiscoveryGcpMetadata, None, None, None),
-            CloudKind::Azure => {
-                (Some(Key::DiscoveryAzureEndpoint), Key::DiscoveryAzureMetadata, None, None, None)
-            }
-            CloudKind::Hetzner => (
-                Some(Key::DiscoveryHetznerEndpoint),
-                Key::DiscoveryHetznerMetadata,
-                None,
-                Some(Key::DiscoveryHetznerTokenFile),
-                None,
-            ),
-            CloudKind::OpenStack => (
-                Some(Key::DiscoveryOpenstackAuthUrl),
-                Key::DiscoveryOpenstackMetadata,
-                Some(Key::DiscoveryOpenstackRegion),
-                Some(Key::DiscoveryOpenstackSecretFile),
-                Some(Key::DiscoveryOpenstackCredentialId),
-            ),
-            CloudKind::DigitalOcean => (
-                Some(Key::DiscoveryDigitaloceanEndpoint),
-                Key::DiscoveryDigitaloceanMetadata,
-                None,
-                Some(Key::DiscoveryDigitaloceanTokenFile),
-                None,
-            ),
-        };
-        let endpoint = endpoint.and_then(|key| self.text(key, base));
-        let metadata = self.text(metadata, base);
+        // Each cloud has only some of these keys in its section.
+        let section = key.name().trim_end_matches("find");
+        let sibling = |names: &[&str]| names.iter().find_map(|name| Key::named(&format!("{section}{name}")));
+        let (region, credential) = (sibling(&["region"]), sibling(&["credential-id"]));
+        let file = sibling(&["token-file", "secret-file"]);
+        let endpoint = sibling(&["endpoint", "auth-url"]).and_then(|key| self.text(key, base));
+        let metadata = sibling(&["metadata"]).and_then(|key| self.text(key, base));
         let region = region.and_then(|key| self.text(key, plain_word));
         let token_file = file.and_then(|key| self.text(key, names::absolute));
         let credential = credential.and_then(|key| self.text(key, plain_word));

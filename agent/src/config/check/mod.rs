@@ -119,25 +119,23 @@ impl Checker<'_> {
         let cluster = self.text(Key::Cluster, names::cluster);
         let servers = self.servers();
         let founders = self.founders(servers);
-        let role = self.text(Key::Role, |text| match text {
-            "auto" => Ok((WantedRole::Auto, false)),
-            "server" => Ok((WantedRole::Server, false)),
-            "agent" => Ok((WantedRole::Agent, false)),
-            // Like an agent, it never creates a cluster, votes or becomes a server.
-            "balancer" => Ok((WantedRole::Agent, true)),
-            _ => Err("valid values are auto, server, agent and balancer".into()),
+        // Like an agent, a balancer never creates a cluster, votes or becomes a server.
+        let role = self.choice(Key::Role, |word| match word {
+            "auto" => (WantedRole::Auto, false),
+            "server" => (WantedRole::Server, false),
+            _ => (WantedRole::Agent, word == "balancer"),
         });
-        let engine = self.choice(
-            Key::BalancerEngine,
-            &[
-                ("muster", Engine::Muster),
-                ("haproxy", Engine::Haproxy),
-                ("haproxy-keepalived", Engine::HaproxyKeepalived),
-            ],
-        );
+        let engine = self.choice(Key::BalancerEngine, |word| match word {
+            "haproxy" => Engine::Haproxy,
+            "haproxy-keepalived" => Engine::HaproxyKeepalived,
+            _ => Engine::Muster,
+        });
         let zone = self.text(Key::Zone, labels::zone);
         let founding =
-            self.choice(Key::Founding, &[("auto", FoundingMode::Auto), ("never", FoundingMode::Never)]);
+            self.choice(
+                Key::Founding,
+                |word| if word == "auto" { FoundingMode::Auto } else { FoundingMode::Never },
+            );
         let founding_until = self.text(Key::FoundingUntil, |text| {
             parse_day(text).ok_or_else(|| "use a day, such as \"2026-12-31\"".into())
         });
@@ -247,7 +245,7 @@ impl Checker<'_> {
 
     /// The metrics have no authentication, so any address but loopback needs explicit consent.
     fn metrics_listen(&mut self) -> Option<Option<SocketAddr>> {
-        let network = self.choice(Key::MetricsAccess, &[("loopback", false), ("network", true)]);
+        let network = self.choice(Key::MetricsAccess, |word| word == "network");
         self.text(Key::MetricsListen, |text| {
             if text == "off" {
                 return Ok(None);
@@ -280,16 +278,12 @@ impl Checker<'_> {
     fn host(&mut self) -> Option<HostSettings> {
         let skip = self.list(Key::HostSkip, names::host_row).into_iter().collect();
         self.doubts(Key::HostSkip, misspelt_row);
-        let modules = self.list(Key::HostModules, |text| match text {
-            "wireguard" | "ip_vs" => Ok(text.to_owned()),
-            _ => Err("valid values are wireguard and ip_vs; modules that k3s always needs are loaded anyway"
-                .into()),
+        let modules = self.list(Key::HostModules, |text| {
+            let module = words::keyword(Key::HostModules, text);
+            module.map_err(|valid| format!("{valid}; modules that k3s always needs are loaded anyway"))
         });
-        let packages = self.list(Key::HostPackages, |text| match text {
-            "iscsi" | "nfs" => Ok(text.to_owned()),
-            _ => Err("valid values are iscsi and nfs".into()),
-        });
-        let open_firewall = self.choice(Key::HostFirewall, &[("report", false), ("open", true)]);
+        let packages = self.list(Key::HostPackages, |text| words::keyword(Key::HostPackages, text));
+        let open_firewall = self.choice(Key::HostFirewall, |word| word == "open");
 
         let max_fsync_ms = self.within(Key::HostMaxFsyncMs, 1..=10_000, "milliseconds");
         let min_memory_mib = self.within(Key::HostMinMemoryMib, 256..=1 << 24, "MiB");
@@ -322,12 +316,16 @@ impl Checker<'_> {
     }
 
     fn healing(&mut self) -> Option<Healing> {
-        let mode = self.choice(Key::HealingMode, &[("auto", HealingMode::Auto), ("off", HealingMode::Off)]);
+        let mode =
+            self.choice(
+                Key::HealingMode,
+                |word| if word == "auto" { HealingMode::Auto } else { HealingMode::Off },
+            );
 
         let grace = self.within(Key::HealingGraceS, 5..=86_400, "seconds").map(Duration::from_secs);
         let patience = self.within(Key::HealingPatienceS, 30..=3_600, "seconds").map(Duration::from_secs);
         let drain = self.within(Key::HealingDrainS, 0..=3_600, "seconds").map(Duration::from_secs);
-        let notices = self.choice(Key::HealingNotices, &[("leave", true), ("ignore", false)]);
+        let notices = self.choice(Key::HealingNotices, |word| word == "leave");
         let reboots = self.text(Key::HostReboots, |text| match text {
             "by-hand" => Ok(Reboots::ByHand),
             "in-turn" | "forced" if mode == Some(HealingMode::Off) => {
@@ -342,7 +340,7 @@ impl Checker<'_> {
     }
 
     fn backups(&mut self) -> Option<BackupSettings> {
-        let on = self.choice(Key::BackupMode, &[("auto", true), ("off", false)]);
+        let on = self.choice(Key::BackupMode, |word| word == "auto");
 
         let minutes = self.within(Key::BackupEveryMin, 5..=10_080, "minutes");
         let copies = self.within(Key::BackupCopies, 0..=16, "machines");
@@ -373,7 +371,7 @@ impl Checker<'_> {
         let region = self.text(Key::BackupRegion, discovery::plain_word);
         let credentials = self.text(Key::BackupCredentialsFile, names::absolute);
         let authority = self.text(Key::BackupCaFile, names::absolute);
-        let restores = self.choice(Key::BackupRestore, &[("ask", false), ("latest", true)]);
+        let restores = self.choice(Key::BackupRestore, |word| word == "latest");
         let Some((bucket, folder)) = place else {
             if self.merged.text(Key::BackupBucket).is_none()
                 && let Some(url) = endpoint
@@ -403,10 +401,7 @@ impl Checker<'_> {
         self.room();
         let cluster_domain =
             self.text(Key::K3sClusterDomain, |text| names::dns_name(text).map(|()| text.to_owned()));
-        let flannel_backend = self.text(Key::K3sFlannelBackend, |text| match text {
-            "none" | "vxlan" | "host-gw" | "wireguard-native" | "tailscale" => Ok(text.to_owned()),
-            _ => Err("valid values are vxlan, host-gw, wireguard-native, tailscale and none".into()),
-        });
+        let flannel_backend = self.choice(Key::K3sFlannelBackend, str::to_owned);
         let disable = self.list(Key::K3sDisable, names::component);
         let tls_san = self.list(Key::K3sTlsSan, names::san);
         let datastore = self.datastore();
@@ -508,22 +503,12 @@ impl Checker<'_> {
 
     pub(super) fn text<T>(&mut self, key: Key, read: impl FnOnce(&str) -> Result<T, String>) -> Option<T> {
         let text = self.merged.text(key)?;
-        match read(text) {
-            Ok(value) => Some(value),
-            Err(reason) => {
-                self.refuse(key, text, reason);
-                None
-            }
-        }
+        read(text).map_err(|reason| self.refuse(key, text, reason)).ok()
     }
 
-    fn choice<T: Copy>(&mut self, key: Key, choices: &[(&str, T)]) -> Option<T> {
-        let words: Vec<&str> = choices.iter().map(|(word, _)| *word).collect();
-        let (last, others) = words.split_last()?;
-        self.text(key, |text| match choices.iter().find(|(word, _)| *word == text) {
-            Some((_, value)) => Ok(*value),
-            None => Err(format!("valid values are {} and {last}", others.join(", "))),
-        })
+    /// The meaning of a value that must be one of the key's keywords.
+    fn choice<T>(&mut self, key: Key, meaning: impl FnOnce(&str) -> T) -> Option<T> {
+        self.text(key, |text| words::keyword(key, text).map(|word| meaning(&word)))
     }
 
     fn within(&mut self, key: Key, range: RangeInclusive<u64>, unit: &str) -> Option<u64> {
@@ -535,13 +520,7 @@ impl Checker<'_> {
 
     fn whole<T>(&mut self, key: Key, read: impl FnOnce(u64) -> Result<T, String>) -> Option<T> {
         let number = self.merged.whole(key)?;
-        match read(number) {
-            Ok(value) => Some(value),
-            Err(reason) => {
-                self.refuse(key, &number.to_string(), reason);
-                None
-            }
-        }
+        read(number).map_err(|reason| self.refuse(key, &number.to_string(), reason)).ok()
     }
 
     /// Returns the valid items, and reports each invalid one.

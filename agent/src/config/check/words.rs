@@ -2,35 +2,12 @@
 
 use crate::config::keys::Key;
 
-/// A key's keywords in canonical spelling; one that ends in a colon is a prefix. Other values may be
-/// case-sensitive and stay unchanged.
-fn words(key: Key) -> &'static [&'static str] {
-    match key {
-        Key::Role => &["auto", "server", "agent", "balancer"],
-        Key::BalancerEngine => &["muster", "haproxy", "haproxy-keepalived"],
-        Key::Founding => &["auto", "never"],
-        Key::MetricsAccess => &["loopback", "network"],
-        Key::MetricsListen => &["off"],
-        Key::K3sFlannelBackend => &["vxlan", "host-gw", "wireguard-native", "tailscale", "none"],
-        Key::K3sDisable => {
-            &["coredns", "servicelb", "traefik", "local-storage", "metrics-server", "runtimes"]
-        }
-        Key::DatastoreKind => &["postgres", "postgresql", "mysql", "mariadb", "etcd"],
-        Key::DatastoreTls | Key::DiscoveryMdns => &["on", "off"],
-        Key::HostModules => &["wireguard", "ip_vs"],
-        Key::HostPackages => &["iscsi", "nfs"],
-        Key::HostFirewall => &["report", "open"],
-        Key::DiscoverySweepNetworks => &["local"],
-        Key::DiscoveryAwsFind | Key::DiscoveryAzureFind => &["group", "none", "tag:"],
-        Key::DiscoveryGcpFind => &["group", "none", "label:"],
-        Key::DiscoveryHetznerFind => &["none", "label:"],
-        Key::DiscoveryOpenstackFind => &["none", "metadata:"],
-        Key::DiscoveryDigitaloceanFind => &["none", "tag:"],
-        Key::HealingMode | Key::BackupMode => &["auto", "off"],
-        Key::HostReboots => &["by-hand", "in-turn", "forced"],
-        Key::HealingNotices => &["leave", "ignore"],
-        Key::BackupRestore => &["ask", "latest"],
-        _ => &[],
+/// Accepts only one of the key's keywords.
+pub(crate) fn keyword(key: Key, text: &str) -> Result<String, String> {
+    match key.keywords() {
+        all if all.contains(&text) => Ok(text.to_owned()),
+        [others @ .., last] => Err(format!("valid values are {} and {last}", others.join(", "))),
+        [] => Err("it takes no keyword".to_owned()),
     }
 }
 
@@ -42,7 +19,7 @@ pub(crate) fn spelt(key: Key, text: String) -> String {
     if key == Key::K3sAllowChange {
         return text.to_ascii_lowercase();
     }
-    for word in words(key) {
+    for word in key.keywords() {
         let rest = text.get(word.len()..).filter(|rest| rest.is_empty() || word.ends_with(':'));
         if let Some(rest) = rest
             && text[..word.len()].eq_ignore_ascii_case(word)

@@ -56,7 +56,7 @@ impl Value {
 }
 
 macro_rules! keys {
-    ($($key:ident $name:literal $kind:ident $default:expr, $text:literal $(, $unset:literal)?;)*) => {
+    ($($key:ident $name:literal $([$($keyword:literal),+])? $kind:ident $default:expr, $text:literal $(, $unset:literal)?;)*) => {
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
         pub(crate) enum Key {
             $($key,)*
@@ -73,6 +73,12 @@ macro_rules! keys {
 
             pub(super) fn kind(self) -> ValueKind {
                 match self { $(Key::$key => ValueKind::$kind,)* }
+            }
+
+            /// Its keywords in canonical spelling; one that ends in a colon is a prefix. Other values may be
+            /// case-sensitive and stay unchanged.
+            pub(super) fn keywords(self) -> &'static [&'static str] {
+                match self { $(Key::$key => &[$($($keyword),+)?],)* }
             }
 
             /// What it is for, and how to choose it: Markdown with links as from a page in docs.
@@ -103,12 +109,12 @@ keys! {
         "as `servers`; more with `machines`";
     Machines "machines" Whole None,
         "The most machines that may boot before the cluster exists, for groups whose addresses nobody knows beforehand. `founders` follows from it. Same on all machines.";
-    Role "role" Text text("auto"),
+    Role "role" ["auto", "server", "agent", "balancer"] Text text("auto"),
         "What this machine may become: `auto`, `server` (preferred), `agent` (never a server) or `balancer`, which only [forwards connections to the API](api-address.md#machines-that-only-balance).";
     Zone "zone" Text None,
         "The failure domain of this machine: 1 to 63 letters, digits, `-`, `_` and `.`. Servers are spread over zones, and the Node gets the label `topology.kubernetes.io/zone`.",
         "what the cloud's metadata says";
-    Founding "founding" Text text("auto"),
+    Founding "founding" ["auto", "never"] Text text("auto"),
         "Whether this machine may help to create a cluster: `auto` or `never`. Use `never` for machines that you add to a cluster.";
     FoundingUntil "founding-until" Text None,
         "Last day, in UTC, on which this token can [create a cluster](create.md#how-long-a-token-creates-clusters), such as `2026-12-31`.",
@@ -129,9 +135,9 @@ keys! {
         "Network interface whose address is taken, such as `eth1`.";
     GossipPort "gossip-port" Whole whole(7846),
         "UDP port on which the machines talk to each other. The same on every machine, unless `seeds` names ports.";
-    MetricsListen "metrics-listen" Text text("127.0.0.1:7847"),
+    MetricsListen "metrics-listen" ["off"] Text text("127.0.0.1:7847"),
         "Address and port of the [metrics](monitoring.md#metrics) over plain HTTP, or `off`.";
-    MetricsAccess "metrics-access" Text text("loopback"),
+    MetricsAccess "metrics-access" ["loopback", "network"] Text text("loopback"),
         "Who may read the metrics: `loopback`, or `network` when `metrics-listen` is an address that other machines reach.";
     StateDir "state-dir" Text text("/var/lib/muster"),
         "Directory of the ledger, the decision log and the host journal. It cannot lie inside `k3s.data-dir`.";
@@ -157,9 +163,9 @@ keys! {
         "k3s's own";
     K3sClusterDomain "k3s.cluster-domain" Text text("cluster.local"),
         "DNS domain of the cluster. Same on all machines.";
-    K3sFlannelBackend "k3s.flannel-backend" Text text("vxlan"),
+    K3sFlannelBackend "k3s.flannel-backend" ["vxlan", "host-gw", "wireguard-native", "tailscale", "none"] Text text("vxlan"),
         "How pods reach each other: `vxlan`, `host-gw`, `wireguard-native`, `tailscale` or `none`. Same on all machines.";
-    K3sDisable "k3s.disable" List list(&[]),
+    K3sDisable "k3s.disable" ["coredns", "servicelb", "traefik", "local-storage", "metrics-server", "runtimes"] List list(&[]),
         "Packaged components that k3s leaves out, such as `traefik`. Same on all machines.";
     K3sTlsSan "k3s.tls-san" List list(&[]),
         "More names and addresses on the API's certificate.";
@@ -167,7 +173,7 @@ keys! {
         "File with the server token of an existing k3s cluster, which is then used instead of a derived one.";
     K3sAgentTokenFile "k3s.agent-token-file" Text None,
         "File with the agent token of an existing k3s cluster.";
-    DatastoreKind "k3s.datastore.kind" Text None,
+    DatastoreKind "k3s.datastore.kind" ["postgres", "postgresql", "mysql", "mariadb", "etcd"] Text None,
         "The kind of [external database](databases.md) that keeps the cluster instead of k3s's own etcd: `postgres`, or `mysql` (MariaDB, too). The keys of this section are the same on all machines.",
         "k3s's etcd";
     DatastoreHost "k3s.datastore.host" Text None,
@@ -181,7 +187,7 @@ keys! {
         "The user who signs in.";
     DatastorePasswordFile "k3s.datastore.password-file" Text None,
         "File with that user's password, on one line.";
-    DatastoreTls "k3s.datastore.tls" Text text("on"),
+    DatastoreTls "k3s.datastore.tls" ["on", "off"] Text text("on"),
         "Whether the connection is encrypted and the server's certificate checked: `on` or `off`.";
     DatastoreCaFile "k3s.datastore.ca-file" Text None,
         "File with the authority that signed the server's certificate.",
@@ -200,13 +206,13 @@ keys! {
         "Flags of k3s that Muster may change although that [needs more than a restart](#changing-a-flag-of-k3s), such as `flannel-backend`.";
     HostSkip "host.skip" List list(&[]),
         "Rows of [host preparation](host.md) that Muster skips, by name.";
-    HostModules "host.modules" List list(&[]),
+    HostModules "host.modules" ["wireguard", "ip_vs"] List list(&[]),
         "Kernel modules to load in addition to those that k3s always needs: `wireguard`, `ip_vs`.";
-    HostPackages "host.packages" List list(&[]),
+    HostPackages "host.packages" ["iscsi", "nfs"] List list(&[]),
         "Packages to install with the distribution's package manager: `iscsi`, `nfs`.";
-    HostReboots "host.reboots" Text text("by-hand"),
+    HostReboots "host.reboots" ["by-hand", "in-turn", "forced"] Text text("by-hand"),
         "Who [reboots](operations.md#reboots) a machine whose system asks for it: you (`by-hand`), or Muster, one machine at a time (`in-turn`). `forced` is `in-turn`, even if a pod cannot move.";
-    HostFirewall "host.firewall" Text text("report"),
+    HostFirewall "host.firewall" ["report", "open"] Text text("report"),
         "What to do about ufw or firewalld: `report`, or `open` the [ports](host.md#the-firewall) that k3s needs.";
     HostMaxFsyncMs "host.max-fsync-ms" Whole whole(Limits::default().max_fsync_ms),
         "Slowest disk of a good server: the 99th percentile of one `fdatasync`, 1 to 10,000 ms. Slower machines become servers only if no better one is there.";
@@ -220,19 +226,19 @@ keys! {
         "URLs at which clients reach the API: a DNS name or a load balancer. Muster creates no cluster while one of them answers, or while it [cannot tell](api-address.md#a-load-balancer). Their hosts are added to the API's certificate.";
     ApiFloatingAddress "api.floating-address" Text None,
         "A free address in the network of the nodes, as a [floating address](api-address.md#a-floating-address) for the API. One server at a time holds it. Same on all machines.";
-    BalancerEngine "balancer.engine" Text text("muster"),
+    BalancerEngine "balancer.engine" ["muster", "haproxy", "haproxy-keepalived"] Text text("muster"),
         "What forwards connections on a machine with `role = \"balancer\"`: `muster`, [`haproxy`, or `haproxy-keepalived`](api-address.md#machines-that-only-balance).";
     DiscoveryDnsNames "discovery.dns.names" List list(&[]),
         "DNS names whose A and AAAA records are other machines. A name that begins with `_` is looked up as SRV. Write whole names: no search domain is added.";
     DiscoveryDnsServers "discovery.dns.servers" List list(&[]),
         "Name servers to ask: `address` or `address:port`.",
         "the machine's";
-    DiscoverySweepNetworks "discovery.sweep.networks" List None,
+    DiscoverySweepNetworks "discovery.sweep.networks" ["local"] List None,
         "Networks whose addresses are all tried: `local`, or IPv4 networks up to a /16.",
         "`[\"local\"]` where nothing else says where to look, else `[]`";
     DiscoverySweepRate "discovery.sweep.rate" Whole whole(450),
         "How many addresses are tried in a second, 16 to 10,000.";
-    DiscoveryMdns "discovery.mdns" Text text("off"),
+    DiscoveryMdns "discovery.mdns" ["on", "off"] Text text("off"),
         "Whether this machine announces itself on its LAN and listens to others: `on` or `off`.";
     DiscoveryExecCommand "discovery.exec.command" List list(&[]),
         "A program that prints addresses, by its full path, and its arguments. Put no secrets there: `ps` and `muster config show` show them.";
@@ -240,7 +246,7 @@ keys! {
         "How long that program may run, 100 to 60,000 ms.";
     DiscoveryFile "discovery.file" Text None,
         "File with addresses, one on each line.";
-    DiscoveryAwsFind "discovery.aws.find" Text None,
+    DiscoveryAwsFind "discovery.aws.find" ["group", "none", "tag:"] Text None,
         "Which machines of AWS to ask for: `group` (its own autoscaling group), `tag:NAME=VALUE`, or `none`.";
     DiscoveryAwsRegion "discovery.aws.region" Text None,
         "Region whose API is asked.",
@@ -251,7 +257,7 @@ keys! {
     DiscoveryAwsMetadata "discovery.aws.metadata" Text None,
         "Base URL of the metadata service.",
         "`http://169.254.169.254`";
-    DiscoveryGcpFind "discovery.gcp.find" Text None,
+    DiscoveryGcpFind "discovery.gcp.find" ["group", "none", "label:"] Text None,
         "Which machines of Google Cloud to ask for: `group` (its own instance group), `label:NAME=VALUE`, or `none`.";
     DiscoveryGcpEndpoint "discovery.gcp.endpoint" Text None,
         "Base URL of the API.",
@@ -259,7 +265,7 @@ keys! {
     DiscoveryGcpMetadata "discovery.gcp.metadata" Text None,
         "Base URL of the metadata service.",
         "`http://169.254.169.254`";
-    DiscoveryAzureFind "discovery.azure.find" Text None,
+    DiscoveryAzureFind "discovery.azure.find" ["group", "none", "tag:"] Text None,
         "Which machines of Azure to ask for: `group` (its own scale set), `tag:NAME=VALUE`, or `none`.";
     DiscoveryAzureEndpoint "discovery.azure.endpoint" Text None,
         "Base URL of the API.",
@@ -267,7 +273,7 @@ keys! {
     DiscoveryAzureMetadata "discovery.azure.metadata" Text None,
         "Base URL of the metadata service.",
         "`http://169.254.169.254`";
-    DiscoveryHetznerFind "discovery.hetzner.find" Text None,
+    DiscoveryHetznerFind "discovery.hetzner.find" ["none", "label:"] Text None,
         "Which machines of Hetzner Cloud to ask for: `label:NAME=VALUE`, or `none`.";
     DiscoveryHetznerTokenFile "discovery.hetzner.token-file" Text None,
         "File with the token of the API.";
@@ -277,7 +283,7 @@ keys! {
     DiscoveryHetznerMetadata "discovery.hetzner.metadata" Text None,
         "Base URL of the metadata service.",
         "`http://169.254.169.254`";
-    DiscoveryOpenstackFind "discovery.openstack.find" Text None,
+    DiscoveryOpenstackFind "discovery.openstack.find" ["none", "metadata:"] Text None,
         "Which machines of OpenStack to ask for: `metadata:NAME=VALUE`, or `none`.";
     DiscoveryOpenstackAuthUrl "discovery.openstack.auth-url" Text None,
         "URL of Keystone with its version, such as `https://keystone.example.org/v3`.";
@@ -291,7 +297,7 @@ keys! {
     DiscoveryOpenstackMetadata "discovery.openstack.metadata" Text None,
         "Base URL of the metadata service.",
         "`http://169.254.169.254`";
-    DiscoveryDigitaloceanFind "discovery.digitalocean.find" Text None,
+    DiscoveryDigitaloceanFind "discovery.digitalocean.find" ["none", "tag:"] Text None,
         "Which machines of DigitalOcean to ask for: `tag:NAME`, or `none`.";
     DiscoveryDigitaloceanTokenFile "discovery.digitalocean.token-file" Text None,
         "File with the token of the API.";
@@ -311,7 +317,7 @@ keys! {
         "Labels for the Node of every server, as `key=value`. Muster sets them through the API, so `node-role.kubernetes.io/...` works. A label that you delete here stays on the Node.";
     LabelsAgent "labels.on-agents" List list(&[]),
         "Labels for the Node of every agent, as `key=value`.";
-    HealingMode "healing.mode" Text text("auto"),
+    HealingMode "healing.mode" ["auto", "off"] Text text("auto"),
         "Whether dead servers are [replaced](recovery.md): `auto`, or `off` to only report them.";
     HealingGraceS "healing.grace-s" Whole whole(Healing::default().grace.as_secs()),
         "How long a server must have been silent before it is replaced, 5 to 86,400 s. A machine that is known to be gone is replaced at once.";
@@ -319,9 +325,9 @@ keys! {
         "How long a promoted machine may take to become a server before another one is tried, 30 to 3,600 s. Keep it below 270: otherwise a machine whose k3s cannot start blocks the next one for five more minutes.";
     HealingDrainS "healing.drain-s" Whole whole(Healing::default().drain.as_secs()),
         "How long the pods of a machine that changes its role may take to move away, up to 3,600 s.";
-    HealingNotices "healing.notices" Text text("leave"),
+    HealingNotices "healing.notices" ["leave", "ignore"] Text text("leave"),
         "What to do when the cloud says that it will end this machine: `leave` moves its pods and removes it from the cluster, `ignore` does nothing.";
-    BackupMode "backup.mode" Text text("auto"),
+    BackupMode "backup.mode" ["auto", "off"] Text text("auto"),
         "Whether this machine makes and keeps [backups](backups.md): `auto` or `off`.";
     BackupEveryMin "backup.every-min" Whole whole(BackupSettings::default().every.as_secs() / 60),
         "How often a backup is made, 5 to 10,080 minutes.";
@@ -337,7 +343,7 @@ keys! {
         "File with the access key of the bucket. Without it, the role of the machine on AWS.";
     BackupCaFile "backup.ca-file" Text None,
         "File with the authority that signed the service's certificate, where that is your own.";
-    BackupRestore "backup.restore" Text text("ask"),
+    BackupRestore "backup.restore" ["ask", "latest"] Text text("ask"),
         "What new machines do when they find backups of a lost cluster: `ask` waits for `muster recover`, `latest` [restores the newest one](backups.md#after-the-loss-of-every-machine).";
 }
 
