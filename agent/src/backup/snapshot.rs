@@ -13,6 +13,7 @@ use ring::digest::{Context, SHA256};
 
 use super::bolt::{Bolt, BoltError, Writer};
 use crate::edge::fs::{self, FsError};
+use crate::edge::protobuf::{Field, take_field};
 use crate::k3s::etcd::bootstrap::{self, Entries};
 
 /// Length of the checksum at the end.
@@ -101,33 +102,11 @@ fn key_of(message: &[u8]) -> Option<&[u8]> {
 }
 
 fn field_of(mut message: &[u8], wanted: u64) -> Option<&[u8]> {
-    fn number(bytes: &mut &[u8]) -> Option<u64> {
-        let mut value = 0_u64;
-        for shift in (0..64).step_by(7) {
-            let (byte, rest) = bytes.split_first()?;
-            *bytes = rest;
-            value |= u64::from(byte & 0x7f) << shift;
-            if byte & 0x80 == 0 {
-                return Some(value);
-            }
-        }
-        None
-    }
     while !message.is_empty() {
-        let tag = number(&mut message)?;
-        match tag & 7 {
-            0 => {
-                number(&mut message)?;
-            }
-            2 => {
-                let length = usize::try_from(number(&mut message)?).ok()?;
-                let (field, rest) = message.split_at_checked(length)?;
-                if tag >> 3 == wanted {
-                    return Some(field);
-                }
-                message = rest;
-            }
-            _ => return None,
+        if let (number, Field::Bytes(field)) = take_field(&mut message)?
+            && number == wanted
+        {
+            return Some(field);
         }
     }
     // An empty field is left out.

@@ -7,6 +7,7 @@ pub mod exec;
 pub mod fs;
 pub mod http;
 pub mod net;
+pub mod protobuf;
 pub mod secrecy;
 pub mod systemd;
 pub mod task;

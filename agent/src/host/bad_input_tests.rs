@@ -3,24 +3,10 @@
 use std::path::Path;
 
 use super::testing::{PlayedMachine, copy_of, differences, put, snapshot};
+use super::tests::{NONE, VM, plan_of, run, wanted};
 use super::*;
 use crate::edge::fs;
 use crate::profile::{Blocks, Manager};
-
-const NONE: Vec<String> = Vec::new();
-const VM: &str = "debian-12.cloud-vm.by-hand";
-
-fn wanted() -> HostWanted {
-    HostWanted { k3s_version: "v1.33.1+k3s1".into(), gossip_port: Some(7846), ..HostWanted::default() }
-}
-
-fn plan_of(root: &Path) -> HostPlan {
-    plan(&probe_as(&Tree::new(root), Scope::Live), &wanted())
-}
-
-fn run<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(future)
-}
 
 /// A directory in the place of a file: reading it fails for root as well.
 fn make_unreadable(root: &Path, path: &str) {

@@ -11,18 +11,18 @@ use crate::gossip::WantedRole;
 use crate::profile::{Blocks, Level, MODULES_FILE, ROWS, SYSCTL_FILE};
 use crate::types::{Known, Unread, chain};
 
-const NONE: Vec<String> = Vec::new();
-const VM: &str = "debian-12.cloud-vm.by-hand";
+pub(super) const NONE: Vec<String> = Vec::new();
+pub(super) const VM: &str = "debian-12.cloud-vm.by-hand";
 
-fn wanted() -> HostWanted {
+pub(super) fn wanted() -> HostWanted {
     HostWanted { k3s_version: "v1.33.1+k3s1".into(), gossip_port: Some(7846), ..HostWanted::default() }
 }
 
-fn plan_of(root: &Path) -> HostPlan {
+pub(super) fn plan_of(root: &Path) -> HostPlan {
     plan(&probe_as(&Tree::new(root), Scope::Live), &wanted())
 }
 
-fn run<T>(future: impl Future<Output = T>) -> T {
+pub(super) fn run<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(future)
 }
 

@@ -27,23 +27,26 @@ use crate::types::brief;
 const MOST_EVIDENCE: usize = 16;
 
 /// What sort of decision it was.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, clap::ValueEnum,
+)]
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {
-    /// A new conclusion, such as that a machine is dead.
+    /// Which machines are live or dead.
     Verdict,
-    /// A ballot was proposed, promised or voted for.
+    /// Votes about who creates the cluster.
     Vote,
-    /// An irreversible change.
+    /// Repairs.
     Remedy,
-    /// A step that was not taken, because its guard refused or could not be checked.
+    /// What was not done, because it was not safe.
     Refusal,
-    /// The node's phase changed.
+    /// Changes of this machine's phase.
     Phase,
-    /// A command of a person.
+    /// Commands of a person.
     Operator,
     /// A kind from a newer version, which this one does not know.
     #[serde(other)]
+    #[value(skip)]
     Other,
 }
 

@@ -4,9 +4,7 @@
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, TcpStream};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
@@ -16,6 +14,7 @@ use muster::types::Secret;
 
 use crate::net::{GATEWAY, Net};
 use crate::wire::on_switch;
+use crate::worker::Worker;
 
 /// The one access key that is taken.
 pub const KEY_ID: &str = "AKIDLAB";
@@ -64,8 +63,7 @@ pub struct Bucket {
     /// Where it is reached, without a slash at the end.
     pub url: String,
     state: Arc<Mutex<State>>,
-    stop: Arc<AtomicBool>,
-    thread: Option<JoinHandle<()>>,
+    _worker: Worker,
 }
 
 impl Bucket {
@@ -84,20 +82,13 @@ impl Bucket {
     /// When it is none any more.
     pub fn serve(listener: TcpListener) -> Result<Self> {
         let url = format!("http://{}", listener.local_addr().context("the store's address")?);
-        listener.set_nonblocking(true).context("not to wait for callers")?;
-        let mut bucket = Self { url, state: Arc::default(), stop: Arc::default(), thread: None };
-        let (state, stop) = (Arc::clone(&bucket.state), Arc::clone(&bucket.stop));
-        bucket.thread = Some(std::thread::spawn(move || {
-            while !stop.load(Ordering::Relaxed) {
-                let Ok((caller, _)) = listener.accept() else {
-                    std::thread::sleep(Duration::from_millis(5));
-                    continue;
-                };
-                let state = Arc::clone(&state);
-                std::thread::spawn(move || drop(converse(&caller, &state)));
-            }
-        }));
-        Ok(bucket)
+        let state = Arc::<Mutex<State>>::default();
+        let shared = Arc::clone(&state);
+        Ok(Self {
+            url,
+            state,
+            _worker: Worker::serve(listener, move |caller| drop(converse(caller, &shared)))?,
+        })
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -144,15 +135,6 @@ impl Bucket {
     /// Requests that were refused for their signature.
     pub fn refused(&self) -> Vec<String> {
         self.state().refused.clone()
-    }
-}
-
-impl Drop for Bucket {
-    fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
-        if let Some(thread) = self.thread.take() {
-            drop(thread.join());
-        }
     }
 }
 

@@ -37,4 +37,5 @@ pub mod sweep;
 pub mod view;
 pub mod wait;
 pub mod wire;
+pub mod worker;
 pub mod writer;

@@ -4,15 +4,14 @@ use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, TcpStream};
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 
 use crate::net::{GATEWAY, Net};
 use crate::wire::on_switch;
+use crate::worker::Worker;
 
 /// Files by the path under which they are asked for.
 pub type Files = BTreeMap<String, PathBuf>;
@@ -23,8 +22,7 @@ pub struct Shelf {
     /// Where it is reached, without a slash at the end.
     pub url: String,
     asked: Arc<Mutex<Vec<String>>>,
-    stop: Arc<AtomicBool>,
-    thread: Option<JoinHandle<()>>,
+    _worker: Worker,
 }
 
 impl Shelf {
@@ -52,36 +50,16 @@ impl Shelf {
     /// The socket cannot be used.
     pub fn serve(listener: TcpListener, files: Files) -> Result<Self> {
         let url = format!("http://{}", listener.local_addr().context("the shelf's address")?);
-        listener.set_nonblocking(true).context("not to wait for callers")?;
-        let mut shelf = Self { url, asked: Arc::default(), stop: Arc::default(), thread: None };
-        let (asked, stop) = (Arc::clone(&shelf.asked), Arc::clone(&shelf.stop));
-        let files = Arc::new(files);
-        shelf.thread = Some(std::thread::spawn(move || {
-            while !stop.load(Ordering::Relaxed) {
-                let Ok((caller, _)) = listener.accept() else {
-                    std::thread::sleep(Duration::from_millis(20));
-                    continue;
-                };
-                let (files, asked) = (Arc::clone(&files), Arc::clone(&asked));
-                // A caller that goes away in the middle has only itself to blame.
-                std::thread::spawn(move || drop(answer(&caller, &files, &asked)));
-            }
-        }));
-        Ok(shelf)
+        let (files, asked) = (Arc::new(files), Arc::<Mutex<Vec<String>>>::default());
+        let log = Arc::clone(&asked);
+        // A caller that goes away in the middle has only itself to blame.
+        let _worker = Worker::serve(listener, move |caller| drop(answer(caller, &files, &log)))?;
+        Ok(Self { url, asked, _worker })
     }
 
     /// The paths that were asked for, in their order.
     pub fn asked(&self) -> Vec<String> {
         self.asked.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-}
-
-impl Drop for Shelf {
-    fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
-        if let Some(thread) = self.thread.take() {
-            drop(thread.join());
-        }
     }
 }
 

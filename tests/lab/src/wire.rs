@@ -5,9 +5,7 @@ use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4, UdpSocket};
 use std::os::fd::AsRawFd;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
@@ -21,6 +19,7 @@ use nix::sys::socket::{
 use nix::sys::time::{TimeVal, TimeValLike};
 
 use crate::net::{GATEWAY, Net};
+use crate::worker::Worker;
 
 /// The port of gossip, where nobody configured another.
 pub const GOSSIP: u16 = 7846;
@@ -46,8 +45,7 @@ pub struct Heard {
 #[derive(Debug)]
 pub struct Tap {
     heard: Arc<Mutex<VecDeque<Heard>>>,
-    stop: Arc<AtomicBool>,
-    thread: Option<JoinHandle<()>>,
+    _worker: Worker,
 }
 
 impl Tap {
@@ -62,40 +60,27 @@ impl Tap {
             setsockopt(&fd, ReceiveTimeout, &TimeVal::milliseconds(200))?;
             Ok(fd)
         })?;
-        let mut tap = Self { heard: Arc::default(), stop: Arc::default(), thread: None };
-        let (heard, stop) = (Arc::clone(&tap.heard), Arc::clone(&tap.stop));
-        let thread = std::thread::spawn(move || {
-            let mut buffer = vec![0_u8; 65_536];
-            while !stop.load(Ordering::Relaxed) {
-                // An error is the timeout: the next look at `stop`.
-                let Ok((length, from)) = recvfrom::<LinkAddr>(fd.as_raw_fd(), &mut buffer) else { continue };
-                if from.is_some_and(|from| from.pkttype() == OUTGOING) {
-                    continue;
-                }
-                let Some(datagram) = udp(&buffer[..length], port) else { continue };
-                let mut heard = heard.lock().unwrap_or_else(PoisonError::into_inner);
-                if heard.len() == KEPT {
-                    heard.pop_front();
-                }
-                heard.push_back(datagram);
+        let heard = Arc::<Mutex<VecDeque<Heard>>>::default();
+        let (shared, mut buffer) = (Arc::clone(&heard), vec![0_u8; 65_536]);
+        let _worker = Worker::repeat(move || {
+            // An error is the timeout, after which the worker can stop.
+            let Ok((length, from)) = recvfrom::<LinkAddr>(fd.as_raw_fd(), &mut buffer) else { return };
+            if from.is_some_and(|from| from.pkttype() == OUTGOING) {
+                return;
             }
+            let Some(datagram) = udp(&buffer[..length], port) else { return };
+            let mut heard = shared.lock().unwrap_or_else(PoisonError::into_inner);
+            if heard.len() == KEPT {
+                heard.pop_front();
+            }
+            heard.push_back(datagram);
         });
-        tap.thread = Some(thread);
-        Ok(tap)
+        Ok(Self { heard, _worker })
     }
 
     /// What was heard so far, the oldest first.
     pub fn heard(&self) -> Vec<Heard> {
         self.heard.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect()
-    }
-}
-
-impl Drop for Tap {
-    fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
-        if let Some(thread) = self.thread.take() {
-            drop(thread.join());
-        }
     }
 }
 

@@ -1,12 +1,10 @@
 //! One history: a group, a script of faults, and then peace, in which everybody must come to rest.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use muster_core::config::{
-    BinarySource, FoundingMode, Healing, HostSettings, K3sSettings, Seed, Settings, Timing,
-};
+use muster_core::config::{BinarySource, Healing, K3sSettings, Seed, Settings, Timing};
 use muster_core::founding::quorum::votes_of_list;
 use muster_core::gossip::WantedRole;
 use muster_core::identity::GroupToken;
@@ -388,55 +386,25 @@ impl World {
 /// Settings of one machine of a group: the same for all but, now and then, the role.
 pub fn settings(at: usize, founders: usize, dice: &mut Dice) -> Settings {
     let role = if at >= founders && dice.chance(100) { WantedRole::Agent } else { WantedRole::Auto };
+    let defaults = muster_core::config::testing::settings(&[]);
     Settings {
         cluster: "sim".to_owned(),
         servers: if founders > 3 { 5 } else { 3 },
         founders,
-        listed_founders: BTreeSet::new(),
         role,
-        balances: false,
-        engine: muster_core::config::Engine::Muster,
-        zone: None,
-        founding: FoundingMode::Auto,
         founds: crate::door::window(),
         seeds: vec![Seed::Name("seed".to_owned(), 7846)],
         token: GroupToken::Cluster(Secret::new("simulated-token-of-no-use".to_owned())),
-        previous_token: None,
-        node_name: None,
-        node_ips: Vec::new(),
-        interface: None,
-        gossip_port: 7846,
-        metrics_listen: None,
         state_dir: PathBuf::from("/nowhere"),
         run_dir: PathBuf::from("/nowhere"),
         k3s: K3sSettings {
-            allow_change: Vec::new(),
-            datastore: None,
             version: "v1.33.1+k3s1".to_owned(),
             version_named: true,
-            sha256: None,
             sources: vec![BinarySource::Path(PathBuf::from("/nowhere"))],
-            checksums: None,
             data_dir: PathBuf::from("/nowhere"),
-            cluster_cidr: "10.42.0.0/16".to_owned(),
-            service_cidr: "10.43.0.0/16".to_owned(),
-            cluster_dns: None,
-            cluster_domain: "cluster.local".to_owned(),
-            flannel_backend: "vxlan".to_owned(),
-            disable: Vec::new(),
-            tls_san: Vec::new(),
-            token: None,
-            agent_token: None,
-            server_config: BTreeMap::new(),
-            agent_config: BTreeMap::new(),
+            ..defaults.k3s
         },
-        host: HostSettings::default(),
-        api_addresses: Vec::new(),
-        floating_address: None,
         timing: Timing { nominee_patience_ms: 60_000, ..Timing::default() },
-        healing: Healing::default(),
-        backups: muster_core::config::BackupSettings::default(),
-        discovery: Default::default(),
-        labels: Default::default(),
+        ..defaults
     }
 }

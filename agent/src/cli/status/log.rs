@@ -20,7 +20,7 @@ use crate::types::columns;
 pub(crate) struct LogArgs {
     /// Only decisions of this kind. Several with commas.
     #[arg(long, value_enum, value_delimiter = ',')]
-    kind: Vec<KindArg>,
+    kind: Vec<Kind>,
     /// Only decisions of the last 90s, 30m, 2h or 7d.
     #[arg(long, value_name = "TIME", value_parser = milliseconds)]
     since: Option<i64>,
@@ -33,35 +33,6 @@ pub(crate) struct LogArgs {
     /// Check whether entries were changed or are missing.
     #[arg(long, conflicts_with_all = ["kind", "since", "lines", "follow"])]
     verify: bool,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum KindArg {
-    /// Which machines are live or dead.
-    Verdict,
-    /// Votes about who creates the cluster.
-    Vote,
-    /// Repairs.
-    Remedy,
-    /// What was not done, because it was not safe.
-    Refusal,
-    /// Changes of this machine's phase.
-    Phase,
-    /// Commands of a person.
-    Operator,
-}
-
-impl KindArg {
-    fn kind(self) -> Kind {
-        match self {
-            KindArg::Verdict => Kind::Verdict,
-            KindArg::Vote => Kind::Vote,
-            KindArg::Remedy => Kind::Remedy,
-            KindArg::Refusal => Kind::Refusal,
-            KindArg::Phase => Kind::Phase,
-            KindArg::Operator => Kind::Operator,
-        }
-    }
 }
 
 pub(crate) fn log(ctx: &Invocation, args: &LogArgs) -> anyhow::Result<u8> {
@@ -81,7 +52,7 @@ pub(crate) fn log(ctx: &Invocation, args: &LogArgs) -> anyhow::Result<u8> {
     let since = args.since.map_or(i64::MIN, |since| clock::wall_milliseconds().saturating_sub(since));
     let wanted = |entry: &Entry| {
         let kind = entry.decision.kind;
-        entry.unix_ms >= since && (args.kind.is_empty() || args.kind.iter().any(|arg| arg.kind() == kind))
+        entry.unix_ms >= since && (args.kind.is_empty() || args.kind.contains(&kind))
     };
     let (mut shown, walked) = select(older, newer, 0, wanted);
     if let Some(lines) = args.lines {

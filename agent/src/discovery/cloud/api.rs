@@ -69,6 +69,16 @@ impl Api {
         self.web.call(&call).await.map_err(|error| Failure::new(format!("{}: {error}", request.what)))
     }
 
+    /// GET with a secret in a header. Any status is an answer.
+    pub(super) async fn get_with(
+        &self,
+        secret: (&str, &Secret),
+        what: &str,
+        url: String,
+    ) -> Result<HttpResponse, Failure> {
+        self.send(&CloudRequest { secrets: vec![secret], ..CloudRequest::get(what, url) }).await
+    }
+
     /// Sends the request. Only a successful status is an answer.
     pub(super) async fn ask(&self, request: &CloudRequest<'_>) -> Result<HttpResponse, Failure> {
         accept(request.what, self.send(request).await?)

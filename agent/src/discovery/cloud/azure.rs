@@ -80,11 +80,7 @@ impl Azure {
         let mut again = true;
         loop {
             let token = self.token(api).await?;
-            let request = CloudRequest {
-                secrets: vec![("authorization", &token)],
-                ..CloudRequest::get(what, url.to_owned())
-            };
-            let reply = api.send(&request).await?;
+            let reply = api.get_with(("authorization", &token), what, url.to_owned()).await?;
             if reply.status != 401 || !again {
                 return Ok(reply);
             }

@@ -24,8 +24,7 @@ impl DigitalOcean {
 
     async fn get(&self, api: &Api, what: &str, url: String) -> Result<HttpResponse, Failure> {
         let token = bearer(&secret_file(&self.settings).await?);
-        api.send(&CloudRequest { secrets: vec![("authorization", &token)], ..CloudRequest::get(what, url) })
-            .await
+        api.get_with(("authorization", &token), what, url).await
     }
 }
 

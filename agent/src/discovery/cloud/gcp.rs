@@ -62,11 +62,7 @@ impl Gcp {
         let mut again = true;
         loop {
             let token = self.token(api).await?;
-            let request = CloudRequest {
-                secrets: vec![("authorization", &token)],
-                ..CloudRequest::get(what, url.clone())
-            };
-            let reply = api.send(&request).await?;
+            let reply = api.get_with(("authorization", &token), what, url.clone()).await?;
             if reply.status != 401 || !again {
                 return Ok(reply);
             }

@@ -27,8 +27,7 @@ impl Hetzner {
     async fn get(&self, api: &Api, what: &str, path: &str) -> Result<HttpResponse, Failure> {
         let token = bearer(&secret_file(&self.settings).await?);
         let url = format!("{}/v1/{path}", base(&self.settings.endpoint, API));
-        api.send(&CloudRequest { secrets: vec![("authorization", &token)], ..CloudRequest::get(what, url) })
-            .await
+        api.get_with(("authorization", &token), what, url).await
     }
 }
 

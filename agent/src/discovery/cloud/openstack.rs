@@ -73,11 +73,7 @@ impl OpenStack {
         let mut again = true;
         loop {
             let token = self.token(api).await?;
-            let request = CloudRequest {
-                secrets: vec![("x-auth-token", &token)],
-                ..CloudRequest::get(what, url(&self.nova))
-            };
-            let reply = api.send(&request).await?;
+            let reply = api.get_with(("x-auth-token", &token), what, url(&self.nova)).await?;
             if reply.status != 401 || !again {
                 return Ok(reply);
             }

@@ -9,6 +9,7 @@ use std::io::{BufReader, ErrorKind, Read};
 use std::path::Path;
 
 use crate::edge::fs;
+use crate::edge::protobuf::{Field, take_field};
 use crate::types::{Known, LogEnd, try_yes};
 
 /// Longest record that is read; etcd's own bound on a request is far below it.
@@ -185,35 +186,16 @@ struct Fields<'a> {
 fn fields(mut message: &[u8]) -> Option<Fields<'_>> {
     let mut found = Fields { numbers: [0; 5], bytes: &[] };
     while !message.is_empty() {
-        let tag = number(&mut message)?;
-        match tag & 7 {
-            0 => {
-                let value = number(&mut message)?;
-                if let Some(place) = found.numbers.get_mut(usize::try_from(tag >> 3).ok()?) {
+        match take_field(&mut message)? {
+            (number, Field::Number(value)) => {
+                if let Some(place) = found.numbers.get_mut(usize::try_from(number).ok()?) {
                     *place = value;
                 }
             }
-            2 => {
-                let length = usize::try_from(number(&mut message)?).ok()?;
-                (found.bytes, message) = message.split_at_checked(length)?;
-            }
-            _ => return None,
+            (_, Field::Bytes(bytes)) => found.bytes = bytes,
         }
     }
     Some(found)
-}
-
-fn number(message: &mut &[u8]) -> Option<u64> {
-    let mut value = 0;
-    for shift in (0..64).step_by(7) {
-        let (byte, rest) = message.split_first()?;
-        *message = rest;
-        value |= u64::from(byte & 0x7f) << shift;
-        if byte & 0x80 == 0 {
-            return Some(value);
-        }
-    }
-    None
 }
 
 /// CRC-32C (Castagnoli), continuing from an earlier sum.
