@@ -126,7 +126,7 @@ impl Knowledge {
     }
 
     /// Accepts a value that a member forwarded, and returns whether it is new.
-    pub(super) fn take(&mut self, key: &str, value: &str) -> bool {
+    pub(super) fn accept(&mut self, key: &str, value: &str) -> bool {
         if value.len() > MAX_VALUE {
             return false;
         }

@@ -43,7 +43,7 @@ impl Rounds {
     }
 
     /// Whether a round goes out now. Without a token the news waits for chitchat's own round, at most one interval away.
-    pub(super) fn take(&mut self, now: Instant) -> bool {
+    pub(super) fn try_start(&mut self, now: Instant) -> bool {
         if self.due.is_none_or(|due| due > now) {
             return false;
         }
@@ -147,14 +147,14 @@ mod tests {
     fn news_goes_out_at_once_and_news_that_comes_together_goes_together() {
         let start = Instant::now();
         let mut rounds = Rounds::new(start, SECOND);
-        assert!(!rounds.take(start), "nothing to tell");
+        assert!(!rounds.try_start(start), "nothing to tell");
         rounds.want(start, Duration::ZERO);
-        assert!(rounds.take(start));
+        assert!(rounds.try_start(start));
         rounds.want(start, MS);
         rounds.want(start + 2 * MS, MS);
         assert_eq!(rounds.due(), Some(start + MIN_ROUND_GAP));
-        assert!(!rounds.take(start + 9 * MS));
-        assert!(rounds.take(start + 10 * MS) && !rounds.take(start + 11 * MS));
+        assert!(!rounds.try_start(start + 9 * MS));
+        assert!(rounds.try_start(start + 10 * MS) && !rounds.try_start(start + 11 * MS));
     }
 
     #[test]
@@ -165,7 +165,7 @@ mod tests {
         for n in 0..10_000 {
             let now = start + n * MS;
             rounds.want(now, Duration::ZERO);
-            taken += usize::from(rounds.take(now));
+            taken += usize::from(rounds.try_start(now));
         }
         assert!((70..=81).contains(&taken), "{taken} rounds in 10 s: a burst of 40, then 4 a second");
     }

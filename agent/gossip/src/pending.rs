@@ -44,7 +44,7 @@ impl Pending {
     }
 
     /// The message to resend for a challenged counter; `None` if no such message went there recently.
-    pub(super) fn take(&mut self, now: Duration, from: SocketAddr, counter: u64) -> Option<Repeat> {
+    pub(super) fn resend(&mut self, now: Duration, from: SocketAddr, counter: u64) -> Option<Repeat> {
         let last = self.by_address.get(&from)?;
         if !is_waiting(last, now) || !last.counters.contains(&counter) || last.repeats >= MAX_RESENDS {
             return None;
@@ -122,10 +122,10 @@ mod tests {
     fn only_what_was_sent_there_a_moment_ago_is_said_again() {
         let mut pending = Pending::default();
         pending.sent(NOW, address(1), 5..=7, b"hello");
-        assert!(pending.take(NOW, address(2), 6).is_none(), "another address");
-        assert!(pending.take(NOW, address(1), 8).is_none(), "a counter never sent there");
-        assert!(pending.take(NOW + Duration::from_secs(4), address(1), 6).is_none(), "long ago");
-        assert_eq!(&*pending.take(NOW, address(1), 6).unwrap(), b"hello");
+        assert!(pending.resend(NOW, address(2), 6).is_none(), "another address");
+        assert!(pending.resend(NOW, address(1), 8).is_none(), "a counter never sent there");
+        assert!(pending.resend(NOW + Duration::from_secs(4), address(1), 6).is_none(), "long ago");
+        assert_eq!(&*pending.resend(NOW, address(1), 6).unwrap(), b"hello");
     }
 
     #[test]
@@ -133,7 +133,7 @@ mod tests {
         let mut pending = Pending::default();
         pending.sent(NOW, address(1), 1..=1, b"one");
         pending.sent(NOW, address(1), 4..=4, b"two");
-        assert_eq!(&*pending.take(NOW, address(1), 1).unwrap(), b"two");
+        assert_eq!(&*pending.resend(NOW, address(1), 1).unwrap(), b"two");
     }
 
     #[test]
@@ -141,10 +141,10 @@ mod tests {
         let mut pending = Pending::default();
         pending.sent(NOW, address(1), 1..=1, b"one");
         for counter in 2..5 {
-            let repeat = pending.take(NOW, address(1), counter - 1).unwrap();
+            let repeat = pending.resend(NOW, address(1), counter - 1).unwrap();
             pending.resent(NOW, address(1), counter..=counter, repeat);
         }
-        assert!(pending.take(NOW, address(1), 4).is_none());
+        assert!(pending.resend(NOW, address(1), 4).is_none());
     }
 
     #[test]

@@ -51,7 +51,7 @@ impl Default for RateLimit {
 
 impl RateLimit {
     /// Takes one for an address, if it may have one; `expected` says that this node has written to it a moment ago.
-    pub(super) fn take(&mut self, now: Duration, address: IpAddr, expected: bool) -> bool {
+    pub(super) fn allow(&mut self, now: Duration, address: IpAddr, expected: bool) -> bool {
         let (all, rate) =
             if expected { (&mut self.expected, EXPECTED) } else { (&mut self.strangers, STRANGERS) };
         if !all.has_one(now, rate) {
@@ -84,11 +84,11 @@ mod tests {
     #[test]
     fn one_address_cannot_use_up_what_others_need() {
         let mut rate_limit = RateLimit::default();
-        let flood = (0..100_000).filter(|_| rate_limit.take(NOW, from(1), false)).count();
+        let flood = (0..100_000).filter(|_| rate_limit.allow(NOW, from(1), false)).count();
         assert_eq!(flood, 32);
-        assert!((2..50).all(|n| rate_limit.take(NOW, from(n), false)), "new machines get in beside it");
+        assert!((2..50).all(|n| rate_limit.allow(NOW, from(n), false)), "new machines get in beside it");
         assert!(
-            rate_limit.take(NOW + Duration::from_millis(100), from(1), false),
+            rate_limit.allow(NOW + Duration::from_millis(100), from(1), false),
             "and it gets some more later"
         );
     }
@@ -96,9 +96,9 @@ mod tests {
     #[test]
     fn many_addresses_cannot_shut_out_those_that_this_node_has_written_to() {
         let mut rate_limit = RateLimit::default();
-        let flood = (0..50_000).filter(|n| rate_limit.take(NOW, from(*n), false)).count();
+        let flood = (0..50_000).filter(|n| rate_limit.allow(NOW, from(*n), false)).count();
         assert_eq!(flood, 192);
         assert!(rate_limit.each.len() <= MAX_ADDRESSES);
-        assert_eq!((0..1_000).filter(|n| rate_limit.take(NOW, from(*n), true)).count(), 64);
+        assert_eq!((0..1_000).filter(|n| rate_limit.allow(NOW, from(*n), true)).count(), 64);
     }
 }

@@ -51,7 +51,7 @@ impl Servers {
         self.0.retain(|_, server| server.member || server.open > 0);
     }
 
-    fn take(&mut self, at: SocketAddr, look: CheckResult) {
+    fn record_check(&mut self, at: SocketAddr, look: CheckResult) {
         let Some(server) = self.0.get_mut(&at) else { return };
         match look {
             CheckResult::Ready => (server.good, server.misses) = (true, 0),
@@ -107,11 +107,11 @@ impl Pool {
     }
 
     /// Records the result of a health check.
-    pub fn take(&self, at: SocketAddr, look: CheckResult) {
+    pub fn record_check(&self, at: SocketAddr, look: CheckResult) {
         let mut servers = self.servers();
         let takes = |servers: &Servers| servers.0.get(&at).is_some_and(|server| server.takes());
         let before = takes(&servers);
-        servers.take(at, look);
+        servers.record_check(at, look);
         let now = takes(&servers);
         drop(servers);
         if before != now {
@@ -171,7 +171,7 @@ mod tests {
         let mut servers = Servers::default();
         servers.set(&[at(1), at(2), at(3)]);
         for one in 1..=3 {
-            servers.take(at(one), CheckResult::Ready);
+            servers.record_check(at(one), CheckResult::Ready);
         }
         servers
     }
@@ -183,20 +183,20 @@ mod tests {
             servers.0.get_mut(&at(one)).unwrap().open = open;
         }
         assert_eq!(servers.order(), [at(2), at(3), at(1)]);
-        servers.take(at(2), CheckResult::Leaves);
+        servers.record_check(at(2), CheckResult::Leaves);
         assert_eq!(servers.order(), [at(3), at(1), at(2)]);
     }
 
     #[test]
     fn one_missed_answer_moves_nothing_and_a_second_one_does() {
         let mut servers = three();
-        servers.take(at(1), CheckResult::Silent);
+        servers.record_check(at(1), CheckResult::Silent);
         assert!(!servers.is_left(at(1)));
-        servers.take(at(1), CheckResult::Silent);
+        servers.record_check(at(1), CheckResult::Silent);
         assert!(servers.is_left(at(1)));
-        servers.take(at(1), CheckResult::Ready);
+        servers.record_check(at(1), CheckResult::Ready);
         assert!(!servers.is_left(at(1)));
-        servers.take(at(1), CheckResult::Silent);
+        servers.record_check(at(1), CheckResult::Silent);
         assert!(!servers.is_left(at(1)), "it begins anew after a good answer");
     }
 
@@ -204,11 +204,11 @@ mod tests {
     fn connections_stay_where_they_are_while_no_other_server_is_better() {
         let mut servers = three();
         for one in 1..=3 {
-            servers.take(at(one), CheckResult::Leaves);
+            servers.record_check(at(one), CheckResult::Leaves);
         }
         assert!(!servers.is_left(at(1)));
         assert_eq!(servers.order().len(), 3);
-        servers.take(at(3), CheckResult::Ready);
+        servers.record_check(at(3), CheckResult::Ready);
         assert!(servers.is_left(at(1)) && !servers.is_left(at(3)));
     }
 
@@ -216,8 +216,8 @@ mod tests {
     async fn a_server_that_is_no_member_any_more_is_forgotten_with_its_last_connection() {
         let pool = Arc::new(Pool::default());
         pool.set(&[at(1), at(2)]);
-        pool.take(at(1), CheckResult::Ready);
-        pool.take(at(2), CheckResult::Ready);
+        pool.record_check(at(1), CheckResult::Ready);
+        pool.record_check(at(2), CheckResult::Ready);
         let place = pool.open(at(1));
         pool.set(&[at(2)]);
         place.left().await;
@@ -225,7 +225,7 @@ mod tests {
         drop(place);
         assert_eq!(pool.servers().0.len(), 1);
         // A late result names a server that is no longer there.
-        pool.take(at(1), CheckResult::Ready);
+        pool.record_check(at(1), CheckResult::Ready);
         assert_eq!(pool.members(), [at(2)]);
     }
 }

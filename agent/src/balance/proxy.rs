@@ -220,7 +220,7 @@ async fn dial(pool: &Arc<Pool>) -> Option<(TcpStream, ConnectionSlot)> {
         let place = pool.open(at);
         match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(at)).await {
             Ok(Ok(server)) => return Some((server, place)),
-            Ok(Err(_)) | Err(_) => pool.take(at, CheckResult::Silent),
+            Ok(Err(_)) | Err(_) => pool.record_check(at, CheckResult::Silent),
         }
     }
     None
@@ -321,7 +321,7 @@ mod tests {
     fn pool(members: &[SocketAddr]) -> Arc<Pool> {
         let pool = Arc::new(Pool::default());
         pool.set(members);
-        members.iter().for_each(|at| pool.take(*at, CheckResult::Ready));
+        members.iter().for_each(|at| pool.record_check(*at, CheckResult::Ready));
         pool
     }
 
@@ -375,7 +375,7 @@ mod tests {
         let (first, mut stream) = client(&proxy).await;
         let (_, mut other) = client(&proxy).await;
         let (leaves, stays) = if first == 1 { (one, 2) } else { (two, 1) };
-        pool.take(leaves, CheckResult::Leaves);
+        pool.record_check(leaves, CheckResult::Leaves);
         assert_eq!(stream.read(&mut [0; 8]).await.unwrap(), 0, "the client is told");
         assert_eq!(client(&proxy).await.0, stays);
         other.write_all(b"x").await.unwrap();
@@ -393,8 +393,8 @@ mod tests {
         let (mut serves, _) = slow.accept().await.unwrap();
         assert_eq!(serves.read(&mut [0; 8]).await.unwrap(), 4);
         pool.set(&[one, two]);
-        pool.take(two, CheckResult::Ready);
-        pool.take(one, CheckResult::Leaves);
+        pool.record_check(two, CheckResult::Ready);
+        pool.record_check(one, CheckResult::Leaves);
         // Far longer than a connection that waits for nothing stays.
         tokio::time::sleep(5 * SERVER_IDLE_TIME).await;
         serves.write_all(b"told").await.unwrap();

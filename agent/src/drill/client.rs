@@ -38,7 +38,7 @@ pub struct Answers {
 }
 
 impl Answers {
-    fn take(&mut self, sent: Duration, ended: Duration, good: bool) {
+    fn record(&mut self, sent: Duration, ended: Duration, good: bool) {
         let since = *self.since.get_or_insert(sent);
         self.asked += 1;
         self.waited(since, ended);
@@ -210,7 +210,7 @@ impl DrillClient {
         let sent = clock::since_boot();
         let read = api.lease(LEASE).await;
         let answers = !matches!(read, Known::Unknown(_));
-        seen.reads.take(sent, clock::since_boot(), answers);
+        seen.reads.record(sent, clock::since_boot(), answers);
         if let Known::Yes(lease) = read {
             self.last = Some(lease);
         }
@@ -220,7 +220,7 @@ impl DrillClient {
             api.write_lease(LEASE, Some(over), &self.holder, &clock::wall_text(), HOLDER_TIMEOUT).await;
         // An earlier, unanswered write succeeded after all. The next round reads it.
         if !matches!(written, Err(KubeError::Status { status: 409, .. })) {
-            seen.writes.take(sent, clock::since_boot(), written.is_ok());
+            seen.writes.record(sent, clock::since_boot(), written.is_ok());
         }
         answers && written.is_ok()
     }
@@ -237,15 +237,16 @@ mod tests {
     #[test]
     fn a_wait_lasts_from_the_first_request_to_the_first_good_answer() {
         let mut answers = Answers::default();
-        let mut take =
-            |sent, ended, good| answers.take(Duration::from_millis(sent), Duration::from_millis(ended), good);
-        take(0, 10, true);
-        take(200, 1_200, false);
-        take(1_400, 1_500, false);
-        take(1_700, 1_750, true);
-        take(2_000, 2_020, true);
+        let mut record = |sent, ended, good| {
+            answers.record(Duration::from_millis(sent), Duration::from_millis(ended), good)
+        };
+        record(0, 10, true);
+        record(200, 1_200, false);
+        record(1_400, 1_500, false);
+        record(1_700, 1_750, true);
+        record(2_000, 2_020, true);
         assert_eq!((answers.asked, answers.failed, answers.longest_wait_ms), (5, 2, 1_550));
-        answers.take(Duration::from_secs(3), Duration::from_secs(6), false);
+        answers.record(Duration::from_secs(3), Duration::from_secs(6), false);
         assert_eq!(answers.longest_wait_ms, 3_000, "one that was never answered counts, too");
     }
 }

@@ -14,7 +14,7 @@ pub struct Turns(DefaultHasher);
 
 impl Turns {
     /// Takes a turn in.
-    pub fn take(&mut self, number: u8, report: &Report) {
+    pub fn add(&mut self, number: u8, report: &Report) {
         let Report { plan, done } = report;
         let record = plan.commit.as_ref().map(|record| serde_json::json!(record));
         self.0.write_u8(number);

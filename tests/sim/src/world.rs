@@ -337,7 +337,7 @@ impl World {
             return;
         }
         if self.story.is_some() {
-            self.turns.take(number, &report);
+            self.turns.add(number, &report);
         }
         let plan = report.plan;
         self.data_counts(number, &plan);

@@ -91,7 +91,7 @@ fn is_spare<'a>(seen: &'a Observed, settings: &'a Settings, live: impl Iterator<
         if *id == seen.node.id {
             return true;
         }
-        zones.take(zone);
+        zones.add(zone);
     }
     false
 }

@@ -18,13 +18,13 @@ impl<'a> Zones<'a> {
     pub fn of(servers: impl IntoIterator<Item = &'a str>) -> Self {
         let mut zones = Self::default();
         for zone in servers {
-            zones.take(zone);
+            zones.add(zone);
         }
         zones
     }
 
     /// One server more.
-    pub fn take(&mut self, zone: &'a str) {
+    pub fn add(&mut self, zone: &'a str) {
         *self.0.entry(zone).or_default() += 1;
     }
 

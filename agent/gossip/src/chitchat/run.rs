@@ -384,7 +384,7 @@ impl Driver {
     /// live ones, who get what is new. The next live one is always among them: chance alone leaves somebody out once in
     /// a hundred times.
     fn round(&mut self) {
-        if !self.rounds.take(Instant::now()) {
+        if !self.rounds.try_start(Instant::now()) {
             return;
         }
         let strangers = self.dice.choose(self.detector.strangers(), FANOUT);

@@ -384,7 +384,7 @@ impl SealedSocket {
         }
     }
 
-    fn take(&mut self, length: usize, from: SocketAddr) -> Option<ChitchatMessage> {
+    fn handle_datagram(&mut self, length: usize, from: SocketAddr) -> Option<ChitchatMessage> {
         let counters = &self.link.counters;
         add(&counters.received_datagrams, 1);
         add(&counters.received_bytes, length);
@@ -489,7 +489,7 @@ impl Socket for SealedSocket {
             match received {
                 Ok((length, from)) => {
                     errors = 0;
-                    if let Some(message) = self.take(length, from) {
+                    if let Some(message) = self.handle_datagram(length, from) {
                         self.handed = true;
                         return Ok((from, message));
                     }

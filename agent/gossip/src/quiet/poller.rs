@@ -98,7 +98,7 @@ pub(in super::super) async fn run(
             },
             Some(poll_message) = post.recv() => {
                 if let Some(answer) = shared.serve(&poll_message, false).await {
-                    asker.take(poll_message.0, &answer).await;
+                    asker.handle_reply(poll_message.0, &answer).await;
                 }
             }
             () = shared.republished.notified() => asker.tell_news().await,
@@ -233,7 +233,7 @@ impl MemberPoller {
         }
     }
 
-    async fn take(&mut self, from: SocketAddr, answer: &PollReply) {
+    async fn handle_reply(&mut self, from: SocketAddr, answer: &PollReply) {
         if self.open.remove(&answer.n).is_none() {
             return;
         }
@@ -269,7 +269,7 @@ impl MemberPoller {
         let mut knowledge = self.shared.knowledge();
         let mut changed = false;
         for (key, value) in &answer.values {
-            changed |= knowledge.take(key, value);
+            changed |= knowledge.accept(key, value);
         }
         if answer.same {
             return (changed, false);

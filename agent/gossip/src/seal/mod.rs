@@ -305,7 +305,7 @@ impl Sealer {
             return Opened::Replayed;
         }
         let expected = self.pending.has_written_to(now, &from);
-        if !self.challenges.take(now, from.ip(), expected) {
+        if !self.challenges.allow(now, from.ip(), expected) {
             return Opened::Replayed;
         }
         let mut plain = vec![KIND_CHALLENGE | WITH_COOKIE];
@@ -335,7 +335,7 @@ impl Sealer {
         if *session != self.session {
             return Opened::Replayed;
         }
-        let Some(message) = self.pending.take(now, from, u64::from_be_bytes(counter)) else {
+        let Some(message) = self.pending.resend(now, from, u64::from_be_bytes(counter)) else {
             return Opened::Replayed;
         };
         self.admit(now, sealed.known, from, sealed.counter);

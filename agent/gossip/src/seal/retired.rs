@@ -38,7 +38,7 @@ impl Sealer {
         }
         let Some(key) = retired.session(&self.cluster, &self.session) else { return Opened::Unopened };
         // Replayed greetings must not use up the challenges for new machines.
-        if !self.refusals.take(now, from.ip(), false) {
+        if !self.refusals.allow(now, from.ip(), false) {
             return Opened::Refused;
         }
         let mut plain = vec![KIND_RETIRED];

@@ -66,7 +66,7 @@ impl Adopted {
         watched.watch(&paths.config());
         files.iter().for_each(|file| watched.watch(&file.path));
         let unset = KEYS.into_iter().filter(|key| merged.origin(*key) == SetBy::Default);
-        let taken = unset.filter_map(|key| Some((key.name().to_owned(), take(key, &files, &paths)?)));
+        let taken = unset.filter_map(|key| Some((key.name().to_owned(), last_value(key, &files, &paths)?)));
         Ok(Self(taken.collect()))
     }
 
@@ -108,7 +108,7 @@ fn is_in_cluster(state: &Path) -> bool {
 }
 
 /// The value in the last file that has the flag.
-fn take(key: Key, files: &[OperatorsFile], paths: &Paths) -> Option<Taken> {
+fn last_value(key: Key, files: &[OperatorsFile], paths: &Paths) -> Option<Taken> {
     let flag = key.name().trim_start_matches("k3s.");
     // k3s itself applies `disable` in a drop-in, and the gate refuses `data-dir` there.
     let counts =

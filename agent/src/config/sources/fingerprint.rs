@@ -36,7 +36,7 @@ type Stamps = BTreeMap<(PathBuf, bool), Stamp>;
 
 impl SourceStamps {
     /// Looks at these files, and at these directories with everything in them that could be a drop-in.
-    pub(crate) fn take(directories: Vec<PathBuf>, files: Vec<PathBuf>) -> Self {
+    pub(crate) fn read(directories: Vec<PathBuf>, files: Vec<PathBuf>) -> Self {
         let mut stamps = Stamps::new();
         for directory in &directories {
             // The directory's own times change with every temporary file in it; its entries are what counts.
@@ -63,7 +63,7 @@ impl SourceStamps {
 
     /// The same sources as they are now.
     pub fn again(&self) -> Self {
-        Self::take(self.directories.clone(), self.files.clone())
+        Self::read(self.directories.clone(), self.files.clone())
     }
 
     /// Whether the sources are still as they were.

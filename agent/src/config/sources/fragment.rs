@@ -100,7 +100,7 @@ impl Reader<'_> {
                     other => problems.push((at, self.wrong_kind(at, full, "a section".into(), found(other)))),
                 }
             } else if let Some(key) = Key::named(&full) {
-                match take(key.kind(), value) {
+                match value_of_kind(key.kind(), value) {
                     Ok(value) => {
                         into.insert(key, (value, self.line(at)));
                     }
@@ -125,7 +125,7 @@ impl Reader<'_> {
 
 /// The value in its kind, or the name of the kind that was found. Values of the wrong kind are never quoted: nobody knows what
 /// they hold.
-fn take(kind: ValueKind, value: &Spanned<DeValue<'_>>) -> Result<Value, String> {
+fn value_of_kind(kind: ValueKind, value: &Spanned<DeValue<'_>>) -> Result<Value, String> {
     let value = value.get_ref();
     match (kind, value) {
         (ValueKind::Text, DeValue::String(text)) => Ok(Value::Text(text.to_string())),

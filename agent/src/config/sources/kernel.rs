@@ -96,7 +96,7 @@ impl CommandLine {
         for word in words(text) {
             if let Some(parameter) = word.strip_prefix(PREFIX) {
                 let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
-                line.take(name, value);
+                line.set(name, value);
             }
         }
         if line.token_url.is_some() {
@@ -106,7 +106,7 @@ impl CommandLine {
         line
     }
 
-    fn take(&mut self, name: &str, value: &str) {
+    fn set(&mut self, name: &str, value: &str) {
         // The kernel's own parameters take either.
         let name = name.replace('_', "-");
         let origin = || SetBy::Kernel(format!("{PREFIX}{name}"));

@@ -50,7 +50,7 @@ impl Env {
         for (name, value) in std::env::vars_os() {
             let Ok(name) = name.into_string() else { continue };
             match value.into_string() {
-                Ok(value) => env.take(name, value),
+                Ok(value) => env.set(name, value),
                 Err(_) if name.starts_with("MUSTER_") => {
                     env.unreadable.insert(name);
                 }
@@ -64,7 +64,7 @@ impl Env {
     pub fn of(variables: &[(&str, &str)]) -> Self {
         let mut env = Self::default();
         for (name, value) in variables {
-            env.take((*name).to_owned(), (*value).to_owned());
+            env.set((*name).to_owned(), (*value).to_owned());
         }
         env
     }
@@ -84,7 +84,7 @@ impl Env {
         self.variables.get("MUSTER_OUTPUT").map_or_else(String::new, |text| text.trim().to_owned())
     }
 
-    fn take(&mut self, name: String, value: String) {
+    fn set(&mut self, name: String, value: String) {
         match name.as_str() {
             "MUSTER_TOKEN" => self.token = Some(Secret::new(value)),
             "MUSTER_CONFIG_DIR" => self.config_dir = (!value.trim().is_empty()).then(|| value.into()),
@@ -182,7 +182,7 @@ impl Places {
                 SourceFile::Directory(path) => directories.push(self.beneath(path)),
             }
         }
-        SourceStamps::take(directories, files)
+        SourceStamps::read(directories, files)
     }
 
     /// The directories that hold the files, each once.

@@ -30,7 +30,7 @@ impl Machines {
     }
 
     /// Adds a list. Returns the addresses of the machines that run.
-    pub(super) fn take(&mut self, listed: &[CloudMachine]) -> Vec<IpAddr> {
+    pub(super) fn update(&mut self, listed: &[CloudMachine]) -> Vec<IpAddr> {
         let mut running = Vec::new();
         self.held.clear();
         for machine in listed {
@@ -115,23 +115,23 @@ mod tests {
             machine("b", 2, InstanceState::Other),
             machine("c", 3, InstanceState::Running),
         ];
-        assert_eq!(machines.take(&first), [ip(1), ip(3)]);
+        assert_eq!(machines.update(&first), [ip(1), ip(3)]);
         // `a` is on its way out and has no address any more in the list; nobody is gone yet.
         let ending = [
             bare("a", InstanceState::Other),
             bare("b", InstanceState::Gone),
             machine("c", 3, InstanceState::Running),
         ];
-        machines.take(&ending);
+        machines.update(&ending);
         assert_eq!(
             machines.dead.keys().copied().collect::<Vec<_>>(),
             [ip(2)],
             "one that never ran is known, too"
         );
-        machines.take(&[bare("a", InstanceState::Gone), machine("c", 3, InstanceState::Running)]);
+        machines.update(&[bare("a", InstanceState::Gone), machine("c", 3, InstanceState::Running)]);
         assert_eq!(machines.dead[&ip(1)], "aws: a is terminated");
         // A stopped machine has the address now: it may be started.
-        machines.take(&[machine("d", 1, InstanceState::Other), machine("c", 3, InstanceState::Running)]);
+        machines.update(&[machine("d", 1, InstanceState::Other), machine("c", 3, InstanceState::Running)]);
         assert_eq!(machines.dead.keys().copied().collect::<Vec<_>>(), [ip(2)]);
         assert_eq!(machines.held, [ip(1), ip(3)]);
     }
@@ -141,8 +141,8 @@ mod tests {
         let mut machines = Machines::of("gcp");
         let all: Vec<CloudMachine> =
             (0..12).map(|n| machine(&format!("m{n:02}"), n, InstanceState::Running)).collect();
-        machines.take(&all);
-        machines.take(&all[..1]);
+        machines.update(&all);
+        machines.update(&all[..1]);
         let one = machines.missing(&all[..1]);
         assert_eq!((one.len(), one[0].as_str()), (MOST_MISSING, "m01"));
         // None was answered: the others still come first.
@@ -159,14 +159,14 @@ mod tests {
         let mut machines = Machines::of("aws");
         let many: Vec<CloudMachine> =
             (0..2_000).map(|n| machine(&format!("m{n:04}"), n, InstanceState::Running)).collect();
-        machines.take(&many);
+        machines.update(&many);
         assert_eq!(machines.known.len(), MOST_KNOWN);
-        machines.take(&[machine("m0000", 5_000, InstanceState::Running)]);
-        machines.take(&[bare("m0000", InstanceState::Gone)]);
+        machines.update(&[machine("m0000", 5_000, InstanceState::Running)]);
+        machines.update(&[bare("m0000", InstanceState::Gone)]);
         assert_eq!(machines.dead.keys().copied().collect::<Vec<_>>(), [ip(5_000)]);
         let gone: Vec<CloudMachine> =
             (0..2_000).map(|n| machine(&format!("m{n:04}"), n, InstanceState::Gone)).collect();
-        machines.take(&gone);
+        machines.update(&gone);
         assert_eq!(machines.dead.len(), MOST_KNOWN);
     }
 }

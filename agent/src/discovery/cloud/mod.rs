@@ -128,7 +128,7 @@ trait Provider: Send {
 struct CachedFact<T>(Option<(T, Instant)>);
 
 impl<T: Clone> CachedFact<T> {
-    fn take(&mut self, answer: Result<Option<T>, Failure>) -> Result<(), Failure> {
+    fn update(&mut self, answer: Result<Option<T>, Failure>) -> Result<(), Failure> {
         self.0 = answer?.map(|value| (value, Instant::now()));
         Ok(())
     }
@@ -213,14 +213,14 @@ impl Cloud {
         let answer = timeout_at(end, self.provider.list(api)).await;
         let listing =
             answer.unwrap_or_else(|_| Err(Failure::new("the list did not come to its end in time")))?;
-        self.list_state.note = match self.group_max.take(listing.group_max) {
+        self.list_state.note = match self.group_max.update(listing.group_max) {
             Ok(()) => None,
             Err(failure) => {
                 self.list_state.back_off(&failure);
                 Some(format!("the largest size of the group is not known: {}", failure.cause))
             }
         };
-        let running = self.machines.take(&listing.machines);
+        let running = self.machines.update(&listing.machines);
         let end = (Instant::now() + MISSING_PATIENCE).min(end + RESERVE / 2);
         for id in self.machines.missing(&listing.machines) {
             match timeout_at(end, self.provider.is_gone(api, &id)).await {
@@ -263,7 +263,7 @@ impl Source for Cloud {
         let (near, silent) = match here {
             Ok(here) => {
                 self.zone = here.zone.or(self.zone.take());
-                (self.ending.take(here.ending).err(), false)
+                (self.ending.update(here.ending).err(), false)
             }
             Err(failure) => (Some(failure), true),
         };

@@ -45,7 +45,7 @@ impl ApiProxy {
         checker.set(&pool);
         if let LeaseAccess::Server(_) = checker.who.keeper {
             // Its API has just written the Lease.
-            pool.take(SocketAddr::new(checker.who.own, API_PORT), CheckResult::Ready);
+            pool.record_check(SocketAddr::new(checker.who.own, API_PORT), CheckResult::Ready);
         }
         let at = SocketAddr::new(address, API_PORT);
         let failure = Arc::default();
@@ -142,7 +142,7 @@ impl HealthChecker {
         }
         while let Some(looked) = looks.join_next().await {
             if let Ok((at, look)) = looked {
-                pool.take(at, look);
+                pool.record_check(at, look);
             }
         }
     }

@@ -34,7 +34,7 @@ impl Real {
             let saved: BTreeSet<String> =
                 text.yes().and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
             let mut working = saved.clone();
-            checks.trial.take(check, &mut working);
+            checks.trial.record(check, &mut working);
             checks.unsaved = (working != saved).then_some(working);
         }
         heal.restart.wellness = checks.trial.wellness(seen.now);

@@ -16,7 +16,7 @@ impl<W: Write> Parts<W> {
         Self { to, line: Vec::new() }
     }
 
-    pub(crate) fn take(&mut self, mut bytes: &[u8]) -> std::io::Result<()> {
+    pub(crate) fn push(&mut self, mut bytes: &[u8]) -> std::io::Result<()> {
         while let Some(end) = memchr::memchr(b'\n', bytes) {
             self.line.extend_from_slice(&bytes[..end]);
             self.part()?;
@@ -75,14 +75,14 @@ mod tests {
             let mut whole = Vec::new();
             let mut parts = Parts::new(&mut whole);
             for bytes in text.as_bytes().chunks(size) {
-                parts.take(bytes).unwrap();
+                parts.push(bytes).unwrap();
             }
             parts.finish().unwrap();
             assert_eq!(whole, b"abcdef");
         }
         let mut parts = Parts::new(Vec::new());
-        let error = parts.take(b"{\"error\":{\"message\":\"no space\"}}\n").unwrap_err();
+        let error = parts.push(b"{\"error\":{\"message\":\"no space\"}}\n").unwrap_err();
         assert!(error.to_string().contains("no space"));
-        assert!(Parts::new(Vec::new()).take(b"<html>\n").is_err());
+        assert!(Parts::new(Vec::new()).push(b"<html>\n").is_err());
     }
 }

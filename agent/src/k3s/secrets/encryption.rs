@@ -149,7 +149,7 @@ impl EncryptionApi<'_> {
     /// k3s writes with a cluster's first key as soon as it has it, and the other servers could not read that. So
     /// encryption is disabled again until the next step. That changes the file behind the hash that k3s checks,
     /// so the next step is forced. With a single key, repeating it does no harm.
-    pub async fn take(&self, step: KeyStep) -> Result<(), String> {
+    pub async fn run_step(&self, step: KeyStep) -> Result<(), String> {
         let keys = key_file::count(self.paths).yes().copied();
         let force = step == KeyStep::Rotate && keys == Some(1);
         self.call("encrypt/config", Some(json!({ "stage": step, "force": force }))).await?;

@@ -29,7 +29,7 @@ pub fn carry(listen: SocketAddr, to: &[SocketAddr]) -> Result<()> {
     runtime.block_on(async {
         let pool = Arc::new(Pool::default());
         pool.set(to);
-        to.iter().for_each(|at| pool.take(*at, CheckResult::Ready));
+        to.iter().for_each(|at| pool.record_check(*at, CheckResult::Ready));
         let _proxy = Proxy::begin(listen, pool)?;
         std::future::pending::<Result<()>>().await
     })

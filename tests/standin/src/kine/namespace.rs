@@ -41,11 +41,11 @@ pub fn encode(json: &str) -> Vec<u8> {
 pub fn decode(stored: &[u8]) -> Option<String> {
     let mut rest = stored.strip_prefix(MAGIC)?;
     while !rest.is_empty() {
-        let key = take(&mut rest)?;
+        let key = take_varint(&mut rest)?;
         if key & 7 != 2 {
             return None;
         }
-        let length = take(&mut rest)?;
+        let length = take_varint(&mut rest)?;
         let content = rest.get(..length)?;
         rest = &rest[length..];
         if key >> 3 == JSON as usize {
@@ -55,7 +55,7 @@ pub fn decode(stored: &[u8]) -> Option<String> {
     None
 }
 
-fn take(rest: &mut &[u8]) -> Option<usize> {
+fn take_varint(rest: &mut &[u8]) -> Option<usize> {
     let mut value = 0;
     for shift in (0..63).step_by(7) {
         let (first, tail) = rest.split_first()?;

@@ -462,7 +462,7 @@ fn first_servers(own: &Own, voters: &[&Other], terms: &Terms) -> Vec<NodeId> {
         let best = (0..left.len())
             .max_by_key(|at| (zones.rank(&left[*at].zone, left[*at].fitness), Reverse(&left[*at].id)));
         let Some(best) = best.map(|at| left.swap_remove(at)) else { break };
-        zones.take(&best.zone);
+        zones.add(&best.zone);
         chosen.push(best.id.clone());
     }
     chosen

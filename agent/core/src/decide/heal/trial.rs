@@ -88,7 +88,7 @@ impl Trial {
     }
 
     /// Takes a check. `working` are the workloads that ran before; outside a trial they follow the checks.
-    pub fn take(&mut self, check: Check, working: &mut BTreeSet<String>) {
+    pub fn record(&mut self, check: Check, working: &mut BTreeSet<String>) {
         let now = check.began;
         if self.ready.is_none_or(|ready| now < ready) {
             return;
@@ -203,7 +203,7 @@ mod tests {
             let owned =
                 |all: &[(&str, bool)]| all.iter().map(|(name, runs)| ((*name).to_owned(), *runs)).collect();
             let began = Duration::from_secs(second);
-            self.0.take(Check { began, found: found.map(owned).map_err(str::to_owned) }, &mut self.1);
+            self.0.record(Check { began, found: found.map(owned).map_err(str::to_owned) }, &mut self.1);
             self.0.wellness(began)
         }
 

@@ -148,7 +148,7 @@ pub(in crate::decide) fn judge(seen: &Observed, certificate: &Certificate) -> Op
     if own.is_some_and(|own| own.is(chosen)) {
         return doubt.map(Says::Note);
     }
-    Says::plan(take(seen, chosen))
+    Says::plan(adopt_recovery(seen, chosen))
 }
 
 /// How far a decision has come.
@@ -284,7 +284,7 @@ fn knew(record: &Record, certificate: &Certificate, recovery: &Recovery) -> bool
 }
 
 /// A decision that counts.
-fn take(seen: &Observed, recovery: &Recovery) -> Plan {
+fn adopt_recovery(seen: &Observed, recovery: &Recovery) -> Plan {
     let (name, highest) = (&recovery.name, recovery.number);
     if recovery.survivor == seen.node.id {
         let detail = format!(

@@ -73,7 +73,7 @@ pub fn votes(directory: &Path) -> Known<bool> {
     let mut membership = Membership::default();
     for name in names {
         let read = File::open(directory.join(name)).and_then(|file| {
-            records(BufReader::with_capacity(1 << 20, file), |kind, bytes| membership.take(kind, bytes))
+            records(BufReader::with_capacity(1 << 20, file), |kind, bytes| membership.apply(kind, bytes))
         });
         if let Err(error) = read {
             return Known::unknown(directory.display().to_string(), error.to_string());
@@ -92,7 +92,7 @@ struct Membership {
 }
 
 impl Membership {
-    fn take(&mut self, kind: u64, bytes: &[u8]) {
+    fn apply(&mut self, kind: u64, bytes: &[u8]) {
         let Some(Fields { numbers: [_, first, _, third, _], bytes }) = fields(bytes) else { return };
         match kind {
             METADATA => self.own = first,
@@ -262,7 +262,7 @@ mod tests {
     fn a_log_tells_whether_its_member_votes() {
         let votes = |bytes: &[u8]| {
             let mut membership = Membership::default();
-            records(bytes, |kind, bytes| membership.take(kind, bytes)).unwrap();
+            records(bytes, |kind, bytes| membership.apply(kind, bytes)).unwrap();
             membership.votes()
         };
         assert!(!votes(LEARNER) && votes(VOTER));
@@ -270,9 +270,9 @@ mod tests {
         assert!((0..VOTER.len()).all(|cut| !votes(&VOTER[..cut])));
         // What the leader's snapshot says holds: field 1 of its state has the voters.
         let mut membership = Membership { own: 7, ..Membership::default() };
-        membership.take(SNAPSHOT, &[8, 40, 16, 3, 26, 6, 8, 5, 8, 7, 16, 9]);
+        membership.apply(SNAPSHOT, &[8, 40, 16, 3, 26, 6, 8, 5, 8, 7, 16, 9]);
         assert!(membership.votes());
-        membership.take(SNAPSHOT, &[8, 41, 16, 3, 26, 4, 8, 5, 16, 7]);
+        membership.apply(SNAPSHOT, &[8, 41, 16, 3, 26, 4, 8, 5, 16, 7]);
         assert!(!membership.votes(), "a learner is listed behind them");
     }
 
