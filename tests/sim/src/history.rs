@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use muster_core::config::{BinarySource, Healing, K3sSettings, Seed, Settings, Timing};
+use muster_core::config::{BinarySource, K3sSettings, Seed, Settings, Timing};
 use muster_core::founding::quorum::votes_of_list;
 use muster_core::gossip::WantedRole;
 use muster_core::identity::GroupToken;

@@ -36,7 +36,7 @@ pub struct Totals {
 }
 
 impl Totals {
-    fn add(&mut self, place: usize, mut history: History) {
+    fn record(&mut self, place: usize, mut history: History) {
         if !history.story.is_empty() {
             let turns = std::mem::take(&mut history.turns);
             self.checksum = self.checksum.wrapping_add(turns.of(&history));
@@ -117,7 +117,7 @@ pub fn run_all(count: usize, threads: usize, script: &(impl Fn(usize) -> Script 
                 break;
             }
             for place in from..count.min(from + CHUNK) {
-                totals.add(place, run(script(place)));
+                totals.record(place, run(script(place)));
             }
         }
         totals.processor = thread_time();

@@ -14,7 +14,6 @@ use super::args::RecoverArgs;
 use super::backup::{self, restore};
 use super::terminal::follow::{Ending, Progress, Step, follow};
 use super::{DONE, FAILED, Invocation, record, runtime, status, unconfirmed};
-use crate::config::Flags;
 use crate::decide::heal::quorum::majority;
 use crate::decide::recover::{FoldRequest, Outlook, RecoverRequest};
 use crate::edge::http::Http;
@@ -452,7 +451,7 @@ mod tests {
         });
         later.peers.push(serde_json::from_value(node2).unwrap());
         write_status(&status_path(run_dir.path()), &later);
-        let found = heard(&flags, alone, "node2").unwrap();
+        let found = heard(&Invocation { flags, json: false }, alone, "node2").unwrap();
         assert_eq!(found.map(|peer| peer.name).as_deref(), Some("node2"));
     }
 }

@@ -6,13 +6,11 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use reqwest::redirect;
-
 use super::parked::{park, ready_and_alive};
 use crate::config::{Flags, ToFetch, to_fetch};
 use crate::edge::{fs, http};
 use crate::engine::report::metrics::Metrics;
-use crate::types::{Known, Rule, Why};
+use crate::types::{Rule, Why};
 
 /// The timeout of one exchange.
 const DEADLINE: Duration = Duration::from_secs(20);
@@ -68,10 +66,8 @@ fn why(wanted: &ToFetch, cause: &str) -> Why {
 
 /// Tries once, and returns whether anything was fetched. The error never quotes the content.
 async fn once(wanted: &ToFetch) -> Result<bool, String> {
-    match fs::known_there(&wanted.file) {
-        Known::Yes(()) => return Ok(false),
-        Known::Absent => {}
-        Known::Unknown(unread) => return Err(unread.to_string()),
+    if fs::known_there(&wanted.file).into_result().map_err(|unread| unread.to_string())?.is_some() {
+        return Ok(false);
     }
     let text = get(wanted).await?;
     wanted.accept(&text)?;
@@ -87,9 +83,7 @@ async fn get(wanted: &ToFetch) -> Result<zeroize::Zeroizing<String>, String> {
     let url = wanted.url.as_str();
     let fail = |error: &reqwest::Error| http::why_failed(url, DEADLINE, error).to_string();
     // No redirects: what is fetched is fetched from where the command line says. No proxy: the boot server is near.
-    let client = http::plain_builder().no_proxy().redirect(redirect::Policy::none()).timeout(DEADLINE);
-    let client = client.build().map_err(|error| fail(&error))?;
-    let response = client.get(url).send().await.map_err(|error| fail(&error))?;
+    let response = http::web::get_direct(url, DEADLINE).await.map_err(|error| fail(&error))?;
     if response.status() != reqwest::StatusCode::OK {
         return Err(format!("it answered {}", response.status()));
     }

@@ -131,11 +131,10 @@ impl Checker<'_> {
             _ => Engine::Muster,
         });
         let zone = self.text(Key::Zone, labels::zone);
-        let founding =
-            self.choice(
-                Key::Founding,
-                |word| if word == "auto" { FoundingMode::Auto } else { FoundingMode::Never },
-            );
+        let founding = self.choice(Key::Founding, |word| match word {
+            "auto" => FoundingMode::Auto,
+            _ => FoundingMode::Never,
+        });
         let founding_until = self.text(Key::FoundingUntil, |text| {
             parse_day(text).ok_or_else(|| "use a day, such as \"2026-12-31\"".into())
         });
@@ -316,11 +315,10 @@ impl Checker<'_> {
     }
 
     fn healing(&mut self) -> Option<Healing> {
-        let mode =
-            self.choice(
-                Key::HealingMode,
-                |word| if word == "auto" { HealingMode::Auto } else { HealingMode::Off },
-            );
+        let mode = self.choice(Key::HealingMode, |word| match word {
+            "auto" => HealingMode::Auto,
+            _ => HealingMode::Off,
+        });
 
         let grace = self.within(Key::HealingGraceS, 5..=86_400, "seconds").map(Duration::from_secs);
         let patience = self.within(Key::HealingPatienceS, 30..=3_600, "seconds").map(Duration::from_secs);

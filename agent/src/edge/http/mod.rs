@@ -18,7 +18,7 @@ use std::sync::{Mutex, Once};
 use std::time::Duration;
 
 use reqwest::header::HeaderMap;
-use reqwest::{Certificate, Client, ClientBuilder, Identity, Method, RequestBuilder, redirect};
+use reqwest::{Certificate, Client, ClientBuilder, Identity, Method, RequestBuilder, Response, redirect};
 
 use crate::edge::fs;
 use crate::types::{Known, Secret, brief, first_cause, lock, try_known};
@@ -328,21 +328,35 @@ async fn exchange(
     let fail = |error: reqwest::Error| why_failed(url, deadline, &error);
     let mut response = request.timeout(deadline).send().await.map_err(fail)?;
     let (status, headers, mut body) = (response.status().as_u16(), response.headers().clone(), Vec::new());
-    let mut sink = sink.filter(|_| status == 200);
-    while let Some(chunk) = response.chunk().await.map_err(fail)? {
-        if let Some(sink) = &mut sink {
-            let failed = |cause: String| HttpError::Other { url: url.to_owned(), cause, connected: true };
+    if let Some(sink) = sink.filter(|_| status == 200) {
+        let failed = |cause: String| HttpError::Other { url: url.to_owned(), cause, connected: true };
+        while let Some(chunk) = response.chunk().await.map_err(fail)? {
             let pause = sink(&chunk).map_err(|error| failed(error.to_string()))?;
             if !pause.is_zero() {
                 tokio::time::sleep(pause).await;
             }
-        } else if body.len() + chunk.len() > most_bytes {
-            return Err(HttpError::TooLong { url: url.to_owned(), most_bytes });
-        } else {
-            body.extend_from_slice(&chunk);
         }
+    } else {
+        read_body(response, url, deadline, most_bytes, &mut body).await?;
     }
     Ok(HttpResponse { status, headers, body })
+}
+
+/// Reads the body of an answer to its end, unless it is longer than it may be.
+pub(crate) async fn read_body(
+    mut response: Response,
+    url: &str,
+    deadline: Duration,
+    most_bytes: usize,
+    body: &mut Vec<u8>,
+) -> Result<(), HttpError> {
+    while let Some(chunk) = response.chunk().await.map_err(|error| why_failed(url, deadline, &error))? {
+        if body.len() + chunk.len() > most_bytes {
+            return Err(HttpError::TooLong { url: url.to_owned(), most_bytes });
+        }
+        body.extend_from_slice(&chunk);
+    }
+    Ok(())
 }
 
 /// The certificates in a PEM text. There must be at least one.

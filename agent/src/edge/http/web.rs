@@ -108,6 +108,18 @@ impl Web {
     }
 }
 
+/// Begins a GET that follows no redirect and uses no proxy.
+pub async fn get_direct(url: &str, deadline: Duration) -> reqwest::Result<reqwest::Response> {
+    plain_builder()
+        .no_proxy()
+        .redirect(redirect::Policy::none())
+        .timeout(deadline)
+        .build()?
+        .get(url)
+        .send()
+        .await
+}
+
 /// Begins a download at byte `from`. It follows redirects, though none from HTTPS to HTTP, and uses the proxies of
 /// the environment: mirrors may be behind one. It fails when it stalls; its total time is unlimited.
 pub async fn download(url: &str, from: u64, stall_timeout: Duration) -> reqwest::Result<reqwest::Response> {

@@ -124,10 +124,7 @@ impl Membership {
 /// The voters in the state that a snapshot's record has: its first field, once for each.
 fn voters(mut state: &[u8]) -> Vec<u64> {
     let mut found = Vec::new();
-    while let Some(tag) = number(&mut state)
-        && tag == 1 << 3
-        && let Some(voter) = number(&mut state)
-    {
+    while let Some((1, Field::Number(voter))) = take_field(&mut state) {
         found.push(voter);
     }
     found
