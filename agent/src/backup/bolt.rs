@@ -33,7 +33,7 @@ const META_SIZE: usize = CHECKED + 8;
 #[derive(Debug, thiserror::Error)]
 pub enum BoltError {
     /// The disk's own error.
-    #[error("{0}")]
+    #[error(transparent)]
     Io(#[from] std::io::Error),
     /// It is damaged, or none.
     #[error("the database is damaged: {0}")]

@@ -4,6 +4,8 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use anyhow::{Context, bail};
+
 use super::store::Store;
 use super::{BackupDir, exchange};
 use crate::edge::fs;
@@ -28,7 +30,7 @@ impl Finder {
     pub async fn find(&self, id: &str, peers: &[SocketAddr], scratch: &Path) -> Result<PathBuf, String> {
         match self.here(id)? {
             Some(path) => Ok(path),
-            None => self.fetched(id, peers, scratch).await,
+            None => self.fetched(id, peers, scratch).await.map_err(|error| format!("{error:#}")),
         }
     }
 
@@ -39,7 +41,7 @@ impl Finder {
     pub async fn find_copy(&self, id: &str, peers: &[SocketAddr], scratch: &Path) -> Result<PathBuf, String> {
         match (self.fetched(id, peers, scratch).await, self.here(id)?) {
             (Err(_), Some(path)) => Ok(path),
-            (fetched, _) => fetched,
+            (fetched, _) => fetched.map_err(|error| format!("{error:#}")),
         }
     }
 
@@ -48,25 +50,25 @@ impl Finder {
         Ok(fs::known_there(&path).yes().is_some().then_some(path))
     }
 
-    async fn fetched(&self, id: &str, peers: &[SocketAddr], scratch: &Path) -> Result<PathBuf, String> {
+    async fn fetched(&self, id: &str, peers: &[SocketAddr], scratch: &Path) -> anyhow::Result<PathBuf> {
         let file = scratch.join("backup");
         let mut failed = "no machine that answers has it".to_owned();
         for at in peers {
-            fs::remove(&file).map_err(|error| error.to_string())?;
-            let to = fs::create_new(&file).map_err(|error| error.to_string())?;
+            fs::remove(&file)?;
+            let to = fs::create_new(&file)?;
             match exchange::fetch(&self.http, *at, id, &self.key, &self.backup_dir, to).await {
                 Ok(()) => return Ok(file),
                 Err(cause) => failed = cause,
             }
         }
-        let Some(store) = &self.store else { return Err(failed) };
-        let stored = store.list().await.map_err(|error| error.to_string())?;
+        let Some(store) = &self.store else { bail!(failed) };
+        let stored = store.list().await?;
         let stored = stored.into_iter().rev().find(|one| one.id == id);
-        let stored = stored.ok_or_else(|| format!("{failed}, and it is not in the store"))?;
-        self.backup_dir.has_room(stored.bytes)?;
-        fs::remove(&file).map_err(|error| error.to_string())?;
-        let mut to = fs::create_new(&file).map_err(|error| error.to_string())?;
-        store.fetch(&stored, &mut to).await.map_err(|error| error.to_string())?;
+        let stored = stored.with_context(|| format!("{failed}, and it is not in the store"))?;
+        self.backup_dir.has_room(stored.bytes).map_err(anyhow::Error::msg)?;
+        fs::remove(&file)?;
+        let mut to = fs::create_new(&file)?;
+        store.fetch(&stored, &mut to).await?;
         Ok(file)
     }
 }

@@ -100,7 +100,7 @@ impl BackupMaker {
         };
         let one = self.clone();
         let packed = tokio::task::spawn_blocking(move || one.pack(&scratch, file.as_deref(), about));
-        packed.await.map_err(|error| error.to_string())?
+        packed.await.map_err(|error| error.to_string())?.map_err(|error| format!("{error:#}"))
     }
 
     /// Downloads a snapshot of etcd into `scratch`.
@@ -117,23 +117,23 @@ impl BackupMaker {
         scratch: &tempfile::TempDir,
         file: Option<&Path>,
         mut about: About,
-    ) -> Result<About, String> {
-        let said = |error: &dyn std::fmt::Display| error.to_string();
+    ) -> anyhow::Result<About> {
         let mut manifest = Manifest::default();
         if let Some(file) = file {
-            let length = snapshot::checked(file).map_err(|error| said(&error))?;
-            let seen = snapshot::summary(file, length).map_err(|error| said(&error))?;
+            let length = snapshot::checked(file)?;
+            let seen = snapshot::summary(file, length)?;
             (manifest.objects, manifest.tokens, about.revision) = (seen.objects, seen.tokens, seen.revision);
         }
-        if !manifest.opens_with(&self.passwords) {
-            return Err("the snapshot is of another k3s token than this machine has".to_owned());
-        }
+        anyhow::ensure!(
+            manifest.opens_with(&self.passwords),
+            "the snapshot is of another k3s token than this machine has"
+        );
         let whole = scratch.path().join("backup");
-        let to = fs::create_new(&whole).map_err(|error| said(&error))?;
-        pack::write(to, &about, &self.key, file, &self.files()?, manifest).map_err(|error| said(&error))?;
+        let to = fs::create_new(&whole)?;
+        pack::write(to, &about, &self.key, file, &self.files().map_err(anyhow::Error::msg)?, manifest)?;
         // A backup that cannot be read again is worthless.
-        proven(&whole, &about.id, &about.cluster_id, &self.key).map_err(|error| said(&error))?;
-        self.backup_dir.put(&about.id, &whole).map_err(|error| said(&error))?;
+        proven(&whole, &about.id, &about.cluster_id, &self.key)?;
+        self.backup_dir.put(&about.id, &whole)?;
         Ok(about)
     }
 

@@ -33,7 +33,7 @@ pub type Rekey<'a> = &'a dyn Fn(Entries) -> Result<Entries, String>;
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
     /// The disk's own error.
-    #[error("{0}")]
+    #[error(transparent)]
     Io(#[from] std::io::Error),
     /// The same, with the file's name.
     #[error(transparent)]

@@ -2,10 +2,11 @@
 
 use std::path::Path;
 
-use anyhow::{Context, bail};
+use anyhow::bail;
 
-use crate::cli::{DONE, FAILED, Invocation, print_json, status};
+use crate::cli::{DONE, FAILED, Invocation, print_json, required, status};
 use crate::edge::fs;
+use crate::edge::fs::mounts::Mounts;
 use crate::gossip::Role;
 use crate::ledger::Data;
 use crate::report::Status;
@@ -63,10 +64,14 @@ pub(crate) fn discarded(ctx: &Invocation, args: DiscardedArgs) -> anyhow::Result
         );
         return Ok(FAILED);
     }
-    let mounts = fs::read_text(Path::new("/proc/self/mounts"))?.context("/proc/self/mounts is not there")?;
+    let mounts = required(Mounts::now(), "the kernel lists no file systems")?;
     for aside in goes {
         if let Some(mount) = mounted(&mounts, &aside.path) {
-            bail!("{mount} is mounted: unmount it first. {} was not removed", aside.path.display());
+            bail!(
+                "{} is mounted: unmount it first. {} was not removed",
+                mount.display(),
+                aside.path.display()
+            );
         }
         fs::remove_tree(&aside.path)?;
         println!("removed {}", aside.path.display());
@@ -104,8 +109,8 @@ fn judge(data: &Data, status: &Status, age: i64) -> Option<String> {
 }
 
 /// The first file system that is mounted at or below a path, by the list of the kernel.
-fn mounted<'a>(mounts: &'a str, path: &Path) -> Option<&'a str> {
-    mounts.lines().filter_map(|line| line.split(' ').nth(1)).find(|at| Path::new(at).starts_with(path))
+fn mounted<'a>(mounts: &'a Mounts, path: &Path) -> Option<&'a Path> {
+    mounts.points().find(|point| point.starts_with(path))
 }
 
 #[cfg(test)]
@@ -136,8 +141,8 @@ mod tests {
 
     #[test]
     fn a_mount_below_is_seen_and_one_beside_is_not() {
-        let mounts = "tmpfs /run tmpfs rw 0 0\ntmpfs /a/k3s-discarded-1/x tmpfs rw 0 0\n";
-        assert_eq!(mounted(mounts, Path::new("/a/k3s-discarded-1")), Some("/a/k3s-discarded-1/x"));
+        let mounts = &Mounts::parse(b"1 1 0:1 / /run rw\n2 1 0:2 / /a/k3s-discarded-1/x rw\n");
+        assert_eq!(mounted(mounts, Path::new("/a/k3s-discarded-1")), Some(Path::new("/a/k3s-discarded-1/x")));
         assert_eq!(mounted(mounts, Path::new("/a/k3s-discarded-10")), None);
     }
 }
