@@ -3,24 +3,14 @@
 use std::path::Path;
 
 use super::testing::{PlayedMachine, copy_of, differences, put, snapshot};
+use super::tests::{NONE, VM, run, wanted};
 use super::*;
 use crate::edge::fs;
 use crate::profile::{Blocks, SYSCTL_FILE};
 use crate::types::Known;
 
-const VM: &str = "debian-12.cloud-vm.by-hand";
-const NONE: Vec<String> = Vec::new();
-
-fn wanted() -> HostWanted {
-    HostWanted { k3s_version: "v1.33.1+k3s1".into(), gossip_port: Some(7846), ..HostWanted::default() }
-}
-
 fn plan_of(root: &Path, wanted: &HostWanted) -> HostPlan {
     plan(&probe_as(&Tree::new(root), Scope::Live), wanted)
-}
-
-fn run<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(future)
 }
 
 /// How a row stands, with its first finding.

@@ -14,6 +14,16 @@ pub(super) fn address(n: u8) -> IpAddr {
     [10, 0, 0, n].into()
 }
 
+/// Machine `n` as a voting member of etcd.
+pub(super) fn etcd_voter(n: u8) -> MemberSeen {
+    MemberSeen {
+        node: format!("node{n}"),
+        learner: false,
+        address: Some(address(n)),
+        datastore: Datastore::Etcd,
+    }
+}
+
 pub(crate) fn quiet() -> K3sSeen {
     K3sSeen {
         binary: Binary::Ready,
@@ -578,13 +588,7 @@ fn a_reimaged_machine_is_let_in_only_when_its_old_self_is_dead_and_quorum_stays(
     for fact in [&mut seen.k3s.voter, &mut seen.k3s.api, &mut seen.k3s.ready] {
         *fact = Known::Yes(true);
     }
-    let member = |n: u8| MemberSeen {
-        node: format!("node{n}"),
-        learner: false,
-        address: Some(address(n)),
-        datastore: Datastore::Etcd,
-    };
-    seen.k3s.members = Known::Yes(vec![member(1), member(2), member(3)]);
+    seen.k3s.members = Known::Yes((1..=3).map(etcd_voter).collect());
     heal_of(&mut seen).nodes = Known::Yes(Vec::new());
     hears(&mut seen, server(3, &born, &ours), &ours);
     let newcomer =

@@ -11,10 +11,7 @@ async fn claims_of_forty_nodes_are_split_and_arrive() {
         seen.fetch_max(bytes.len() as u64, Ordering::SeqCst);
         vec![Duration::from_millis(1)]
     });
-    let nodes = in_memory(&network, 1..=40).await;
-    for node in &nodes {
-        until(node, "all peers are live", |view| sees(view, 39)).await;
-    }
+    let _nodes = live_group(&network, 40).await;
     assert_eq!(largest.load(Ordering::SeqCst), 1_200, "full fragments, and nothing larger");
 }
 
@@ -52,10 +49,7 @@ async fn a_stopped_node_dies_stays_known_and_returns_with_a_later_generation() {
 async fn a_quiet_network_kills_nobody() {
     for (count, loss, seconds) in [(5, 0_u64, 300), (3, 10, 300), (5, 10, 300), (40, 10, 30), (5, 30, 300)] {
         let network = MemoryNetwork::default();
-        let nodes = in_memory(&network, 1..=count).await;
-        for node in &nodes {
-            until(node, "all peers are live", |view| sees(view, usize::from(count) - 1)).await;
-        }
+        let nodes = live_group(&network, count).await;
         let mut dice = Dice(loss + 1);
         network.set_fate(
             move |_, _, _| {
@@ -86,10 +80,7 @@ async fn a_quiet_network_kills_nobody() {
 #[tokio::test(start_paused = true)]
 async fn a_partition_heals_by_itself_even_after_chitchat_has_forgotten() {
     let network = MemoryNetwork::default();
-    let nodes = in_memory(&network, 1..=5).await;
-    for node in &nodes {
-        until(node, "all peers are live", |view| sees(view, 4)).await;
-    }
+    let nodes = live_group(&network, 5).await;
     let side = |address: SocketAddr| address < memory_address(3);
     network.set_fate(move |from, to, _| if side(from) == side(to) { vec![Duration::ZERO] } else { vec![] });
     let live = |view: &PeerView| view.peers.values().filter(|peer| peer.live).count();
@@ -158,10 +149,7 @@ async fn agents_that_know_no_light_question_are_not_taken_for_dead() {
     const QUESTION: usize = 86;
     let network = MemoryNetwork::default();
     network.set_fate(|_, _, _| vec![Duration::from_millis(1)]);
-    let nodes = in_memory(&network, 1..=40).await;
-    for node in &nodes {
-        until(node, "all peers are live", |view| sees(view, 39)).await;
-    }
+    let nodes = live_group(&network, 40).await;
     let (questions, counted) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
     let asked = Arc::clone(&questions);
     network.set_fate(move |_, _, datagram| {
@@ -196,10 +184,7 @@ async fn idle_traffic_is_small() {
     for (count, bound) in [(3, 2_000), (5, 3_000), (10, 5_000), (40, 28_000)] {
         let network = MemoryNetwork::default();
         network.set_fate(|_, _, _| vec![Duration::from_millis(1)]);
-        let nodes = in_memory(&network, 1..=count).await;
-        for node in &nodes {
-            until(node, "all peers are live", |view| sees(view, usize::from(count) - 1)).await;
-        }
+        let nodes = live_group(&network, count).await;
         let formed: u64 = nodes.iter().map(|node| node.counters().sent_bytes).sum();
         tokio::time::sleep(Duration::from_secs(10)).await;
         let sent = |nodes: &[Gossip]| nodes.iter().map(|node| node.counters().sent_bytes).sum::<u64>();

@@ -62,6 +62,15 @@ async fn in_memory(network: &MemoryNetwork, seeds: impl IntoIterator<Item = u8>)
     nodes
 }
 
+/// Nodes 1 to `count`, once each sees all the others.
+async fn live_group(network: &MemoryNetwork, count: u8) -> Vec<Gossip> {
+    let nodes = in_memory(network, 1..=count).await;
+    for node in &nodes {
+        until(node, "all peers are live", |view| sees(view, usize::from(count) - 1)).await;
+    }
+    nodes
+}
+
 /// Waits until a view is as wanted; the time it took.
 async fn until(gossip: &Gossip, what: &str, wanted: impl Fn(&PeerView) -> bool) -> Duration {
     let start = Instant::now();
@@ -131,10 +140,7 @@ async fn nodes_converge_in_memory() {
 #[tokio::test(start_paused = true)]
 async fn a_lost_fragment_costs_milliseconds_and_not_the_message() {
     let network = MemoryNetwork::default();
-    let nodes = in_memory(&network, 1..=2).await;
-    for node in &nodes {
-        until(node, "the other is live", |view| sees(view, 1)).await;
-    }
+    let nodes = live_group(&network, 2).await;
     let large = AtomicU64::new(0);
     network.set_fate(move |_, _, bytes| match bytes.len() {
         // Of the fragments, but for a message's last, every third is lost, of those said again as well.
@@ -156,10 +162,7 @@ async fn five_nodes_meet_in_milliseconds() {
     let network = MemoryNetwork::default();
     network.set_fate(|_, _, _| vec![Duration::from_millis(1)]);
     let start = Instant::now();
-    let nodes = in_memory(&network, 1..=5).await;
-    for node in &nodes {
-        until(node, "all peers are live", |view| sees(view, 4)).await;
-    }
+    let _nodes = live_group(&network, 5).await;
     let took = start.elapsed();
     println!("five nodes met after {took:?}");
     assert!(took < INTERVAL / 2, "{took:?}");
@@ -349,10 +352,7 @@ impl Rogue {
 #[tokio::test(start_paused = true)]
 async fn a_panic_in_chitchat_restarts_it_under_a_new_generation() {
     let network = MemoryNetwork::default();
-    let nodes = in_memory(&network, 1..=3).await;
-    for node in &nodes {
-        until(node, "all peers are live", |view| sees(view, 2)).await;
-    }
+    let nodes = live_group(&network, 3).await;
     // Others must not learn of the invented members, or they would end the same way.
     let victim = nodes[0].address();
     let rogue_address = memory_address(99);
@@ -397,10 +397,7 @@ async fn junk_and_replays_are_never_answered() {
         lock(&tap).push((to, bytes.to_vec()));
         vec![Duration::ZERO]
     });
-    let nodes = in_memory(&network, 1..=3).await;
-    for node in &nodes {
-        until(node, "all peers are live", |view| sees(view, 2)).await;
-    }
+    let _nodes = live_group(&network, 3).await;
     // The same member again over real UDP: what was captured from the others is sent to it from a foreign socket.
     let victim = start(config(4, Arc::new(UdpNetwork), any)).await;
     let attacker = tokio::net::UdpSocket::bind(any).await.unwrap();
@@ -451,10 +448,7 @@ async fn replays_to_the_very_receiver_change_nothing_from_any_port() {
         lock(&tap).push((from, to, bytes.to_vec()));
         vec![Duration::ZERO]
     });
-    let nodes = in_memory(&network, 1..=3).await;
-    for node in &nodes {
-        until(node, "all peers are live", |view| sees(view, 2)).await;
-    }
+    let nodes = live_group(&network, 3).await;
     let victim = &nodes[0];
     let attacker = network.bind(memory_address(66)).await.unwrap();
     let (of_attacker, to_attacker) = (attacker.local_addr().unwrap(), Arc::new(AtomicU64::new(0)));

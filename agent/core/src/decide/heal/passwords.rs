@@ -143,22 +143,16 @@ mod tests {
     use super::*;
     use crate::config::Settings;
     use crate::decide::decide;
-    use crate::decide::tests::{address, certified, heal_of, hears, record, server, settings, view};
+    use crate::decide::tests::{certified, etcd_voter, heal_of, hears, record, server, settings, view};
     use crate::founding::testing::id;
-    use crate::types::{Datastore, Known, MemberSeen};
+    use crate::types::Known;
 
     /// Node 1 of three servers. `running` has the password of each.
     fn cluster(ours: &Settings, running: [&str; 3], stored: &[&str]) -> Observed {
         let (mut seen, born) = certified(ours);
         record(&mut seen).data = Data::Member { role: Role::Server, cluster: born.cluster_id.clone() };
         record(&mut seen).served = true;
-        let member = |n| MemberSeen {
-            node: format!("node{n}"),
-            learner: false,
-            address: Some(address(n)),
-            datastore: Datastore::Etcd,
-        };
-        seen.k3s.members = Known::Yes((1..=3).map(member).collect());
+        seen.k3s.members = Known::Yes((1..=3).map(etcd_voter).collect());
         seen.k3s.server_data = Known::Yes(());
         (seen.k3s.voter, seen.k3s.api, seen.k3s.ready) =
             (Known::Yes(true), Known::Yes(true), Known::Yes(true));

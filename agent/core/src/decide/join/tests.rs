@@ -5,7 +5,9 @@ use std::sync::Arc;
 use super::*;
 use crate::decide::heal::LeaveRequest;
 use crate::decide::ready::starting;
-use crate::decide::tests::{address, certified, decide, hears, record, rule, server, settings, view};
+use crate::decide::tests::{
+    address, certified, decide, etcd_voter, hears, record, rule, server, settings, view,
+};
 use crate::decide::{Act, Binary, UnitSeen};
 use crate::founding::testing::{ballot, certificate, id};
 use crate::types::{CaHash, ClusterId};
@@ -273,13 +275,7 @@ fn a_server_is_a_member_from_its_first_vote_on_and_says_when_it_is_left_alone() 
     seen.k3s.server_unit = Known::Yes(UnitSeen::Active);
     (seen.k3s.server_data, seen.k3s.disk_ca) = (Known::Yes(()), Known::Yes(born.ca_hash.clone()));
     (seen.k3s.voter, seen.k3s.api, seen.k3s.ready) = (Known::Yes(true), Known::Yes(true), Known::Yes(false));
-    let listed = |n: u8| crate::types::MemberSeen {
-        node: format!("node{n}"),
-        learner: false,
-        address: Some(address(n)),
-        datastore: Datastore::Etcd,
-    };
-    seen.k3s.members = Known::Yes(vec![listed(1), listed(2)]);
+    seen.k3s.members = Known::Yes(vec![etcd_voter(1), etcd_voter(2)]);
     let next = decide(&seen, &ours).commit.unwrap();
     assert!(matches!(next.data, Data::Member { role: Role::Server, .. }), "{:?}", next.data);
     assert_eq!(next.voters.len(), 2);

@@ -240,12 +240,7 @@ fn one_holder_of_the_token_invents_no_recovery() {
 fn a_server_whose_etcd_has_a_quorum_keeps_its_data_whoever_signed() {
     let ours = settings(&[]);
     let list = |names: &[u8]| {
-        let one = |n: &u8| MemberSeen {
-            node: format!("node{n}"),
-            learner: false,
-            address: Some(address(*n)),
-            datastore: Datastore::Etcd,
-        };
+        let one = |n: &u8| etcd_voter(*n);
         Known::Yes(names.iter().map(one).collect())
     };
     for (voter, keeps, members, wanted) in [
@@ -661,12 +656,7 @@ fn the_cluster_itself_says_whose_machine_a_voter_is() {
     let ours = settings(&[]);
     let mut seen = stranded(&ours);
     (seen.k3s.voter, seen.k3s.api, seen.k3s.ready) = (Known::Yes(true), Known::Yes(true), Known::Yes(true));
-    let members = [1, 2].map(|n| MemberSeen {
-        node: format!("node{n}"),
-        learner: false,
-        address: Some(address(n)),
-        datastore: Datastore::Etcd,
-    });
+    let members = [1, 2].map(etcd_voter);
     seen.k3s.members = Known::Yes(members.into());
     let node = |name: &str, n: u8| NodeSeen {
         keys: None,
@@ -743,19 +733,7 @@ fn a_live_server_that_has_not_given_up_holds_the_reset_back() {
 fn a_machine_goes_over_only_to_a_server_that_is_proven_and_another_cluster() {
     let ours = settings(&[]);
     let ca = || Known::Yes(certificate(1).ca_hash.clone());
-    let list = |names: &[u8]| {
-        Known::Yes(
-            names
-                .iter()
-                .map(|n| MemberSeen {
-                    node: format!("node{n}"),
-                    learner: false,
-                    address: Some(address(*n)),
-                    datastore: Datastore::Etcd,
-                })
-                .collect(),
-        )
-    };
+    let list = |names: &[u8]| Known::Yes(names.iter().map(|n| etcd_voter(*n)).collect());
     let fixture = |into: &str| {
         let mut seen = stranded(&ours);
         view(&mut seen).peers.clear();
@@ -928,17 +906,7 @@ impl World {
         seen.k3s.voter = if self.runs { Known::Yes(alone) } else { Known::Absent };
         seen.k3s.api = seen.k3s.voter.clone();
         seen.k3s.members = if self.runs && self.record.recovery.is_some() {
-            Known::Yes(
-                self.members
-                    .iter()
-                    .map(|n| MemberSeen {
-                        node: format!("node{n}"),
-                        learner: false,
-                        address: Some(address(*n)),
-                        datastore: Datastore::Etcd,
-                    })
-                    .collect(),
-            )
+            Known::Yes(self.members.iter().map(|n| etcd_voter(*n)).collect())
         } else {
             Known::unknown("members", "no quorum")
         };

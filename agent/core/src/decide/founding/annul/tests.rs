@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use super::*;
 use crate::decide::tests::{
-    address, alone, certified, claim, heal_of, hears, record, rule, server, settings, view,
+    address, alone, certified, claim, etcd_voter, heal_of, hears, record, rule, server, settings, view,
 };
 use crate::decide::{AnnulRequest, decide};
 use crate::founding::testing::{ballot, certificate, id};
 use crate::gossip::Claim;
 use crate::ledger::Remembered;
-use crate::types::{CaHash, Datastore, Known, MemberSeen};
+use crate::types::{CaHash, Known, MemberSeen};
 
 fn asks(seen: &mut Observed, destroyed: &[&str]) {
     let destroyed = destroyed.iter().map(|name| (*name).to_owned()).collect();
@@ -42,12 +42,7 @@ fn waiting(ours: &Settings) -> (Observed, Arc<Certificate>) {
 }
 
 fn member(n: u8) -> MemberSeen {
-    MemberSeen {
-        node: format!("node{n}"),
-        learner: false,
-        address: Some(address(n)),
-        datastore: Datastore::Etcd,
-    }
+    etcd_voter(n)
 }
 
 #[test]

@@ -3,10 +3,9 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::decide::tests::{address, alone, claim, hears, record, server, settings, view};
+use crate::decide::tests::{alone, claim, etcd_voter, hears, record, server, settings, view};
 use crate::founding::testing::{certificate, id};
 use crate::gossip::Fitness;
-use crate::types::{Datastore, MemberSeen};
 
 /// What differs from a look at node 2 alone, which serves, a while after the view last changed.
 #[derive(Clone, Copy)]
@@ -31,13 +30,7 @@ fn chosen(first_servers: [u8; 3], facts: &[Fact]) -> (&'static str, String) {
             Fact::MovedAside => record(&mut seen).discarded = 1,
             Fact::Serves(n) => hears(&mut seen, server(n, &born, &ours), &ours),
             Fact::Lists(nodes) => {
-                let member = |n: &u8| MemberSeen {
-                    node: format!("node{n}"),
-                    learner: false,
-                    address: Some(address(*n)),
-                    datastore: Datastore::Etcd,
-                };
-                seen.members = Known::Yes(nodes.iter().map(member).collect());
+                seen.members = Known::Yes(nodes.iter().copied().map(etcd_voter).collect());
             }
             Fact::NobodyAnswers => seen.members = Known::Absent,
             Fact::Newcomer(n, class, wants) => {
