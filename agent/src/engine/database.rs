@@ -7,23 +7,20 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use super::Real;
-use super::tasks::Periodic;
-use crate::config::DatastoreSettings;
+use super::tasks::{Output, Probe, Sensor};
+use crate::config::{DatastoreSettings, Settings};
 use crate::database::{self, DatabaseAddress, DatabaseSeen, Founder};
-use crate::decide::{Observed, cluster_of, complete_by_database, tasks};
+use crate::decide::{cluster_of, tasks};
 use crate::edge::{clock, fs};
 use crate::engine::Outcome;
+use crate::ledger::Record;
 use crate::report::StatusDatastore;
 use crate::types::{ClusterId, Known, Secret, chain, lock};
 
 /// The interval between inspections.
 const INSPECTION_INTERVAL: Duration = Duration::from_secs(3);
-/// How often its revision is written to the disk.
+/// How often the revision is written to the disk.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
-/// An older result is ignored.
-const MAX_AGE: Duration = Duration::from_secs(15);
-
-type Latest = Arc<Mutex<Option<(Duration, Known<DatabaseSeen>)>>>;
 
 /// The highest revision that this machine has seen of its cluster's database: a lower one shows that it was restored.
 #[derive(Default)]
@@ -32,8 +29,8 @@ struct Revision {
     file: PathBuf,
     cluster: Option<ClusterId>,
     known: i64,
-    /// What the file has, and since when.
-    kept: Option<(i64, Duration)>,
+    /// The saved revision, and when it was saved.
+    saved: Option<(i64, Duration)>,
     /// Whether the last inspection found another database. A single one may have reached a lagging replica.
     doubted: bool,
 }
@@ -45,7 +42,7 @@ impl Revision {
             let (of, known) = text.trim().split_once(' ')?;
             known.parse().ok().filter(|_| of == cluster.as_str())
         });
-        Self { file, cluster, known: known.unwrap_or_default(), kept: None, doubted: false }
+        Self { file, cluster, known: known.unwrap_or_default(), saved: None, doubted: false }
     }
 
     /// Compares a result with the earlier ones.
@@ -59,20 +56,20 @@ impl Revision {
         seen.restored = other && self.doubted;
         self.doubted = other;
         if !other {
-            self.keep(now);
+            self.record(now);
         }
     }
 
     /// Records the highest revision, and saves it once a minute.
-    fn keep(&mut self, now: i64) {
+    fn record(&mut self, now: i64) {
         self.known = now;
         let at = clock::since_boot();
-        if self.kept.is_some_and(|(kept, since)| kept == now || at.saturating_sub(since) < SAVE_INTERVAL) {
+        if self.saved.is_some_and(|(saved, since)| saved == now || at.saturating_sub(since) < SAVE_INTERVAL) {
             return;
         }
         let Some(cluster) = &self.cluster else { return };
         match fs::write_atomic(&self.file, format!("{} {now}\n", cluster.as_str()).as_bytes(), 0o600) {
-            Ok(()) => self.kept = Some((now, at)),
+            Ok(()) => self.saved = Some((now, at)),
             Err(error) => {
                 tracing::warn!(error = %chain(&error), "the database's revision could not be saved")
             }
@@ -80,87 +77,102 @@ impl Revision {
     }
 }
 
-/// The database of this group; none where k3s's own etcd keeps the cluster.
+struct Inspector {
+    settings: DatastoreSettings,
+    token: Secret,
+    revision: Arc<Mutex<Revision>>,
+}
+
+impl Sensor for Inspector {
+    type Reading = Option<Known<DatabaseSeen>>;
+    const MAX_AGE: Duration = Duration::from_secs(15);
+
+    async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
+        let mut seen = match crate::config::database_address(&self.settings) {
+            Ok(place) => database::inspect(&place, self.token.expose()).await,
+            Err(cause) => Known::unknown("the database", cause),
+        };
+        if let Known::Yes(seen) = &mut seen {
+            lock(&self.revision).compare(seen);
+        }
+        output.publish(Some(seen));
+        INSPECTION_INTERVAL
+    }
+}
+
+/// The external database. It has no settings where k3s's own etcd keeps the cluster.
 pub(super) struct Database {
     settings: Option<DatastoreSettings>,
     token: Secret,
-    latest: Latest,
     revision: Arc<Mutex<Revision>>,
     file: PathBuf,
-    periodic: Periodic,
+    probe: Probe<Inspector>,
     /// The cluster that this machine knew on the last tick.
     known: Option<ClusterId>,
 }
 
 impl Database {
-    pub(super) fn new(settings: Option<DatastoreSettings>, token: Secret, state_dir: &Path) -> Self {
+    pub(super) fn new(
+        settings: Option<DatastoreSettings>,
+        token: Secret,
+        state_dir: &Path,
+        wake: &Arc<Notify>,
+    ) -> Self {
         let file = state_dir.join("datastore-revision");
-        let (latest, revision) = (Arc::default(), Arc::default());
-        Self { settings, token, latest, revision, file, periodic: Periodic::default(), known: None }
+        Self { settings, token, revision: Arc::default(), file, probe: Probe::new(wake), known: None }
     }
 
     pub(super) fn is_used(&self) -> bool {
         self.settings.is_some()
     }
 
-    /// Inspects the database while this machine is a server or may become one.
-    pub(super) fn keep(&mut self, wanted: bool, wake: &Arc<Notify>) {
+    pub(super) fn run_if(&mut self, wanted: bool) {
         let Some(settings) = &self.settings else { return };
-        let ended = self.periodic.keep(wanted, || {
-            let (settings, token) = (settings.clone(), self.token.clone());
-            let (latest, wake) = (Arc::clone(&self.latest), Arc::clone(wake));
-            let revision = Arc::clone(&self.revision);
-            async move {
-                loop {
-                    let mut seen = connect_and_inspect(&settings, &token).await;
-                    if let Known::Yes(seen) = &mut seen {
-                        lock(&revision).compare(seen);
-                    }
-                    let changed = {
-                        let mut latest = lock(&latest);
-                        let changed = latest.as_ref().is_none_or(|(_, last)| *last != seen);
-                        *latest = Some((clock::since_boot(), seen));
-                        changed
-                    };
-                    if changed {
-                        wake.notify_one();
-                    }
-                    tokio::time::sleep(INSPECTION_INTERVAL).await;
-                }
-            }
+        self.probe.run_if(wanted, || Inspector {
+            settings: settings.clone(),
+            token: self.token.clone(),
+            revision: Arc::clone(&self.revision),
         });
-        if ended {
-            *lock(&self.latest) = None;
-        }
     }
 
-    /// Drops results from before this machine knew the cluster, because they say nothing about it.
-    fn note(&mut self, cluster: Option<&ClusterId>) {
+    /// The reading for a tick. Results from before this machine knew its cluster are dropped.
+    pub(super) fn read(
+        &mut self,
+        now: Duration,
+        record: &Record,
+        settings: &Settings,
+    ) -> Known<DatabaseSeen> {
+        if !self.is_used() {
+            return Known::Absent;
+        }
+        let cluster = record.certificate.as_ref().map(|certificate| &certificate.cluster_id);
         if self.known.as_ref() != cluster {
             self.known = cluster.cloned();
             *lock(&self.revision) = Revision::of(self.file.clone(), self.known.clone());
             self.stop();
-            *lock(&self.latest) = None;
         }
+        if tasks::inspects_database(record, settings) { self.seen(now) } else { uninspected() }
     }
 
-    pub(super) fn seen(&self, now: Duration) -> Known<DatabaseSeen> {
-        if self.settings.is_none() {
-            return Known::Absent;
-        }
-        match &*lock(&self.latest) {
-            Some((at, seen)) if now.saturating_sub(*at) <= MAX_AGE => seen.clone(),
-            _ => uninspected(),
-        }
+    fn seen(&self, now: Duration) -> Known<DatabaseSeen> {
+        self.probe.get(now).unwrap_or_else(uninspected)
     }
 
-    /// What the status says of it.
+    /// Inspects the database after a change, so that the next tick sees the change.
+    async fn inspect(&self, place: &DatabaseAddress) {
+        let seen = database::inspect(place, self.token.expose()).await;
+        self.probe.output.update(|last| {
+            *last = Some(seen);
+            false
+        });
+    }
+
     pub(super) fn status(&self, now: Duration) -> Option<StatusDatastore> {
         let settings = self.settings.as_ref()?;
         let seen = self.seen(now);
         Some(StatusDatastore {
             address: settings.address(),
-            answers: self.periodic.is_running().then(|| seen.yes().is_some()),
+            answers: self.probe.is_running().then(|| seen.yes().is_some()),
             release: seen.yes().map(|seen| seen.release.clone()).filter(|release| !release.is_empty()),
             backed_up_unix: seen.yes().and_then(|seen| seen.backed_up_unix),
             backup_within_seconds: settings.backup_within.as_secs(),
@@ -179,8 +191,7 @@ impl Database {
             return Known::Unknown(unread);
         }
         let held = database::hold(&place, me).await;
-        *lock(&self.latest) =
-            Some((clock::since_boot(), database::inspect(&place, self.token.expose()).await));
+        self.inspect(&place).await;
         held
     }
 
@@ -193,10 +204,12 @@ impl Database {
         let known = lock(&self.revision).known;
         match database::raise(&place, known).await {
             Known::Yes(now) => {
-                lock(&self.revision).keep(now);
-                if let Some((_, Known::Yes(seen))) = &mut *lock(&self.latest) {
-                    seen.restored = false;
-                }
+                lock(&self.revision).record(now);
+                self.probe.output.amend(|last| {
+                    if let Some(Known::Yes(seen)) = last {
+                        seen.restored = false;
+                    }
+                });
                 Outcome::Done
             }
             Known::Absent => Outcome::Failed("the database did not report its revision".to_owned()),
@@ -209,8 +222,7 @@ impl Database {
         match self.place() {
             Ok(place) => {
                 let freed = database::free(&place, me).await;
-                *lock(&self.latest) =
-                    Some((clock::since_boot(), database::inspect(&place, self.token.expose()).await));
+                self.inspect(&place).await;
                 freed
             }
             Err(cause) => Known::unknown("the database", cause),
@@ -225,7 +237,7 @@ impl Database {
     }
 
     pub(super) fn stop(&mut self) {
-        self.periodic.stop();
+        self.probe.stop();
     }
 }
 
@@ -247,27 +259,8 @@ impl Real {
             Known::Unknown(unread) => Outcome::Failed(unread.to_string()),
         }
     }
-
-    /// Adds the database's state to the observation.
-    pub(super) fn observe_database(&mut self, seen: &mut Observed) {
-        if !self.database.is_used() {
-            return;
-        }
-
-        self.database.note(seen.record.certificate.as_ref().map(|certificate| &certificate.cluster_id));
-        let inspects = tasks::inspects_database(seen, &self.settings);
-        seen.database = if inspects { self.database.seen(seen.now) } else { uninspected() };
-        complete_by_database(seen);
-    }
 }
 
 fn uninspected() -> Known<DatabaseSeen> {
     Known::unknown("the database", "not looked at yet")
-}
-
-async fn connect_and_inspect(settings: &DatastoreSettings, token: &Secret) -> Known<DatabaseSeen> {
-    match crate::config::database_address(settings) {
-        Ok(place) => database::inspect(&place, token.expose()).await,
-        Err(cause) => Known::unknown("the database", cause),
-    }
 }

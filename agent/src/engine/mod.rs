@@ -1,7 +1,7 @@
 //! The real world: the ledger on disk, gossip on the wire, k3s through systemd, all behind the one trait of the engine.
 //!
-//! [`Real`] owns everything. `observe` reads, `act` performs steps, `tasks` runs slow work in the background,
-//! and `start` builds it all from the configuration.
+//! [`Real`] owns everything. `observe` reads, `act` performs steps, `tasks` lists and runs the background
+//! work, and `start` builds it all from the configuration.
 
 mod act;
 pub(crate) mod address;
@@ -39,11 +39,11 @@ pub(crate) use tasks::record_panics;
 use crate::balance::Ready;
 use crate::config::Settings;
 use crate::decide::guard::{GuardFacts, Question};
-use crate::decide::{Act, Observed, Since, should_gossip};
+use crate::decide::{Act, Memory, Observed};
 use crate::discovery::Discovery;
 use crate::edge::http::Http;
 use crate::founding::HashedParameters;
-use crate::gossip::{Claim, Gossip, PeerView, TokenClaim};
+use crate::gossip::{Claim, Gossip, PeerView, Role, TokenClaim};
 use crate::ledger::{Ledger, Record};
 use crate::report::decisions::derive::of_record;
 use crate::types::{Rule, Why, chain, lock};
@@ -72,15 +72,14 @@ pub struct Real {
     k3s: k3s::K3s,
     supervisors: k3s::supervisors::Supervisors,
     database: database::Database,
-    watcher: Watcher,
+    memory: Memory,
     survey: heal::survey::Survey,
-    healing: Since,
     reset: recover::Reset,
     backups: backup::Backups,
     floating: address::floating::Floating,
     ready: Arc<Ready>,
-    vitals: report::vitals::Vitals,
-    checks: restart::trial::Checks,
+    vitals: tasks::Probe<report::vitals::Vitals>,
+    check: tasks::Job<crate::decide::heal::Check>,
     decisions: report::decisions::Decisions,
     reporter: report::reporter::Reporter,
 }
@@ -107,7 +106,8 @@ impl Real {
 
 impl World for Real {
     async fn observe(&mut self) -> Observed {
-        self.observe_all().await
+        let readings = self.read().await;
+        self.memory.observe(readings, &self.settings)
     }
 
     fn keep_up(&mut self, seen: &Observed) {
@@ -142,32 +142,30 @@ impl World for Real {
         lock(&self.ledger).is_in_doubt()
     }
 
-    async fn publish(&mut self, input: ClaimInput) {
-        let generation = lock(&self.ledger).record().generation;
-        let mut claim = input.claim;
-        let counter =
-            self.claim.as_ref().filter(|last| last.generation == generation).map_or(0, |last| last.counter);
-        claim.generation = generation;
-        claim.identity_hashes = self.duplicates.hashes;
-        claim.k3s_version = Some(self.k3s.version());
-        claim.muster_version = Some(env!("CARGO_PKG_VERSION").to_owned());
-        claim.refusal.clone_from(&self.reporter.refusal);
-        claim.pods_by_route = self.k3s.pods_by_route;
-        claim.backup = self.backups.said();
-        claim.token = TokenClaim {
-            retired: claim.token.retired,
-            password: claim.token.password.take(),
-            past: self.old_tokens.said(claim.role),
-            ..self.rotation.said()
-        };
-        claim.counter = counter;
+    fn own_facts(&mut self, role: Role) -> OwnFacts {
+        OwnFacts {
+            identity_hashes: self.duplicates.hashes,
+            k3s_version: Some(self.k3s.version()),
+            muster_version: Some(env!("CARGO_PKG_VERSION").to_owned()),
+            refusal: self.reporter.refusal.clone(),
+            pods_by_route: self.k3s.pods_by_route,
+            backup: self.backups.claim(),
+            token: TokenClaim { past: self.old_tokens.sealed_keys(role), ..self.rotation.claim() },
+        }
+    }
+
+    async fn publish(&mut self, mut claim: Claim) {
+        // Gossip may have taken a new generation since the observation.
+        claim.generation = lock(&self.ledger).record().generation;
+        let last = self.claim.as_ref().filter(|last| last.generation == claim.generation);
+        claim.counter = last.map_or(0, |last| last.counter);
         self.ready.set(claim.takes_requests(), claim.asks().is_some() || claim.ending || self.is_rebooting());
-        self.backups.note(&claim);
+        self.backups.set_claim(&claim);
         if self.claim.as_ref() == Some(&claim) {
             return;
         }
-        claim.counter = counter + 1;
-        match self.gossip.publish(&claim, &input.shared.values) {
+        claim.counter += 1;
+        match self.gossip.publish(&claim, &self.shared.values) {
             Ok(()) => self.claim = Some(claim),
             Err(error) => tracing::warn!(%error, "this machine's state could not be published to the others"),
         }
@@ -180,7 +178,10 @@ impl World for Real {
 
     async fn report(&mut self, seen: &Observed, report: &Report) {
         self.show(seen, report);
-        self.gossip.speak(should_gossip(seen, &self.settings));
+    }
+
+    fn set_gossip(&mut self, gossips: bool) {
+        self.gossip.speak(gossips);
     }
 
     async fn wait(&mut self, at_most: Duration) {

@@ -1,4 +1,4 @@
-//! Builds one [`Observed`] from the ledger, the gossip view and the probes.
+//! Takes the [`Readings`] of one tick from the ledger, the gossip view, k3s and the probes.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -7,17 +7,16 @@ use std::time::Duration;
 use super::Real;
 use crate::config::other_networks;
 use crate::decide::heal::{LeaveRequest, Requests};
-use crate::decide::{HostSeen, NodeFacts, Observed};
+use crate::decide::{AnnulRequest, HostSeen, NodeFacts, Readings};
 use crate::edge::clock;
 use crate::engine::requests::{current, read};
 use crate::founding::PermissionSeen;
 use crate::gossip::{PeerView, Role};
-use crate::k3s::facts::K3sFacts;
 use crate::ledger::{Data, Record};
-use crate::types::{ClusterId, Known, MusterProgress, Rule, Why, lock};
+use crate::types::{ClusterId, MusterProgress, Rule, Why, lock};
 
 impl Real {
-    pub(super) async fn observe_all(&mut self) -> Observed {
+    pub(super) async fn read(&mut self) -> Readings {
         let now = clock::since_boot();
         let record = lock(&self.ledger).record().clone();
         let mut peers = (**self.view.borrow_and_update()).clone();
@@ -32,9 +31,7 @@ impl Real {
                 }
             }
         };
-        let dice = u64::from_be_bytes([
-            random[24], random[25], random[26], random[27], random[28], random[29], random[30], random[31],
-        ]);
+        let dice = u64::from_be_bytes(std::array::from_fn(|at| random[24 + at]));
         self.take_new_name(&record);
         self.k3s.refresh(now, &record).await;
         if self.k3s.met_other_ca()
@@ -46,14 +43,14 @@ impl Real {
         self.k3s.aim(&record, &self.node.name, &peers, self.settings.servers);
         self.supervisors.ask_api(&self.settings, self.node.address, now, &record).await;
         let k3s = self.k3s.seen(now, &record);
-        let wal = self.k3s.facts().map_or(Known::Absent, K3sFacts::kept);
-        let watch = self.watcher.update(now, &peers, &record, &k3s, &wal, dice);
-        let host = self.host_seen(now, &peers, &record);
-
-        let mut seen = Observed {
-            database: Known::Absent,
+        let mut host = self.host_seen(now, &peers, &record);
+        let discovery = self.discovery.seen();
+        let (annul, permission) = self.read_founding(&record, &mut host.short);
+        let requests = self.read_requests(now, &record, discovery.ending.clone(), &mut host.short);
+        Readings {
             now,
             fresh_cluster: ClusterId::from_digest(&random),
+            dice,
             node: NodeFacts {
                 id: self.node.id.clone(),
                 name: self.node.name.clone(),
@@ -62,38 +59,27 @@ impl Real {
                 counter: self.claim.as_ref().map_or(0, |claim| claim.counter),
                 fitness: self.host.class(),
             },
-            annul: None,
-            permission: PermissionSeen {
-                today: super::permission::today(),
-                opened: None,
-                backups: self.backups.found(),
-            },
-            record: Arc::new(record),
+            annul,
+            permission,
             host,
-            address: None,
-            peers: Arc::new(peers),
             shared: Arc::clone(&self.shared),
-            watch,
             checks: self.supervisors.checks(now, self.k3s.permanent()),
             members: self.supervisors.members(now),
             members_are_fresh: self.supervisors.take_fresh(),
             api: self.supervisors.api(),
+            discovery,
+            database: self.database.read(now, &record, &self.settings),
+            address: self.read_address(&record),
+            heal: self.read_healing(now, &record, &peers, &k3s, requests).await,
             k3s,
-            discovery: self.discovery.seen(),
-            heal: Arc::default(),
-        };
-        self.observe_database(&mut seen);
-        seen.address = self.observe_address(&seen);
-        let requests = self.observe_requests(&mut seen);
-        self.observe_healing(&mut seen, requests);
-        self.observe_recovery(&mut seen).await;
-        Arc::make_mut(&mut seen.heal).passwords =
-            self.k3s.observe_passwords(now, &self.http, seen.k3s.votes()).await;
-        seen
+            record: Arc::new(record),
+            peers: Arc::new(peers),
+        }
     }
 
     /// The host's state, and other local faults that block nothing.
     fn host_seen(&mut self, now: Duration, peers: &PeerView, record: &Record) -> HostSeen {
+        self.host.refresh(now);
         // A member's k3s runs already, or must start whatever the state of its host.
         let release = if record.data == Data::None { self.k3s.release() } else { None };
         let mut seen = self.host.seen(release);
@@ -114,16 +100,27 @@ impl Real {
         seen
     }
 
-    /// Reads what operators and the cloud ask of this machine. A request that cannot be read is reported.
-    fn observe_requests(&self, seen: &mut Observed) -> Requests {
-        fn noted<R>(found: Result<Option<R>, Why>, unread: &mut Vec<Why>) -> Option<R> {
-            found.map_err(|why| unread.push(why)).ok()?
-        }
-        let (state, run, record) = (&self.settings.state_dir, &self.settings.run_dir, &*seen.record);
-        let (short, mut unread) = (&mut seen.host.short, Vec::new());
-        seen.annul = noted(current(state, record), short);
-        seen.permission.opened = noted(current(run, record), short);
-        short.extend(read::<MusterProgress>(state).err());
+    /// Reads an operator's requests to annul or allow a founding. An unreadable request adds a warning.
+    fn read_founding(
+        &self,
+        record: &Record,
+        warnings: &mut Vec<Why>,
+    ) -> (Option<AnnulRequest>, PermissionSeen) {
+        let annul = or_report(current(&self.settings.state_dir, record), warnings);
+        let opened = or_report(current(&self.settings.run_dir, record), warnings);
+        (annul, PermissionSeen { today: super::permission::today(), opened, backups: self.backups.found() })
+    }
+
+    /// Reads the other requests of operators. `notice` is the cloud's termination notice.
+    fn read_requests(
+        &self,
+        now: Duration,
+        record: &Record,
+        notice: Option<String>,
+        warnings: &mut Vec<Why>,
+    ) -> Requests {
+        let (state, run, mut unread) = (&self.settings.state_dir, &self.settings.run_dir, Vec::new());
+        warnings.extend(read::<MusterProgress>(state).err());
         let (leave, stays) = match read(state).transpose().or_else(|| read(run).transpose()).transpose() {
             Ok(leave) => (leave, None),
             // An unreadable request may be the one that keeps a departed machine out. A member keeps running.
@@ -135,15 +132,19 @@ impl Real {
         Requests {
             leave,
             stays,
-            upgrade: noted(current(state, record), short),
-            keys: noted(current(state, record), short),
-            recover: noted(current(state, record), &mut unread),
-            fold: noted(current(state, record), &mut unread),
+            upgrade: or_report(current(state, record), warnings),
+            keys: or_report(current(state, record), warnings),
+            recover: or_report(current(state, record), &mut unread),
+            fold: or_report(current(state, record), &mut unread),
             unread: unread.into_iter().next(),
-            drill: self.drill(seen.now),
-            notice: seen.discovery.ending.clone().filter(|_| self.settings.healing.notices),
+            drill: self.drill(now),
+            notice: notice.filter(|_| self.settings.healing.notices),
         }
     }
+}
+
+fn or_report<R>(found: Result<Option<R>, Why>, unread: &mut Vec<Why>) -> Option<R> {
+    found.map_err(|why| unread.push(why)).ok()?
 }
 
 /// Before a cluster is known: why k3s would refuse this address with the configured pod networks.

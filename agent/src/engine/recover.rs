@@ -4,7 +4,7 @@
 //! for it. The init system bounds its time. Its log and its files tell whether it succeeded, never its exit
 //! code.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,19 +14,20 @@ use super::Real;
 use super::backup::restore::{Stopped, restore_files, stopped};
 use super::k3s::K3s;
 use super::tasks::Job;
+use crate::decide::heal::RestoreSeen;
 use crate::decide::recover::ResetSeen;
-use crate::decide::{K3sWanted, Observed};
+use crate::decide::{K3sSeen, K3sWanted, tasks};
 use crate::edge::systemd::Init;
 use crate::edge::{clock, fs};
 use crate::engine::Outcome;
-use crate::gossip::Role;
+use crate::gossip::{PeerView, Role};
 use crate::k3s::config::place;
 use crate::k3s::data::reset::{self, ResetFiles, wal};
-use crate::ledger::{Data, RecoveryStep};
+use crate::ledger::{Data, Record, RecoveryStep};
 use crate::types::{Known, LogEnd, brief, chain, lock};
 
 /// How often etcd's log is read while its member does not vote.
-const LOG_AGAIN: Duration = Duration::from_secs(10);
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long a service may take to run after its start was ordered.
 const START_TIMEOUT: Duration = Duration::from_secs(15);
@@ -97,47 +98,44 @@ impl Reset {
             reset::ResetOutcome::Failed(cause) => ResetSeen::Failed(brief(&cause), since),
         }
     }
+}
 
-    /// The state of etcd's log. It is cached, because each file has 64 MB.
-    async fn log(&mut self, now: Duration, logs: PathBuf) -> (Option<LogEnd>, bool) {
-        match self.log {
-            Some((at, end, votes)) if now.saturating_sub(at) < LOG_AGAIN => (end, votes),
+impl Real {
+    /// The end of etcd's log, and whether its member votes. The result is cached, because each file has 64 MB.
+    pub(super) async fn read_etcd_log(
+        &mut self,
+        now: Duration,
+        record: &Record,
+        k3s: &K3sSeen,
+        peers: &PeerView,
+    ) -> (Option<LogEnd>, bool) {
+        match self.reset.log {
+            _ if !tasks::reads_etcd_log(record, k3s, peers) => (None, false),
+            Some((at, end, votes)) if now.saturating_sub(at) < LOG_INTERVAL => (end, votes),
             _ => {
+                let logs = self.k3s.paths.data_dir.join("server/db/etcd/member/wal");
                 let read = move || (wal::end(&logs).yes().copied(), wal::votes(&logs) == Known::Yes(true));
                 let (end, votes) = tokio::task::spawn_blocking(read).await.unwrap_or_default();
-                self.log = Some((clock::since_boot(), end, votes));
+                self.reset.log = Some((clock::since_boot(), end, votes));
                 (end, votes)
             }
         }
     }
-}
 
-impl Real {
-    /// Adds the end of etcd's log and the progress of a due reset to the observation.
-    pub(super) async fn observe_recovery(&mut self, seen: &mut Observed) {
-        let (record, heal) = (&*seen.record, Arc::make_mut(&mut seen.heal));
-        let voteless = !seen.k3s.votes() && seen.k3s.server_data.yes().is_some();
-        let member = record.is_member_server();
-        let serves = || seen.peers.live().any(|claim| claim.serves());
-        let left = matches!(record.data, Data::Joining { role: Role::Server, .. }) && !serves();
-        let logs = self.k3s.paths.data_dir.join("server/db/etcd/member/wal");
-        let (end, votes) = match voteless && (member || left) {
-            true => self.reset.log(seen.now, logs).await,
-            false => (None, false),
-        };
-        (heal.own.log, heal.own.votes_by_log) = (end.filter(|_| member), votes && left);
+    /// The progress of a reset that is due.
+    pub(super) async fn read_restore(&mut self, record: &Record) -> RestoreSeen {
+        let (reset, k3s) = (&mut self.reset, &self.k3s);
         match &record.data {
-            Data::Recovering { number, attempt, step: RecoveryStep::Resetting, .. } => {
-                heal.restore.reset =
-                    self.reset.seen(&ResetFiles::new(&self.k3s.paths, *number, *attempt), &self.k3s).await;
-            }
-            Data::Provisional { ballot, restores: Some(backup) } => {
-                heal.restore.reset =
-                    self.reset.seen(&restore_files(&self.k3s.paths, ballot.counter), &self.k3s).await;
-                heal.restore.sealed = self.reset.sealed.as_ref() == Some(backup);
-                heal.restore.restorer.clone_from(&self.reset.restorer);
-            }
-            _ => {}
+            Data::Recovering { number, attempt, step: RecoveryStep::Resetting, .. } => RestoreSeen {
+                reset: reset.seen(&ResetFiles::new(&k3s.paths, *number, *attempt), k3s).await,
+                ..RestoreSeen::default()
+            },
+            Data::Provisional { ballot, restores: Some(backup) } => RestoreSeen {
+                reset: reset.seen(&restore_files(&k3s.paths, ballot.counter), k3s).await,
+                sealed: reset.sealed.as_ref() == Some(backup),
+                restorer: reset.restorer.clone(),
+            },
+            _ => RestoreSeen::default(),
         }
     }
 

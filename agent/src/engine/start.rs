@@ -22,19 +22,18 @@ use super::node::Node;
 use super::recover::Reset;
 use super::report::decisions::Decisions;
 use super::report::reporter::Reporter;
-use super::report::vitals::Vitals;
+use super::tasks::{Job, Probe};
 use super::token::old_tokens::OldTokens;
 use super::token::rotation::Rotation;
 use super::upgrade::self_upgrade::SelfUpgrade;
 use super::{Real, SharedLedger, host, listen};
 use crate::config::{Seed, Settings, SweepNetwork};
-use crate::decide::{Since, gossips_at_start};
+use crate::decide::{Memory, gossips_at_start};
 use crate::discovery::{self, Discovery, DiscoveryInputs, GroupSize, SourceInputs};
 use crate::edge::http::Http;
 use crate::edge::net::netif;
 use crate::edge::net::netif::AddressError;
 use crate::edge::{clock, fs, systemd};
-use crate::engine::Watcher;
 use crate::gossip::{
     DirectoryKeys, Gossip, GossipConfig, GossipKeys, GroupNetwork, Network, Signer, UdpNetwork,
 };
@@ -102,7 +101,7 @@ pub async fn begin(settings: &Settings) -> Result<Real, StartFailure> {
     let mut decisions = Decisions::new(&settings.state_dir);
     decisions.note(&of_start(&id, &name, lock(&ledger).record()));
     let discovery = discover(settings, &gossip, &ledger, &wake);
-    let host = host::Host::new(view.clone(), Arc::clone(&wake));
+    let host = host::Host::new(view.clone(), &wake);
     let ready = Arc::default();
     let relay = Arc::new(LeaseRelay::new(settings));
     let relay_client = RelayClient::new(settings, &http, own_signer);
@@ -116,8 +115,12 @@ pub async fn begin(settings: &Settings) -> Result<Real, StartFailure> {
         &wake,
         listen::begin(settings, address, &ready, &relay, &rotation.handover),
     );
-    let database =
-        Database::new(settings.k3s.datastore.clone(), k3s.passwords.server.clone(), &settings.state_dir);
+    let database = Database::new(
+        settings.k3s.datastore.clone(),
+        k3s.passwords.server.clone(),
+        &settings.state_dir,
+        &wake,
+    );
     super::address::programs::tidy(settings, &init).await;
     let floating = Floating::new(settings, &init, relay, relay_client);
     Ok(Real {
@@ -133,24 +136,23 @@ pub async fn begin(settings: &Settings) -> Result<Real, StartFailure> {
         self_upgrade: SelfUpgrade::default(),
         reboot_began: None,
         claim: None,
-        wake,
         supervisors: Supervisors::new(&http),
         http,
         host,
         discovery,
         k3s,
         database,
-        watcher: Watcher::new(started),
-        survey: Survey::default(),
-        healing: Since::default(),
+        memory: Memory::new(started),
+        survey: Survey::new(&wake),
         reset: Reset::default(),
         backups,
         floating,
         ready,
-        vitals: Vitals::default(),
-        checks: super::restart::trial::Checks::default(),
+        vitals: Probe::new(&wake),
+        check: Job::default(),
         decisions,
         reporter: Reporter::new(&settings.run_dir, started),
+        wake,
     })
 }
 

@@ -1,10 +1,28 @@
-//! Background work that the loop never waits for: periodic tasks, and jobs with a result. Both stop when
-//! their owner is dropped.
+//! Background work that the loop never waits for. A [`Probe`] repeats while it is wanted, and a [`Job`] runs
+//! once. Both stop when their owner is dropped.
+//!
+//! | probe | in | runs | interval | maximum age |
+//! |---|---|---|---|---|
+//! | database | `database.rs` | on a server or a possible one | 3 s | 15 s |
+//! | survey | `heal/survey.rs` | on a server that serves | 1 or 3 s | 12 s |
+//! | vitals | `report/vitals.rs` | on a server whose k3s runs | 30 s | |
+//! | ports, repairs | `host/probes.rs` | after the host was prepared | see there | |
+//! | clock, disk | `host/probes.rs` | after the machine was measured | up to 10 min | |
+//! | path MTU | `host/path_mtu.rs` | after the machine was measured | 1 h | |
+//! | backups | `backup/mod.rs` | with the cluster token | 5 s | |
+//! | heartbeat | `backup/mod.rs` | with automatic restores | 60 s | |
+//!
+//! The jobs: preparing the host (`host/mod.rs`), a drain (`heal/survey.rs`), a check of the local k3s
+//! (`restart/trial.rs`), a reset of etcd (`recover.rs`), asking for a new token (`token/rotation.rs`), an Event
+//! (`report/events.rs`), and the three downloads in `upgrade/`.
+//!
+//! Tasks with their own timing: the floating address and its proxies (`address/`), gossip, discovery, the HTTP
+//! listeners (`listen.rs`, `report/metrics.rs`), and measuring discarded data (`report/reporter.rs`).
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinHandle;
 
 use crate::edge::clock;
@@ -44,38 +62,109 @@ impl Drop for Task {
     }
 }
 
-/// A task that repeats while it is wanted.
-#[derive(Default)]
-pub(super) struct Periodic(Option<Task>);
+/// The work of a [`Probe`].
+pub(crate) trait Sensor: Send + 'static {
+    /// The default value means that nothing is known.
+    type Reading: Clone + Default + Send + Sync + 'static;
+    /// An older reading counts as unknown.
+    const MAX_AGE: Duration = Duration::MAX;
+    /// The pause before the first reading.
+    const DELAY: Duration = Duration::ZERO;
 
-impl Periodic {
-    /// Starts, restarts or stops the task. Returns true if its results are stale, because it has ended.
-    pub(super) fn keep<F>(&mut self, wanted: bool, looks: impl FnOnce() -> F) -> bool
+    /// Takes a reading and publishes it. Returns the interval until the next one.
+    fn read(&mut self, output: &Output<Self::Reading>) -> impl Future<Output = Duration> + Send;
+
+    /// Clears the reading when the task has stopped or panicked.
+    fn clear(reading: &mut Self::Reading) {
+        *reading = Default::default();
+    }
+}
+
+/// A probe's latest reading, and when it was taken.
+#[derive(Clone)]
+pub(crate) struct Output<T> {
+    latest: watch::Sender<(Duration, T)>,
+    wake: Arc<Notify>,
+}
+
+impl<T> Output<T> {
+    /// Replaces the reading, and wakes the loop if it differs.
+    pub(crate) fn publish(&self, reading: T)
     where
-        F: Future<Output = ()> + Send + 'static,
+        T: PartialEq,
     {
+        self.update(|last| std::mem::replace(last, reading) != *last);
+    }
+
+    /// Renews the reading, and wakes the loop if `change` returns true.
+    pub(crate) fn update(&self, change: impl FnOnce(&mut T) -> bool) {
+        let changed = self.latest.send_if_modified(|(at, reading)| {
+            *at = clock::since_boot();
+            change(reading)
+        });
+        if changed {
+            self.wake.notify_one();
+        }
+    }
+
+    /// Corrects the reading. It keeps its age, and the loop is not woken.
+    pub(crate) fn amend(&self, change: impl FnOnce(&mut T)) {
+        self.latest.send_modify(|(_, reading)| change(reading));
+    }
+
+    /// Reads a part of the reading, whatever its age.
+    pub(crate) fn peek<U>(&self, part: impl FnOnce(&T) -> U) -> U {
+        part(&self.latest.borrow().1)
+    }
+}
+
+/// Runs a [`Sensor`] in the background while it is wanted, and again after a panic.
+pub(crate) struct Probe<S: Sensor> {
+    pub(crate) output: Output<S::Reading>,
+    task: Option<Task>,
+}
+
+impl<S: Sensor> Probe<S> {
+    pub(crate) fn new(wake: &Arc<Notify>) -> Self {
+        let latest = watch::Sender::new(Default::default());
+        Self { output: Output { latest, wake: Arc::clone(wake) }, task: None }
+    }
+
+    /// The latest reading; unknown if it is too old.
+    pub(crate) fn get(&self, now: Duration) -> S::Reading {
+        let (at, reading) = &*self.output.latest.borrow();
+        if now.saturating_sub(*at) <= S::MAX_AGE { reading.clone() } else { Default::default() }
+    }
+
+    /// Starts, restarts or stops the task.
+    pub(crate) fn run_if(&mut self, wanted: bool, sensor: impl FnOnce() -> S) {
         // A task ends only when it panics. The pause keeps one that panics at once from spinning.
-        if let Some(ended) = self.0.as_mut().filter(|task| wanted && task.0.is_finished()) {
-            let again = looks();
-            *ended = Task(spawn(async move {
-                tokio::time::sleep(RESTART_DELAY).await;
-                again.await;
-            }));
-            return true;
+        let panicked = self.task.as_ref().is_some_and(|task| task.0.is_finished());
+        if self.is_running() && (panicked || !wanted) {
+            self.stop();
         }
-        if wanted && self.0.is_none() {
-            self.0 = Some(Task(spawn(looks())));
+        if wanted && !self.is_running() {
+            let (mut sensor, output) = (sensor(), self.output.clone());
+            let mut pause = if panicked { RESTART_DELAY.max(S::DELAY) } else { S::DELAY };
+            self.task = Some(Task(spawn(async move {
+                loop {
+                    if !pause.is_zero() {
+                        tokio::time::sleep(pause).await;
+                    }
+                    pause = sensor.read(&output).await;
+                }
+            })));
         }
-        !wanted && self.stop()
     }
 
-    pub(super) fn is_running(&self) -> bool {
-        self.0.is_some()
+    pub(crate) fn is_running(&self) -> bool {
+        self.task.is_some()
     }
 
-    /// Returns false if the task was not running.
-    pub(super) fn stop(&mut self) -> bool {
-        self.0.take().is_some()
+    /// Stops the task and clears its reading.
+    pub(crate) fn stop(&mut self) {
+        self.task = None;
+        self.output.amend(S::clear);
     }
 }
 
@@ -144,34 +233,66 @@ mod tests {
         assert!(job.begin(&wake, async { 3 }));
     }
 
+    /// Publishes its number once, and panics on its next round if the number is 13.
+    struct Fixed(Arc<u8>);
+
+    impl Sensor for Fixed {
+        type Reading = Option<u8>;
+        const MAX_AGE: Duration = Duration::from_secs(10);
+
+        async fn read(&mut self, output: &Output<Option<u8>>) -> Duration {
+            assert_ne!(output.peek(|last| *last), Some(13), "on purpose");
+            output.publish(Some(*self.0));
+            Duration::from_secs(1)
+        }
+    }
+
+    async fn started(number: &Arc<u8>) -> (Probe<Fixed>, Arc<Notify>) {
+        let wake = Arc::new(Notify::new());
+        let mut probe = Probe::new(&wake);
+        probe.run_if(true, || Fixed(Arc::clone(number)));
+        wake.notified().await;
+        (probe, wake)
+    }
+
     #[tokio::test(start_paused = true)]
-    async fn a_task_that_panics_is_reported_and_started_again() {
-        record_panics();
-        let mut periodic = Periodic::default();
-        periodic.keep(true, || async { panic!("on purpose") });
-        tokio::time::sleep(Duration::from_secs(1)).await;
-        assert!(last_panic(clock::since_boot()).is_some_and(|why| why.rule == Rule::TaskFailed));
-        let (ran, has_run) = oneshot::channel();
-        assert!(periodic.keep(true, || async { ran.send(()).unwrap() }), "its results are stale");
-        has_run.await.unwrap();
+    async fn an_unchanged_reading_does_not_wake_the_loop() {
+        let (_probe, wake) = started(&Arc::new(1)).await;
+        assert!(tokio::time::timeout(Duration::from_secs(5), wake.notified()).await.is_err());
     }
 
     #[tokio::test]
-    async fn what_runs_ends_with_its_owner_or_when_it_is_not_wanted() {
-        let alive = Arc::new(());
-        let forever = |held: Arc<()>| async move {
-            let _held = held;
+    async fn an_old_reading_is_unknown() {
+        let (probe, _) = started(&Arc::new(1)).await;
+        let now = clock::since_boot();
+        assert_eq!((probe.get(now), probe.get(now + 2 * Fixed::MAX_AGE)), (Some(1), None));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_task_that_panics_is_reported_and_started_again() {
+        record_panics();
+        let (mut probe, wake) = started(&Arc::new(13)).await;
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        assert!(last_panic(clock::since_boot()).is_some_and(|why| why.rule == Rule::TaskFailed));
+        probe.run_if(true, || Fixed(Arc::new(1)));
+        assert_eq!(probe.output.peek(|last| *last), None);
+        wake.notified().await;
+        assert_eq!(probe.output.peek(|last| *last), Some(1));
+    }
+
+    #[tokio::test]
+    async fn a_task_ends_with_its_owner_or_when_it_is_not_wanted() {
+        let alive = Arc::new(1);
+        let (mut probe, wake) = started(&alive).await;
+        probe.run_if(true, || unreachable!("it runs already"));
+        let (mut job, held) = (Job::default(), Arc::clone(&alive));
+        job.begin(&wake, async move {
             std::future::pending::<()>().await;
-        };
-        let mut looks = Periodic::default();
-        assert!(!looks.keep(false, || forever(Arc::clone(&alive))));
-        for _ in 0..2 {
-            assert!(!looks.keep(true, || forever(Arc::clone(&alive))));
-        }
-        let mut job = Job::default();
-        job.begin(&Arc::default(), forever(Arc::clone(&alive)));
-        assert_eq!((Arc::strong_count(&alive), looks.is_running()), (3, true));
-        assert!(looks.keep(false, || forever(Arc::clone(&alive))), "what they found is old");
+            drop(held);
+        });
+        assert_eq!((Arc::strong_count(&alive), probe.is_running()), (3, true));
+        probe.run_if(false, || unreachable!("it is not wanted"));
+        assert_eq!(probe.output.peek(|last| *last), None);
         drop(job);
         while Arc::strong_count(&alive) > 1 {
             tokio::task::yield_now().await;

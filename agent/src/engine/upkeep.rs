@@ -1,7 +1,8 @@
-//! What follows every observation, whatever the plan: facts are saved, and background tasks are steered.
+//! Saves facts and steers the background tasks after every observation, whatever the plan.
 
 use super::Real;
 use super::heal::survey::Questions;
+use super::report::vitals::Vitals;
 use crate::decide::heal::{KeysRequest, ended, first_key_request, keys_are_rotated, passwords, wants_turn};
 use crate::decide::{Observed, bar, tasks, token};
 use crate::engine::requests;
@@ -15,7 +16,7 @@ impl Real {
         self.k3s.save_release();
         self.k3s.save_mounts();
         self.k3s.last_run.save();
-        self.k3s.last_good.save();
+        self.k3s.last_good.save(self.memory.settings_verdict.take());
         if self.database.is_used()
             && let Err(error) = permit::give(&self.k3s.paths, bar(seen).is_none())
         {
@@ -50,11 +51,16 @@ impl Real {
             turn_wanted: wants_turn(seen),
         };
         self.steer_address(seen, Some(&surveyor).filter(|_| surveys), &questions.ask);
-        self.vitals.keep(tasks::reads_vitals(seen), &surveyor);
-        self.survey.keep(surveys, || surveyor, questions);
+        self.vitals.run_if(tasks::reads_vitals(seen), || Vitals(surveyor.clone()));
+        self.survey.run_if(surveys, surveyor, questions);
+        if !seen.heal.needs_own_drain() {
+            self.survey.forget_drain(&self.node.name);
+        }
+        self.host.run_probes(&self.settings);
+        self.backups.run_probes();
         self.steer_trial(seen);
         self.k3s.stage_images(seen.now);
-        self.database.keep(tasks::inspects_database(seen, &self.settings), &self.wake);
+        self.database.run_if(tasks::inspects_database(&seen.record, &self.settings));
         // Gossip must use a token before the claim says so.
         if let Some((token, other)) = seen.heal.token.as_ref().and_then(|_| self.rotation.offer()) {
             self.old_tokens.turn(token, other.as_ref());

@@ -12,7 +12,7 @@ use muster_core::decide::{
     AnnulRequest, Binary, DiscoverySeen, HostSeen, K3sSeen, K3sWanted, NodeFacts, Observed, Plan, UnitSeen,
     Watch, decide,
 };
-use muster_core::engine::ClaimInput;
+use muster_core::engine::build_claim;
 use muster_core::founding::{Annulment, HashedParameters, Register};
 use muster_core::gossip::{Claim, Peer, PeerView, Role};
 use muster_core::k3s::facts::DiskFacts;
@@ -490,7 +490,7 @@ impl State {
         if record.ballot_counter > MOST_BALLOTS || (nominates && n >= model.candidates) {
             return None;
         }
-        let mut claim = ClaimInput::new(seen, &settings().0, &plan, &record).claim;
+        let mut claim = build_claim(seen, &settings().0, &plan, &record, Default::default());
         claim.phase = Phase::Seeking;
         if claim.why != "name-held" {
             claim.why = "".into();

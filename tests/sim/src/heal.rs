@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use muster_core::decide::heal::{HealSeen, Holder, NodeSeen, Remedy, ended, keys_are_rotated, wants_turn};
-use muster_core::decide::{K3sSeen, Observed};
+use muster_core::decide::heal::{Holder, NodeSeen, Remedy, ended, keys_are_rotated, wants_turn};
+use muster_core::decide::{K3sSeen, Observed, OwnNode, Readings, tasks};
 use muster_core::engine::{ClusterOps, EtcdMember, NodeChange, Outcome, carry_out};
 use muster_core::gossip::Role;
 use muster_core::ledger::Data as Kept;
-use muster_core::types::{Known, NodeId, NodeReady};
+use muster_core::types::{Known, NodeReady};
 
 use crate::control::Control;
 use crate::kube::Node;
@@ -44,10 +44,9 @@ impl World {
 }
 
 impl One<'_> {
-    /// Completes a look by what healing looks at.
-    pub fn observe_healing(&mut self, seen: &mut Observed) {
-        let number = self.number;
-        let control = self.world.control;
+    /// Adds the readings for healing, and the faults of the controls.
+    pub fn read_healing(&mut self, seen: &mut Readings) {
+        let (number, control, now) = (self.number, self.world.control, self.world.now);
         let serves = seen.serves();
         if control == Control::LearnerPending
             && let Known::Yes(members) = &mut seen.k3s.members
@@ -62,71 +61,60 @@ impl One<'_> {
                 peer.claim_mut().api = Some(true);
             }
         }
+        seen.discovery.terminated = self.terminated(seen);
         let members = seen.k3s.members.yes();
         let ask = members.into_iter().flatten().filter_map(|member| member.address).collect();
-        let terminated = self.terminated(seen);
-        let ended = ended(&seen.peers.peers, &terminated).map(str::to_owned);
+        let ended = ended(&seen.peers.peers, &seen.discovery.terminated).map(str::to_owned);
         let names = members.into_iter().flatten().map(|member| member.node.clone()).chain(ended).collect();
-        let now = self.world.now;
-        let own = self.world.own_node(number);
-        let marked = own.as_ref().map(marked);
-        let own_node = own.clone().map(|node| node.map(|_| ()));
-        let order = own.and_then(|node| node.yes().and_then(|node| node.order));
+        let heal = &mut seen.heal;
+        let own = self.world.own_node(number).unwrap_or_default();
+        heal.node = own.map(|node| OwnNode { identity: node.identity.clone(), order: node.order });
+        if tasks::reads_etcd_log(&seen.record, &seen.k3s, &seen.peers) {
+            heal.log = (self.world.log_end(number), self.world.votes_by_log(number));
+        }
         let machine = self.world.machine(number);
         machine.healer.keep(serves, (ask, names), now);
-        let leave = machine.healer.leave.clone();
-        let mut heal = HealSeen { terminated, ..HealSeen::default() };
-        (heal.requests.leave, heal.own.order) = (leave, order);
-        if heal.requests.leave.is_none() && !machine.maintenance.needs_reboot {
+        (heal.survey, heal.drains) = (machine.healer.reading(seen.now), machine.healer.drains());
+        heal.requests.leave.clone_from(&machine.healer.leave);
+        heal.requests.recover = machine.words.recovery(now, &seen.record);
+        heal.requests.fold = machine.words.folding(now, &seen.record);
+        heal.restart.restarted = machine.healer.restarted;
+        heal.tombstone = if machine.disk.tombstone { Known::Yes(()) } else { Known::Absent };
+        match (control, &mut heal.survey.nodes) {
+            (Control::WithoutLease, _) => {
+                let id = seen.node.id.as_str().to_owned();
+                heal.survey.lease = Known::Yes(Holder { id, until: Some(seen.now + Duration::from_secs(9)) });
+            }
+            (Control::RebootsTogether, Known::Yes(nodes)) => {
+                nodes.retain(|node| node.server || node.order.is_none());
+                heal.drains.drained.take_if(|name| nodes.iter().all(|node| node.name != *name));
+            }
+            (Control::VolumesOverlooked, Known::Yes(nodes)) => {
+                nodes.iter_mut().for_each(|node| node.held.volumes = false);
+            }
+            (Control::UnknownIsDead, Known::Yes(nodes)) => {
+                let unheard = Known::Yes(NodeReady::Unheard("not asked".into()));
+                nodes.iter_mut().for_each(|node| node.ready = unheard.clone());
+            }
+            _ => {}
+        }
+        self.world.look_at_release(number, seen);
+    }
+
+    /// Passes the observation on to the simulated background tasks.
+    pub fn steer_healing(&mut self, seen: &Observed) {
+        let wants = self.world.releases.is_some() && wants_turn(seen);
+        let machine = self.world.machine(self.number);
+        machine.healer.wants_turn = wants;
+        machine.healer.told_until = seen.heal.lease.yes().and_then(|holder| holder.until);
+        if !seen.heal.needs_own_drain() {
             machine.healer.forget_drain(&machine.name);
         }
-        machine.healer.fill(seen.now, &mut heal);
-        if let Some(marked) = marked {
-            heal.own.marked = marked;
-        }
-        if let Some(own_node) = own_node {
-            heal.own.node = own_node;
-        }
-        heal.restart.restarted = machine.healer.restarted;
-        heal.own.tombstone = if machine.disk.tombstone { Known::Yes(()) } else { Known::Absent };
-        heal.own.wal = seen.k3s.server_data.clone();
-        if control == Control::WithoutLease && serves {
-            let id = seen.node.id.as_str().to_owned();
-            heal.lease = Known::Yes(Holder { id, until: Some(seen.now + Duration::from_secs(9)) });
-        }
-        if control == Control::RebootsTogether
-            && let Known::Yes(nodes) = &mut heal.nodes
-        {
-            nodes.retain(|node| node.server || node.order.is_none());
-            heal.drained.take_if(|name| nodes.iter().all(|node| node.name != *name));
-        }
-        if control == Control::VolumesOverlooked
-            && let Known::Yes(nodes) = &mut heal.nodes
-        {
-            nodes.iter_mut().for_each(|node| node.held.volumes = false);
-        }
-        if control == Control::UnknownIsDead {
-            unknown_is_dead(&mut heal);
-        }
-        self.world.look_at_release(number, seen, &mut heal);
-        let settings = &self.world.settings[usize::from(number) - 1];
-        let (target, grace) = (settings.servers, settings.healing.grace);
-        let healer = &mut self.world.machine(number).healer;
-        healer.watch.take(seen, &mut heal, target, grace);
-        if control == Control::NoGrace {
-            for (_, since) in heal.since.verdicts.values_mut() {
-                *since = Duration::ZERO;
-            }
-        }
-        healer.told_until = heal.lease.yes().and_then(|holder| holder.until);
-        seen.heal = heal.into();
-        let wants = self.world.releases.is_some() && wants_turn(seen);
-        self.world.machine(number).healer.wants_turn = wants;
-        self.world.machine(number).maintenance.keys_request.take_if(|_| keys_are_rotated(seen));
+        machine.maintenance.keys_request.take_if(|_| keys_are_rotated(seen));
     }
 
     /// Addresses of machines that their cloud has ended, where it tells; the broken agent takes the silence of an agent for that.
-    fn terminated(&self, seen: &Observed) -> BTreeMap<IpAddr, String> {
+    fn terminated(&self, seen: &Readings) -> BTreeMap<IpAddr, String> {
         let machines = &self.world.machines;
         let tells = self.world.heals.as_ref().is_some_and(|heals| heals.cloud);
         let held = |at: u8| machines.iter().any(|machine| !machine.gone && machine.at == at);
@@ -347,25 +335,5 @@ impl ClusterOps for InMemory<'_, '_> {
 
     fn is_drained(&self, name: &str) -> bool {
         self.one.world.machines[usize::from(self.one.number) - 1].healer.is_drained(name)
-    }
-}
-
-fn marked(node: &Known<&Node>) -> Known<NodeId> {
-    match node {
-        Known::Yes(node) => match node.identity.as_ref().map(|text| text.parse()) {
-            Some(Ok(id)) => Known::Yes(id),
-            Some(Err(_)) | None => Known::Absent,
-        },
-        Known::Absent => Known::unknown("this node's Node", "there is none"),
-        Known::Unknown(unread) => Known::Unknown(unread.clone()),
-    }
-}
-
-/// The broken agent that takes every answer it did not get for a death.
-fn unknown_is_dead(heal: &mut HealSeen) {
-    if let Known::Yes(nodes) = &mut heal.nodes {
-        for node in nodes {
-            node.ready = Known::Yes(NodeReady::Unheard("not asked".into()));
-        }
     }
 }

@@ -4,8 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_core::decide::K3sWanted;
-use muster_core::engine::Watcher;
+use muster_core::decide::{K3sWanted, Memory};
 use muster_core::ledger::Record;
 use muster_core::types::{CaHash, Known, MemberSeen, NodeId, Phase, Why};
 
@@ -158,8 +157,7 @@ pub struct Machine {
     pub members: Option<(Duration, Vec<MemberSeen>)>,
     /// Whether they were listed since it last looked.
     pub members_are_fresh: bool,
-    /// What it remembers of its own watching.
-    pub watcher: Watcher,
+    pub memory: Memory,
     /// When it looks again.
     pub next: Duration,
     /// When it starts again after it died.

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use muster_core::decide::heal::{HealSeen, KeysRequest, KeysSeen, Order};
+use muster_core::decide::HealReadings;
+use muster_core::decide::heal::{KeysRequest, KeysSeen, Order};
 use muster_core::engine::Outcome;
 use muster_core::types::{KeyState, KeyStep};
 
@@ -31,7 +32,7 @@ pub fn key_state(steps: u32) -> KeyState {
 }
 
 impl World {
-    pub fn observe_maintenance(&mut self, number: u8, heal: &mut HealSeen) {
+    pub fn observe_maintenance(&mut self, number: u8, heal: &mut HealReadings) {
         let servers = self.settings[usize::from(number) - 1].servers;
         let hasty = self.control == Control::KeysNotLoaded;
         let machine = self.machine(number);

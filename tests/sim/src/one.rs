@@ -5,10 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_core::decide::guard::{GuardFacts, Question};
-use muster_core::decide::recover::ResetSeen;
-use muster_core::decide::{Act, DiscoverySeen, HostSeen, K3sWanted, NodeFacts, Observed};
-use muster_core::engine::{ClaimInput, Outcome, Report, World as Door};
-use muster_core::gossip::Role;
+use muster_core::decide::heal::HealSeen;
+use muster_core::decide::{
+    Act, DiscoverySeen, HealReadings, HostSeen, K3sWanted, NodeFacts, Observed, Readings,
+};
+use muster_core::engine::{Outcome, OwnFacts, Report, World as Door};
+use muster_core::gossip::{Claim, Role};
 use muster_core::ledger::{Data as Kept, Record};
 use muster_core::types::{ClusterId, Known, Rule, Why};
 
@@ -88,26 +90,6 @@ impl One<'_> {
         Outcome::Done
     }
 
-    /// What a person asked for, and where the reset of etcd's members stands.
-    fn observe_recovery(&mut self, seen: &mut Observed) {
-        let now = self.world.now;
-        let words = &mut self.world.machine(self.number).words;
-        let heal = Arc::make_mut(&mut seen.heal);
-        heal.requests.recover = words.recovery(now, &seen.record);
-        heal.requests.fold = words.folding(now, &seen.record);
-        let stranded = matches!(seen.record.data, Kept::Member { role: Role::Server, .. })
-            && seen.k3s.voter != Known::Yes(true);
-        if let Kept::Recovering { number, attempt, .. } = &seen.record.data
-            && words.reset == Some((*number, *attempt))
-        {
-            heal.restore.reset = ResetSeen::Succeeded;
-        }
-        heal.own.log = if stranded { self.world.log_end(self.number) } else { None };
-        heal.own.votes_by_log = matches!(seen.record.data, Kept::Joining { role: Role::Server, .. })
-            && seen.k3s.voter != Known::Yes(true)
-            && self.world.votes_by_log(self.number);
-    }
-
     /// In the order of the agent: the configuration, the unit, the data.
     fn discard(&mut self) -> Outcome {
         if let Some(failed) = self.refused(false) {
@@ -167,6 +149,7 @@ impl Door for One<'_> {
         let no_check = world.control == Control::NoLiveCheck;
         let permission = world.store_seen(self.number, world.permission_seen(self.number));
         let address = world.address_seen(self.number);
+        let restore = world.restore_seen(self.number);
         let machine = &mut world.machines[usize::from(self.number) - 1];
         let id = world.identities[usize::from(machine.disk.identity)].clone();
         if world.decision.quorate.is_none() {
@@ -176,8 +159,6 @@ impl Door for One<'_> {
                 world.decision.quorate = Some(world.now);
             }
         }
-        let watch =
-            machine.watcher.update(now, &machine.ears.view, &machine.record, &k3s, &k3s.server_data, dice);
         let recent = |at: &Duration| now.saturating_sub(*at) < ANSWER_LIFETIME;
         let mut checks: BTreeMap<_, _> = machine
             .checks
@@ -191,7 +172,7 @@ impl Door for One<'_> {
                 checks.insert(certificate.founder_address, Known::Yes(certificate.ca_hash.clone()));
             }
         }
-        let mut seen = Observed {
+        let mut readings = Readings {
             database: Known::Absent,
             now,
             fresh_cluster,
@@ -210,7 +191,7 @@ impl Door for One<'_> {
             address,
             peers: Arc::clone(&machine.ears.view),
             shared,
-            watch,
+            dice,
             checks,
             members: match &machine.members {
                 Some((at, members)) if recent(at) => Known::Yes(members.clone()),
@@ -218,20 +199,33 @@ impl Door for One<'_> {
             },
             members_are_fresh: std::mem::take(&mut machine.members_are_fresh),
             api: BTreeMap::new(),
+            heal: HealReadings { wal: k3s.server_data.clone(), restore, ..HealReadings::default() },
             k3s,
-            heal: Arc::clone(&world.no_healing),
             discovery: DiscoverySeen::default(),
         };
         if self.world.heals.is_some() {
-            self.observe_healing(&mut seen);
-            self.observe_recovery(&mut seen);
-            self.world.break_recovery(self.number, &mut seen);
+            self.read_healing(&mut readings);
         }
-        self.world.look_at_restore(self.number, &mut seen);
+        let (world, at) = (&mut *self.world, usize::from(self.number) - 1);
+        let mut seen = world.machines[at].memory.observe(readings, &world.settings[at]);
+        let heal = Arc::make_mut(&mut seen.heal);
+        if world.heals.is_none() {
+            // Histories of the founding alone simulate no Kubernetes.
+            let restore = std::mem::take(&mut heal.restore);
+            *heal = HealSeen { nodes: Known::Yes(Vec::new()), restore, ..HealSeen::default() };
+            return seen;
+        }
+        if world.control == Control::NoGrace {
+            heal.since.verdicts.values_mut().for_each(|(_, since)| *since = Duration::ZERO);
+        }
+        world.break_recovery(self.number, &mut seen);
         seen
     }
 
     fn keep_up(&mut self, seen: &Observed) {
+        if self.world.heals.is_some() {
+            self.steer_healing(seen);
+        }
         self.world.choose_password(self.number, seen);
     }
 
@@ -298,19 +292,20 @@ impl Door for One<'_> {
         self.world.machines[usize::from(self.number) - 1].in_doubt
     }
 
-    async fn publish(&mut self, input: ClaimInput) {
+    fn own_facts(&mut self, _role: Role) -> OwnFacts {
+        let k3s_version = self.world.releases.as_mut().map(|releases| releases.said(self.number));
+        OwnFacts { k3s_version, ..OwnFacts::default() }
+    }
+
+    async fn publish(&mut self, mut claim: Claim) {
         if self.effect() {
             return;
         }
         let number = self.number;
         let machine = self.world.machine(number);
-        let mut claim = input.claim;
         claim.generation = machine.record.generation;
         if let Some(recovers) = &self.world.recovers {
             recovers.lie(number, &mut claim);
-        }
-        if let Some(releases) = &mut self.world.releases {
-            claim.k3s_version = Some(releases.said(number));
         }
         let machine = self.world.machine(number);
         let last = machine.ears.said.last().filter(|said| said.claim.generation == claim.generation);

@@ -3,9 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use muster_core::decide::heal::HealSeen;
 use muster_core::decide::heal::passwords::{PasswordsSeen, to_configure};
-use muster_core::decide::{Observed, TokenStep};
+use muster_core::decide::{HealReadings, Observed, TokenStep};
 use muster_core::engine::Outcome;
 
 use crate::machine::Data;
@@ -55,7 +54,7 @@ impl World {
         self.etcds.iter().any(|etcd| etcd.kube.entries == Entries::New)
     }
 
-    pub fn observe_passwords(&mut self, number: u8, heal: &mut HealSeen) {
+    pub fn observe_passwords(&mut self, number: u8, heal: &mut HealReadings) {
         let live = self.api(number).map(|cluster| self.etcds[cluster].kube.entries);
         if !self.machines.iter().any(|machine| machine.maintenance.passwords.knows_new) {
             return;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_core::engine::Watcher;
+use muster_core::decide::Memory;
 use muster_core::types::{Phase, Rule, Why};
 
 use crate::advice::Words;
@@ -61,7 +61,7 @@ impl World {
         machine.counter = 0;
         machine.checks.clear();
         machine.members = None;
-        machine.watcher = Watcher::new(clock);
+        machine.memory = Memory::new(clock);
         machine.healer.restart();
         machine.next = now;
         machine.crash_in = None;

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use muster_core::config::Settings;
-use muster_core::decide::Observed;
-use muster_core::decide::heal::{HealSeen, ReleaseSeen, Wellness};
+use muster_core::decide::Readings;
+use muster_core::decide::heal::{ReleaseSeen, Wellness};
 use muster_core::decide::release::{Aim, OwnRelease, choose};
 use muster_core::gossip::Unwell;
 use muster_core::types::Upgrade;
@@ -104,7 +104,8 @@ fn etcd(release: &str) -> usize {
 
 impl World {
     /// Looks at the releases on a machine, which gets at once what it is to have.
-    pub fn look_at_release(&mut self, number: u8, seen: &Observed, heal: &mut HealSeen) {
+    pub fn look_at_release(&mut self, number: u8, seen: &mut Readings) {
+        let heal = &mut seen.heal;
         if self.releases.is_none() {
             return;
         }

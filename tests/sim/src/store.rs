@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use muster_core::backup::Restorer;
 use muster_core::config::{Settings, StoreSettings};
-use muster_core::decide::Observed;
+use muster_core::decide::heal::RestoreSeen;
 use muster_core::decide::recover::ResetSeen;
 use muster_core::engine::Outcome;
 use muster_core::founding::{NewestBackup, OpenRequest, PermissionSeen};
@@ -82,16 +82,22 @@ impl World {
         seen
     }
 
-    /// Completes a look by how far the restore is.
-    pub fn look_at_restore(&self, number: u8, seen: &mut Observed) {
-        let Kept::Provisional { ballot, restores: Some(_) } = &seen.record.data else { return };
-        let done = self.machines[usize::from(number) - 1].restoring;
-        let heal = Arc::make_mut(&mut seen.heal);
-        if done.ballot == Some(ballot.counter) {
-            heal.restore.reset = ResetSeen::Succeeded;
+    /// Reads how far a restore or a reset of etcd is.
+    pub fn restore_seen(&self, number: u8) -> RestoreSeen {
+        let machine = &self.machines[usize::from(number) - 1];
+        let reset = |succeeded| if succeeded { ResetSeen::Succeeded } else { ResetSeen::default() };
+        match &machine.record.data {
+            Kept::Provisional { ballot, restores: Some(_) } => RestoreSeen {
+                reset: reset(machine.restoring.ballot == Some(ballot.counter)),
+                sealed: machine.restoring.sealed,
+                restorer: machine.restoring.elsewhere.then(|| "another machine".to_owned()),
+            },
+            Kept::Recovering { number, attempt, .. } => RestoreSeen {
+                reset: reset(machine.words.reset == Some((*number, *attempt))),
+                ..RestoreSeen::default()
+            },
+            _ => RestoreSeen::default(),
         }
-        heal.restore.sealed = done.sealed;
-        heal.restore.restorer = done.elsewhere.then(|| "another machine".to_owned());
     }
 
     fn nominee(&self, number: u8) -> Restorer {

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use muster_core::decide::heal::{HealSeen, Holder, LeaveRequest, NodeSeen, Reach};
-use muster_core::decide::{K3sSeen, Since};
+use muster_core::decide::heal::{Holder, LeaveRequest, NodeSeen, Reach};
+use muster_core::decide::{Drains, K3sSeen, SurveyReading};
 use muster_core::k3s::lease::{LeaseAction, LeaseSeen, LeaseTracker};
 use muster_core::types::Known;
 
@@ -24,8 +24,6 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// What one agent remembers of healing; a restart forgets it all.
 #[derive(Debug, Default)]
 pub struct Healer {
-    /// Since when things are as they are.
-    pub watch: Since,
     /// The last look at k3s, which is not repeated at every turn.
     pub k3s: Option<(Duration, K3sSeen)>,
     /// A request to leave: on the disk, so that a restart keeps it.
@@ -101,20 +99,15 @@ impl Healer {
     }
 
     /// The latest findings.
-    pub fn fill(&self, clock: Duration, seen: &mut HealSeen) {
-        seen.draining = self.draining.as_ref().map(|(name, _)| name.clone());
-        seen.drained.clone_from(&self.drained);
-        if clock.saturating_sub(self.at) > MAX_AGE {
-            return;
-        }
-        if let Some(found) = &self.found {
-            seen.lease = found.lease.clone();
-            if let Some(turn) = &found.turn {
-                seen.turn = turn.clone();
-            }
-            seen.nodes = found.nodes.clone();
-            seen.reach.clone_from(&found.reach);
-        }
+    pub fn reading(&self, clock: Duration) -> SurveyReading {
+        let fresh = self.found.clone().filter(|_| clock.saturating_sub(self.at) <= MAX_AGE);
+        let Some(Found { lease, turn, nodes, reach }) = fresh else { return SurveyReading::default() };
+        SurveyReading { lease, turn: turn.unwrap_or_default(), nodes, reach, ..SurveyReading::default() }
+    }
+
+    pub fn drains(&self) -> Drains {
+        let draining = self.draining.as_ref().map(|(name, _)| name.clone());
+        Drains { draining, drained: self.drained.clone(), ..Drains::default() }
     }
 
     /// Begins to move a machine's pods away.

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_core::config::Settings;
-use muster_core::decide::heal::HealSeen;
-use muster_core::engine::{Watcher, tick};
+use muster_core::decide::Memory;
+use muster_core::engine::tick;
 use muster_core::founding::HashedParameters;
 use muster_core::ledger::Record;
-use muster_core::types::{Known, NodeId};
+use muster_core::types::NodeId;
 
 use crate::advice::Words;
 use crate::checks::Truth;
@@ -73,8 +73,6 @@ pub struct World {
     pub story: Option<Vec<String>>,
     /// What was decided and done, while the story is kept.
     pub turns: Turns,
-    /// What healing sees where only the founding is looked at.
-    pub no_healing: Arc<HealSeen>,
     /// Counts.
     pub coverage: Coverage,
     /// The first violation.
@@ -120,7 +118,6 @@ impl World {
             outage: Duration::ZERO,
             story: tell.then(Vec::new),
             turns: Turns::default(),
-            no_healing: Arc::new(HealSeen { nodes: Known::Yes(Vec::new()), ..HealSeen::default() }),
             coverage: Coverage::default(),
             violation: None,
             heals: None,
@@ -174,7 +171,7 @@ impl World {
             checks: Vec::new(),
             members: None,
             members_are_fresh: false,
-            watcher: Watcher::new(self.now),
+            memory: Memory::new(self.now),
             next: self.now,
             agent_again: None,
             phase: None,

@@ -25,6 +25,7 @@ mod operator_tests;
 mod parked;
 mod plan;
 mod progress;
+mod readings;
 mod ready;
 pub mod recover;
 pub mod release;
@@ -51,8 +52,9 @@ pub use observed::{
     UnitSeen, Watch,
 };
 pub use plan::{Act, K3sWanted, Plan, TokenStep};
+pub use readings::{Drains, HealReadings, Memory, OwnNode, Readings, SurveyReading, TrialReading};
 pub use report::{Outcome, Report};
-pub use since::{Since, Watcher};
+pub use since::Since;
 
 use founding::{annul, trust};
 use plan::{WAITING_TICK, waits};

@@ -1,96 +1,104 @@
 //! Builds this node's claim from the record on disk and the current plan.
 
 use std::borrow::Cow;
-use std::sync::Arc;
 
 use crate::config::Settings;
 use crate::decide::{Observed, Plan, heal, permission_claim, release, requested_backup};
-use crate::founding::HashedParameters;
-use crate::gossip::{Ask, Claim, Fitness, RestartClaim, Role, TokenClaim};
+use crate::gossip::{Ask, BackupClaim, Claim, Fitness, RefusalClaim, RestartClaim, Role, TokenClaim};
 use crate::identity::IdentityHashes;
 use crate::ledger::{Data, Record};
 use crate::types::{Known, Phase, Rule};
 
-/// A claim without generation and counter, which its publisher adds when the content has changed.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ClaimInput {
-    /// The claim; generation and counter are those of the last one.
-    pub claim: Claim,
-    /// The parameters by name.
-    pub shared: Arc<HashedParameters>,
+/// The facts for the claim that no rule reads.
+#[derive(Debug, Default)]
+pub struct OwnFacts {
+    pub identity_hashes: IdentityHashes,
+    pub k3s_version: Option<String>,
+    pub muster_version: Option<String>,
+    /// The request that the previous tick refused.
+    pub refusal: Option<Box<RefusalClaim>>,
+    pub pods_by_route: bool,
+    pub backup: Option<BackupClaim>,
+    /// The tokens that gossip uses now, and the retired ones.
+    pub token: TokenClaim,
 }
 
-impl ClaimInput {
-    /// `record` must be the one on disk.
-    pub fn new(seen: &Observed, settings: &Settings, plan: &Plan, record: &Record) -> Self {
-        let fact = |known: &Known<bool>| known.yes().copied();
-        let role = match &record.data {
-            Data::Joining { role, .. } | Data::Member { role, .. } => *role,
-            // Do not announce a provisional cluster: others could mistake it for a real one. The same goes
-            // for a server that is being reset to a cluster of one, which nobody may join yet.
-            Data::Provisional { .. } | Data::Recovering { .. } | Data::None | Data::Discarding { .. } => {
-                Role::Undecided
-            }
-        };
-        let in_cluster = matches!(record.data, Data::Joining { .. } | Data::Member { .. });
-        let server = in_cluster && role == Role::Server;
-        // A machine that was configured to join counts as having begun, whatever is on its disk: the
-        // founder's member list may show it.
-        let begun = matches!(record.data, Data::Joining { .. }) && seen.k3s.configured_server.yes().is_some();
-        let certified = record.certificate.is_some();
-        let asks = asks(plan);
-        let claim = Claim {
-            v: 1,
-            owner: seen.node.id.clone(),
-            generation: seen.node.generation,
-            counter: seen.node.counter,
-            name: seen.node.name.clone(),
-            address: seen.node.address,
-            wants: settings.role,
-            eligible: plan.eligible,
-            fitness: Fitness { class: seen.node.fitness },
-            zone: seen.zone(settings).to_owned(),
-            parameters: seen.shared.hash.clone(),
-            era: record.era,
-            register: (!certified).then(|| record.register.clone()),
-            proposal: record.proposal.clone().filter(|_| !certified),
-            certificate: record.certificate.clone(),
-            log: seen.heal.own.log.filter(|_| server),
-            no_vote: seen.no_vote(record),
-            annulment: record.annulment.clone(),
-            recovery: record.recovery.clone(),
-            // k3s may still serve data that is being moved aside. The node is fenced only once the move is
-            // complete.
-            fenced: record.recovery.is_some()
-                && !matches!(record.data, Data::Discarding { .. } | Data::Recovering { .. }),
-            door: permission_claim(seen, settings, record),
-            phase: plan.phase,
-            role,
-            voter: fact(&seen.k3s.voter).filter(|_| server),
-            api: fact(&seen.k3s.api).filter(|_| server),
-            ready: fact(&seen.k3s.ready).or(begun.then_some(false)).filter(|_| in_cluster),
-            // The publisher fills this in.
-            identity_hashes: IdentityHashes::default(),
-            k3s_version: None,
-            muster_version: None,
-            refusal: None,
-            restart: restart_claim(seen, record, in_cluster.then_some(role)),
-            // The publisher fills this in.
-            token: TokenClaim {
-                retired: !certified && says_retired(plan),
-                password: heal::passwords::running(seen).filter(|_| server).map(str::to_owned),
-                ..TokenClaim::default()
-            },
-            pods_by_route: false,
-            balances: settings.balances && record.data == Data::None,
-            answers: true,
-            ending: seen.heal.requests.notice.is_some(),
-            backup: None,
-            restores: requested_backup(seen).filter(|_| record.certificate.is_none()),
-            asks,
-            why: asks.map_or_else(|| blocking(plan), |asks| asks.rule().into()),
-        };
-        Self { claim, shared: Arc::clone(&seen.shared) }
+/// Builds the whole claim; its publisher only numbers it. `record` must be the one on disk.
+pub fn build_claim(
+    seen: &Observed,
+    settings: &Settings,
+    plan: &Plan,
+    record: &Record,
+    own: OwnFacts,
+) -> Claim {
+    let fact = |known: &Known<bool>| known.yes().copied();
+    let role = claimed_role(record);
+    let in_cluster = matches!(record.data, Data::Joining { .. } | Data::Member { .. });
+    let server = in_cluster && role == Role::Server;
+    // A machine that was configured to join counts as having begun, whatever is on its disk: the
+    // founder's member list may show it.
+    let begun = matches!(record.data, Data::Joining { .. }) && seen.k3s.configured_server.yes().is_some();
+    let certified = record.certificate.is_some();
+    let asks = asks(plan);
+    Claim {
+        v: 1,
+        owner: seen.node.id.clone(),
+        generation: seen.node.generation,
+        counter: seen.node.counter,
+        name: seen.node.name.clone(),
+        address: seen.node.address,
+        wants: settings.role,
+        eligible: plan.eligible,
+        fitness: Fitness { class: seen.node.fitness },
+        zone: seen.zone(settings).to_owned(),
+        parameters: seen.shared.hash.clone(),
+        era: record.era,
+        register: (!certified).then(|| record.register.clone()),
+        proposal: record.proposal.clone().filter(|_| !certified),
+        certificate: record.certificate.clone(),
+        log: seen.heal.own.log.filter(|_| server),
+        no_vote: seen.no_vote(record),
+        annulment: record.annulment.clone(),
+        recovery: record.recovery.clone(),
+        // k3s may still serve data that is being moved aside. The node is fenced only once the move is
+        // complete.
+        fenced: record.recovery.is_some()
+            && !matches!(record.data, Data::Discarding { .. } | Data::Recovering { .. }),
+        door: permission_claim(seen, settings, record),
+        phase: plan.phase,
+        role,
+        voter: fact(&seen.k3s.voter).filter(|_| server),
+        api: fact(&seen.k3s.api).filter(|_| server),
+        ready: fact(&seen.k3s.ready).or(begun.then_some(false)).filter(|_| in_cluster),
+        identity_hashes: own.identity_hashes,
+        k3s_version: own.k3s_version,
+        muster_version: own.muster_version,
+        refusal: own.refusal,
+        restart: restart_claim(seen, record, in_cluster.then_some(role)),
+        token: TokenClaim {
+            retired: !certified && is_token_retired(plan),
+            password: heal::passwords::running(seen).filter(|_| server).map(str::to_owned),
+            ..own.token
+        },
+        pods_by_route: own.pods_by_route,
+        balances: settings.balances && record.data == Data::None,
+        answers: true,
+        ending: seen.heal.requests.notice.is_some(),
+        backup: own.backup,
+        restores: requested_backup(seen).filter(|_| record.certificate.is_none()),
+        asks,
+        why: asks.map_or_else(|| blocking(plan), |asks| asks.rule().into()),
+    }
+}
+
+pub(super) fn claimed_role(record: &Record) -> Role {
+    match &record.data {
+        Data::Joining { role, .. } | Data::Member { role, .. } => *role,
+        // Do not announce a provisional cluster: others could mistake it for a real one. The same goes
+        // for a server that is being reset to a cluster of one, which nobody may join yet.
+        Data::Provisional { .. } | Data::Recovering { .. } | Data::None | Data::Discarding { .. } => {
+            Role::Undecided
+        }
     }
 }
 
@@ -118,7 +126,7 @@ fn restart_claim(seen: &Observed, record: &Record, role: Option<Role>) -> Restar
     }
 }
 
-fn says_retired(plan: &Plan) -> bool {
+fn is_token_retired(plan: &Plan) -> bool {
     plan.why.iter().any(|why| why.rule == Rule::TokenRetired)
 }
 

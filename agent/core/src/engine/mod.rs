@@ -9,13 +9,14 @@ mod remedy;
 
 use std::time::Duration;
 
-pub use crate::decide::{Outcome, Report, Watcher};
-pub use claim::ClaimInput;
+pub use crate::decide::{Outcome, Report};
+pub use claim::{OwnFacts, build_claim};
 pub use remedy::{ClusterOps, DrainFor, EtcdMember, NodeChange, carry_out};
 
 use crate::config::Settings;
 use crate::decide::guard::{self, GuardFacts, Question};
-use crate::decide::{Act, Observed, decide};
+use crate::decide::{Act, Observed, decide, should_gossip};
+use crate::gossip::{Claim, Role};
 use crate::ledger::Record;
 use crate::types::{Rule, Why};
 
@@ -36,11 +37,15 @@ pub trait World {
     /// Whether the last write failed. The new content may still have reached the disk, where the gate reads
     /// it.
     fn is_ledger_in_doubt(&self) -> bool;
-    /// Publishes this node's claim, built from the record on disk.
-    async fn publish(&mut self, input: ClaimInput);
+    /// The world's part of the claim for this role.
+    fn own_facts(&mut self, role: Role) -> OwnFacts;
+    /// Publishes the claim under the next counter, if its content has changed.
+    async fn publish(&mut self, claim: Claim);
     /// Does one step.
     async fn perform(&mut self, act: Act) -> Outcome;
     async fn report(&mut self, seen: &Observed, report: &Report);
+    /// Switches between gossip and polling. It comes last, because it changes the view that acts read.
+    fn set_gossip(&mut self, _gossips: bool) {}
     /// Waits until something changed or the time is over.
     async fn wait(&mut self, at_most: Duration);
     /// Whether the agent must restart because its settings are out of date.
@@ -70,8 +75,8 @@ pub async fn tick<W: World>(world: &mut W, settings: &Settings) -> Report {
         }
     }
     let record = plan.commit.as_deref().unwrap_or(&seen.record);
-    let input = ClaimInput::new(&seen, settings, &plan, record);
-    world.publish(input).await;
+    let own = world.own_facts(claim::claimed_role(record));
+    world.publish(build_claim(&seen, settings, &plan, record, own)).await;
     for act in std::mem::take(&mut plan.acts) {
         let facts = world.answer(&guard::asks(&act), &seen).await;
         let record = plan.commit.as_deref().unwrap_or(&seen.record);
@@ -89,6 +94,7 @@ pub async fn tick<W: World>(world: &mut W, settings: &Settings) -> Report {
     }
     let report = Report { plan, done };
     world.report(&seen, &report).await;
+    world.set_gossip(should_gossip(&seen, settings));
     report
 }
 

@@ -13,14 +13,14 @@ use super::Real;
 use super::heal::survey::Surveyor;
 use crate::decide::{AddressSeen, Observed};
 use crate::engine::Outcome;
-use crate::ledger::Data;
+use crate::ledger::{Data, Record};
 use crate::types::lock;
 use floating::{AddressCandidate, LeaseAccess};
 use lease_relay::ApiMachines;
 
 impl Real {
-    pub(super) fn observe_address(&self, seen: &Observed) -> Option<AddressSeen> {
-        let balances = self.settings.balances && seen.record.data == Data::None;
+    pub(super) fn read_address(&self, record: &Record) -> Option<AddressSeen> {
+        let balances = self.settings.balances && record.data == Data::None;
         let floats = self.settings.floating_address.is_some() || balances;
         let balancers = self.floating.relay.asked().is_some();
         floats.then(|| AddressSeen { works: self.floating.works(), balancers })

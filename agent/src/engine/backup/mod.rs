@@ -4,13 +4,13 @@
 pub(super) mod restore;
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
 
 use super::SharedLedger;
-use super::tasks::Periodic;
+use super::tasks::{Output, Probe, Sensor};
 use crate::backup::dir::proven;
 use crate::backup::exchange;
 use crate::backup::rule;
@@ -43,8 +43,9 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// This machine's backups and their worker. A worker token cannot decrypt backups, so nothing runs with one.
 pub(super) struct Backups {
-    keeper: Option<Arc<BackupWorker>>,
-    periodic: Periodic,
+    worker: Option<Arc<BackupWorker>>,
+    schedule: Probe<Schedule>,
+    heartbeat: Probe<Heartbeat>,
     served: Option<HttpServer>,
 }
 
@@ -61,15 +62,18 @@ struct BackupWorker {
     began_unix: i64,
     ledger: SharedLedger,
     view: watch::Receiver<Arc<PeerView>>,
-    wake: Arc<Notify>,
-    state: Mutex<BackupState>,
+    own: watch::Sender<OwnState>,
 }
 
-#[derive(Default)]
-struct BackupState {
-    /// This machine's latest claim.
-    own: Option<Claim>,
+/// The loop's input to the worker.
+#[derive(Clone, Default)]
+struct OwnState {
+    claim: Option<Claim>,
     serves_since: Option<Duration>,
+}
+
+#[derive(Clone, Default, PartialEq)]
+struct BackupState {
     /// The newest local backup, and the directory's file names when it was found.
     newest: Option<String>,
     names: Vec<String>,
@@ -80,8 +84,6 @@ struct BackupState {
     unstored: Option<(Duration, Why)>,
     /// The store's last answer.
     asked: Option<(Duration, Known<NewestBackup>)>,
-    /// Why the heartbeat could not be written.
-    heartbeat_error: Option<Why>,
     /// When this machine last restored a backup in its sandbox, and why the last drill failed.
     drilled: Option<(i64, String)>,
     undrilled: Option<(i64, Option<Why>)>,
@@ -104,10 +106,7 @@ impl Backups {
         };
         let backup_dir = BackupDir::new(&settings.state_dir);
         let key = settings.backup_key();
-        let (Some(key), Some(maker)) = (key, BackupMaker::new(settings, name)) else {
-            return Self { keeper: None, periodic: Periodic::default(), served: Some(served) };
-        };
-        let keeper = Arc::new(BackupWorker {
+        let worker = key.zip(BackupMaker::new(settings, name)).map(|(key, maker)| BackupWorker {
             wanted: settings.backups.clone(),
             maker,
             name: name.to_owned(),
@@ -119,92 +118,98 @@ impl Backups {
             began_unix: clock::wall_seconds(),
             ledger: Arc::clone(ledger),
             view,
-            wake: Arc::clone(wake),
-            state: Mutex::new(BackupState {
-                drilled: last_good(&settings.state_dir),
-                ..BackupState::default()
-            }),
+            own: watch::Sender::new(OwnState::default()),
         });
-        let mut periodic = Periodic::default();
-        periodic.keep(true, || Arc::clone(&keeper).run());
-        Self { keeper: Some(keeper), periodic, served: Some(served) }
+        let (schedule, heartbeat) = (Probe::new(wake), Probe::new(wake));
+        let mut backups = Self { worker: worker.map(Arc::new), schedule, heartbeat, served: Some(served) };
+        backups.schedule.output.amend(|state| state.drilled = last_good(&settings.state_dir));
+        backups.run_probes();
+        backups
+    }
+
+    pub(super) fn run_probes(&mut self) {
+        let Some(worker) = &self.worker else { return };
+        self.schedule.run_if(true, || Schedule(Arc::clone(worker)));
+        if let Some(store) = &worker.finder.store {
+            let (store, own) = (Arc::clone(store), worker.own.subscribe());
+            self.heartbeat.run_if(worker.restores(), || Heartbeat { store, own, written: None });
+        }
     }
 
     /// The part of the claim about backups; `None` when they are off.
-    pub(super) fn said(&self) -> Option<BackupClaim> {
-        self.keeper.as_ref().filter(|keeper| keeper.wanted.on).map(|keeper| keeper.said())
+    pub(super) fn claim(&self) -> Option<BackupClaim> {
+        let worker = self.worker.as_ref().filter(|worker| worker.wanted.on)?;
+        Some(self.schedule.output.peek(|state| worker.claim(state)))
     }
 
     /// Finds backups of this cluster.
     pub(super) fn finder(&self) -> Option<Finder> {
-        Some(self.keeper.as_ref()?.finder.clone())
+        Some(self.worker.as_ref()?.finder.clone())
     }
 
     /// Whether the store has backups of a cluster that this machine does not know.
     pub(super) fn found(&self) -> Known<NewestBackup> {
-        let Some(keeper) = &self.keeper else { return Known::Absent };
-        if keeper.settings.k3s.datastore.is_some() {
+        let Some(worker) = &self.worker else { return Known::Absent };
+        if worker.settings.k3s.datastore.is_some() {
             // The database itself tells whether there was a cluster.
             return Known::Absent;
         }
-        if let Some(cause) = &keeper.unfit {
+        if let Some(cause) = &worker.unfit {
             return Known::unknown("the store", cause.clone());
         }
-        if keeper.finder.store.is_none() {
+        if worker.finder.store.is_none() {
             return Known::Absent;
         }
-        match &lock(&keeper.state).asked {
-            Some((_, found)) => found.clone(),
-            None => Known::unknown("the store", "it is being asked"),
-        }
+        let answer = self.schedule.output.peek(|state| state.asked.clone());
+        answer.map_or_else(|| Known::unknown("the store", "it is being asked"), |(_, found)| found)
     }
 
-    /// Records this machine's current claim.
-    pub(super) fn note(&self, claim: &Claim) {
-        let Some(keeper) = &self.keeper else { return };
-        let mut state = lock(&keeper.state);
-        let since = state.serves_since.unwrap_or_else(clock::since_boot);
-        state.serves_since = claim.serves().then_some(since);
-        state.own = Some(claim.clone());
+    pub(super) fn set_claim(&self, claim: &Claim) {
+        let Some(worker) = &self.worker else { return };
+        worker.own.send_modify(|own| {
+            own.serves_since = claim.serves().then(|| own.serves_since.unwrap_or_else(clock::since_boot));
+            own.claim = Some(claim.clone());
+        });
     }
 
     /// The newest backup of the cluster that is known, and who has it.
     pub(super) fn status(&self) -> Option<StatusBackup> {
-        let keeper = self.keeper.as_ref()?;
-        let cluster = lock(&keeper.ledger).record().certificate.as_ref()?.cluster_id.clone();
-        let view = keeper.view.borrow().clone();
-        let own = lock(&keeper.state).own.clone();
+        let worker = self.worker.as_ref()?;
+        let cluster = lock(&worker.ledger).record().certificate.as_ref()?.cluster_id.clone();
+        let view = worker.view.borrow().clone();
+        let own = worker.own.borrow().claim.clone();
         let claims = view.live().chain(own.as_ref());
         let held = claims.filter(|claim| claim.is_of(&cluster));
         let held: Vec<(i64, &BackupClaim, &str)> = held
             .filter_map(|claim| {
-                let said = claim.backup.as_ref()?;
-                Some((rule::made_at(&said.newest)?, said, claim.name.as_str()))
+                let backup = claim.backup.as_ref()?;
+                Some((rule::made_at(&backup.newest)?, backup, claim.name.as_str()))
             })
             .collect();
-        let (taken_unix, id) = held.iter().map(|(at, said, _)| (*at, said.newest.as_str())).max()?;
-        let of_it = || held.iter().filter(|(_, said, _)| said.newest == id);
+        let (taken_unix, id) = held.iter().map(|(at, backup, _)| (*at, backup.newest.as_str())).max()?;
+        let of_it = || held.iter().filter(|(_, backup, _)| backup.newest == id);
         let mut on: Vec<String> = of_it().map(|(_, _, name)| (*name).to_owned()).collect();
         on.sort();
-        let stored = of_it().any(|(_, said, _)| said.stored);
-        let drilled_unix = held.iter().filter_map(|(_, said, _)| said.drilled).max();
+        let stored = of_it().any(|(_, backup, _)| backup.stored);
+        let drilled_unix = held.iter().filter_map(|(_, backup, _)| backup.drilled).max();
         Some(StatusBackup { id: id.to_owned(), taken_unix, on, stored, drilled_unix })
     }
 
     /// Why backups fail, if they do.
     pub(super) fn why(&self) -> Option<Why> {
-        let keeper = self.keeper.as_ref()?;
-        let failed = {
-            let state = lock(&keeper.state);
-            let first = state.failed.as_ref().or(state.unstored.as_ref()).map(|(_, why)| why.clone());
-            state.heartbeat_error.clone().or(first).or_else(|| state.undrilled.as_ref()?.1.clone())
-        };
-        let unfit = || keeper.unfit.as_ref().map(|cause| unstored(cause));
+        let worker = self.worker.as_ref()?;
+        let failed = self.heartbeat.output.peek(Clone::clone).or_else(|| {
+            self.schedule.output.peek(|state| {
+                let first = state.failed.as_ref().or(state.unstored.as_ref()).map(|(_, why)| why.clone());
+                first.or_else(|| state.undrilled.as_ref()?.1.clone())
+            })
+        });
+        let unfit = || worker.unfit.as_ref().map(|cause| unstored(cause));
         failed.or_else(unfit).or_else(|| {
             let detail =
                 format!("other machines cannot fetch backups here: {}", self.served.as_ref()?.failure()?);
             // Nobody may stop k3s for this.
-            let next = if HELD_BY_K3S.contains(&keeper.port) {
+            let next = if HELD_BY_K3S.contains(&worker.port) {
                 "everything else works. To copy backups, set another gossip-port on all machines within a few minutes"
             } else {
                 "free the port, or set another gossip-port on all machines within a few minutes; tried again by itself"
@@ -214,7 +219,8 @@ impl Backups {
     }
 
     pub(super) fn stop(&mut self) {
-        self.periodic.stop();
+        self.schedule.stop();
+        self.heartbeat.stop();
         self.served = None;
     }
 }
@@ -237,53 +243,90 @@ fn heartbeat_error(cause: &str) -> Why {
     Why::new(Rule::BackupNotStored, detail, next)
 }
 
-impl BackupWorker {
-    async fn run(self: Arc<Self>) {
-        tokio::join!(self.work(), self.write_heartbeat());
-    }
+/// Makes, copies, tests and uploads backups when they are due.
+struct Schedule(Arc<BackupWorker>);
 
-    async fn work(&self) {
-        loop {
-            let certificate = lock(&self.ledger).record().certificate.clone();
-            match (certificate, self.finder.store.clone()) {
-                (Some(certificate), store) => {
-                    if self.wanted.on {
-                        self.turn(&certificate).await;
-                        self.drill(&certificate.cluster_id).await;
-                    }
-                    if let Some(store) = store {
-                        self.store(&store, &certificate.cluster_id).await;
-                    }
-                }
-                (None, Some(store)) => self.ask(&store).await,
-                (None, None) => {}
-            }
-            tokio::time::sleep(CHECK_INTERVAL).await;
+impl Sensor for Schedule {
+    type Reading = BackupState;
+
+    async fn read(&mut self, output: &Output<BackupState>) -> Duration {
+        let (worker, mut state) = (&*self.0, output.peek(Clone::clone));
+        let certificate = lock(&worker.ledger).record().certificate.clone();
+        // Each step may take minutes, so its result is published before the next one begins.
+        if let Some(certificate) = certificate.as_ref().filter(|_| worker.wanted.on) {
+            worker.refresh(&mut state, &certificate.cluster_id);
+            output.publish(state.clone());
+            worker.make_or_fetch(&mut state, certificate).await;
+            output.publish(state.clone());
+            worker.drill(&mut state, &certificate.cluster_id).await;
         }
+        match (&certificate, &worker.finder.store) {
+            (Some(certificate), Some(store)) => {
+                state.asked = None;
+                output.publish(state.clone());
+                worker.store(&mut state, store, &certificate.cluster_id).await;
+            }
+            (None, Some(store)) => worker.ask(&mut state, store).await,
+            (_, None) => {}
+        }
+        output.publish(state);
+        CHECK_INTERVAL
     }
 
-    /// Tries the newest backup, when it is this machine's turn.
-    async fn drill(&self, cluster: &ClusterId) {
+    /// The backups on the disk outlast the task.
+    fn clear(_: &mut BackupState) {}
+}
+
+/// Records in the store that the cluster serves. It has its own task, because an upload or a drill can outlast
+/// the silence that triggers an automatic restore.
+struct Heartbeat {
+    store: Arc<Store>,
+    own: watch::Receiver<OwnState>,
+    written: Option<Duration>,
+}
+
+impl Sensor for Heartbeat {
+    /// Why the last write failed.
+    type Reading = Option<Why>;
+
+    async fn read(&mut self, output: &Output<Option<Why>>) -> Duration {
+        let now = clock::since_boot();
+        let serves = self.own.borrow().serves_since.is_some();
+        if serves && self.written.is_none_or(|at| now.saturating_sub(at) >= HEARTBEAT_INTERVAL) {
+            let failed =
+                self.store.write_heartbeat().await.err().map(|error| heartbeat_error(&error.to_string()));
+            match &failed {
+                None => self.written = Some(now),
+                Some(why) if output.peek(|last| *last != failed) => {
+                    tracing::warn!(rule = %why.rule, "{}", why.detail)
+                }
+                Some(_) => {}
+            }
+            output.publish(failed);
+        }
+        CHECK_INTERVAL
+    }
+}
+
+impl BackupWorker {
+    /// Tests the newest backup, when it is this machine's turn.
+    async fn drill(&self, state: &mut BackupState, cluster: &ClusterId) {
         if self.settings.k3s.datastore.is_some() {
             // The backup holds only files.
             return;
         }
         let unix = clock::wall_seconds();
         // A person may have tried one, too.
-        lock(&self.state).drilled = last_good(&self.settings.state_dir);
-        let all = self.holders(cluster);
-        let own = lock(&self.state).own.as_ref().map(|own| own.owner.clone());
-        let paused = lock(&self.state)
-            .undrilled
-            .as_ref()
-            .is_some_and(|(at, _)| unix.saturating_sub(*at) < DRILL_RETRY_SECONDS);
+        state.drilled = last_good(&self.settings.state_dir);
+        let all = self.holders(state, cluster);
+        let own = self.own.borrow().claim.as_ref().map(|own| own.owner.clone());
+        let paused =
+            state.undrilled.as_ref().is_some_and(|(at, _)| unix.saturating_sub(*at) < DRILL_RETRY_SECONDS);
         if paused || !own.is_some_and(|me| drills(&me, &all, self.began_unix, unix)) {
             return;
         }
-        let Some(status) = self.newest_of(cluster) else { return };
-        let (id, places) = status;
+        let Some((id, places)) = self.newest_of(state, cluster) else { return };
         let done = drill::run(&self.settings, &self.finder, &id, &places, self.init.as_ref()).await;
-        let mut state = lock(&self.state);
         match done {
             Ok(drilled) => {
                 let why = drilled.failed.map(|cause| {
@@ -311,45 +354,43 @@ impl BackupWorker {
                 state.undrilled = Some((unix, None));
             }
         }
-        drop(state);
-        self.wake.notify_one();
     }
 
     /// The last backup that passed a drill on any machine. It is kept until another one passes.
-    fn proven(&self, cluster: &ClusterId) -> Option<String> {
+    fn proven(&self, state: &BackupState, cluster: &ClusterId) -> Option<String> {
         let view = self.view.borrow().clone();
-        let said = view.live_in(cluster).filter_map(|claim| {
-            let said = claim.backup.as_ref()?;
-            Some((said.drilled?, said.proven.clone()?))
+        let backup = view.live_in(cluster).filter_map(|claim| {
+            let backup = claim.backup.as_ref()?;
+            Some((backup.drilled?, backup.proven.clone()?))
         });
-        said.chain(lock(&self.state).drilled.clone()).max().map(|(_, id)| id)
+        backup.chain(state.drilled.clone()).max().map(|(_, id)| id)
     }
 
     /// The newest backup, and the other machines that have it.
-    fn newest_of(&self, cluster: &ClusterId) -> Option<(String, Vec<SocketAddr>)> {
+    fn newest_of(&self, state: &BackupState, cluster: &ClusterId) -> Option<(String, Vec<SocketAddr>)> {
         let view = self.view.borrow().clone();
         let held = view.live_in(cluster);
         let held: Vec<(&str, IpAddr)> =
             held.filter_map(|claim| Some((claim.backup.as_ref()?.newest.as_str(), claim.address))).collect();
-        let own = lock(&self.state).newest.clone();
+        let own = state.newest.clone();
         let ids = held.iter().map(|(id, _)| *id).chain(own.as_deref());
         let id = ids.filter(|id| rule::made_at(id).is_some()).max()?.to_owned();
         let places = held.iter().filter(|(one, _)| *one == id).map(|(_, at)| SocketAddr::new(*at, self.port));
         Some((id.clone(), places.collect()))
     }
 
-    fn said(&self) -> BackupClaim {
-        let newest = lock(&self.state).newest.clone().unwrap_or_default();
+    fn claim(&self, state: &BackupState) -> BackupClaim {
+        let newest = state.newest.clone().unwrap_or_default();
         let stored = !newest.is_empty() && self.finder.backup_dir.is_stored(&newest);
-        let (drilled, proven) = lock(&self.state).drilled.clone().unzip();
+        let (drilled, proven) = state.drilled.clone().unzip();
         BackupClaim { newest, stored, drilled, proven }
     }
 
     /// Asks the store whether a cluster with this name and token existed.
-    async fn ask(&self, store: &Store) {
+    async fn ask(&self, state: &mut BackupState, store: &Store) {
         let now = clock::since_boot();
         let fresh = |(at, _): &(Duration, Known<NewestBackup>)| now.saturating_sub(*at) < STORE_INTERVAL;
-        if lock(&self.state).asked.as_ref().is_some_and(fresh) {
+        if state.asked.as_ref().is_some_and(fresh) {
             return;
         }
         let found = match self.newest(store).await {
@@ -361,8 +402,7 @@ impl BackupWorker {
             }
             Err(error) => Known::unknown("the store", error.to_string()),
         };
-        lock(&self.state).asked = Some((clock::since_boot(), found));
-        self.wake.notify_one();
+        state.asked = Some((clock::since_boot(), found));
     }
 
     async fn newest(&self, store: &Store) -> Result<Option<NewestBackup>, StoreError> {
@@ -379,43 +419,12 @@ impl BackupWorker {
         self.wanted.store.as_ref().is_some_and(|store| store.restores)
     }
 
-    /// Records in the store that the cluster serves. It has its own loop, because an upload or a drill can
-    /// outlast the silence that triggers an automatic restore.
-    async fn write_heartbeat(&self) {
-        let Some(store) = self.finder.store.clone().filter(|_| self.restores()) else { return };
-        let mut said: Option<Duration> = None;
-        loop {
-            let now = clock::since_boot();
-            let serves = lock(&self.state).serves_since.is_some();
-            if serves && said.is_none_or(|at| now.saturating_sub(at) >= HEARTBEAT_INTERVAL) {
-                let failed =
-                    store.write_heartbeat().await.err().map(|error| heartbeat_error(&error.to_string()));
-                said = failed.is_none().then_some(now).or(said);
-                let changed = lock(&self.state).heartbeat_error != failed;
-                if let Some(why) = failed.as_ref().filter(|_| changed) {
-                    tracing::warn!(rule = %why.rule, "{}", why.detail);
-                }
-                lock(&self.state).heartbeat_error = failed;
-                if changed {
-                    self.wake.notify_one();
-                }
-            }
-            tokio::time::sleep(CHECK_INTERVAL).await;
-        }
-    }
-
     /// Uploads the backup that was made here.
-    async fn store(&self, store: &Store, cluster: &ClusterId) {
+    async fn store(&self, state: &mut BackupState, store: &Store, cluster: &ClusterId) {
         let now = clock::since_boot();
-        let upload = {
-            let mut state = lock(&self.state);
-            state.asked = None;
-            let paused = state.unstored.as_ref().is_some_and(|(at, _)| now.saturating_sub(*at) < RETRY_DELAY);
-            state.upload.clone().filter(|_| !paused)
-        };
-        let Some(id) = upload else { return };
-        let done = self.upload(store, cluster, &id).await;
-        let mut state = lock(&self.state);
+        let paused = state.unstored.as_ref().is_some_and(|(at, _)| now.saturating_sub(*at) < RETRY_DELAY);
+        let Some(id) = state.upload.clone().filter(|_| !paused) else { return };
+        let done = self.upload(state, store, cluster, &id).await;
         match done {
             Ok(()) => {
                 tracing::info!(id, "backup put into the store");
@@ -427,35 +436,34 @@ impl BackupWorker {
                 state.unstored = Some((clock::since_boot(), why));
             }
         }
-        drop(state);
-        self.wake.notify_one();
     }
 
-    async fn upload(&self, store: &Store, cluster: &ClusterId, id: &str) -> Result<(), String> {
+    async fn upload(
+        &self,
+        state: &BackupState,
+        store: &Store,
+        cluster: &ClusterId,
+        id: &str,
+    ) -> Result<(), String> {
         let backup_dir = &self.finder.backup_dir;
         let path = backup_dir.path(id).ok_or("it has no name")?;
         let about = crate::backup::pack::about(&path).map_err(|error| error.to_string())?;
         store.keep(&about, &path).await.map_err(|error| error.to_string())?;
         backup_dir.note_stored(id).map_err(|error| error.to_string())?;
-        let proven = self.proven(cluster);
+        let proven = self.proven(state, cluster);
         let pruned = store.prune(cluster, clock::wall_seconds(), proven.as_deref()).await;
         pruned.map_err(|error| error.to_string())
     }
 
-    async fn turn(&self, certificate: &Certificate) {
-        self.refresh(&certificate.cluster_id);
+    async fn make_or_fetch(&self, state: &mut BackupState, certificate: &Certificate) {
         let (now, unix) = (clock::since_boot(), clock::wall_seconds());
-        let (me, settled, k3s) = {
-            let state = lock(&self.state);
-            if state.failed.as_ref().is_some_and(|(at, _)| now.saturating_sub(*at) < RETRY_DELAY) {
-                return;
-            }
-            let Some(own) = &state.own else { return };
-            let settled =
-                state.serves_since.is_some_and(|since| now.saturating_sub(since) >= FIRST_BACKUP_DELAY);
-            (own.owner.clone(), settled, own.k3s_version.clone().unwrap_or_default())
-        };
-        let all = self.holders(&certificate.cluster_id);
+        if state.failed.as_ref().is_some_and(|(at, _)| now.saturating_sub(*at) < RETRY_DELAY) {
+            return;
+        }
+        let OwnState { claim: Some(own), serves_since } = self.own.borrow().clone() else { return };
+        let settled = serves_since.is_some_and(|since| now.saturating_sub(since) >= FIRST_BACKUP_DELAY);
+        let (me, k3s) = (own.owner, own.k3s_version.unwrap_or_default());
+        let all = self.holders(state, &certificate.cluster_id);
         let done = if settled && is_due(&me, &all, self.wanted.every, unix) {
             let made = self.maker.make(&self.finder.http, certificate, &k3s, Reason::Schedule).await;
             made.map(|about| tracing::info!(id = about.id, revision = about.revision, "backup made"))
@@ -468,29 +476,28 @@ impl BackupWorker {
         } else {
             return;
         };
-        lock(&self.state).failed = done.err().map(|detail| {
+        state.failed = done.err().map(|detail| {
             let why = Why::new(Rule::BackupFailed, detail, "tried again in 5 minutes");
             tracing::warn!(rule = %why.rule, "{}", why.detail);
             (clock::since_boot(), why)
         });
-        self.refresh(&certificate.cluster_id);
+        self.refresh(state, &certificate.cluster_id);
     }
 
     /// Finds the newest local backup when the directory has changed. `muster backup now` writes there, too.
-    fn refresh(&self, cluster: &ClusterId) {
+    fn refresh(&self, state: &mut BackupState, cluster: &ClusterId) {
         let backup_dir = &self.finder.backup_dir;
         let names = backup_dir.names();
-        if lock(&self.state).names == names {
+        if state.names == names {
             return;
         }
-        backup_dir.prune(cluster, clock::wall_seconds(), self.proven(cluster).as_deref());
+        backup_dir.prune(cluster, clock::wall_seconds(), self.proven(state, cluster).as_deref());
         let names = backup_dir.names();
         let found = backup_dir.list().yes().cloned().unwrap_or_default();
         let of_it =
             || found.iter().rev().map(|(about, _)| about).filter(|about| about.cluster_id == *cluster);
         let newest = of_it().next().map(|about| about.id.clone());
         let mine = of_it().find(|about| about.by == self.name).map(|about| about.id.clone());
-        let mut state = lock(&self.state);
         (state.names, state.newest) = (names, newest);
         let upload = mine.filter(|id| self.finder.store.is_some() && !backup_dir.is_stored(id));
         if upload != state.upload {
@@ -500,15 +507,13 @@ impl BackupWorker {
             }
             state.upload = upload;
         }
-        drop(state);
-        self.wake.notify_one();
     }
 
     /// All live machines of the cluster that keep backups, and this one.
-    fn holders(&self, cluster: &ClusterId) -> Vec<BackupHolder> {
+    fn holders(&self, state: &BackupState, cluster: &ClusterId) -> Vec<BackupHolder> {
         let view = self.view.borrow().clone();
-        let said = self.said();
-        let own = lock(&self.state).own.clone().map(|own| Claim { backup: Some(said), ..own });
+        let backup = self.claim(state);
+        let own = self.own.borrow().claim.clone().map(|own| Claim { backup: Some(backup), ..own });
         view.live().chain(own.as_ref()).filter_map(|claim| BackupHolder::of(claim, cluster)).collect()
     }
 

@@ -3,16 +3,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
-use crate::decide::heal::{HealSeen, Held, Holder, NodeSeen, Order, Reach, RebootHeld};
+use crate::decide::heal::{Held, Holder, NodeSeen, Order, Reach, RebootHeld};
+use crate::decide::{Drains, SurveyReading};
 use crate::edge::http::{ClientCertificate, Credentials, Http, HttpError, HttpRequest, Trust};
 use crate::edge::{clock, fs};
 use crate::engine::DrainFor;
-use crate::engine::tasks::{Job, Periodic};
+use crate::engine::tasks::{Job, Output, Probe, Sensor};
 use crate::k3s::config::spec::server_url;
 use crate::k3s::kube::heal::holds_reboot;
 use crate::k3s::kube::{KubeApi, NodeInfo};
@@ -20,28 +21,23 @@ use crate::k3s::lease::{self, LeaseAction, LeaseTracker};
 use crate::k3s::secrets::encryption;
 use crate::k3s::{K3sRole, Paths};
 use crate::types::labels::{CORDONED, DESTROYED, IDENTITY, Labelled, ORDER, OUT_OF_SERVICE};
-use crate::types::{KeyState, Known, Secret, chain, lock};
+use crate::types::{KeyState, Known, Secret, chain};
 
 /// The interval while the cluster is healthy.
 const STEADY_INTERVAL: Duration = Duration::from_secs(3);
 /// The interval while something is wrong.
 const ALERT_INTERVAL: Duration = Duration::from_secs(1);
-/// Findings older than this count as unknown.
-const MAX_AGE: Duration = Duration::from_secs(12);
 /// How often all Nodes are listed for their labels.
 const LABEL_INTERVAL: Duration = Duration::from_secs(60);
 /// The timeout of a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(2_500);
 
-/// The survey, running or not.
-#[derive(Default)]
+/// The survey, and the drains that follow from it.
 pub(crate) struct Survey {
-    state: Arc<Mutex<SurveyState>>,
-    periodic: Periodic,
+    probe: Probe<Round>,
+    questions: watch::Sender<Questions>,
     drain: Job<Drained>,
-    held: BTreeMap<String, RebootHeld>,
-    draining: Option<String>,
-    drained: Option<String>,
+    drains: Drains,
     /// When this server last changed a Node or a member.
     remedied: Option<Duration>,
 }
@@ -56,21 +52,16 @@ enum Drained {
     Held(String),
 }
 
-#[derive(Default)]
-struct SurveyState {
-    questions: Questions,
-
-    /// When the last round began and ended.
+#[derive(Clone, Default)]
+struct Findings {
+    /// When the last round began.
     began: Duration,
-    at: Duration,
-    lease: Option<Known<Holder>>,
-    turn: Option<Known<Holder>>,
-    nodes: Option<Known<Vec<NodeSeen>>>,
-    reach: BTreeMap<IpAddr, Reach>,
-    labelled: Option<(Duration, Vec<Labelled>)>,
+    /// When the labels were listed.
+    labels_listed: Duration,
+    found: SurveyReading,
 }
 
-/// What the loop wants to know.
+/// The loop's input to the survey.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Questions {
     /// Addresses of the members.
@@ -83,54 +74,52 @@ pub(crate) struct Questions {
 }
 
 impl Survey {
-    /// Runs while this node is a server that serves, and not otherwise.
-    pub(crate) fn keep(&mut self, wanted: bool, surveyor: impl FnOnce() -> Surveyor, questions: Questions) {
-        lock(&self.state).questions = questions;
-        let ended = self.periodic.keep(wanted, || {
-            let (state, surveyor) = (Arc::clone(&self.state), surveyor());
-            async move { surveyor.run(&state).await }
-        });
-        if ended {
-            let mut state = lock(&self.state);
-            (state.lease, state.nodes) = (None, None);
-            state.reach.clear();
+    pub(crate) fn new(wake: &Arc<Notify>) -> Self {
+        Self {
+            probe: Probe::new(wake),
+            questions: watch::Sender::new(Questions::default()),
+            drain: Job::default(),
+            drains: Drains::default(),
+            remedied: None,
         }
     }
 
-    /// The latest findings. They count only while this machine `surveys`.
-    pub(crate) fn fill(&mut self, now: Duration, surveys: bool, seen: &mut HealSeen) {
-        match self.drain.poll().zip(self.draining.clone()) {
+    pub(crate) fn run_if(&mut self, wanted: bool, surveyor: Surveyor, questions: Questions) {
+        self.questions.send_replace(questions);
+        self.probe.run_if(wanted, || Round {
+            surveyor,
+            questions: self.questions.subscribe(),
+            lease: LeaseTracker::default(),
+            turn: LeaseTracker::default(),
+        });
+    }
+
+    pub(crate) fn read(&self, now: Duration) -> SurveyReading {
+        let Findings { began, found, .. } = self.probe.get(now);
+        let is_fresh = !began.is_zero();
+        SurveyReading { predates_remedy: is_fresh && self.remedied.is_some_and(|at| began <= at), ..found }
+    }
+
+    pub(crate) fn read_drains(&mut self, now: Duration) -> Drains {
+        let drains = &mut self.drains;
+        match self.drain.poll().zip(drains.draining.clone()) {
             Some((Drained::Yes, name)) => {
-                self.held.remove(&name);
-                self.drained = Some(name);
+                drains.held.remove(&name);
+                drains.drained = Some(name);
             }
             Some((Drained::Held(cause), name)) => {
-                let earlier = self.held.get(&name).map_or(0, |held| held.earlier.saturating_add(1));
-                self.held.insert(name, RebootHeld { cause, at: now, earlier });
+                let earlier = drains.held.get(&name).map_or(0, |held| held.earlier.saturating_add(1));
+                drains.held.insert(name, RebootHeld { cause, at: now, earlier });
             }
             Some((Drained::Failed, _)) | None => {}
         }
-        seen.held.clone_from(&self.held);
-        self.draining.take_if(|_| !self.drain.runs());
-        seen.draining.clone_from(&self.draining);
-        seen.drained.clone_from(&self.drained);
-        let state = lock(&self.state);
-        if now.saturating_sub(state.at) > MAX_AGE {
-            return;
-        }
-        seen.turn = state.turn.clone().unwrap_or_default();
-        if surveys {
-            seen.lease = state.lease.clone().unwrap_or_default();
-            seen.nodes = state.nodes.clone().unwrap_or_default();
-            seen.predates_remedy = self.remedied.is_some_and(|at| state.began <= at);
-            seen.reach.clone_from(&state.reach);
-        }
-        seen.labelled = state.labelled.as_ref().map(|(_, nodes)| nodes.clone());
+        drains.draining.take_if(|_| !self.drain.runs());
+        drains.clone()
     }
 
     /// The healer's Lease as it is now.
     pub(crate) fn lease(&self) -> Known<Holder> {
-        lock(&self.state).lease.clone().unwrap_or_default()
+        self.probe.output.peek(|last| last.found.lease.clone())
     }
 
     pub(crate) fn note_remedy(&mut self) {
@@ -139,7 +128,7 @@ impl Survey {
 
     /// Drops the cached labels after a change.
     pub(crate) fn forget_labels(&self) {
-        lock(&self.state).labelled = None;
+        self.probe.output.amend(|last| last.found.labelled = None);
     }
 
     /// Drains a machine in the background. Its name is in `draining`, and afterwards in `drained`. Returns
@@ -156,25 +145,86 @@ impl Survey {
         let begun =
             self.drain.begin(&wake, async move { surveyor.drain(&one, purpose, leaves, at_most).await });
         if begun {
-            (self.draining, self.drained) = (Some(node.name.clone()), None);
+            (self.drains.draining, self.drains.drained) = (Some(node.name.clone()), None);
         }
         begun
     }
 
     /// Whether a machine was drained by this agent, and nothing else since.
     pub(crate) fn is_drained(&self, name: &str) -> bool {
-        self.drained.as_deref() == Some(name)
+        self.drains.drained.as_deref() == Some(name)
     }
 
     /// A machine that is schedulable again is drained again before the next change.
     pub(crate) fn forget_drain(&mut self, name: &str) {
-        self.drained.take_if(|drained| drained == name);
+        self.drains.drained.take_if(|drained| drained == name);
     }
 
     /// Stops the survey and lets the Lease expire. The next holder makes its own survey first.
     pub(crate) fn stop(&mut self) {
-        self.periodic.stop();
+        self.probe.stop();
     }
+}
+
+/// The state of the survey's task.
+struct Round {
+    surveyor: Surveyor,
+    questions: watch::Receiver<Questions>,
+    lease: LeaseTracker,
+    turn: LeaseTracker,
+}
+
+impl Sensor for Round {
+    type Reading = Findings;
+    const MAX_AGE: Duration = Duration::from_secs(12);
+
+    async fn read(&mut self, output: &Output<Findings>) -> Duration {
+        let (surveyor, began) = (&self.surveyor, clock::since_boot());
+        let Questions { ask, mut names, ended, turn_wanted } = self.questions.borrow().clone();
+        // Only machines that still have a Node: the others are remembered for a day.
+        output.peek(|last| {
+            let listed = last.found.labelled.iter().flatten().map(|node| &node.name);
+            names.extend(listed.filter(|name| ended.contains(*name)).cloned());
+        });
+        let (lease, nodes, reach) = tokio::join!(
+            surveyor.renew_lease(output, &mut self.lease),
+            surveyor.nodes(&names),
+            surveyor.reach_all(&ask)
+        );
+        let turn = if turn_wanted {
+            surveyor.lease(lease::TURN, &mut self.turn, async || true).await
+        } else {
+            self.turn = LeaseTracker::default();
+            Known::default()
+        };
+        let steady = surveyor.is_steady(&lease, &nodes, &reach);
+        if surveyor.labels && is_held(&lease) {
+            surveyor.check_labels(output).await;
+        }
+        output.update(|last| {
+            // A Lease's deadline moves with every renewal, which must not wake the loop.
+            let holder = |lease: &Known<Holder>| lease.yes().map(|one| (one.id.clone(), one.until.is_some()));
+            let found = &mut last.found;
+            let changed = holder(&found.lease) != holder(&lease)
+                || holder(&found.turn) != holder(&turn)
+                || found.nodes != nodes
+                || found.reach != reach;
+            (found.lease, found.turn, found.nodes, found.reach) = (lease, turn, nodes, reach);
+            last.began = began;
+            changed
+        });
+        if steady { STEADY_INTERVAL } else { ALERT_INTERVAL }
+    }
+
+    /// The turn and the labels stay until they are too old.
+    fn clear(last: &mut Findings) {
+        (last.found.lease, last.found.nodes, last.found.reach) = Default::default();
+    }
+}
+
+/// Whether this server holds the Lease.
+fn is_held(lease: &Known<Holder>) -> bool {
+    lease.yes().is_some_and(|holder| holder.until.is_some())
 }
 
 /// The survey's own copy of everything it needs.
@@ -253,61 +303,15 @@ impl Surveyor {
         }
     }
 
-    async fn run(&self, state: &Mutex<SurveyState>) {
-        let (mut memory, mut turns) = (LeaseTracker::default(), LeaseTracker::default());
-        loop {
-            let began = clock::since_boot();
-            let Questions { ask, mut names, ended, turn_wanted } = lock(state).questions.clone();
-            if !ended.is_empty() {
-                // Only those that still have a Node: the others are remembered for a day.
-                let state = lock(state);
-                let listed = state.labelled.iter().flat_map(|(_, nodes)| nodes).map(|node| &node.name);
-                names.extend(listed.filter(|name| ended.contains(*name)).cloned());
+    /// Publishes a renewal at once, because the round may wait seconds for a silent server. A new holder waits
+    /// for the round.
+    async fn renew_lease(&self, output: &Output<Findings>, tracker: &mut LeaseTracker) -> Known<Holder> {
+        let lease = self.lease(lease::NAME, tracker, async || true).await;
+        output.amend(|last| {
+            if is_held(&last.found.lease) {
+                last.found.lease.clone_from(&lease);
             }
-            let (lease, nodes, reach) =
-                tokio::join!(self.keep_lease(state, &mut memory), self.nodes(&names), self.reach_all(&ask));
-            let turn = if turn_wanted {
-                Some(self.lease(lease::TURN, &mut turns, async || true).await)
-            } else {
-                turns = LeaseTracker::default();
-                None
-            };
-            let steady = self.is_steady(&lease, &nodes, &reach);
-            if self.labels && lease.yes().is_some_and(|holder| holder.until.is_some()) {
-                self.check_labels(state).await;
-            }
-            {
-                let mut state = lock(state);
-                let before = (state.lease.clone(), state.nodes.clone(), state.reach.clone());
-                (state.began, state.at) = (began, clock::since_boot());
-                let last_turn = std::mem::replace(&mut state.turn, turn);
-                (state.lease, state.nodes, state.reach) = (Some(lease), Some(nodes), reach);
-                // The Lease's own deadline moves with every renewal and is no news.
-                let holder = |lease: &Option<Known<Holder>>| match lease {
-                    Some(Known::Yes(holder)) => Some((holder.id.clone(), holder.until.is_some())),
-                    _ => None,
-                };
-                let news = holder(&before.0) != holder(&state.lease)
-                    || holder(&last_turn) != holder(&state.turn)
-                    || before.1 != state.nodes
-                    || before.2 != state.reach;
-                if news {
-                    self.wake.notify_one();
-                }
-            }
-            tokio::time::sleep(if steady { STEADY_INTERVAL } else { ALERT_INTERVAL }).await;
-        }
-    }
-
-    /// A holder learns of its renewal at once, because the round may wait seconds for a silent server. A new
-    /// holder waits for the round.
-    async fn keep_lease(&self, state: &Mutex<SurveyState>, memory: &mut LeaseTracker) -> Known<Holder> {
-        let lease = self.lease(lease::NAME, memory, async || true).await;
-        if let Some(last) = &mut lock(state).lease
-            && last.yes().is_some_and(|holder| holder.until.is_some())
-        {
-            last.clone_from(&lease);
-        }
+        });
         lease
     }
 
@@ -317,10 +321,7 @@ impl Surveyor {
         nodes: &Known<Vec<NodeSeen>>,
         reach: &BTreeMap<IpAddr, Reach>,
     ) -> bool {
-        let nodes = match nodes {
-            Known::Yes(nodes) => nodes,
-            Known::Absent | Known::Unknown(_) => return false,
-        };
+        let Known::Yes(nodes) = nodes else { return false };
         // A replaced server keeps its Node while it has volumes.
         let is_replaced = |node: &NodeSeen| {
             node.server && node.is_left_behind() && !node.addresses.iter().any(|at| reach.contains_key(at))
@@ -431,10 +432,9 @@ impl Surveyor {
     }
 
     /// All Nodes with their labels: a long list in a large cluster, so once a minute.
-    async fn check_labels(&self, state: &Mutex<SurveyState>) {
+    async fn check_labels(&self, output: &Output<Findings>) {
         let now = clock::since_boot();
-        let due = |at: Duration| now.saturating_sub(at) >= LABEL_INTERVAL;
-        if lock(state).labelled.as_ref().is_some_and(|(at, _)| !due(*at)) {
+        if output.peek(|last| last.found.labelled.is_some() && now < last.labels_listed + LABEL_INTERVAL) {
             return;
         }
         let Known::Yes(api) = self.kube() else { return };
@@ -445,7 +445,8 @@ impl Surveyor {
                     name: node.name,
                     labels: node.labels,
                 });
-                lock(state).labelled = Some((now, labelled.collect()));
+                let labelled = Some(labelled.collect());
+                output.amend(|last| (last.labels_listed, last.found.labelled) = (now, labelled));
                 self.wake.notify_one();
             }
             Err(error) => tracing::debug!(error = %chain(&error), "the Nodes' labels were not listed"),
@@ -465,7 +466,7 @@ impl Surveyor {
     /// sign of life. The cluster's CA is verified, so that no other program passes for it.
     pub(crate) async fn reach(&self, address: IpAddr) -> Reach {
         let supervisor = format!("{}/ping", server_url(address));
-        let first = self.question(&supervisor, &Trust::Anyone, Credentials::Nothing).await;
+        let first = self.probe(&supervisor, &Trust::Anyone, Credentials::Nothing).await;
         if first == Reach::Answers {
             return first;
         }
@@ -480,14 +481,13 @@ impl Surveyor {
         };
         let certificate = ClientCertificate::new(&certificate, &key);
         let url = format!("https://{}/health", SocketAddr::new(address, 2379));
-        match self.question(&url, &Trust::Only(ca.into_bytes()), Credentials::Certificate(&certificate)).await
-        {
+        match self.probe(&url, &Trust::Only(ca.into_bytes()), Credentials::Certificate(&certificate)).await {
             Reach::Answers => Reach::Answers,
             _ => first,
         }
     }
 
-    async fn question(&self, url: &str, trust: &Trust, credentials: Credentials<'_>) -> Reach {
+    async fn probe(&self, url: &str, trust: &Trust, credentials: Credentials<'_>) -> Reach {
         match self
             .http
             .get(&HttpRequest { url, trust, credentials, deadline: PROBE_TIMEOUT, most_bytes: 64 * 1024 })
@@ -501,7 +501,7 @@ impl Surveyor {
     }
 }
 
-/// A Node as healing looks at it.
+/// Converts a Node into the facts that healing reads.
 pub(crate) fn node_seen(node: &NodeInfo) -> NodeSeen {
     NodeSeen {
         name: node.name.clone(),

@@ -2,28 +2,27 @@
 //! and the controllers.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::edge::clock;
 use crate::engine::heal::survey::Surveyor;
-use crate::engine::tasks::Periodic;
+use crate::engine::tasks::{Output, Sensor};
 use crate::k3s::etcd::EtcdApi;
 use crate::k3s::facts::ListedMember;
 use crate::k3s::vitals::{EtcdMetrics, EtcdState, Lacking, etcd_metrics, system};
 use crate::report::{StatusEtcd, StatusLacking, StatusVitals};
-use crate::types::{Known, lock};
+use crate::types::Known;
 
 /// The interval between checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// The number of checks over which the disk is judged.
 const DISK_SAMPLES: usize = 10;
 /// The holders of these Leases renew them every two seconds.
-const PARTS: [&str; 2] = ["kube-scheduler", "kube-controller-manager"];
+const COMPONENTS: [&str; 2] = ["kube-scheduler", "kube-controller-manager"];
 
-/// What was seen, and since when.
-#[derive(Debug, Default)]
-struct VitalsSeen {
+/// The results of the recent checks.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct VitalsSeen {
     state: Option<EtcdState>,
     metrics: VecDeque<EtcdMetrics>,
     lacking: BTreeMap<Lacking, Duration>,
@@ -32,7 +31,7 @@ struct VitalsSeen {
 }
 
 impl VitalsSeen {
-    fn take_metrics(&mut self, metrics: Known<EtcdMetrics>) {
+    fn record_metrics(&mut self, metrics: Known<EtcdMetrics>) {
         let Known::Yes(metrics) = metrics else { return self.metrics.clear() };
         // Figures from before etcd's restart say nothing about its current disk.
         if self.metrics.back().is_some_and(|last| metrics.was_reset(last)) {
@@ -45,7 +44,7 @@ impl VitalsSeen {
     }
 
     /// A workload that still lacks pods keeps its start time, even if the number changes.
-    fn take_system(&mut self, now: Duration, found: Known<Vec<Lacking>>) {
+    fn record_system(&mut self, now: Duration, found: Known<Vec<Lacking>>) {
         let before = std::mem::take(&mut self.lacking);
         let Known::Yes(found) = found else { return };
         let since = |name: &str| before.iter().find(|(one, _)| one.name == name).map_or(now, |(_, at)| *at);
@@ -53,7 +52,7 @@ impl VitalsSeen {
             found.into_iter().map(|one| (since(&one.name), one)).map(|(at, one)| (one, at)).collect();
     }
 
-    fn take_beat(&mut self, now: Duration, part: &'static str, renewed: Option<String>) {
+    fn record_beat(&mut self, now: Duration, part: &'static str, renewed: Option<String>) {
         let Some(renewed) = renewed else {
             self.beats.remove(part);
             return;
@@ -63,7 +62,12 @@ impl VitalsSeen {
         }
     }
 
-    fn status(&self, now: Duration, members: &[ListedMember]) -> StatusVitals {
+    /// The minor version of etcd's cluster.
+    pub(crate) fn etcd_version(&self) -> Option<u32> {
+        self.metrics.back()?.cluster_version
+    }
+
+    pub(crate) fn status(&self, now: Duration, members: &[ListedMember]) -> StatusVitals {
         let last = self.metrics.back();
         let slowest = self.metrics.front().zip(last).and_then(|(first, last)| last.slowest_since(first));
         let state = self.state.as_ref();
@@ -104,41 +108,13 @@ impl VitalsSeen {
     }
 }
 
-/// The background health checks.
-#[derive(Default)]
-pub(crate) struct Vitals {
-    seen: Arc<Mutex<VitalsSeen>>,
-    periodic: Periodic,
-}
+pub(crate) struct Vitals(pub(crate) Surveyor);
 
-impl Vitals {
-    /// Runs the checks only while k3s runs here as a server.
-    pub(crate) fn keep(&mut self, wanted: bool, surveyor: &Surveyor) {
-        let ended = self.periodic.keep(wanted, || {
-            let (seen, surveyor) = (Arc::clone(&self.seen), surveyor.clone());
-            async move { run(&surveyor, &seen).await }
-        });
-        if ended {
-            *lock(&self.seen) = VitalsSeen::default();
-        }
-    }
+impl Sensor for Vitals {
+    type Reading = VitalsSeen;
 
-    pub(crate) fn status(&self, now: Duration, members: &[ListedMember]) -> StatusVitals {
-        lock(&self.seen).status(now, members)
-    }
-
-    /// The minor version of etcd's cluster.
-    pub(crate) fn etcd_version(&self) -> Option<u32> {
-        lock(&self.seen).metrics.back()?.cluster_version
-    }
-
-    pub(crate) fn stop(&mut self) {
-        self.periodic.stop();
-    }
-}
-
-async fn run(surveyor: &Surveyor, seen: &Mutex<VitalsSeen>) {
-    loop {
+    async fn read(&mut self, output: &Output<VitalsSeen>) -> Duration {
+        let surveyor = &self.0;
         let etcd = EtcdApi::local(&surveyor.http, &surveyor.paths);
         let state = async {
             match &etcd {
@@ -149,23 +125,24 @@ async fn run(surveyor: &Surveyor, seen: &Mutex<VitalsSeen>) {
         let kube = surveyor.kube();
         let cluster = async {
             let Known::Yes(api) = &kube else { return (Known::Absent, [None, None]) };
-            let [scheduler, controllers] = PARTS
+            let [scheduler, controllers] = COMPONENTS
                 .map(|part| async move { api.lease(part).await.yes().map(|lease| lease.renewed.clone()) });
             let (system, scheduler, controllers) = tokio::join!(system(api), scheduler, controllers);
             (system, [scheduler, controllers])
         };
         let (state, metrics, (system, beats)) =
             tokio::join!(state, etcd_metrics(&surveyor.http, surveyor.loopback), cluster);
-        {
-            let (mut seen, now) = (lock(seen), clock::since_boot());
+        let now = clock::since_boot();
+        // No plan waits for these figures, so the loop is not woken.
+        output.amend(|seen| {
             seen.state = state;
-            seen.take_metrics(metrics);
-            seen.take_system(now, system);
-            for (part, renewed) in PARTS.into_iter().zip(beats) {
-                seen.take_beat(now, part, renewed);
+            seen.record_metrics(metrics);
+            seen.record_system(now, system);
+            for (part, renewed) in COMPONENTS.into_iter().zip(beats) {
+                seen.record_beat(now, part, renewed);
             }
-        }
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        });
+        CHECK_INTERVAL
     }
 }
 
@@ -181,22 +158,22 @@ mod tests {
     fn each_fault_has_the_time_at_which_it_began() {
         let mut seen = VitalsSeen::default();
         let lacks = |name: &str, pods| Lacking { name: name.to_owned(), pods };
-        seen.take_system(at(10), Known::Yes(vec![lacks("deployment/a", 1)]));
-        seen.take_system(at(40), Known::Yes(vec![lacks("deployment/a", 2), lacks("deployment/b", 1)]));
+        seen.record_system(at(10), Known::Yes(vec![lacks("deployment/a", 1)]));
+        seen.record_system(at(40), Known::Yes(vec![lacks("deployment/a", 2), lacks("deployment/b", 1)]));
         for (now, renewed) in [(10, "x"), (40, "y"), (70, "y"), (100, "y")] {
-            seen.take_beat(at(now), PARTS[0], Some(renewed.to_owned()));
-            seen.take_beat(at(now), PARTS[1], Some(now.to_string()));
+            seen.record_beat(at(now), COMPONENTS[0], Some(renewed.to_owned()));
+            seen.record_beat(at(now), COMPONENTS[1], Some(now.to_string()));
         }
         let status = seen.status(at(100), &[]);
         let lacking: Vec<_> =
             status.lacking.iter().map(|one| (one.name.as_str(), one.pods, one.seconds)).collect();
         assert_eq!(lacking, [("deployment/a", 2, 90), ("deployment/b", 1, 60)]);
-        assert_eq!(status.idle, [(PARTS[0].to_owned(), 60)].into());
+        assert_eq!(status.idle, [(COMPONENTS[0].to_owned(), 60)].into());
         // What is not known is no fault.
-        seen.take_system(at(110), Known::unknown("the API", "no answer"));
-        seen.take_beat(at(110), PARTS[0], None);
+        seen.record_system(at(110), Known::unknown("the API", "no answer"));
+        seen.record_beat(at(110), COMPONENTS[0], None);
         let status = seen.status(at(200), &[]);
-        assert_eq!((status.lacking.len(), status.idle.get(PARTS[0])), (0, None));
+        assert_eq!((status.lacking.len(), status.idle.get(COMPONENTS[0])), (0, None));
     }
 
     #[test]
@@ -207,12 +184,12 @@ mod tests {
             let writes = vec![(0.001, quick), (0.512, all), (f64::INFINITY, all)];
             Known::Yes(EtcdMetrics { writes, ..EtcdMetrics::default() })
         };
-        seen.take_metrics(look(0, 1_000));
-        seen.take_metrics(look(0, 1_200));
+        seen.record_metrics(look(0, 1_000));
+        seen.record_metrics(look(0, 1_200));
         assert_eq!(took(&seen), Some(0.512));
-        seen.take_metrics(look(50, 50));
+        seen.record_metrics(look(50, 50));
         assert_eq!(took(&seen), None, "too few writes");
-        seen.take_metrics(look(250, 250));
+        seen.record_metrics(look(250, 250));
         assert_eq!(took(&seen), Some(0.001));
     }
 

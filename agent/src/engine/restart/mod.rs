@@ -8,14 +8,13 @@ use std::time::Duration;
 use super::Real;
 use super::upgrade::self_upgrade;
 use crate::config::Reboots;
-use crate::decide::Observed;
-use crate::decide::heal::RestartSeen;
+use crate::decide::heal::{RestartSeen, Wellness};
 use crate::decide::release::upcoming;
 use crate::edge::systemd::InitKind;
 use crate::edge::systemd::inhibitor;
 use crate::edge::{clock, exec, fs};
 use crate::engine::Outcome;
-use crate::gossip::Role;
+use crate::gossip::{PeerView, Role};
 use crate::k3s::K3sRole;
 use crate::ledger::Record;
 use crate::types::{Rule, chain};
@@ -26,17 +25,21 @@ const REBOOT_FLAGS: [&str; 2] = ["/run/reboot-required", "/run/reboot-needed"];
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(300);
 
 impl Real {
-    pub(super) fn observe_restarts(&self, now: Duration, record: &Record) -> RestartSeen {
+    pub(super) fn read_restarts(&mut self, now: Duration, record: &Record, peers: &PeerView) -> RestartSeen {
         let is_set = |flag: &&str| fs::known_there(Path::new(flag)).yes().is_some();
         let leader = self.vitals(now).etcd.and_then(|etcd| etcd.leader);
         let reboots = self.settings.healing.reboots;
         let reboot = reboots != Reboots::ByHand && REBOOT_FLAGS.iter().any(is_set);
+        let release = self.k3s.running.clone();
+        let next = upcoming(&release, record, peers);
         RestartSeen {
+            images: self.k3s.images.observe(now, &self.k3s.paths, release.runs.as_deref(), next),
+            unfit: release.next.as_deref().and_then(|next| self.unfit_for(next)),
             leaf_ends: self.k3s.leaf_ends(),
             restarted: self.k3s.restarted,
             leads: leader.as_ref() == Some(&self.node.name),
-            etcd: self.vitals.etcd_version(),
-            release: self.k3s.running.clone(),
+            etcd: self.vitals.get(now).etcd_version(),
+            release,
             changed: self.k3s.changed.clone(),
             ready_since: Some(self.k3s.on_disk.1),
             reboot,
@@ -45,23 +48,19 @@ impl Real {
             servers: self.settings.servers,
             keys: self.k3s.keys.clone(),
             muster: self_upgrade::progress(&self.settings.state_dir, record),
-            ..RestartSeen::default()
+            settings: self.k3s.last_good.read(),
+            wellness: Wellness::default(),
         }
     }
 
-    /// Adds what the next release needs here: its images, and a host that can run it.
-    pub(super) fn observe_next_release(&mut self, seen: &Observed, restart: &mut RestartSeen) {
-        let (release, k3s) = (&restart.release, &mut self.k3s);
-        let next = upcoming(release, &seen.record, &seen.peers);
-        restart.images = k3s.images.observe(seen.now, &k3s.paths, release.runs.as_deref(), next);
-        restart.unfit = release.next.as_deref().and_then(|next| {
-            let host = self.host.seen(Some(next));
-            if !host.prepared {
-                return Some(format!("waits until this host has been checked for {next}"));
-            }
-            let fault = host.short.iter().find(|why| why.rule == Rule::HostCgroupVersion)?;
-            Some(format!("waits, because {next} would not start on this host: see {}", fault.rule))
-        });
+    /// Why this host must not start a release yet.
+    fn unfit_for(&self, release: &str) -> Option<String> {
+        let host = self.host.seen(Some(release));
+        if !host.prepared {
+            return Some(format!("waits until this host has been checked for {release}"));
+        }
+        let fault = host.short.iter().find(|why| why.rule == Rule::HostCgroupVersion)?;
+        Some(format!("waits, because {release} would not start on this host: see {}", fault.rule))
     }
 
     /// Restarts k3s, once no balancer sends clients here. Until then every tick asks the guard again.

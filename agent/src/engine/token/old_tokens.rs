@@ -124,7 +124,7 @@ impl OldTokens {
     }
 
     /// The retired keys for a server's claim.
-    pub(crate) fn said(&self, role: Role) -> Vec<String> {
+    pub(crate) fn sealed_keys(&self, role: Role) -> Vec<String> {
         let keys = self.keys.iter().filter(|_| role == Role::Server);
         keys.flat_map(|keys| keys.retired.iter().filter_map(|old| past::seal(keys, &self.name, old)))
             .collect()
@@ -216,11 +216,11 @@ mod tests {
         // A new member hears it from a server, and hands it on when that one is gone.
         let new_disk = tempfile::tempdir().unwrap();
         let mut told = server("node2", 2);
-        told.token.past = last.said(Role::Server);
-        assert_eq!((told.token.past.len(), last.said(Role::Agent).len()), (1, 0));
+        told.token.past = last.sealed_keys(Role::Server);
+        assert_eq!((told.token.past.len(), last.sealed_keys(Role::Agent).len()), (1, 0));
         let mut newcomer = begin(new_disk.path(), NEW, &[]);
         assert_eq!(retired(newcomer.update(&record(3), &view(&[told]), false)), Some(vec![OLD]));
-        assert_eq!(newcomer.said(Role::Server), last.said(Role::Server));
+        assert_eq!(newcomer.sealed_keys(Role::Server), last.sealed_keys(Role::Server));
     }
 
     #[test]

@@ -161,7 +161,7 @@ impl Rotation {
     }
 
     /// The part of the claim about the token.
-    pub(crate) fn said(&self) -> TokenClaim {
+    pub(crate) fn claim(&self) -> TokenClaim {
         let Some(began) = &self.began else { return TokenClaim { worker: true, ..TokenClaim::default() } };
         let next = self.next.as_ref();
         let uses = next.map_or_else(|| began.clone(), |next| next.tokens().0);

@@ -10,8 +10,7 @@ use super::held;
 use super::spec::K3sSpec;
 use super::started::Started;
 use crate::config::is_for_operators;
-use crate::decide::Observed;
-use crate::decide::heal::{RestartSeen, SettingsSeen, SettingsTrial, SettingsVerdict, Untried};
+use crate::decide::heal::{SettingsSeen, SettingsVerdict, Untried};
 use crate::edge::fs;
 use crate::k3s::Paths;
 use crate::k3s::secrets::encryption;
@@ -57,8 +56,8 @@ pub struct LastGood {
     good: Option<Flags>,
     /// The flags in `config.yaml`, once this agent has written or confirmed them.
     written: Option<Flags>,
-    trial: SettingsTrial,
-    unsaved: Option<SettingsVerdict>,
+    /// Counts the changes of `written`. Each begins a new trial.
+    pub version: u64,
     failed: Option<String>,
     runs_failed: bool,
 }
@@ -70,8 +69,7 @@ impl LastGood {
             paths: paths.clone(),
             good: text.yes().and_then(|text| serde_json::from_str(text).ok()),
             written: None,
-            trial: SettingsTrial::default(),
-            unsaved: None,
+            version: 0,
             failed: None,
             runs_failed: false,
         }
@@ -105,7 +103,7 @@ impl LastGood {
     pub fn note_written(&mut self, spec: &K3sSpec) {
         let flags = Some(Flags::of(spec));
         if flags != self.written {
-            (self.written, self.trial) = (flags, SettingsTrial::default());
+            (self.written, self.version) = (flags, self.version + 1);
         }
     }
 
@@ -115,24 +113,21 @@ impl LastGood {
         both.is_some_and(|(started, now)| started.changed(&now).is_empty())
     }
 
-    fn untried(&self) -> Option<Untried> {
+    pub fn untried(&self) -> Option<Untried> {
         let written = self.written.as_ref().filter(|_| self.written != self.good && self.runs_written())?;
         let has_way_back = self.good.as_ref().is_some_and(|good| good.can_replace(written));
         Some(if has_way_back { Untried::Changed } else { Untried::First })
     }
 
-    /// Call this once `restart` has the machine's wellness.
-    pub fn observe(&mut self, seen: &Observed, restart: &RestartSeen) -> SettingsSeen {
-        let untried = self.untried();
-        self.unsaved = self.trial.observe(seen, restart, untried);
+    /// The state of the settings, without their trial, which the core times.
+    pub fn read(&mut self) -> SettingsSeen {
         self.runs_failed = self.runs_failed && !(self.written == self.good && self.runs_written());
-        SettingsSeen { tried: self.trial.began(), failed: self.failed.clone(), runs_failed: self.runs_failed }
+        SettingsSeen { tried: None, failed: self.failed.clone(), runs_failed: self.runs_failed }
     }
 
-    /// Saves the last verdict. After a failed write, the next observation gives it again.
-    pub fn save(&mut self) {
-        let Some((verdict, flags)) =
-            self.unsaved.take().and_then(|verdict| Some((verdict, self.written.clone()?)))
+    /// Saves a verdict. After a failed write, the next observation gives it again.
+    pub fn save(&mut self, verdict: Option<SettingsVerdict>) {
+        let Some((verdict, flags)) = verdict.and_then(|verdict| Some((verdict, self.written.clone()?)))
         else {
             return;
         };
@@ -175,8 +170,7 @@ mod tests {
             [(good, SettingsVerdict::Good), (bad, SettingsVerdict::Failed("no DNS".into()))]
         {
             kept.note_written(spec);
-            kept.unsaved = Some(verdict);
-            kept.save();
+            kept.save(Some(verdict));
         }
         (root, paths)
     }

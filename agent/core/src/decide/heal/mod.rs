@@ -54,7 +54,7 @@ pub use secrets::{KeysRequest, KeysSeen, first_key_request, keys_are_rotated, ke
 pub(super) use secrets::{keys_are_behind, keys_differ, rewrites_secrets, with_other_keys};
 pub use seen::{
     HealSeen, Held, Holder, LeaveRequest, NodeSeen, Order, OwnSeen, Reach, ReleaseSeen, Requests,
-    RestartSeen, TokenChange, TokenSeen,
+    RestartSeen, RestoreSeen, TokenChange, TokenSeen,
 };
 pub(super) use self_upgrade::fetches_muster;
 pub use self_upgrade::{Installed, after_fetching};

@@ -149,7 +149,7 @@ fn who_waits_for_its_name_asks_for_it_whatever_else_there_is_to_say() {
     seen.checks.insert(address(2), Known::Yes(born.ca_hash.clone()));
     let said = |seen: &Observed| {
         let plan = decide(seen, &ours);
-        let claim = crate::engine::ClaimInput::new(seen, &ours, &plan, &seen.record).claim;
+        let claim = crate::engine::build_claim(seen, &ours, &plan, &seen.record, Default::default());
         (claim.asks(), claim.why.to_string(), plan.why[0].rule.to_string())
     };
     assert_eq!(said(&seen).0, None);
@@ -174,7 +174,7 @@ fn a_server_that_sees_two_clusters_says_so_beside_a_lost_quorum() {
         peer.live = false;
     }
     let plan = decide(&seen, &ours);
-    let claim = crate::engine::ClaimInput::new(&seen, &ours, &plan, &seen.record).claim;
+    let claim = crate::engine::build_claim(&seen, &ours, &plan, &seen.record, Default::default());
     assert_eq!((rule(&plan), claim.asks()), ("quorum-lost", Some(Ask::Split)));
 }
 

@@ -264,6 +264,11 @@ pub struct RestoreSeen {
 }
 
 impl HealSeen {
+    /// Whether this machine must stay drained. Once a request to leave is withdrawn, pods may run here again.
+    pub fn needs_own_drain(&self) -> bool {
+        self.requests.leave.is_some() || self.restart.reboot
+    }
+
     /// How long a Node has been in deletion.
     pub fn going_for(&self, node: &NodeSeen, now: Duration) -> Duration {
         let since = self.since.going.get(&node.uid).filter(|_| node.deleting);

@@ -1066,9 +1066,15 @@ fn a_server_that_cannot_vote_says_so_and_the_last_member_reports_the_lost_quorum
     for (change, wanted) in cases {
         let mut other = stranded(&ours);
         change(&mut other);
-        let said = crate::engine::ClaimInput::new(&other, &ours, &decide(&other, &ours), &other.record);
+        let said = crate::engine::build_claim(
+            &other,
+            &ours,
+            &decide(&other, &ours),
+            &other.record,
+            Default::default(),
+        );
         let mut seen = stranded(&ours);
-        let no_vote = said.claim.no_vote;
+        let no_vote = said.no_vote;
         let address = if other.node.address == address(1) { address(2) } else { other.node.address };
         hears(&mut seen, Claim { voter: None, no_vote, address, ..server(2, &certificate(1), &ours) }, &ours);
         let plan = decide(&seen, &ours);
@@ -1101,7 +1107,7 @@ fn an_unheard_decision_is_in_every_claim_and_fenced_says_what_is_moved() {
         record(&mut seen).recovery = Some(recovery(1, 1));
         record(&mut seen).data = data.clone();
         let plan = decide(&seen, &ours);
-        let claim = crate::engine::ClaimInput::new(&seen, &ours, &plan, &seen.record).claim;
+        let claim = crate::engine::build_claim(&seen, &ours, &plan, &seen.record, Default::default());
         assert_eq!((claim.recovery, claim.fenced), (Some(recovery(1, 1)), fenced), "{data:?}");
     }
 }

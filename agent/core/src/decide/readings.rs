@@ -1,0 +1,247 @@
+//! Builds [`Observed`] from plain readings. The agent and the simulator only read; [`Memory::observe`] derives
+//! everything else.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::heal::passwords::PasswordsSeen;
+use super::heal::{
+    Check, HealSeen, Holder, NodeSeen, Order, OwnSeen, Reach, RebootHeld, Requests, RestartSeen, RestoreSeen,
+    SettingsTrial, SettingsVerdict, TokenSeen, Trial, Untried,
+};
+use super::since::{Since, Watcher};
+use super::{AddressSeen, AnnulRequest, DiscoverySeen, HostSeen, K3sSeen, NodeFacts, Observed, database};
+use crate::config::Settings;
+use crate::database::DatabaseSeen;
+use crate::founding::{HashedParameters, PermissionSeen};
+use crate::gossip::PeerView;
+use crate::ledger::Record;
+use crate::types::labels::Labelled;
+use crate::types::{CaHash, ClusterId, Known, LogEnd, MemberSeen};
+
+/// The readings of one tick. [`Observed`] describes the fields of the same name.
+#[derive(Debug)]
+pub struct Readings {
+    pub now: Duration,
+    pub fresh_cluster: ClusterId,
+    /// Random bits that spread the pause after an overtaken ballot.
+    pub dice: u64,
+    pub node: NodeFacts,
+    pub record: Arc<Record>,
+    pub annul: Option<AnnulRequest>,
+    pub permission: PermissionSeen,
+    pub host: HostSeen,
+    pub address: Option<AddressSeen>,
+    pub peers: Arc<PeerView>,
+    pub shared: Arc<HashedParameters>,
+    pub checks: BTreeMap<IpAddr, Known<CaHash>>,
+    pub members: Known<Vec<MemberSeen>>,
+    pub members_are_fresh: bool,
+    pub api: BTreeMap<String, Known<CaHash>>,
+    pub k3s: K3sSeen,
+    pub database: Known<DatabaseSeen>,
+    pub discovery: DiscoverySeen,
+    pub heal: HealReadings,
+}
+
+/// The readings for healing. [`HealSeen`] and [`OwnSeen`] describe the fields of the same name.
+#[derive(Debug, Default)]
+pub struct HealReadings {
+    pub survey: SurveyReading,
+    pub drains: Drains,
+    pub mute: BTreeSet<IpAddr>,
+    pub node: Known<OwnNode>,
+    pub wal: Known<()>,
+    pub tombstone: Known<()>,
+    /// The end of etcd's log, and whether the log lists this member as a voter. Read only while
+    /// [`super::tasks::reads_etcd_log`] holds.
+    pub log: (Option<LogEnd>, bool),
+    pub token: Option<TokenSeen>,
+    pub passwords: Option<PasswordsSeen>,
+    pub restart: RestartSeen,
+    /// `None` in the simulator, which has no workloads and sets `restart.wellness` itself.
+    pub trial: Option<TrialReading>,
+    pub requests: Requests,
+    pub restore: RestoreSeen,
+}
+
+/// The latest survey of the cluster. By default everything is unknown.
+#[derive(Debug, Clone, Default)]
+pub struct SurveyReading {
+    pub lease: Known<Holder>,
+    pub turn: Known<Holder>,
+    pub nodes: Known<Vec<NodeSeen>>,
+    pub predates_remedy: bool,
+    pub labelled: Option<Vec<Labelled>>,
+    pub reach: BTreeMap<IpAddr, Reach>,
+}
+
+/// The drains that this agent has started.
+#[derive(Debug, Clone, Default)]
+pub struct Drains {
+    pub draining: Option<String>,
+    pub drained: Option<String>,
+    pub held: BTreeMap<String, RebootHeld>,
+}
+
+/// Muster's marks on this machine's Node.
+#[derive(Debug)]
+pub struct OwnNode {
+    pub identity: Option<String>,
+    pub order: Option<Order>,
+}
+
+/// The input of the [`Trial`] and the [`SettingsTrial`].
+#[derive(Debug)]
+pub struct TrialReading {
+    /// The release that this machine's Node shows.
+    pub kubelet: Option<String>,
+    /// A check that has just ended, and the saved list of workloads that ran before.
+    pub check: Option<(Check, BTreeSet<String>)>,
+    pub untried: Option<Untried>,
+    /// Changes whenever k3s is given other settings.
+    pub settings_version: u64,
+}
+
+/// Everything that observing remembers between ticks. A restart of the agent loses it.
+#[derive(Debug)]
+pub struct Memory {
+    watcher: Watcher,
+    since: Since,
+    trial: Trial,
+    settings_trial: SettingsTrial,
+    settings_version: u64,
+    /// The verdict on k3s's settings, until it is saved.
+    pub settings_verdict: Option<SettingsVerdict>,
+    /// The workloads that run, while they differ from the saved list.
+    pub unsaved_workloads: Option<BTreeSet<String>>,
+}
+
+impl Memory {
+    pub fn new(now: Duration) -> Self {
+        let (since, trial, settings_trial) = Default::default();
+        Self {
+            watcher: Watcher::new(now),
+            since,
+            trial,
+            settings_trial,
+            settings_version: 0,
+            settings_verdict: None,
+            unsaved_workloads: None,
+        }
+    }
+
+    /// Whether the local k3s is due for a check.
+    pub fn wants_check(&self, now: Duration) -> bool {
+        self.trial.wants_check(now)
+    }
+
+    /// Adds ages and verdicts to the readings.
+    pub fn observe(&mut self, readings: Readings, settings: &Settings) -> Observed {
+        let Readings { now, record, peers, k3s, discovery, mut heal, .. } = readings;
+        let mut seen = Observed {
+            watch: self.watcher.update(now, &peers, &record, &k3s, &heal.wal, readings.dice),
+            now,
+            record,
+            peers,
+            k3s,
+            discovery,
+            database: readings.database,
+            fresh_cluster: readings.fresh_cluster,
+            node: readings.node,
+            annul: readings.annul,
+            permission: readings.permission,
+            host: readings.host,
+            address: readings.address,
+            shared: readings.shared,
+            checks: readings.checks,
+            members: readings.members,
+            members_are_fresh: readings.members_are_fresh,
+            api: readings.api,
+            // The healing facts are derived from all the others, below.
+            heal: Arc::default(),
+        };
+        if settings.k3s.datastore.is_some() {
+            database::complete(&mut seen);
+        }
+        let trial = heal.trial.take();
+        let mut heal = heal.interpret(&seen);
+        if let Some(trial) = trial {
+            self.trial.observe(&seen, &heal, trial.kubelet.as_deref());
+            if let Some((check, saved)) = trial.check {
+                let mut working = saved.clone();
+                self.trial.record(check, &mut working);
+                self.unsaved_workloads = (working != saved).then_some(working);
+            }
+            heal.restart.wellness = self.trial.wellness(now);
+            if std::mem::replace(&mut self.settings_version, trial.settings_version) != trial.settings_version
+            {
+                self.settings_trial = SettingsTrial::default();
+            }
+            self.settings_verdict = self.settings_trial.observe(&seen, &heal.restart, trial.untried);
+            heal.restart.settings.tried = self.settings_trial.began();
+        }
+        self.since.take(&seen, &mut heal, settings.servers, settings.healing.grace);
+        if !heal.needs_own_drain() {
+            heal.drained.take_if(|name| *name == seen.node.name);
+        }
+        *Arc::make_mut(&mut seen.heal) = heal;
+        seen
+    }
+}
+
+impl Readings {
+    /// The same as [`Observed::serves`].
+    pub fn serves(&self) -> bool {
+        self.record.is_member_server() && self.k3s.serves()
+    }
+}
+
+impl HealReadings {
+    fn interpret(self, seen: &Observed) -> HealSeen {
+        let mut survey = self.survey;
+        if !super::tasks::surveys(seen) {
+            survey = SurveyReading { turn: survey.turn, labelled: survey.labelled, ..Default::default() };
+        }
+        let is_member = seen.record.is_member_server();
+        let marked = match self.node.as_ref() {
+            // Without a Node there is nothing to mark yet.
+            Known::Absent => Known::unknown("this node's Node", "there is none"),
+            // Text that is not an identity is not this machine's mark.
+            node => node.and_then(|node| {
+                node.identity.as_ref().and_then(|text| text.parse().ok()).map_or(Known::Absent, Known::Yes)
+            }),
+        };
+        HealSeen {
+            lease: survey.lease,
+            turn: survey.turn,
+            nodes: survey.nodes,
+            predates_remedy: survey.predates_remedy,
+            labelled: survey.labelled,
+            reach: survey.reach,
+            mute: self.mute,
+            terminated: seen.discovery.terminated.clone(),
+            draining: self.drains.draining,
+            drained: self.drains.drained,
+            held: self.drains.held,
+            own: OwnSeen {
+                order: self.node.yes().and_then(|node| node.order),
+                node: self.node.map(|_| ()),
+                marked,
+                log: self.log.0.filter(|_| is_member),
+                votes_by_log: self.log.1 && !is_member,
+                wal: self.wal,
+                tombstone: self.tombstone,
+            },
+            token: self.token,
+            passwords: self.passwords,
+            restart: self.restart,
+            requests: self.requests,
+            restore: self.restore,
+            since: Since::default(),
+            judged: None,
+        }
+    }
+}

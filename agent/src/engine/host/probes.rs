@@ -1,0 +1,174 @@
+//! Watches a prepared host: its settings, the servers' ports, its clock and its disk.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use super::peer_ports::{PROBE_INTERVAL, PeerPorts, server_ports};
+use super::{HOST_SLOW_INTERVAL, warn};
+use crate::config::{Limits, Settings};
+use crate::edge::clock::{self, Discipline};
+use crate::engine::tasks::{Output, Sensor};
+use crate::gossip::{PeerView, Role};
+use crate::host::{self, Examined, HostWanted, LocalMachine, OpenPorts, ProbeTarget};
+use crate::k3s::upgrade::unpacked;
+use crate::ledger::{self, Data, Record};
+use crate::types::{Known, Why, chain};
+
+const DISK_INTERVAL: Duration = Duration::from_secs(600);
+/// The first and the longest interval between clock checks. A clock settles within minutes of a boot, and
+/// drifts over days.
+const CLOCK_INTERVAL: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(600));
+
+/// Maintains the host settings that a running k3s needs. This starts once k3s has data here: before that
+/// there is nothing to lose, and starting k3s prepares the host.
+pub(super) struct Repairs {
+    state_dir: PathBuf,
+    wanted: HostWanted,
+    upkeep: host::Upkeep,
+}
+
+impl Repairs {
+    pub(super) fn new(settings: &Settings, wanted: &HostWanted) -> Self {
+        let wanted = HostWanted { k3s_runs: true, ..wanted.clone() };
+        Self { state_dir: settings.state_dir.clone(), wanted, upkeep: host::Upkeep::default() }
+    }
+}
+
+impl Sensor for Repairs {
+    type Reading = Vec<Why>;
+    const DELAY: Duration = host::UPKEEP_INTERVAL;
+
+    async fn read(&mut self, output: &Output<Vec<Why>>) -> Duration {
+        let has_data = |record: Option<Record>| record.is_some_and(|record| record.data != Data::None);
+        if ledger::peek(&self.state_dir).map_or(true, has_data) {
+            let resting = self.upkeep.resting(clock::since_boot());
+            match host::repair(&mut LocalMachine::live(&self.state_dir), &self.wanted, &resting).await {
+                Ok(found) => {
+                    self.upkeep.record(clock::since_boot(), &found);
+                    output.publish(self.upkeep.why());
+                }
+                Err(error) => {
+                    tracing::warn!("the settings of this host could not be checked: {}", chain(&error))
+                }
+            }
+        }
+        host::UPKEEP_INTERVAL
+    }
+}
+
+/// Tests the ports of servers while this machine is not a member.
+pub(super) struct PortSensor {
+    state_dir: PathBuf,
+    has_etcd: bool,
+    /// All ports that a machine must open, for the advice.
+    to_open: String,
+    view: watch::Receiver<Arc<PeerView>>,
+    ports: PeerPorts,
+}
+
+impl PortSensor {
+    pub(super) fn new(
+        settings: &Settings,
+        wanted: &HostWanted,
+        view: watch::Receiver<Arc<PeerView>>,
+    ) -> Self {
+        Self {
+            state_dir: settings.state_dir.clone(),
+            has_etcd: settings.k3s.datastore.is_none(),
+            to_open: wanted.opening.as_ref().map(OpenPorts::describe).unwrap_or_default(),
+            view,
+            ports: PeerPorts::default(),
+        }
+    }
+}
+
+impl Sensor for PortSensor {
+    type Reading = Vec<Why>;
+
+    async fn read(&mut self, output: &Output<Vec<Why>>) -> Duration {
+        let data = ledger::peek(&self.state_dir).ok().flatten().map_or(Data::None, |record| record.data);
+        let is_member = matches!(data, Data::Member { .. });
+        let with_etcd = self.has_etcd && matches!(data, Data::Joining { role: Role::Server, .. });
+        let wanted = if is_member { Vec::new() } else { server_ports(&self.view.borrow(), with_etcd) };
+        let pending = self.ports.pending(wanted);
+        let targets: Vec<ProbeTarget> = pending
+            .iter()
+            .map(|one| ProbeTarget { host: one.address.to_string(), port: Some(one.port) })
+            .collect();
+        for (port, result) in pending.into_iter().zip(host::check_ports(&targets).await) {
+            self.ports.record(port, &result.answer, clock::since_boot());
+        }
+        let closed = self.ports.warnings(clock::since_boot(), &self.to_open);
+        if output.peek(|last| *last != closed) {
+            warn(&closed);
+        }
+        output.publish(closed);
+        if is_member { HOST_SLOW_INTERVAL } else { PROBE_INTERVAL }
+    }
+}
+
+/// Checks the clock. A machine with a wrong clock ranks lower until the clock is set.
+#[derive(Default)]
+pub(super) struct ClockSensor {
+    interval: Duration,
+}
+
+impl Sensor for ClockSensor {
+    type Reading = Option<Known<Discipline>>;
+
+    async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
+        let seen = host::clock().await;
+        if self.interval.is_zero() {
+            tracing::info!(clock = ?seen, "clock asked");
+        }
+        output.publish(Some(seen));
+        self.interval = (2 * self.interval).clamp(CLOCK_INTERVAL.0, CLOCK_INTERVAL.1);
+        self.interval
+    }
+}
+
+/// Checks the disk, and deletes the programs of old k3s releases.
+#[derive(Clone)]
+pub(super) struct DiskSensor {
+    data_dir: PathBuf,
+    limits: Limits,
+    examined: Examined,
+}
+
+impl DiskSensor {
+    pub(super) fn new(settings: &Settings, examined: &Examined) -> Self {
+        Self {
+            data_dir: settings.k3s.data_dir.clone(),
+            limits: settings.host.limits,
+            examined: examined.clone(),
+        }
+    }
+
+    fn check(mut self) -> Examined {
+        let booted = clock::wall_seconds().saturating_sub_unsigned(clock::since_boot().as_secs());
+        match unpacked::remove_unused(&self.data_dir, Path::new("/proc"), booted) {
+            Ok(removed) if removed.is_empty() => {}
+            Ok(removed) => tracing::info!(?removed, "programs of old releases of k3s were deleted"),
+            Err(error) => tracing::warn!(error = %chain(&error), "old programs of k3s could not be deleted"),
+        }
+        host::measure_space(&mut self.examined, &self.data_dir, &self.limits);
+        self.examined
+    }
+}
+
+impl Sensor for DiskSensor {
+    type Reading = Option<Examined>;
+    const DELAY: Duration = DISK_INTERVAL;
+
+    async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
+        let sensor = self.clone();
+        if let Ok(examined) = tokio::task::spawn_blocking(|| sensor.check()).await {
+            self.examined.clone_from(&examined);
+            output.publish(Some(examined));
+        }
+        DISK_INTERVAL
+    }
+}
