@@ -90,7 +90,7 @@ impl Real {
             }
             Act::ChangeToken { step } => {
                 let trusted = token::trusted(lock(&self.ledger).record());
-                self.rotation.take(step, trusted, &self.wake)
+                self.rotation.perform(step, trusted, &self.wake)
             }
             Act::Halt => self.stop(K3sRole::Server).await,
             Act::RaiseDatabase => self.database.raise().await,
@@ -109,7 +109,7 @@ impl Real {
     pub(super) fn spec(&self, wanted: &K3sWanted) -> Result<Option<K3sSpec>, SpecError> {
         let peers = self.view.borrow().clone();
         let cluster = peers.live();
-        let interface = pods::told(
+        let interface = pods::interface_for_k3s(
             netif::interface_of(self.node.address),
             crate::k3s::config::own::names_interface(&self.k3s.paths),
             cluster,
@@ -134,7 +134,8 @@ impl Real {
                 let ca = self.k3s.token_ca(ca);
                 K3sSpec::agent(&node, k3s, paths, &passwords.agent, &ca, *server).map(Some)
             }
-            // While no server is known, an agent's file stays as it is: k3s's own balancer remembers the servers.
+            // While no server is known, an agent's file stays as it is: k3s's own balancer remembers the
+            // servers.
             K3sWanted::InCluster { .. } => Ok(None),
         }
     }
@@ -144,7 +145,7 @@ impl Real {
     }
 
     async fn configure(&mut self, wanted: &K3sWanted) -> Outcome {
-        let joins_encrypted = match self.take_clusters_flags(wanted).await {
+        let joins_encrypted = match self.fetch_cluster_flags(wanted).await {
             Ok(encrypts) => encrypts,
             Err(cause) => return Outcome::Failed(cause),
         };

@@ -22,7 +22,8 @@ const INSPECTION_INTERVAL: Duration = Duration::from_secs(3);
 /// How often the revision is written to the disk.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The highest revision that this machine has seen of its cluster's database: a lower one shows that it was restored.
+/// The highest revision that this machine has seen of its cluster's database: a lower one shows that it was
+/// restored.
 #[derive(Default)]
 struct Revision {
     /// Keeps the revision across reboots.

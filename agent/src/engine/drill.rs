@@ -25,7 +25,7 @@ pub(super) async fn begins(run_dir: &Path) {
 }
 
 impl Real {
-    /// What the current drill keeps switched off.
+    /// The current drill, if any.
     pub(super) fn drill(&self, now: Duration) -> Option<Hold> {
         let text = fs::known_text(&requests::path::<Hold>(&self.settings.run_dir));
         Hold::read(&text, now, self.settings.healing.grace)

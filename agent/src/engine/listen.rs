@@ -20,7 +20,7 @@ use crate::config::Settings;
 use crate::edge::http::serve::{Handler, HttpServer, now};
 use crate::host::HELD_BY_K3S;
 
-/// Begins to answer. Must be called within a runtime.
+/// Starts the listener. Must be called within a runtime.
 pub(super) fn begin(
     settings: &Settings,
     own: IpAddr,

@@ -1,4 +1,5 @@
-//! The real world: the ledger on disk, gossip on the wire, k3s through systemd, all behind the one trait of the engine.
+//! The real world: the ledger on disk, gossip on the wire, k3s through systemd, all behind the one trait of
+//! the engine.
 //!
 //! [`Real`] owns everything. `observe` reads, `act` performs steps, `tasks` lists and runs the background
 //! work, and `start` builds it all from the configuration.
@@ -98,7 +99,7 @@ impl Real {
         self.gossip.shutdown().await;
     }
 
-    /// Where gossip is reached.
+    /// The address of the gossip socket.
     pub fn gossip_address(&self) -> SocketAddr {
         self.gossip.address()
     }

@@ -40,8 +40,8 @@ impl Real {
         free && is_named_elsewhere(&self.settings, self.node.address, |ip| netif::interface_of(ip).is_some())
     }
 
-    /// Takes the host's new name while there is no data of k3s: a person may have fixed a duplicate name.
-    pub(super) fn take_new_name(&mut self, record: &Record) {
+    /// Adopts the host's new name while k3s has no data: a person may have fixed a duplicate name.
+    pub(super) fn follow_host_name(&mut self, record: &Record) {
         if self.settings.node_name.is_some() || record.node_name.is_some() || record.data != Data::None {
             return;
         }

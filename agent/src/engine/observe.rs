@@ -21,7 +21,8 @@ impl Real {
         let record = lock(&self.ledger).record().clone();
         let mut peers = (**self.view.borrow_and_update()).clone();
         peers.counters = self.gossip.counters();
-        // A cluster id must be random. Nobody would refuse a fixed one, so the agent waits until there are random bytes.
+        // A cluster id must be random. Nobody would refuse a fixed one, so the agent waits until there are
+        // random bytes.
         let random: [u8; 32] = loop {
             match clock::random() {
                 Ok(bytes) => break bytes,
@@ -32,7 +33,7 @@ impl Real {
             }
         };
         let dice = u64::from_be_bytes(std::array::from_fn(|at| random[24 + at]));
-        self.take_new_name(&record);
+        self.follow_host_name(&record);
         self.k3s.refresh(now, &record).await;
         if self.k3s.met_other_ca()
             && let Some(server) = peers.live().find(|claim| claim.role == Role::Server)
@@ -86,8 +87,8 @@ impl Real {
         seen.due = self.host.is_due(now, self.k3s.release());
         seen.short.extend(self.duplicates.detect(self.node.address, peers));
 
-        seen.short.extend(self.k3s.short(self.node.address));
-        self.k3s.note_stranger(record, &mut seen);
+        seen.short.extend(self.k3s.warnings(self.node.address));
+        self.k3s.report_foreign_k3s(record, &mut seen);
         let heard = || peers.peers.values().map(|peer| &peer.claim);
         let is_ours = |host: &str| {
             let is = |name: &str, address: IpAddr| name == host || host.parse() == Ok(address);

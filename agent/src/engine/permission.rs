@@ -1,4 +1,4 @@
-//! What decides whether a founding may begin here: the date, and an operator's request.
+//! Reads the inputs of the permission to create a cluster: the date, and an operator's request.
 
 use std::path::Path;
 use std::time::Duration;
@@ -20,7 +20,7 @@ const FIRST_DAY: &str = "2026-11-28";
 /// Leaves a request for the local agent to allow a founding.
 ///
 /// # Errors
-/// When it cannot be written; nothing is requested then.
+/// If the file cannot be written.
 pub(crate) fn request_opening(
     run_dir: &Path,
     era: u64,

@@ -42,12 +42,12 @@ pub(super) struct Reset {
     pub(super) restorer: Option<String>,
     /// The backup that no other machine may restore any more.
     pub(super) sealed: Option<String>,
-    /// How far etcd's log reached and whether its member votes, and when it was read.
+    /// When etcd's log was last read, its end, and whether its member votes.
     log: Option<(Duration, Option<LogEnd>, bool)>,
 }
 
 impl Reset {
-    /// Whether one is being prepared.
+    /// Whether a reset is being prepared.
     pub(super) fn runs(&mut self) -> bool {
         if let Some(result) = self.job.poll() {
             (self.failure, self.restorer) =
@@ -56,7 +56,7 @@ impl Reset {
         self.job.runs()
     }
 
-    /// Prepares one, then starts its service.
+    /// Prepares a reset in the background, then starts its service.
     pub(super) fn begin(
         &mut self,
         wake: &Arc<Notify>,
@@ -101,7 +101,8 @@ impl Reset {
 }
 
 impl Real {
-    /// The end of etcd's log, and whether its member votes. The result is cached, because each file has 64 MB.
+    /// The end of etcd's log, and whether its member votes. The result is cached, because each file has 64
+    /// MB.
     pub(super) async fn read_etcd_log(
         &mut self,
         now: Duration,
@@ -139,7 +140,7 @@ impl Real {
         }
     }
 
-    /// Begins: snapshots are copied aside first, then the reset's service is written and started.
+    /// Copies the snapshots aside, then writes and starts the reset's service.
     pub(super) fn reset_etcd(&mut self, number: u64, attempt: u32) -> Outcome {
         let (ca, restores) = {
             let ledger = lock(&self.ledger);
@@ -192,15 +193,15 @@ impl Real {
     }
 }
 
-/// Starts the reset's service and waits until it runs or has left its log. The init system only takes the order: before the service runs, it
-/// would look as if it had ended.
+/// Starts the reset's service and waits until it runs or has left its log. The init system only queues the
+/// start: until then, the service would look as if it had ended.
 pub(super) async fn start(init: &dyn Init, log: &Path) -> Result<(), String> {
     init.reload().await.map_err(|error| chain(&error))?;
     init.start(reset::SERVICE).await.map_err(|error| chain(&error))?;
     let until = clock::since_boot() + START_TIMEOUT;
     while clock::since_boot() < until {
         let up = matches!(init.states(&[reset::SERVICE]).await.first(), Some(Known::Yes(state)) if !state.is_down());
-        // One that has ended already has left its log.
+        // A service that has already ended has left its log.
         if up || fs::known_there(log).yes().is_some() {
             return Ok(());
         }

@@ -21,14 +21,14 @@ use crate::types::{Known, MusterProgress, Rule, Upgrade, Why, chain};
 pub(crate) trait Request: Serialize + DeserializeOwned {
     const FILE: &'static str;
     /// The advice for an unreadable request. Empty for a drill, which then simply ends.
-    const AGAIN: &'static str;
+    const ADVICE: &'static str;
 }
 
 macro_rules! requests {
     ($($of:ty: $file:literal, $again:literal;)*) => {
         $(impl Request for $of {
             const FILE: &'static str = $file;
-            const AGAIN: &'static str = $again;
+            const ADVICE: &'static str = $again;
         })*
 
         pub(crate) const FILES: &[&str] = &[$($file),*];
@@ -51,15 +51,15 @@ pub(crate) fn path<R: Request>(directory: &Path) -> PathBuf {
     directory.join(R::FILE)
 }
 
-/// Leaves one in the state directory: it outlasts a reboot.
+/// Saves a request in the state directory, where it outlasts a reboot.
 ///
 /// # Errors
-/// When it cannot be written; nothing is asked for then.
+/// If the file cannot be written.
 pub(crate) fn leave<R: Request>(state_dir: &Path, request: &R) -> anyhow::Result<()> {
     Ok(fs::write_atomic(&path::<R>(state_dir), &serde_json::to_vec(request)?, 0o600)?)
 }
 
-/// Leaves one in the run directory: it ends with this boot.
+/// Saves a request in the run directory, where it ends with this boot.
 pub(crate) fn leave_for_this_boot<R: Request>(run_dir: &Path, request: &R) -> anyhow::Result<()> {
     Ok(fs::write_volatile(&path::<R>(run_dir), &serde_json::to_vec(request)?, 0o600)?)
 }
@@ -78,7 +78,7 @@ pub(crate) fn read<R: Request>(directory: &Path) -> Result<Option<R>, Why> {
     let path = path::<R>(directory);
     let unread = |cause: String| {
         let detail = format!("the request in {} cannot be read: {cause}", path.display());
-        Why::new(Rule::RequestUnreadable, detail, R::AGAIN)
+        Why::new(Rule::RequestUnreadable, detail, R::ADVICE)
     };
     match fs::known_text(&path) {
         Known::Yes(text) => serde_json::from_str(&text).map(Some).map_err(|error| unread(error.to_string())),

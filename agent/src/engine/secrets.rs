@@ -42,7 +42,8 @@ impl Real {
         }
     }
 
-    /// Gives a joining server the cluster's flag, and keeps any server but a new cluster's first from making a key.
+    /// Gives a joining server the cluster's flag, and keeps any server but a new cluster's first from making
+    /// a key.
     pub(crate) fn with_clusters_keys(&self, spec: K3sSpec, joins: Option<bool>) -> Result<K3sSpec, String> {
         let encrypts = joins.unwrap_or(spec.encrypts());
         let has_started = encryption::has_keys(&self.k3s.paths).is_some();
@@ -52,9 +53,9 @@ impl Real {
         Ok(spec.with_encryption(encrypts))
     }
 
-    /// Asks the server through which this one joins for its flags, and returns whether it encrypts Secrets. `None`
-    /// unless a server joins without data.
-    pub(crate) async fn take_clusters_flags(&mut self, wanted: &K3sWanted) -> Result<Option<bool>, String> {
+    /// Asks the server through which this one joins for its flags, and returns whether it encrypts Secrets.
+    /// `None` unless a server joins without data.
+    pub(crate) async fn fetch_cluster_flags(&mut self, wanted: &K3sWanted) -> Result<Option<bool>, String> {
         let K3sWanted::InCluster { role: Role::Server, server: Some(server), ca } = wanted else {
             return Ok(None);
         };

@@ -57,10 +57,10 @@ fn failure(rule: Rule, detail: impl Into<Cow<'static, str>>, next: &'static str)
     StartFailure { why: Why::new(rule, detail, next) }
 }
 
-/// Brings the world up.
+/// Opens the ledger, and starts gossip and the background work.
 ///
 /// # Errors
-/// With the first thing in the way; what was opened before it is closed again.
+/// The first failure. Everything opened before it is closed again.
 pub async fn begin(settings: &Settings) -> Result<Real, StartFailure> {
     let name = kept_name(settings).map_or_else(|| node_name(settings), Ok)?;
     // Names may take seconds to resolve.
@@ -121,7 +121,7 @@ pub async fn begin(settings: &Settings) -> Result<Real, StartFailure> {
         &settings.state_dir,
         &wake,
     );
-    super::address::programs::tidy(settings, &init).await;
+    super::address::programs::stop_unwanted(settings, &init).await;
     let floating = Floating::new(settings, &init, relay, relay_client);
     Ok(Real {
         settings: settings.clone(),
@@ -175,8 +175,8 @@ fn no_address(error: &AddressError) -> StartFailure {
     }
 }
 
-/// The node's address under these settings, as `muster run` and `muster doctor` choose it. Waits some seconds at most for names to
-/// resolve.
+/// The node's address under these settings, as `muster run` and `muster doctor` choose it. Waits some seconds
+/// at most for names to resolve.
 ///
 /// # Errors
 /// As [`netif::node_address`].
@@ -241,7 +241,7 @@ fn kept_file(settings: &Settings, holds: impl Fn(&Data) -> bool) -> Option<Confi
     text.yes().and_then(|text| crate::k3s::parse_config(text).ok()).filter(|file| file.by_muster)
 }
 
-/// Where the configuration expects peers. Names are resolved to find the route to them.
+/// The addresses at which the configuration expects peers. Names are resolved to find the route to them.
 fn peers_at(settings: &Settings) -> netif::PeerHints {
     let mut peers = netif::PeerHints::default();
     let mut names: Vec<(String, u16)> = Vec::new();
@@ -270,7 +270,7 @@ fn peers_at(settings: &Settings) -> netif::PeerHints {
     peers
 }
 
-/// What these names resolve to within this time.
+/// Resolves names, with a common timeout.
 fn resolved(names: &[(String, u16)], within: Duration) -> Vec<SocketAddr> {
     let (found, answers) = std::sync::mpsc::channel();
     for name in names {
@@ -340,7 +340,7 @@ fn open_ledger(settings: &Settings) -> Result<Ledger, StartFailure> {
     Ok(ledger)
 }
 
-/// What distinguishes this machine from others. Empty and placeholder values are ignored.
+/// Reads the ids that distinguish this machine from others. Empty and placeholder values are ignored.
 pub(super) fn fingerprint() -> Fingerprint {
     let read = |path: &str| {
         let text = fs::known_text(Path::new(path)).yes().map(|text| text.trim().to_ascii_lowercase())?;

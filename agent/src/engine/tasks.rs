@@ -13,11 +13,11 @@
 //! | heartbeat | `backup/mod.rs` | with automatic restores | 60 s | |
 //!
 //! The jobs: preparing the host (`host/mod.rs`), a drain (`heal/survey.rs`), a check of the local k3s
-//! (`restart/trial.rs`), a reset of etcd (`recover.rs`), asking for a new token (`token/rotation.rs`), an Event
-//! (`report/events.rs`), and the three downloads in `upgrade/`.
+//! (`restart/trial.rs`), a reset of etcd (`recover.rs`), asking for a new token (`token/rotation.rs`), an
+//! Event (`report/events.rs`), and the three downloads in `upgrade/`.
 //!
-//! Tasks with their own timing: the floating address and its proxies (`address/`), gossip, discovery, the HTTP
-//! listeners (`listen.rs`, `report/metrics.rs`), and measuring discarded data (`report/reporter.rs`).
+//! Tasks with their own timing: the floating address and its proxies (`address/`), gossip, discovery, the
+//! HTTP listeners (`listen.rs`, `report/metrics.rs`), and measuring discarded data (`report/reporter.rs`).
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

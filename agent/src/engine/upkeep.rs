@@ -28,7 +28,8 @@ impl Real {
         requests::delete_expired(&self.settings.state_dir, &self.settings.run_dir, &seen.record);
         self.delete_finished_drill();
         if let Some(node) = self.k3s.facts().and_then(|facts| facts.live.yes()?.node.yes())
-            && let Err(error) = super::heal::leave_order::take(node, &self.node.id, &self.settings.state_dir)
+            && let Err(error) =
+                super::heal::leave_order::accept(node, &self.node.id, &self.settings.state_dir)
         {
             tracing::warn!("the order of muster remove could not be saved: {error:#}");
         }
@@ -63,7 +64,7 @@ impl Real {
         self.database.run_if(tasks::inspects_database(&seen.record, &self.settings));
         // Gossip must use a token before the claim says so.
         if let Some((token, other)) = seen.heal.token.as_ref().and_then(|_| self.rotation.offer()) {
-            self.old_tokens.turn(token, other.as_ref());
+            self.old_tokens.switch_to(token, other.as_ref());
         }
         let retires = token::is_used_by_most(seen, &self.settings);
         if let Some(keys) = self.old_tokens.update(&seen.record, &seen.peers, retires) {

@@ -183,7 +183,7 @@ impl Memory {
             self.settings_verdict = self.settings_trial.observe(&seen, &heal.restart, trial.untried);
             heal.restart.settings.tried = self.settings_trial.began();
         }
-        self.since.take(&seen, &mut heal, settings.servers, settings.healing.grace);
+        self.since.update(&seen, &mut heal, settings.servers, settings.healing.grace);
         if !heal.needs_own_drain() {
             heal.drained.take_if(|name| *name == seen.node.name);
         }

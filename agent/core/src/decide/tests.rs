@@ -869,7 +869,7 @@ mod recovery;
 /// [`super::decide`] after the servers were judged, as in a tick. The ages stay as the test has set them.
 pub(in crate::decide) fn decide(seen: &Observed, settings: &Settings) -> Plan {
     let (mut seen, mut heal) = (seen.clone(), (*seen.heal).clone());
-    Since::default().take(&seen, &mut heal, settings.servers, settings.healing.grace);
+    Since::default().update(&seen, &mut heal, settings.servers, settings.healing.grace);
     heal_of(&mut seen).judged = heal.judged;
     super::decide(&seen, settings)
 }

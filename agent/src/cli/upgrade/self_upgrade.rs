@@ -13,7 +13,7 @@ use crate::cli::terminal::screen;
 use crate::cli::{DONE, FAILED, Invocation, runtime};
 use crate::edge::{exec, fs};
 use crate::engine::requests;
-use crate::engine::upgrade::self_upgrade::{LARGEST, progress, store};
+use crate::engine::upgrade::self_upgrade::{MAX_PROGRAM_BYTES, progress, store};
 use crate::gossip::Role;
 use crate::k3s::release::{Arch, check_elf};
 use crate::report::{Status, StatusPeer, listed};
@@ -107,9 +107,9 @@ fn release(server: &ServingServer<'_>, files: &[PathBuf]) -> anyhow::Result<Must
 fn read(file: &Path) -> anyhow::Result<(Arch, Vec<u8>)> {
     let about = std::fs::metadata(file)?;
     ensure!(
-        about.is_file() && about.len() <= LARGEST as u64,
+        about.is_file() && about.len() <= MAX_PROGRAM_BYTES as u64,
         "this is not a file of at most {} MiB",
-        LARGEST >> 20
+        MAX_PROGRAM_BYTES >> 20
     );
     let bytes = fs::read(file)?.unwrap_or_default();
     let arch = [Arch::Amd64, Arch::Arm64].into_iter().find(|arch| check_elf(&bytes, *arch).is_ok());

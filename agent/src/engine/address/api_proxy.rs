@@ -44,7 +44,7 @@ impl ApiProxy {
         let pool = Arc::new(Pool::default());
         checker.set(&pool);
         if let LeaseAccess::Server(_) = checker.who.keeper {
-            // Its API has just written the Lease.
+            // The local API has just written the Lease, so it is ready.
             pool.record_check(SocketAddr::new(checker.who.own, API_PORT), CheckResult::Ready);
         }
         let at = SocketAddr::new(address, API_PORT);
@@ -58,7 +58,7 @@ impl ApiProxy {
         Self { end: Some(end), failure, task }
     }
 
-    /// Why it does not listen, if it does not.
+    /// Why the proxy could not listen, if it failed.
     pub(crate) fn failure(&self) -> Option<String> {
         lock(&self.failure).clone()
     }
@@ -67,7 +67,7 @@ impl ApiProxy {
     /// given time to finish.
     pub(crate) async fn end(mut self, patience: Duration) {
         if let Some(end) = self.end.take() {
-            // One that has ended has no connections.
+            // A task that has ended has no connections.
             let _ = end.send(patience);
         }
         let _ = (&mut self.task).await;

@@ -101,7 +101,7 @@ struct FloatingTask {
 struct FloatingState {
     holder: Option<(String, Duration)>,
     why: Option<Why>,
-    /// Whether another machine had the address when this server looked last.
+    /// Whether another machine had the address at the last check.
     foreign: bool,
 }
 
@@ -216,7 +216,7 @@ impl Floating {
     }
 
     /// Records the Lease holder while this server does not read the Lease itself.
-    pub(crate) fn hears(&mut self, holder: &str) {
+    pub(crate) fn record_holder(&mut self, holder: &str) {
         self.task.take_if(|task| task.ended.is_finished());
         if self.task.is_none() {
             lock(&self.state).turn(Some(holder).filter(|id| !id.is_empty()));
@@ -282,7 +282,7 @@ struct AssignedAddress {
     card: NetworkCard,
     /// How often it was assigned.
     times: u32,
-    /// When the kernel takes it away.
+    /// When the kernel removes the address.
     ends: Duration,
     /// None where HAProxy listens at every address.
     proxy: Option<ApiProxy>,
@@ -341,8 +341,8 @@ impl AddressHolder {
         }
     }
 
-    /// Asks the servers for the Lease, as a balancer. `None` if this machine must not assign the address: its
-    /// own port reaches no API, or Keepalived decides.
+    /// Requests the Lease from the servers, as a balancer. `None` if this machine must not assign the
+    /// address: its own port reaches no API, or Keepalived decides.
     async fn asks(&self, relay_client: &RelayClient) -> Option<Known<LeaseHolder>> {
         let servers = self.checker.servers();
         let able = self.is_able().await;
@@ -386,7 +386,7 @@ impl AddressHolder {
             state.why.take_if(|why| why.rule == Rule::FloatingAddressTaken);
             return true;
         };
-        // At first it may be a server that was faster.
+        // The first time, the address may belong to a server that was faster.
         if !std::mem::replace(&mut lock(&self.state).foreign, true) {
             return false;
         }
@@ -397,7 +397,8 @@ impl AddressHolder {
 
     /// Assigns the address for the time that is left of the renewal.
     fn give(&self, until: Duration, held: &mut Option<AssignedAddress>) {
-        // Whole seconds, rounded down: never longer than the Lease. An agent that hung has none left, and must not say that it has the address.
+        // Whole seconds, rounded down: never longer than the Lease. An agent that hung has no time left, and
+        // must not report the address as its own.
         let now = clock::since_boot();
         let seconds = until.saturating_sub(now).as_secs() as u32;
         if seconds == 0 {

@@ -34,12 +34,12 @@ const BALANCER_TIMEOUT: Duration = Duration::from_secs(6);
 /// How long a server may take to answer.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a balancer trusts a list of servers.
-const LIST_VALID: Duration = Duration::from_secs(10);
+const LIST_LIFETIME: Duration = Duration::from_secs(10);
 /// How long it may take to read and to write the Lease.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(3);
 const MOST: usize = 16;
 
-/// What a balancer wants.
+/// The purpose of a balancer's request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Intent {
     /// Only list the machines. Servers do not yield the address for this request.
@@ -78,7 +78,7 @@ pub(crate) struct ApiMachines {
 
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct RelayReply {
-    /// Who holds the Lease; empty when nobody does.
+    /// The Lease holder; empty if the Lease is free.
     holder: String,
     /// For how much longer the balancer may act as its holder, in milliseconds.
     acts_ms: u64,
@@ -115,7 +115,7 @@ struct RelayState {
     group: ApiMachines,
     memories: BTreeMap<String, LeaseTracker>,
     asked: Option<Duration>,
-    /// Who held the Lease when a balancer asked last; empty when nobody did.
+    /// The Lease holder at the last request of a balancer; empty if the Lease was free.
     holder: String,
 }
 
@@ -187,7 +187,7 @@ impl LeaseRelay {
         servers.insert(surveyor.own);
         let (signer, cluster, state) = (Arc::clone(signer), self.cluster.clone(), Arc::clone(&self.state));
         Some(Box::pin(async move {
-            let Some(told) = written(surveyor, &state, of.as_str(), intent).await else {
+            let Some(told) = write_for_balancer(surveyor, &state, of.as_str(), intent).await else {
                 let mut answer = Response::new(Body::from("the API does not answer\n"));
                 *answer.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
                 return answer;
@@ -199,7 +199,7 @@ impl LeaseRelay {
 }
 
 /// Reads the Lease, and writes it on behalf of a balancer.
-async fn written(
+async fn write_for_balancer(
     surveyor: Surveyor,
     state: &Mutex<RelayState>,
     of: &str,
@@ -250,7 +250,7 @@ pub(crate) struct RelayClient {
     cluster: String,
     key: ProofKey,
     directory: NodeId,
-    /// Where servers answer.
+    /// The port of the servers' relay.
     port: u16,
     of: String,
     /// The next server to ask. Taking turns lets every server learn of this balancer.
@@ -286,7 +286,9 @@ impl RelayClient {
     /// The servers from a recent reply, or else from gossip.
     pub(crate) fn servers(&self, heard: BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
         match &*lock(&self.told) {
-            Some((at, told)) if clock::since_boot().saturating_sub(*at) < LIST_VALID => told.servers.clone(),
+            Some((at, told)) if clock::since_boot().saturating_sub(*at) < LIST_LIFETIME => {
+                told.servers.clone()
+            }
             Some((_, told)) => heard.union(&told.servers).copied().collect(),
             None => heard,
         }
@@ -299,7 +301,7 @@ impl RelayClient {
 
     /// Asks for the servers unless the list is fresh.
     pub(crate) async fn refresh(&self, servers: &BTreeSet<IpAddr>) {
-        let told = |at: Duration| clock::since_boot().saturating_sub(at) < LIST_VALID / 2;
+        let told = |at: Duration| clock::since_boot().saturating_sub(at) < LIST_LIFETIME / 2;
         if lock(&self.told).as_ref().is_some_and(|(at, _)| told(*at)) {
             return;
         }

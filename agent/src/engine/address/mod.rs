@@ -39,7 +39,7 @@ impl Real {
         let balancers = balancers.map(|peer| peer.claim.address).collect();
         self.floating.relay.open(surveyor, ApiMachines { servers: self.floating.servers(), balancers });
         if let Some(holder) = self.floating.relay.asked() {
-            self.floating.hears(&holder);
+            self.floating.record_holder(&holder);
         }
     }
 

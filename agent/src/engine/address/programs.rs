@@ -22,7 +22,7 @@ use crate::types::{Rule, Why, chain, lock};
 /// How often the server list is checked, and after how many checks the programs are checked and failures
 /// retried.
 const CHECK_INTERVAL: (Duration, u32) = (Duration::from_secs(2), 5);
-/// For how many seconds the note is valid that another machine has the address.
+/// How long the record that another machine has the address stays valid.
 const NOTE_LIFETIME_SECONDS: u64 = 10;
 /// How long a program may take to check its file, and to stop.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(20);
@@ -42,7 +42,7 @@ const KEEPALIVED: Program =
 
 /// Stops programs from an earlier run that the settings no longer want. They would keep the API's port or the
 /// address.
-pub(crate) async fn tidy(settings: &Settings, init: &Arc<dyn Init>) {
+pub(crate) async fn stop_unwanted(settings: &Settings, init: &Arc<dyn Init>) {
     let engine = if settings.balances { settings.engine } else { Engine::Muster };
     let unwanted = [(KEEPALIVED, engine != Engine::HaproxyKeepalived), (HAPROXY, engine == Engine::Muster)];
     stop(unwanted.into_iter().filter(|(_, is)| *is).map(|(program, _)| program), init).await;
@@ -106,7 +106,7 @@ impl Programs {
         let why = Arc::default();
         // Read it once, because the path changes when the program is replaced.
         let muster = std::env::current_exe().unwrap_or_default();
-        // Nothing is known of the others yet.
+        // Another machine may have the address.
         yields(run_dir, true);
         let keeper =
             ProgramWorker { init: Arc::clone(init), why: Arc::clone(&why), runs: BTreeMap::new(), muster };

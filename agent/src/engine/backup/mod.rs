@@ -80,7 +80,7 @@ struct BackupState {
     /// The newest backup that was made here and is not uploaded yet.
     upload: Option<String>,
     failed: Option<(Duration, Why)>,
-    /// The same for the store.
+    /// When the last upload failed, and why.
     unstored: Option<(Duration, Why)>,
     /// The store's last answer.
     asked: Option<(Duration, Known<NewestBackup>)>,
@@ -277,8 +277,8 @@ impl Sensor for Schedule {
     fn clear(_: &mut BackupState) {}
 }
 
-/// Records in the store that the cluster serves. It has its own task, because an upload or a drill can outlast
-/// the silence that triggers an automatic restore.
+/// Records in the store that the cluster serves. It has its own task, because an upload or a drill can
+/// outlast the silence that triggers an automatic restore.
 struct Heartbeat {
     store: Arc<Store>,
     own: watch::Receiver<OwnState>,

@@ -41,7 +41,7 @@ struct RestoreJob {
     asked: bool,
     passwords: Passwords,
     history: PasswordHistory,
-    /// The release of k3s that is here.
+    /// The installed release of k3s.
     k3s: String,
     paths: Paths,
     files: ResetFiles,

@@ -78,7 +78,7 @@ impl Real {
                 server: node.etcd_name.is_some() || node.is_server(),
                 ..node_seen(&node)
             }),
-            // Without a certificate nothing was asked: that is not "no Node".
+            // Without a certificate no request was sent, so the Node may exist.
             Known::Absent => Known::unknown("the Node", "this server has no admin certificate yet"),
             Known::Unknown(unread) => Known::Unknown(unread),
         }
@@ -86,7 +86,7 @@ impl Real {
 
     /// This machine's Kubernetes client. A server uses its admin certificate. An agent uses its kubelet's,
     /// which may cordon its own Node and evict its own pods.
-    pub(crate) fn speaker(&self) -> Surveyor {
+    pub(crate) fn kube_client(&self) -> Surveyor {
         let agent = matches!(lock(&self.ledger).record().data, Data::Member { role: Role::Agent, .. });
         let role = if agent { K3sRole::Agent } else { K3sRole::Server };
         Surveyor { role, ..self.surveyor() }
@@ -95,7 +95,7 @@ impl Real {
     pub(crate) async fn heal(&mut self, remedy: Remedy, why: &Why) -> Outcome {
         let outcome = carry_out(self, &remedy).await;
         if matches!(outcome, Outcome::Done) {
-            self.survey.note_remedy();
+            self.survey.record_remedy();
         }
         tracing::warn!(rule = %why.rule, ?outcome, "{}", why.detail);
         outcome
@@ -165,7 +165,7 @@ impl Real {
 
 impl ClusterOps for Real {
     async fn node(&mut self, name: &str) -> Known<NodeSeen> {
-        match self.speaker().kube() {
+        match self.kube_client().kube() {
             Known::Yes(api) => api.node(name).await.map(|node| node_seen(&node)),
             Known::Absent => Known::unknown(format!("node {name}"), UNCERTIFIED),
             Known::Unknown(unread) => Known::Unknown(unread),
@@ -192,11 +192,12 @@ impl ClusterOps for Real {
     }
 
     async fn delete_node(&mut self, node: &NodeSeen) -> Outcome {
-        // This server's etcd ends with its Node: clients go elsewhere first. The next turn asks the guard again.
+        // This server's etcd ends with its Node: clients go elsewhere first. The next turn asks the guard
+        // again.
         if node.name == self.node.name && !self.ready.may_stop() {
             return Outcome::Begun;
         }
-        let result = match self.speaker().kube() {
+        let result = match self.kube_client().kube() {
             Known::Yes(api) => api.delete_node(&node.name, &node.uid).await.map_err(|error| chain(&error)),
             Known::Absent => Err(UNCERTIFIED.to_owned()),
             Known::Unknown(unread) => Err(unread.to_string()),
@@ -211,8 +212,8 @@ impl ClusterOps for Real {
             NodeChange::Labels(_) => self.survey.forget_labels(),
             NodeChange::Order(_) | NodeChange::Gone(_) => {}
         }
-        let speaker = self.speaker();
-        let api = match speaker.kube() {
+        let kube_client = self.kube_client();
+        let api = match kube_client.kube() {
             Known::Yes(api) => api,
             Known::Absent => return Outcome::Failed(UNCERTIFIED.to_owned()),
             Known::Unknown(unread) => return Outcome::Failed(unread.to_string()),
@@ -230,7 +231,7 @@ impl ClusterOps for Real {
 
     async fn drain(&mut self, node: &NodeSeen, purpose: DrainFor) -> Outcome {
         let leaves = purpose == DrainFor::Change && node.name == self.node.name;
-        let begun = self.survey.drain(self.speaker(), node, purpose, leaves, self.settings.healing.drain);
+        let begun = self.survey.drain(self.kube_client(), node, purpose, leaves, self.settings.healing.drain);
         if begun { Outcome::Begun } else { Outcome::Refused("another machine is being drained".to_owned()) }
     }
 

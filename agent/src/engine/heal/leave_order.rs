@@ -1,5 +1,5 @@
-//! `muster remove` on another machine asks this one to leave by an annotation on its Node. Here that order becomes the same request as
-//! that of `muster leave`, so the same rules and guards apply.
+//! `muster remove` on another machine asks this one to leave by an annotation on its Node. Here that order
+//! becomes the same request as that of `muster leave`, so the same rules and guards apply.
 
 use std::path::Path;
 
@@ -11,22 +11,23 @@ use crate::types::NodeId;
 
 /// The Node annotation with the order.
 pub(crate) const ANNOTATION: &str = "muster.internal/leave";
-/// The last order that was taken. The annotation may outlast `muster leave --cancel`, or come back with a backup.
-const TAKEN: &str = "leave-order";
+/// The file with the last accepted order. The annotation may outlast `muster leave --cancel`, or come back
+/// with a backup.
+const LAST_ORDER_FILE: &str = "leave-order";
 
 /// The annotation's value. It names an identity, so that a later machine of the same name stays.
 pub(crate) fn order(identity: &str, by: &str, unix: i64) -> String {
     format!("{identity} {by} {unix}")
 }
 
-/// Takes the order on this machine's Node, if there is a new one.
-pub(crate) fn take(node: &NodeInfo, own: &NodeId, state_dir: &Path) -> anyhow::Result<()> {
-    node.annotations.get(ANNOTATION).map_or(Ok(()), |order| take_order(order, own.as_str(), state_dir))
+/// Turns a new order on this machine's Node into a request to leave.
+pub(crate) fn accept(node: &NodeInfo, own: &NodeId, state_dir: &Path) -> anyhow::Result<()> {
+    node.annotations.get(ANNOTATION).map_or(Ok(()), |order| accept_order(order, own.as_str(), state_dir))
 }
 
-fn take_order(order: &str, own: &str, state_dir: &Path) -> anyhow::Result<()> {
+fn accept_order(order: &str, own: &str, state_dir: &Path) -> anyhow::Result<()> {
     let [identity, by, _] = order.split(' ').collect::<Vec<_>>()[..] else { return Ok(()) };
-    let taken = state_dir.join(TAKEN);
+    let taken = state_dir.join(LAST_ORDER_FILE);
     if identity != own || fs::read_text(&taken)?.as_deref() == Some(order) {
         return Ok(());
     }
@@ -43,7 +44,7 @@ mod tests {
 
     /// Whether the order leads to a request, which is then taken back.
     fn is_obeyed(order: &str, state_dir: &Path) -> bool {
-        take_order(order, "a1", state_dir).unwrap();
+        accept_order(order, "a1", state_dir).unwrap();
         requests::withdraw::<LeaveRequest>(state_dir).unwrap()
     }
 

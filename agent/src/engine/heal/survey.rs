@@ -122,7 +122,7 @@ impl Survey {
         self.probe.output.peek(|last| last.found.lease.clone())
     }
 
-    pub(crate) fn note_remedy(&mut self) {
+    pub(crate) fn record_remedy(&mut self) {
         self.remedied = Some(clock::since_boot());
     }
 
@@ -303,8 +303,8 @@ impl Surveyor {
         }
     }
 
-    /// Publishes a renewal at once, because the round may wait seconds for a silent server. A new holder waits
-    /// for the round.
+    /// Publishes a renewal at once, because the round may wait seconds for a silent server. A new holder
+    /// waits for the round.
     async fn renew_lease(&self, output: &Output<Findings>, tracker: &mut LeaseTracker) -> Known<Holder> {
         let lease = self.lease(lease::NAME, tracker, async || true).await;
         output.amend(|last| {

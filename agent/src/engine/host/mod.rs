@@ -177,8 +177,8 @@ fn judged(plan: &HostPlan, short: Vec<Why>) -> HostSeen {
     }
 }
 
-/// The findings that `muster why` shows although they block nothing: on a machine with data, faults that keep a
-/// new machine out; and a firewall that the settings ask to open and that Muster cannot open.
+/// The findings that `muster why` shows although they block nothing: on a machine with data, faults that keep
+/// a new machine out; and a firewall that the settings ask to open and that Muster cannot open.
 fn warnings(plan: &HostPlan, wanted: &HostWanted) -> Vec<Why> {
     let keeps_out = |name: &str| row(name).is_some_and(|row| row.blocks == Blocks::Everything);
     let told = |finding: &&host::HostFinding| {
@@ -215,7 +215,7 @@ async fn prepare(state_dir: &std::path::Path, wanted: &HostWanted) -> HostSeen {
     }
 }
 
-/// Measures the machine; none when the result gives no class.
+/// Measures the machine. `None` if the result gives no class.
 async fn measure(data_dir: PathBuf, limits: Limits) -> Option<Examined> {
     let examine = move || {
         let mut seen = host::examine(&data_dir);

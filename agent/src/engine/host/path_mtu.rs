@@ -1,5 +1,5 @@
-//! Measures the path MTU to the other machines. Packets of the interface's size must get there, because flannel sizes its own by the
-//! interface alone.
+//! Measures the path MTU to the other machines. Packets of the interface's size must get there, because
+//! flannel sizes its own by the interface alone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -19,7 +19,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(60);
 /// A path changes only with cables and tunnels.
 const INTERVAL: Duration = Duration::from_secs(3_600);
 
-/// Peers measured at once: a few datagrams to each. In a larger group the next ones get their turn an hour later.
+/// Peers measured at once: a few datagrams to each. In a larger group the next ones get their turn an hour
+/// later.
 const PEERS_PER_ROUND: usize = 8;
 
 /// The paths that are too narrow, by peer.
@@ -33,7 +34,7 @@ impl NarrowPaths {
         self.narrow.values().cloned()
     }
 
-    /// Takes new measurements, forgets peers that are gone, and keeps the rest. True when what is shown has changed.
+    /// Records new measurements and forgets peers that are gone. Returns true if the warnings changed.
     pub(crate) fn update(&mut self, live: &BTreeSet<IpAddr>, seen: &[PathSeen]) -> bool {
         let before = self.narrow.clone();
         self.narrow.retain(|peer, _| live.contains(peer));

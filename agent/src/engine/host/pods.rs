@@ -15,7 +15,7 @@ use crate::types::{Rule, Why};
 
 /// The interface to configure in k3s. `own` is that of the node's address. `before` says whether the existing
 /// configuration names one; without a configuration, the cluster's claims decide.
-pub(crate) fn told<'a>(
+pub(crate) fn interface_for_k3s<'a>(
     own: Option<String>,
     before: Option<bool>,
     mut cluster: impl Iterator<Item = &'a Claim>,
@@ -27,7 +27,8 @@ pub(crate) fn told<'a>(
     own.filter(|_| named)
 }
 
-/// What to do about packets that leave by another interface than that of the node's address. `interface` tells which one has an address.
+/// The warning for pod traffic that bypasses the interface of the node's address. `interface` finds the
+/// interface of an address.
 pub(crate) fn elsewhere(
     annotations: &BTreeMap<String, String>,
     address: IpAddr,
@@ -69,14 +70,14 @@ mod tests {
         let upgraded = Claim { pods_by_route: true, ..today.clone() };
         let released = Claim { k3s_version: None, ..today.clone() };
         let undecided = Claim { role: Role::Undecided, ..released.clone() };
-        let told = |before, cluster: &[&Claim]| told(eth1(), before, cluster.iter().copied());
-        assert_eq!(told(None, &[]), eth1(), "a founder");
-        assert_eq!(told(None, &[&today, &undecided]), eth1(), "a newcomer to a cluster of today");
+        let chosen = |before, cluster: &[&Claim]| interface_for_k3s(eth1(), before, cluster.iter().copied());
+        assert_eq!(chosen(None, &[]), eth1(), "a founder");
+        assert_eq!(chosen(None, &[&today, &undecided]), eth1(), "a newcomer to a cluster of today");
         for old in [&upgraded, &released] {
-            assert_eq!(told(None, &[&today, old]), None, "a newcomer to an older cluster");
-            assert_eq!(told(Some(true), &[old]), eth1(), "what stands in its own configuration stays");
+            assert_eq!(chosen(None, &[&today, old]), None, "a newcomer to an older cluster");
+            assert_eq!(chosen(Some(true), &[old]), eth1(), "what stands in its own configuration stays");
         }
-        assert_eq!(told(Some(false), &[&today]), None, "a member from before the upgrade");
+        assert_eq!(chosen(Some(false), &[&today]), None, "a member from before the upgrade");
     }
 
     #[test]

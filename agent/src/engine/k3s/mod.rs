@@ -71,7 +71,7 @@ pub(super) struct K3s {
     certificates: Option<(Duration, Known<Vec<CertificateSeen>>)>,
     /// Whether pods' packets leave by the interface of the default route.
     pub(super) pods_by_route: bool,
-    /// When its start was ordered.
+    /// When the start of k3s was last ordered.
     ordered: Option<Duration>,
     /// When Muster restarted it last.
     pub(super) restarted: Option<Duration>,
@@ -80,9 +80,9 @@ pub(super) struct K3s {
     /// The settings that were changed since it was started.
     pub(super) changed: Vec<String>,
     pub(super) keys: KeysSeen,
-    /// The last step towards a new key: when it was asked for, and what came of it.
+    /// The time and the outcome of the last step towards a new key.
     key_step: Option<(Duration, Outcome)>,
-    /// What k3s would start with now, and since when.
+    /// The binary and files that k3s would start with, and when they last changed.
     pub(super) on_disk: (Option<Started>, Duration),
     /// The binary of the last probe and its release, until that is saved.
     probed_binary: Option<(Started, String)>,
@@ -292,7 +292,7 @@ impl K3s {
     }
 
     /// Warnings that block nothing. Also records, for the claim, whether pod traffic uses the default route.
-    pub(super) fn short(&mut self, address: IpAddr) -> Vec<Why> {
+    pub(super) fn warnings(&mut self, address: IpAddr) -> Vec<Why> {
         let (mut settings, ignored) = own::with_users_keys(&self.settings, &self.paths);
         let mut short: Vec<Why> = self.fetch.kept().into_iter().chain(ignored).collect();
         short.extend(encryption::kept(&settings, &self.paths));
@@ -312,7 +312,7 @@ impl K3s {
         short
     }
 
-    /// What other tools have done to k3s's services.
+    /// Warnings about changes that other tools made to k3s's services.
     pub(super) fn foreign_services(&self) -> impl Iterator<Item = Why> + use<> {
         let beside = self.facts().and_then(|facts| facts.intruder).map(foreign_service::why_beside);
         beside.into_iter().chain(foreign_service::why_replaced(&self.paths))
@@ -342,7 +342,7 @@ impl K3s {
         self.certificates = Some((now, crate::host::certificates(&self.paths.data_dir)));
     }
 
-    /// Its certificates, as far as they can be read.
+    /// The certificates of k3s that could be read.
     pub(super) fn certificates(&self) -> &[CertificateSeen] {
         self.certificates.as_ref().and_then(|(_, seen)| seen.yes()).map_or(&[], Vec::as_slice)
     }

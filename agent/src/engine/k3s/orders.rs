@@ -27,7 +27,7 @@ const START_RETRY_DELAY: Duration = Duration::from_secs(2);
 const KEY_STEP_RETRY_DELAY: Duration = Duration::from_secs(15);
 
 impl K3s {
-    /// Writes its configuration and its unit.
+    /// Writes k3s's configuration and unit.
     pub(crate) async fn configure(&mut self, spec: &K3sSpec) -> Outcome {
         self.order_shutdown();
         let spec = &self.last_good.instead_of(spec);
@@ -71,7 +71,7 @@ impl K3s {
         }
     }
 
-    /// Lets it start at boot.
+    /// Makes k3s start at boot.
     pub(crate) async fn enable(&mut self, role: K3sRole) -> Outcome {
         if self.facts().is_some_and(|facts| facts.unit(role).yes().is_some_and(|unit| unit.enabled)) {
             return Outcome::AlreadySo;
@@ -107,7 +107,7 @@ impl K3s {
         done([self.init.disable(role.service()).await, self.init.stop(role.service(), STOP_TIMEOUT).await])
     }
 
-    /// Stops and starts it; the gate is asked again before it starts.
+    /// Restarts k3s. The gate checks the new start, too.
     pub(crate) async fn restart(&mut self, role: K3sRole, next: bool) -> Outcome {
         self.restarted = Some(clock::since_boot());
         self.certificates = None;
@@ -176,7 +176,7 @@ impl K3s {
         }
     }
 
-    /// Stops it, keeps it from starting at boot, and moves what ties the machine to a cluster aside. Repeated until nothing is left to
+    /// Stops and disables k3s, and moves its cluster data aside. Repeated until nothing is left to
     /// move.
     pub(crate) async fn discard(&mut self, number: u64) -> Outcome {
         for role in [K3sRole::Server, K3sRole::Agent] {

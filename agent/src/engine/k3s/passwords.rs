@@ -14,8 +14,8 @@ use crate::k3s::etcd::EtcdApi;
 use crate::k3s::etcd::bootstrap;
 use crate::types::Known;
 
-/// The pause between two readings during a change. etcd writes its database file every 100 ms, and k3s reads that
-/// file at its start. So an entry that two readings have shown outlasts a power cut.
+/// The pause between two readings during a change. etcd writes its database file every 100 ms, and k3s reads
+/// that file at its start. So an entry that two readings have shown outlasts a power cut.
 const CHANGE_INTERVAL: Duration = Duration::from_secs(2);
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -24,7 +24,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) struct StoredPasswords {
     read_at: Option<Duration>,
     last: Option<BTreeSet<String>>,
-    /// Those of the last two readings.
+    /// The ids that both of the last two readings had.
     lasting: Option<BTreeSet<String>>,
 }
 

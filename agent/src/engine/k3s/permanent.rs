@@ -49,7 +49,7 @@ impl K3s {
         self.permanent = Some(now);
     }
 
-    /// Writes what was learned, for the gate and for the next start.
+    /// Saves the permanent settings, for the gate and for the next start.
     pub(crate) fn save_permanent(&mut self) {
         match self.permanent.as_ref().filter(|_| self.unsaved).map(|kept| kept.write(&self.paths.state_dir)) {
             Some(Err(error)) => {
@@ -59,7 +59,7 @@ impl K3s {
         }
     }
 
-    /// Takes the flags of the server that this one joins.
+    /// Adopts the flags of the server that this one joins.
     pub(crate) fn join_with(&mut self, flags: FlagValues) {
         if let Some(kept) = &mut self.permanent {
             kept.join_with(flags);

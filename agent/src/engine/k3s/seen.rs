@@ -40,7 +40,7 @@ impl K3s {
     }
 
     /// Adds a k3s that Muster does not manage to the host's blocking faults.
-    pub(crate) fn note_stranger(&self, record: &Record, host: &mut HostSeen) {
+    pub(crate) fn report_foreign_k3s(&self, record: &Record, host: &mut HostSeen) {
         let unknown = record.data == Data::None && host.blocks_all.is_empty();
         let found = self.facts().filter(|_| unknown).and_then(K3sFacts::stranger);
         host.blocks_all.extend(found.map(stranger));
@@ -101,7 +101,8 @@ fn seen(facts: &K3sFacts, binary: Binary) -> K3sSeen {
     let disk = &facts.disk;
     let disk_ca = disk.ca.as_ref().map(|_| ());
     let healthy = facts.live.as_ref().and_then(|live| live.etcd_healthy.clone());
-    // A learner's etcd calls itself healthy, and a voter without a quorum is still listed as one: both must say yes.
+    // A learner's etcd calls itself healthy, and a voter without a quorum is still listed as one: both must
+    // say yes.
     let voter = match (facts.voter(), healthy) {
         // A cluster on a database has no voters: a server that reaches the database serves.
         (_, healthy) if facts.datastore() == Datastore::Database => healthy,
@@ -189,7 +190,8 @@ fn gated(facts: &K3sFacts, record: &Record, paths: &Paths) -> Option<Why> {
     Some(asked.err().unwrap_or_else(unsaid))
 }
 
-/// The reason for a k3s that Muster does not know. Somebody may depend on it, so Muster leaves it alone and the advice does no harm.
+/// The reason for a k3s that Muster does not know. Somebody may depend on it, so Muster leaves it alone and
+/// the advice does no harm.
 fn stranger(words: String) -> Why {
     let next = "do not stop it and do not move its data: a cluster may depend on it, and Muster does not take over existing clusters. Leave this machine out of \
                 the group (systemctl disable --now muster), or move its workloads away first and then remove it with k3s-uninstall.sh";
@@ -209,9 +211,10 @@ pub(super) fn without_effect(facts: &K3sFacts) -> impl Iterator<Item = Why> + '_
     })
 }
 
-/// What k3s logged about itself, the newest first, after foreign files that it would read.
+/// The faults of k3s: foreign files that it would read, then findings from its log, the newest first.
 fn trouble(facts: &K3sFacts) -> Vec<Why> {
-    // A server on a database logs that it has no etcd whenever somebody asks for members. Nothing is wrong then.
+    // A server on a database logs that it has no etcd whenever somebody asks for members. Nothing is wrong
+    // then.
     let meant = |finding: &&JournalFinding| match facts.datastore() {
         Datastore::Etcd => true,
         Datastore::Database => finding.hazard.rule != Rule::K3sNotEtcd,
@@ -232,8 +235,8 @@ fn trouble(facts: &K3sFacts) -> Vec<Why> {
     foreign.chain(said).collect()
 }
 
-/// The reason for a finding. Hazards 6 and 23 both mean that the cluster knows another machine of this name: they get the rule by which
-/// servers recognise that.
+/// The reason for a finding. Hazards 6 and 23 both mean that the cluster knows another machine of this name:
+/// they get the rule by which servers recognise that.
 fn reason(finding: &JournalFinding) -> Why {
     let mut why = finding.why();
     if matches!(finding.hazard.number, 6 | 23) {

@@ -1,5 +1,5 @@
-//! What k3s's supervisors on other machines answered: which CA they serve, and who is a member of their etcd. An answer counts for some
-//! seconds.
+//! Caches the answers of k3s's supervisors on other machines: their CA and their etcd members. An answer
+//! expires within seconds.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -58,7 +58,7 @@ impl Supervisors {
         }
     }
 
-    /// The CAs that were shown.
+    /// The CAs that the checked machines serve.
     pub(crate) fn shown(&self) -> impl Iterator<Item = &CaBundle> {
         self.checks.values().filter_map(|(_, served)| served.yes())
     }
@@ -98,7 +98,8 @@ impl Supervisors {
             if self.api.get(address).is_some_and(|(at, _)| now.saturating_sub(*at) < ANSWER_LIFETIME) {
                 continue;
             }
-            // The servers hold it only while their cluster serves: where nobody on the LAN has it, no cluster answers there.
+            // The servers hold it only while their cluster serves: where nobody on the LAN has it, no cluster
+            // answers there.
             let floating = settings.floating_address.filter(|one| server_url(*one) == *address);
             let answer = match floating {
                 Some(floating)
@@ -139,7 +140,7 @@ impl Supervisors {
         std::mem::take(&mut self.members_are_fresh)
     }
 
-    /// What answers at the configured API addresses.
+    /// The CAs that are served at the configured API addresses.
     pub(crate) fn api(&self) -> BTreeMap<String, Known<CaHash>> {
         self.api.iter().map(|(address, (_, answer))| (address.clone(), answer.clone())).collect()
     }

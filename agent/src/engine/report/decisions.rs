@@ -1,5 +1,6 @@
-//! Keeps the decision log of a running agent. A disk that is full or read-only does not stop the agent: the fault is logged once and shown in
-//! the status, and once the log can be written again, a line in it names the gap.
+//! Keeps the decision log of a running agent. A disk that is full or read-only does not stop the agent: the
+//! fault is logged once and shown in the status, and once the log can be written again, a line in it names
+//! the gap.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,7 +18,7 @@ use crate::types::{Rule, Why, chain};
 /// The rule that the status shows when the log cannot be written.
 const UNWRITABLE_RULE: Rule = Rule::DecisionLogUnwritable;
 
-/// The decision log, with what is remembered to write each decision once.
+/// The decision log, and the state that keeps a decision from being written twice.
 pub(crate) struct Decisions {
     directory: PathBuf,
     log: Option<DecisionLog>,
@@ -91,7 +92,7 @@ impl Decisions {
         }
     }
 
-    /// After a tick.
+    /// Logs the decisions of a tick.
     pub(crate) fn after(&mut self, now: Duration, node: &str, report: &Report) {
         for decision in self.filter.after(now, node, report) {
             self.note(&decision);

@@ -1,5 +1,5 @@
-//! Writes Muster's Events and this machine's Node condition. Both are best effort: one request at a time, in the background, and nothing
-//! depends on the result.
+//! Writes Muster's Events and this machine's Node condition. Both are best effort: one request at a time, in
+//! the background, and nothing depends on the result.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,13 +39,14 @@ pub(crate) struct EventWriter {
 }
 
 impl EventWriter {
-    /// Takes the Events of a tick, and begins the next write. `speaker` is none while this machine is no member.
+    /// Queues the Events of a tick, and starts the next write. `kube_client` is none while this machine is no
+    /// member.
     pub(crate) fn update(
         &mut self,
         now: Duration,
         report: &Report,
         status: &Status,
-        speaker: Option<Surveyor>,
+        kube_client: Option<Surveyor>,
     ) {
         self.queue.note(now, report, status);
         match self.job.poll() {
@@ -56,7 +57,7 @@ impl EventWriter {
             }
             None => {}
         }
-        let Some(speaker) = speaker else {
+        let Some(kube_client) = kube_client else {
             // The next membership has a new Node.
             self.condition = None;
             return;
@@ -72,9 +73,9 @@ impl EventWriter {
             }
             None => return,
         };
-        let (own, wake) = (status.node.name.clone(), Arc::clone(&speaker.wake));
+        let (own, wake) = (status.node.name.clone(), Arc::clone(&kube_client.wake));
         self.job.begin(&wake, async move {
-            let finished = send(&speaker, &write, &own).await;
+            let finished = send(&kube_client, &write, &own).await;
             (write, finished)
         });
     }
@@ -85,8 +86,8 @@ fn rule_of(why: Option<&Why>) -> String {
 }
 
 /// False if it should be tried again.
-async fn send(speaker: &Surveyor, write: &Write, own: &str) -> bool {
-    let Known::Yes(api) = speaker.kube() else { return false };
+async fn send(kube_client: &Surveyor, write: &Write, own: &str) -> bool {
+    let Known::Yes(api) = kube_client.kube() else { return false };
     let (mode, path, body) = match write {
         Write::Event(event) => {
             (WriteMode::Create, "/api/v1/namespaces/default/events".to_owned(), event_object(event, own))
@@ -99,7 +100,7 @@ async fn send(speaker: &Surveyor, write: &Write, own: &str) -> bool {
     };
     let Err(error) = api.put(mode, &path, &body, "a report of Muster").await else { return true };
     tracing::debug!(error = %chain(&error), "an Event or the Node condition was not written");
-    // The API will never take this one.
+    // The API will never accept this request.
     matches!(error, KubeError::Status { status: 400 | 409 | 422, .. })
 }
 
@@ -107,7 +108,8 @@ fn timestamp(unix: i64) -> String {
     format!("{}Z", clock::utc(unix))
 }
 
-/// `kubectl describe node` finds the Events whose object has the Node's name as its uid, as the kubelet writes them.
+/// `kubectl describe node` finds the Events whose object has the Node's name as its uid, as the kubelet
+/// writes them.
 fn event_object(event: &Event, own: &str) -> Value {
     let Event { node, reason, message, unix } = event;
     json!({

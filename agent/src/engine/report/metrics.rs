@@ -1,4 +1,4 @@
-//! The metrics and the status page of a running agent: what it knew last, served where the configuration says.
+//! The metrics and the status page of a running agent: its latest status, served at the configured address.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::types::{Rule, Why};
 const PATH: &str = "/metrics";
 
 /// The text format of Prometheus.
-const TEXT: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
+const PROMETHEUS_TEXT: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 
 #[derive(Debug)]
 struct ShownStatus {
@@ -44,7 +44,7 @@ pub(crate) struct Metrics {
 }
 
 impl Metrics {
-    /// Begins to serve. Must be called within a runtime.
+    /// Starts the listeners. Must be called within a runtime.
     pub(crate) fn begin(listen: Option<SocketAddr>) -> Self {
         let Some(listen) = listen else { return Self::default() };
         tracing::info!(%listen, path = PATH, "metrics");
@@ -69,7 +69,7 @@ impl Metrics {
         sender.send_replace(Some(ShownStatus { status, decisions }));
     }
 
-    /// Why they are not served, if they should be.
+    /// Why the metrics are not served, if they should be.
     pub(crate) fn why(&self) -> Option<Why> {
         let (_, served) = self.served.as_ref()?;
         let next = "free the port, or set metrics-listen; tried again by itself";
@@ -93,7 +93,7 @@ fn answer(method: &Method, path: &str, page: impl FnOnce() -> String) -> Respons
         *answer.status_mut() = StatusCode::NOT_FOUND;
         *answer.body_mut() = format!("there is nothing here; the metrics are at {PATH}\n").into();
     } else if method == Method::GET || method == Method::HEAD {
-        answer.headers_mut().insert(CONTENT_TYPE, TEXT);
+        answer.headers_mut().insert(CONTENT_TYPE, PROMETHEUS_TEXT);
         *answer.body_mut() = page().into();
     } else {
         *answer.status_mut() = StatusCode::METHOD_NOT_ALLOWED;

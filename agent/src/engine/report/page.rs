@@ -22,21 +22,21 @@ pub(crate) fn answer<T>(
             "ssh -L {port}:127.0.0.1:{port} MACHINE, then open http://127.0.0.1:{port}/ in your browser"
         );
         let line = format!("This page is for this machine alone. To read it from yours: {next}\n");
-        return told(StatusCode::FORBIDDEN, line);
+        return plain_response(StatusCode::FORBIDDEN, line);
     }
     // Prevent DNS rebinding: a site could point its name here and read the page through a visitor's browser.
     if !request.headers().get_all(HOST).iter().all(names_this_machine) {
         let line = format!("Read this page at http://127.0.0.1:{port}/ or http://localhost:{port}/ alone.\n");
-        return told(StatusCode::FORBIDDEN, line);
+        return plain_response(StatusCode::FORBIDDEN, line);
     }
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
-        let mut answer = told(StatusCode::METHOD_NOT_ALLOWED, String::new());
+        let mut answer = plain_response(StatusCode::METHOD_NOT_ALLOWED, String::new());
         answer.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
         return answer;
     }
     let Some(page) = page() else {
         let line = "Muster has just started, and knows nothing yet. Load this page again.\n";
-        return told(StatusCode::SERVICE_UNAVAILABLE, line.to_owned());
+        return plain_response(StatusCode::SERVICE_UNAVAILABLE, line.to_owned());
     };
     let mut answer = Response::new(page.into());
     let headers = answer.headers_mut();
@@ -48,7 +48,7 @@ pub(crate) fn answer<T>(
     answer
 }
 
-fn told(status: StatusCode, line: String) -> Response<Body> {
+fn plain_response(status: StatusCode, line: String) -> Response<Body> {
     let mut answer = Response::new(line.into());
     *answer.status_mut() = status;
     answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));

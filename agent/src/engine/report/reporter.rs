@@ -1,4 +1,4 @@
-//! What is shown after each tick: the status file, systemd's status line, and the log of what changed.
+//! Reports each tick in the status file, in systemd's status line and in the log.
 
 use std::fmt::Write as _;
 use std::hash::{DefaultHasher, Hasher as _};
@@ -22,9 +22,9 @@ use crate::report::{Status, StatusInputs, StatusWanted, Timeline, status};
 use crate::types::{Phase, Rule, Why, lock};
 
 /// The status is written again at least this often, so that its age tells whether the agent lives.
-const AT_LEAST: Duration = Duration::from_secs(5);
+const STATUS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Shows what the agent knows, and remembers what it showed last.
+/// Writes the status, and remembers the last one.
 pub(crate) struct Reporter {
     path: PathBuf,
     last: Option<(Duration, Phase, Vec<Why>, u64)>,
@@ -35,14 +35,14 @@ pub(crate) struct Reporter {
     metrics: Metrics,
     timeline: Timeline,
     events: EventWriter,
-    /// What the last tick refused.
+    /// The request that the last tick refused.
     pub(crate) refusal: Option<Box<RefusalClaim>>,
 }
 
 impl Reporter {
     pub(crate) fn new(run_dir: &Path, started: Duration) -> Self {
-        let packaged = fs::known_there(Path::new(PACKAGED)).yes().is_some();
-        let unit = unit_why(fs::known_text(Path::new(UNIT.0)).yes().map(String::as_str), packaged);
+        let packaged = fs::known_there(Path::new(PACKAGED_UNIT)).yes().is_some();
+        let unit = unit_warning(fs::known_text(Path::new(UNIT.0)).yes().map(String::as_str), packaged);
         if let Some(why) = &unit {
             tracing::warn!(rule = %why.rule, "{}: {}", why.detail, why.next);
         }
@@ -67,14 +67,15 @@ impl Reporter {
         free && self.settings.as_ref().is_some_and(|watch| watch.is_outdated(parked))
     }
 
-    /// Shows a status when it says something new, or the last one is old. `entered` tells whether the phase is a new one.
+    /// Writes the status if it has changed or is old. `entered` is true on the first tick of a phase.
     fn show(&mut self, now: Duration, status: Status, report: &Report, entered: bool, decisions: &Decisions) {
         let plan = &report.plan;
         let key = shape(&status);
         let due = self.last.as_ref().is_none_or(|(at, _, why, shape)| {
-            *shape != key || *why != plan.why || now.saturating_sub(*at) >= AT_LEAST
+            *shape != key || *why != plan.why || now.saturating_sub(*at) >= STATUS_INTERVAL
         });
-        let first_rule = |why: &[Why]| why.first().map(|why| (why.rule.clone(), timeless(&why.detail)));
+        let first_rule =
+            |why: &[Why]| why.first().map(|why| (why.rule.clone(), without_durations(&why.detail)));
         let other_reason =
             self.last.as_ref().is_none_or(|(_, _, why, _)| first_rule(why) != first_rule(&plan.why));
         if (entered || other_reason)
@@ -108,7 +109,7 @@ impl Reporter {
             self.ready = true;
             states.push(sd_notify::NotifyState::Ready);
         }
-        // Without systemd there is nobody to tell, and that is fine.
+        // This fails without systemd, which is harmless.
         let _ = sd_notify::notify(&states);
     }
 }
@@ -118,10 +119,10 @@ const UNIT: (&str, &str) =
     ("/etc/systemd/system/muster.service", include_str!("../../../../images/systemd/muster.service"));
 
 /// The unit of a package or an image, which one in /etc hides.
-const PACKAGED: &str = "/usr/lib/systemd/system/muster.service";
+const PACKAGED_UNIT: &str = "/usr/lib/systemd/system/muster.service";
 
 /// Warns of a unit from another version. Its sandbox blocks system calls that were added since.
-fn unit_why(found: Option<&str>, packaged: bool) -> Option<Why> {
+fn unit_warning(found: Option<&str>, packaged: bool) -> Option<Why> {
     let (path, own) = UNIT;
     found.filter(|found| *found != own)?;
     let detail = format!("{path} is not the unit of version {}", env!("CARGO_PKG_VERSION"));
@@ -160,7 +161,7 @@ impl DiscardedSize {
     }
 }
 
-fn aside_why(seen: &Discarded) -> Option<Why> {
+fn discarded_warning(seen: &Discarded) -> Option<Why> {
     let detail = format!(
         "{} of data that was moved aside, more than is in use",
         discarded::words(seen.count, seen.bytes)
@@ -187,22 +188,22 @@ impl Real {
         self.decisions.after(now, &self.node.name, report);
         self.reporter.refusal = crate::report::refusal(&self.node.name, report, &seen.host.short);
         let record = lock(&self.ledger).record().clone();
-        let fixed = self.fixed(now, seen, &record);
-        let status = status::status(seen, &report.plan, &record, &self.reporter.timeline, &fixed);
-        let speaker = matches!(record.data, Data::Member { .. }).then(|| self.speaker());
-        self.reporter.events.update(now, report, &status, speaker);
+        let inputs = self.status_inputs(now, seen, &record);
+        let status = status::status(seen, &report.plan, &record, &self.reporter.timeline, &inputs);
+        let kube_client = matches!(record.data, Data::Member { .. }).then(|| self.kube_client());
+        self.reporter.events.update(now, report, &status, kube_client);
         self.reporter.show(now, status, report, entered, &self.decisions);
     }
 
     /// The parts of the status that come from neither the observation nor the plan.
-    fn fixed(&mut self, now: Duration, seen: &Observed, record: &Record) -> StatusInputs {
+    fn status_inputs(&mut self, now: Duration, seen: &Observed, record: &Record) -> StatusInputs {
         let reporter = &mut self.reporter;
         let discarded = reporter.aside.seen(now, &self.settings.k3s.data_dir, record.discarded);
         let notes = [
             self.decisions.why(),
             reporter.metrics.why(),
             reporter.unit.clone(),
-            aside_why(&discarded),
+            discarded_warning(&discarded),
             self.floating.why(),
             self.backups.why(),
             crate::engine::tasks::last_panic(now),
@@ -246,7 +247,7 @@ impl Real {
     }
 }
 
-/// A digest of what is written.
+/// Hashes formatted text.
 #[derive(Default)]
 struct Digest(DefaultHasher);
 
@@ -257,7 +258,7 @@ impl std::fmt::Write for Digest {
     }
 }
 
-/// A digest of what must be shown at once when it changes: everything but times and counters.
+/// Hashes the parts of the status whose change is shown at once: everything but times and counters.
 fn shape(status: &Status) -> u64 {
     let mut digest = Digest::default();
     for peer in &status.peers {
@@ -283,7 +284,7 @@ fn shape(status: &Status) -> u64 {
 }
 
 /// Strips durations, so that a reason does not count as new just because it has lasted longer.
-fn timeless(detail: &str) -> String {
+fn without_durations(detail: &str) -> String {
     let words: Vec<&str> = detail.split(' ').collect();
     let is_time = |at: usize| {
         let unit = words.get(at + 1).map(|unit| unit.trim_end_matches([';', ',', '.', ':', ')']));
@@ -300,16 +301,16 @@ mod tests {
     #[test]
     fn what_only_lasts_longer_is_no_other_reason() {
         let silent = |seconds: u32| format!("1 of 3 lives; missing: node2, silent for {seconds} s; node3");
-        assert_eq!(timeless(&silent(5)), timeless(&silent(60)));
-        assert_ne!(timeless("1 of 3 machines"), timeless("2 of 3 machines"));
+        assert_eq!(without_durations(&silent(5)), without_durations(&silent(60)));
+        assert_ne!(without_durations("1 of 3 machines"), without_durations("2 of 3 machines"));
     }
 
     #[test]
     fn a_unit_that_is_not_this_versions_is_named() {
-        assert_eq!(unit_why(None, true), None, "an image or a package has its own elsewhere");
-        assert_eq!(unit_why(Some(UNIT.1), false), None);
+        assert_eq!(unit_warning(None, true), None, "an image or a package has its own elsewhere");
+        assert_eq!(unit_warning(Some(UNIT.1), false), None);
         let next = |packaged| {
-            let why = unit_why(Some("[Unit]\n"), packaged).unwrap();
+            let why = unit_warning(Some("[Unit]\n"), packaged).unwrap();
             assert_eq!(why.rule, "unit-of-another-version");
             why.next.into_owned()
         };

@@ -169,7 +169,7 @@ mod tests {
             status.lacking.iter().map(|one| (one.name.as_str(), one.pods, one.seconds)).collect();
         assert_eq!(lacking, [("deployment/a", 2, 90), ("deployment/b", 1, 60)]);
         assert_eq!(status.idle, [(COMPONENTS[0].to_owned(), 60)].into());
-        // What is not known is no fault.
+        // An unknown state is no fault.
         seen.record_system(at(110), Known::unknown("the API", "no answer"));
         seen.record_beat(at(110), COMPONENTS[0], None);
         let status = seen.status(at(200), &[]);

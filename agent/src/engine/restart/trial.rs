@@ -9,8 +9,8 @@ use crate::k3s::K3sRole;
 use crate::k3s::kube::workloads;
 use crate::types::{Known, chain};
 
-/// The file in the state directory with the workloads that ran at the last check outside a trial. It is read at
-/// every check, because an operator may delete it.
+/// The file in the state directory with the workloads that ran at the last check outside a trial. It is read
+/// at every check, because an operator may delete it.
 const WORKING_FILE: &str = "k3s-working.json";
 
 impl Real {

@@ -140,7 +140,7 @@ impl TokenClient {
     /// Asks the machine at an address.
     ///
     /// # Errors
-    /// What to tell a person; nothing secret is in it.
+    /// A message for the operator, without secrets.
     pub(crate) async fn ask(&self, at: SocketAddr) -> Result<NextToken, String> {
         let own = EphemeralPrivateKey::generate(&X25519, &SystemRandom::new());
         let own = own.map_err(|_| "no random bytes".to_owned())?;
@@ -216,7 +216,7 @@ mod tests {
         assert!(client(3, 1).ask(at).await.unwrap_err().contains("404"));
         // Another machine that answers in the server's place is not trusted.
         assert!(client(2, 4).ask(at).await.unwrap_err().contains("not a server"));
-        // Who asks in a member's name has not its key.
+        // A machine that asks in a member's name lacks that member's key.
         let thief = client(3, 1);
         let own = EphemeralPrivateKey::generate(&X25519, &SystemRandom::new()).unwrap();
         let question = question(signer(2).node_id(), own.compute_public_key().unwrap().as_ref());

@@ -29,7 +29,7 @@ const MAX_KEYS: usize = 64;
 struct StoredKeys {
     /// The cluster that the keys belong to.
     cluster: ClusterId,
-    /// Keys under which this machine has heard peers.
+    /// Keys with which this machine has received gossip.
     #[serde(default)]
     used: BTreeSet<String>,
     /// Keys that the cluster no longer uses.
@@ -64,7 +64,7 @@ impl OldTokens {
     }
 
     /// Sends with this token from now on, and accepts the other one, too.
-    pub(crate) fn turn(&mut self, token: Secret, other: Option<&Secret>) {
+    pub(crate) fn switch_to(&mut self, token: Secret, other: Option<&Secret>) {
         let Some(keys) = &mut self.keys else { return };
         let ring = KeyRing::gossip(&self.name, &GroupToken::Cluster(token), other);
         let open: Vec<Raw> = ring.iter().skip(1).map(|key| *key.expose()).collect();
@@ -73,7 +73,8 @@ impl OldTokens {
         }
     }
 
-    /// Learns from the peers, and returns the key ring if it changed. `retires` says whether keys that are out of use may be retired.
+    /// Learns from the peers, and returns the key ring if it changed. `retires` says whether keys that are
+    /// out of use may be retired.
     pub(crate) fn update(&mut self, record: &Record, peers: &PeerView, retires: bool) -> Option<GossipKeys> {
         let keys = self.keys.as_ref()?;
         let cluster = &record.certificate.as_ref()?.cluster_id;
@@ -209,11 +210,11 @@ mod tests {
         let mode =
             std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(&last.path).unwrap().permissions());
         assert_eq!(mode & 0o777, 0o600);
-        // After a restart it knows by itself.
+        // After a restart the keys come from the disk.
         let mut again = begin(state.path(), NEW, &[]);
         assert_eq!(retired(again.update(&record(3), &PeerView::default(), false)), Some(vec![OLD]));
 
-        // A new member hears it from a server, and hands it on when that one is gone.
+        // A new member learns the key from a server, and passes it on when that server is gone.
         let new_disk = tempfile::tempdir().unwrap();
         let mut told = server("node2", 2);
         told.token.past = last.sealed_keys(Role::Server);
@@ -230,7 +231,7 @@ mod tests {
         begin(state.path(), OLD, &[]).update(&record(3), &view(&[server("node2", 2)]), true);
         let mut slip = begin(state.path(), [3; 32], &[]);
         assert_eq!(retired(slip.update(&record(3), &PeerView::default(), false)), None);
-        // Put right again: the present one is never retired.
+        // The current key is never retired.
         let mut right = begin(state.path(), OLD, &[]);
         let keys = right.update(&record(3), &view(&[server("node2", 2)]), true);
         assert_eq!(retired(keys), Some(vec![[3; 32]]));

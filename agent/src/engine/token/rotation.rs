@@ -23,7 +23,7 @@ use crate::types::{NodeId, Secret, chain};
 
 /// How long machines that were off get the new token.
 pub(crate) const HANDOVER_PERIOD: Duration = Duration::from_secs(30 * 24 * 3_600);
-/// Time between two questions.
+/// The interval between two requests for the token.
 const ASK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// This machine's part in a change of the token.
@@ -70,7 +70,7 @@ impl Rotation {
 
     pub(crate) fn observe(&mut self, now: Duration) -> Option<TokenSeen> {
         let began = self.began.clone()?;
-        let written = self.written();
+        let written = self.modified_at();
         if written != self.read {
             self.read = written;
             self.next = next_token_file::read(&self.state_dir).filter(|next| next.follows(&began));
@@ -98,7 +98,7 @@ impl Rotation {
         })
     }
 
-    fn written(&self) -> Option<SystemTime> {
+    fn modified_at(&self) -> Option<SystemTime> {
         std::fs::metadata(next_token_file::path(&self.state_dir)).and_then(|at| at.modified()).ok()
     }
 
@@ -111,7 +111,12 @@ impl Rotation {
     }
 
     /// Never fails, because the steps for k3s that follow it must not wait for a token.
-    pub(crate) fn take(&mut self, step: TokenStep, trusted: BTreeSet<NodeId>, wake: &Arc<Notify>) -> Outcome {
+    pub(crate) fn perform(
+        &mut self,
+        step: TokenStep,
+        trusted: BTreeSet<NodeId>,
+        wake: &Arc<Notify>,
+    ) -> Outcome {
         let next = match step {
             TokenStep::Ask(servers) => {
                 self.ask(&servers, trusted, wake);
@@ -127,8 +132,8 @@ impl Rotation {
             TokenStep::Reach(stage) => self.next.clone().map(|next| NextToken { stage, ..next }),
         };
         // `muster token rotate` may have written the file since the decision.
-        if let Some(next) = next.filter(|_| self.written() == self.read) {
-            self.keep(next, wake);
+        if let Some(next) = next.filter(|_| self.modified_at() == self.read) {
+            self.save(next, wake);
         }
         Outcome::Begun
     }
@@ -143,7 +148,7 @@ impl Rotation {
     }
 
     /// A step counts once it is on the disk.
-    fn keep(&mut self, next: NextToken, wake: &Notify) {
+    fn save(&mut self, next: NextToken, wake: &Notify) {
         match next_token_file::save(&self.state_dir, &next) {
             Ok(()) => {
                 if self.next.as_ref().map(|one| one.stage) != Some(next.stage) {

@@ -19,7 +19,7 @@ use crate::types::{Upgrade, Why, chain};
 
 /// The first and the longest back-off after a failed fetch. Local sources are cheap to retry; mirrors are
 /// not.
-const AGAIN: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
+const BACK_OFF: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
 /// The file in the state directory that is locked during an installation.
 pub(crate) const INSTALL_LOCK: &str = "k3s-install.lock";
 
@@ -29,14 +29,14 @@ pub(crate) struct Fetch {
     progress: watch::Sender<Progress>,
     wake: Arc<Notify>,
     binary: Binary,
-    /// Which release that is, or was tried.
+    /// The release that is in place, or was tried.
     version: String,
     /// The release that this machine should have; `None` before the first observation.
     aim: Option<Aim>,
     /// The operator's latest request, which may have the release's checksum.
     requested: Option<Upgrade>,
     failures: u32,
-    /// Why the last of them failed.
+    /// Why the last attempt failed.
     cause: String,
     again: Duration,
 }
@@ -59,7 +59,7 @@ impl Fetch {
 
     /// Sets the wanted release. A change takes effect without a back-off.
     pub(crate) fn aim(&mut self, aim: Aim) {
-        self.take();
+        self.collect_result();
         if self.aim.as_ref() == Some(&aim) {
             return;
         }
@@ -81,8 +81,8 @@ impl Fetch {
         self.requested = requested.cloned();
     }
 
-    /// The settings for fetching a release. `k3s.sha256` belongs to `k3s.version`; another release has the sum
-    /// of its request.
+    /// The settings for fetching a release. `k3s.sha256` belongs to `k3s.version`; another release has the
+    /// sum of its request.
     pub(crate) fn settings_for(&self, settings: &K3sSettings, release: &str) -> K3sSettings {
         let requested = self.requested.as_ref().filter(|requested| requested.release == release);
         let sum =
@@ -121,7 +121,7 @@ impl Fetch {
 
     /// The state of the binary. A failed fetch is retried after its back-off.
     pub(crate) fn binary(&mut self, now: Duration) -> Binary {
-        self.take();
+        self.collect_result();
         match &self.aim {
             Some(Aim::Keep(_)) => return Binary::Ready,
             Some(Aim::Have(version) | Aim::Prepare(version))
@@ -143,13 +143,13 @@ impl Fetch {
     }
 
     /// Collects the result of a finished attempt.
-    fn take(&mut self) {
+    fn collect_result(&mut self) {
         let result = self.job.poll();
         let lost = || !self.job.runs() && matches!(self.binary, Binary::Fetching { .. });
         match result.or_else(|| lost().then(|| Err("the attempt ended without a result".to_owned()))) {
             Some(Ok(version)) => (self.binary, self.version, self.failures) = (Binary::Ready, version, 0),
             Some(Err(cause)) => {
-                let pause = AGAIN.0.saturating_mul(1 << self.failures.min(8)).min(AGAIN.1);
+                let pause = BACK_OFF.0.saturating_mul(1 << self.failures.min(8)).min(BACK_OFF.1);
                 self.failures += 1;
                 self.again = clock::since_boot() + pause;
                 (self.binary, self.cause) = (Binary::Wanted, cause);
@@ -172,7 +172,8 @@ impl Fetch {
         }
     }
 
-    /// Starts an attempt, unless one runs. The binary in place, which runs as `runs`, is kept beside the new one.
+    /// Starts an attempt, unless one runs. The binary in place, which runs as `runs`, is kept beside the new
+    /// one.
     pub(crate) fn begin(&mut self, settings: &K3sSettings, paths: &Paths, runs: Option<String>) {
         if matches!(self.binary, Binary::Fetching { .. } | Binary::Ready) {
             return;
@@ -298,7 +299,7 @@ mod tests {
         fetch.aim(Aim::First("v1.37.0+k3s1".into()));
         assert_eq!(fetch.binary(Duration::ZERO), Binary::Ready);
         assert_eq!(fetch.release(Some("v1.36.3+k3s1"), &[]), Some("v1.36.3+k3s1"));
-        // It hears of a cluster whose servers have another one.
+        // The machine finds a cluster whose servers have another release.
         fetch.aim(have("v1.35.6+k3s1"));
         assert_eq!(fetch.binary(Duration::ZERO), Binary::Wanted);
         let why = || Why::new(Rule::K3sUpgradeRefused, "it skips a minor release", "");

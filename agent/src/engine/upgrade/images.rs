@@ -56,8 +56,8 @@ impl Images {
         self.lacks.as_deref()
     }
 
-    /// Starts an attempt, unless one runs or has just failed. The release's binary is staged at `binary` first: its
-    /// checksum shows which source has that release.
+    /// Starts an attempt, unless one runs or has just failed. The release's binary is staged at `binary`
+    /// first: its checksum shows which source has that release.
     pub(crate) fn begin(
         &mut self,
         now: Duration,

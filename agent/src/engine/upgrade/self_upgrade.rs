@@ -1,5 +1,5 @@
-//! The files of a new Muster: kept under their SHA-256, served to the other machines, and fetched from the servers. Plain HTTP is enough,
-//! because a signed claim has the checksum.
+//! The files of a new Muster: kept under their SHA-256, served to the other machines, and fetched from the
+//! servers. Plain HTTP is enough, because a signed claim has the checksum.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -21,7 +21,7 @@ use crate::ledger::Record;
 use crate::types::{MusterProgress, MusterRelease, MusterStage, Sha256, chain};
 
 /// The largest program, in bytes.
-pub(crate) const LARGEST: usize = 128 << 20;
+pub(crate) const MAX_PROGRAM_BYTES: usize = 128 << 20;
 const DIRECTORY: &str = "programs";
 const TIMEOUT: Duration = Duration::from_secs(300);
 const RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -47,7 +47,7 @@ fn own_sum(release: &MusterRelease) -> Option<&String> {
     release.sums.get(&Arch::here()?.to_string())
 }
 
-/// Keeps a program, and gives its checksum.
+/// Saves a program, and returns its checksum.
 pub(crate) fn store(state_dir: &Path, bytes: &[u8]) -> Result<String, fs::FsError> {
     let (directory, sum) = (state_dir.join(DIRECTORY), sum_of(bytes));
     fs::create_directory(&directory, 0o700)?;
@@ -120,7 +120,8 @@ struct Download {
 }
 
 impl Download {
-    /// Fetches the programs for all processors, because this machine may become a server that others fetch from.
+    /// Fetches the programs for all processors, because this machine may become a server that others fetch
+    /// from.
     async fn run(self, release: MusterRelease) -> MusterProgress {
         let directory = self.state_dir.join(DIRECTORY);
         for name in fs::known_names(&directory).yes().into_iter().flatten() {
@@ -156,8 +157,13 @@ impl Download {
         for server in &self.from {
             let url = format!("http://{server}/{DIRECTORY}/{sum}");
             let (trust, credentials) = (&Trust::Anyone, Credentials::Nothing);
-            let request =
-                HttpRequest { url: &url, trust, credentials, deadline: TIMEOUT, most_bytes: LARGEST };
+            let request = HttpRequest {
+                url: &url,
+                trust,
+                credentials,
+                deadline: TIMEOUT,
+                most_bytes: MAX_PROGRAM_BYTES,
+            };
             cause = match self.http.get(&request).await {
                 Ok(answer) if sum_of(&answer.body) == sum => {
                     return store(&self.state_dir, &answer.body).map(drop).map_err(|error| chain(&error));

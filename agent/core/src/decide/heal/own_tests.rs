@@ -582,7 +582,7 @@ fn ages_begin_with_what_is_seen_and_an_unread_list_keeps_them() {
         (seen.now, seen.k3s.ready) = (at(now), ready);
         let mut heal =
             HealSeen { nodes: nodes.clone(), requests: seen.heal.requests.clone(), ..HealSeen::default() };
-        watch.take(&seen, &mut heal, 3, Duration::from_secs(60));
+        watch.update(&seen, &mut heal, 3, Duration::from_secs(60));
         assert_eq!(heal.judged.is_some(), judged, "{now}");
         assert_eq!((heal.since.uneven, heal.since.unheard), (uneven, unheard), "{now}");
         assert_eq!(heal.since.verdicts["node2"].1, at(1), "{now}");
@@ -590,7 +590,7 @@ fn ages_begin_with_what_is_seen_and_an_unread_list_keeps_them() {
     // Nobody asked it to leave.
     let mut heal = HealSeen::default();
     seen.now = at(6);
-    watch.take(&seen, &mut heal, 3, Duration::from_secs(60));
+    watch.update(&seen, &mut heal, 3, Duration::from_secs(60));
     assert_eq!(heal.since.unheard, None);
 }
 

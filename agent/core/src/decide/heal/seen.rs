@@ -264,7 +264,7 @@ pub struct RestoreSeen {
 }
 
 impl HealSeen {
-    /// Whether this machine must stay drained. Once a request to leave is withdrawn, pods may run here again.
+    /// Whether this machine must stay drained. Pods may return once a request to leave is withdrawn.
     pub fn needs_own_drain(&self) -> bool {
         self.requests.leave.is_some() || self.restart.reboot
     }

@@ -47,8 +47,9 @@ pub struct Since {
 }
 
 impl Since {
-    /// Judges the servers, and writes verdicts and ages into `heal`. While the members or the Nodes cannot be read, the ages stay.
-    pub fn take(&mut self, seen: &Observed, heal: &mut HealSeen, target: usize, grace: Duration) {
+    /// Judges the servers, and writes verdicts and ages into `heal`. The ages stay while the members or the
+    /// Nodes cannot be read.
+    pub fn update(&mut self, seen: &Observed, heal: &mut HealSeen, target: usize, grace: Duration) {
         let (now, peers, members) = (seen.now, &seen.peers.peers, seen.k3s.members.yes());
         let silent = peers.values().filter(|peer| !peer.live).map(|peer| peer.claim.owner.clone());
         follow(&mut self.silent, now, silent);
@@ -66,7 +67,7 @@ impl Since {
         if heal.requests.leave.is_none()
             && let (Some(notice), Some(since)) = (&heal.requests.notice, self.notice)
         {
-            // Who holds no data costs nobody anything, and does not even begin.
+            // A machine without data follows the notice at once.
             let lasts = match seen.record.data {
                 Data::None => Duration::MAX,
                 _ => now.saturating_sub(since),
@@ -100,16 +101,15 @@ impl Since {
                     .collect();
                 let voters = voters(members).count();
                 let named = judged.iter().map(|one| (one.name.as_str(), one.verdict));
-                self.update(now, named, on_way, Some(voters.cmp(&target)));
+                self.update_verdicts(now, named, on_way, Some(voters.cmp(&target)));
                 heal.judged = Some(judged);
             }
         }
         heal.since = self.clone();
     }
 
-    /// Takes the verdicts by name, who is on its way, and how the number of voters compares with the wanted one (unknown keeps what
-    /// was).
-    fn update<'a>(
+    /// Updates the ages of verdicts and newcomers. `uneven` compares the number of voters with the target.
+    fn update_verdicts<'a>(
         &mut self,
         now: Duration,
         verdicts: impl IntoIterator<Item = (&'a str, Verdict)>,
@@ -133,8 +133,8 @@ impl Since {
         }
     }
 
-    /// Which live servers say that they vote and are not in this server's own list. While the list cannot be read nobody gets older: a
-    /// server that joined in the moment before the quorum was lost is in no list for as long as that lasts.
+    /// Updates the ages of live voters that this server does not list. They do not grow while the list cannot
+    /// be read: a server that joined just before the quorum was lost stays unlisted until it is back.
     fn strangers<'a>(&mut self, now: Duration, strangers: Option<impl IntoIterator<Item = &'a str>>) {
         let passed = now.saturating_sub(std::mem::replace(&mut self.at, now));
         let Some(strangers) = strangers else {
@@ -170,7 +170,7 @@ mod tests {
         let mut watch = Since::default();
         let at = Duration::from_secs;
         let mut look = |now, verdict, uneven| {
-            watch.update(at(now), [("a", verdict)], [], uneven);
+            watch.update_verdicts(at(now), [("a", verdict)], [], uneven);
             let seen = HealSeen { since: watch.clone(), ..HealSeen::default() };
             (seen.since.verdicts["a"].1, seen.since.uneven)
         };

@@ -1,4 +1,4 @@
-//! What the agent remembers of its own watching: since when the view is as it is. Advice for when to try, nothing more.
+//! The timers for founding and joining. They only decide when to try; safety never depends on them.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,13 +22,12 @@ pub struct Watcher {
 }
 
 impl Watcher {
-    /// Begins to watch.
     pub fn new(now: Duration) -> Self {
         let watch = Watch { settled_since: now, nominee_since: now, started: now, ..Watch::default() };
         Self { watch, last: now, ..Self::default() }
     }
 
-    /// Takes a look in; `dice` spreads the pause after an overtaken ballot.
+    /// Updates the timers. `dice` spreads the pause after an overtaken ballot.
     pub fn update(
         &mut self,
         now: Duration,
@@ -40,7 +39,7 @@ impl Watcher {
     ) -> Watch {
         lasts(&mut self.watch.out_since, now, k3s.removal_notice().is_some());
         let running = matches!(k3s.server_unit, Known::Yes(UnitSeen::Active | UnitSeen::Starting));
-        // From etcd's first start on: before it, k3s may wait for long to be added, and a list of that time proves nothing.
+        // Count from etcd's first start: before it, k3s may wait a long time to be added.
         let voteless = running && wal.yes().is_some() && !k3s.votes();
         lasts(&mut self.watch.voteless_since, now, voteless);
         self.watch.voted = k3s.voter.yes().copied().unwrap_or(self.watch.voted);
@@ -69,7 +68,7 @@ impl Watcher {
         self.watch
     }
 
-    /// How long it has tried to become a server: over data that were moved aside meanwhile, too, as those of a learner that was removed.
+    /// Counts the time spent trying to become a server, across discarded data such as a removed learner's.
     fn tries(&mut self, now: Duration, view: &PeerView, record: &Record, k3s: &K3sSeen) {
         let passed = now.saturating_sub(std::mem::replace(&mut self.last, now));
         let votes = k3s.votes();

@@ -1,4 +1,4 @@
-//! How long things have been as they are. It is kept in memory only, so an agent that restarts waits the whole time again.
+//! How long each fact has held. This is kept in memory only, so an agent that restarts waits again.
 
 mod cluster;
 mod joining;
@@ -10,7 +10,7 @@ use std::time::Duration;
 pub use cluster::Since;
 pub use joining::Watcher;
 
-/// Keeps the moment of each key that was there before.
+/// Records when each key first appeared, and forgets the keys that are gone.
 fn follow<K: Ord>(known: &mut BTreeMap<K, Duration>, now: Duration, there: impl IntoIterator<Item = K>) {
     let aged = there.into_iter().map(|key| {
         let since = known.get(&key).copied().unwrap_or(now);
