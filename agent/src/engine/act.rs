@@ -8,6 +8,7 @@ use crate::engine::Outcome;
 use crate::gossip::Role;
 use crate::k3s::K3sRole;
 use crate::k3s::config::spec::{K3sSpec, NodeNames, SpecError};
+use crate::k3s::etcd::learner;
 use crate::ledger::Data;
 use crate::types::{CaHash, Known, chain, lock, url_host};
 
@@ -94,6 +95,16 @@ impl Real {
             }
             Act::Halt => self.stop(K3sRole::Server).await,
             Act::RaiseDatabase => self.database.raise().await,
+            Act::PromoteLearner { member } => {
+                match learner::promote(&self.http, &self.k3s.paths, self.node.address, member).await {
+                    Ok(()) => Outcome::Done,
+                    // No fault: k3s promotes the member itself, and logs why it cannot.
+                    Err(cause) => {
+                        tracing::debug!(%cause, "etcd did not promote this server");
+                        Outcome::Begun
+                    }
+                }
+            }
             Act::Mark => self.mark().await,
             Act::Heal { remedy, why } => self.heal(remedy, &why).await,
             Act::ResetEtcd { number, attempt } => self.reset_etcd(number, attempt),

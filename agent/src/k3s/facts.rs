@@ -12,6 +12,7 @@ use super::service::logtext::JournalFinding;
 use super::token::TokenFile;
 use super::{K3sRole, kube::NodeInfo};
 use crate::config::decides_cluster;
+use crate::decide::Learner;
 use crate::edge::systemd::UnitState;
 use crate::types::{CaHash, Datastore, Known, NodeReady, brief};
 
@@ -156,6 +157,8 @@ pub struct EndpointFacts {
     pub api_ready: Known<bool>,
     /// This node's object.
     pub node: Known<NodeInfo>,
+    /// The local etcd member, while it is a learner.
+    pub learner: Option<Learner>,
 }
 
 /// Everything known of k3s on this node.

@@ -13,6 +13,7 @@ use super::ca::CaBundle;
 use super::config::permanent::Permanent;
 use super::config::render::is_musters_service;
 use super::data::{data_mounts, discard};
+use super::etcd::EtcdApi;
 use super::facts::{
     DiskFacts, EndpointFacts, Foreign, ForeignKind, InstalledBinary, K3sFacts, ListedMember,
     critical_keys_of, parse_health, parse_version, variables_of,
@@ -25,6 +26,7 @@ use super::service::logtext::{self, JournalFinding};
 use super::service::permit;
 use super::supervisor::{DEADLINE, SupervisorApi};
 use super::{ConfigFile, K3sRole, Paths, TokenFile};
+use crate::decide::Learner;
 use crate::edge::http::{Http, HttpError, HttpRequest};
 use crate::edge::systemd::{Init, UnitState};
 use crate::edge::{clock, fs};
@@ -34,6 +36,10 @@ use crate::types::{Datastore, Known, Secret, lock, server_url, try_known, try_ye
 const TAIL_LINES: usize = 1_500;
 /// How long the journal is cached. Reading it costs more than all other probes.
 const JOURNAL_CACHE_LIFETIME: Duration = Duration::from_secs(2);
+/// The kubelet's health listener on loopback.
+const KUBELET_HEALTH_PORT: u16 = 10248;
+/// A learner reports its status at once. An etcd that is still starting accepts connections and does not answer.
+const LEARNER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Ports on loopback.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -141,7 +147,7 @@ impl Probe {
             findings: Known::Absent,
         };
         facts.live = match facts.running() {
-            Known::Yes(role) => Known::Yes(self.probe_endpoints(role, facts.datastore()).await),
+            Known::Yes(role) => Known::Yes(self.probe_endpoints(role, &facts).await),
             Known::Absent => Known::Absent,
             Known::Unknown(unread) => Known::Unknown(unread),
         };
@@ -177,7 +183,8 @@ impl Probe {
         Known::Yes(binary)
     }
 
-    async fn probe_endpoints(&self, role: K3sRole, datastore: Datastore) -> EndpointFacts {
+    async fn probe_endpoints(&self, role: K3sRole, facts: &K3sFacts) -> EndpointFacts {
+        let datastore = facts.datastore();
         let port = match role {
             K3sRole::Server => self.ports.supervisor,
             K3sRole::Agent => self.ports.balancer,
@@ -198,6 +205,20 @@ impl Probe {
                 etcd_healthy: Known::Absent,
                 api_ready: Known::Absent,
                 node: Known::Absent,
+                learner: None,
+            };
+        }
+        if let Some(learner) = self.learner(facts).await {
+            // Until it votes, k3s leaves the other requests unanswered, and each would wait for its timeout.
+            let cause = "this server's etcd member does not vote yet";
+            return EndpointFacts {
+                ping,
+                ca: supervisor.cacerts_hash(&base).await,
+                members: Known::unknown("the members of etcd", cause),
+                etcd_healthy: Known::Yes(false),
+                api_ready: Known::Yes(false),
+                node: Known::unknown("this machine's Node", cause),
+                learner: Some(learner),
             };
         }
         let api = KubeApi::local(&self.http, role, &self.paths, at);
@@ -225,7 +246,20 @@ impl Probe {
             (K3sRole::Server, Datastore::Database) => api_ready.clone(),
             (K3sRole::Server, Datastore::Etcd) | (K3sRole::Agent, _) => etcd_healthy,
         };
-        EndpointFacts { ping, ca, members, etcd_healthy, api_ready, node }
+        EndpointFacts { ping, ca, members, etcd_healthy, api_ready, node, learner: None }
+    }
+
+    /// The local etcd member, if it is a learner. Only a server that has not reported READY can be one.
+    async fn learner(&self, facts: &K3sFacts) -> Option<Learner> {
+        let unit = facts.server_unit.yes().filter(|unit| unit.active != "active" && unit.is_up())?;
+        let Known::Yes(etcd) = EtcdApi::local(&self.http, &self.paths) else { return None };
+        let member = tokio::time::timeout(LEARNER_TIMEOUT, etcd.learner()).await.ok()??;
+        let mut kubelet_is_up = false;
+        for at in loopbacks(KUBELET_HEALTH_PORT) {
+            let connected = tokio::time::timeout(LEARNER_TIMEOUT, tokio::net::TcpStream::connect(at)).await;
+            kubelet_is_up |= matches!(connected, Ok(Ok(_)));
+        }
+        Some(Learner { member, kubelet_is_up, has_crashed: unit.restarts > 0 })
     }
 
     async fn members(&self, supervisor: &SupervisorApi<'_>, base: &str) -> Known<Vec<ListedMember>> {

@@ -438,6 +438,7 @@ impl State {
             missing_mount: None,
             stopped_by_hand: false,
             data_replaced: false,
+            learner: None,
             server_unit: Known::Yes(unit),
             agent_unit: Known::Yes(UnitSeen::Inactive),
             server_data: there(machine.data.is_some()),

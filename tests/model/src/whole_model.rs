@@ -53,6 +53,7 @@ impl Whole {
                 | Act::AskMembers { .. }
                 | Act::Enable { .. }
                 | Act::Mark
+                | Act::PromoteLearner { .. }
                 | Act::Restart { .. }
                 | Act::Pause { .. }
                 | Act::Reboot { .. }

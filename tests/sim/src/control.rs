@@ -27,6 +27,8 @@ pub enum Control {
     BeyondBound,
     /// Machines that are not listed as founders vote like those that are.
     UnlistedVote,
+    /// A learner asks for its vote before its k3s has started.
+    EagerPromotion,
     /// Restoring: a store that gives everybody the right to bring the cluster back.
     CarelessStore,
     /// Healing: a server is removed as soon as it is called dead.
@@ -72,6 +74,7 @@ impl Control {
         Control::NoGate,
         Control::BeyondBound,
         Control::UnlistedVote,
+        Control::EagerPromotion,
     ];
 
     /// Every control of restoring.

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use muster_core::decide::gate::may_start;
-use muster_core::decide::{Binary, K3sSeen, K3sWanted, UnitSeen};
+use muster_core::decide::{Binary, K3sSeen, K3sWanted, Learner, UnitSeen};
+use muster_core::engine::Outcome;
 use muster_core::gossip::Role;
 use muster_core::k3s::facts::DiskFacts;
 use muster_core::k3s::gate::{GateFacts, GateLedger};
@@ -22,6 +23,9 @@ const NAMELESS_PERIOD: Duration = Duration::from_secs(3);
 
 /// For how long after its start an etcd that learns of its removal takes its k3s's word along.
 const SETTING_UP: Duration = Duration::from_secs(2);
+
+/// How long after its etcd a server's kubelet listens.
+const KUBELET_DELAY: Duration = Duration::from_millis(300);
 
 /// A member of an etcd cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -178,6 +182,29 @@ impl World {
                 self.machine(number).next = now;
             }
         }
+    }
+
+    /// Whether a server has started all parts that need no vote. One that is about to die never gets that far.
+    fn kubelet_is_up(&self, number: u8) -> bool {
+        let machine = &self.machines[usize::from(number) - 1];
+        let has_started = |k3s: &Running| !k3s.hangs && self.now >= k3s.ready + KUBELET_DELAY;
+        machine.k3s_dies.is_none() && machine.k3s.as_ref().is_some_and(has_started)
+    }
+
+    /// A learner's agent asks for its vote, ahead of k3s's timer.
+    pub fn promote_learner(&mut self, number: u8, id: u64) -> Outcome {
+        let Data::Server { cluster, .. } = self.machine(number).disk.data else { return Outcome::Begun };
+        let at = self.etcds[cluster].members.iter().position(|member| member.id == id && member.learner);
+        let is_in_sync = self.member_up(number, cluster) && self.quorate(number, cluster);
+        let is_held = self.control == Control::LearnerPending;
+        let Some(at) = at.filter(|_| is_in_sync && !is_held) else { return Outcome::Begun };
+        if !self.kubelet_is_up(number) {
+            self.broken(|| format!("node{number} gets its vote early, and its k3s has not started"));
+        }
+        self.coverage.fault("learner-promoted-by-its-agent");
+        self.etcds[cluster].members[at].learner = false;
+        self.voter_added(cluster);
+        Outcome::Done
     }
 
     /// A member that runs, is in nobody's list any more and reaches one that is leaves a tombstone and dies. That one
@@ -386,6 +413,7 @@ impl World {
             missing_mount: None,
             stopped_by_hand: false,
             data_replaced: false,
+            learner: None,
         };
         let unit = |working: bool| match machine.k3s.as_ref().map(|k3s| k3s.lies) {
             Some(Some(Lie::Ready)) => UnitSeen::Active,
@@ -408,6 +436,11 @@ impl World {
                         && self.quorate(number, cluster);
                     if !k3s.hangs {
                         seen.served_ca = Known::Yes(ca.clone());
+                    }
+                    if listed.is_some_and(|m| m.learner) && self.member_up(number, cluster) {
+                        let kubelet_is_up =
+                            self.kubelet_is_up(number) || self.control == Control::EagerPromotion;
+                        seen.learner = Some(Learner { member, kubelet_is_up, has_crashed: false });
                     }
                     seen.voter = Known::Yes(voter);
                     seen.api = Known::Yes(voter);
@@ -462,8 +495,8 @@ impl World {
         started && self.etcds[cluster].members.iter().any(learner)
     }
 
-    /// Whether the server that this machine joins has just refused it, because a member has its name.
-    fn is_name_taken(&self, machine: &Machine) -> bool {
+    /// Whether the server that this machine joins has just refused it, because of such a member.
+    fn is_refused_for(&self, machine: &Machine, is_cause: impl Fn(&Member) -> bool) -> bool {
         let Some(K3sWanted::InCluster { role: Role::Server, server: Some(server), ca }) =
             &machine.disk.config
         else {
@@ -474,8 +507,7 @@ impl World {
         let through = if joins { self.cluster_at(machine.number, *server) } else { None };
         through.is_some_and(|cluster| {
             let etcd = &self.etcds[cluster];
-            let named = |m: &Member| self.machines[usize::from(m.number) - 1].name == machine.name;
-            etcd.ca == *ca && etcd.members.iter().any(named)
+            etcd.ca == *ca && etcd.members.iter().any(is_cause)
         })
     }
 
@@ -484,12 +516,15 @@ impl World {
         if machine.disk.tombstone && machine.k3s.is_none() && machine.k3s_again.is_none() {
             return vec![Why::new(Rule::GateTombstone, "the cluster has removed this member", "")];
         }
-        if self.is_name_taken(machine) {
+        if self.is_refused_for(machine, |m| self.machines[usize::from(m.number) - 1].name == machine.name) {
             return vec![Why::new(
                 Rule::NameHeld,
                 "duplicate node name found, please use a unique name for this node",
                 "",
             )];
+        }
+        if self.is_refused_for(machine, |m| m.learner) {
+            return vec![Why::new(Rule::K3sAnotherLearner, "too many learner members in cluster", "")];
         }
         if self.heals.is_none() {
             return Vec::new();

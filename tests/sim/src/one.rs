@@ -424,6 +424,7 @@ impl Door for One<'_> {
             }
             Act::Restore { ballot, .. } => self.world.restore(number, ballot),
             Act::Seal { .. } => self.world.seal(number),
+            Act::PromoteLearner { member } => self.world.promote_learner(number, member),
             Act::Mark => self.mark(),
             Act::Heal { remedy, .. } => self.heal(&remedy).await,
         };

@@ -34,6 +34,13 @@ impl Credentials {
     }
 }
 
+/// Accepts connections at the kubelet's health port.
+pub async fn accept_health_checks() {
+    if let Ok(listener) = tokio::net::TcpListener::bind("127.0.0.1:10248").await {
+        while listener.accept().await.is_ok() {}
+    }
+}
+
 async fn node_certificate(agent: &Agent, paths: &Paths, access: &Access, name: &str) -> Result<(), String> {
     let key_path = paths.agent(&format!("{name}.key"));
     let key = match std::fs::read_to_string(&key_path) {

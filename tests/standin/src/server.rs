@@ -218,6 +218,8 @@ async fn agent_part(shared: Arc<Shared>, agent_password: String) {
         Err(e) => return logs::error(e),
     }
     let supervisor = format!("https://127.0.0.1:{}", shared.settings.port);
+    // As in k3s, a server's kubelet listens before its etcd votes.
+    tokio::spawn(kubelet::accept_health_checks());
     let credentials = kubelet::credentials(&own, &shared.paths, &supervisor).await;
     kubelet::run(own, Arc::new(credentials)).await;
 }

@@ -10,7 +10,7 @@ use super::database::{Blocker, bar};
 use super::heal::guard::needed;
 use super::heal::quorum::{MemberChange, needed as needed_of, voters};
 use super::heal::{NODELESS_ALONE, NodeSeen, RENEW_NOW, Reach, guard as remedy, is_back, settings_are_back};
-use super::observed::Observed;
+use super::observed::{Learner, Observed};
 use super::plan::{Act, K3sWanted};
 pub use crate::decide::heal::guard::{Question, Quorum, Refusal};
 use crate::gossip::Role;
@@ -43,6 +43,7 @@ pub struct GuardFacts {
     /// Whether the external database answered, and either lacks this machine's cluster or holds an earlier
     /// state of it.
     pub wrong_database: bool,
+    pub learner: Option<Learner>,
 }
 
 impl GuardFacts {
@@ -61,6 +62,7 @@ impl GuardFacts {
             node: Known::unknown("the Node", unasked),
             server_down: Known::unknown("whether k3s runs", unasked),
             wrong_database: matches!(bar(seen), Some(Blocker::Wrong(_) | Blocker::Restored(_))),
+            learner: seen.k3s.learner,
         }
     }
 }
@@ -93,6 +95,7 @@ pub fn asks(act: &Act) -> Vec<Question> {
         | Act::Reboot { role: Role::Agent | Role::Undecided | Role::Unknown }
         | Act::Pause { costs_quorum: true }
         | Act::Mark
+        | Act::PromoteLearner { .. }
         | Act::Seal { .. }
         | Act::HoldDatabase { .. }
         | Act::FreeDatabase
@@ -163,6 +166,12 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
         }
         // Only a Node that this very k3s registered.
         Act::Mark => ledger(record.is_member_server()),
+        // etcd itself refuses a learner that lags, and a promotion that would leave no majority.
+        Act::PromoteLearner { member } => {
+            ledger(matches!(data, Data::Joining { role: Role::Server, .. }))?;
+            let started = facts.learner.is_some_and(|own| own.member == *member && own.has_started());
+            if started { Ok(()) } else { Err(Refusal::no("k3s has not shown that it can run here")) }
+        }
         Act::Heal { remedy, .. } => {
             remedy::holds(remedy, &facts.name, facts.heals, &facts.quorum, &facts.reach, &facts.node)
         }

@@ -48,8 +48,8 @@ pub use database::{cluster_of, complete as complete_by_database};
 pub(crate) use founding::{permission_claim, requested_backup};
 pub use gossip_mode::{gossips_at_start, should_gossip};
 pub use observed::{
-    AddressSeen, AnnulRequest, Binary, DiscoverySeen, HostSeen, K3sSeen, NodeFacts, Observed, SourceSeen,
-    UnitSeen, Watch,
+    AddressSeen, AnnulRequest, Binary, DiscoverySeen, HostSeen, K3sSeen, Learner, NodeFacts, Observed,
+    SourceSeen, UnitSeen, Watch,
 };
 pub use plan::{Act, K3sWanted, Plan, TokenStep};
 pub use readings::{Drains, HealReadings, Memory, OwnNode, Readings, SurveyReading, TrialReading};

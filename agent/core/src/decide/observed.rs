@@ -273,4 +273,25 @@ pub struct K3sSeen {
     pub stopped_by_hand: bool,
     /// Whether the running etcd has another log open than the one in the data directory.
     pub data_replaced: bool,
+    /// The local etcd member, while it reports that it is a learner.
+    pub learner: Option<Learner>,
+}
+
+/// A new server whose etcd member has no vote yet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Learner {
+    /// etcd's id of the member.
+    pub member: u64,
+    /// Whether its kubelet accepts connections. k3s starts it last of all parts that need no vote.
+    pub kubelet_is_up: bool,
+    /// Whether k3s has crashed since Muster started it.
+    pub has_crashed: bool,
+}
+
+impl Learner {
+    /// Whether it may get its vote before k3s's own timer gives it. A voter that then fails costs a small
+    /// cluster its quorum.
+    pub fn has_started(self) -> bool {
+        self.kubelet_is_up && !self.has_crashed
+    }
 }

@@ -115,6 +115,8 @@ pub enum Act {
         /// Whether the drill may break the quorum.
         costs_quorum: bool,
     },
+    /// Ask etcd to give this server's member its vote. k3s does that only every 15 seconds.
+    PromoteLearner { member: u64 },
     /// Write this machine's identity on its Node.
     Mark,
     /// A remedy of the cluster's membership, as the holder of the Lease; or this machine's own leaving.

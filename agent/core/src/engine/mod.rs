@@ -119,7 +119,9 @@ fn rule_of(act: &Act) -> Rule {
         Act::Check { .. } => Rule::FounderUnproven,
         Act::AskMembers { .. } => Rule::MembersUnknown,
         Act::Configure { .. } => Rule::K3sConfigurationFailed,
-        Act::Start { .. } | Act::Stop { .. } | Act::Enable { .. } => Rule::K3sStartFailed,
+        Act::Start { .. } | Act::Stop { .. } | Act::Enable { .. } | Act::PromoteLearner { .. } => {
+            Rule::K3sStartFailed
+        }
         Act::ResetEtcd { .. } => Rule::RecoveryResetFailed,
         Act::Restore { .. } | Act::Seal { .. } => Rule::RestoreFailed,
         Act::Discard { .. } => Rule::DiscardFailed,

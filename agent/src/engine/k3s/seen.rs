@@ -147,6 +147,7 @@ fn seen(facts: &K3sFacts, binary: Binary) -> K3sSeen {
         missing_mount: None,
         stopped_by_hand: false,
         data_replaced: false,
+        learner: facts.live.yes().and_then(|live| live.learner),
     }
 }
 
@@ -171,6 +172,7 @@ fn unseen(binary: Binary) -> K3sSeen {
         missing_mount: None,
         stopped_by_hand: false,
         data_replaced: false,
+        learner: None,
     }
 }
 

@@ -8,13 +8,13 @@ use tokio::sync::{Notify, watch};
 use crate::config::{BinarySource, K3sSettings};
 use crate::decide::Binary;
 use crate::decide::release::Aim;
-use crate::edge::clock;
 use crate::edge::fs::{self, FsError};
+use crate::edge::{clock, task};
 use crate::engine::tasks::Job;
 use crate::k3s::Paths;
 use crate::k3s::release::fetch::{self, AskVersion, Progress, RunBinary, WantedBinary};
 use crate::k3s::release::{Arch, self_verified};
-use crate::k3s::upgrade::kept;
+use crate::k3s::upgrade::{kept, unpacked};
 use crate::types::{Upgrade, Why, chain};
 
 /// The first and the longest back-off after a failed fetch. Local sources are cheap to retry; mirrors are
@@ -209,6 +209,7 @@ impl Fetch {
             runs.map_or(Ok(()), |runs| kept::keep(&binary, &data_dir, &runs))?;
             Ok::<bool, FsError>(false)
         };
+        let paths = paths.clone();
         self.job.begin(&self.wake, async move {
             match tokio::task::spawn_blocking(before).await {
                 Ok(Ok(true)) => {
@@ -225,6 +226,9 @@ impl Fetch {
             let installed =
                 fetch::install(&wanted, &RunBinary, &progress).await.map_err(|error| error.to_string())?;
             tracing::info!(?installed, "k3s binary in place");
+            if !staged {
+                task::spawn(unpacked::unpack_first(paths));
+            }
             Ok(installed.version().to_owned())
         });
     }

@@ -1,6 +1,7 @@
 //! Calls to the local etcd: snapshots, k3s's bootstrap entries, and the removal of a member that has no Node.
 
 pub mod bootstrap;
+pub mod learner;
 pub(super) mod parts;
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -45,8 +46,19 @@ impl<'a> EtcdApi<'a> {
     }
 
     fn at(http: &'a Http, paths: &Paths, at: Vec<SocketAddr>) -> Known<Self> {
+        Self::with_certificates(http, paths, at, "server-ca", "client")
+    }
+
+    fn with_certificates(
+        http: &'a Http,
+        paths: &Paths,
+        at: Vec<SocketAddr>,
+        ca: &str,
+        own: &str,
+    ) -> Known<Self> {
         let directory = paths.data_dir.join("server/tls/etcd");
-        let files = ["server-ca.crt", "client.crt", "client.key"].map(|name| directory.join(name));
+        let files = [(ca, "crt"), (own, "crt"), (own, "key")]
+            .map(|(name, kind)| directory.join(name).with_extension(kind));
         MutualTls::read(files).map(|tls| Self { http, at, tls })
     }
 
@@ -85,7 +97,7 @@ impl<'a> EtcdApi<'a> {
     pub async fn snapshot(&self, to: std::fs::File) -> Result<(), String> {
         let mut parts = Parts::new(std::io::BufWriter::with_capacity(1 << 20, to));
         let mut write = |bytes: &[u8]| parts.push(bytes).map(|()| Duration::ZERO);
-        self.send("maintenance/snapshot", &json!({}), Some(&mut write)).await?;
+        self.send("v3/maintenance/snapshot", &json!({}), Some(&mut write)).await?;
         parts.finish().map_err(|error| error.to_string())
     }
 
@@ -179,7 +191,7 @@ impl<'a> EtcdApi<'a> {
     }
 
     async fn post(&self, path: &str, body: &Value) -> Result<Value, String> {
-        let (at, answer) = self.send(path, body, None).await?;
+        let (at, answer) = self.send(&format!("v3/{path}"), body, None).await?;
         serde_json::from_slice(&answer.body).map_err(|_| format!("etcd at {at} does not answer in JSON"))
     }
 
@@ -193,7 +205,7 @@ impl<'a> EtcdApi<'a> {
         let mut failed = "no address of etcd is known".to_owned();
         let deadline = if sink.is_some() { SNAPSHOT_TIMEOUT } else { DEADLINE };
         for at in &self.at {
-            let (url, body) = (format!("https://{at}/v3/{path}"), body.to_string().into_bytes());
+            let (url, body) = (format!("https://{at}/{path}"), body.to_string().into_bytes());
             let ask = self.tls.request(&url, deadline, if sink.is_some() { 64 * 1024 } else { 1024 * 1024 });
             let answer = match &mut sink {
                 Some(sink) => self.http.stream(&ask, Some(body), &mut **sink).await,

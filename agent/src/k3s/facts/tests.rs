@@ -130,6 +130,7 @@ fn serving() -> K3sFacts {
             etcd_healthy: Known::Yes(true),
             api_ready: Known::Yes(true),
             node: node(Known::Yes(NodeReady::Ready)),
+            learner: None,
         }),
         findings: Known::Absent,
     }

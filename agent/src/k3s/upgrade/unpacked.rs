@@ -6,12 +6,34 @@ use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::time::Duration;
 
+use crate::edge::exec;
 use crate::edge::fs::{self, FsError};
-use crate::types::Known;
+use crate::k3s::Paths;
+use crate::k3s::data::data_mounts;
+use crate::types::{Known, chain};
 
 /// A directory is renamed with this prefix before deletion, so that k3s never finds half of one.
 const GOING: &str = "muster-removed-";
+const UNPACK_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Lets a machine's first k3s unpack itself while the machine waits for its turn. k3s does that under a lock
+/// before any of its commands, and at its start if this has failed.
+pub async fn unpack_first(paths: Paths) {
+    let is_first = fs::known_there(&paths.data_dir.join("data")).is_absent();
+    // SELinux labels the files by the program that creates them.
+    let is_unlabelled = fs::known_there(&paths.root.join("sys/fs/selinux/enforce")).is_absent();
+    if !is_first || !is_unlabelled || data_mounts::missing(&paths).is_some() {
+        return;
+    }
+    // Muster's umask is stricter than that of k3s's unit. `ctr` rejects the flag, after k3s has used it.
+    let script = r#"umask 022; exec "$0" ctr --data-dir "$1" --version"#;
+    let (binary, data_dir) = (paths.binary.to_string_lossy(), paths.data_dir.to_string_lossy());
+    if let Err(error) = exec::output("sh", &["-c", script, &binary, &data_dir], UNPACK_TIMEOUT).await {
+        tracing::debug!(error = %chain(&error), "k3s was not unpacked ahead of its start");
+    }
+}
 
 /// Deletes those that nothing needs: neither the current one nor the one before it, nor any from which a process runs, and only when
 /// the machine was booted since k3s last changed. Gives their names.

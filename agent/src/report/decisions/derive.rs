@@ -344,6 +344,10 @@ fn description(act: &Act) -> Option<(String, &'static str, String)> {
         Act::ChangeKeys { step } => {
             Some(("k3s server".to_owned(), "change-keys", format!("change the keys for Secrets: {step:?}")))
         }
+        Act::PromoteLearner { .. } => {
+            let detail = "ask etcd to let this server vote: its k3s has started".to_owned();
+            Some(("k3s server".to_owned(), "promote-learner", detail))
+        }
         Act::TryMuster => {
             Some(("muster".to_owned(), "try-muster", "restart, and try the new Muster".to_owned()))
         }

@@ -9,6 +9,7 @@ mod host;
 mod measure;
 mod oracle;
 pub mod probes;
+pub mod rejoin;
 mod workers;
 
 use std::path::Path;
@@ -29,7 +30,7 @@ use crate::{sweep, wait};
 
 /// How often both sides are asked whether the cluster is there.
 const EVERY: Duration = Duration::from_millis(100);
-/// The servers of the cluster that is timed.
+/// The servers of the idle cluster.
 const SERVERS: u8 = 3;
 
 /// What is measured with.
@@ -41,6 +42,10 @@ pub struct Bench<'a> {
     pub rootfs: &'a Path,
     /// Formations on each side.
     pub runs: u32,
+    /// The servers of the cluster that is timed.
+    pub servers: u8,
+    /// Whether the costs of an idle cluster are measured, too.
+    pub idle: bool,
     /// Who is told how it goes.
     pub tell: Tell<'a>,
 }
@@ -76,8 +81,7 @@ impl Bench<'_> {
                 }
             }
         }
-        (self.tell)("an idle cluster of five hosts for a minute");
-        let idle = self.idle()?;
+        let idle = self.idle.then(|| self.idle()).transpose()?;
         let oracle = median(&by_hand);
         let muster_runs: Vec<f64> = by_muster.iter().map(|formation| formation.seconds).collect();
         let muster = median(&muster_runs);
@@ -92,10 +96,11 @@ impl Bench<'_> {
                 "founder": phases(by_muster.iter().map(|formation| &formation.founder)),
                 "last_server": phases(by_muster.iter().map(|formation| &formation.last)),
             },
-            "rss_bytes": idle.rss_bytes,
-            "cpu_percent": rounded(idle.cpu_percent),
+            "servers": self.servers,
+            "rss_bytes": idle.as_ref().map(|idle| idle.rss_bytes),
+            "cpu_percent": idle.as_ref().map(|idle| rounded(idle.cpu_percent)),
             "binary_bytes": binary,
-            "gossip_bytes_per_node_second": rounded(idle.gossip_bytes),
+            "gossip_bytes_per_node_second": idle.as_ref().map(|idle| rounded(idle.gossip_bytes)),
             "runs": self.runs,
             "oracle_runs": by_hand.iter().copied().map(rounded).collect::<Vec<_>>(),
             "muster_runs": muster_runs.into_iter().map(rounded).collect::<Vec<_>>(),
@@ -108,14 +113,14 @@ impl Bench<'_> {
         Duration::from_secs(if self.binaries.real { 900 } else { 180 })
     }
 
-    /// Boots three hosts without any cluster, does something with them, and removes them.
+    /// Boots hosts without any cluster, does something with them, and removes them.
     fn in_lab<T>(&self, side: &str, bare_k3s: bool, act: impl FnOnce(&Lab) -> Result<T>) -> Result<T> {
         let name = format!("b{}-{side}", std::process::id());
         let spec = Spec {
             enabled: false,
             bare_k3s,
             owned: true,
-            ..Spec::new(&name, SERVERS, SERVERS, self.binaries)
+            ..Spec::new(&name, self.servers, self.servers, self.binaries)
         };
         let lab = Lab::create(&spec, self.binaries, self.rootfs)?;
         let result = boot(&lab).and_then(|()| act(&lab));
@@ -154,6 +159,7 @@ impl Bench<'_> {
     }
 
     fn idle(&self) -> Result<measure::Idle> {
+        (self.tell)("an idle cluster of five hosts for a minute");
         let name = format!("b{}-idle", std::process::id());
         let spec = Spec { owned: true, ..Spec::new(&name, 5, SERVERS, self.binaries) };
         let lab = Lab::create(&spec, self.binaries, self.rootfs)?;

@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use serde_json::Value;
 
 use super::{Output, Source, prepare};
-use crate::bench::{Bench, HealingBench, HostBench, carry, founding, gossip, healing, probes};
+use crate::bench::{Bench, HealingBench, HostBench, carry, founding, gossip, healing, probes, rejoin};
 use crate::scenarios::{ADDRESS_BENCH, BACKUP_BENCH, HEALTH_BENCH, Scenario, every, runner};
 use crate::setup::binaries::{self, Profile};
 use crate::setup::{Tell, packages};
@@ -45,12 +45,30 @@ impl Agent {
 
 #[derive(Debug, Subcommand)]
 enum What {
-    /// The formation of three servers, by Muster and by hand, and what Muster costs when idle.
+    /// The formation of a cluster, by Muster and by hand, and what Muster costs when idle.
     #[command(mut_arg("profile", |profile| profile.default_value("release")))]
     Formation {
         #[command(flatten)]
         source: Source,
         /// Formations on each side.
+        #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
+        runs: u32,
+        /// Servers of the cluster.
+        #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(3..=7))]
+        servers: u8,
+        /// Leave out the idle cluster.
+        #[arg(long)]
+        no_idle: bool,
+    },
+    /// A vacancy and a restore until three servers vote, next to an earlier Muster.
+    #[command(mut_arg("profile", |profile| profile.default_value("release")))]
+    Rejoin {
+        #[command(flatten)]
+        source: Source,
+        /// The earlier `muster` binary.
+        #[arg(long, value_name = "PATH")]
+        baseline: PathBuf,
+        /// Runs on each side.
         #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
         runs: u32,
     },
@@ -132,10 +150,23 @@ impl BenchArgs {
         super::root_and_interrupts()?;
         let tell = |text: &str| eprintln!("==> {text}");
         let (result, text) = match &self.what {
-            What::Formation { source, runs } => {
+            What::Formation { source, runs, servers, no_idle } => {
                 let (binaries, rootfs) = prepare(source, &tell)?;
-                let bench = Bench { binaries: &binaries, rootfs: &rootfs, runs: *runs, tell: &tell };
+                let bench = Bench {
+                    binaries: &binaries,
+                    rootfs: &rootfs,
+                    runs: *runs,
+                    servers: *servers,
+                    idle: !no_idle,
+                    tell: &tell,
+                };
                 let result = bench.run()?;
+                let text = table(&result);
+                (result, text)
+            }
+            What::Rejoin { source, baseline, runs } => {
+                let (binaries, rootfs) = prepare(source, &tell)?;
+                let result = rejoin::run(&binaries, baseline, &rootfs, *runs, &tell)?;
                 let text = table(&result);
                 (result, text)
             }

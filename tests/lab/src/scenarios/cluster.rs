@@ -12,7 +12,7 @@ use crate::lab::{Lab, Spec};
 type Change<'a> = Box<dyn Fn(&Host) -> Result<()> + 'a>;
 
 /// The plan of a cluster: `ctx.cluster().servers(3).agents(1).up()`.
-pub(super) struct Cluster<'a> {
+pub(crate) struct Cluster<'a> {
     ctx: &'a mut Context,
     servers: u8,
     agents: u8,
@@ -26,7 +26,7 @@ pub(super) struct Cluster<'a> {
 
 impl Context {
     /// Plans a cluster of one server, with the short waits of healing that [`quick`] sets.
-    pub(super) fn cluster(&mut self) -> Cluster<'_> {
+    pub(crate) fn cluster(&mut self) -> Cluster<'_> {
         Cluster {
             ctx: self,
             servers: 1,

@@ -31,6 +31,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "four hosts without any address of IPv4 become three voters and an agent, which leaves and returns",
         only_ipv6,
     ),
+    Scenario::new("promotion", "new servers get their votes without k3s's timer", promotion),
     Scenario::new("one-machine", "one host, one server, embedded etcd", one_machine),
     Scenario::new(
         "one-machine-by-hand",
@@ -67,6 +68,22 @@ pub(super) fn formation(ctx: &mut Context) -> Result<()> {
         .collect();
     ctx.fact("founder_phases", phases);
     super::hostile::secrets(ctx, &lab, &tap)
+}
+
+fn promotion(ctx: &mut Context) -> Result<()> {
+    let no_timer = "[Manager]\nDefaultEnvironment=K3S_STANDIN_LEARNER_SECONDS=3600\n";
+    let lab = ctx
+        .cluster()
+        .servers(3)
+        .default_waits()
+        .file("/etc/systemd/system.conf.d/60-timer.conf", no_timer)
+        .up()?;
+    let has_asked = |host: &&Host| host.shell("muster log --output json | grep -q promote-learner").is_ok();
+    let asked = lab.hosts.iter().filter(has_asked).count();
+    ctx.fact("asked", asked);
+    // A real k3s keeps its timer, which is sometimes first.
+    ensure!(asked == 2 || (ctx.binaries.real && asked == 1), "{asked} servers asked for their votes");
+    Ok(())
 }
 
 /// k3s's own ports are on `[::1]` alone there.

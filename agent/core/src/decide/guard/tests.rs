@@ -91,13 +91,20 @@ fn the_ledger_says_which_steps_may_be_done() {
         (Act::Pause { costs_quorum: false }, "server"),
         (Act::Pause { costs_quorum: true }, "server"),
         (Act::Mark, "server"),
+        (Act::PromoteLearner { member: 7 }, "joins-server"),
+        (Act::PromoteLearner { member: 8 }, ""),
         (Act::ResetEtcd { number: 2, attempt: 1 }, "resetting"),
         (Act::ResetEtcd { number: 1, attempt: 1 }, ""),
         (Act::ResetEtcd { number: 2, attempt: 2 }, ""),
         (Act::Discard { number: 1 }, "discarding"),
     ];
-    let known =
-        GuardFacts { quorum: quorum(&[1, 2, 3], &[1, 2, 3]), server_down: Known::Yes(true), ..facts() };
+    let learner = Some(Learner { member: 7, kubelet_is_up: true, has_crashed: false });
+    let known = GuardFacts {
+        learner,
+        quorum: quorum(&[1, 2, 3], &[1, 2, 3]),
+        server_down: Known::Yes(true),
+        ..facts()
+    };
     for (act, allowed) in rows {
         for (state, data) in states() {
             let said = holds(&act, &with(data), &known);

@@ -47,7 +47,19 @@ pub(in crate::decide) fn decide(case: &Case<'_>) -> Plan {
     let asks =
         give_up::asks(case.seen, case.settings, case.certificate).filter(|ask| !plan.acts.contains(ask));
     plan.acts.extend(asks.filter(|_| plan.commit.is_none()));
+    let promotion = promotion(case, &plan);
+    plan.acts.splice(0..0, promotion);
     plan
+}
+
+/// A learner asks for its vote as soon as its k3s has started, unless the plan ends or stops the join.
+fn promotion(case: &Case<'_>, plan: &Plan) -> Option<Act> {
+    let Case { seen, certificate, .. } = *case;
+    let learner = seen.k3s.learner.filter(|learner| learner.has_started())?;
+    let stops = plan.acts.iter().any(|act| matches!(act, Act::Stop { .. } | Act::Retire { .. }));
+    let continues = plan.phase == Phase::Joining && plan.commit.is_none() && !stops;
+    let is_ours = seen.k3s.disk_ca.yes() == Some(&certificate.ca_hash);
+    (case.is_server() && continues && is_ours).then_some(Act::PromoteLearner { member: learner.member })
 }
 
 fn waits_for_host_and_k3s(case: &Case<'_>) -> Option<Says> {
@@ -173,7 +185,8 @@ fn waits_for_its_turn(case: &Case<'_>) -> Option<Says> {
     let first = roles::ahead(seen, certificate)?;
     let detail = format!("{} joins first: etcd takes one new server at a time", first.name);
     let why = Why::new(Rule::JoinsSerialised, detail, "continues when that one votes or is gone");
-    Says::plan(acts(Phase::Joining, why, vec![ask_members(server, certificate)], WAITING_TICK))
+    let wake = if roles::is_starting(first) { FAST_TICK } else { WAITING_TICK };
+    Says::plan(acts(Phase::Joining, why, vec![ask_members(server, certificate)], wake))
 }
 
 /// A machine that tried to join before and has no data may still be a member under its name. k3s refuses a

@@ -149,22 +149,32 @@ fn full(settings: &Settings, taken: usize) -> Why {
     Why::new(Rule::ServersFull, detail, "this node joins as an agent")
 }
 
-/// The server that must become a voter before this one may join: k3s admits one learner at a time, and from
-/// one to two members is the most fragile moment of a cluster. A server that takes newcomers in lists a new
-/// voter seconds before the voter itself can tell (k3s answers for the member list only when its own API
-/// serves), and etcd promotes once in 15 seconds: waiting for the voter's own claim would miss a promotion.
+/// The server that must join before this one, because etcd takes one learner at a time. The member list shows
+/// its progress seconds before its own claim does.
+///
+/// A learner that is starting well holds nobody back: k3s needs seconds before it asks to be added, and then
+/// retries until etcd accepts. Only one server waits in that way, so two never race for the next place.
 pub(in crate::decide) fn ahead<'a>(seen: &'a Observed, certificate: &Certificate) -> Option<&'a Claim> {
     let place = |id: &NodeId| {
         let position = certificate.first_servers.iter().position(|server| server == id);
         (position.unwrap_or(usize::MAX), id.clone())
     };
     let mine = place(&seen.node.id);
-    let listed = |claim: &Claim| seen.members.yes().is_some_and(|members| has_vote(members, &claim.name));
+    let members = seen.members.yes().map_or(&[][..], Vec::as_slice);
+    // A new member has no name at first.
+    let learns = |claim: &Claim| members.iter().any(|one| one.learner && one.address == Some(claim.address));
+    let listed = |claim: &Claim| has_vote(members, &claim.name) || (learns(claim) && is_starting(claim));
     seen.live()
         .filter(|claim| is_to_be_a_server(claim, certificate) && claim.voter != Some(true))
         // Do not wait for a parked machine, which needs an operator.
         .filter(|claim| place(&claim.owner) < mine && !listed(claim) && claim.phase != Phase::Parked)
         .min_by_key(|claim| place(&claim.owner))
+}
+
+/// Whether a joining server's k3s runs, and has reported nothing but the usual waits.
+pub(super) fn is_starting(claim: &Claim) -> bool {
+    let usual = [Rule::K3sStarting, Rule::K3sNotYetVoter, Rule::K3sAnotherLearner, Rule::K3sEtcdUnhealthy];
+    claim.phase == Phase::Joining && usual.iter().any(|rule| claim.why == *rule)
 }
 
 /// Whether this server frees newcomers' names: it holds the Lease, or no holder is known and it has the

@@ -8,7 +8,7 @@ use crate::decide::ready::starting;
 use crate::decide::tests::{
     address, certified, decide, etcd_voter, hears, record, rule, server, settings, view,
 };
-use crate::decide::{Act, Binary, UnitSeen};
+use crate::decide::{Act, Binary, Learner, UnitSeen};
 use crate::founding::testing::{ballot, certificate, id};
 use crate::types::{CaHash, ClusterId};
 
@@ -388,5 +388,34 @@ fn each_step_on_the_way_in_has_its_reason() {
         change(&mut seen, &born);
         let plan = decide(&seen, &ours);
         assert_eq!(rule(&plan), *wanted, "{:?}", plan.why);
+    }
+}
+
+#[test]
+fn a_learner_asks_for_its_vote_only_once_its_k3s_has_started() {
+    type Row = (&'static str, fn(&mut Observed), bool);
+    const STARTED: Learner = Learner { member: 7, kubelet_is_up: true, has_crashed: false };
+    let rows: [Row; 6] = [
+        ("started", |_| {}, true),
+        ("no kubelet", |seen| seen.k3s.learner = Some(Learner { kubelet_is_up: false, ..STARTED }), false),
+        ("crashed", |seen| seen.k3s.learner = Some(Learner { has_crashed: true, ..STARTED }), false),
+        ("no learner", |seen| seen.k3s.learner = None, false),
+        ("another CA", |seen| seen.k3s.disk_ca = Known::Yes(CaHash::from_digest(&[77; 32])), false),
+        (
+            "asked to leave",
+            |seen| {
+                Arc::make_mut(&mut seen.heal).requests.leave = Some(LeaveRequest { reason: String::new() })
+            },
+            false,
+        ),
+    ];
+    let ours = settings(&[]);
+    for (what, change, asks) in rows {
+        let (mut seen, born) = certified(&ours);
+        record_role(&mut seen, Role::Server);
+        seen.k3s.server_unit = Known::Yes(UnitSeen::Starting);
+        (seen.k3s.disk_ca, seen.k3s.learner) = (Known::Yes(born.ca_hash.clone()), Some(STARTED));
+        change(&mut seen);
+        assert_eq!(decide(&seen, &ours).acts.contains(&Act::PromoteLearner { member: 7 }), asks, "{what}");
     }
 }

@@ -8,7 +8,7 @@ use crate::decide::observed::{K3sSeen, UnitSeen, Watch};
 use crate::founding::Ballot;
 use crate::gossip::{PeerView, Role};
 use crate::ledger::{Data, Record};
-use crate::types::{Known, NodeId};
+use crate::types::{Known, NodeId, Rule};
 
 /// Follows the view from tick to tick.
 #[derive(Debug, Clone, Default)]
@@ -79,7 +79,8 @@ impl Watcher {
                     k3s.server_unit,
                     Known::Yes(UnitSeen::Active | UnitSeen::Starting | UnitSeen::Failed)
                 );
-                if serves && runs {
+                let is_queued = k3s.trouble.first().is_some_and(|why| why.rule == Rule::K3sAnotherLearner);
+                if serves && runs && !is_queued {
                     self.watch.trying_for += passed;
                 }
             }
