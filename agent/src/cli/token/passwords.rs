@@ -78,9 +78,8 @@ pub(crate) fn after_a_leak(has_passwords: bool, changed: bool) -> String {
   Every backup from before now. Change the credentials of your store.
 
 Somebody who has used it may have copied:
-  The keys of k3s's CAs, which make an administrator. Only a new cluster ends
-  that. Until then, let only your machines reach TCP ports 6443, 2379 and 2380.
-  The key for service accounts. Replace it: docs/security.md#after-a-leak
+  The keys of k3s's CAs and of service accounts, which make an administrator.
+  Replace them: docs/security.md#new-cas
   Every Secret. Change the passwords in them, and run: muster secrets rotate"
     )
 }

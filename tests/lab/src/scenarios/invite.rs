@@ -1,26 +1,26 @@
-//! One machine grows by invitations, and shrinks again by `muster remove` and `muster uninstall`.
+//! The README's way on bare hosts: one machine grows by invitations, is upgraded, and shrinks again.
 
 use std::fs;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
-use super::Scenario;
 use super::context::Context;
+use super::{Scenario, upgrade};
 use crate::conf;
 use crate::host::Host;
 
 /// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "invite",
-    "one machine invites two servers and a worker that have nothing; the worker is removed, and a server uninstalls",
+    "one machine invites two servers and a worker that have nothing; k3s is upgraded, the worker is removed, and a server uninstalls",
     invite,
 )
 .long()
-.stand_in_only(super::DATA_MOUNT)];
+.with_next_release()];
 
 /// The longest that one command may take: some wait until k3s serves.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(240);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
 
 fn run(host: &Host, line: &str) -> Result<String> {
     let done = host.inside(&["sh", "-c", line], COMMAND_TIMEOUT)?;
@@ -28,15 +28,25 @@ fn run(host: &Host, line: &str) -> Result<String> {
     Ok(done.stdout)
 }
 
+/// Types a command in a terminal of 80 columns, and answers a question with yes. The report keeps the output.
+fn typed(ctx: &mut Context, host: &Host, command: &str) -> Result<String> {
+    let terminal = format!("echo y | TERM=xterm script -qec 'stty cols 80 rows 50; {command}' /dev/null");
+    let shown = run(host, &terminal)?;
+    ctx.fact(&format!("{:02} {}: {command}", ctx.facts.len(), host.name), &*shown);
+    Ok(shown)
+}
+
 /// The file stands for the pipe between two calls of ssh.
-fn join(server: &Host, flags: &str, new: &Host) -> Result<()> {
+fn join(ctx: &mut Context, server: &Host, flags: &str, new: &Host) -> Result<()> {
     new.write_mode("/run/invitation", run(server, &format!("muster invite {flags}"))?, 0o600)?;
-    run(new, "cat /run/invitation | sh").map(drop)
+    let shown = run(new, "cat /run/invitation | sh 2>&1")?;
+    ctx.fact(&format!("{:02} {}: invitation {flags}", ctx.facts.len(), new.name), shown);
+    Ok(())
 }
 
 fn assert_uninstalled(host: &Host) -> Result<()> {
     let left = host.shell(
-        "ls -d /usr/local/bin/* /etc/muster /etc/rancher /var/lib/muster* /var/lib/rancher /etc/sysctl.d/*muster* \
+        "ls -d /usr/local/bin/* /etc/muster /etc/rancher /var/lib/muster* /var/lib/rancher/* /etc/sysctl.d/*muster* \
          /etc/systemd/system/muster* /etc/systemd/system/k3s* 2>/dev/null; pgrep -l 'k3s|muster|containerd'; true",
     )?;
     ensure!(left.trim().is_empty(), "this is left on {}: {left}", host.name);
@@ -57,10 +67,13 @@ fn invite(ctx: &mut Context) -> Result<()> {
     if let Some(text) = ctx.conf().surroundings() {
         first.write("/etc/muster/conf.d/10-lab.toml", text)?;
     }
+    let (drop_in, sources) = upgrade::sources(ctx);
+    first.write(drop_in, sources)?;
     lab.start(&lab.hosts)?;
     lab.booted(&lab.hosts, ctx.limit(30))?;
 
-    run(first, "muster up --servers 1")?;
+    typed(ctx, first, "muster up --servers 1")?;
+    typed(ctx, first, "muster status")?;
     let refused = first.inside(&["muster", "uninstall", "--yes"], COMMAND_TIMEOUT)?;
     ensure!(
         !refused.success() && refused.stderr.contains("only copy"),
@@ -68,10 +81,10 @@ fn invite(ctx: &mut Context) -> Result<()> {
         refused.stdout,
         refused.stderr
     );
-    run(first, "muster up --servers 3")?;
-    join(first, "", second)?;
-    join(first, "", third)?;
-    join(second, "--worker", worker)?;
+    typed(ctx, first, "muster up --servers 3")?;
+    join(ctx, first, "", second)?;
+    join(ctx, first, "", third)?;
+    join(ctx, second, "--worker", worker)?;
     ctx.formed(&lab, &lab.hosts, 3, 60)?;
     let token = run(first, "muster token show")?;
     ensure!(
@@ -87,13 +100,25 @@ fn invite(ctx: &mut Context) -> Result<()> {
     );
     ensure!(!archive.contains(token.trim()), "the archive has the token");
 
-    run(first, &format!("muster remove {} --yes", worker.name))?;
-    run(third, "muster uninstall --yes")?;
+    let release = upgrade::good(ctx);
+    lab.hosts.iter().try_for_each(|host| upgrade::put(host, &release))?;
+    typed(ctx, first, &format!("muster upgrade k3s {}", upgrade::short(&release)))?;
+    let nodes = run(first, "k3s kubectl get nodes -o json")?;
+    ensure!(!nodes.contains(&format!("\"kubeletVersion\": \"{}", ctx.binaries.version)), "{nodes}");
+    typed(ctx, first, "muster status")?;
+
+    typed(ctx, first, &format!("muster remove {}", worker.name))?;
+    typed(ctx, third, "muster uninstall")?;
     assert_uninstalled(third)?;
     let nodes = run(first, "k3s kubectl get nodes --no-headers")?;
     ensure!(
         nodes.lines().count() == 2 && nodes.matches(" Ready ").count() == 2,
         "two Ready Nodes should be left: {nodes}"
     );
+    typed(ctx, first, "muster status; true")?;
+    if ctx.binaries.real {
+        let events = typed(ctx, first, "k3s kubectl get events --field-selector source=muster")?;
+        ensure!(events.contains(upgrade::short(&release)), "no Event reports the upgrade: {events}");
+    }
     Ok(())
 }

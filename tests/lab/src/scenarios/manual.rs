@@ -21,7 +21,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
 .stand_in_only(super::DATA_MOUNT)];
 
 /// The commands of a page's section: the lines of its code blocks, and what stands in the first column of its tables.
-fn commands(page: &str, heading: &str) -> Result<Vec<String>> {
+pub(super) fn commands(page: &str, heading: &str) -> Result<Vec<String>> {
     let text = fs::read_to_string(workspace().join(page)).with_context(|| format!("read {page}"))?;
     let section =
         text.split_once(&format!("\n## {heading}\n")).with_context(|| format!("{page}: {heading}"))?.1;

@@ -71,6 +71,8 @@ pub struct Scenario {
     after: Option<&'static str>,
     /// Why it cannot run on a real k3s.
     pub needs_stand_in: Option<&'static str>,
+    /// Why it cannot run on the stand-in.
+    needs_real_k3s: Option<&'static str>,
     /// Whether it upgrades k3s, so that a real one needs a second release.
     upgrades: bool,
     run: fn(&mut Context) -> Result<()>,
@@ -93,11 +95,24 @@ pub enum When {
 impl Scenario {
     /// One that `tests/run` runs.
     const fn new(name: &'static str, about: &'static str, run: fn(&mut Context) -> Result<()>) -> Self {
-        Self { name, about, when: When::Always, after: None, needs_stand_in: None, upgrades: false, run }
+        Self {
+            name,
+            about,
+            when: When::Always,
+            after: None,
+            needs_stand_in: None,
+            needs_real_k3s: None,
+            upgrades: false,
+            run,
+        }
     }
 
     const fn stand_in_only(self, reason: &'static str) -> Self {
         Self { needs_stand_in: Some(reason), ..self }
+    }
+
+    const fn real_only(self, reason: &'static str) -> Self {
+        Self { needs_real_k3s: Some(reason), ..self }
     }
 
     const fn with_next_release(self) -> Self {
@@ -109,7 +124,8 @@ impl Scenario {
         let lacks_release = self.upgrades && binaries.next.is_none();
         let release = || lacks_release.then(|| "it needs a second release: --next-k3s PATH".to_owned());
         let stand_in = self.needs_stand_in.map(|reason| format!("it needs the stand-in: {reason}"));
-        stand_in.or_else(release).filter(|_| binaries.real)
+        let real = || self.needs_real_k3s.map(|reason| format!("it needs a real k3s: {reason}"));
+        if binaries.real { stand_in.or_else(release) } else { real() }
     }
 
     /// Saves a formation. The other scenario must ask for the same cluster, and leave it whole.

@@ -27,6 +27,11 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "muster token rotate --leaked while a client writes and a server loses power: the old passwords are refused, a new machine joins, an older backup restores",
         super::leak::leaked,
     ).long(),
+    Scenario::new(
+        "token-new-cas",
+        "the manual's steps for new CAs after a leak: old certificates and tokens are refused, and a new machine joins",
+        super::leak::new_cas,
+    ).long().real_only("the stand-in cannot rotate CAs"),
 ];
 
 /// Both tokens are understood from here on.

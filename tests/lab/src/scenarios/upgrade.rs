@@ -38,12 +38,12 @@ const GOOD: &str = "v1.37.1+k3s1";
 const BAD: &str = "v1.37.2+k3s1 never-ready";
 
 /// The release to upgrade to.
-fn good(ctx: &Context) -> String {
+pub(super) fn good(ctx: &Context) -> String {
     ctx.binaries.next.as_ref().map_or(GOOD, |next| &next.version).to_owned()
 }
 
 /// A release as people type it.
-fn short(release: &str) -> &str {
+pub(super) fn short(release: &str) -> &str {
     release.strip_suffix("+k3s1").unwrap_or(release)
 }
 
@@ -53,7 +53,7 @@ fn source(release: &str) -> String {
 }
 
 /// Puts another release on a host, where Muster finds it.
-fn put(host: &Host, release: &str) -> Result<()> {
+pub(super) fn put(host: &Host, release: &str) -> Result<()> {
     let (name, sums) = k3s_names();
     let to = source(release);
     if host.real {
@@ -66,13 +66,19 @@ fn put(host: &Host, release: &str) -> Result<()> {
     .map(drop)
 }
 
-fn up(ctx: &mut Context) -> Result<Lab> {
+/// The drop-in that names where the lab has its releases, since the hosts cannot download.
+pub(super) fn sources(ctx: &Context) -> (&'static str, String) {
     let sources = serde_json::json!([K3S_SOURCE, source(&good(ctx)), source(BAD)]);
+    ("/etc/muster/conf.d/70-sources.toml", format!("[k3s]\nsources = {sources}\n"))
+}
+
+fn up(ctx: &mut Context) -> Result<Lab> {
+    let (drop_in, sources) = sources(ctx);
     ctx.cluster()
         .servers(3)
         .agents(1)
         .file(address::SETTINGS.0, address::SETTINGS.1)
-        .file("/etc/muster/conf.d/70-sources.toml", format!("[k3s]\nsources = {sources}\n"))
+        .file(drop_in, sources)
         .up()
 }
 
