@@ -137,7 +137,7 @@ fn accepted(server: &Host) -> [bool; 5] {
         format!("{} https://127.0.0.1:2382/version", with("etcd/client")),
         format!("{} https://127.0.0.1:2380/version", with("etcd/peer-server-client")),
     ]
-    .map(|request| server.shell(&format!("curl -skf -m 10 -o /dev/null {request}")).is_ok())
+    .map(|request| server.shell(&format!("curl -skf --http1.1 -m 10 -o /dev/null {request}")).is_ok())
 }
 
 pub(super) fn new_cas(ctx: &mut Context) -> Result<()> {
