@@ -1,7 +1,8 @@
-//! Writes the manual pages and the shells' completions, made from the command line itself, into a directory: for packages.
+//! Generates the manual pages and shell completions from the command-line definition, for packaging.
 //!
 //! `cargo run --package muster --example manual -- DIR` makes `DIR/man/*.1`, `DIR/man/muster-rules.7` and
-//! `DIR/completions/{bash,zsh,fish}`. It is an example, so that the program does not carry the generator of the pages.
+//! `DIR/completions/{bash,zsh,fish}`. It is an example, so that the program does not carry the generator of
+//! the pages.
 
 use std::fmt::Write;
 use std::path::PathBuf;
@@ -27,7 +28,7 @@ fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Every rule of `muster why`, in the language of manual pages.
+/// Renders every rule of `muster why` as a manual page.
 fn rules() -> Result<String, std::fmt::Error> {
     let text = |markdown: &str| plain(markdown).replace('\\', "\\e").replace('-', "\\-");
     let mut page = format!(

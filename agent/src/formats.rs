@@ -1,5 +1,5 @@
-//! What is stored and spoken must outlive the version that wrote it: the samples of every release in `testdata/released`, opened by
-//! this one. `docs/development/formats.md` has the rules.
+//! Stored and transmitted formats must outlive the version that wrote them. These tests open the samples of
+//! every release in `testdata/released` with this version. `docs/development/formats.md` has the rules.
 
 mod fields;
 mod released;
@@ -20,5 +20,5 @@ fn sample(commit: &str, name: &str) -> String {
 
 /// The first release.
 const FIRST: &str = "cc5b38d";
-/// The second one.
+/// The second release.
 const SECOND: &str = "659c1a1";

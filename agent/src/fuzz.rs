@@ -1,5 +1,6 @@
-//! What the fuzzer in `tests/fuzz` and the bounded run in `cargo test` call: one function for each target. It gives the shipped code
-//! bytes and panics when a property does not hold. Built for tests and with `--cfg fuzzing` alone; nothing of it is in a release.
+//! The fuzz targets, called by the fuzzer in `tests/fuzz` and by the bounded run in `cargo test`. Each feeds
+//! bytes to the shipped code and panics when a property does not hold. They are built only for tests and with
+//! `--cfg fuzzing`, never for a release.
 
 use crate::{backup, config, gossip, host, k3s, ledger};
 
@@ -8,7 +9,7 @@ mod seeds;
 #[cfg(test)]
 mod tests;
 
-/// One thing that is fuzzed.
+/// One fuzz target.
 pub struct Target {
     /// Its name, and that of its corpus below `tests/fuzz/corpus`.
     pub name: &'static str,
@@ -16,7 +17,7 @@ pub struct Target {
     pub longest: usize,
     /// Most memory that one input may take, in bytes; the fuzzer measures it.
     pub memory: usize,
-    /// Changed inputs in the bounded run.
+    /// The number of mutated inputs in the bounded run.
     pub runs: u32,
     /// Runs one input.
     pub run: fn(&[u8]),
@@ -29,7 +30,6 @@ const fn target(name: &'static str, longest: usize, memory: usize, runs: u32, ru
     Target { name, longest, memory, runs, run }
 }
 
-/// All of them.
 pub const TARGETS: &[Target] = &[
     target("datagram", 4 * KIB, 32 * MIB, 1_500, gossip::fuzz::datagram),
     target("fragments", 4 * KIB, 8 * MIB, 3_000, gossip::fuzz::fragments),
@@ -46,13 +46,13 @@ pub const TARGETS: &[Target] = &[
     target("host-journal", 8 * KIB, 16 * MIB, 2_000, host::fuzz),
 ];
 
-/// What a person reads is one line, and not an endless one.
+/// Checks that a message is a single line of limited length.
 pub(crate) fn check_line(line: &str, longest: usize) {
     assert!(!line.chars().any(char::is_control), "not one line: {line:?}");
     assert!(line.chars().count() <= longest, "{} characters: {line:?}", line.chars().count());
 }
 
-/// No word of an input that is long enough to be a secret stands in what is said about it.
+/// Checks that a message quotes no word of the input that is long enough to be a secret.
 pub(crate) fn check_quotes_nothing(said: &str, input: &str) {
     let is_part = |c: char| c.is_ascii_alphanumeric() || "+/=_-".contains(c);
     for word in input.split(|c| !is_part(c)).filter(|word| word.len() >= 16) {

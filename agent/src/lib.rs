@@ -1,7 +1,7 @@
 //! Muster: identical machines become one highly available k3s cluster, and stay one.
 //!
-//! This crate is the program: the commands, and everything that touches the world, such as the host, k3s, clouds and
-//! backups. `muster-core` makes the decisions, and `muster-gossip` carries the claims.
+//! This crate is the program: the commands, and everything that touches the world, such as the host, k3s,
+//! clouds and backups. `muster-core` makes the decisions, and `muster-gossip` carries the claims.
 
 pub mod backup;
 pub mod balance;

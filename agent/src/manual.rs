@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use crate::edge::fs;
 use crate::types::SECTIONS;
 
-/// Checks that the page has this text between the marks of this name. With `MUSTER_BLESS` set it is written there.
+/// Checks that the page has this text between the marks of this name. With `MUSTER_BLESS` set it is written
+/// there.
 pub(crate) fn stands(page: &str, name: &str, wanted: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs").join(page);
     let text = fs::read_text(&path).unwrap().unwrap_or_default();
@@ -25,7 +26,8 @@ pub(crate) fn stands(page: &str, name: &str, wanted: &str) {
     );
 }
 
-/// The sections that decide over a cluster or its data. The page has those of their rules that need a person.
+/// The sections whose rules affect a cluster or its data. The page has those of their rules that need a
+/// person.
 const ON_THE_PAGE: [&str; 5] =
     ["Creating the cluster", "Eras and two clusters", "Joining", "Healing", "Recovery and two clusters"];
 

@@ -1,4 +1,5 @@
-//! The program as a person or a script calls it: what it prints, what its exit code says, and what becomes of an output that nobody reads.
+//! Tests the program as a person or a script calls it: its output, its exit codes, and its behaviour when
+//! nobody reads the output.
 #![expect(
     clippy::disallowed_methods,
     reason = "the program is looked at from outside, with the tools of a shell"
@@ -8,7 +9,7 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-/// The program with an empty configuration directory, and without what the shell of the tests has set.
+/// The program with an empty configuration directory, and without the variables of the tests' shell.
 fn muster(directory: &Path, line: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_muster"));
     command.env_clear().env("MUSTER_CONFIG_DIR", directory).current_dir(directory).args(line.split(' '));
@@ -35,7 +36,7 @@ fn a_full_output_is_an_error_and_no_panic() {
     }
 }
 
-/// As `| head -1` does: whoever reads goes away after the beginning.
+/// The reader goes away after the beginning, as `| head -1` does.
 #[test]
 fn a_closed_output_never_ends_a_change_half_way() {
     let image = || {
@@ -49,7 +50,7 @@ fn a_closed_output_never_ends_a_change_half_way() {
         root
     };
     let directory = tempfile::tempdir().unwrap();
-    // The image's own configuration counts, which it does not have.
+    // Only the image's own configuration counts, and it has none.
     let apply = |root: &Path| {
         let mut command = muster(directory.path(), &format!("apply --servers 1 --root {}", root.display()));
         command.env_remove("MUSTER_CONFIG_DIR");
@@ -92,7 +93,7 @@ fn a_variable_for_the_output_stops_no_service() {
     assert_eq!(with("yaml", &gate).0, with("table", &gate).0);
 }
 
-/// A script asks by the exit code, and a dead agent cannot take its last word back.
+/// A script relies on the exit code, and a dead agent cannot withdraw its last status.
 #[test]
 fn the_word_of_an_agent_that_has_ended_is_no_answer() {
     let directory = tempfile::tempdir().unwrap();

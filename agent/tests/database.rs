@@ -1,4 +1,5 @@
-//! The client of the database against a real PostgreSQL and a real MariaDB, which the tests start for themselves.
+//! The client of the database against a real PostgreSQL and a real MariaDB, which the tests start for
+//! themselves.
 #![expect(
     clippy::disallowed_methods,
     reason = "the servers are started and filled from outside, with the tools of a shell"
@@ -22,7 +23,7 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair}
 
 /// The servers refuse to run as root.
 const NOBODY: u32 = 65534;
-/// It stands for every character that one of the two forms of an endpoint could trip over.
+/// The password has every character that could break one of the two forms of an endpoint.
 const PASSWORD: &str = "a@b/c:d#e%f?g'\"\\ )(&ü";
 const TOKEN: &str = "K10abc::server:secret";
 /// `/bootstrap/` and the beginning of the SHA-256 of `secret`, and of `other`.
@@ -40,7 +41,7 @@ struct Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // Of PostgreSQL's many processes the first ends the others with it.
+        // PostgreSQL's first process ends all the others with it.
         let signal = if self.kind == DatabaseKind::Postgres { Signal::SIGQUIT } else { Signal::SIGKILL };
         let _ = kill(Pid::from_raw(self.child.id().cast_signed()), signal);
         let _ = self.child.wait();
@@ -169,7 +170,7 @@ impl Server {
             }
             before.push(line);
         }
-        // It must be able to go on speaking.
+        // Keep draining the output, so that the server can continue to write.
         std::thread::spawn(move || said.for_each(drop));
         let server = Self { kind, child, port, directory: holder };
         let quoted = PASSWORD.replace('\'', "''");
@@ -186,7 +187,7 @@ impl Server {
         server
     }
 
-    /// What its administrator gets for these statements.
+    /// Runs these statements as the administrator, and returns the output.
     fn sql(&self, database: &str, statements: &str) -> String {
         let directory = self.directory.path();
         match self.kind {
@@ -262,7 +263,7 @@ fn known<T: std::fmt::Debug>(found: Known<T>) -> T {
     }
 }
 
-/// Asks again while the server is too busy with others to answer in time, as an agent does.
+/// Retries while the server is too busy to answer in time, as an agent does.
 async fn asked<T: std::fmt::Debug, F: Future<Output = Known<T>>>(ask: impl Fn() -> F) -> T {
     for _ in 0..20 {
         match ask().await {
@@ -284,7 +285,8 @@ async fn seen(place: &DatabaseAddress) -> DatabaseSeen {
     known(inspect(place, TOKEN).await)
 }
 
-/// A missing database is empty, and the first of many machines makes it and may found in it.
+/// A missing database counts as empty. The first of many machines creates it, and may create the cluster in
+/// it.
 async fn founders(server: &Server) {
     let place = server.place("founding");
     let empty = seen(&place).await;
@@ -317,7 +319,7 @@ async fn founders(server: &Server) {
     assert_eq!(known(hold(&place, &stranger).await), stranger);
 }
 
-/// Whoever backs the database up notes it, and the newest note counts.
+/// A backup job records its backup, and the newest record counts.
 async fn backups(server: &Server) {
     let place = server.place("founding");
     assert_eq!(seen(&place).await.backed_up_unix, None);
@@ -365,7 +367,7 @@ async fn cluster(server: &Server) {
     assert_eq!((dropped.keys, dropped.faults), (Keys::None, vec![]));
 }
 
-/// A database that was put back goes on above all that was seen of it, whoever raises it.
+/// A restored database continues above every revision that was seen, whichever server raises it.
 async fn restored(server: &Server) {
     let place = server.place("restored");
     server.kine("restored");
@@ -394,14 +396,15 @@ async fn restored(server: &Server) {
     assert!(is_other(before, &now), "a server that did not raise it sees that, too: {raised}");
     assert!(!is_other(raised, &now), "one that raised it does not");
     assert_eq!(known(raise(&place, before).await), raised, "once is enough");
-    // The next row is above, and k3s may begin with the one that is there.
+    // The next row has a higher revision, and k3s may start from the existing one.
     server.put("restored", "/registry/one", 0, "y");
     assert!(seen(&place).await.revision > raised);
     let compacted = server.sql("restored", "SELECT prev_revision FROM kine WHERE name = 'compact_rev_key'");
     let compacted: i64 = compacted.trim().parse().unwrap();
     assert!(compacted > before && compacted < raised, "{compacted}");
 
-    // kine fills gaps of its own, and later deletes what is older than its last thousand revisions, as far as it is replaced or deleted.
+    // kine fills gaps of its own. Later it deletes the replaced and deleted rows that are older than its last
+    // thousand revisions.
     let far = raised + 9_000_000;
     server.sql(
         "restored",
@@ -416,7 +419,7 @@ async fn restored(server: &Server) {
     assert!(is_other(before, &grown), "one that was off while it was restored does not");
 }
 
-/// Each reason for which nothing can be told has its own words.
+/// Each reason for an unknown result has its own message.
 async fn refusals(server: &Server) {
     let place = server.place("cluster");
     let inspect = async |place: DatabaseAddress| cause(inspect(&place, TOKEN).await);
@@ -495,7 +498,8 @@ impl Pooler {
     }
 }
 
-/// k3s prepares its statements once for a connection: a pooler may share the server's processes if it knows them everywhere.
+/// k3s prepares its statements once per connection. A pooler may share the server's processes only if it
+/// keeps the statements on all of them.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pooler_must_keep_prepared_statements() {
     let server = Server::start(DatabaseKind::Postgres);
@@ -530,7 +534,7 @@ async fn postgresql() {
     restored(&server).await;
     refusals(&server).await;
 
-    // A language's rules pass over the slash; ICU's own do not, and put `a` before `B`.
+    // A language's collation ignores the slash. ICU's own does not, but puts `a` before `B`.
     server.kine("sorted");
     server.sql("sorted", "CREATE COLLATION shifted (provider = icu, locale = 'und-u-ka-shifted')");
     server.put("sorted", OWN, 0, "salt:keys");
@@ -539,7 +543,7 @@ async fn postgresql() {
         let seen = seen(&server.place("sorted")).await;
         assert_eq!((seen.keys, seen.faults), (Keys::Saved, vec![Fault::Collation(name.to_owned())]));
     }
-    // As docs/databases.md says.
+    // The fix from docs/databases.md.
     server.sql("sorted", "ALTER TABLE kine ALTER COLUMN name TYPE text COLLATE \"C\"");
     assert_eq!(self::seen(&server.place("sorted")).await.faults, vec![]);
 
@@ -584,7 +588,7 @@ async fn mariadb() {
     assert_eq!(seen.faults, vec![Fault::Connections { takes: 30 }, Fault::Case("Other".to_owned())]);
 }
 
-/// A server that takes the connection and says nothing: the clock of this test runs ahead while everybody waits.
+/// A server that accepts the connection and never answers. The test's clock skips ahead while all tasks wait.
 #[tokio::test(start_paused = true)]
 async fn a_silent_server_is_given_up() {
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();

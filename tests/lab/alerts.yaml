@@ -52,7 +52,7 @@ tests:
           - {labels: '{alertname="MusterQuorumLost"}', value: 1}
           - {labels: '{alertname="MusterDatabaseFull"}', value: 1}
           - {labels: '{alertname="MusterStandsStill"}', value: 1}
-          # Two machines say the same, and it is one alert.
+          # Two machines report the same finding, which gives one alert.
           - {labels: '{alertname="MusterNeedsYou"}', value: 1}
           - {labels: '{alertname="MusterFixTakesLong"}', value: 1}
           - {labels: '{alertname="MusterBackupOld"}', value: 1}

@@ -1,4 +1,5 @@
-//! The decisions of Muster: types, identities, the founding protocol, the rules, and the loop that applies them.
+//! The decisions of Muster: types, identities, the founding protocol, the rules, and the loop that applies
+//! them.
 //!
 //! One tick of the agent:
 //!
@@ -8,11 +9,13 @@
 //!       +------------------- world changed, or a deadline ------+
 //! ```
 //!
-//! Deciding touches no socket, file, clock or dice. The truth is on disk and in other nodes; memory is a cache. Unknown is
-//! never taken for absent. A crash between any two lines is an ordinary event.
+//! Deciding touches no socket, file, clock or random source. The authoritative state is on disk and in other
+//! nodes; memory is a cache. Unknown is never treated as absent. A crash between any two lines is an ordinary
+//! event.
 //!
-//! This crate may use only libraries that compute. Its `clippy.toml` forbids files, sockets, processes and clocks. The
-//! program, the simulator and the model each put their own world behind [`engine::World`].
+//! This crate may use only libraries without side effects. Its `clippy.toml` forbids files, sockets,
+//! processes and clocks. The program, the simulator and the model each put their own world behind
+//! [`engine::World`].
 
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), forbid(clippy::disallowed_methods, clippy::disallowed_types))]

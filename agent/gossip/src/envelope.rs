@@ -5,14 +5,15 @@ use ring::aead::{Aad, LessSafeKey, Nonce};
 use super::keys::RingKeyId;
 use super::window::SessionId;
 
-/// Largest datagram sent, and the largest one looked at, in bytes of UDP payload: no path splits it.
+/// The largest datagram that is sent or accepted, in bytes of UDP payload. No path fragments it.
 pub const MAX_DATAGRAM: usize = 1_200;
 
 pub(super) const VERSION: u8 = 1;
 pub(super) const HEADER: usize = 1 + 4 + 16 + 8;
 pub(super) const TAG: usize = 16;
 pub(super) const COOKIE: usize = 16;
-/// Room for a message or a piece of one; a cookie always fits beside it, so that a second sending splits as the first.
+/// Room for a message or a piece of one. A cookie always fits next to it, so that a resend splits the same
+/// way as the first send.
 pub(super) const PIECE: usize = MAX_DATAGRAM - HEADER - TAG - 1 - COOKIE - 6;
 
 pub(super) const KIND_WHOLE: u8 = 1;

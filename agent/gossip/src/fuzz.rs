@@ -27,10 +27,11 @@ pub fn fragments(data: &[u8]) {
     reassembly::fuzz::fragments(data);
 }
 
-/// Bytes as they come out of the seal, on their way to chitchat.
+/// Fuzzes the bytes that pass from the seal to chitchat.
 pub fn message(data: &[u8]) {
     let Some(message) = transport::decode(data) else { return };
-    // A delta asserts that it is packed as it came; it is never sent on, so only what has none is written again.
+    // A delta asserts that it is packed as it arrived. It is never forwarded, so only messages without one
+    // are encoded again.
     if matches!(message, ChitchatMessage::Syn { .. } | ChitchatMessage::BadCluster) {
         let bytes = message.serialize_to_vec();
         let mut rest = &bytes[..];
@@ -39,10 +40,11 @@ pub fn message(data: &[u8]) {
     }
 }
 
-/// Messages that the member of the target below says at most.
+/// Maximum number of messages that the member in the target below sends.
 pub const MEMBER_SAYS: usize = 6;
 
-/// A member with the key says anything in a few messages; afterwards the node still gossips, whatever became of its chitchat.
+/// A member with the key sends a few arbitrary messages. The node must still gossip afterwards, whatever
+/// happened to its chitchat.
 pub fn member(data: &[u8]) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     runtime.expect("a runtime").block_on(async {
@@ -86,7 +88,7 @@ pub fn member(data: &[u8]) {
     });
 }
 
-/// What three nodes with claims really say to a newcomer.
+/// Real messages from three nodes with claims to a newcomer.
 pub async fn real_messages() -> Vec<Vec<u8>> {
     let network = MemoryNetwork::default();
     let mut nodes = Vec::new();
@@ -148,7 +150,7 @@ impl Rogue {
         Self { wire, sealer, started: Instant::now() }
     }
 
-    /// A SYN that knows nobody.
+    /// A SYN with an empty digest.
     fn greeting(&self) -> Vec<u8> {
         let mut bytes = 45_139_u16.to_le_bytes().to_vec();
         bytes.extend_from_slice(&[0, 0, 0, 0, 6, 0]);
@@ -168,14 +170,14 @@ impl Rogue {
         }
     }
 
-    /// Answers challenges for a while; whether a SYN-ACK came.
+    /// Answers challenges for a while, and returns whether a SYN-ACK arrived.
     async fn hear(&mut self, wait: Duration) -> bool {
         let until = Instant::now() + wait;
         let mut buffer = [0; 2_000];
         let mut answered = false;
         loop {
             let left = until.saturating_duration_since(Instant::now());
-            // The answer is there at once or not at all: what is waited for is only its first part.
+            // The answer arrives all at once or not at all, so wait only for its first part.
             let left = if answered { Duration::ZERO } else { left };
             let Ok(received) = timeout(left, self.wire.recv_from(&mut buffer)).await else { return answered };
             let (length, from) = received.expect("a network in memory");
@@ -189,7 +191,7 @@ impl Rogue {
     }
 }
 
-/// Values in the gossip state of members, signed and not: none counts but its owner's latest.
+/// Fuzzes signed and unsigned values in members' gossip state. Only the owner's latest value may count.
 pub fn claims(data: &[u8]) {
     let signers = [signer(1), signer(2), signer(3)];
     let ids: Vec<NodeId> = signers.iter().map(|signer| signer.node_id().clone()).collect();
@@ -225,8 +227,8 @@ pub fn claims(data: &[u8]) {
             let again = serde_json::from_str::<Parameters>(&again).expect("what was written can be read");
             assert_eq!((again.hash(), &again), (read.hash(), &read));
         }
-        // What was sent unsigned may hold a signature anyway, of an earlier run: `check_opening` has looked
-        // at it.
+        // A value sent unsigned may still hold a signature from an earlier run. `check_opening` has checked
+        // it.
         if !is_signed {
             continue;
         }
@@ -251,7 +253,7 @@ pub fn claims(data: &[u8]) {
     }
 }
 
-/// What opens is, to the letter, what one of the signers signs.
+/// Checks that any value that opens is exactly one that a signer would produce.
 fn check_opening(signers: &[super::Signer], key: &str, value: &str) {
     if let Ok((owner, text)) = signed::open("lab", key, value) {
         let signer = signers.iter().find(|signer| *signer.node_id() == owner).expect("nobody's signature");
@@ -259,7 +261,7 @@ fn check_opening(signers: &[super::Signer], key: &str, value: &str) {
     }
 }
 
-/// An input read from its front: numbers and pieces; zero and empty at its end.
+/// Reads numbers and pieces from the front of an input. At its end it returns zero and empty pieces.
 pub struct Tape<'a>(pub &'a [u8]);
 
 impl<'a> Tape<'a> {
@@ -273,24 +275,24 @@ impl<'a> Tape<'a> {
         *first
     }
 
-    /// A number of two bytes.
+    /// A two-byte number.
     pub fn short(&mut self) -> u16 {
         u16::from_be_bytes([self.byte(), self.byte()])
     }
 
-    /// A number below a bound of at most 256, which is not zero.
+    /// A number below `bound`, which must be between 1 and 256.
     pub fn below(&mut self, bound: usize) -> usize {
         usize::from(self.byte()) % bound
     }
 
-    /// As many bytes, or what is left.
+    /// Takes this many bytes, or all that are left.
     pub fn take(&mut self, length: usize) -> &'a [u8] {
         let (piece, rest) = self.0.split_at(length.min(self.0.len()));
         self.0 = rest;
         piece
     }
 
-    /// A piece that begins with its length in two bytes.
+    /// Takes a piece with a two-byte length prefix.
     pub fn piece(&mut self) -> &'a [u8] {
         let length = usize::from(self.short());
         self.take(length)

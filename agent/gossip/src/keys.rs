@@ -11,9 +11,9 @@ use super::window::SessionId;
 /// Raw gossip keys, derived from the cluster token by the caller.
 #[derive(Clone, Zeroize, ZeroizeOnDrop)]
 pub struct GossipKeys {
-    /// Seals what this node sends; it opens too.
+    /// The key that seals outgoing datagrams. It also opens.
     pub seal: [u8; 32],
-    /// More keys whose datagrams are opened, for the time of a rotation.
+    /// Further keys that open datagrams during a rotation.
     pub open: Vec<[u8; 32]>,
     /// Keys of retired tokens. A sender that uses one gets only a refusal.
     pub retired: Vec<[u8; 32]>,
@@ -32,10 +32,10 @@ impl fmt::Debug for GossipKeys {
     }
 }
 
-/// Public name of a key, in the clear in every header: it only saves trying all the keys.
+/// The public ID of a key, sent in clear in every header. It only avoids trying all the keys.
 pub(super) type RingKeyId = [u8; 4];
 
-/// One key of the ring, ready to give the keys of sessions.
+/// One key of the ring, ready to derive session keys.
 pub(super) struct RingKey {
     pub(super) id: RingKeyId,
     prk: Prk,
@@ -83,7 +83,7 @@ impl Ring {
                 ring.push(key);
             }
         }
-        // A key that is in use is not retired, whatever anybody says.
+        // A key that is in use never counts as retired, even if it is listed.
         let retired = keys.retired.iter().map(|raw| RingKey::new(raw, cluster));
         let retired = retired.filter(|key| ring.iter().all(|known| known.id != key.id)).collect();
         Self { used: ring, retired }
@@ -97,7 +97,7 @@ impl Ring {
         self.used.iter().find(|key| key.id == *id)
     }
 
-    /// The retired key of this name.
+    /// The retired key with this ID.
     pub(super) fn retired(&self, id: &RingKeyId) -> Option<&RingKey> {
         self.retired.iter().find(|key| key.id == *id)
     }

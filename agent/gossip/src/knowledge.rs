@@ -1,5 +1,5 @@
-//! What is known of other nodes: the latest claim that each owner signed, whatever state the gossip holds. No socket, no
-//! clock: values in, verdicts and a [`PeerView`] out.
+//! The known state of other nodes: the latest claim that each owner signed, whatever the gossip state holds.
+//! It uses no socket or clock: values go in, and verdicts and a [`PeerView`] come out.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::net::SocketAddr;
@@ -22,24 +22,24 @@ pub(super) const PARAMETERS: &str = "p";
 const VERSION: u8 = 1;
 /// Largest signed value published or read, in bytes.
 pub const MAX_VALUE: usize = 16 * 1024;
-/// Nodes remembered.
+/// Maximum number of nodes to remember.
 const MAX_PEERS: usize = 5_000;
 /// Silent nodes to remember. This is the largest group size, so no node is forgotten while gossip still
 /// mentions it.
 const MAX_SILENT: usize = MOST_MEMBERS as usize;
-/// Parameters of one node that wait for the claim with their hash.
+/// Maximum number of one node's parameter values that wait for the claim with their hash.
 const MAX_CANDIDATES: usize = 3;
-/// Own claims remembered, to tell an echo from a twin.
+/// Number of own claims to remember, to distinguish an echo from a twin.
 const MAX_SAID: usize = 256;
 
-/// What became of a value.
+/// The result of offering a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum OfferResult {
-    /// It says something new.
+    /// The value is new.
     New,
-    /// It was known.
+    /// The value was already known.
     Known,
-    /// Unsigned, foreign, malformed or older: it does not count.
+    /// The value is unsigned, foreign, malformed or older, and is ignored.
     Ignored,
 }
 
@@ -52,7 +52,7 @@ pub(super) struct SignedMember {
 }
 
 impl SignedMember {
-    /// Whether it is a server: those take part in healing.
+    /// Whether it is a server. Servers take part in healing.
     pub(super) fn serves(&self) -> bool {
         self.claim.role == super::Role::Server
     }
@@ -94,7 +94,7 @@ impl Knowledge {
         }
     }
 
-    /// Remembers a claim of this node's own, before it is published.
+    /// Remembers one of this node's own claims before it is published.
     pub(super) fn say(&mut self, claim: &Claim, text: &str) {
         self.said.insert((claim.generation, claim.counter), hash(text));
         while self.said.len() > MAX_SAID {
@@ -102,7 +102,7 @@ impl Knowledge {
         }
     }
 
-    /// Looks at a value found in the gossip state of `node`.
+    /// Checks a value found in the gossip state of `node`.
     pub(super) fn offer(&mut self, node: &str, key: &str, value: &str) -> OfferResult {
         if value.len() > MAX_VALUE {
             return OfferResult::Ignored;
@@ -267,8 +267,8 @@ impl Knowledge {
         changed | self.forget()
     }
 
-    /// Forgets those that have been silent for longest, when there are too many. A server that voted is kept
-    /// until another machine has its name: without a quorum the last known voters are needed.
+    /// Forgets the nodes that have been silent longest, if there are too many. A server that voted is kept
+    /// until another machine has its name, because the last known voters are needed without a quorum.
     fn forget(&mut self) -> bool {
         let silent = self.entries.values().filter(|entry| !entry.live).count();
         let Some(surplus) = silent.checked_sub(MAX_SILENT).filter(|surplus| *surplus > 0) else {

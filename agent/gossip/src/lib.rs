@@ -1,4 +1,5 @@
-//! Gossip between server-eligible nodes: claims in, a [`PeerView`] out, over datagrams sealed with a key from the token.
+//! Gossip between server-eligible nodes: claims in, a [`PeerView`] out, over datagrams sealed with a key from
+//! the token.
 //!
 //! ```text
 //! Gossip (handle) -> supervisor -> run: chitchat + driver
@@ -6,7 +7,8 @@
 //!                                   driver: values -> knowledge (signatures, order) -> PeerView
 //! ```
 //!
-//! This crate may use `muster-core`, tokio, UDP sockets and the clocks of [`system`]. It reads no file and knows nothing of k3s.
+//! This crate may use `muster-core`, tokio, UDP sockets and the clocks of [`system`]. It reads no file and
+//! does not depend on k3s.
 
 mod chitchat;
 mod envelope;

@@ -1,4 +1,4 @@
-//! The wire under the sealed transport: real UDP, or a network in memory for tests and the simulator.
+//! The network under the sealed transport: real UDP, or an in-memory network for tests and the simulator.
 
 use std::collections::HashMap;
 use std::io;
@@ -20,9 +20,9 @@ pub trait Wire: Send + Sync + 'static {
     /// Sends one datagram.
     ///
     /// # Errors
-    /// Whatever the system said; the datagram was not sent.
+    /// Returns the system's error. The datagram was not sent.
     async fn send_to(&self, bytes: &[u8], to: SocketAddr) -> io::Result<()>;
-    /// Receives one datagram, cut to the buffer. Cancel-safe.
+    /// Receives one datagram, truncated to the buffer. Cancel-safe.
     async fn recv_from(&self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)>;
 }
 
@@ -49,7 +49,7 @@ pub struct GroupNetwork {
 impl Network for GroupNetwork {
     async fn bind(&self, address: SocketAddr) -> io::Result<Arc<dyn Wire>> {
         let socket = with_large_buffer(tokio::net::UdpSocket::bind(address).await?);
-        // Gossip must go on without it: then this node is found in other ways.
+        // Gossip must continue without multicast. This node is then found in other ways.
         if let Err(error) = socket.join_multicast_v6(&self.group, self.interface) {
             tracing::warn!(group = %self.group, %error, "not in the multicast group: sweeps of others do not reach this node");
         }
@@ -57,15 +57,16 @@ impl Network for GroupNetwork {
     }
 }
 
-/// Bytes of datagrams that may wait in the kernel. What goes to a silent address of the link waits three seconds for its neighbour, and
-/// counts against the socket: with the usual 208 KiB a sweep stands still after some 280 addresses, and all of gossip with it.
+/// Bytes of datagrams that may wait in the kernel. A datagram to a silent address on the link waits three
+/// seconds for neighbour resolution, and counts against the socket. With the usual 208 KiB, a sweep stalls
+/// after about 280 addresses, and all gossip with it.
 const SEND_BUFFER_BYTES: usize = 4 << 20;
 
 /// Enlarges the socket's buffer, as far as the system allows.
 fn with_large_buffer(socket: tokio::net::UdpSocket) -> tokio::net::UdpSocket {
     use nix::sys::socket::{setsockopt, sockopt};
     if setsockopt(&socket, sockopt::SndBufForce, &SEND_BUFFER_BYTES).is_err() {
-        // Cut to the system's bound, never an error that matters.
+        // The size is capped at the system's limit, and no error here matters.
         let _ = setsockopt(&socket, sockopt::SndBuf, &SEND_BUFFER_BYTES);
     }
     socket
@@ -105,7 +106,8 @@ impl Wire for UdpWire {
     }
 }
 
-/// One form for each address: IPv4 never as mapped IPv6, no flow label; the scope stays where it names the interface.
+/// Normalises an address: IPv4 is never mapped IPv6, and there is no flow label. The scope is kept if it
+/// names the interface.
 fn plain_address(address: SocketAddr) -> SocketAddr {
     match address {
         SocketAddr::V4(_) => address,
@@ -120,7 +122,7 @@ fn scope(ip: &Ipv6Addr, scope: u32) -> u32 {
     if ip.is_unicast_link_local() { scope } else { 0 }
 }
 
-/// What becomes of a datagram on the way: how long each copy takes; an empty list loses it.
+/// Decides the fate of a datagram by returning the delay of each copy. An empty list drops it.
 pub type Fate = dyn FnMut(SocketAddr, SocketAddr, &[u8]) -> Vec<Duration> + Send;
 
 #[derive(Default)]
@@ -130,12 +132,13 @@ struct Switch {
     next_port: u16,
 }
 
-/// A network in memory, on tokio's clock: exact in virtual time, with loss, delay, duplication and partitions by a function.
+/// An in-memory network on tokio's clock. It is exact in virtual time, and a function decides loss, delay,
+/// duplication and partitions.
 #[derive(Clone, Default)]
 pub struct MemoryNetwork(Arc<Mutex<Switch>>);
 
 impl MemoryNetwork {
-    /// Sets what becomes of each datagram (from, to, bytes) from here on.
+    /// Sets the function that decides the fate of each later datagram (from, to, bytes).
     pub fn set_fate(
         &self,
         fate: impl FnMut(SocketAddr, SocketAddr, &[u8]) -> Vec<Duration> + Send + 'static,

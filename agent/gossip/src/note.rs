@@ -1,5 +1,5 @@
-//! A sealed note with an address: what a node may put where everybody can read it. Under a key of its own, derived from the ring's, so
-//! that it can be confused with no datagram.
+//! A sealed note with an address, which a node may publish where anyone can read it. Its key is derived
+//! separately from the ring's, so that it cannot be confused with a datagram.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Peers told in one round.
+/// Peers contacted in one round.
 pub(super) const FANOUT: usize = 5;
-/// Rounds in a burst: a whole founding goes through without waiting for an interval.
+/// Rounds in a burst. This is enough for a whole founding without waiting for an interval.
 const BURST: f64 = 40.0;
 /// Rounds earned per interval after a burst.
 const EARNED: f64 = 4.0;
-/// Shortest time between two rounds: news that arrives together is told together.
+/// Shortest time between two rounds, so that news that arrives together is sent together.
 const MIN_ROUND_GAP: Duration = Duration::from_millis(10);
 /// Suspects pinged at a time. A ping and its answer are one small datagram each.
 pub(super) const QUESTIONS: usize = 16;
@@ -31,13 +31,13 @@ impl Rounds {
         Self { interval, tokens: BURST, counted: now, last: None, due: None }
     }
 
-    /// Asks for a round after a delay, or earlier where one is due already.
+    /// Schedules a round after a delay, unless one is already due earlier.
     pub(super) fn want(&mut self, now: Instant, delay: Duration) {
         let at = self.last.map_or(now + delay, |last| (now + delay).max(last + MIN_ROUND_GAP));
         self.due = Some(self.due.map_or(at, |due| due.min(at)));
     }
 
-    /// When to look again; none while nothing is due.
+    /// When to check again; `None` while nothing is due.
     pub(super) fn due(&self) -> Option<Instant> {
         self.due
     }
@@ -71,7 +71,8 @@ const MAX_CLOCK_JUMP_MS: i64 = 1_000;
 /// The longest session. After a restore, a clock that nothing corrects shows no jump.
 const SESSION_LIFETIME: Duration = Duration::from_secs(4 * 3_600);
 
-/// When this node begins another session. A virtual machine that was restored with its memory has keys and counters that were used already.
+/// Decides when this node starts a new session. A virtual machine that was restored with its memory has keys
+/// and counters that were already used.
 pub(super) struct Renewal {
     apart: i64,
     since: Duration,
@@ -82,7 +83,7 @@ impl Renewal {
         Self { apart: apart(boot, wall), since: boot }
     }
 
-    /// Whether it is time; `wall` is the wall clock in milliseconds.
+    /// Whether a new session is due. `wall` is the wall clock in milliseconds.
     pub(super) fn is_due(&mut self, boot: Duration, wall: i64) -> bool {
         let apart = apart(boot, wall);
         let leapt =
@@ -99,7 +100,7 @@ fn apart(boot: Duration, wall: i64) -> i64 {
     wall.saturating_sub(i64::try_from(boot.as_millis()).unwrap_or(i64::MAX))
 }
 
-/// How many of those that fell silent last are greeted more often than the others.
+/// How many of the most recently silent peers are greeted more often than the others.
 const RECENTLY_SILENT_PEERS: usize = 8;
 
 /// The silent members from which to pick one to greet. Every other time these are the most recent ones, which
@@ -112,7 +113,7 @@ pub(super) fn worth_greeting(mut silent: Vec<(u64, SocketAddr)>, turn: u64) -> V
     silent.into_iter().map(|(_, address)| address).collect()
 }
 
-/// SplitMix64: enough to choose peers, which nobody gains by guessing.
+/// SplitMix64. It is good enough for choosing peers, because guessing the choice gains nothing.
 pub struct Dice(pub u64);
 
 impl Dice {
@@ -124,7 +125,7 @@ impl Dice {
         z ^ (z >> 31)
     }
 
-    /// Some of the items, each as likely as any other.
+    /// Picks some of the items uniformly at random.
     pub(super) fn choose<T>(&mut self, mut items: Vec<T>, wanted: usize) -> Vec<T> {
         for at in 0..wanted.min(items.len()) {
             let left = (items.len() - at) as u64;

@@ -1,5 +1,5 @@
-//! The keys of tokens that the cluster used before, as members hand them on in their claims: sealed with a key of the present token, so that
-//! a thief of an old one learns nothing. [pure]
+//! The keys of the cluster's earlier tokens, as members pass them on in their claims. They are sealed with a
+//! key of the current token, so that a thief of an old token learns nothing. [pure]
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -11,7 +11,7 @@ use super::GossipKeys;
 
 const SALT: &[u8] = b"muster past v1";
 
-/// A key of the gossip.
+/// A gossip key.
 pub type Raw = [u8; 32];
 
 fn key(prk: &Prk, cluster: &str) -> Option<LessSafeKey> {
@@ -20,8 +20,8 @@ fn key(prk: &Prk, cluster: &str) -> Option<LessSafeKey> {
     Some(LessSafeKey::new(UnboundKey::from(okm)))
 }
 
-/// Seals an old key with the one that seals now. The same input gives the same text, so that a claim does not
-/// change on every tick.
+/// Seals an old key with the current sealing key. The same input gives the same text, so that a claim does
+/// not change on every tick.
 pub fn seal(keys: &GossipKeys, cluster: &str, old: &Raw) -> Option<String> {
     let prk = Salt::new(HKDF_SHA256, SALT).extract(&keys.seal);
     // The nonce depends only on the old key, so each key has its own.
@@ -33,7 +33,7 @@ pub fn seal(keys: &GossipKeys, cluster: &str, old: &Raw) -> Option<String> {
     Some(URL_SAFE_NO_PAD.encode([nonce.as_slice(), &sealed].concat()))
 }
 
-/// Opens one with any key of the ring.
+/// Opens a sealed old key with any key of the ring.
 pub fn open(keys: &GossipKeys, cluster: &str, text: &str) -> Option<Raw> {
     let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
     let (nonce, sealed) = bytes.split_first_chunk::<NONCE_LEN>()?;

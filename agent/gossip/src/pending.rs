@@ -1,17 +1,17 @@
-//! The last message for each address, kept for a moment: its receiver may answer with a challenge.
+//! Keeps the last message for each address briefly, because its receiver may answer with a challenge.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-/// How long an answer is waited for.
+/// How long to wait for an answer.
 const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often one message is resent.
 const MAX_RESENDS: u8 = 3;
-/// Addresses remembered.
+/// Maximum number of addresses to remember.
 const MAX_ADDRESSES: usize = 1_024;
-/// Bytes of messages remembered.
+/// Maximum total size of remembered messages.
 const MAX_BYTES: usize = 2 * 1024 * 1024;
 
 struct Last {
@@ -28,8 +28,8 @@ pub(super) struct Pending {
 }
 
 impl Pending {
-    /// Remembers what was just sent. A challenge to anything sent to the address since the first unanswered message counts:
-    /// it asks for the latest one.
+    /// Remembers a message that was just sent. A challenge counts if it names anything sent to the address
+    /// since the first unanswered message, and requests the latest message.
     pub(super) fn sent(
         &mut self,
         now: Duration,
@@ -52,12 +52,12 @@ impl Pending {
         self.remove(&from).map(|last| Repeat { message: last.message, repeats: last.repeats + 1 })
     }
 
-    /// Whether something was sent to an address a moment ago.
+    /// Whether anything was sent to an address recently.
     pub(super) fn has_written_to(&self, now: Duration, address: &SocketAddr) -> bool {
         self.by_address.get(address).is_some_and(|last| is_waiting(last, now))
     }
 
-    /// Remembers it again, under its new counters: older challenges no longer count.
+    /// Remembers a resent message under its new counters. Older challenges no longer count.
     pub(super) fn resent(
         &mut self,
         now: Duration,
@@ -91,7 +91,7 @@ impl Pending {
     }
 }
 
-/// A message on its way out again.
+/// A message that is being resent.
 pub(super) struct Repeat {
     message: Vec<u8>,
     repeats: u8,

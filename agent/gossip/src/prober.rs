@@ -1,4 +1,4 @@
-//! The handle by which a sweep sends probes and hears their answers.
+//! The handle through which a sweep sends probes and receives their answers.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -25,7 +25,7 @@ pub struct Prober {
 }
 
 impl Prober {
-    /// One that goes through a gossip's own socket.
+    /// A prober that uses a gossip's own socket.
     pub(super) fn of(link: Arc<TransportState>) -> Self {
         Self { link, _receives: None }
     }
@@ -48,15 +48,15 @@ impl Prober {
         Ok(Self { link, _receives: Some(Arc::new(tasks)) })
     }
 
-    /// Sends one probe. `source` is the address that it leaves from, which the answer goes to.
+    /// Sends one probe. `source` is the address that it is sent from, and to which the answer goes.
     ///
     /// # Errors
-    /// Whatever the system said; nothing was sent.
+    /// Returns the system's error. Nothing was sent.
     pub async fn probe(&self, source: IpAddr, to: SocketAddr) -> io::Result<()> {
         self.link.probe(source, to).await
     }
 
-    /// The addresses that answer from here on.
+    /// Subscribes to the addresses that answer from now on.
     pub fn answers(&self) -> broadcast::Receiver<SocketAddr> {
         self.link.here()
     }

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 /// Challenges in a burst, and per second, to addresses that this node has not written to recently.
 const STRANGERS: f64 = 192.0;
-/// The same to those that it has: seeds and members.
+/// The same limit for addresses that it has written to: seeds and members.
 const EXPECTED: f64 = 64.0;
-/// How many of them one address gets.
+/// The share of one address.
 const EACH: f64 = 32.0;
 /// The most addresses to track. Beyond it all counts are reset; the total limit still holds.
 const MAX_ADDRESSES: usize = 1_024;

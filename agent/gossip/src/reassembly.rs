@@ -4,7 +4,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
-/// How long the rest of a message is waited for. Its sender says it again one gossip interval later.
+/// How long to wait for the rest of a message. Its sender resends it one gossip interval later.
 const REASSEMBLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Unfinished messages per session.
 const PER_SESSION: usize = 4;
@@ -15,20 +15,20 @@ pub(super) const MAX_FRAGMENTS: u8 = 64;
 /// The silence after which missing fragments are requested. It doubles with each unanswered request, because
 /// the round trip may be longer.
 const ASK_AFTER: Duration = Duration::from_millis(30);
-/// Times that the rest of one message is asked for.
+/// How often the rest of one message is requested.
 pub(super) const QUESTIONS: u8 = 10;
 /// Completed messages to remember. On a slow path fragments arrive twice, and a late one must not start the
 /// message again.
 const MAX_COMPLETED_MESSAGES: usize = 256;
 
-/// Where a fragment belongs.
+/// The position of a fragment in its message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct FragmentPosition {
     /// The sender's number for the message.
     pub(super) message: u32,
-    /// Which fragment this is, from 0.
+    /// The fragment's index, from 0.
     pub(super) index: u8,
-    /// How many there are.
+    /// The total number of fragments.
     pub(super) count: u8,
 }
 
@@ -48,7 +48,6 @@ struct Partial {
 pub(super) struct Missing {
     /// The sender's number for the message.
     pub(super) message: u32,
-    /// Its fragments that are missing.
     pub(super) fragments: u64,
 }
 
@@ -61,13 +60,13 @@ pub(super) struct Reassembly<K> {
 }
 
 impl<K: Copy + Eq + std::hash::Hash> Reassembly<K> {
-    /// No message above `largest` bytes is put together.
+    /// Messages larger than `largest` bytes are not reassembled.
     pub(super) fn new(largest: usize) -> Self {
         Self { partials: HashMap::new(), whole: VecDeque::new(), bytes: 0, largest }
     }
 
-    /// Takes one fragment; gives the message when it was the last one missing. Fragments that contradict each other drop
-    /// their message; the oldest unfinished messages are dropped where a bound is reached.
+    /// Adds one fragment, and returns the message if it is now complete. Fragments that contradict each other
+    /// drop their message. At a limit, the oldest unfinished messages are dropped.
     pub(super) fn add(
         &mut self,
         now: Duration,
@@ -154,7 +153,7 @@ impl<K: Copy + Eq + std::hash::Hash> Reassembly<K> {
         missing
     }
 
-    /// Forgets what a session left unfinished.
+    /// Forgets a session's unfinished messages.
     pub(super) fn forget(&mut self, from: K) {
         let keys: Vec<_> = self.partials.keys().filter(|(owner, _)| *owner == from).copied().collect();
         for key in keys {

@@ -22,7 +22,7 @@ pub fn wall_milliseconds() -> i64 {
 /// Random bytes from the kernel.
 ///
 /// # Errors
-/// When the kernel returns none. The caller must not continue with predictable bytes.
+/// Fails if the kernel returns none. The caller must not continue with predictable bytes.
 pub fn random<const N: usize>() -> std::io::Result<[u8; N]> {
     let mut bytes = [0_u8; N];
     SystemRandom::new()

@@ -29,17 +29,17 @@ use muster_core::types::{NodeId, Phase, lock};
 
 /// The first and the longest back-off between restarts.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
-/// A run longer than this counts as healthy: the next restart waits the short time again.
+/// A run longer than this counts as healthy, and resets the back-off.
 const HEALTHY_RUN_TIME: Duration = Duration::from_secs(60);
 
-/// Questions and answers that wait; more are dropped, as a network would.
+/// Maximum number of queued polls and replies. More are dropped, as on a network.
 const POLL_QUEUE: usize = 1_024;
 
 /// How long a shutdown may take.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Gives the next generation from the durable counter: incremented and synced before it returns. Called from a thread
-/// that may block.
+/// Returns the next generation from the durable counter, after incrementing and syncing it. Called from a
+/// thread that may block.
 pub type NextGeneration = dyn Fn() -> Result<u64, Box<dyn std::error::Error + Send + Sync>> + Send + Sync;
 
 pub struct GossipConfig {
@@ -47,11 +47,11 @@ pub struct GossipConfig {
     pub cluster: String,
     /// Generation of this start, from the durable counter.
     pub generation: u64,
-    /// Gives the generation of each restart of the gossip within this process.
+    /// Provides the generation for each restart of the gossip within this process.
     pub next_generation: Arc<NextGeneration>,
-    /// Where to listen; port 0 takes a free one.
+    /// The listen address; port 0 picks a free port.
     pub listen: SocketAddr,
-    /// Where others reach this node; port 0 stands for the port that was bound.
+    /// The address at which others reach this node; port 0 means the port that was bound.
     pub advertise: SocketAddr,
     /// Keys of the datagrams.
     pub keys: GossipKeys,
@@ -59,7 +59,7 @@ pub struct GossipConfig {
     pub directory: Option<DirectoryKeys>,
     /// Whether it gossips from the start.
     pub speaks: bool,
-    /// Key of the claims; its node id is this node's.
+    /// The key that signs claims. Its node ID is this node's.
     pub signer: Signer,
     /// Time between rounds when nothing happens.
     pub interval: Duration,
@@ -70,7 +70,7 @@ pub struct GossipConfig {
 /// The gossip could not be started; nothing runs.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The address is taken, or not of this host.
+    /// The address is in use, or does not belong to this host.
     #[error("cannot listen for gossip on UDP {address}")]
     Bind {
         address: SocketAddr,
@@ -82,7 +82,7 @@ pub enum StartError {
     Random(#[source] std::io::Error),
 }
 
-/// A claim that was not published; what was published before stays.
+/// Why a claim was not published. The previous claim stays published.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PublishError {
     /// It is not this node's claim: others would ignore it.
@@ -99,17 +99,17 @@ pub enum PublishError {
     /// It is too large for gossip.
     #[error("{what} of {bytes} bytes exceeds the limit of {MAX_VALUE}")]
     TooLarge {
-        /// The claim, or the parameters.
+        /// Which value: the claim or the parameters.
         what: &'static str,
         /// Its size, signed.
         bytes: usize,
     },
-    /// It has no text form.
+    /// It cannot be serialised.
     #[error("{0} cannot be written as JSON")]
     Text(&'static str),
 }
 
-/// What this node says: signed values by key.
+/// This node's published values, signed, by key.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct Published {
     number: (u64, u64),
@@ -129,7 +129,7 @@ pub(super) enum GossipCommand {
     Shutdown,
 }
 
-/// What handle, supervisor and runs share.
+/// State shared by the handle, the supervisor and the runs.
 pub(super) struct GossipState {
     pub(super) cluster: String,
     pub(super) node: NodeId,
@@ -140,7 +140,7 @@ pub(super) struct GossipState {
     pub(super) republished: Notify,
     pub(super) directory: Option<DirectoryKeys>,
     pub(super) address: SocketAddr,
-    /// Whether this node gossips; else it asks members.
+    /// Whether this node gossips. Otherwise it polls members.
     pub(super) speaks: watch::Sender<bool>,
     pub(super) post: tokio::sync::Mutex<mpsc::Receiver<PollMessage>>,
     clients: Mutex<Clients>,
@@ -179,7 +179,7 @@ impl GossipState {
         std::mem::replace(&mut lock(&self.told).unanswered, unanswered) != unanswered
     }
 
-    /// Shows the present knowledge to readers, if it differs from what they see.
+    /// Publishes the current view to readers, if it has changed.
     pub(super) fn show(&self) {
         // Take one lock at a time, because `publish` takes them in the other order.
         let own = self.published().map(|own| own.claim);
@@ -220,7 +220,7 @@ pub struct Gossip {
 }
 
 impl Gossip {
-    /// Binds the socket and starts gossiping. Nobody is greeted before [`Gossip::meet`].
+    /// Binds the socket and starts gossiping. No peer is greeted before [`Gossip::meet`].
     pub async fn start(config: GossipConfig) -> Result<Self, StartError> {
         let address = config.listen;
         let bound = config.network.bind(address).await;
@@ -279,7 +279,7 @@ impl Gossip {
         Ok(Self { shared, commands, address: advertise, supervisor })
     }
 
-    /// Where others reach this node.
+    /// The address at which others reach this node.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -288,11 +288,11 @@ impl Gossip {
         &self.shared.node
     }
 
-    /// Signs and publishes what this node says. A claim that changed goes out at once. Publishing the same
-    /// again does nothing. Whatever is in the claim must be on the disk by now.
+    /// Signs and publishes this node's claim. A changed claim is sent at once, and an unchanged one does
+    /// nothing. Everything in the claim must already be on disk.
     ///
     /// # Errors
-    /// When others would ignore it, or it is too large; nothing is published then.
+    /// Fails if others would ignore the claim, or if it is too large. Nothing is published then.
     pub fn publish(&self, claim: &Claim, parameters: &Parameters) -> Result<(), PublishError> {
         let shared = &self.shared;
         if claim.owner != shared.node {
@@ -335,7 +335,7 @@ impl Gossip {
         }
     }
 
-    /// What is known of the others. It changes when a claim, liveness or an address does, not with every datagram.
+    /// The view of the other nodes. It changes with a claim, liveness or an address, not with every datagram.
     pub fn view(&self) -> watch::Receiver<Arc<PeerView>> {
         self.shared.view.subscribe()
     }
@@ -344,7 +344,7 @@ impl Gossip {
         self.shared.link.counters.snapshot()
     }
 
-    /// Addresses from which members have spoken in the last half minute: each has answered a challenge there.
+    /// Addresses from which members have sent in the last half minute. Each has answered a challenge there.
     pub fn speakers(&self) -> BTreeSet<IpAddr> {
         self.shared.link.speakers()
     }
@@ -355,7 +355,7 @@ impl Gossip {
         let _ = self.commands.send(GossipCommand::Meet(address));
     }
 
-    /// [`Gossip::meet`] for a task of its own.
+    /// [`Gossip::meet`] as a closure for another task.
     pub fn greeter(&self) -> impl Fn(SocketAddr) + Send + Sync + 'static {
         let commands = self.commands.clone();
         move |address| {
@@ -368,12 +368,13 @@ impl Gossip {
         Prober::of(Arc::clone(&self.shared.link))
     }
 
-    /// Takes another key ring, without a restart.
+    /// Switches to another key ring without a restart.
     pub fn rotate(&self, keys: &GossipKeys) {
         self.shared.link.rotate(keys);
     }
 
-    /// Ends it and waits until its socket is closed; a gossip that does not end within two seconds is cut off.
+    /// Stops the gossip and waits until its socket is closed. It is aborted if it does not end within two
+    /// seconds.
     pub async fn shutdown(mut self) {
         let _ = self.commands.send(GossipCommand::Shutdown);
         let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, &mut self.supervisor).await;
@@ -397,7 +398,7 @@ struct Supervisor {
 }
 
 impl Supervisor {
-    /// Runs the gossip, and again under a new generation whenever it ended or panicked.
+    /// Runs the gossip, and restarts it under a new generation whenever it ends or panics.
     async fn keep_running(mut self, mut generation: u64, wire: Arc<dyn Wire>) {
         let mut wire = Some(wire);
         let mut backoff = BACKOFF.0;
@@ -450,8 +451,8 @@ impl Supervisor {
         }
     }
 
-    /// One run in a task of its own, so that a panic in it is an ending like any other. Gives why it ended; none when it
-    /// panicked.
+    /// One run in its own task, so that a panic ends it like any other cause. Returns why it ended; `None` if
+    /// it panicked.
     async fn run_once(&mut self, generation: u64, wire: Arc<dyn Wire>) -> Option<Ended> {
         self.dice = self.dice.wrapping_add(generation).rotate_left(17);
         let run = Run {

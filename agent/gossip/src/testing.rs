@@ -1,4 +1,4 @@
-//! What the tests of gossip share.
+//! Shared helpers for the gossip tests.
 
 pub use muster_core::gossip::testing::*;
 

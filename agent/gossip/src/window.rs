@@ -1,14 +1,14 @@
-//! What has been received from one session: a sliding window over its counters.
+//! A sliding window over the counters received from one session.
 
 /// A boot session of a sender: 128 random bits.
 pub type SessionId = [u8; 16];
 
-/// Counters below the highest one seen by this much or more are taken for replays.
+/// Counters this far or further below the highest one seen count as replays.
 pub const WINDOW: u64 = 1_024;
 const WORDS: usize = (WINDOW / 64) as usize;
 
-/// Counters seen in one session. Everything up to the counter it starts with counts as seen: what was sent before the session
-/// was let in is either known already or no longer wanted.
+/// The counters seen in one session. Every counter up to the starting one counts as seen: datagrams sent
+/// before the session was admitted are either known already or no longer wanted.
 #[derive(Debug, Clone)]
 pub struct ReplayWindow {
     top: u64,
@@ -21,7 +21,7 @@ impl ReplayWindow {
         Self { top, seen: [u64::MAX; WORDS] }
     }
 
-    /// Whether a counter was neither seen nor left behind.
+    /// Whether a counter is unseen and not behind the window.
     pub fn is_fresh(&self, counter: u64) -> bool {
         if counter > self.top {
             return true;
@@ -83,7 +83,7 @@ mod tests {
     }
 
     proptest! {
-        /// The window against a plain set of everything ever seen.
+        /// Compares the window with a plain set of all counters ever seen.
         #[test]
         fn no_counter_is_fresh_twice(start in 0_u64..3_000, steps in prop::collection::vec(0_u64..6_000, 1..300)) {
             let mut window = ReplayWindow::starting_at(start);

@@ -1,9 +1,12 @@
-//! The database file of etcd (bbolt): read page by page, and rewritten. Nothing is mapped into memory, and every number is checked.
+//! The database file of etcd (bbolt): read page by page, and rewritten. Nothing is mapped into memory, and
+//! every number is checked.
 //!
 //! ```text
 //! page: id u64, flags u16, count u16, overflow u32, then its elements; two pages of metadata come first
-//! leaf element: flags u32, offset u32, key length u32, value length u32    branch element: offset u32, key length u32, page u64
-//! bucket: a leaf element whose value is its root page u64 and a sequence u64; root 0 means that its only page follows
+//! leaf element: flags u32, offset u32, key length u32, value length u32
+//! branch element: offset u32, key length u32, page u64
+//! bucket: a leaf element whose value is its root page u64 and a sequence u64;
+//!     root 0 means that its only page follows
 //! ```
 
 use std::fs::File;
@@ -25,7 +28,7 @@ const FREE: u16 = 0x10;
 const BUCKET: u32 = 0x01;
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
-/// Metadata before its checksum, and with it.
+/// The length of the metadata without its checksum, and with it.
 const CHECKED: usize = 56;
 const META_SIZE: usize = CHECKED + 8;
 
@@ -35,12 +38,12 @@ pub enum BoltError {
     /// The disk's own error.
     #[error(transparent)]
     Io(#[from] std::io::Error),
-    /// It is damaged, or none.
+    /// The file is damaged, or is not a database.
     #[error("the database is damaged: {0}")]
     Damaged(&'static str),
 }
 
-/// A key and a value, one after the other.
+/// A callback that receives each key and value in turn.
 pub type Each<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<(), BoltError>;
 
 fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
@@ -98,7 +101,7 @@ impl Page {
     }
 }
 
-/// A bucket: where its tree begins.
+/// A bucket, with the root of its tree.
 pub struct BoltBucket {
     pub name: Vec<u8>,
     sequence: u64,
@@ -110,7 +113,7 @@ enum Root {
     Inline(Vec<u8>),
 }
 
-/// A database that is read.
+/// A database opened for reading.
 pub struct Bolt {
     file: File,
     length: u64,
@@ -131,10 +134,10 @@ impl Bolt {
             let whole = u32_at(meta, 0)? == MAGIC
                 && u32_at(meta, 4)? == VERSION
                 && u64_at(meta, CHECKED)? == checksum(&meta[..CHECKED]);
-            // Which transaction, size of pages, root.
+            // The transaction, the page size and the root.
             whole.then_some((u64_at(meta, 48)?, u64::from(u32_at(meta, 8)?), u64_at(meta, 16)?))
         };
-        // The second one is one page further. Only the first one has the page size.
+        // The second metadata page starts one page in, but only the first one gives the page size.
         let sizes = (9..=16).map(|power| 1_u64 << power);
         let found = sizes.filter_map(|at| meta(at).filter(|(_, page, _)| *page == at)).chain(meta(0)).max();
         let (_, page, root) = found.ok_or(BoltError::Damaged("its metadata is not whole"))?;
@@ -222,7 +225,7 @@ impl Bolt {
     }
 }
 
-/// What is done with each element of a leaf: whether it is a bucket, its key, its value.
+/// A callback for each element of a leaf. It receives whether the element is a bucket, its key and its value.
 type LeafVisitor<'a> = dyn FnMut((bool, &[u8], &[u8])) -> Result<(), BoltError> + 'a;
 
 /// Writes a database from its beginning to its end: every key once, in order.
@@ -257,7 +260,7 @@ impl Writer {
         Ok(Self { out, next: 2, buckets: Vec::new() })
     }
 
-    /// The next bucket: their names come in order.
+    /// Starts the next bucket. Buckets must come in the order of their names.
     pub fn bucket(&mut self, like: &BoltBucket) -> TreeWriter<'_> {
         TreeWriter { name: like.name.clone(), sequence: like.sequence, leaf: Leaf::default(), writer: self }
     }
@@ -399,7 +402,7 @@ impl Leaf {
 pub(super) mod testing {
     use super::*;
 
-    /// A bucket to write one like it.
+    /// A bucket with this name, as a template for the writer.
     pub fn named(name: &str) -> BoltBucket {
         BoltBucket { name: name.as_bytes().to_vec(), sequence: 7, root: Root::Page(0) }
     }
@@ -429,7 +432,7 @@ mod tests {
     fn what_is_written_is_read_again_in_order_whatever_its_size() {
         let pair = |number: u64, size: usize| (number.to_be_bytes().to_vec(), vec![number as u8; size]);
         let many: Vec<_> = (0..50_000).map(|number| pair(number, (number % 90) as usize)).collect();
-        // One that is larger than many pages, among small ones.
+        // One value that spans many pages, among small ones.
         let large = [pair(1, 3), pair(2, 1_500_000), pair(3, 0)];
         let bolt = buckets(&[("a-empty", &[]), ("b-many", &many), ("c-large", &large)]);
         let found = bolt.buckets().unwrap();
@@ -476,7 +479,7 @@ mod tests {
         let mut half = whole.clone();
         half[20] ^= 1;
         assert_eq!(read(&half).unwrap(), 2_000);
-        // Whatever byte of the structure is wrong: an end, and no panic.
+        // Whichever byte of the structure is wrong, reading ends and does not panic.
         for at in (2 * PAGE..whole.len()).step_by(97) {
             let mut damaged = whole.clone();
             damaged[at] ^= 0xff;

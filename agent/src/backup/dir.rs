@@ -25,7 +25,7 @@ const FREE: (u64, u64) = (1 << 30, 10);
 pub struct BackupDir(PathBuf);
 
 impl BackupDir {
-    /// Below the state directory.
+    /// The backup directory below the state directory.
     pub fn new(state_dir: &Path) -> Self {
         Self(state_dir.join("backups"))
     }
@@ -35,7 +35,8 @@ impl BackupDir {
         rule::made_at(id).map(|_| self.0.join(format!("{id}{END}")))
     }
 
-    /// A new directory for unfinished backups, deleted when it is dropped. One that a crash left behind is deleted after a day.
+    /// A new directory for unfinished backups, deleted when it is dropped. One that a crash left behind is
+    /// deleted after a day.
     pub fn scratch_dir(&self) -> Result<TempDir, FsError> {
         fs::create_directory(&self.0, 0o700)?;
         for name in
@@ -119,7 +120,7 @@ impl BackupDir {
             .collect()
     }
 
-    /// Checks that the disk has enough room for so many more bytes.
+    /// Checks that the disk has room for `bytes` more bytes.
     pub fn has_room(&self, bytes: u64) -> Result<(), String> {
         let place = self.0.ancestors().find(|place| place.exists()).unwrap_or(Path::new("/"));
         let Ok(disk) = nix::sys::statvfs::statvfs(place) else { return Ok(()) };
@@ -180,7 +181,7 @@ mod tests {
             backup_dir.put(&said.id, &file).unwrap();
             names.push(said.id);
         }
-        // Files of others do not count, and neither does a backup under another name.
+        // Unrelated files do not count, and neither does a backup under another name.
         let path = backup_dir.path(&names[0]).unwrap();
         std::fs::copy(&path, backup_dir.path(&rule::name(now, [9, 9, 9])).unwrap()).unwrap();
         std::fs::write(path.with_file_name("notes.txt"), "mine").unwrap();

@@ -43,10 +43,10 @@ const KINDS: [(&str, &str); 6] = [
     ("clusterroles", "/apis/rbac.authorization.k8s.io/v1/clusterroles"),
 ];
 
-/// What came of a drill.
+/// The result of a drill.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrillResult {
-    /// The backup.
+    /// The name of the backup.
     pub id: String,
     /// When it was tried, seconds since 1970.
     pub at_unix: i64,
@@ -59,7 +59,7 @@ pub struct DrillResult {
     pub failed: Option<String>,
 }
 
-/// Where the last result is kept.
+/// The path of the last result.
 fn result_path(state_dir: &Path) -> PathBuf {
     state_dir.join("drill.json")
 }
@@ -113,7 +113,7 @@ struct Expected {
     objects: BTreeMap<String, u64>,
 }
 
-/// Why there are no objects.
+/// Why an attempt counted no objects.
 enum Attempt {
     /// This machine cannot test it now.
     Unfit(String),
@@ -240,7 +240,7 @@ fn addresses(cluster_cidr: &str) -> Vec<(&'static str, &'static str, &'static st
     cluster_cidr.split(',').map(one).collect()
 }
 
-/// k3s's configuration: an API server over etcd, and nothing that acts.
+/// k3s's configuration: an API server over etcd, without any component that acts on the objects.
 fn config(settings: &Settings, sandbox: &Path) -> String {
     let at = |name: &str| sandbox.join(name).display().to_string();
     let ips: Vec<&str> =
@@ -273,7 +273,7 @@ fn config(settings: &Settings, sandbox: &Path) -> String {
     if let Some(encrypts) = settings.k3s.server_config.get("secrets-encryption") {
         keys["secrets-encryption"] = json!(encrypts);
     }
-    // YAML has JSON in it.
+    // JSON is valid YAML.
     format!("{keys}\n")
 }
 

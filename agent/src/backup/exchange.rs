@@ -2,7 +2,7 @@
 //! machine must prove that it has the cluster token.
 //!
 //! ```text
-//! GET /backups/ID                                         --> 401, a challenge that counts once
+//! GET /backups/ID                                         --> 401, a single-use challenge
 //! GET /backups/ID, Authorization: Muster CHALLENGE:PROOF  --> 200, the file
 //! ```
 
@@ -21,7 +21,7 @@ use crate::edge::http::serve::{Body, Handler, now};
 use crate::edge::http::{Credentials, Http, HttpRequest};
 use crate::identity::BackupKey;
 
-/// Where they are.
+/// The URL path of the backups.
 const PATH: &str = "/backups/";
 /// Longest transfer, whatever its size.
 pub const AT_MOST: Duration = Duration::from_secs(1_800);

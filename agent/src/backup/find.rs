@@ -15,18 +15,19 @@ use crate::identity::BackupKey;
 /// Looks for backups.
 #[derive(Clone)]
 pub struct Finder {
-    /// This machine's.
+    /// This machine's backups.
     pub backup_dir: BackupDir,
-    /// Opens them.
+    /// The key that decrypts backups.
     pub key: BackupKey,
     /// The store, if there is one.
     pub store: Option<Arc<Store>>,
-    /// For other machines.
+    /// The client for fetching from other machines.
     pub http: Arc<Http>,
 }
 
 impl Finder {
-    /// The path of a backup, fetched into `scratch` if this machine does not have it. The caller checks whether it is complete.
+    /// The path of a backup, fetched into `scratch` if this machine does not have it. The caller checks
+    /// whether it is complete.
     pub async fn find(&self, id: &str, peers: &[SocketAddr], scratch: &Path) -> Result<PathBuf, String> {
         match self.here(id)? {
             Some(path) => Ok(path),
@@ -34,7 +35,7 @@ impl Finder {
         }
     }
 
-    /// The same, but takes a copy from another place first, to check that copies are good.
+    /// Like [`Finder::find`], but prefers a copy from another place, to check that copies are good.
     ///
     /// # Errors
     /// As [`Finder::find`].

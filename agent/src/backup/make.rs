@@ -38,8 +38,8 @@ pub struct BackupMaker {
 }
 
 impl BackupMaker {
-    /// For these settings and the machine of this name. None on a machine with a worker token, because that
-    /// token opens no backup.
+    /// Creates a maker for the machine with this name. `None` on a machine with a worker token, because that
+    /// token cannot decrypt backups.
     pub fn new(settings: &Settings, name: &str) -> Option<Self> {
         let (key, token) = (settings.backup_key()?, settings.token.cluster()?.clone());
         let worker = Secret::new(settings.cluster_keys()?.worker_token.secret().to_owned());

@@ -2,7 +2,8 @@
 //! the cluster token, on the disks of several machines.
 //!
 //! ```text
-//! a server that serves --snapshot--> checked --pack--> its directory --claim: "I have ID"--> others fetch it, and claim the same
+//! a server that serves --snapshot--> checked --pack--> its directory
+//!     --claim: "I have ID"--> others fetch it, and claim the same
 //! ```
 
 pub mod bolt;

@@ -5,9 +5,10 @@
 //! {"id":"20261219T210000Z-1a2b3c","cluster":"muster",...}\n            at most 64 KiB
 //! chunks: ChaCha20-Poly1305 of 65,536 bytes each, the last one may be shorter; 16 bytes more for its tag
 //!     nonce: the chunk's number in 11 bytes, big endian, and 1 for the last one, else 0
-//!     key: HKDF of the token, then of the SHA-256 of both lines (`identity::keys`): a changed line opens nothing
-//! in them, compressed by zstd, a tar archive: etcd-snapshot.db but where a database outside has the cluster, files/..., and
-//!     manifest.json as the last one
+//!     key: HKDF of the token, then of the SHA-256 of both lines (`identity::keys`),
+//!         so a changed line makes decryption fail
+//! in the chunks, a tar archive compressed by zstd: etcd-snapshot.db (unless an external database has the
+//!     cluster), files/..., and manifest.json as the last one
 //! ```
 //!
 //! A file without its last chunk is incomplete, and opening it fails.
@@ -42,11 +43,11 @@ const MOST_MANIFEST: u64 = 16 << 20;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Reason {
-    /// Its time had come.
+    /// It was due by the schedule.
     Schedule,
-    /// Somebody asked for it.
+    /// An operator requested it.
     Hand,
-    /// Another version's word.
+    /// A reason that only another version knows.
     #[serde(other)]
     Other,
 }
@@ -61,7 +62,7 @@ pub struct About {
     pub cluster_id: ClusterId,
     /// The era of the cluster. A restored cluster has the next one.
     pub era: u64,
-    /// Hash of its authority.
+    /// Hash of the cluster's CA.
     pub ca: CaHash,
     /// When etcd was asked for the snapshot, seconds since 1970.
     pub taken_unix: i64,
@@ -74,17 +75,17 @@ pub struct About {
     pub k3s: String,
     /// Random, so that no two backups have the same key.
     pub salt: String,
-    /// Which of the cluster's tokens opens it; none for the first one.
+    /// The cluster token that decrypts it. `None` for the cluster's first token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
 }
 
-/// What is in the archive.
+/// The list of an archive's contents.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
     /// Objects of Kubernetes by kind.
     pub objects: BTreeMap<String, u64>,
-    /// Which passwords open k3s's authorities: the first 12 digits of their SHA-256.
+    /// The passwords that decrypt k3s's CAs, as the first 12 digits of their SHA-256.
     pub tokens: BTreeSet<String>,
     /// SHA-256 of every file, by its name in the archive.
     pub files: BTreeMap<String, String>,
@@ -96,7 +97,7 @@ impl Manifest {
         self.files.contains_key(SNAPSHOT)
     }
 
-    /// Whether one of these passwords opens k3s's authorities in it.
+    /// Whether one of these passwords decrypts k3s's CAs in the backup.
     pub fn opens_with(&self, passwords: &PasswordHistory) -> bool {
         self.tokens.is_empty() || passwords.all().any(|one| self.tokens.contains(&one.id()))
     }
@@ -105,16 +106,15 @@ impl Manifest {
 /// Why a file cannot be read as a backup, or cannot be written.
 #[derive(Debug, thiserror::Error)]
 pub enum PackError {
-    /// The disk's own error.
     #[error("{0}")]
     Io(io::Error),
-    /// It is something else.
+    /// The file is not a backup.
     #[error("it is no backup of Muster")]
     Foreign,
     /// Its format is newer.
     #[error("a newer version of Muster wrote it: {0}")]
     Newer(String),
-    /// No key fits, or somebody changed it.
+    /// No key fits, or the file was modified.
     #[error("it does not open with this cluster's token, or it is damaged")]
     Sealed,
     /// It ends too early, or a file in it has changed.
@@ -203,7 +203,7 @@ impl<W: Write> Write for EncryptingWriter<W> {
     }
 }
 
-/// Opens what a [`EncryptingWriter`] wrote.
+/// Decrypts the output of an [`EncryptingWriter`].
 struct DecryptingReader<R> {
     from: R,
     key: LessSafeKey,
@@ -226,7 +226,7 @@ impl<R: BufRead> DecryptingReader<R> {
             Some(bytes)
         };
         let Some(opened) = opens(last, chunk.clone()) else {
-            // A file that was cut at the end of a chunk: it opens as one that others follow.
+            // If the file was cut at the end of a chunk, that chunk decrypts as a non-final one.
             let cut = self.number > 0 || last && opens(false, chunk).is_some();
             return Err(io::Error::other(if cut && last { Unopened::Cut } else { Unopened::Sealed }));
         };
@@ -278,7 +278,7 @@ impl<R: Read> Read for HashingReader<R> {
 /// Writes a backup to an empty file. `manifest` needs no checksums yet.
 ///
 /// # Errors
-/// A write error. Then the file is no backup.
+/// A write error. The file is then not a valid backup.
 pub fn write(
     to: File,
     about: &About,
@@ -348,7 +348,7 @@ fn lines(from: &mut impl BufRead) -> Result<(About, String), PackError> {
     Ok((about, lines))
 }
 
-/// The description of a backup fits into so many bytes.
+/// The largest size of a backup's description, in bytes.
 pub const START: usize = MAGIC.len() + MAX_LINE_BYTES as usize;
 
 /// Reads the description from the beginning of a backup.
@@ -421,7 +421,8 @@ fn target(into: &Path, name: &str) -> Result<File, PackError> {
     fs::create_new(&path).map_err(|error| PackError::Io(io::Error::other(error)))
 }
 
-/// The beginning of a backup and what is sealed in it, without the seal: nothing is written outside of its directory.
+/// Fuzzes the header of a backup and its unencrypted archive. Nothing may be written outside the target
+/// directory.
 #[cfg(any(test, fuzzing))]
 pub(crate) fn fuzz(input: &[u8]) {
     let _ = about_in(input);
@@ -461,7 +462,7 @@ pub(crate) mod testing {
         }
     }
 
-    /// An archive as it is sealed in a backup.
+    /// A backup's archive before encryption.
     pub fn archive() -> Vec<u8> {
         let mut archive = tar::Builder::new(Vec::new());
         for (name, text) in
@@ -475,11 +476,11 @@ pub(crate) mod testing {
         archive.into_inner().unwrap()
     }
 
-    /// A backup with a snapshot of so many bytes.
+    /// Writes a backup with a snapshot of `size` bytes.
     pub fn backup(path: &Path, about: &About, token: &str, size: usize) {
         let directory = tempfile::tempdir().unwrap();
         let snapshot = directory.path().join("snapshot");
-        // What compresses badly fills more than one chunk.
+        // Data that compresses badly fills more than one chunk.
         let bytes: Vec<u8> =
             (0..size as u32).flat_map(|n| n.wrapping_mul(2_654_435_761).to_be_bytes()).take(size).collect();
         std::fs::write(&snapshot, bytes).unwrap();

@@ -18,8 +18,8 @@ pub fn is_kept_by_hand(why: Reason, taken_unix: i64, now_unix: i64) -> bool {
     why != Reason::Schedule && now_unix.saturating_sub(taken_unix) < 14 * DAY
 }
 
-/// The backups that are kept of one cluster, by name, time and reason: all of the last day, the last of each day of a week and of each week
-/// of a month, those made by hand for two weeks, and always the newest.
+/// Selects the backups of one cluster to keep, given their names, times and reasons: all of the last day, the
+/// last of each day of a week and of each week of a month, manual ones for two weeks, and always the newest.
 pub fn kept<'a>(all: impl IntoIterator<Item = (&'a str, i64, Reason)>, now_unix: i64) -> BTreeSet<&'a str> {
     let mut kept = BTreeSet::new();
     let mut last: BTreeMap<(u8, i64), (i64, &str)> = BTreeMap::new();

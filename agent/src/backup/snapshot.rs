@@ -1,7 +1,7 @@
 //! etcd's snapshot: checks it, counts its content, and rewrites it with a higher revision.
 //!
-//! A snapshot is the database and the SHA-256 of it. Its bucket `key` has every change in the order of revisions; `meta` has etcd's
-//! own notes.
+//! A snapshot is the database and the SHA-256 of it. Its bucket `key` has every change in the order of
+//! revisions; `meta` has etcd's own notes.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::File;
@@ -23,22 +23,23 @@ const SUM: u64 = 32;
 const REVISION: usize = 17;
 /// By how much a restore raises the revision: more than can be written since the snapshot.
 pub const RAISE: u64 = 1_000_000_000;
-/// Where k3s keeps its authorities; the name goes on with the first digits of the SHA-256 of the password that opens them.
+/// The prefix of the keys that hold k3s's CAs. It is followed by the first digits of the SHA-256 of the
+/// password that decrypts them.
 const BOOTSTRAP: &[u8] = bootstrap::PREFIX.as_bytes();
 
-/// Gives the bootstrap entries that a restored cluster must have, from those of the backup.
+/// Maps the backup's bootstrap entries to those that the restored cluster must have.
 pub type Rekey<'a> = &'a dyn Fn(Entries) -> Result<Entries, String>;
 
-/// Why a snapshot is none.
+/// Why a snapshot is unusable.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
     /// The disk's own error.
     #[error(transparent)]
     Io(#[from] std::io::Error),
-    /// The same, with the file's name.
+    /// An I/O error with the file's name.
     #[error(transparent)]
     Fs(#[from] FsError),
-    /// The database inside.
+    /// An error in the database inside the snapshot.
     #[error(transparent)]
     Bolt(#[from] BoltError),
     /// Its end is not the checksum of the rest.
@@ -51,14 +52,14 @@ pub enum SnapshotError {
     Passwords(String),
 }
 
-/// What a snapshot holds.
+/// A summary of a snapshot's contents.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Summary {
     /// The last revision.
     pub revision: u64,
     /// Number of existing keys by kind: `pods`, `apps.example.com/things`.
     pub objects: BTreeMap<String, u64>,
-    /// Which passwords open k3s's authorities: the first 12 digits of their SHA-256.
+    /// The passwords that decrypt k3s's CAs, as the first 12 digits of their SHA-256.
     pub tokens: BTreeSet<String>,
 }
 
@@ -211,7 +212,7 @@ pub fn is_of_a_machine(key: &[u8]) -> bool {
 }
 
 /// Prepares the snapshot of an opened backup for k3s: checks it, raises the revision, and removes the keys
-/// for which `gone` is true. What an earlier try left next to `target` is removed.
+/// for which `gone` is true. Leftovers of an earlier attempt next to `target` are removed.
 pub fn prepare(
     from: &Path,
     target: &Path,
@@ -226,10 +227,10 @@ pub fn prepare(
     raised(from, length, RAISE, gone, rekey, fs::create_new(target)?).map(drop)
 }
 
-/// Rewrites a snapshot with a revision that is higher by `by`, everything before it marked as compacted. A
-/// client that watched the cluster from a later revision than the snapshot's is told to list again. Without
-/// this it would miss writes without an error. It is what `etcdutl snapshot restore --bump-revision
-/// --mark-compacted` does. Keys for which `gone` is true are deleted.
+/// Rewrites a snapshot with a revision that is higher by `by`, and marks everything before it as compacted. A
+/// client that watched the cluster from a later revision than the snapshot's must then list again. Without
+/// this it would miss writes without an error. `etcdutl snapshot restore --bump-revision --mark-compacted`
+/// does the same. Keys for which `gone` is true are deleted.
 pub fn raised(
     from: &Path,
     length: u64,
@@ -243,7 +244,7 @@ pub fn raised(
     let mut last = None;
     let mut writer = Writer::new(to)?;
     let mut revision = 0;
-    // `key` stands before `meta`.
+    // `key` comes before `meta`.
     for bucket in &buckets {
         let mut tree = writer.bucket(bucket);
         match bucket.name.as_slice() {
@@ -322,7 +323,7 @@ pub fn raised(
     Ok(revision)
 }
 
-/// A database of any bytes: what can be counted can be raised, and counts the same afterwards.
+/// Fuzzes the database. If it can be counted, its revision can be raised, and the counts stay the same.
 #[cfg(any(test, fuzzing))]
 pub(crate) fn fuzz(input: &[u8]) {
     let (Ok(mut from), Ok(to)) = (tempfile::NamedTempFile::new(), tempfile::NamedTempFile::new()) else {
@@ -342,7 +343,7 @@ pub(crate) fn fuzz(input: &[u8]) {
 
 #[cfg(test)]
 pub(crate) mod testing {
-    //! A snapshot as etcd writes it, small.
+    //! A small snapshot in etcd's format.
 
     use super::*;
 

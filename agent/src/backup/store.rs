@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! FOLDER/CLUSTER-MARK/            the mark comes from the token: two clusters of one name do not meet
-//!     0123456789abcdef/ID.muster-backup     backups of the cluster whose id begins so
-//!     0123456789abcdef/restored             who has brought that cluster back; written once
+//!     0123456789abcdef/ID.muster-backup     backups of the cluster whose id has this prefix
+//!     0123456789abcdef/restored             the machine that restored that cluster; written once
 //!     alive                                 written while a cluster serves
 //! ```
 
@@ -27,7 +27,8 @@ use crate::edge::http::web::Web;
 use crate::identity::BackupKey;
 use crate::types::{ClusterId, Known, Secret};
 
-/// How much older than a backup the mark of its cluster may be: a store takes requests from clocks that are wrong by up to 15 minutes.
+/// How much older than a backup the mark of its cluster may be: a store takes requests from clocks that are
+/// wrong by up to 15 minutes.
 const MARK_LAGS: Duration = Duration::from_secs(20 * 60);
 const END: &str = ".muster-backup";
 const ALIVE: &str = "alive";
@@ -51,7 +52,7 @@ pub enum ClaimResult {
     Ours,
     /// Another machine has restored it, or is about to.
     By(Restorer),
-    /// The store ignores conditions, so the result is unknown.
+    /// The store ignores conditional writes, so the result is unknown.
     Untold,
 }
 
@@ -174,7 +175,7 @@ impl Store {
         Ok(found)
     }
 
-    /// The description of a backup.
+    /// Reads the description of a backup.
     pub async fn about(&self, stored: &StoredBackup) -> Result<About, StoreError> {
         let start = self.bucket.get(&self.place(stored), 0, pack::START).await?;
         let start = start.ok_or_else(|| failed(format!("{} is gone", stored.id)))?;
@@ -313,7 +314,7 @@ impl Store {
         match self.bucket.put(&key, &text, WriteIf::Same(&tag)).await? {
             PutResult::Done => Ok(ClaimResult::Ours),
             PutResult::Unmet => Err(failed("its mark has changed")),
-            // Only a person's command leads here.
+            // Only an operator's command reaches this case.
             PutResult::Unconditional => {
                 self.claim_for_operator(cluster, &sealed).await.map(|()| ClaimResult::Untold)
             }
@@ -342,7 +343,8 @@ pub fn folder(cluster: &ClusterId) -> String {
     cluster.as_str().chars().take(16).collect()
 }
 
-/// The first access key in a file as AWS's own tools write it, or with the names that the environment has.
+/// Parses the first access key in a file, in the format of AWS's tools or with the names of the environment
+/// variables.
 fn credentials(text: &str) -> Option<AccessKey> {
     let (mut id, mut secret, mut session) = (None, None, None);
     for line in text.lines().map(str::trim) {

@@ -11,8 +11,9 @@ pub const KEPT: &str = "# Muster keeps this file: what you write here is overwri
 const EXAMPLES: [&str; 5] =
     ["127.0.0.1:4331", "127.0.0.1:5001", "127.0.0.1:5002", "127.0.0.1:5003", "127.0.0.1:5004"];
 
-/// HAProxy's frontend and backends, under its defaults. `bind` is where it listens, `port` is where servers report whether they are ready.
-/// Names of nodes are DNS names, which HAProxy takes as they are; so it takes addresses.
+/// HAProxy's frontend and backends, under its defaults. `bind` is where it listens, `port` is where servers
+/// report whether they are ready. Node names are DNS names, which HAProxy accepts unescaped, as it does
+/// addresses.
 pub fn haproxy(servers: &[(String, IpAddr)], bind: &str, port: u16) -> String {
     let line =
         |(name, ip): &(String, IpAddr)| format!("    server {name} {}\n", SocketAddr::new(*ip, API_PORT));
@@ -40,7 +41,7 @@ pub fn haproxy_of_balancer(servers: &[IpAddr], own: IpAddr, port: u16) -> String
 
 pub struct Keepalived<'a> {
     pub floating: IpAddr,
-    /// This machine's own.
+    /// This machine's address.
     pub own: IpAddr,
     pub card: &'a str,
     pub others: &'a [IpAddr],
@@ -48,18 +49,20 @@ pub struct Keepalived<'a> {
 }
 
 impl Keepalived<'_> {
-    /// The whole file. The address goes to a machine whose HAProxy reaches the API, and moves only if that fails.
+    /// The whole file. The address goes to a machine whose HAProxy reaches the API, and moves only if that
+    /// fails.
     pub fn text(&self) -> String {
         let Self { floating, own, card, others, muster } = self;
         let higher = others.iter().filter(|other| *other > own).count().min(100);
         let peers: String = others.iter().map(|other| format!("        {other}\n")).collect();
         let peers = match others.is_empty() {
-            // Without a peer it would have to be told by multicast.
+            // Without a peer, Keepalived would have to use multicast.
             true => peers,
             false => format!("    unicast_src_ip {own}\n    unicast_peer {{\n{peers}    }}\n"),
         };
         let prefix = if floating.is_ipv4() { 32 } else { 128 };
-        // By multicast Keepalived 2.0 takes only a link-local address as the first one of IPv6 (`vrrp.c`). No other machine uses this one.
+        // With multicast, Keepalived 2.0 accepts only a link-local address as the first IPv6 address
+        // (`vrrp.c`). No other machine uses this one.
         let first = match others.is_empty() && floating.is_ipv6() {
             true => format!("        fe80::4d75:7374:6572:{:x}/128 dev {card}\n", router(*floating)),
             false => String::new(),
@@ -77,7 +80,7 @@ impl Keepalived<'_> {
     }
 }
 
-/// The number of the group of machines that share an address, 1 to 255: the last byte of the address, as people choose it, too.
+/// The virtual router id, 1 to 255. By common practice it is the last byte of the address.
 fn router(address: IpAddr) -> u8 {
     let last = match address {
         IpAddr::V4(v4) => v4.octets()[3],
@@ -86,8 +89,9 @@ fn router(address: IpAddr) -> u8 {
     last.max(1)
 }
 
-/// Whether a file of HAProxy or Keepalived may be replaced: it is Muster's, or there is nothing in it that serves anybody, as in the files
-/// that come with packages. Those of Fedora, RHEL and Alpine are examples with made-up servers.
+/// Whether a file of HAProxy or Keepalived may be replaced: it is Muster's, or it configures no real service,
+/// like the files that come with packages. Those of Fedora, RHEL and Alpine are examples with made-up
+/// servers.
 pub fn may_replace(text: &str) -> bool {
     const SERVES: [&str; 7] =
         ["frontend", "listen", "backend", "vrrp_instance", "virtual_server", "vrrp_sync_group", "include"];

@@ -1,5 +1,5 @@
-//! One address in front of several API servers: whether a server is ready ([`Ready`]), which server takes a connection
-//! ([`Pool`]), and the connections themselves ([`Proxy`]).
+//! One address in front of several API servers: whether a server is ready ([`Ready`]), which server takes a
+//! connection ([`Pool`]), and the connections themselves ([`Proxy`]).
 
 pub mod config;
 mod pool;

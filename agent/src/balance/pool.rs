@@ -1,4 +1,4 @@
-//! Which API server takes the next connection, and whose connections move to another one.
+//! Chooses the API server for the next connection, and the servers whose connections must move.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -8,17 +8,17 @@ use tokio::sync::watch;
 
 use crate::types::lock;
 
-/// After so many failed checks a server gets no more connections.
+/// After this many failed checks a server gets no more connections.
 const MAX_FAILED_CHECKS: u32 = 2;
 
 /// The result of a health check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CheckResult {
-    /// Its API takes requests.
+    /// The server's API accepts requests.
     Ready,
-    /// It reports that it takes no more.
+    /// The server reports that it accepts no more requests.
     Leaves,
-    /// It did not answer, or with an error.
+    /// The server did not answer, or answered with an error.
     Silent,
 }
 
@@ -63,8 +63,8 @@ impl Servers {
         }
     }
 
-    /// Servers that take requests, the one with the fewest connections first. Then the others: if none is good, a server that was
-    /// misjudged is better than none.
+    /// Servers that take requests, the one with the fewest connections first. Then the others: if none is
+    /// good, a server that was misjudged is better than none.
     fn order(&self) -> Vec<SocketAddr> {
         let members = self.0.iter().filter(|(_, server)| server.member);
         let mut order: Vec<_> = members.map(|(at, server)| ((!server.takes(), server.open), *at)).collect();
@@ -120,7 +120,7 @@ impl Pool {
         }
     }
 
-    /// Counts a connection to a server, until what this gives is dropped.
+    /// Counts a connection to a server until the returned slot is dropped.
     pub(super) fn open(self: &Arc<Self>, at: SocketAddr) -> ConnectionSlot {
         if let Some(server) = self.servers().0.get_mut(&at) {
             server.open += 1;
@@ -129,7 +129,7 @@ impl Pool {
     }
 }
 
-/// A connection's place with a server.
+/// One connection in a server's count.
 #[derive(Debug)]
 pub(super) struct ConnectionSlot {
     pool: Arc<Pool>,
@@ -137,7 +137,7 @@ pub(super) struct ConnectionSlot {
 }
 
 impl ConnectionSlot {
-    /// Ends when another server should have this connection.
+    /// Completes when this connection should move to another server.
     pub(super) async fn left(&self) {
         let mut changed = self.pool.changed.subscribe();
         while !self.pool.servers().is_left(self.at) {

@@ -20,13 +20,14 @@ use crate::edge::task::spawn;
 
 /// How long a server may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// A connection is idle when the server sent the last bytes so long ago: a client that has asked waits for an answer, however long that takes.
+/// A connection is idle this long after the server sent the last bytes. If the client sent last, it is
+/// waiting for a response, however long that takes.
 const SERVER_IDLE_TIME: Duration = Duration::from_millis(30);
-/// A client that has been silent for so long is unlikely to ask just now.
+/// A client that has been silent for this long is unlikely to send a request just now.
 const CLIENT_IDLE_TIME: Duration = Duration::from_millis(500);
-/// After so long a connection moves even if it is busy.
+/// After this time a connection moves even if it is busy.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often it checks for that.
+/// How often a connection that must move is checked for idleness.
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// Seconds without a sign of life after which the other side counts as dead.
 const KEEPALIVE_SECONDS: u32 = 30;
@@ -69,7 +70,8 @@ impl Talk {
     }
 }
 
-/// A request that crosses the close is lost. A client that asks at a steady pace is furthest from its next request just after an answer.
+/// A request that is in flight during the close is lost. A client that polls at a steady pace is furthest
+/// from its next request just after a response.
 fn is_safe_to_close(silence: Duration) -> bool {
     (SERVER_IDLE_TIME..2 * SERVER_IDLE_TIME).contains(&silence) || silence >= CLIENT_IDLE_TIME
 }
@@ -111,11 +113,11 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// Takes connections at an address, which may come later. On a server k3s listens at every address of this port and allows others of its user to do so,
-    /// too: the kernel prefers the exact one.
+    /// Listens at an address, which need not exist yet. On a server, k3s listens on this port at every
+    /// address, and lets other processes of its user do so too. The kernel prefers the exact address.
     ///
     /// # Errors
-    /// As the kernel says. A k3s from before 2024 allows no second listener.
+    /// The kernel's error. A k3s from before 2024 allows no second listener.
     pub fn begin(listen: SocketAddr, pool: Arc<Pool>) -> io::Result<Self> {
         let socket = if listen.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
         socket.set_reuseaddr(true)?;
@@ -130,7 +132,7 @@ impl Proxy {
         Ok(Self { at, talk, end: Some(end), task })
     }
 
-    /// Where it listens.
+    /// The address that the proxy listens at.
     pub fn address(&self) -> SocketAddr {
         self.at
     }
@@ -190,7 +192,7 @@ async fn accept(listener: TcpListener, pool: Arc<Pool>, talk: Arc<Talk>, mut end
             },
         }
     }
-    // No new client comes to a listener that is about to close.
+    // New clients must not reach a listener that is about to close.
     drop(listener);
     open.shutdown().await;
 }
@@ -226,7 +228,7 @@ async fn dial(pool: &Arc<Pool>) -> Option<(TcpStream, ConnectionSlot)> {
     None
 }
 
-/// Small answers are sent at once, and a side that is gone is noticed.
+/// Sets the socket to send small responses at once and to detect a dead peer.
 fn prepare(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     setsockopt(stream, sockopt::KeepAlive, &true)?;
@@ -237,7 +239,7 @@ fn prepare(stream: &TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-/// Ends when another server should have the connection, and nobody waits for an answer on it.
+/// Completes when the connection should move to another server and no response is pending on it.
 async fn left(place: &ConnectionSlot, talk: &Talk) {
     place.left().await;
     let until = clock::since_boot() + MOVE_TIMEOUT;
@@ -267,7 +269,8 @@ async fn pump(from: &TcpStream, to: &TcpStream, note: &impl Fn()) -> io::Result<
     }
 }
 
-/// Copies what is there. Returns what the other side did not take at once; none at the end.
+/// Copies the available bytes. Returns those that the other side did not accept at once, or `None` at the
+/// end.
 fn portion(from: &TcpStream, to: &TcpStream, room: &mut [u8]) -> io::Result<Option<Vec<u8>>> {
     let read = from.try_read(room)?;
     if read == 0 {

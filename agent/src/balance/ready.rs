@@ -1,4 +1,5 @@
-//! What this server reports to load balancers: whether its API takes requests. Before it stops, it reports that it does not.
+//! The readiness endpoint for load balancers. It reports whether this server's API accepts requests, and
+//! reports "not ready" before the server stops.
 
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
@@ -10,17 +11,17 @@ use crate::edge::http::serve::Body;
 use crate::types::lock;
 
 const PATH: &str = "/ready";
-/// The query by which the balancer of another Muster is known.
+/// The query that identifies the balancer of another Muster.
 pub const BY_MUSTER: &str = "by=muster";
-/// The query of a client that only asks, and sends no connections here.
+/// The query of a client that only checks, and sends no connections here.
 pub const LOOKS_ONLY: &str = "by=health";
-/// A balancer that asked so long ago no longer uses this server.
+/// A balancer whose last check is this old no longer uses this server.
 const BALANCER_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long Muster's own balancer needs to move connections away: it checks every second.
 const OWN_DRAIN_TIME: Duration = Duration::from_secs(4);
-/// How long others need: two checks, 5 s apart.
+/// How long other balancers need: two checks, 5 s apart.
 const FOREIGN_DRAIN_TIME: Duration = Duration::from_secs(12);
-/// After so long a server that wanted to stop, and still runs, takes requests again.
+/// After this time a server that announced a stop, and still runs, accepts requests again.
 const STOP_REQUEST_LIFETIME: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
@@ -79,18 +80,19 @@ impl Ready {
         state.goes = goes.then(|| state.goes.unwrap_or_else(clock::since_boot));
     }
 
-    /// Whether k3s may be stopped: balancers have sent their connections elsewhere, or there are none. The first call announces it.
+    /// Whether k3s may be stopped: balancers have sent their connections elsewhere, or there are none. The
+    /// first call announces it.
     pub fn may_stop(&self) -> bool {
         self.state().may_stop(clock::since_boot())
     }
 
-    /// k3s was stopped, and starts again.
+    /// Records that k3s was stopped and will start again.
     pub fn stopped(&self) {
         let mut state = self.state();
         (state.serves, state.leaves) = (Some(false), None);
     }
 
-    /// The answer to a balancer; none if it asked for something else, or if nothing is known yet.
+    /// The response to a balancer. `None` if the request is for something else, or if nothing is known yet.
     pub fn answer<T>(&self, request: &Request<T>) -> Option<Response<Body>> {
         if request.uri().path() != PATH || !matches!(*request.method(), Method::GET | Method::HEAD) {
             return None;

@@ -1,4 +1,5 @@
-//! `muster address config`: the configuration of another program in front of the API, with the servers of this moment.
+//! `muster address config`: prints the configuration of a load balancer for the API, with the current
+//! servers.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -56,7 +57,8 @@ pub(super) fn address(ctx: &Invocation, command: &AddressCommand) -> anyhow::Res
     Ok(DONE)
 }
 
-/// The servers by name. One that is silent for a while stays: the balancer itself sees when it is back.
+/// The servers by name. A server that is silent for a while stays in the list, because the balancer detects
+/// when it is back.
 fn servers(status: &Status) -> BTreeMap<&str, IpAddr> {
     let own = (status.node.role == Role::Server).then_some(&status.node);
     let own = own.and_then(|node| Some((node.name.as_str(), node.address?)));

@@ -126,7 +126,7 @@ fn undated(settings: &Settings) -> Option<String> {
     })
 }
 
-/// A machine that has no cluster yet would wait with these settings.
+/// Warns if a machine that has no cluster yet would wait with these settings.
 fn one_of_many(settings: &Settings) -> Option<String> {
     let alone = settings.founders == 1 && settings.listed_founders.is_empty();
     let founds = settings.founding == FoundingMode::Auto && settings.role == WantedRole::Auto;

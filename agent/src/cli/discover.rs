@@ -1,4 +1,4 @@
-//! `muster discover`: asks every source once, with or without a running agent. Changes nothing.
+//! `muster discover`: queries every source once, with or without a running agent. Changes nothing.
 
 use std::net::{IpAddr, SocketAddr};
 

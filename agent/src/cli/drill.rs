@@ -32,9 +32,9 @@ const MIN_OUTAGE_SECONDS: u64 = 5;
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long another server may take to have the floating address.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the cluster may take to be well again.
+/// How long the cluster may take to become healthy again.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(300);
-/// How long the machines of a drill of several wait for each other.
+/// How long the machines in a drill of several servers wait for each other.
 const GATHER_TIMEOUT: Duration = Duration::from_secs(600);
 /// The delay between the last machine's confirmation and the start, so that every machine has read it.
 const READ_BY_ALL: Duration = Duration::from_secs(4);
@@ -44,7 +44,7 @@ const FALLBACK_START_DELAY: u64 = 10;
 const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the command checks progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// What the client sees before and after an outage is measured for so long.
+/// How long the client measures before and after an outage.
 const BASELINE_PERIOD: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, clap::Subcommand)]
@@ -171,7 +171,7 @@ struct Drill<'a> {
     ctx: &'a Invocation,
     settings: Settings,
     record: DrillRecord,
-    /// Whether a person ended it before its time.
+    /// Whether an operator ended the drill early.
     cut_short: bool,
 }
 
@@ -184,7 +184,7 @@ impl Drill<'_> {
         self.record.said.push(line);
     }
 
-    /// Ends before anything was done.
+    /// Ends the drill before anything was done.
     fn refuse(&mut self, cause: &str) -> anyhow::Result<u8> {
         self.say(cause);
         if self.ctx.json {
@@ -193,7 +193,7 @@ impl Drill<'_> {
         Ok(FAILED)
     }
 
-    /// Ends with a report, which is kept.
+    /// Ends the drill with a report, and saves the report.
     fn report(&mut self, went: anyhow::Result<bool>) -> anyhow::Result<u8> {
         let passed = match went {
             Ok(passed) => passed,
@@ -260,12 +260,12 @@ impl Drill<'_> {
         };
         self.record.client = Some(seen);
         client.end().await;
-        // Whatever went wrong on the way: nothing is off any more.
+        // Undo the failure, whatever went wrong before.
         let put_back = fs::remove(&requests::path::<Hold>(&self.settings.run_dir));
         self.report(went.and_then(|passed| Ok(put_back.map(|()| passed)?)))
     }
 
-    /// Where the cluster's users find the API: at its own addresses, else at the other servers.
+    /// The API endpoints that clients use: the API's own addresses, or else the other servers.
     fn endpoints(&self, status: &Status) -> Vec<String> {
         if !self.settings.api_addresses.is_empty() {
             return self.settings.api_addresses.clone();
@@ -311,7 +311,7 @@ impl Drill<'_> {
         Ok(passed)
     }
 
-    /// k3s is off for a time.
+    /// Stops k3s for the given time.
     async fn pause(&mut self, off: Off, seconds: u64, stop: &mut Stop) -> anyhow::Result<bool> {
         let alarm = Alarm::set(seconds).await;
         let went = self.paused(off, seconds, stop).await;
@@ -344,7 +344,7 @@ impl Drill<'_> {
         Ok(true)
     }
 
-    /// Whether nothing could be written meanwhile, as it must be without a quorum.
+    /// Whether no write succeeded during the outage, as expected without a quorum.
     fn had_no_quorum(&mut self, seen: &ClientReport, seconds: u64) -> bool {
         let lost = seen.writes.longest_wait_ms / 1_000;
         if self.cut_short || lost * 2 >= seconds {
@@ -358,7 +358,7 @@ impl Drill<'_> {
         false
     }
 
-    /// Another server takes the floating address.
+    /// Releases the floating address, so that another server takes it.
     async fn let_go(&mut self, before: &Status, stop: &mut Stop) -> anyhow::Result<bool> {
         let hold = self.hold(Off::Address, FAILOVER_TIMEOUT)?;
         let paths = Paths::of(&self.settings);
@@ -382,7 +382,7 @@ impl Drill<'_> {
         Ok(false)
     }
 
-    /// Waits until nothing is wrong any more.
+    /// Waits until the cluster is healthy again.
     async fn well(&mut self, stop: &mut Stop) -> anyhow::Result<Status> {
         let began = clock::since_boot();
         self.say("Waiting until the cluster is healthy again.");
@@ -407,7 +407,8 @@ impl Drill<'_> {
         }
     }
 
-    /// Waits for the other machines of a drill that costs the quorum. Nothing is off before all of them have said so.
+    /// Waits for the other machines of a drill that breaks the quorum. Nothing is stopped before all have
+    /// confirmed.
     async fn gather(
         &mut self,
         client: &mut DrillClient,
@@ -456,7 +457,8 @@ async fn is_off() -> bool {
     states.first().and_then(Known::yes).is_some_and(systemd::UnitState::is_down)
 }
 
-/// systemd starts k3s a little after the end of a drill if the agent does not: it may have been stopped for good meanwhile.
+/// A systemd timer that starts k3s shortly after the end of a drill, in case the agent was stopped in the
+/// meantime.
 struct Alarm(String);
 
 impl Alarm {
@@ -497,7 +499,7 @@ impl Stop {
         })
     }
 
-    /// Waits; true when it was asked to end meanwhile.
+    /// Waits. Returns true if a signal ended the drill in the meantime.
     async fn within(&mut self, wait: Duration) -> bool {
         tokio::select! {
             _ = self.interrupt.recv() => true,

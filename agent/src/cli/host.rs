@@ -1,4 +1,5 @@
-//! `muster plan`, `apply`, `revert`, `doctor`: the host alone, for a person at a machine and for image builds.
+//! `muster plan`, `apply`, `revert`, `doctor`: the host alone, for a person at a machine and for image
+//! builds.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -103,7 +104,7 @@ struct Depends {
 }
 
 impl Depends {
-    /// Why nothing is undone; none when it may be.
+    /// The reason to refuse the revert, if there is one.
     fn refuses(&self, yes: bool) -> Option<String> {
         let lose = "without these settings its pods lose their network";
         match &self.runs {
@@ -204,7 +205,7 @@ fn foreign_holder(address: IpAddr, node: IpAddr) -> Option<(String, &'static str
     served.yes().is_none().then(|| address_in_use(address, hardware))
 }
 
-/// A machine is looked at before it is given its token; an ordinary user may not read one.
+/// A machine may be checked before it has a token, and an ordinary user may not read one.
 fn lacks_token(problem: &ConfigError, unprivileged: bool) -> bool {
     match problem {
         ConfigError::NoToken { .. } | ConfigError::TokenAbsent { .. } => true,
@@ -302,7 +303,7 @@ pub(super) fn wanted_here(ctx: &Invocation, settings: &Settings) -> HostWanted {
 mod tests {
     use super::*;
 
-    /// By the numbers that scripts know, not by the constants.
+    /// Uses the literal numbers that scripts rely on, not the constants.
     #[test]
     fn the_doctors_exit_codes_are_those_of_the_page() {
         for (fit, suffices, number) in

@@ -1,4 +1,5 @@
-//! `muster invite`: a script that makes a bare machine a member, with the program, the group's settings and the token.
+//! `muster invite`: a script that makes a bare machine a member, with the program, the group's settings and
+//! the token.
 
 use std::fmt::Write;
 use std::net::{IpAddr, SocketAddr};
@@ -34,7 +35,7 @@ const NOT_COPIED: [&str; 9] = [
     "state-dir",
     "run-dir",
 ];
-/// The beginnings of the settings that only a server needs. They name its secrets.
+/// The prefixes of the settings that only a server needs. These settings name its secrets.
 const ONLY_FOR_SERVERS: [&str; 3] = ["k3s.token-file", "k3s.datastore.", "backup."];
 
 #[derive(Debug, Clone, Copy, clap::Args)]
@@ -150,12 +151,12 @@ fn files(
     Ok(files)
 }
 
-/// A word for the shell.
+/// Quotes a word for the shell.
 fn quoted(text: &str) -> String {
     format!("'{}'", text.replace('\'', "'\\''"))
 }
 
-/// The files travel as here-documents, which reach no command line.
+/// The files are passed as here-documents, so they appear on no command line.
 fn script(invitation: &Invitation<'_>) -> Zeroizing<String> {
     let Invitation { cluster, server, sum, files } = invitation;
     let values = [
@@ -214,7 +215,8 @@ mod tests {
         fs::write_atomic(&path, text.as_bytes(), 0o600).unwrap();
     }
 
-    /// The files of an invitation from a server with this configuration, and the settings that they give the new machine.
+    /// The files of an invitation from a server with this configuration, and the settings that they give the
+    /// new machine.
     fn invited(config: &str, worker: bool) -> (String, Settings) {
         let (server, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let secret = server.path().join("secret");
@@ -278,7 +280,7 @@ mod tests {
             exec::run("sh", &[flag, text], Duration::from_secs(20)).await.unwrap()
         };
         shell("-nc", &script).await;
-        // Only the function that writes files, and its calls.
+        // Keep only the function that writes files, and its calls.
         let between =
             |start: &str, end: &str| &script[script.find(start).unwrap()..script.find(end).unwrap()];
         shell(

@@ -1,7 +1,7 @@
 //! `muster kubeconfig`: expiring credentials for one user.
 //!
-//! The client certificate is signed here, with the CA that k3s keeps on each server. Nothing is stored and no API is asked, so it works
-//! while the API is down.
+//! The client certificate is signed here, with the CA that k3s keeps on each server. Nothing is stored and no
+//! API is called, so it works while the API is down.
 
 use std::path::Path;
 
@@ -101,7 +101,8 @@ fn serving_certificate(secret: &str) -> Option<Vec<u8>> {
     Some(Pem::iter_from_buffer(&chain).next()?.ok()?.contents)
 }
 
-/// Whether a client accepts this certificate for the host of a URL. What cannot be read is no objection.
+/// Whether a client accepts this certificate for the host of a URL. Input that cannot be parsed counts as
+/// accepted.
 fn names(certificate: &[u8], url: &str) -> bool {
     let der = CertificateDer::from(certificate);
     match (ParsedCertificate::try_from(&der), ServerName::try_from(url_host(url))) {
@@ -146,7 +147,7 @@ impl CaFiles {
             .map_err(|_| anyhow::anyhow!("the client CA's key is of a kind that cannot sign here"))?;
         let issuer = Issuer::from_ca_cert_der(&own.contents.as_slice().into(), key)
             .context("the client CA's certificate cannot be used")?;
-        // Nothing is valid for longer than its issuer.
+        // A certificate must not outlive its issuer.
         let end = (now + days * DAY).min(parsed.validity().not_after.timestamp());
         ensure!(end > now, "the client CA has expired; renew it with k3s certificate rotate-ca");
         let mut wanted = CertificateParams::default();
@@ -168,7 +169,8 @@ impl CaFiles {
     }
 }
 
-/// The first block of a PEM file that is no mere description: OpenSSL puts a key's curve in front of it.
+/// The first block of a PEM file that is not a parameter block: OpenSSL puts a key's curve in front of the
+/// key.
 fn pem(text: &str) -> anyhow::Result<Pem> {
     for block in Pem::iter_from_buffer(text.as_bytes()) {
         let block = block.map_err(|_| anyhow::anyhow!("it is not PEM"))?;
@@ -179,13 +181,14 @@ fn pem(text: &str) -> anyhow::Result<Pem> {
     bail!("it is empty")
 }
 
-/// A private key in the form that ring reads. k3s writes `EC PRIVATE KEY`, which does not name its kind; the certificate's public key does.
+/// A private key in the form that ring reads. k3s writes `EC PRIVATE KEY`, which does not name its kind; the
+/// certificate's public key does.
 fn pkcs8(key: &Pem, public: &[u8]) -> anyhow::Result<Vec<u8>> {
     if key.label == "PRIVATE KEY" {
         return Ok(key.contents.clone());
     }
     ensure!(key.label.ends_with("PRIVATE KEY"), "the client CA's key is not a private key");
-    // SEQUENCE { algorithm SEQUENCE { ... }, BIT STRING }: the algorithm is taken as it stands.
+    // SEQUENCE { algorithm SEQUENCE { ... }, BIT STRING }: the algorithm is copied unchanged.
     let (start, _) = content(public)?;
     let (head, length) = content(&public[start..])?;
     let algorithm = public.get(start..start + head + length).context("the public key is cut short")?;

@@ -1,4 +1,4 @@
-//! What a person or a unit file can ask for.
+//! The commands that operators and unit files run.
 
 #[macro_use]
 mod output;
@@ -38,9 +38,9 @@ use crate::config::{Env, with_texts};
 use crate::edge::task::Runtime;
 use crate::ledger::{self, Record};
 
-/// It went as asked.
+/// The command succeeded.
 pub const DONE: u8 = 0;
-/// It failed; the message says what, and what to do.
+/// The command failed. The message gives the cause and the fix.
 pub const FAILED: u8 = 1;
 /// The command line is wrong (clap's own code).
 pub const USAGE: u8 = 2;
@@ -55,7 +55,7 @@ pub const NEITHER: u8 = 6;
 
 /// The whole command line, for the generator of manual pages and completions.
 pub fn command() -> clap::Command {
-    // The text of the key shows the form for a file, which the flag does not take.
+    // The key's help text shows the syntax for a file, which the flag does not accept.
     let founders = |arg: clap::Arg| {
         const HELP: &str = "The machines that create the cluster, such as 10.0.0.11,10.0.0.12,10.0.0.13";
         if arg.get_long() != Some("founders") {
@@ -74,7 +74,8 @@ pub fn command() -> clap::Command {
     command.mut_subcommands(|inner| with_settings(inner, &settings))
 }
 
-/// Every command takes the settings, and only muster up shows them: the help of the others would be three times as long.
+/// Every command takes the settings, and only muster up shows them: the help of the others would be three
+/// times as long.
 fn with_settings(command: clap::Command, settings: &[clap::Arg]) -> clap::Command {
     let shown = command.get_name() == "up";
     let command = command.args(settings.iter().map(|arg| arg.clone().hide(!shown)));
@@ -87,7 +88,7 @@ fn with_settings(command: clap::Command, settings: &[clap::Arg]) -> clap::Comman
     ))
 }
 
-/// The command line of this process; or the exit code of one that is wrong, or asks for help alone.
+/// Parses this process's command line. Returns an exit code if it is wrong or only requests help.
 fn parsed() -> Result<Cli, ExitCode> {
     let matches = command().try_get_matches().map_err(|error| match args::unknown::instead(&error) {
         Some(instead) => {
@@ -115,7 +116,7 @@ fn wants_json(cli: &Cli) -> anyhow::Result<bool> {
     }
 }
 
-/// Parses the command line and does what it asks for.
+/// Parses the command line and runs the command.
 pub fn main() -> ExitCode {
     crate::edge::secrecy::no_dumps();
     let cli = match parsed() {
@@ -131,7 +132,8 @@ pub fn main() -> ExitCode {
     };
     let ctx = &Invocation { flags: cli.settings, json };
     let only_shows = cli.command.only_shows();
-    // ring is the one provider; reqwest takes the process's default. A second install is refused, and harmless.
+    // ring is the one provider; reqwest takes the process's default. A second install is refused, and
+    // harmless.
     let _ = rustls::crypto::ring::default_provider().install_default();
     if only_shows {
         // Exit quietly when piped into `head`. Commands that change something run to completion instead.
@@ -215,7 +217,8 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Tells an ordinary user what to do about a file that only root may read. Most errors have become text on their way here.
+/// Adds advice for an ordinary user about a file that only root may read. Most errors are already text at
+/// this point.
 fn with_advice(error: String, is_root: bool) -> String {
     let denied = std::io::Error::from_raw_os_error(libc::EACCES).to_string();
     if is_root || !error.contains(&denied) || error.contains("as root") {

@@ -1,4 +1,4 @@
-//! What the commands share that change the whole cluster from one server.
+//! Shared code of the commands that change the whole cluster from one server.
 
 use std::time::Duration;
 
@@ -65,7 +65,7 @@ impl<'a> ServingServer<'a> {
         Ok(())
     }
 
-    /// Follows a change that Muster reports under a rule, until it is over. False when the patience ends first.
+    /// Follows a change that Muster reports under a rule, until it is over. Returns false on timeout.
     pub(super) fn follow(
         &self,
         rule: Rule,
@@ -96,7 +96,8 @@ impl<'a> ServingServer<'a> {
     }
 }
 
-/// Refuses a change that cannot be finished while one of the machines that `matter` has the first version of Muster.
+/// Refuses a change that cannot be finished while one of the machines that `matter` has the first version of
+/// Muster.
 pub(super) fn refuse_old_machines(
     status: &Status,
     cannot: &str,

@@ -1,4 +1,4 @@
-//! Watches a running agent's settings: what changed since its start, and what it takes to apply that.
+//! Watches a running agent's settings, and reports the changes since its start and how to apply them.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use super::sources::fingerprint::SourceStamps;
 use super::sources::flags::Flags;
 use crate::types::{Rule, Why};
 
-/// How often the files are looked at.
+/// How often the files are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Settings that a cluster keeps for life: k3s or the other machines would not follow.
@@ -41,7 +41,7 @@ pub struct ConfigWatcher {
 }
 
 impl ConfigWatcher {
-    /// Of an agent that starts with these settings now.
+    /// Creates a watcher for an agent that is starting with these settings.
     pub fn of(root: &Path, env: Env, flags: &Flags, loaded: &Loaded) -> Self {
         Self {
             root: root.to_owned(),
@@ -66,8 +66,8 @@ impl ConfigWatcher {
         self.changed.iter().chain(&self.standing).cloned().collect()
     }
 
-    /// Whether a machine that is in no cluster must restart its agent to use its settings: it is parked and they were changed, or it had
-    /// a cluster that kept others.
+    /// Whether a machine that is in no cluster must restart its agent to use its settings: it is parked and
+    /// they were changed, or its former cluster's values are still in force.
     pub fn is_outdated(&self, parked: bool) -> bool {
         self.kept || parked && self.differs
     }
@@ -97,7 +97,7 @@ impl ConfigWatcher {
     }
 }
 
-/// What another configuration means for an agent that runs with the first one.
+/// The warning for an agent that runs with `before` while the configuration is `now`.
 fn changed(before: &[ShownSetting], now: &[ShownSetting]) -> Option<Why> {
     let names: Vec<&str> = before
         .iter()
@@ -163,8 +163,7 @@ mod tests {
         (watch, write)
     }
 
-    /// A machine that stands still with wrong settings, and is in no cluster, starts again when they are put
-    /// right.
+    /// A machine that is parked by wrong settings, and is in no cluster, restarts when they are corrected.
     #[test]
     fn only_a_parked_agent_starts_anew_for_changed_settings() {
         let (mut watch, write) = watched();

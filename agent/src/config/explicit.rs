@@ -1,4 +1,5 @@
-//! The values that somebody has set, unmasked: an invitation copies them, and a support archive must not contain the secret ones.
+//! The explicitly set values, unmasked. An invitation copies them, and a support archive must not contain the
+//! secret ones.
 
 use std::path::Path;
 
@@ -19,8 +20,8 @@ pub(crate) struct ExplicitSetting {
     pub(crate) masked: Json,
 }
 
-/// Every setting that is not a default, including those from k3s's own files. The values are not checked, and a file that cannot be
-/// read is left out.
+/// Every setting that is not a default, including those from k3s's own files. The values are not checked, and
+/// a file that cannot be read is left out.
 pub(crate) fn explicit_settings(root: &Path, env: &Env, flags: &Flags) -> Vec<ExplicitSetting> {
     let places = Places::of(root, env, flags);
     let mut stamps = places.fingerprint();

@@ -1,4 +1,4 @@
-//! Entry point of the fuzzer into the configuration: see `crate::fuzz`.
+//! The fuzz target for the configuration: see `crate::fuzz`.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -38,7 +38,8 @@ pub(crate) fn configuration(data: &[u8]) {
     }
     let text = FIRST[usize::from(*first) % FIRST.len()].replace("CANARY", CANARY) + rest;
     let said = |line: &str| {
-        // A value is quoted whole, and may be as long as the file; each of its control characters becomes up to eight.
+        // A value is quoted whole, and may be as long as the file; each of its control characters becomes up
+        // to eight.
         check_line(line, 2_000 + 8 * text.len());
         assert!(!line.contains(CANARY), "{line}");
     };
@@ -88,7 +89,7 @@ fn json_of(value: &Value) -> serde_json::Value {
     }
 }
 
-/// A value in TOML on one line. JSON's texts are TOML's but for one character.
+/// Formats a value as TOML on one line. JSON strings are valid TOML, except for one character.
 fn toml_of(value: &serde_json::Value) -> String {
     use serde_json::Value as Json;
     let text = |text: &str| Json::from(text).to_string().replace('\u{7f}', "\\u007F");

@@ -25,7 +25,7 @@ use crate::identity::token::{self, K3sUser, TokenError};
 use crate::k3s::config::permanent::Permanent;
 use crate::types::{Rule, Secret, Why};
 
-/// Where the cluster token came from: the name of the source, never its content.
+/// The source of the cluster token, never its content.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TokenSource {
     /// The file that `token-file` names.
@@ -55,7 +55,6 @@ pub struct Loaded {
     pub settings: Settings,
     /// Every key with value and origin, secrets masked.
     pub shown: Vec<ShownSetting>,
-    /// Where the cluster token came from.
     pub token_source: TokenSource,
     /// The sources as they were just before they were read.
     pub fingerprint: SourceStamps,
@@ -64,7 +63,8 @@ pub struct Loaded {
     /// Where the files differ from the cluster's permanent values. The loaded settings have the cluster's
     /// values.
     pub kept: Option<Why>,
-    /// Files that other users can change, with the command that corrects them. Only a machine that has run before accepts them.
+    /// Files that other users can change, with the command that corrects them. Only a machine that has run
+    /// before accepts them.
     pub unprotected: Vec<(String, String)>,
     /// The settings that come from k3s's own files.
     pub adopted: Adopted,
@@ -73,7 +73,7 @@ pub struct Loaded {
 }
 
 impl Loaded {
-    /// The reasons that an agent shows for as long as it runs with this.
+    /// The warnings that an agent shows for as long as it runs with this configuration.
     pub fn why(&self) -> Vec<Why> {
         let doubtful = (!self.notes.is_empty()).then(|| {
             let next =
@@ -93,11 +93,12 @@ impl Loaded {
     }
 }
 
-/// Reads, merges and checks the whole configuration. `root` is `/`, except in tests: every file is looked for beneath it.
+/// Reads, merges and checks the whole configuration. `root` is `/`, except in tests: every file is looked for
+/// beneath it.
 ///
 /// # Errors
-/// With the first problem of each file and of the environment; or, when all could be read, with every value that is refused.
-/// Nothing is changed.
+/// With the first problem of each file and of the environment; or, when all could be read, with every value
+/// that is refused. Nothing is changed.
 pub fn load(root: &Path, env: &Env, flags: &Flags) -> Result<Loaded, ConfigErrors> {
     let places = Places::of(root, env, flags);
     let mut fingerprint = places.fingerprint();
@@ -121,7 +122,7 @@ pub fn load(root: &Path, env: &Env, flags: &Flags) -> Result<Loaded, ConfigError
         };
         notes.push(format!("the environment variable {name} is empty, and counts {counts}"));
     }
-    // Without its directory everything else is missing, too, and says nothing.
+    // If the directory is missing, so is everything else, and those errors add nothing.
     let lost = |doubt: &ConfigError| matches!(doubt, ConfigError::NoDirectory { .. }) && !past.takes(doubt);
     if !problems.is_empty() || doubts.iter().any(lost) {
         problems.extend(doubts.into_iter().filter(|doubt| !past.takes(doubt)));
@@ -158,7 +159,8 @@ pub fn load(root: &Path, env: &Env, flags: &Flags) -> Result<Loaded, ConfigError
     let mut rows = vec![token_row(cluster.as_ref().map(|(token, source)| (token, source.to_string())))];
     let source = cluster.as_ref().map(|(_, source)| source.clone());
     let secrets = cluster.map(|(token, _)| Secrets { token, previous, k3s, k3s_agent });
-    // k3s's name for the node is shown and checked. It is no setting, because a member keeps the name that it has.
+    // k3s's name for the node is shown and checked. It is no setting, because a member keeps the name that it
+    // has.
     let mut with_name = merged.clone();
     if let Some((name, place)) = adopted::node_name(&places, &merged) {
         if let Err(reason) = super::node_name(&name) {
@@ -215,7 +217,7 @@ pub fn load(root: &Path, env: &Env, flags: &Flags) -> Result<Loaded, ConfigError
     }
 }
 
-/// The tokens that count where the cluster has changed the configured one.
+/// The tokens in force if the cluster has changed the configured one.
 fn followed(
     places: &Places,
     merged: &Merged,
@@ -229,14 +231,14 @@ fn followed(
     (Some((GroupToken::Cluster(token), source)), previous.or(other))
 }
 
-/// What this machine's cluster keeps for life, as far as it is known.
+/// The permanent values of this machine's cluster, as far as they are known.
 fn permanent(places: &Places, settings: &Settings) -> Option<Permanent> {
     let state = places.beneath(&settings.state_dir);
     let certificate = crate::ledger::peek(&state).ok().flatten()?.certificate?;
     Some(Permanent::read(&state, &certificate.ca_hash))
 }
 
-/// What a machine has done so far. It decides whether settings that the previous version accepted are errors.
+/// A machine's history. It decides whether settings that the previous version accepted are errors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Past {
     /// It has a ledger. A new version's stricter checks only warn, and the value is accepted as before.
@@ -271,11 +273,12 @@ impl Past {
     }
 }
 
-/// As [`load`], for a start of the agent. What it takes from k3s's files is saved; and a single machine that was given no token (`servers = 1`, no seeds) makes one first and keeps it as
-/// `<state-dir>/token`, mode 0600, never over another one. `draw` gives 32 random bytes.
+/// Like [`load`], for a start of the agent. It saves the settings taken from k3s's files. A single machine
+/// without a token (`servers = 1`, no seeds) first makes one and saves it as `<state-dir>/token`, mode 0600,
+/// never over another one. `draw` gives 32 random bytes.
 ///
 /// # Errors
-/// As [`load`], and when the token cannot be drawn or kept; nothing is left behind then.
+/// As [`load`], and when the token cannot be drawn or saved. Nothing is left behind then.
 pub fn load_making_token(
     root: &Path,
     env: &Env,
@@ -307,8 +310,8 @@ pub fn load_making_token(
     }
 }
 
-/// As [`load`], for what is done before a machine is given its token, or by a user who may not read it: a token that is missing or wrong is no
-/// fault. The settings hold an empty one.
+/// Like [`load`], but a missing or wrong token is not an error, and the settings hold an empty one. For
+/// commands that run before a machine has its token, or as a user who may not read it.
 pub fn load_without_token(root: &Path, env: &Env, flags: &Flags) -> Result<Settings, ConfigErrors> {
     let mut errors = match load(root, env, flags) {
         Ok(loaded) => return Ok(loaded.settings),
@@ -345,8 +348,8 @@ struct Tokens<'a> {
 }
 
 impl Tokens<'_> {
-    /// The cluster token, or the worker token of an agent, from the first source that is given; a source that is given and wrong is never
-    /// passed over.
+    /// Reads the cluster token, or the worker token of an agent, from the first source that is given. A
+    /// source that is given but wrong is never skipped.
     fn cluster(&mut self, env: &Env) -> Option<(GroupToken, TokenSource)> {
         let works = self.merged.never_serves();
         let parse = |text: &str| GroupToken::parse(text, works);
@@ -359,7 +362,7 @@ impl Tokens<'_> {
             let what = || format!("the systemd credential {CREDENTIAL}");
             match self.read(&directory.join(CREDENTIAL), what, parse) {
                 Read::Token(token) => return Some((token, TokenSource::Credential)),
-                // `SetCredential=muster.token:` is how a unit says that it may be missing.
+                // A unit uses `SetCredential=muster.token:` to mark the credential as optional.
                 Read::Absent | Read::Wrong(TokenError::Empty) => {}
                 Read::Wrong(source) => return self.refuse(what(), source),
                 Read::Failed => return None,
@@ -402,11 +405,12 @@ impl Tokens<'_> {
         }
     }
 
-    /// The token in the file that a key names; none when it names none, or when it is wrong, which is then a problem.
+    /// The token in the file that a key names. `None` if it names no file, or if the token is wrong, which is
+    /// recorded as a problem.
     fn named<T>(&mut self, key: Key, parse: impl FnOnce(&str) -> Result<T, TokenError>) -> Option<T> {
         let path = Path::new(self.merged.text(key)?);
         if !path.is_absolute() {
-            // Refused by the check of values.
+            // The check of values reports this.
             return None;
         }
         let what = || format!("the token in {} ({})", path.display(), key.name());
@@ -480,7 +484,7 @@ impl Tokens<'_> {
                 self.doubts.push(doubt);
                 Read::Token(token)
             }
-            // That it is a worker token says more than what stands around it.
+            // The wrong kind of token is a more useful error than the characters around it.
             Err(error @ (TokenError::Worker | TokenError::NotWorker)) => Read::Wrong(error),
             Err(_) => {
                 self.problems.push(doubt);
@@ -495,7 +499,7 @@ impl Tokens<'_> {
     }
 }
 
-/// A file with a secret that others can read or change.
+/// The error for a secret file that others can read or change.
 fn open_to_others(what: String, path: &Path, beneath: &Path, loose: Loose) -> ConfigError {
     let mode = std::fs::metadata(beneath).map_or(0, |at| at.mode());
     ConfigError::Loose { what, path: path.to_owned(), mode, wanted: 0o600, loose }

@@ -1,4 +1,4 @@
-//! The overlay: every key with its last value and who set it.
+//! Merges the sources: every key with its last value and the origin of that value.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,7 +10,7 @@ use super::plain_key;
 use super::sources::fragment::Fragment;
 use crate::types::brief;
 
-/// Who set a value.
+/// The origin of a value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SetBy {
     File {
@@ -23,7 +23,7 @@ pub enum SetBy {
     Environment(String),
     /// A flag of the command line.
     Flag(String),
-    /// Nobody: built in.
+    /// The built-in default.
     Default,
 }
 
@@ -49,7 +49,6 @@ pub(super) struct Set {
 pub(crate) struct Merged(BTreeMap<Key, Set>);
 
 impl Merged {
-    /// Built in.
     pub(super) fn defaults() -> Self {
         let set = |key: &Key| Some((*key, Set { value: key.default()?, origin: SetBy::Default }));
         Self(Key::ALL.iter().filter_map(set).collect())
@@ -96,7 +95,7 @@ impl Merged {
     pub(super) fn set(&mut self, key: Key, value: Value, origin: SetBy) {
         let value = match value {
             Value::Text(text) => Value::Text(spelt(key, trimmed(text))),
-            // Arguments of a program are its own.
+            // A program's arguments stay unchanged.
             Value::List(items) if key != Key::DiscoveryExecCommand => {
                 Value::List(items.into_iter().map(|item| spelt(key, trimmed(item))).collect())
             }
@@ -123,7 +122,7 @@ impl Merged {
         }
     }
 
-    /// A list; empty when nobody set it.
+    /// A list, empty if unset.
     pub(super) fn list(&self, key: Key) -> &[String] {
         match self.0.get(&key) {
             Some(Set { value: Value::List(items), .. }) => items,
@@ -131,7 +130,7 @@ impl Merged {
         }
     }
 
-    /// A table; empty when nobody set it.
+    /// A table, empty if unset.
     pub(super) fn table(&self, key: Key) -> BTreeMap<String, serde_json::Value> {
         match self.0.get(&key) {
             Some(Set { value: Value::Table(table), .. }) => table.clone(),
@@ -144,7 +143,7 @@ impl Merged {
     }
 }
 
-/// A path may end in a blank; no other value does.
+/// Trims a value. Only a path may end in a space.
 fn trimmed(text: String) -> String {
     if text.starts_with('/') { text } else { text.trim().to_owned() }
 }

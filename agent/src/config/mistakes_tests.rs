@@ -1,4 +1,4 @@
-//! Typical mistakes, each with the words that a person gets: `agent/testdata/config/mistakes.txt`.
+//! Tests typical mistakes and their messages: `agent/testdata/config/mistakes.txt`.
 
 use std::fmt::Write;
 use std::path::Path;
@@ -6,11 +6,11 @@ use std::path::Path;
 use super::{ConfigError, Env, Flags, load};
 use crate::edge::fs;
 
-/// Characters that cannot be seen, or are easily fixed by an editor.
+/// Characters that are invisible, or that an editor might change.
 const SIGNS: [(&str, &str); 3] = [("{nbsp}", "\u{a0}"), ("{bom}", "\u{feff}"), ("{curly}", "\u{201d}")];
 const MAIN: &str = "/etc/muster/muster.toml";
 
-/// What is said about the files and variables of one case.
+/// The messages for the files and variables of one case.
 fn said(case: &str) -> Vec<String> {
     let root = tempfile::tempdir().unwrap();
     let (mut env, mut files) = (Vec::new(), vec![(MAIN, String::new())]);
@@ -24,7 +24,7 @@ fn said(case: &str) -> Vec<String> {
             files.last_mut().unwrap().1 += &(text + "\n");
         }
     }
-    // A token where a machine keeps its own, so that the case is about its own mistake.
+    // Provide a token in the machine's own place, so that the case shows only its own mistake.
     files.push(("/var/lib/muster/token", "0123456789abcdef-of-this-test\n".to_owned()));
     for (path, text) in files.iter().filter(|(_, text)| !text.is_empty()) {
         let path = root.path().join(path.trim_start_matches('/'));

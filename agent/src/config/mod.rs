@@ -1,20 +1,25 @@
-//! Configuration: TOML drop-ins, environment and flags, merged with the origin of every value, checked into [`Settings`].
+//! Configuration: TOML drop-ins, environment and flags. They are merged with the origin of every value, and
+//! checked into [`Settings`].
 //!
 //! ```text
-//! /usr/lib/muster/conf.d < /etc/muster/muster.toml < /etc/muster/conf.d < /run/muster/conf.d < kernel < MUSTER_* < flags
-//!      fragment.rs ------------------> merge.rs (value + origin) ----------> check.rs --> Settings
-//!                                           |
-//!                                           +--> show.rs: `muster config show`, secrets masked
+//! /usr/lib/muster/conf.d < /etc/muster/muster.toml < /etc/muster/conf.d < /run/muster/conf.d
+//!     < kernel < MUSTER_* < flags
+//!
+//! sources/ --> merge.rs (value + origin) --> check/ --> Settings
+//!                  |
+//!                  +--> show.rs: `muster config show`, secrets masked
 //! ```
 //!
-//! In a directory files are taken by name. A file in a later directory replaces the one of the same name in an earlier
-//! directory whole, and a link to `/dev/null` removes it: systemd's rule. A key set later replaces the earlier value whole,
-//! lists and tables too. The cluster token comes from the file that `token-file` names, the systemd credential
-//! `muster.token`, the environment variable `MUSTER_TOKEN`, or the file that a single machine made for itself: the first that
-//! is given, never from TOML text, a command line or the kernel's.
+//! Files in a directory are read in the order of their names. As in systemd, a file in a later directory
+//! replaces the whole file of the same name in an earlier directory, and a link to `/dev/null` removes it. A
+//! key that is set later replaces the whole earlier value, even a list or a table.
 //!
-//! [`load`] is the whole of it. What it refuses, it refuses in one line for each file, with the place and what is allowed; an
-//! agent that is running parks with that reason and loads again when the [`SourceStamps`] has changed.
+//! The cluster token comes from the first of these that is given: the file that `token-file` names, the
+//! systemd credential `muster.token`, the environment variable `MUSTER_TOKEN`, or the file that a single
+//! machine made for itself. It never comes from TOML text, a command line or the kernel's command line.
+//!
+//! [`load`] is the entry point. It reports errors in one line for each file, with the place and the allowed
+//! values. A running agent parks with that reason, and loads again when the [`SourceStamps`] have changed.
 
 mod changes;
 mod check;

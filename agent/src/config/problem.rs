@@ -1,4 +1,4 @@
-//! What is wrong with a configuration, each in one line that names the place and what is allowed, and never a secret.
+//! Configuration errors. Each is one line that names the place and the allowed values, and never a secret.
 
 use std::error::Error;
 use std::fmt;
@@ -15,7 +15,7 @@ use crate::types::{Rule, Why, chain};
 /// One error in the configuration. Nothing was changed; a person must correct the source that is named.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// A file, directory or link that may hold configuration and cannot be read: it is not taken for absent.
+    /// A file, directory or link that may hold configuration and cannot be read. It is not treated as absent.
     #[error("cannot read the configuration {}", path.display())]
     Unreadable {
         path: PathBuf,
@@ -27,10 +27,10 @@ pub enum ConfigError {
     Syntax {
         /// File and line.
         place: SetBy,
-        /// What to write instead; no secret is in it.
+        /// The suggested correction. It contains no secret.
         message: String,
     },
-    /// A directory of configuration that was named and is not there.
+    /// A configuration directory that was named but does not exist.
     #[error("{place}: there is no directory {}. Name the one that holds muster.toml", path.display())]
     NoDirectory { place: SetBy, path: PathBuf },
     /// A file with settings whose name keeps it from being read.
@@ -40,13 +40,13 @@ pub enum ConfigError {
         /// The name that would be read.
         to: PathBuf,
     },
-    /// A link in the place of a file with settings, which leads nowhere.
+    /// A dangling link in place of a file with settings.
     #[error("{} is a link to {}, which is not there. Restore that file, or remove the link", path.display(), target.display())]
     DeadLink { path: PathBuf, target: PathBuf },
     /// A user other than root can change the configuration, or read a secret.
     #[error("{what} {loose} (mode {:04o}). Run: {}", mode & 0o7777, loose.remedy(path, *wanted))]
     Loose {
-        /// Which file or directory.
+        /// The file or directory.
         what: String,
         path: PathBuf,
         mode: u32,
@@ -60,7 +60,7 @@ pub enum ConfigError {
         place: SetBy,
         /// Its name with its section, or the variable.
         key: String,
-        /// The nearest key, or the ones that there are.
+        /// The nearest key, or a list of the valid ones.
         hint: String,
     },
     /// A secret where everybody can read it.
@@ -68,7 +68,7 @@ pub enum ConfigError {
     InlineSecret {
         place: SetBy,
         key: String,
-        /// What to do instead.
+        /// The safe alternative.
         hint: &'static str,
     },
     /// A value of another kind than the key takes.
@@ -76,17 +76,17 @@ pub enum ConfigError {
     Kind {
         place: SetBy,
         key: String,
-        /// The kind that it takes.
+        /// The kind that the key takes.
         wanted: String,
         found: String,
     },
-    /// A value with which k3s does not start on a new machine. One that is in its cluster already may have run with it for long.
+    /// A value with which k3s does not start on a new machine. Existing members may still use it.
     #[error("{key} = {value} ({place}): {reason}")]
     Unfit {
         key: String,
         value: String,
         place: SetBy,
-        /// What is allowed, and why.
+        /// The allowed values, and why.
         reason: String,
     },
     /// A value that is not allowed.
@@ -96,10 +96,10 @@ pub enum ConfigError {
         /// The value, masked where it could be a secret.
         value: String,
         place: SetBy,
-        /// What is allowed, and why.
+        /// The allowed values, and why.
         reason: String,
     },
-    /// A file named in the configuration that must hold a token and is not there.
+    /// A token file that the configuration names does not exist.
     #[error("{key} = {} ({place}): there is no such file", path.display())]
     TokenAbsent { key: &'static str, path: PathBuf, place: SetBy },
     /// A file that must hold a token and cannot be read.
@@ -115,7 +115,7 @@ pub enum ConfigError {
         #[source]
         source: TokenError,
     },
-    /// A token with something around it that is probably no part of it.
+    /// A token with surrounding characters that are probably not part of it.
     #[error("{what} {}", around.words())]
     TokenAround { what: String, around: Around },
     /// A pod network that is too small for the wanted servers.
@@ -123,7 +123,7 @@ pub enum ConfigError {
     NoRoom {
         value: String,
         place: SetBy,
-        /// How many nodes find room.
+        /// How many nodes fit.
         fact: String,
         larger: &'static str,
     },
@@ -160,7 +160,7 @@ impl ConfigError {
         matches!(self, Self::Loose { .. } | Self::NoDirectory { .. } | Self::Unfit { .. })
     }
 
-    /// What is wrong with the owner or the mode of a file, and the command that puts it right.
+    /// The problem with a file's owner or mode, and the command that fixes it.
     pub(super) fn unprotected(&self) -> Option<(String, String)> {
         match self {
             Self::Loose { what, path, wanted, loose, .. } => {
@@ -182,16 +182,18 @@ impl ConfigError {
         }
     }
 
-    /// The error and its causes in one line: what was quoted from a file has its line breaks and other control characters escaped.
+    /// The error and its causes in one line. Line breaks and other control characters quoted from a file are
+    /// escaped.
     pub fn line(&self) -> String {
         escaped(&chain(self))
     }
 }
 
-/// How many errors of one kind are collected in one place. A file with more is no configuration at all.
+/// The most errors of one kind that are collected in one place. A file with more is not a configuration at
+/// all.
 pub(super) const MOST_PROBLEMS: usize = 20;
 
-/// A value as an error quotes it.
+/// Shortens a value for an error message.
 pub(super) fn shortened(value: &str) -> String {
     const LONGEST: usize = 300;
     value
@@ -200,7 +202,7 @@ pub(super) fn shortened(value: &str) -> String {
         .map_or_else(|| value.to_owned(), |(end, _)| format!("{}…", &value[..end]))
 }
 
-/// A text on one line: control characters as Rust writes them.
+/// Escapes control characters as Rust does, to keep a text on one line.
 pub(super) fn escaped(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
@@ -209,15 +211,15 @@ pub(super) fn escaped(text: &str) -> String {
     out
 }
 
-/// Why there are no settings: the first problem of each file, or every value that the check refused; and what
-/// could be read anyway.
+/// The errors of a load: the first problem of each file, or every value that the check refused. It also has
+/// the values that could be read.
 #[derive(Debug)]
 pub struct ConfigErrors {
     /// At least one, in the order of precedence of their sources.
     pub problems: Vec<ConfigError>,
     /// The merged values, for `muster config show`.
     pub shown: Vec<ShownSetting>,
-    /// The sources as they were just before they were read: when they change it is time to read them again.
+    /// The state of the sources just before they were read. When it changes, they must be read again.
     pub fingerprint: SourceStamps,
 }
 
@@ -230,7 +232,7 @@ impl ConfigErrors {
         }
     }
 
-    /// The reason that a parked agent gives.
+    /// The reason that a parked agent reports.
     pub fn why(&self) -> Why {
         Why::new(
             Rule::ConfigurationRefused,

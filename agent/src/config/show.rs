@@ -20,7 +20,8 @@ pub struct ShownSetting {
     pub key: String,
     /// Its value, masked where it is or could be a secret; null when there is none.
     pub value: Json,
-    /// Who set it: `file:line`, `environment NAME`, `flag --name`, `default`, or the name of the token's source.
+    /// Its origin: `file:line`, `environment NAME`, `flag --name`, `default`, or the name of the token's
+    /// source.
     pub origin: String,
 }
 
@@ -42,7 +43,7 @@ pub(super) fn shown(merged: &Merged) -> Vec<ShownSetting> {
         .collect()
 }
 
-/// The row of the token: masked when it is there. A worker token is said to be one.
+/// The row of the token, masked if there is one. A worker token is labelled as such.
 pub(super) fn token_row(token: Option<(&GroupToken, String)>) -> ShownSetting {
     let (value, origin) = match token {
         Some((GroupToken::Cluster(_), source)) => (MASK.into(), source),
@@ -54,7 +55,7 @@ pub(super) fn token_row(token: Option<(&GroupToken, String)>) -> ShownSetting {
     ShownSetting { key: "token".to_owned(), value, origin }
 }
 
-/// A text as it may be shown for this key.
+/// Masks a text as needed for this key.
 pub(super) fn masked_text(key: Key, text: &str) -> String {
     if key.names_secret_file() && !text.starts_with('/') {
         // A secret that was put in place of its path must not reach the log.
@@ -79,10 +80,10 @@ pub(crate) fn key_of(name: &str) -> String {
     if is_flag(plain_key(name)) { name.to_owned() } else { flag_begin(name) }
 }
 
-/// Raw k3s keys may hold secrets (`etcd-s3-secret-key`, a VPN's join key, a proxy's password in an environment), and so may the
-/// arguments in them (`kube-apiserver-arg = ["oidc-client-secret=..."]`).
+/// Raw k3s keys may hold secrets (`etcd-s3-secret-key`, a VPN's join key, a proxy's password in an
+/// environment), and so may the arguments in them (`kube-apiserver-arg = ["oidc-client-secret=..."]`).
 fn masked(name: &str, value: &Json) -> Json {
-    // `secrets-encryption = true` tells nothing.
+    // `secrets-encryption = true` reveals no secret.
     let tells = !matches!(value, Json::Bool(_) | Json::Null);
     if tells && is_secret(name) {
         return MASK.into();

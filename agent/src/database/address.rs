@@ -1,4 +1,4 @@
-//! Which database, and how it is reached.
+//! The address of a database, and the settings for connecting to it.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -6,18 +6,17 @@ use std::path::PathBuf;
 use super::{DatabaseKind, DatabaseTrust, authority};
 use crate::types::Secret;
 
-/// A database as k3s and Muster reach it.
+/// The connection settings that k3s and Muster use for a database.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DatabaseAddress {
     pub kind: DatabaseKind,
     /// A name or an address, an IPv6 address without brackets.
     pub host: String,
     pub port: u16,
-    /// The database's name.
     pub database: String,
     pub user: String,
     pub password: Secret,
-    /// How its certificate is checked.
+    /// How the database's certificate is checked.
     pub trust: DatabaseTrust,
     /// This machine's client certificate and key, if the database requires them.
     pub client: Option<(PathBuf, PathBuf)>,

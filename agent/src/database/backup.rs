@@ -5,7 +5,7 @@ use super::session::{Session, SqlError, SqlErrorKind, within};
 use super::{DatabaseAddress, DatabaseKind};
 use crate::types::Known;
 
-/// Notes that the database was backed up at this time, seconds since 1970.
+/// Records that the database was backed up at this time, in seconds since 1970.
 pub async fn note_backup(place: &DatabaseAddress, at_unix: i64) -> Known<()> {
     within(place, async {
         let mut session = Session::open(place).await?;

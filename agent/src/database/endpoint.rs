@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use super::{DatabaseAddress, DatabaseKind, DatabaseTrust};
 use crate::types::{Secret, url_encoded};
 
-/// Where distributions keep the authorities that the system trusts, in the order in which Go looks.
+/// The paths where distributions keep the system's trusted CAs, in Go's search order.
 const SYSTEM: [&str; 6] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
@@ -30,13 +30,14 @@ impl DatabaseAddress {
                 url_encoded(database),
                 if self.trust == DatabaseTrust::Plain { "disable" } else { "verify-full" },
             ),
-            // The driver reads user and password as they are: the user up to the first colon, the password up to the last @.
+            // The driver reads user and password as they are: the user up to the first colon, the password up
+            // to the last @.
             DatabaseKind::Mysql => format!("mysql://{user}:{password}@tcp({authority})/{database}"),
         })
     }
 
-    /// The value of k3s's `datastore-cafile`: without one k3s does not encrypt its connections to MySQL at all. None for a
-    /// place that is not to be encrypted.
+    /// The value of k3s's `datastore-cafile`. Without one, k3s does not encrypt its connections to MySQL at
+    /// all. `None` if the connection must not be encrypted.
     pub fn ca_file(&self) -> Option<PathBuf> {
         match &self.trust {
             DatabaseTrust::Plain => None,

@@ -6,7 +6,7 @@ use super::session::{Session, SqlError, SqlErrorKind, within};
 use super::{DatabaseAddress, DatabaseKind, Founder};
 use crate::types::Known;
 
-/// How often a statement is repeated that failed because somebody else was faster.
+/// How often a statement is retried after another client was faster.
 const MAX_ATTEMPTS: u32 = 20;
 
 /// The statements that differ between PostgreSQL and MySQL.
@@ -66,7 +66,7 @@ async fn claim(session: &mut Session, kind: DatabaseKind, me: &Founder) -> Resul
         match session.change(words.insert, &[&me.node, &me.name]).await {
             Ok(_) => match founder(session).await? {
                 Some(founder) => return Ok(founder),
-                // Somebody else had it and has just given it back.
+                // Another machine held the right and has just released it.
                 None => continue,
             },
             Err(sql_error) if sql_error.why == SqlErrorKind::NoTable => {
@@ -82,7 +82,7 @@ async fn claim(session: &mut Session, kind: DatabaseKind, me: &Founder) -> Resul
     Err("other machines keep taking the right to create the cluster".to_owned().into())
 }
 
-/// Signs in; where the database is missing, it is made, as k3s would do.
+/// Connects, and creates a missing database as k3s would.
 async fn open_or_make(place: &DatabaseAddress) -> Result<Session, SqlError> {
     for _ in 0..MAX_ATTEMPTS {
         match Session::open(place).await {

@@ -7,7 +7,8 @@ use super::session::{ServerInfo, Session, SqlError, SqlErrorKind, within};
 use super::{DatabaseAddress, DatabaseSeen, Fault, Founder, Keys, namespace};
 use crate::types::Known;
 
-/// The last row of each name with keys. The bounds hold under every collation, so that an index finds them in any table.
+/// The last row of each name with keys. The bounds hold under every collation, so that an index finds them in
+/// any table.
 const KEYS: &str = "
     SELECT kine.name, kine.deleted, coalesce(octet_length(kine.value), 0)
     FROM kine JOIN (
@@ -23,7 +24,7 @@ const NAMESPACE: &str = "
 /// The founder's row.
 pub(super) const FOUNDER: &str = "SELECT node, name FROM muster_founder";
 
-/// What is in the database, for a k3s with this token. It changes nothing.
+/// Inspects the database for a k3s with this token. Changes nothing.
 ///
 /// The token is the cluster's as k3s gets it: with or without the hash of the CA and the user.
 pub async fn inspect(place: &DatabaseAddress, token: &str) -> Known<DatabaseSeen> {

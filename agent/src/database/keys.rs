@@ -1,9 +1,9 @@
-//! Where k3s keeps the keys of a cluster, and whose they are.
+//! Finds the rows in which k3s keeps a cluster's keys, and the token that they belong to.
 
 use super::Keys;
 use crate::identity::token::is_bootstrap;
 
-/// What the names of all rows with keys begin with.
+/// The prefix of the names of all rows with keys.
 const PREFIX: &str = "/bootstrap/";
 
 /// The last row with keys of some name.
@@ -11,7 +11,7 @@ const PREFIX: &str = "/bootstrap/";
 pub(super) struct BootstrapRow {
     pub name: String,
     pub deleted: bool,
-    /// It holds keys; an empty one is the lock of a k3s that is creating the cluster.
+    /// Whether the row holds keys. An empty row is the lock of a k3s that is creating the cluster.
     pub filled: bool,
 }
 
@@ -31,10 +31,10 @@ fn row_of(text: &str) -> String {
     format!("{PREFIX}{}", hex::encode(&sum.as_ref()[..6]))
 }
 
-/// Whose keys these rows hold, for a k3s with this token. None when k3s refuses the token.
+/// Classifies the keys in these rows for a k3s with this token. `None` if k3s refuses the token.
 pub(super) fn of(token: &str, rows: &[BootstrapRow]) -> Option<Keys> {
     let own = row_of(normalised(token)?);
-    // k3s encrypts keys from its early releases again: those without a token, and those of the whole token.
+    // k3s re-encrypts keys from its early releases: those without a token, and those of the whole token.
     let early = [row_of(""), row_of(token)];
     let mut there = rows.iter().filter(|row| !row.deleted && row.name.starts_with(PREFIX)).peekable();
     if there.peek().is_none() {

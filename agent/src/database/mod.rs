@@ -1,4 +1,5 @@
-//! The database in which k3s keeps its cluster where that is not its own etcd: PostgreSQL or MySQL, through k3s's kine.
+//! The external database in which k3s can keep its cluster instead of etcd: PostgreSQL or MySQL, through
+//! k3s's kine.
 //!
 //! ```text
 //! place --> endpoint, ca_file, problem (pure) --> k3s's configuration

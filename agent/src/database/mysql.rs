@@ -64,7 +64,7 @@ impl MysqlSession {
             .ssl_opts(encryption)
             .prefer_socket(false)
             .stmt_cache_size(0)
-            // The driver would ask for these two.
+            // The driver would otherwise query the server for these two.
             .max_allowed_packet(Some(16 << 20))
             .wait_timeout(Some(60));
         let mut opening = DropOnThread(Some(Conn::new(options)));
@@ -74,14 +74,14 @@ impl MysqlSession {
         Ok(Self { connection: DropOnThread(Some(connection)), place: place.clone() })
     }
 
-    /// The rows of one statement.
+    /// Runs one statement and returns its rows.
     pub(super) async fn ask(&mut self, statement: &str, values: &[&str]) -> Result<Vec<SqlRow>, SqlError> {
         let answer = self.connection.there()?.exec(statement, params(values)).await;
         let rows: Vec<mysql_async::Row> = answer.map_err(|error| sql_error(&self.place, &error))?;
         Ok(rows.into_iter().map(|row| SqlRow(row.unwrap().into_iter().map(cell).collect())).collect())
     }
 
-    /// Runs one statement without an answer, and says how many rows it changed.
+    /// Runs one statement that returns no rows. Returns the number of changed rows.
     pub(super) async fn change(&mut self, statement: &str, values: &[&str]) -> Result<u64, SqlError> {
         let connection = self.connection.there()?;
         connection
@@ -108,12 +108,12 @@ impl MysqlSession {
 
     pub(super) async fn close(mut self) {
         if let Some(connection) = self.connection.0.take() {
-            // An error on the way out changes nothing.
+            // An error while disconnecting changes nothing.
             let _ = connection.disconnect().await;
         }
     }
 
-    /// What the server is, and what would fail later.
+    /// The server's properties, and the faults that would cause failures later.
     pub(super) async fn server(&mut self) -> Result<ServerInfo, SqlError> {
         let mut server = self.without().await?;
         let tables: HashSet<_> = self.ask(TABLES, &[]).await?.iter().map(|row| row.text(0)).collect();
@@ -132,7 +132,7 @@ impl MysqlSession {
         Ok(server)
     }
 
-    /// The same for a server that lacks this database.
+    /// Like `server`, for a server that lacks this database.
     pub(super) async fn without(&mut self) -> Result<ServerInfo, SqlError> {
         let database = self.place.database.clone();
         let rows = self.ask(SERVER, &[]).await?;
@@ -151,7 +151,7 @@ impl MysqlSession {
         if is_on("read_only") {
             faults.push(Fault::Rights("write: the server takes no writes, as a replica does".to_owned()));
         }
-        // Otherwise the server itself takes the two for one.
+        // Otherwise the server itself treats the two names as the same.
         if !row.is(3) {
             let names = self.ask(DATABASES, &[&database]).await?;
             faults.extend(
@@ -170,19 +170,19 @@ impl MysqlSession {
 const SERVER: &str = "
     SELECT VERSION(), @@max_connections, @@max_user_connections, @@lower_case_table_names";
 
-/// Settings that not every release has, or has as a word.
+/// Settings that some releases lack, or report as a word.
 const SETTINGS: &str = "SHOW GLOBAL VARIABLES
     WHERE variable_name IN ('read_only', 'auto_increment_increment', 'innodb_snapshot_isolation')";
 
-/// Kine's table and Muster's, in any case.
+/// Kine's table and Muster's, in any letter case.
 const TABLES: &str = "SELECT table_name FROM information_schema.tables
     WHERE table_schema = DATABASE() AND lower(table_name) IN ('kine', 'muster_founder', 'muster_backup')";
 
-/// The databases of this name, in any case.
+/// The databases of this name, in any letter case.
 const DATABASES: &str =
     "SELECT schema_name FROM information_schema.schemata WHERE lower(schema_name) = lower(?)";
 
-/// What k3s does to kine's table all the time.
+/// The writes that k3s regularly makes to kine's table.
 const WRITES: [&str; 3] = [
     "INSERT INTO kine (name) VALUES ('')",
     "UPDATE kine SET lease = 0 WHERE id = 0",
@@ -211,7 +211,7 @@ fn cell(value: Value) -> Cell {
     }
 }
 
-/// An error of the driver or the server in our words.
+/// Converts an error of the driver or the server.
 fn sql_error(place: &DatabaseAddress, error: &mysql_async::Error) -> SqlError {
     let said = match error {
         mysql_async::Error::Server(said) => said,

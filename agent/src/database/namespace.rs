@@ -1,9 +1,9 @@
 //! The UID of a Kubernetes object as it is stored: in protobuf, or in JSON.
 
-/// What Kubernetes puts before an object in protobuf.
+/// The prefix that Kubernetes puts before an object in protobuf.
 const MAGIC: &[u8] = b"k8s\0";
 
-/// The UID of this stored object. None when it has none, or is in no form that is known.
+/// The UID of this stored object. `None` if it has none, or if its format is unknown.
 pub(super) fn uid(stored: &[u8]) -> Option<String> {
     let uid = match stored.strip_prefix(MAGIC) {
         // runtime.Unknown.raw, then metadata of the object, then its uid.
@@ -19,7 +19,7 @@ pub(super) fn uid(stored: &[u8]) -> Option<String> {
     (!uid.is_empty()).then_some(uid)
 }
 
-/// The bytes of the last field with this number, as protobuf has it for a field that stands there twice.
+/// The bytes of the last field with this number: in protobuf, the last occurrence wins.
 fn field(message: &[u8], number: u64) -> Option<&[u8]> {
     let (mut rest, mut found) = (message, None);
     while !rest.is_empty() {
@@ -32,7 +32,7 @@ fn field(message: &[u8], number: u64) -> Option<&[u8]> {
             1 => 8,
             2 => usize::try_from(varint(&mut rest)?).ok()?,
             5 => 4,
-            // Groups, which nobody writes any more, and what does not exist.
+            // Groups, which are obsolete, and invalid wire types.
             _ => return None,
         };
         let (value, after) = rest.split_at_checked(long)?;

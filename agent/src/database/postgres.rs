@@ -23,7 +23,7 @@ pub(super) struct PostgresSession {
     client: Client,
     connection: Connection<TcpStream, Encrypted>,
     place: DatabaseAddress,
-    /// This machine's end of it.
+    /// The local port of the connection.
     port: u16,
 }
 
@@ -58,7 +58,7 @@ impl PostgresSession {
             .map_err(|error| sql_error(&self.place, &error))
     }
 
-    /// Runs one statement without an answer, and says how many rows it changed.
+    /// Runs one statement that returns no rows. Returns the number of changed rows.
     pub(super) async fn change(&mut self, statement: &str, values: &[&str]) -> Result<u64, SqlError> {
         let (statement, values) = (numbered(statement), typed(values));
         moved(&self.place, &mut self.connection, self.client.execute_typed(&statement, &values)).await
@@ -66,7 +66,7 @@ impl PostgresSession {
 
     pub(super) async fn close(self) {
         drop(self.client);
-        // It ends by itself now that nobody can ask any more; an error on the way out changes nothing.
+        // The connection ends by itself once the client is dropped. An error while closing changes nothing.
         let _ = self.connection.await;
     }
 }
@@ -88,7 +88,7 @@ async fn moved<T>(
     answer.map_err(|error| sql_error(place, &error))
 }
 
-/// The values as the driver takes them: each is a text.
+/// Converts the values to text parameters for the driver.
 fn typed<'a>(values: &'a [&str]) -> Vec<(&'a (dyn ToSql + Sync), Type)> {
     values.iter().map(|value| (value as &(dyn ToSql + Sync), Type::TEXT)).collect()
 }
@@ -130,7 +130,7 @@ impl<'a> FromSql<'a> for Cell {
     }
 }
 
-/// An error of the driver or the server in our words.
+/// Converts an error of the driver or the server.
 fn sql_error(place: &DatabaseAddress, error: &tokio_postgres::Error) -> SqlError {
     let Some(said) = error.as_db_error() else {
         return tls::refused(place, error).unwrap_or_else(|| first_cause(error)).into();
@@ -173,7 +173,7 @@ fn sql_error(place: &DatabaseAddress, error: &tokio_postgres::Error) -> SqlError
     SqlError { why, text }
 }
 
-/// The server, its limits, and what this user may do here.
+/// The server, its limits, and this user's privileges here.
 const SERVER: &str = "
     SELECT current_setting('server_version'),
         (SELECT min(most) FROM (VALUES
@@ -194,13 +194,13 @@ const SERVER: &str = "
         to_regclass('muster_founder') IS NOT NULL,
         to_regclass('muster_backup') IS NOT NULL";
 
-/// The server and what this user may do there, seen from another database.
+/// The server and this user's privileges, seen from another database.
 const WITHOUT: &str = "
     SELECT current_setting('server_version'), current_setting('max_connections')::int8,
         (SELECT rolcreatedb OR rolsuper FROM pg_roles WHERE rolname = current_user),
         (SELECT min(datname::text) FROM pg_database WHERE lower(datname) = lower(?))";
 
-/// Which process of the server answers.
+/// The server process that handles the query.
 const PROCESS: &str =
     "SELECT pid || ' since ' || backend_start FROM pg_stat_activity WHERE pid = pg_backend_pid()";
 
@@ -214,7 +214,7 @@ const SORTED: &str = "
     FROM (SELECT name FROM kine WHERE false UNION ALL SELECT '/a/b') AS sample";
 
 impl PostgresSession {
-    /// What the server is, and what would fail later.
+    /// The server's properties, and the faults that would cause failures later.
     pub(super) async fn server(&mut self) -> Result<ServerInfo, SqlError> {
         let rows = self.ask(SERVER, &[]).await?;
         let row = rows.first().ok_or_else(silent)?;
@@ -267,7 +267,8 @@ impl PostgresSession {
             let prepared = moved(&self.place, &mut self.connection, self.client.prepare(PROCESS)).await;
             let Ok(prepared) = prepared else { return Some(true) };
             let first = self.run(&prepared).await;
-            // While the other one is in a transaction, nobody else gets its process. One that pools by statement permits none.
+            // While the other connection is in a transaction, no other client gets its process. A pooler that
+            // pools by statement permits no transaction.
             let forgets = match (first, other.simple("BEGIN").await) {
                 (Ok(first), Ok(())) if other.run_once().await.ok()? == first => {
                     self.run(&prepared).await.is_err()
@@ -278,11 +279,12 @@ impl PostgresSession {
             other.close().await;
             Some(forgets)
         };
-        // A pooler that keeps a process for each client may have none left: then it does not share them.
+        // A pooler that keeps a process for each client may have none left. That shows that it does not share
+        // them.
         tokio::time::timeout(SECOND_CONNECTION_TIMEOUT, look).await.ok().flatten() == Some(true)
     }
 
-    /// Which process of the server answers to a statement that was prepared.
+    /// The server process that handles a prepared statement.
     async fn run(&mut self, prepared: &Statement) -> Result<String, SqlError> {
         let row = moved(&self.place, &mut self.connection, self.client.query_one(prepared, &[])).await?;
         row.try_get(0).map_err(|error| sql_error(&self.place, &error))
@@ -297,7 +299,7 @@ impl PostgresSession {
         moved(&self.place, &mut self.connection, self.client.batch_execute(statement)).await
     }
 
-    /// The same for a server that lacks this database.
+    /// Like `server`, for a server that lacks this database.
     pub(super) async fn without(&mut self) -> Result<ServerInfo, SqlError> {
         let database = self.place.database.clone();
         let rows = self.ask(WITHOUT, &[&database]).await?;
@@ -321,7 +323,7 @@ fn release(row: &SqlRow) -> String {
     format!("PostgreSQL {}", row.text(0).split(' ').next().unwrap_or_default())
 }
 
-/// The fault of a server that takes no more connections than the second column says, if those are too few.
+/// The fault of a server whose connection limit, in the second column, is too low.
 fn few(row: &SqlRow) -> Vec<Fault> {
     Vec::from_iter(session::too_few(row.number(1)))
 }

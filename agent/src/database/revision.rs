@@ -1,11 +1,13 @@
-//! kine's revision is the highest id in its table. After a restore it is lower than what clients of the API have seen: they would miss every
-//! change until it is as high again. So Muster raises it above all that was seen, as it does in a snapshot of etcd.
+//! Raises kine's revision after a restore. The revision is the highest id in kine's table. After a restore it
+//! is lower than the one that API clients have seen, so they would miss every change until it catches up.
+//! Muster raises it above every revision that was seen, as it does in a snapshot of etcd.
 
 use super::session::{Session, SqlError, SqlErrorKind, within};
 use super::{DatabaseAddress, DatabaseKind};
 use crate::types::Known;
 
-/// How far it is raised above the highest that was seen: more than a cluster writes between two inspections.
+/// How far the revision is raised above the highest one seen: more than a cluster writes between two
+/// inspections.
 const RAISE: i64 = 1_000_000;
 
 /// Whether the database was restored since revision `known`: its revision is lower, or another server has
@@ -15,7 +17,7 @@ pub fn is_restored(known: i64, now: i64, raised: i64) -> bool {
     now < known || known < raised
 }
 
-/// Raises the revision where it is below the one that was seen, and gives the new one. k3s must not run here.
+/// Raises the revision if it is below the one that was seen, and returns the new one. k3s must not run here.
 pub async fn raise(place: &DatabaseAddress, known: i64) -> Known<i64> {
     within(place, async {
         let mut session = Session::open(place).await?;
@@ -43,7 +45,7 @@ pub(super) async fn highest(session: &mut Session) -> Result<i64, SqlError> {
     Ok(rows.first().and_then(|row| row.number(0)).unwrap_or_default())
 }
 
-/// The revision to which it was raised last; 0 where it never was. The range is one that the table's index of names has.
+/// The revision of the last raise, or 0 if there was none. The table's index of names covers the range.
 pub(super) async fn last_raised(session: &mut Session) -> Result<i64, SqlError> {
     let marks = "SELECT max(id) FROM kine WHERE name >= 'gap-' AND name < 'gap.' AND deleted = 0";
     let rows = session.ask(marks, &[]).await?;
@@ -56,8 +58,8 @@ async fn lift(session: &mut Session, kind: DatabaseKind, known: i64) -> Result<(
     }
     let to = known.saturating_add(RAISE);
     if kind == DatabaseKind::Postgres {
-        // The next row takes its id from here; MySQL follows the highest row by itself. The lock keeps two servers apart, of which the
-        // later one could put it back.
+        // The next row takes its id from this sequence; MySQL follows the highest row by itself. The lock
+        // serialises two servers, because the later one could set the sequence back.
         let sequence = format!(
             "WITH locked AS (SELECT pg_advisory_xact_lock(7846), pg_get_serial_sequence('kine', 'id')::regclass AS ids)
              SELECT setval(ids, {to}) FROM locked WHERE coalesce(pg_sequence_last_value(ids), 0) < {to}"

@@ -9,7 +9,7 @@ use crate::types::Known;
 /// How long a whole call may take.
 const DEADLINE: Duration = Duration::from_secs(5);
 
-/// Fewer connections than this are too few: 50 for each of two servers.
+/// The lowest acceptable connection limit: 50 for each of two servers.
 const MIN_CONNECTIONS: u64 = 100;
 
 /// How often a statement is tried after conflicts.
@@ -87,7 +87,7 @@ impl SqlRow {
     }
 }
 
-/// What a server is.
+/// The properties of a database server.
 #[derive(Debug)]
 pub(super) struct ServerInfo {
     pub release: String,
@@ -97,17 +97,17 @@ pub(super) struct ServerInfo {
     pub founder: bool,
     /// The database has the table in which its last backup is noted.
     pub backup: bool,
-    /// What would fail later.
+    /// The faults that would cause failures later.
     pub faults: Vec<Fault>,
 }
 
-/// The fault of a server that takes so many connections, if those are too few.
+/// The fault of a server with this connection limit, if it is too low.
 pub(super) fn too_few(takes: Option<i64>) -> Option<Fault> {
     let takes = u64::try_from(takes?).ok()?;
     (takes < MIN_CONNECTIONS).then_some(Fault::Connections { takes })
 }
 
-/// What is said where the server refuses the user.
+/// The message for a user that the server refuses.
 pub(super) fn refused(place: &DatabaseAddress) -> String {
     let cause = if crate::config::is_variable(place.password.expose()) {
         "the password file holds a variable that was not replaced. Write the password there"
@@ -144,7 +144,7 @@ impl Session {
         })
     }
 
-    /// The rows of one statement. Each `?` in it stands for the next of the values.
+    /// Runs one statement and returns its rows. Each `?` in it stands for the next of the values.
     pub(super) async fn ask(&mut self, statement: &str, values: &[&str]) -> Result<Vec<SqlRow>, SqlError> {
         match self {
             Session::Postgres(session) => session.ask(statement, values).await,
@@ -152,8 +152,8 @@ impl Session {
         }
     }
 
-    /// Runs one statement without an answer, and says how many rows it changed. It is run again where the server undid it because of
-    /// another one, as both kinds of server ask for.
+    /// Runs one statement that returns no rows, and returns the number of changed rows. It retries if the
+    /// server rolled the statement back after a conflict, as both kinds of server require.
     pub(super) async fn change(&mut self, statement: &str, values: &[&str]) -> Result<u64, SqlError> {
         let mut tries = 1;
         loop {
@@ -171,7 +171,7 @@ impl Session {
         }
     }
 
-    /// What the server is, and what would fail later.
+    /// The server's properties, and the faults that would cause failures later.
     pub(super) async fn server(&mut self) -> Result<ServerInfo, SqlError> {
         match self {
             Session::Postgres(session) => session.server().await,
@@ -179,7 +179,7 @@ impl Session {
         }
     }
 
-    /// The same for a server that lacks this database.
+    /// Like `server`, for a server that lacks this database.
     pub(super) async fn without(&mut self) -> Result<ServerInfo, SqlError> {
         match self {
             Session::Postgres(session) => session.without().await,

@@ -1,4 +1,4 @@
-//! How the database's certificate is checked, and how this machine shows its own.
+//! TLS for the database: checks its certificate, and presents this machine's own.
 
 use std::error::Error;
 use std::io;
@@ -28,8 +28,8 @@ pub(super) fn file(path: &Path) -> Result<Vec<u8>, String> {
     }
 }
 
-/// The authorities that may sign the database's certificate; none when nothing is to be encrypted. Some systems trust
-/// certificates in forms that nobody can check: those are left out.
+/// The CAs that may sign the database's certificate, or `None` for an unencrypted connection. Some systems
+/// trust certificates in forms that cannot be checked. Those are left out.
 pub(super) fn authorities(place: &DatabaseAddress) -> Result<Option<Vec<CertificateDer<'static>>>, String> {
     let Some(path) = place.ca_file() else { return Ok(None) };
     let bytes = file(&path)?;
@@ -128,7 +128,7 @@ impl AsyncWrite for Encrypted {
     }
 }
 
-/// What is wrong with the database's certificate, if that is why a connection failed.
+/// The problem with the database's certificate, if that is why a connection failed.
 pub(super) fn refused(place: &DatabaseAddress, error: &(dyn Error + 'static)) -> Option<String> {
     let mut next = Some(error);
     let error = loop {
@@ -136,7 +136,7 @@ pub(super) fn refused(place: &DatabaseAddress, error: &(dyn Error + 'static)) ->
         if let Some(found) = error.downcast_ref::<rustls::Error>() {
             break found;
         }
-        // An I/O error names its cause's cause as its own.
+        // An I/O error's `source` skips the error that it wraps.
         next = match error.downcast_ref::<io::Error>().and_then(io::Error::get_ref) {
             Some(inner) => Some(inner),
             None => error.source(),

@@ -40,7 +40,7 @@ impl Dns {
     }
 }
 
-/// What one name gave.
+/// The answer for one name.
 struct DnsAnswer {
     addresses: Vec<SocketAddr>,
     until: Instant,
@@ -66,7 +66,8 @@ impl Source for Dns {
     }
 
     async fn lookup(&mut self, context: &LookupContext) -> Result<Found, Failure> {
-        // Created each time: resolv.conf changes with the network, and a cache of our own would only add to the TTL.
+        // Created each time: resolv.conf changes with the network, and a cache of our own would only add to
+        // the TTL.
         let resolver = resolver(&self.settings).map_err(Failure::new)?;
         let mut lookups = tokio::task::JoinSet::new();
         for name in &self.settings.names {
@@ -180,7 +181,7 @@ impl DnsQuery {
                     answer.addresses.extend(host.addresses);
                     answer.failed.extend(host.failed);
                 }
-                // Asked again as soon as the pace allows.
+                // Retry as soon as the pace allows.
                 Err(cause) => {
                     answer.until = Instant::now();
                     answer.failed.push(cause);
@@ -247,8 +248,8 @@ impl DnsQuery {
             };
             match alias {
                 Some(alias) => at = absolute(&alias),
-                // Asked again as soon as the pace allows, because the group may wait for a record that is
-                // about to appear.
+                // Retry as soon as the pace allows, because the group may wait for a record that is about to
+                // appear.
                 None => return Ok(answered(Vec::new(), Instant::now())),
             }
         }

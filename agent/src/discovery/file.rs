@@ -32,7 +32,7 @@ impl Source for File {
         let read = tokio::task::spawn_blocking(move || text::read_beginning(&path, lines::MOST_BYTES)).await;
         let (text, more) = match read {
             Ok(Ok(Some(read))) => read,
-            // A missing file says nothing about peers.
+            // A missing file does not mean that there are no peers.
             Ok(Ok(None)) => return Err(Failure::new(format!("{shown} is not there"))),
             Ok(Err(error)) => return Err(Failure::new(format!("{shown}: {error}"))),
             Err(error) => return Err(Failure::new(format!("{shown}: {error}"))),

@@ -19,7 +19,7 @@ const PER_NAME: usize = 64;
 /// The seeds: literal addresses, and names, which the system's resolver looks up in parallel.
 pub(super) struct Static {
     seeds: Vec<Seed>,
-    /// What each name gave last.
+    /// The last answer for each name.
     kept: AnswerCache,
 }
 

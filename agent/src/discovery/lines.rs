@@ -9,9 +9,10 @@ use super::{Failure, Found, MOST_OF_ONE};
 /// The longest list that is read, in bytes.
 pub const MOST_BYTES: usize = 1 << 20;
 
-/// Reads a list: `address`, `address:port`, `[v6]:port`, the same as a JSON text, or a JSON object with
-/// `address` and perhaps `port`; several in a line with commas or blanks between them, or as a JSON array,
-/// which may have lines of its own. Empty lines and what follows `#` are left out. `port` is the default.
+/// Parses a list. An entry is `address`, `address:port`, `[v6]:port`, the same as a JSON string, or a JSON
+/// object with `address` and an optional `port`. A line may have several, separated by commas or spaces. A
+/// JSON array may span lines. Empty lines and text after `#` are skipped. `port` is the default port.
+///
 /// Other lines are counted and ignored. A list with only such lines is an error, because it does not mean "no
 /// peers" as an empty list does.
 pub fn parse(text: &str, port: u16) -> Result<Found, Failure> {

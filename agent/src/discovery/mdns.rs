@@ -46,7 +46,7 @@ type Peers = Arc<Mutex<BTreeMap<String, SocketAddr>>>;
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // Its thread withdraws the announcement, and ends.
+        // The daemon's thread withdraws the announcement, and ends.
         let _ = self.daemon.shutdown();
     }
 }
@@ -62,7 +62,7 @@ impl Source for Mdns {
     }
 
     fn pace(&self) -> Pace {
-        // A lookup only reads what the thread has received meanwhile.
+        // A lookup only reads the announcements that the thread has received.
         Pace::of(4_000, 1_000, 5, 60)
     }
 
@@ -118,7 +118,7 @@ impl Mdns {
         let events = daemon.browse(SERVICE).map_err(said)?;
         let peers = Peers::default();
         let (heard, keys, cluster) = (Arc::clone(&peers), self.keys.clone(), self.cluster.clone());
-        // Ends with the daemon, whose end closes the channel.
+        // The thread ends when the daemon ends and closes the channel.
         std::thread::Builder::new()
             .name("mdns".to_owned())
             .spawn(move || {

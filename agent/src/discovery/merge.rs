@@ -13,7 +13,7 @@ pub const MOST: usize = 256;
 #[derive(Debug, Clone)]
 pub struct SourceAnswer<'a> {
     pub source: &'a str,
-    /// What confirms it.
+    /// How far the source can be trusted.
     pub origin: Origin,
     /// How old its answer is.
     pub age: Duration,
@@ -267,7 +267,7 @@ mod tests {
                 let named = merged.iter().filter(|c| c.sources.iter().any(|name| name == one.source)).count();
                 prop_assert!(named >= fitting.len().min(MOST / all.len().max(1)));
             }
-            // Nothing that fits is lost.
+            // No suitable address is lost.
             let fitting = all.iter().flat_map(|one| one.addresses).filter(|address| {
                 is_peer(SocketAddr::new(address.ip().to_canonical(), address.port()), own)
             });

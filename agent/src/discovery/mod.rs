@@ -1,10 +1,10 @@
-//! Finds peers. Each source is asked independently, at its own pace. The answers are merged into candidates
+//! Finds peers. Each source is queried independently, at its own pace. The answers are merged into candidates
 //! to greet.
 //!
 //! ```text
 //! static, dns, remembered, sweep, mdns, exec, file, aws ...   one Source each, one task each (run.rs)
-//!      answer or failure --> board (what each said last) --> merge (pure) --> greeted over gossip
-//!                                  +--> facts and states (DiscoverySeen) --> decide, status, `muster discover`
+//!      answer or failure --> board (last answer of each) --> merge (pure) --> greeted over gossip
+//!                            +--> facts and states (DiscoverySeen) --> decide, status, `muster discover`
 //! ```
 //!
 //! A failed lookup never means "no peers": the last answer of a source stays in use with its age, and the
@@ -47,9 +47,9 @@ pub struct Found {
     pub addresses: Vec<SocketAddr>,
     /// Other facts from the source.
     pub facts: Facts,
-    /// How long the answer is valid. The source is not asked again before.
+    /// How long the answer is valid. The source is not queried again before then.
     pub good_for: Option<Duration>,
-    /// A note to show with the answer, such as what was left out, or how far the search got.
+    /// A note to show with the answer, such as omitted entries or the progress of the search.
     pub note: Option<String>,
     /// Whether the answer is partial: it adds addresses, and removes none.
     pub part: bool,
@@ -64,18 +64,18 @@ pub struct Facts {
     pub group_max: Option<u32>,
     /// Addresses in use by existing machines, running or stopped.
     pub held: Vec<IpAddr>,
-    /// Addresses of machines that no longer exist, and the source that says so.
+    /// Addresses of machines that no longer exist, and the source that reported it.
     pub terminated: BTreeMap<IpAddr, String>,
     /// The notice that this machine will be taken away.
     pub ending: Option<String>,
 }
 
-/// A failed request: it says nothing about peers.
+/// A failed request. It proves nothing about peers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Failure {
     /// The request, and the error. Never a secret.
     pub cause: String,
-    /// How long the source asked to be left alone.
+    /// The pause that the source requested.
     pub again: Option<Duration>,
     /// Facts that are known in spite of the failure. If none, the earlier ones stay.
     pub facts: Option<Box<Facts>>,
@@ -101,30 +101,30 @@ pub struct LookupContext {
 /// How far an origin can be trusted, best first. Decides between answers of the same age.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Origin {
-    /// It answered under this cluster's key.
+    /// The address answered with this cluster's key.
     Sealed,
     /// A cloud's list of its own machines.
     Cloud,
     /// A name server, a program or a list that somebody maintains.
     Maintained,
     Configured,
-    /// Met once.
+    /// A peer that was met before.
     Remembered,
 }
 
 /// A way to find peers.
 #[async_trait]
 pub trait Source: Send {
-    /// Its name, as the configuration has it.
+    /// The source's name in the configuration.
     fn name(&self) -> String;
-    /// What confirms its answers.
+    /// How far the source's answers can be trusted.
     fn origin(&self) -> Origin;
-    /// How often it may be asked, and how long it may take.
+    /// How often the source may be queried, and how long a lookup may take.
     fn pace(&self) -> pace::Pace;
-    /// Asks the source once. The future may be dropped at any await, so a later call must be able to start
+    /// Queries the source once. The future may be dropped at any await, so a later call must be able to start
     /// over.
     ///
     /// # Errors
-    /// When it has no answer; that says nothing about peers.
+    /// When the source has no answer. That proves nothing about peers.
     async fn lookup(&mut self, context: &LookupContext) -> Result<Found, Failure>;
 }

@@ -34,7 +34,6 @@ pub struct GroupSize {
     pub servers: usize,
 }
 
-/// What discovery works with.
 pub struct DiscoveryInputs {
     /// This node's gossip address.
     pub own: SocketAddr,
@@ -124,7 +123,7 @@ impl Discovery {
     }
 }
 
-/// Asks one source.
+/// Polls one source.
 struct Poller {
     index: usize,
     states: SourceStates,
@@ -211,7 +210,7 @@ impl Poller {
     }
 }
 
-/// Asks a source once, within its deadline.
+/// Queries a source once, within its deadline.
 pub(super) async fn ask(source: &mut dyn Source, context: &LookupContext) -> Result<Found, Failure> {
     let deadline = source.pace().deadline;
     match tokio::time::timeout(deadline, source.lookup(context)).await {

@@ -1,4 +1,4 @@
-//! From settings to sources.
+//! Builds the sources from the settings.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,11 +11,11 @@ use crate::edge::clock;
 use crate::edge::http::web::Web;
 use crate::gossip::{GossipKeys, Prober};
 
-/// What sources need in addition to the settings.
+/// The inputs that sources need in addition to the settings.
 pub struct SourceInputs {
     /// The default gossip port of peers.
     pub port: u16,
-    /// Keys of the datagrams, for what is announced.
+    /// The gossip keys, which encrypt the announcement.
     pub keys: GossipKeys,
     pub prober: Prober,
     /// Returns the peers in the ledger.

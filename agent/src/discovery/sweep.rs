@@ -136,7 +136,7 @@ impl Source for Sweep {
 }
 
 impl Sweep {
-    /// IPv6: asks the link.
+    /// IPv6: sends multicast probes on the link.
     async fn call(&mut self, context: &LookupContext) -> Result<Found, Failure> {
         let (_, interface) = self.routes.local(context.own.ip()).map_err(Failure::new)?;
         let group = SocketAddr::V6(SocketAddrV6::new(GROUP, self.port, 0, interface));
@@ -239,7 +239,7 @@ fn record(
     let Ok(address) = answer else { return };
     if address != context.own && !met.contains(&address) && met.len() < MOST_OF_ONE {
         met.push(address);
-        // If nobody listens, the search is about to be dropped.
+        // If the receiver is gone, the search is about to be dropped.
         let _ = context.tell.send(address);
     }
 }

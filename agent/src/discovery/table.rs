@@ -1,4 +1,4 @@
-//! Every source once, for `muster discover`.
+//! Queries every source once, for `muster discover`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -18,13 +18,13 @@ pub struct SourceReport {
     pub source: String,
     /// None means no answer, not "no peers".
     pub addresses: Option<Vec<SocketAddr>>,
-    /// How long ago it was given, in milliseconds.
+    /// The age of the answer, in milliseconds.
     pub age_ms: Option<u64>,
     /// How long it took, in milliseconds.
     pub took_ms: u64,
     /// Milliseconds until the first address, for sources that report addresses as they find them.
     pub first_ms: Option<u64>,
-    /// Why there is no answer, or what is missing from it.
+    /// Why the answer is missing or incomplete.
     pub error: Option<String>,
 }
 
@@ -38,13 +38,13 @@ pub struct DiscoveryReport {
     pub zone: Option<String>,
     /// The most machines that its group may have.
     pub group_max: Option<u32>,
-    /// Addresses of machines that no longer exist, and the source that says so.
+    /// Addresses of machines that no longer exist, and the source that reported it.
     pub terminated: BTreeMap<IpAddr, String>,
     /// The notice that this machine will be taken away.
     pub ending: Option<String>,
 }
 
-/// Asks all sources once, in parallel.
+/// Queries all sources once, in parallel.
 pub async fn lookup_once(sources: Vec<Box<dyn Source>>, own: SocketAddr) -> DiscoveryReport {
     // Nothing stops a search here.
     let (_keep, enough) = watch::channel(false);

@@ -1,5 +1,5 @@
-//! A client that reads and writes through the API, over and over, as the cluster's users do. What it writes is the Lease that lets one
-//! drill run at a time.
+//! A client that repeatedly reads and writes through the API, as the cluster's users do. It writes the Lease
+//! that allows only one drill at a time.
 
 use std::convert::Infallible;
 use std::fmt::Write;
@@ -18,7 +18,8 @@ use crate::types::Known;
 const LEASE: &str = "muster-drill";
 /// The pause between two rounds.
 const ROUND_PAUSE: Duration = Duration::from_millis(200);
-/// A holder that has not renewed its Lease for so long is gone: longer than an election of etcd takes.
+/// A holder that has not renewed its Lease for this long is gone. It is longer than an election in etcd
+/// takes.
 const HOLDER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often every address is tried before a drill begins.
 const FIRST_ATTEMPTS: usize = 3;
@@ -26,13 +27,13 @@ const FIRST_ATTEMPTS: usize = 3;
 /// The results of one kind of request.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Answers {
-    /// Requests.
+    /// The number of requests.
     pub asked: u64,
-    /// Those without a good answer.
+    /// The number of requests without a good answer.
     pub failed: u64,
     /// Longest time until a good answer came, further attempts included, in milliseconds.
     pub longest_wait_ms: u64,
-    /// When the first request was sent that has had no good answer since.
+    /// When the current run of failed requests began.
     #[serde(skip)]
     since: Option<Duration>,
 }
@@ -54,7 +55,7 @@ impl Answers {
     }
 }
 
-/// What the client saw.
+/// The client's measurements.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientReport {
     /// The addresses that it used, one after the other when one fails.
@@ -64,7 +65,7 @@ pub struct ClientReport {
 }
 
 impl ClientReport {
-    /// For people.
+    /// The report as text for people.
     pub fn text(&self) -> String {
         let mut text = format!("  A client used the API through {}:\n", self.through.join(", "));
         for (what, answers) in [("reads", &self.reads), ("writes", &self.writes)] {
@@ -84,9 +85,9 @@ pub struct DrillClient {
     paths: Paths,
     /// Addresses of the API, as URLs.
     endpoints: Vec<String>,
-    /// The one in use.
+    /// The index of the endpoint in use.
     endpoint: usize,
-    /// What it writes as the holder of the Lease.
+    /// The holder that this client writes into the Lease.
     pub holder: String,
     last: Option<lease::LeaseSeen>,
 }
@@ -103,7 +104,7 @@ impl DrillClient {
             .required("this server has no admin certificate")
     }
 
-    /// Reads who holds the Lease; empty where nobody does. Every address is tried a few times.
+    /// Reads the Lease, if there is one. Every address is tried a few times.
     pub async fn read_lease(&mut self) -> Result<Option<lease::LeaseSeen>, String> {
         let mut cause = String::new();
         for _ in 0..FIRST_ATTEMPTS * self.endpoints.len().max(1) {
@@ -119,7 +120,7 @@ impl DrillClient {
         Err(cause)
     }
 
-    /// Writes the Lease over what was read. False when somebody else was faster.
+    /// Overwrites the Lease that was read. Returns false if another client was faster.
     pub async fn write(&mut self, over: Option<&lease::LeaseSeen>, holder: &str) -> Result<bool, String> {
         let http = Http::new();
         let written =
@@ -162,7 +163,8 @@ impl DrillClient {
         }
     }
 
-    /// The Lease, and whether its holder lives: it writes all the time. No clock is compared between machines.
+    /// The Lease, and whether its holder is alive, which shows in its constant writes. No clocks are compared
+    /// between machines.
     async fn holder_now(&mut self) -> Result<(Option<lease::LeaseSeen>, bool), String> {
         let first = self.read_lease().await?;
         let Some(before) = first.as_ref().filter(|seen| !seen.holder.is_empty()) else {
@@ -182,12 +184,12 @@ impl DrillClient {
         Ok((first, false))
     }
 
-    /// Gives the Lease back.
+    /// Releases the Lease.
     pub async fn end(&mut self) {
         if let Ok(Some(seen)) = self.read_lease().await
             && seen.holder == self.holder
         {
-            // Otherwise it runs out.
+            // If this fails, the Lease expires.
             let _ = self.write(Some(&seen), "").await;
         }
     }

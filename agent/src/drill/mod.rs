@@ -1,7 +1,9 @@
-//! Failover on purpose: what a client of the cluster sees meanwhile ([`DrillClient`]), and what is kept of it ([`DrillRecord`]). What is off on a
-//! machine is [`Hold`](crate::decide::heal::Hold).
+//! Deliberate failover. [`DrillClient`] measures the effect on a client of the cluster, and [`DrillRecord`]
+//! stores the result. [`Hold`](crate::decide::heal::Hold) describes the part that is switched off on a
+//! machine.
 //!
-//! The command asks, and the agent carries it out: so a drill ends at its time whatever becomes of the command.
+//! The command writes a request and the agent carries it out, so a drill ends on time even if the command
+//! dies.
 
 mod client;
 mod plan;

@@ -1,4 +1,4 @@
-//! Which drills a cluster can bear, and who takes part in one of several machines.
+//! Decides which drills a cluster can tolerate, and which machines take part in a drill of several.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ pub fn shortfall(voters: usize) -> usize {
     (voters + 1).saturating_sub(majority(voters))
 }
 
-/// The machines of a drill that costs the quorum, as the Lease of drills names them.
+/// The machines of a drill that breaks the quorum, as listed in the drill Lease.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Gathering {
     /// Their names.
@@ -22,7 +22,7 @@ const WAITS: &str = "quorum waits:";
 const BEGINS: &str = "quorum begins:";
 
 impl Gathering {
-    /// Reads the holder of the Lease; none where another drill holds it.
+    /// Parses the holder of the Lease. `None` if another drill holds it.
     pub fn read(holder: &str) -> Option<Self> {
         let (names, begins) = match (holder.strip_prefix(WAITS), holder.strip_prefix(BEGINS)) {
             (Some(names), _) => (names, false),
@@ -32,13 +32,13 @@ impl Gathering {
         Some(Self { nodes: names.split_whitespace().map(str::to_owned).collect(), begins })
     }
 
-    /// As the Lease's holder.
+    /// Formats the gathering as the Lease's holder.
     pub fn text(&self) -> String {
         let nodes: Vec<&str> = self.nodes.iter().map(String::as_str).collect();
         format!("{} {}", if self.begins { BEGINS } else { WAITS }, nodes.join(" "))
     }
 
-    /// With one more machine; it begins with the last that is needed.
+    /// Adds a machine. The drill begins when the last needed machine is added.
     pub fn with(mut self, node: &str, needed: usize) -> Self {
         self.nodes.insert(node.to_owned());
         self.begins = self.nodes.len() >= needed;

@@ -1,4 +1,4 @@
-//! What is kept of a drill.
+//! The stored record of a drill.
 
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -9,37 +9,36 @@ use super::ClientReport;
 use crate::edge::fs::{self, FsError};
 use crate::report::span;
 
-/// How it went.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DrillOutcome {
-    /// It was not begun.
+    /// The drill was not started.
     Refused,
-    /// It runs, or its command was ended in the middle.
+    /// The drill is running, or its command was interrupted.
     Running,
-    /// The cluster came through it.
+    /// The cluster came through the drill.
     Passed,
-    /// It did not.
+    /// The cluster did not come through the drill.
     Failed,
 }
 
 /// One drill.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct DrillRecord {
-    /// Which: server, balancer, quorum or restore.
+    /// The kind of drill: server, balancer, quorum or restore.
     pub drill: String,
     /// The machine on which it ran.
     pub node: String,
     /// When it began, seconds since 1970.
     pub began_unix: i64,
     pub outcome: DrillOutcome,
-    /// What happened, one sentence each.
+    /// The events of the drill, one sentence each.
     #[serde(default)]
     pub said: Vec<String>,
-    /// What a client saw.
+    /// The client's measurements.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client: Option<ClientReport>,
-    /// How long after the end of the outage the cluster was well again, in seconds.
+    /// How long after the end of the outage the cluster was healthy again, in seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub well_after_seconds: Option<u64>,
 }
@@ -49,18 +48,18 @@ fn path(state_dir: &Path) -> PathBuf {
 }
 
 impl DrillRecord {
-    /// Keeps it in place of the last one.
+    /// Saves the record, replacing the last one.
     pub fn keep(&self, state_dir: &Path) -> Result<(), FsError> {
         let text = serde_json::to_vec(self).unwrap_or_default();
         fs::write_atomic(&path(state_dir), &text, 0o600)
     }
 
-    /// The last drill on this machine; none where there was none, or nobody can read it.
+    /// The last drill on this machine. `None` if there was none, or if its record cannot be parsed.
     pub fn last(state_dir: &Path) -> Result<Option<Self>, FsError> {
         Ok(fs::read_text(&path(state_dir))?.and_then(|text| serde_json::from_str(&text).ok()))
     }
 
-    /// The whole for people.
+    /// The whole record as text for people.
     pub fn text(&self, now_unix: i64) -> String {
         let said: String = self.said.iter().map(|line| format!("  {line}\n")).collect();
         let result = self.result(now_unix);
@@ -68,7 +67,7 @@ impl DrillRecord {
         format!("{first}\n{said}{rest}")
     }
 
-    /// What came of it, without what was said on the way.
+    /// The outcome as text, without the events.
     pub fn result(&self, now_unix: i64) -> String {
         let ago = span(now_unix.saturating_sub(self.began_unix).max(0).unsigned_abs());
         let outcome = match self.outcome {

@@ -10,7 +10,8 @@ pub fn wall_seconds() -> i64 {
     clock_gettime(ClockId::CLOCK_REALTIME).map_or(0, |time| time.tv_sec())
 }
 
-/// The wall clock as Kubernetes writes it in a Lease: UTC, to the microsecond. Nobody compares it with another machine's.
+/// The wall clock as Kubernetes writes it in a Lease: UTC, to the microsecond. It is never compared with
+/// another machine's.
 pub fn wall_text() -> String {
     let now = OffsetDateTime::now_utc();
     format!("{}.{:06}Z", utc(now.unix_timestamp()), now.microsecond())
@@ -24,7 +25,7 @@ pub fn utc(unix: i64) -> String {
     format!("{year:04}-{:02}-{day:02}T{hour:02}:{minute:02}:{second:02}", u8::from(month))
 }
 
-/// The same without punctuation: `20260729T123456Z`.
+/// Like `utc`, without punctuation: `20260729T123456Z`.
 pub fn utc_short(unix: i64) -> String {
     utc(unix).replace(['-', ':'], "") + "Z"
 }
@@ -34,8 +35,9 @@ pub fn utc_short(unix: i64) -> String {
 pub struct Discipline {
     /// Whether a time source corrects it.
     pub synchronised: bool,
-    /// How far it may be from that source, in microseconds, either way: what the kernel still has to correct, or the error that
-    /// the time daemon gave it, whichever is more. (chrony corrects by itself and leaves the kernel nothing but the error.)
+    /// The possible offset from that source in either direction, in microseconds: the correction that the
+    /// kernel still has to make, or the error that the time daemon gave it, whichever is more. chrony
+    /// corrects by itself and gives the kernel only the error.
     pub offset_micros: u64,
 }
 
@@ -44,7 +46,8 @@ pub struct Discipline {
 /// # Errors
 /// When the system call is refused, as some sandboxes do.
 pub fn discipline() -> std::io::Result<Discipline> {
-    // SAFETY: `timex` is plain numbers, for which all zeroes are valid; with `modes` zero the kernel only writes to it.
+    // SAFETY: `timex` is plain numbers, for which all zeroes are valid; with `modes` zero the kernel only
+    // writes to it.
     #[expect(unsafe_code, reason = "no safe wrapper of this call exists")]
     let (state, asked) = unsafe {
         let mut asked: libc::timex = std::mem::zeroed();

@@ -1,4 +1,5 @@
-//! Commands of the host: each with a deadline, its standard error kept, and never a secret among its arguments.
+//! Runs commands of the host. Each has a deadline, its standard error is kept, and its arguments never
+//! contain a secret.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -8,17 +9,17 @@ use tokio::process::Command;
 /// A command that could not be run to its end, or ended badly.
 #[derive(Debug, thiserror::Error)]
 pub enum ExecError {
-    /// It could not be started, so nothing changed.
+    /// The command could not be started, so nothing changed.
     #[error("cannot start `{command}`")]
     Start {
         command: String,
         #[source]
         source: std::io::Error,
     },
-    /// It ran longer than allowed and was killed; what it had done by then is unknown.
+    /// The command ran too long and was killed. Its effects are unknown.
     #[error("`{command}` did not end within {seconds} s and was killed")]
     Deadline { command: String, seconds: u64 },
-    /// It ended with another status than zero.
+    /// The command ended with a status other than zero.
     #[error("`{command}` ended with {status}: {stderr}")]
     Status {
         command: String,
@@ -29,7 +30,7 @@ pub enum ExecError {
     },
 }
 
-/// What a command said.
+/// The output of a command.
 #[derive(Debug, Clone)]
 pub struct Output {
     /// Exit code; `None` when a signal ended it.
@@ -68,7 +69,7 @@ pub async fn output(program: &str, args: &[&str], deadline: Duration) -> Result<
     }
 }
 
-/// Runs a program and asks for exit code zero.
+/// Runs a program and requires exit code zero.
 ///
 /// # Errors
 /// As [`output`], and when the exit code is not zero.
@@ -105,7 +106,7 @@ pub enum BoundedError {
     /// It printed more than the limit.
     #[error("it printed more than {0} bytes and was killed")]
     TooLong(usize),
-    /// It ended with this status, and this was the beginning of what it wrote to standard error.
+    /// The program ended with this status. The text includes the beginning of its standard error.
     #[error("it ended with {0}")]
     Status(String),
     /// Its output is not text.
@@ -119,7 +120,7 @@ struct ProcessGroup(Option<nix::unistd::Pid>);
 impl Drop for ProcessGroup {
     fn drop(&mut self) {
         if let Some(group) = self.0 {
-            // Gone already is as good.
+            // It is fine if the group is already gone.
             let _ = nix::sys::signal::killpg(group, nix::sys::signal::Signal::SIGKILL);
         }
     }

@@ -1,5 +1,5 @@
-//! Everything outside the process: files, other processes, the clock and randomness. The only modules that
-//! may touch them, except the `probe.rs` files and the few others that own a socket or a store.
+//! Everything outside the process: files, other processes, the network, the clock and randomness. The only
+//! modules that may touch them, except the `probe.rs` files and the few others that own a socket or a store.
 
 pub mod address;
 pub mod clock;

@@ -16,7 +16,7 @@ mod tests {
         super::no_dumps();
         let root = nix::unistd::geteuid().is_root();
         assert_eq!(nix::sys::prctl::get_dumpable().unwrap(), !root);
-        // `muster up` copies the program from there, and the lab looks at the sockets.
+        // `muster up` copies the program from there, and the lab reads the sockets.
         let own = std::path::Path::new("/proc/self");
         assert!(crate::edge::fs::read(&own.join("exe")).is_ok_and(|bytes| bytes.is_some()));
         assert!(std::fs::read_dir(own.join("fd")).is_ok());

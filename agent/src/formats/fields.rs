@@ -1,4 +1,5 @@
-//! No field of a released format is removed, renamed, made necessary or given another meaning, and no closed list of words grows.
+//! No field of a released format is removed, renamed, made mandatory or given another meaning, and no closed
+//! list of words grows.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +24,7 @@ fn through<T: Serialize + DeserializeOwned>(value: &Value) -> Result<Value, serd
     serde_json::to_value(serde_json::from_value::<T>(value.clone())?)
 }
 
-/// Where a list may grow: a line of the journal or of the log that is not known is kept, and passed over.
+/// The formats whose lists may grow: an unknown line of the journal or of the log is kept and skipped.
 const OPEN: [&str; 2] = ["decision", "host-journal"];
 
 const FORMATS: [(&str, Through); 10] = [
@@ -39,7 +40,7 @@ const FORMATS: [(&str, Through); 10] = [
     ("status", through::<Status>),
 ];
 
-/// What stands in a sample and not in what was made of it.
+/// Collects the fields of a sample that are missing after a round trip.
 pub(super) fn missing(path: &str, sample: &Value, written: &Value, found: &mut Vec<String>) {
     match (sample, written) {
         // The same as a field that is left out.
@@ -91,7 +92,8 @@ fn everything_released_is_read_and_written_again_with_every_field() {
     assert!(found.is_empty(), "a released format was broken:\n{}", found.join("\n"));
 }
 
-/// Every place with a word, by a pointer into the value and by a name that is the same for all entries of a list.
+/// Collects every place with a word, as a pointer into the value and as a name that is the same for all
+/// entries of a list.
 fn words(path: &str, pointer: &str, value: &Value, found: &mut Vec<(String, String)>) {
     match value {
         Value::String(_) => found.push((path.to_owned(), pointer.to_owned())),
@@ -110,7 +112,7 @@ fn words(path: &str, pointer: &str, value: &Value, found: &mut Vec<(String, Stri
     }
 }
 
-/// The lists of words that refuse a word of tomorrow, by place.
+/// The lists of words that refuse an unknown word, by place.
 fn closed() -> BTreeMap<String, BTreeSet<String>> {
     let mut closed: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for (name, through, samples) in formats().into_iter().filter(|(name, ..)| !OPEN.contains(name)) {
@@ -154,7 +156,7 @@ fn a_format_that_was_broken_is_noticed() {
     assert!(closed()["ledger.data.is"].contains("member"), "closed lists are seen");
 }
 
-/// An older program refuses the whole file, or the whole claim, for one word that it does not know.
+/// An older program refuses the whole file, or the whole claim, because of one unknown word.
 #[test]
 fn no_closed_list_has_a_word_more_than_when_it_was_released() {
     let released: BTreeMap<String, BTreeSet<String>> =

@@ -1,4 +1,4 @@
-//! Files that released programs wrote: each opens whole and means the same.
+//! Files that released programs wrote must open completely and keep their meaning.
 
 use std::path::Path;
 
@@ -53,7 +53,7 @@ fn a_released_ledger_opens_means_the_same_and_can_be_given_back() {
         assert_eq!(gate.certificate.unwrap(), certificate.ca_hash);
         assert_eq!(types::recovery::number(record.recovery.as_ref()), u64::from(name.contains("recovered")));
 
-        // As long as nothing new is in it, the program that wrote it reads what this one writes.
+        // As long as the ledger has nothing new, the released program can read what this one writes.
         let generation = ledger.next_generation().unwrap();
         drop(ledger);
         let mut expected = before.clone();
@@ -62,7 +62,8 @@ fn a_released_ledger_opens_means_the_same_and_can_be_given_back() {
         let mut lost = Vec::new();
         missing(name, &expected, &now, &mut lost);
         assert_eq!(lost, Vec::<String>::new());
-        // That one refuses the whole file for a field more in one of these objects; in all others it passes over it.
+        // The released program refuses the whole file for an extra field in one of these objects. In all
+        // others it skips the field.
         for place in ["", "/record", "/record/certificate"] {
             let names = |value: &serde_json::Value| {
                 value.pointer(place).unwrap().as_object().unwrap().keys().cloned().collect::<Vec<_>>()
@@ -73,7 +74,8 @@ fn a_released_ledger_opens_means_the_same_and_can_be_given_back() {
     }
 }
 
-/// The parameters of the configuration are those on the certificate of its time: else nobody founds or votes beside the old version.
+/// The configuration must give the parameters on the certificate of its time. Otherwise no machine could
+/// create a cluster or vote together with the old version.
 #[test]
 fn a_released_configuration_gives_the_parameters_of_its_certificate() {
     for release in [FIRST, SECOND] {
@@ -95,7 +97,7 @@ fn settings_of(release: &str) -> Settings {
     loaded.unwrap_or_else(|errors| panic!("{errors}")).settings
 }
 
-/// What a cluster lives on after the loss of all machines.
+/// A cluster depends on its backup after the loss of all machines.
 #[test]
 fn a_released_backup_opens_whole() {
     let path = samples(SECOND).join("backup.muster-backup");
@@ -105,7 +107,8 @@ fn a_released_backup_opens_whole() {
     assert_eq!((about.cluster.as_str(), manifest.has_cluster()), ("lab", true), "{about:?}");
 }
 
-/// What a server wrote down of its cluster goes before settings that were changed later, before and after a restart of its agent.
+/// The values that a server recorded for its cluster override later changes of the settings, before and after
+/// a restart of its agent.
 #[test]
 fn a_server_keeps_the_networks_and_the_datastore_of_its_cluster() {
     let root = tempfile::tempdir().unwrap();
@@ -213,7 +216,7 @@ fn the_gate_reads_released_configurations_of_k3s() {
     }
 }
 
-/// A test that nobody calls keeps nothing.
+/// A sample that no test opens protects nothing.
 #[test]
 fn every_sample_is_opened_by_a_test() {
     let tests =
@@ -221,7 +224,7 @@ fn every_sample_is_opened_by_a_test() {
             .concat();
     let names = [FIRST, SECOND].map(|release| fs::known_names(&samples(release)).yes().unwrap().clone());
     for name in names.iter().flatten() {
-        // Requests stand in `fields.json`, too.
+        // Requests are in `fields.json`, too.
         assert!(
             tests.contains(name.as_str())
                 || tests.contains(&format!("\"{}\"", name.trim_end_matches(".json"))),

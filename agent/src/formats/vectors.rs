@@ -1,5 +1,6 @@
-//! Fixed vectors of what machines of two versions must compute alike. They were computed apart from this program: HKDF by RFC 5869,
-//! HMAC and SHA-256 with Python's own library, AES-GCM and Ed25519 with pyca/cryptography.
+//! Fixed vectors for values that machines of two versions must compute identically. They were computed
+//! independently of this program: HKDF by RFC 5869, HMAC and SHA-256 with Python's own library, AES-GCM and
+//! Ed25519 with pyca/cryptography.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 #![expect(clippy::disallowed_methods, reason = "it writes samples into the source tree where it is asked to")]
 
-//! What the agent's own code makes passes each target. With `MUSTER_FUZZ_SEEDS=1` the same samples become the seeds of the corpus:
-//! `MUSTER_FUZZ_SEEDS=1 cargo test -p muster --lib fuzz::seeds`.
+//! Checks that samples made by the agent's own code pass each target. With `MUSTER_FUZZ_SEEDS=1` the same
+//! samples become the seeds of the corpus: `MUSTER_FUZZ_SEEDS=1 cargo test -p muster --lib fuzz::seeds`.
 
 use std::path::PathBuf;
 
@@ -25,12 +25,12 @@ fn keep(target: &str, name: &str, bytes: &[u8]) {
 
 #[test]
 fn messages_of_real_gossip() {
-    // Ended before the targets run, which make one of their own.
+    // This runtime ends before the targets run, because they make their own.
     let messages = {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build();
         runtime.unwrap().block_on(crate::gossip::fuzz::real_messages())
     };
-    // How many they are is a matter of chance, how many the target plays is not.
+    // The number of messages varies, but the number that the target replays is fixed.
     let (mut tape, mut on_it) = (Vec::new(), 0);
     for (n, message) in messages.into_iter().enumerate() {
         keep("message", &format!("real-{n}"), &message);

@@ -33,7 +33,7 @@ impl Dice {
     }
 }
 
-/// What parsers stumble over.
+/// Byte strings that often trip parsers.
 const WORDS: &[&[u8]] = &[
     b"\n",
     b"\0",
@@ -110,7 +110,8 @@ fn run(target: &Target, input: &[u8]) {
     }
 }
 
-/// Every input of the corpus, and as many changed ones as the target says: the same in every run.
+/// Runs every input of the corpus, and the target's number of mutated ones. The inputs are the same in every
+/// run.
 fn bounded(name: &str) {
     let target = TARGETS.iter().find(|target| target.name == name).expect("a target");
     let corpus = corpus(target);

@@ -28,11 +28,11 @@ pub enum StepOutcome {
     Failed(String),
 }
 
-/// One step, reported.
+/// The report of one step.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct StepReport {
     pub row: String,
-    /// Needed or wished: a wished step that failed stops nothing.
+    /// Needed or wished. A wished step that fails stops nothing.
     pub level: Level,
     pub what: String,
     #[serde(flatten)]
@@ -40,16 +40,17 @@ pub struct StepReport {
 }
 
 impl StepReport {
-    /// Whether it was done or was so already.
+    /// Whether the step was done, or was not necessary.
     pub fn succeeded(&self) -> bool {
         matches!(self.outcome, StepOutcome::Done | StepOutcome::AlreadySo)
     }
 }
 
-/// The host after [`prepare`]: the last plan, whose steps are those that failed, and everything that was tried.
+/// The host after [`prepare`]: the last plan, whose steps are those that failed, and everything that was
+/// tried.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Prepared {
-    /// Judged after the last change.
+    /// The plan after the last change.
     pub plan: HostPlan,
     /// Every step of every round.
     pub reports: Vec<StepReport>,
@@ -89,11 +90,12 @@ pub async fn prepare<M: Machine>(machine: &mut M, wanted: &HostWanted) -> Result
     Ok(Prepared { plan: plan(&facts, wanted), reports })
 }
 
-/// Does the steps of a plan in order. First finishes what an earlier run left incomplete. Without steps it
-/// reads the journal and writes nothing.
+/// Does the steps of a plan in order. First finishes the incomplete changes of an earlier run. Without steps
+/// it reads the journal and writes nothing.
 ///
 /// # Errors
-/// When the journal cannot be read, trusted or written: then no further change is made. A step that fails is no error.
+/// When the journal cannot be read, trusted or written: then no further change is made. A step that fails is
+/// no error.
 pub async fn apply<M: Machine>(machine: &mut M, plan: &HostPlan) -> Result<Vec<StepReport>, HostError> {
     let journal = JournalFile::load(machine)?;
     if plan.steps.is_empty() && !journal.journal.is_unsettled() {
@@ -135,7 +137,7 @@ fn report(step: &HostStep, outcome: StepOutcome) -> StepReport {
     StepReport { row: step.row.into(), level: step.level, what: step.act.to_string(), outcome }
 }
 
-/// Reloads that are still owed, reported when they fail.
+/// Runs the pending reloads, and reports those that fail.
 pub(super) async fn reload_owed<M: Machine>(
     machine: &mut M,
     journal: &mut JournalFile,
@@ -214,7 +216,7 @@ fn is_ours(journal: &JournalFile, change: &Change) -> bool {
     })
 }
 
-/// A change that the journal has already, made once more.
+/// Repeats a change that the journal already has.
 async fn put_back<M: Machine>(machine: &mut M, change: &Change) -> StepOutcome {
     let result = make(machine, change).await;
     match (change_state(machine.tree(), change), result) {
@@ -224,8 +226,8 @@ async fn put_back<M: Machine>(machine: &mut M, change: &Change) -> StepOutcome {
     }
 }
 
-/// Several changes. All intents are written before the first change. After a crash, the next run checks on
-/// the host which changes were made.
+/// Makes several changes. All intents are written before the first change. After a crash, the next run checks
+/// on the host which changes were made.
 async fn perform_group<M: Machine>(
     machine: &mut M,
     journal: &mut JournalFile,
@@ -273,7 +275,7 @@ fn unchanged(change_state: Option<ChangeState>, change: Option<&Change>) -> Step
     }
 }
 
-/// One change between its two records.
+/// Makes one change between its two journal records.
 async fn perform_one<M: Machine>(
     machine: &mut M,
     journal: &mut JournalFile,
@@ -285,7 +287,7 @@ async fn perform_one<M: Machine>(
     make_and_check(machine, journal, n, change).await
 }
 
-/// A change whose intent is written.
+/// Makes a change whose intent is already written.
 async fn make_and_check<M: Machine>(
     machine: &mut M,
     journal: &mut JournalFile,

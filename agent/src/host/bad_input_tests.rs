@@ -1,4 +1,4 @@
-//! Bad input: a host that is not as hosts are. Everything is named, nothing is guessed, nothing panics.
+//! Tests with abnormal hosts. Every problem is reported, nothing is guessed, and nothing panics.
 
 use std::path::Path;
 
@@ -49,7 +49,7 @@ fn missing_tools_are_named_and_what_needs_none_is_done() {
         "{:#?}",
         prepared.reports
     );
-    // The tools come back: what is left is done, and all of it is undone.
+    // Once the tools are back, the remaining steps are done, and all of them can be undone.
     run(prepare(&mut PlayedMachine::new(tree.path()), &wanted())).unwrap();
     assert_eq!(plan_of(tree.path()).steps, vec![]);
     run(revert(&mut PlayedMachine::new(tree.path()))).unwrap();
@@ -119,7 +119,7 @@ fn unreadable_entries_of_proc_are_named_and_nothing_is_planned_on_them() {
 
 #[test]
 fn without_the_list_of_modules_none_is_loaded() {
-    // A module is judged by its effect, but whether it was Muster that loaded it is told by this list alone.
+    // A module is judged by its effect, but only this list shows whether Muster loaded it.
     let tree = copy_of(VM);
     make_unreadable(tree.path(), "/proc/modules");
     let prepared = run(prepare(&mut PlayedMachine::new(tree.path()), &wanted())).unwrap();
@@ -146,7 +146,7 @@ fn a_read_only_etc_is_named_and_the_running_kernel_is_still_put_in_order() {
     let done = |row: &str| prepared.reports.iter().any(|report| report.row == row && report.succeeded());
     assert!(done("sysctl.kernel.panic") && done("swap"), "{:#?}", prepared.reports);
     assert_eq!(prepared.plan.blocks(), Blocks::Nothing, "a wished row stopped the node");
-    // What was not made has no place in the journal, and the rest is taken back.
+    // A change that was not made is not in the journal, and the rest is undone.
     let reports = run(revert(&mut PlayedMachine::new(tree.path()))).unwrap();
     assert!(reports.iter().all(StepReport::succeeded), "{reports:#?}");
     assert_eq!(differences(&snapshot(tree.path()), &before), NONE);

@@ -1,4 +1,4 @@
-//! What the files of ours do at the boot, and rows whose branches no captured host takes.
+//! Tests the effect of Muster's files at boot, and the branches of rows that no captured host takes.
 
 use std::path::Path;
 
@@ -39,7 +39,7 @@ fn no_line_of_the_sysctl_file_fails_at_the_boot() {
     let tree = copy_of(VM);
     let root = tree.path();
     let text = written(&plan_of(root, &wanted()), SYSCTL_FILE);
-    // Every reader takes this form; busybox neither a leading dash nor, in OpenRC's hands, blanks.
+    // Every reader accepts this form. busybox accepts no leading dash and, under OpenRC, no spaces.
     for line in text.lines().filter(|line| !line.starts_with('#')) {
         let (key, value) = line.split_once('=').unwrap();
         let word =
@@ -49,7 +49,7 @@ fn no_line_of_the_sysctl_file_fails_at_the_boot() {
     for key in ["net.bridge.bridge-nf-call-iptables=1", "vm.overcommit_memory=1"] {
         assert!(text.lines().any(|line| line == key), "{key}: {text}");
     }
-    // Keys that this kernel has not, and that no module of the table brings.
+    // Keys that this kernel lacks, and that no module of the table adds.
     take_away(root, "/proc/sys/kernel/keys");
     take_away(root, "/proc/sys/vm/overcommit_memory");
     let text = written(&plan_of(root, &wanted()), SYSCTL_FILE);
@@ -58,7 +58,7 @@ fn no_line_of_the_sysctl_file_fails_at_the_boot() {
     for skip in ["module.br_netfilter", "none"] {
         let one = copy_of(VM);
         if skip == "none" {
-            // A kernel whose lists know no such module.
+            // A kernel whose lists have no such module.
             put(
                 one.path(),
                 "/lib/modules/6.1.0-56-cloud-amd64/modules.dep",
@@ -148,7 +148,7 @@ fn the_stricter_of_two_reverse_path_filters_is_named_unless_one_is_loose() {
         let said = row_of(&plan_of(root, &wanted()), "ipv4.rp-filter").unwrap();
         assert_eq!(said, (verdict, words.to_owned()), "{all} {one}");
     }
-    // What cannot be read is no answer, unless the other is loose.
+    // An unreadable value gives no answer, unless the other one is loose.
     put(root, "/proc/sys/net/ipv4/conf/all/rp_filter", "0\n");
     facts = probe_as(&Tree::new(root), Scope::Live);
     let blind = |facts: &mut HostFacts, value: &str| {
@@ -214,7 +214,8 @@ fn the_kubelet_of_1_35_refuses_control_groups_of_version_1() {
     assert_eq!(plan_of(root, &told).blocks(), Blocks::Nothing);
 }
 
-/// What an image was prepared with holds on the machine that boots it: only what the running kernel alone knows is done there.
+/// An image's preparation holds on the machine that boots it. Only the changes that need the running kernel
+/// are made there.
 #[test]
 fn a_machine_booted_from_a_prepared_image_changes_no_file_that_the_image_could_know() {
     let tree = copy_of(VM);
@@ -234,7 +235,7 @@ fn a_machine_booted_from_a_prepared_image_changes_no_file_that_the_image_could_k
     for file in ["etc/fstab", "etc/modules-load.d/muster.conf", "etc/sysctl.d/90-muster.conf"] {
         assert_ne!(known.get(file), original.get(file), "{file}: the image is prepared");
     }
-    // It boots: systemd's generators find no swap in fstab, and nothing of this kernel is set yet.
+    // After the boot, systemd's generators find no swap in fstab, and nothing of this kernel is set yet.
     let mut machine = PlayedMachine::new(root);
     run(machine.reload(Reload::Units)).unwrap();
     let booted = snapshot(root);
@@ -247,7 +248,7 @@ fn a_machine_booted_from_a_prepared_image_changes_no_file_that_the_image_could_k
     );
     assert_eq!(differences(&etc(root), &known), NONE);
     assert_ne!(differences(&snapshot(root), &booted), NONE, "the running kernel is prepared");
-    // And the journal that came with the image takes both back.
+    // The journal that came with the image undoes both.
     run(revert(&mut machine)).unwrap();
     run(machine.reload(Reload::Units)).unwrap();
     let mut generated = original.clone();

@@ -8,11 +8,12 @@ use crate::edge::clock::{Discipline, discipline};
 use crate::edge::{exec, fs};
 use crate::types::Known;
 
-/// Starting one small process by way of systemd takes a tenth of a second; a machine that boots may be slow.
+/// Starting one small process through systemd takes a tenth of a second, but a machine that boots may be
+/// slow.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Asks the kernel. `ProtectClock=` of the agent's unit forbids the call, even for reading. Then a transient
-/// unit of this program makes it, without any capability.
+/// Queries the kernel. `ProtectClock=` of the agent's unit forbids the call, even for reading. Then a
+/// transient unit of this program makes it, without any capability.
 pub async fn clock() -> Known<Discipline> {
     let refused = match discipline() {
         Ok(discipline) => return Known::Yes(discipline),
@@ -49,7 +50,7 @@ fn outside(program: &str) -> Vec<&str> {
     ]
 }
 
-/// The output of `muster clock`.
+/// Parses the output of `muster clock`.
 fn parse(text: &str) -> Result<Discipline, String> {
     serde_json::from_str(text).map_err(|error| format!("an answer that is none: {error}"))
 }

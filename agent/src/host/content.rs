@@ -1,4 +1,5 @@
-//! The complete content of a path, kept so that it can be restored: bytes, mode, owner, or the target of a link.
+//! The complete content of a path, kept so that it can be restored: bytes, mode, owner, or the target of a
+//! link.
 
 use std::fmt;
 
@@ -8,12 +9,12 @@ use serde::{Deserialize, Serialize};
 
 /// Bytes of a file. `Debug` shows the length only: an fstab may hold the password of a network share.
 ///
-/// Serialised as `{"text": …}` when it is UTF-8 and `{"base64": …}` otherwise; that form belongs in the journal alone.
+/// Serialised as `{"text": …}` when it is UTF-8 and `{"base64": …}` otherwise; that form belongs in the
+/// journal alone.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Content(Vec<u8>);
 
 impl Content {
-    /// Takes bytes over.
     pub fn new(bytes: impl Into<Vec<u8>>) -> Self {
         Self(bytes.into())
     }
@@ -60,7 +61,8 @@ impl<'de> Deserialize<'de> for Content {
     }
 }
 
-/// A file or a symbolic link, with everything needed to put it back. Times and extended attributes are not kept.
+/// A file or a symbolic link, with everything needed to put it back. Times and extended attributes are not
+/// kept.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum FileState {
@@ -71,13 +73,13 @@ pub enum FileState {
         gid: u32,
     },
     Link {
-        /// Where it points, as written in it.
+        /// The link's target, as written in it.
         target: String,
     },
 }
 
 impl FileState {
-    /// A link to `/dev/null`: how systemd and the zram generator are told that a unit or a file is switched off.
+    /// A link to `/dev/null`, which switches a unit or a file off for systemd and the zram generator.
     pub fn null_link() -> Self {
         FileState::Link { target: "/dev/null".into() }
     }

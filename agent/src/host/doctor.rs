@@ -1,4 +1,4 @@
-//! The diagnosis: what this machine can be, with the worst finding first. Pure.
+//! The diagnosis: the roles that this machine can take, with the worst finding first. Pure.
 
 use std::fmt::Write;
 
@@ -64,7 +64,7 @@ pub struct Diagnosis {
     pub fit: Fit,
     /// The role in its configuration.
     pub asked: WantedRole,
-    /// Whether it is to be a balancer, which runs no k3s.
+    /// Whether it is configured as a balancer, which runs no k3s.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub balances: bool,
     /// Whether the user is not root, so that some facts are unknown.
@@ -168,9 +168,9 @@ fn agents_finding(why: &Why) -> Option<HostFinding> {
 
 /// The width to which the doctor's text is wrapped.
 const LINE_WIDTH: usize = 80;
-/// The indentation of a finding's text, behind its number.
+/// The indentation of a finding's text, after its number.
 const FINDING_INDENT: &str = "     ";
-/// How a list of commands or of lines for a file begins in an advice. Its items are separated by `; `.
+/// The markers that begin a list of commands or of file lines in advice. The items are separated by `; `.
 const LIST_STARTS: [&str; 3] = [": -A ", ": ip link ", ": blacklist {"];
 
 /// Appends a paragraph that begins with `first`. Its other lines begin with `indent`.
@@ -178,7 +178,7 @@ fn push_wrapped(text: &mut String, first: &str, indent: &str, paragraph: &str) {
     text.push_str(&wrap(paragraph.trim(), first, indent, LINE_WIDTH));
 }
 
-/// Appends an advice. Commands and lines for a file are never broken, so that they can be pasted.
+/// Appends advice. Commands and lines for a file are never wrapped, so that they can be pasted.
 fn push_advice(text: &mut String, advice: &str) {
     let first = format!("{FINDING_INDENT}Fix: ");
     if advice.contains(" && ") {
@@ -194,8 +194,8 @@ fn push_advice(text: &mut String, advice: &str) {
     }
 }
 
-/// The diagnosis for people: the verdict, then the findings with the worst first. `verbose` adds the rows that
-/// are met.
+/// The diagnosis for people: the verdict, then the findings with the worst first. `verbose` adds the rows
+/// that are met.
 pub fn render_diagnosis(diagnosis: &Diagnosis, verbose: bool) -> String {
     let mut text = String::new();
     push_wrapped(
@@ -379,7 +379,7 @@ mod tests {
         assert!(rows(&HostWanted::default()).is_empty());
         let serving = HostWanted { k3s_runs: true, ..HostWanted::default() };
         assert_eq!(rows(&serving), ["net.ipv4.ip_forward is 0, wanted 1, and k3s runs here"]);
-        // Set again meanwhile: the agent's word is passed on.
+        // The sysctl was set again in the meantime, and the agent's finding is still shown.
         put(tree.path(), "/proc/sys/net/ipv4/ip_forward", "1\n");
         let facts = seen(tree.path());
         let why = Why::new(Rule::HostSysctlNetIpv4IpForward, "it was 0, and was set again", "find who");
@@ -401,7 +401,7 @@ mod tests {
         assert!(text.contains("port.6443") && !text.contains("stop it"), "{text}");
         let root = render_diagnosis(&diagnose(&facts, &HostWanted::default(), String::new()), false);
         assert!(!root.contains("ordinary user"), "{root}");
-        // What everybody can see is a verdict.
+        // A fact that needs no root gives a verdict.
         put(tree.path(), "/sys/fs/cgroup/cgroup.controllers", "cpu pids\n");
         let diagnosis = diagnose(&seen(tree.path()), &wanted, String::new());
         assert!(!diagnosis.is_open() && diagnosis.fit == Fit::Neither);

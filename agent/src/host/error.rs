@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use crate::edge::{exec, fs};
 use crate::host::{JournalError, Reload};
 
-/// A failed change or read of the host. Unless a variant says otherwise, nothing changed.
+/// A failed change or read of the host. Unless a variant documents otherwise, nothing changed.
 #[derive(Debug, thiserror::Error)]
 pub enum HostError {
     #[error(transparent)]
@@ -32,7 +32,7 @@ pub enum HostError {
         #[source]
         source: std::io::Error,
     },
-    /// A sysctl could not be set. A bad value and a read-only `/proc/sys` both come here, told apart by the source.
+    /// A sysctl could not be set. The source distinguishes a bad value from a read-only `/proc/sys`.
     #[error("cannot set {key} to {value}")]
     Sysctl {
         key: String,
@@ -40,7 +40,7 @@ pub enum HostError {
         #[source]
         source: std::io::Error,
     },
-    /// A module could not be loaded or taken out.
+    /// A module could not be loaded or unloaded.
     #[error("cannot {way} the module {name}")]
     Module {
         /// `load` or `take out`.

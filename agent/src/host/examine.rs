@@ -21,7 +21,7 @@ use crate::types::{Known, Why, try_known};
 /// The TCP ports that k3s's nodes need to reach on each other.
 pub const PEER_PORTS: [u16; 4] = [6443, 2379, 2380, 10250];
 
-/// A peer to knock at.
+/// A peer to probe.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProbeTarget {
     /// Address or name.
@@ -188,7 +188,8 @@ pub(super) fn disk_free(dir: &Path) -> Known<u64> {
     }
 }
 
-/// The certificates of k3s that end within years; its CAs are in the same directories and are checked, too.
+/// The certificates of k3s that expire within years. Its CAs are in the same directories and are checked,
+/// too.
 pub(crate) fn certificates(data_dir: &Path) -> Known<Vec<CertificateSeen>> {
     let mut seen = Vec::new();
     for part in ["server/tls", "server/tls/etcd", "agent"] {
@@ -204,7 +205,7 @@ pub(crate) fn certificates(data_dir: &Path) -> Known<Vec<CertificateSeen>> {
                     }
                     Err(cause) => return unknown(cause),
                 },
-                // Being replaced just now.
+                // The file is being replaced.
                 Ok(None) => {}
                 Err(error) => return unknown(error.io().to_string()),
             }

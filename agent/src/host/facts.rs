@@ -61,8 +61,8 @@ impl HostFacts {
 pub struct HostUnit {
     /// The state of `/etc/systemd/system/<name>`.
     pub in_etc: Known<FileState>,
-    /// Whether anything would start it: swap units always (they are pulled in by generators and devices), services when a
-    /// link in a `.wants` or `.requires` directory names them.
+    /// Whether anything would start it: swap units always (they are pulled in by generators and devices),
+    /// services when a link in a `.wants` or `.requires` directory names them.
     pub wanted: bool,
 }
 
@@ -78,15 +78,16 @@ pub struct SavedRules {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FileFacts {
     pub os: Known<OsRelease>,
-    /// `/etc/fstab` as it stands.
+    /// The current `/etc/fstab`.
     pub fstab: Known<FileState>,
     /// systemd's unit directories, when this is a systemd host.
     pub systemd: Known<()>,
     /// Swap units and services that turn swap on, by name.
     pub units: Known<BTreeMap<String, HostUnit>>,
-    /// Services and targets that a link in `/etc/systemd/system/*.wants` starts, or in a runlevel of OpenRC, by unit names.
+    /// Services and targets that a link in `/etc/systemd/system/*.wants` starts, or in a runlevel of OpenRC,
+    /// by unit names.
     pub enabled: Known<BTreeSet<String>>,
-    /// Effective configuration files of the zram generator, and what stands at their place in `/etc`.
+    /// Effective configuration files of the zram generator, and the state of their override paths in `/etc`.
     pub zram: Known<Vec<ZramConfig>>,
     /// Modules built into every installed kernel (the running one, on a live host).
     pub builtin: Known<BTreeSet<String>>,
@@ -118,7 +119,7 @@ pub struct FileFacts {
     pub nftables_drops: Known<BTreeSet<String>>,
     /// The files of iptables rules that are loaded at boot.
     pub iptables: Known<Vec<SavedRules>>,
-    /// Whether multipathd's configuration keeps it away from some disks; absent if it has none.
+    /// Whether multipathd's configuration excludes some disks; absent if it has none.
     pub multipath_spares_disks: Known<bool>,
     pub manager: Known<Manager>,
     /// Packages of the table that are there, by their effect.
@@ -160,9 +161,10 @@ pub struct LiveFacts {
     pub host_name: Known<String>,
     /// A process of k3s that runs on this machine.
     pub k3s: Known<String>,
-    /// The switches of forwarding of single interfaces, and of those that are made later (`default`): keys with slashes, and values.
+    /// The switches of forwarding of single interfaces, and of those that are made later (`default`): keys
+    /// with slashes, and values.
     pub forwarding: Known<BTreeMap<String, String>>,
-    /// The mount that forbids programs to run where k3s's data lie.
+    /// The mount that forbids running programs in k3s's data directory.
     pub noexec: Known<String>,
     /// The mount that holds containerd's images.
     pub images_mount: Known<Mount>,
@@ -185,9 +187,9 @@ pub struct LiveFacts {
     pub route4: Known<String>,
     /// Interface of an IPv6 default route.
     pub route6: Known<String>,
-    /// Sockets that wait for traffic.
+    /// Listening sockets.
     pub listeners: Known<Vec<Listener>>,
-    /// Name servers of the resolver files that k3s looks at, file by file.
+    /// Name servers of the resolver files that k3s reads, file by file.
     pub name_servers: Known<Vec<(String, Vec<String>)>>,
     /// Whether SELinux enforces; absent when the kernel has no SELinux.
     pub selinux: Known<bool>,

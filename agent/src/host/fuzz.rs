@@ -1,9 +1,9 @@
-//! Entry point of the fuzzer into the host journal: see `crate::fuzz`.
+//! The fuzz target for the host journal: see `crate::fuzz`.
 
 use super::journal::Journal;
 use crate::fuzz::check_line;
 
-/// The text of a journal. What is rewritten says the same.
+/// Fuzzes the text of a journal. Rewriting it must keep its meaning.
 pub(crate) fn host_journal(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     let mut journal = match Journal::parse(text) {

@@ -1,7 +1,7 @@
 //! The journal of changes: the intent with old and new value, and the result. One JSON record per line.
 //!
-//! An intent is written and synced before its change is made; so after a crash the journal has every change
-//! that may have happened. The host, not the journal, shows what really happened.
+//! An intent is written and synced before its change is made, so after a crash the journal has every change
+//! that may have happened. Only the host shows which of them really did.
 //!
 //! An unknown line comes from a newer version. It is kept and skipped.
 
@@ -94,7 +94,7 @@ impl Change {
     }
 }
 
-/// For people: the thing that was changed.
+/// Names the thing that was changed, for people.
 impl fmt::Display for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -170,7 +170,7 @@ pub struct JournalEntry {
     pub n: u64,
     pub row: String,
     pub change: Change,
-    /// Whether its end was written; without it, a crash came between.
+    /// Whether the change's end was written. If not, a crash interrupted it.
     pub done: bool,
 }
 
@@ -178,11 +178,11 @@ pub struct JournalEntry {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Journal {
     entries: BTreeMap<u64, JournalEntry>,
-    /// Intents of which this version knows a part, as they were written.
+    /// The original text of the intents that this version only partly knows.
     texts: BTreeMap<u64, String>,
     /// Lines of a newer version, in order.
     newer: Vec<String>,
-    /// The changes that those lines speak of.
+    /// The changes that those lines refer to.
     beyond: BTreeSet<u64>,
     owed: BTreeSet<Reload>,
     last: u64,
@@ -196,7 +196,7 @@ impl Journal {
         let mut journal = Self::default();
         for (index, line) in text.split_inclusive('\n').enumerate() {
             let Some(whole) = line.strip_suffix('\n') else {
-                // Never synced to its end, so what it announced was never done.
+                // The line was never completely synced, so its change was never made.
                 journal.torn = true;
                 break;
             };
@@ -264,12 +264,13 @@ impl Journal {
         Ok(())
     }
 
-    /// Changes that stand or may stand, oldest first.
+    /// Changes that are or may be in force, oldest first.
     pub fn entries(&self) -> impl DoubleEndedIterator<Item = &JournalEntry> {
         self.entries.values()
     }
 
-    /// Whether nothing is in it, nor owed: the file may go. Changes of a newer version count, though only that one can undo them.
+    /// Whether the journal has no change and no pending reload, so that the file may be removed. Changes of a
+    /// newer version count, though only that version can undo them.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty() && self.owed.is_empty() && self.newer.is_empty()
     }
@@ -289,13 +290,13 @@ impl Journal {
         self.last + 1
     }
 
-    /// Whether a crash left something to look into: a change without its end, a reload that is owed, or a torn line.
+    /// Whether a crash left something to check: a change without its end, a pending reload, or a torn line.
     pub fn is_unsettled(&self) -> bool {
         self.torn || !self.owed.is_empty() || self.entries.values().any(|entry| !entry.done)
     }
 
-    /// Whether the text must be rewritten before anything is added: its last line is torn, or it has grown far beyond
-    /// what it holds (a change that fails again and again).
+    /// Whether the text must be rewritten before anything is added: its last line is torn, or it has grown
+    /// far beyond its content because a change fails repeatedly.
     pub fn wants_rewriting(&self) -> bool {
         self.torn || self.records > 64 + 4 * self.entries.len()
     }
@@ -316,7 +317,8 @@ impl Journal {
                 records += 1;
             }
         }
-        // Written out, every done change owes its reload again; what is not owed is taken off.
+        // In the rewritten text every done change needs its reload again, so cancel the reloads that are not
+        // pending.
         let again: BTreeSet<Reload> = self
             .entries
             .values()

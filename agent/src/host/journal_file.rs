@@ -28,8 +28,8 @@ impl JournalFile {
     /// Writes to the file first, then updates the memory.
     ///
     /// An intent is synced, because its change must never exist without it. So is an undone change: otherwise
-    /// Muster could later take another's equal value for its own. The end of a change is not synced. If a
-    /// power cut removes it, Muster checks the host again.
+    /// Muster could later take an equal value set by somebody else for its own. The end of a change is not
+    /// synced. If a power cut removes it, Muster checks the host again.
     pub(super) fn write<M: Machine>(
         &mut self,
         machine: &mut M,
@@ -39,7 +39,7 @@ impl JournalFile {
         self.write_all(machine, vec![record], synced)
     }
 
-    /// Several records at once.
+    /// Writes several records at once.
     pub(super) fn write_all<M: Machine>(
         &mut self,
         machine: &mut M,
@@ -59,7 +59,7 @@ impl JournalFile {
         Ok(())
     }
 
-    /// Checks on the host what happened to every change without an end.
+    /// Checks on the host the result of every change without an end.
     pub(super) fn finish_open<M: Machine>(&mut self, machine: &mut M) -> Result<(), HostError> {
         let open: Vec<_> = self.journal.entries().filter(|entry| !entry.done).cloned().collect();
         for entry in open {
@@ -71,7 +71,7 @@ impl JournalFile {
                 continue;
             }
             match change_state(machine.tree(), &entry.change) {
-                // A foreign state keeps its entry: revert will name it and leave it alone.
+                // A foreign state keeps its entry: revert will report it and leave it alone.
                 ChangeState::After | ChangeState::Foreign => {
                     self.write(machine, JournalRecord::Done { n: entry.n })?
                 }

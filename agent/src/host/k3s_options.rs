@@ -23,7 +23,8 @@ impl Default for K3sOptions {
 }
 
 impl K3sOptions {
-    /// The options of `k3s`, with k3s's drop-in files on top. Drop-ins that cannot be read are reported elsewhere.
+    /// The options of `k3s`, with k3s's drop-in files on top. Drop-ins that cannot be read are reported
+    /// elsewhere.
     pub(super) fn read(settings: &Settings, k3s: &K3sSettings, paths: &Paths) -> Self {
         let tables = if settings.role == WantedRole::Agent {
             vec![&k3s.agent_config]
@@ -66,7 +67,7 @@ impl K3sOptions {
     }
 }
 
-/// A later value replaces an earlier one. Arguments (`*-arg`) accumulate, as they do with `+` behind the key.
+/// A later value replaces an earlier one. Arguments (`*-arg`) accumulate, as they do with `+` after the key.
 fn merge<'a>(files: impl Iterator<Item = &'a Options>) -> Options {
     let mut merged = Options::new();
     for (key, value) in files.flatten() {
@@ -83,7 +84,7 @@ mod tests {
     use crate::config::testing::settings;
     use crate::host::testing::put;
 
-    /// Whether each role accepts cgroup v1, if only the servers' table says so and there is this drop-in.
+    /// Whether each role accepts cgroup v1, if only the servers' table allows it and there is this drop-in.
     fn accepts_v1(mut settings: Settings, drop_in: &str) -> Vec<bool> {
         let root = tempfile::tempdir().unwrap();
         put(root.path(), "/etc/rancher/k3s/config.yaml.d/10-own.yaml", drop_in);

@@ -42,7 +42,7 @@ impl std::fmt::Display for Reload {
 
 /// A host that can be changed. The same tests run on a real one (an image) and on one with scripted faults.
 pub trait Machine: Send {
-    /// Where its files are, `/proc` included on a running one.
+    /// The host's files, including `/proc` on a running host.
     fn tree(&self) -> &Tree;
     /// Running machine or image.
     fn scope(&self) -> Scope;
@@ -60,7 +60,7 @@ pub trait Machine: Send {
     /// # Errors
     /// When another process holds the lock.
     fn lock(&mut self) -> Result<(), HostError>;
-    /// Lets others.
+    /// Releases the lock.
     fn unlock(&mut self);
     /// Writes or removes a file or link.
     ///
@@ -134,7 +134,8 @@ impl LocalMachine {
         Self { tree: Tree::new(root), scope, state_dir, lock: None }
     }
 
-    /// Runs a tool of the distribution, outside the agent's sandbox where systemd runs: package managers write to `/usr`.
+    /// Runs a tool of the distribution, outside the agent's sandbox where systemd runs: package managers
+    /// write to `/usr`.
     async fn outside(&self, line: &[String], deadline: Duration) -> Result<(), exec::ExecError> {
         let mut words: Vec<&str> = line.iter().map(String::as_str).collect();
         if self.tree.there("/run/systemd/system").yes().is_some() {
@@ -161,7 +162,7 @@ const SWAP_FLAG_PRIO_MASK: i32 = 0x7fff;
 
 /// Loading a module reads a few files; minutes mean that something hangs.
 const MODPROBE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Downloads and the scripts of packages; longer means that something asks or hangs.
+/// Covers downloads and the scripts of packages. If it takes longer, something is prompting or hangs.
 const PACKAGE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Generators run in this time.
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(90);
@@ -235,7 +236,8 @@ impl Machine for LocalMachine {
 
     async fn swap_off(&mut self, path: &str) -> Result<(), HostError> {
         swap_call("off", path.to_owned(), |area| {
-            // SAFETY: the pointer is to a string that ends in NUL and outlives the call; the kernel only reads it.
+            // SAFETY: the pointer is to a string that ends in NUL and outlives the call; the kernel only
+            // reads it.
             #[expect(unsafe_code, reason = "no safe wrapper of this call exists")]
             unsafe {
                 libc::swapoff(area.as_ptr())
@@ -250,7 +252,8 @@ impl Machine for LocalMachine {
             _ => 0,
         };
         swap_call("on", path.to_owned(), move |area| {
-            // SAFETY: the pointer is to a string that ends in NUL and outlives the call; the kernel only reads it.
+            // SAFETY: the pointer is to a string that ends in NUL and outlives the call; the kernel only
+            // reads it.
             #[expect(unsafe_code, reason = "no safe wrapper of this call exists")]
             unsafe {
                 libc::swapon(area.as_ptr(), flags)
@@ -277,7 +280,7 @@ impl Machine for LocalMachine {
         let mut lines = manager.install(name);
         let Some(last) = lines.pop() else { return Ok(()) };
         for line in lines {
-            // Lists that cannot be brought up to date matter only if the package is not in the old ones.
+            // A failed update of the package lists matters only if the package is not in the old ones.
             let _ = self.outside(&line, PACKAGE_TIMEOUT).await;
         }
         let done = self.outside(&last, PACKAGE_TIMEOUT).await;
@@ -301,7 +304,7 @@ impl Machine for LocalMachine {
     }
 
     async fn reload(&mut self, what: Reload) -> Result<(), HostError> {
-        // The directory that systemd's own sd_booted(3) asks for; an image has nothing that runs.
+        // systemd's own sd_booted(3) checks for this directory. Nothing runs in an image.
         if self.scope == Scope::Image || self.tree.there("/run/systemd/system").is_absent() {
             return Ok(());
         }
@@ -309,12 +312,12 @@ impl Machine for LocalMachine {
             Reload::Units => &["daemon-reload"],
             Reload::NetworkManager => &["try-reload-or-restart", "NetworkManager.service"],
             Reload::Firewalld => &["try-reload-or-restart", "firewalld.service"],
-            // Its unit knows no reload, and a restart may end sessions.
+            // Its unit has no reload, and a restart may end sessions.
             Reload::Logind => &["kill", "--signal=HUP", "systemd-logind.service"],
         };
         match exec::run("systemctl", arguments, SYSTEMCTL_TIMEOUT).await {
             Ok(_) => Ok(()),
-            // One that does not run reads its files when it starts.
+            // If logind does not run, it reads its files when it starts.
             Err(_) if what == Reload::Logind => Ok(()),
             Err(source) => Err(HostError::Reload { what, source }),
         }

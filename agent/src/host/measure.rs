@@ -13,7 +13,8 @@ use crate::types::Known;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Measured {
-    /// 99th percentile of one `fdatasync` after a 4 KiB append, in microseconds. Of 30 writes this is the slowest.
+    /// 99th percentile of one `fdatasync` after a 4 KiB append, in microseconds. Of 30 writes this is the
+    /// slowest.
     pub fdatasync_p99_micros: u64,
     pub fdatasync_median_micros: u64,
     /// The number of writes within the time.
@@ -29,8 +30,8 @@ const WRITE_BYTES: usize = 4096;
 /// No write is begun after this time: a disk that needs longer is of the lowest class anyway.
 const TIME_LIMIT: Duration = Duration::from_secs(3);
 
-/// Measures in a directory, or in the nearest one above it that exists. Blocks for the time of the writes, at most about
-/// 3 s and the last write; the file has no name (or loses it at once), so nothing is left behind, whatever happens.
+/// Measures in a directory, or in its nearest existing parent. Blocks during the writes, for at most about 3
+/// s plus the last write. The file has no name, or loses it at once, so nothing is ever left behind.
 pub fn measure(dir: &Path) -> Known<Measured> {
     let Some(place) = dir.ancestors().find(|place| fs::known_there(place).yes().is_some()) else {
         return Known::unknown(dir.display().to_string(), "no directory above it exists");
@@ -62,7 +63,7 @@ pub fn measure(dir: &Path) -> Known<Measured> {
 fn write_probe(place: &Path) -> std::io::Result<Vec<u64>> {
     let mut file = tempfile::tempfile_in(place)?;
     let block = [0x5a_u8; WRITE_BYTES];
-    // The first write pays for the file itself, as etcd paid when it made its log.
+    // The first write includes the cost of creating the file, which etcd pays only when it creates its log.
     file.write_all(&block)?;
     file.sync_all()?;
     let begin = clock::since_boot();
@@ -80,13 +81,14 @@ fn write_probe(place: &Path) -> std::io::Result<Vec<u64>> {
     Ok(micros)
 }
 
-/// The nearest-rank percentile of sorted numbers; 0 of none.
+/// The nearest-rank percentile of sorted numbers, or 0 if there are none.
 fn percentile(sorted: &[u64], percent: usize) -> u64 {
     let rank = (sorted.len() * percent).div_ceil(100).max(1);
     sorted.get(rank - 1).copied().unwrap_or(0)
 }
 
-/// The class of a machine, 0 to 3, more is better: the worst of its three classes. Coarse, so that noise does not decide.
+/// The class of a machine, 0 to 3, more is better: the worst of its three classes. Coarse, so that noise does
+/// not decide.
 ///
 /// | class | fdatasync P99 | memory | cores |
 /// |---|---|---|---|

@@ -5,15 +5,17 @@
 //! probe(root) --> HostFacts --> plan(facts, wanted) --> HostPlan { rows, steps, findings }
 //!                                  ^ pure                  |
 //!                                  |                       v
-//!                         profile::ROWS (data)    apply: journal, change, journal      revert: the journal backwards
+//!                         profile::ROWS (data)    apply: journal, change, journal
+//!                                                 revert: the journal backwards
 //! ```
 //!
-//! The wanted host is the table [`ROWS`]; each row says why, whose need it is, how it is probed, changed and undone, and
-//! what its absence means for the node's part in the cluster. The same plan serves a running machine and a mounted image:
-//! an image has no running kernel, so only its files are judged and changed.
+//! The table [`ROWS`] describes the wanted host. Each row documents its reason, the component that needs it,
+//! how it is probed, changed and undone, and how its absence limits the node's role. The same plan serves a
+//! running machine and a mounted image. An image has no running kernel, so only its files are judged and
+//! changed.
 //!
-//! `facts`, `profile`, `plan` and `render` are pure. `tree`, `machine`, `probe`, `measure`, `examine` and `clock` touch the machine. Every
-//! change is written to the journal, synced, before it is made.
+//! `facts`, `profile`, `plan` and `render` are pure. `tree`, `machine`, `probe`, `measure`, `examine` and
+//! `clock` touch the machine. Every change is written to the journal, synced, before it is made.
 
 mod apply;
 mod change_state;
@@ -78,7 +80,8 @@ pub use table::{document_table, render_reports, render_table};
 pub use tree::Tree;
 pub use upkeep::{Checked, UPKEEP_INTERVAL, Upkeep, repair};
 
-/// The advice for a machine without a default route. k3s's own documentation has the route to a dummy interface.
+/// The advice for a machine without a default route. k3s's own documentation has the route to a dummy
+/// interface.
 pub const ADD_A_ROUTE: &str = "add one. Where there is no router, a route to a dummy interface is enough: ip link add dummy0 type dummy; \
     ip link set dummy0 up; ip addr add 203.0.113.254/31 dev dummy0; ip route add default via 203.0.113.255 dev dummy0 metric 1000";
 /// The advice for a host name that cannot be a node name.
@@ -90,7 +93,7 @@ pub fn unfit_name(name: &str, reason: &str) -> String {
     format!("the host name {name:?} cannot be the node's name: {reason}")
 }
 
-/// firewalld policies of ours: towards the host, and through it.
+/// Muster's firewalld policies: for traffic to the host, and through it.
 pub const FIREWALLD_FILES: [&str; 2] =
     ["/etc/firewalld/policies/muster-host.xml", "/etc/firewalld/policies/muster-pods.xml"];
 pub const FSTAB: &str = "/etc/fstab";

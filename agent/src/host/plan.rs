@@ -44,20 +44,20 @@ pub struct HostWanted {
     pub skip: BTreeSet<String>,
     /// The configured role: rows of servers do not apply to `agent`.
     pub role: WantedRole,
-    /// Whether the machine is to be a balancer: rows of k3s do not apply then.
+    /// Whether the machine is configured as a balancer. Rows of k3s do not apply then.
     pub balances: bool,
     /// Whether Muster's k3s runs, so that its ports are in use.
     pub k3s_runs: bool,
     /// Whether the ledger records a cluster, whose networks can no longer change.
     pub knows_cluster: bool,
     pub networks: ClusterNetworks,
-    /// The gossip port to find free; none when the agent holds it, or no agent is meant to run.
+    /// The gossip port that must be free. `None` when the agent holds it, or no agent is meant to run.
     pub gossip_port: Option<u16>,
     /// Whether the node address is configured, so that no default route is needed to choose one.
     pub node_address_given: bool,
-    /// Why no address could be chosen, and what to do; for the doctor.
+    /// Why no address could be chosen, with advice; for the doctor.
     pub no_address: Option<(String, &'static str)>,
-    /// Which machine has the floating address and should not; for the doctor.
+    /// The machine that wrongly has the floating address; for the doctor.
     pub foreign: Option<(String, &'static str)>,
     /// Data that was moved aside, if it is large; for the doctor.
     pub aside: Option<String>,
@@ -67,7 +67,7 @@ pub struct HostWanted {
     pub unprivileged: bool,
     /// Whether the node name is configured, so that the host name does not matter.
     pub node_name_given: bool,
-    /// The k3s version that runs or will run, such as `v1.33.1+k3s1`; empty while nobody knows it.
+    /// The k3s version that runs or will run, such as `v1.33.1+k3s1`; empty if unknown.
     pub k3s_version: String,
     /// Flannel's backend; empty means k3s's default, vxlan.
     pub flannel_backend: String,
@@ -78,11 +78,11 @@ pub struct HostWanted {
     pub counts: Option<(usize, usize)>,
     /// The voters of etcd as a running agent reports them, for the doctor; none if unknown.
     pub voters: Option<usize>,
-    /// Modules that come on request.
+    /// The optional modules that were requested.
     pub modules: BTreeSet<String>,
     /// Whether pods or nodes have addresses of IPv6.
     pub ipv6: bool,
-    /// Packages that come on request.
+    /// The optional packages that were requested.
     pub packages: BTreeSet<String>,
     /// The ports to open; none while the configuration is unknown.
     pub opening: Option<OpenPorts>,
@@ -94,7 +94,7 @@ pub struct HostWanted {
     pub misconfigured: Option<(String, bool)>,
 }
 
-/// Modules that are loaded only when somebody asks for them.
+/// Modules that are loaded only on request.
 const ON_REQUEST: [&str; 2] = ["wireguard", "ip_vs"];
 
 impl HostWanted {
@@ -132,7 +132,7 @@ impl HostWanted {
             modules.insert("ip_vs".to_owned());
         }
         let mut packages = settings.host.packages.clone();
-        // A balancer that still runs k3s needs what k3s needs.
+        // A balancer that still runs k3s has k3s's requirements.
         let balances = settings.balances && !k3s_runs;
         if balances {
             let wants = [
@@ -186,7 +186,7 @@ pub enum HostVerdict {
     Skipped,
 }
 
-/// One row, judged.
+/// The verdict for one row.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct RowState {
     pub row: String,
@@ -207,7 +207,7 @@ pub struct HostFinding {
     pub verdict: HostVerdict,
     /// The roles that this finding rules out.
     pub blocks: Blocks,
-    /// The reason: rule `host.<row>`, what was seen, what to do.
+    /// The reason: rule `host.<row>`, the observation and the advice.
     pub why: Why,
 }
 
@@ -235,14 +235,15 @@ impl HostPlan {
         self.blocks() < Blocks::Everything
     }
 
-    /// The findings, the worst first: what blocks most, then what is needed, then the order of the table.
+    /// The findings, the worst first: by how much they block, then needed before wished, then in the order of
+    /// the table.
     pub fn ranked(&self) -> Vec<&HostFinding> {
         let mut all: Vec<&HostFinding> = self.findings.iter().collect();
         all.sort_by_key(|finding| std::cmp::Reverse((finding.blocks, finding.level)));
         all
     }
 
-    /// The finding to show first: what blocks most, then what is needed, then the order of the table.
+    /// The finding to show first, in the order of `ranked`.
     pub fn worst(&self) -> Option<&HostFinding> {
         self.ranked().into_iter().next()
     }
@@ -261,7 +262,7 @@ fn few<T: AsRef<str>>(names: &[T]) -> String {
 /// The advice for a fact that cannot be read.
 const FIX_OR_SKIP: &str = "fix the cause, or leave the row out: host.skip in /etc/muster/muster.toml";
 
-/// How a row was judged.
+/// The result of judging a row.
 struct RowResult {
     verdict: HostVerdict,
     detail: String,
@@ -312,7 +313,7 @@ impl RowResult {
         self
     }
 
-    /// The same, without an effect on the node's role.
+    /// Removes the effect on the node's role.
     fn harmless(mut self) -> Self {
         self.blocks = false;
         self

@@ -52,7 +52,8 @@ pub const PORTS: &[Port] = &[
     gossip(Protocol::Tcp, "copies of backups (`gossip-port`)"),
 ];
 
-/// TCP ports on which k3s and its parts listen, loopback included. A program that holds one keeps k3s from starting.
+/// TCP ports on which k3s and its parts listen, loopback included. A program that holds one keeps k3s from
+/// starting.
 pub const HELD_BY_K3S: [u16; 15] =
     [2379, 2380, 2381, 2382, 5001, 6443, 6444, 10010, 10248, 10249, 10250, 10256, 10257, 10258, 10259];
 
@@ -114,7 +115,7 @@ impl OpenPorts {
         }
     }
 
-    /// Its ports in one line.
+    /// The ports in one line.
     pub fn describe(&self) -> String {
         let ports = self.ports.iter().map(|(protocol, first, last)| match first == last {
             true => format!("{} {first}", protocol.word().to_uppercase()),

@@ -30,7 +30,7 @@ pub fn probe_as(tree: &Tree, scope: Scope) -> HostFacts {
     collect(tree, scope, None)
 }
 
-/// The same with the place of k3s's data, where it is not the usual one.
+/// Like `probe_as`, with a custom data directory for k3s.
 pub fn probe_with(tree: &Tree, scope: Scope, data_dir: Option<&Path>) -> HostFacts {
     let mut facts = probe_as(tree, scope);
     read_data_dir(tree, &mut facts, data_dir);
@@ -70,8 +70,8 @@ const UNIT_DIRECTORIES: [&str; 8] = [
     "/lib/systemd/system",
 ];
 
-/// Services of distributions that make swap without a swap unit: Raspberry Pi OS, Debian's and Ubuntu's zram packages,
-/// and the daemon that makes swap files on demand.
+/// Services of distributions that make swap without a swap unit: Raspberry Pi OS, Debian's and Ubuntu's zram
+/// packages, and the daemon that makes swap files on demand.
 const SWAP_SERVICES: [&str; 4] =
     ["dphys-swapfile.service", "swapspace.service", "zram-config.service", "zramswap.service"];
 
@@ -130,7 +130,7 @@ fn files(tree: &Tree, scope: Scope) -> FileFacts {
     }
 }
 
-/// Whether what a package brings is there.
+/// Whether a package's files are present.
 pub(super) fn package_there(tree: &Tree, package: Package) -> Known<()> {
     any_there(tree, package.programs())
 }
@@ -168,8 +168,8 @@ fn parsed<T>(
     text.and_then(|text| Known::of_result(what, parse(&text)))
 }
 
-/// Whether a directory is a place of its own: `/run` of an image is nobody's, and where `/lib` is a link to `/usr/lib` its
-/// names were seen already.
+/// Whether a directory must be searched. An image's `/run` is unused, and if `/lib` is a link to `/usr/lib`,
+/// its names were seen already.
 fn is_searched(tree: &Tree, scope: Scope, path: &str) -> bool {
     let merged = || matches!(tree.read("/lib"), Ok(Some(FileState::Link { .. })));
     (scope == Scope::Live || !path.starts_with("/run/")) && !(path.starts_with("/lib/") && merged())
@@ -216,7 +216,8 @@ fn zram(tree: &Tree, scope: Scope) -> Known<Vec<ZramConfig>> {
     Known::Yes(configs)
 }
 
-/// Modules that are built in and that can be loaded: of the running kernel, or common to every kernel of an image.
+/// Modules that are built in and that can be loaded: of the running kernel, or common to every kernel of an
+/// image.
 fn module_files(tree: &Tree, scope: Scope) -> (Known<BTreeSet<String>>, Known<BTreeSet<String>>) {
     let kernels = match scope {
         Scope::Live => tree.text("/proc/sys/kernel/osrelease").map(|release| vec![release.trim().to_owned()]),
@@ -239,7 +240,7 @@ fn module_files(tree: &Tree, scope: Scope) -> (Known<BTreeSet<String>>, Known<BT
         }
         sets.map_or(Known::Absent, Known::Yes)
     };
-    // The list of loadable modules is long and asked only about a running kernel.
+    // The list of loadable modules is long, and is needed only for a running kernel.
     let loadable = if scope == Scope::Live { common("modules.dep") } else { Known::Absent };
     (common("modules.builtin"), loadable)
 }
@@ -279,15 +280,15 @@ fn sysctl_others(tree: &Tree, scope: Scope) -> Known<Vec<SysctlFile>> {
         && let Known::Yes(text) = tree.text("/etc/sysctl.conf")
     {
         let sets = sysctl::parse_file(&text);
-        // Its name puts it after every other, or before.
+        // The name sorts it after all other files, or before them.
         let (at, name) = if read_first(tree) { (0, "0".to_owned()) } else { (files.len(), String::new()) };
         files.insert(at, SysctlFile { path: "/etc/sysctl.conf".into(), name, sets });
     }
     Known::Yes(files)
 }
 
-/// Whether OpenRC reads `/etc/sysctl.conf` before the files of sysctl.d: its own script does where sysctl is busybox's. procps reads
-/// it last, and so does the script that Alpine put in the place of OpenRC's.
+/// Whether OpenRC reads `/etc/sysctl.conf` before the files of sysctl.d. Its own script does so if sysctl is
+/// busybox's. procps reads it last, and so does the script with which Alpine replaced OpenRC's.
 fn read_first(tree: &Tree) -> bool {
     let own = tree.text("/etc/init.d/sysctl").yes().is_some_and(|text| text.contains("BSD_sysctl"));
     own && ["/sbin/sysctl", "/usr/sbin/sysctl", "/bin/sysctl"].into_iter().any(
@@ -295,9 +296,8 @@ fn read_first(tree: &Tree) -> bool {
     )
 }
 
-/// Finds the names of the processes that hold the listening sockets on these ports. Walks `/proc/*/fd`, so it
-/// is for the case that a port was found taken, not for every pass. A name that cannot be found stays
-/// unknown.
+/// Finds the names of the processes that hold the listening sockets on these ports. It walks `/proc/*/fd`, so
+/// call it only when a port is in use, not on every pass. A name that cannot be found stays unknown.
 pub fn name_owners(tree: &Tree, facts: &mut HostFacts, ports: &[u16]) {
     let Some(LiveFacts { listeners: Known::Yes(listeners), .. }) = &mut facts.live else { return };
     let mut wanted: Vec<&mut Listener> = listeners

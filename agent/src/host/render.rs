@@ -26,27 +26,29 @@ pub fn modules_file<'a>(modules: impl IntoIterator<Item = &'a str>) -> String {
     format!("{HEAD}{lines}")
 }
 
-/// A sysctl.d(5) file in the one form that every reader takes: busybox knows no leading dash that would tolerate a key that is not
-/// there, and OpenRC's script gives it the line's first word. So only keys that are there when it is read may stand in it.
+/// A sysctl.d(5) file in the only form that every reader accepts. busybox does not support the leading dash
+/// that tolerates a missing key, and OpenRC's script passes it the line's first word. So the file may contain
+/// only keys that exist when it is read.
 pub fn sysctl_file<'a>(values: impl IntoIterator<Item = (&'a str, String)>) -> String {
     let lines: String = values.into_iter().map(|(key, value)| format!("{key}={value}\n")).collect();
     format!("{HEAD}{lines}")
 }
 
-/// NetworkManager.conf(5): added to, not replacing, what others leave unmanaged.
+/// A NetworkManager.conf(5) file. It adds to the list of unmanaged devices instead of replacing it.
 pub fn network_manager_file() -> String {
     format!(
         "{HEAD}[keyfile]\nunmanaged-devices+=interface-name:cni*;interface-name:flannel*;interface-name:veth*;interface-name:kube-*\n"
     )
 }
 
-/// logind.conf(5): as long as the kubelet may ask for.
+/// A logind.conf(5) file that allows the longest delay that the kubelet may request.
 pub fn logind_file() -> String {
     format!("{HEAD}[Login]\nInhibitDelayMaxSec={}\n", crate::k3s::config::render::GRACE.as_secs())
 }
 
-/// firewalld policies (firewalld.policy(5), since 0.9): one opens ports towards the host and trusts the networks of pods and
-/// services, one lets those networks pass through it. Policies of our own leave every zone of the operator's as it is.
+/// firewalld policies (firewalld.policy(5), since 0.9): one opens ports towards the host and trusts the
+/// networks of pods and services, one lets those networks pass through it. Policies of our own leave every
+/// zone of the operator's as it is.
 pub fn firewalld_policies(opening: &OpenPorts) -> [String; 2] {
     let policy = |egress: &str, body: String| {
         format!(

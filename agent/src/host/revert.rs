@@ -1,5 +1,5 @@
-//! Undoes exactly what Muster changed, by reading the journal backwards. What somebody else changed since is
-//! reported and left alone.
+//! Undoes exactly Muster's changes, by reading the journal backwards. Anything that somebody else has changed
+//! since is reported and left alone.
 
 use crate::host::apply::reload_owed;
 use crate::host::change_state::{ChangeState, change_state};
@@ -8,11 +8,11 @@ use crate::host::{Change, HostError, JournalEntry, JournalRecord, Machine, StepO
 use crate::profile::{Level, row};
 use crate::types::chain;
 
-/// Undoes every change in the journal, the latest first; the journal goes when nothing is left in it.
+/// Undoes every change in the journal, the latest first; the journal is removed once it is empty.
 ///
 /// # Errors
-/// When the journal cannot be read, trusted or written. A change that cannot be undone is no error: it stays in the journal
-/// and is reported.
+/// When the journal cannot be read, trusted or written. A change that cannot be undone is no error: it stays
+/// in the journal and is reported.
 pub async fn revert<M: Machine>(machine: &mut M) -> Result<Vec<StepReport>, HostError> {
     if machine.journal().is_absent() {
         return Ok(Vec::new());
@@ -56,7 +56,7 @@ async fn locked<M: Machine>(machine: &mut M) -> Result<Vec<StepReport>, HostErro
 }
 
 async fn take_back<M: Machine>(machine: &mut M, change: &Change) -> StepOutcome {
-    // Of an apply that died, or of a revert before this one.
+    // Remove the leftovers of an apply that died, or of an earlier revert.
     if let Change::File { path, .. } = change
         && let Err(error) = machine.sweep(path)
     {

@@ -1,4 +1,4 @@
-//! Finds out what fills the disk with k3s's data. [edge]
+//! Finds the directories that fill the disk with k3s's data. [edge]
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,8 @@ use crate::config::Limits;
 use crate::edge::fs;
 use crate::types::Known;
 
-/// The directories that usually grow on a machine with k3s: images and containers, volumes, the database, logs.
+/// The directories that usually grow on a machine with k3s: images and containers, volumes, the database,
+/// logs.
 const IN_DATA: [&str; 6] =
     ["agent/containerd", "agent/images", "data", "server/db", "storage", "server/manifests"];
 const ELSEWHERE: [&str; 6] =

@@ -21,7 +21,8 @@ pub(super) fn blocks(blocks: Blocks) -> &'static str {
     }
 }
 
-/// The plan as a table of rows, what would be done, what is left to a person, and what the machine can be.
+/// Renders the plan: a table of rows, the steps, the tasks left to a person, and the roles that the machine
+/// can take.
 pub fn render_table(plan: &HostPlan) -> String {
     let mut rows = vec![["ROW", "LEVEL", "STATE", "SEEN"].map(str::to_owned)];
     for row in &plan.rows {
@@ -39,7 +40,7 @@ pub fn render_table(plan: &HostPlan) -> String {
         let _ = writeln!(text, "\nTo do:");
         let mut row = "";
         for (number, step) in plan.steps.iter().enumerate() {
-            // The reason once for each row.
+            // Print the reason once for each row.
             if step.row != row {
                 row = step.row;
                 let _ = writeln!(text, "  {row}: {}", step.why.next);

@@ -14,32 +14,32 @@ use crate::host::{FSTAB, FileState, HostError, JOURNAL_NAME, Machine, Reload, Sc
 use crate::profile::{Manager, Package};
 use crate::types::Known;
 
-/// What happens at the n-th change.
+/// The fault that happens at the n-th change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
     DieBefore,
-    /// The process dies after it, before anybody is told.
+    /// The process dies after the change, before it is reported.
     DieAfter,
-    /// The process dies in the middle: a line of the journal is written in part, and a file that is put lies half written
-    /// under its temporary name. Another change dies before it.
+    /// The process dies in the middle: a line of the journal is partly written, or a file is left half
+    /// written under its temporary name. For any other change it dies before.
     Tear,
-    /// The power goes before it, and what was added to the journal without a sync is lost.
+    /// The power fails before the change, and unsynced additions to the journal are lost.
     Lose,
-    /// It fails with an I/O error, and the process continues.
+    /// The change fails with an I/O error, and the process continues.
     Refuse,
 }
 
-/// A played host. A new one over the same directory is the same host after a restart of the agent.
+/// A simulated host. A new one over the same directory is the same host after a restart of the agent.
 pub struct PlayedMachine {
     tree: Tree,
     state_dir: PathBuf,
     /// Changes so far.
     pub changes: usize,
-    /// What was told to read its files again.
+    /// The programs that were reloaded.
     pub reloads: Vec<Reload>,
     /// A GPT swap partition that systemd's generator takes up once fstab has no swap line.
     pub gpt_swap: bool,
-    /// Below this directory no file can be put.
+    /// No file can be written below this directory.
     pub read_only: Option<&'static str>,
     /// None of the distribution's programs is there.
     pub toolless: bool,
@@ -74,15 +74,15 @@ pub fn copy(from: &Path, to: &Path) {
             copy(&source, &target);
         } else {
             std::fs::copy(source, &target).unwrap();
-            // A checkout has the modes of its maker's umask, and what is played writes as root does.
+            // A checkout's modes depend on its owner's umask, and the simulated host writes as root does.
             let mode = entry.metadata().unwrap().permissions().mode() & 0o755;
             std::fs::set_permissions(&target, std::fs::Permissions::from_mode(mode)).unwrap();
         }
     }
 }
 
-/// Everything in a tree but the state directory: kind, mode, content or target. Active swap is compared by area and
-/// priority, as turning it on again appends it.
+/// Everything in a tree except the state directory: kind, mode, content or target. Active swap is compared by
+/// area and priority, because turning it on again appends it.
 pub fn snapshot(root: &Path) -> BTreeMap<String, String> {
     let mut seen = BTreeMap::new();
     walk(root, root, &mut seen);
@@ -125,7 +125,7 @@ fn walk(root: &Path, directory: &Path, seen: &mut BTreeMap<String, String>) {
             swaps.sort();
             format!("{swaps:?}")
         } else if ["proc/modules", "proc/filesystems", "etc/ufw/user.rules"].contains(&name.as_str()) {
-            // In the order of loading, or of the rounds.
+            // The order of the lines depends on the order of loading, or of the rounds.
             let text = text(root, &name);
             let mut lines: Vec<&str> = text.lines().collect();
             lines.sort_unstable();
@@ -201,7 +201,7 @@ impl PlayedMachine {
         }
     }
 
-    /// What was not synced never was.
+    /// Drops the unsynced end of the journal.
     fn lose(&self) {
         if let Some(text) = fs::read_text(&self.journal_path()).unwrap() {
             fs::write_volatile(&self.journal_path(), &text.as_bytes()[..text.len() - self.lost], 0o600)
@@ -209,7 +209,7 @@ impl PlayedMachine {
         }
     }
 
-    /// What the kernel says of a change below a file system that is read-only.
+    /// Fails as the kernel does for a change on a read-only file system.
     fn writable(&self, path: &str) -> Result<(), HostError> {
         match self.read_only {
             Some(directory) if path.starts_with(directory) => Err(HostError::Way {
@@ -220,7 +220,7 @@ impl PlayedMachine {
         }
     }
 
-    /// What starting a program says that is not there.
+    /// Fails as starting a missing program does.
     fn tool(&self, command: &str) -> Result<(), ExecError> {
         if !self.toolless {
             return Ok(());
@@ -243,7 +243,7 @@ impl PlayedMachine {
         put(self.root(), path, &lines.into_iter().map(|line| line + "\n").collect::<String>());
     }
 
-    /// systemd's generators, as far as swap goes.
+    /// Simulates systemd's generators for swap.
     fn generate(&self) {
         for directory in ["run/systemd/generator", "run/systemd/generator.late"] {
             let directory = self.root().join(directory);

@@ -1,4 +1,5 @@
-//! The whole cycle over captured hosts: golden plans, nothing left after apply, identity after revert, every crash point.
+//! The whole cycle over captured hosts: golden plans, nothing left after apply, identity after revert, every
+//! crash point.
 
 use std::path::Path;
 
@@ -121,7 +122,7 @@ fn units_are_masked_after_systemd_forgot_the_fstab_and_what_its_generators_bring
     assert_eq!(names.yes().unwrap(), &masked);
 }
 
-/// Everything that comes on request: two modules, two packages, both firewalls.
+/// Requests everything optional: two modules, two packages, both firewalls.
 fn greedy(tree: &Path) -> HostWanted {
     put(tree, "/usr/bin/apt-get", "");
     put(tree, "/usr/sbin/.keep", "");
@@ -167,7 +168,7 @@ fn what_is_asked_for_is_done_and_taken_back_at_every_crash_point() {
     let kept = fs::read_text(&tree.path().join(&MODULES_FILE[1..])).unwrap().unwrap();
     assert!(kept.ends_with("overlay\nbr_netfilter\nnf_conntrack\nwireguard\nip_vs\n"), "{kept}");
     let goal = snapshot(tree.path());
-    // Unasked, what was asked for before stays as it is, and nothing is planned against it but our own lists.
+    // After any fault, a second run reaches the same state, and revert restores the original.
     for fault in [Fault::DieBefore, Fault::DieAfter, Fault::Tear, Fault::Lose, Fault::Refuse] {
         for at in (1..=machine.changes).step_by(3) {
             let tree = copy_of(VM);
@@ -181,7 +182,8 @@ fn what_is_asked_for_is_done_and_taken_back_at_every_crash_point() {
     }
 }
 
-/// Runs apply with a fault at every change, then goes on in both ways: forward to nothing-to-do, and straight back.
+/// Runs apply with a fault at every change, then continues in both directions: forward until nothing is left
+/// to do, and straight back.
 #[test]
 fn apply_interrupted_anywhere_goes_on_or_back() {
     let counted = copy_of(VM);
@@ -245,7 +247,7 @@ fn what_others_changed_since_is_named_and_left_alone() {
     let mut left: Vec<_> =
         reports.iter().filter(|report| !report.succeeded()).map(|report| report.what.as_str()).collect();
     let entries = left.len();
-    // The file was written a second time, when a module had brought its key: both states are in the journal.
+    // The file was written a second time, when a module had added its key: both states are in the journal.
     left.dedup();
     assert_eq!(left, ["restore /etc/sysctl.d/90-muster.conf", "restore sysctl kernel.panic"]);
     assert!(
@@ -255,7 +257,7 @@ fn what_others_changed_since_is_named_and_left_alone() {
             .ends_with("# mine\n")
     );
     assert_eq!(fs::read_text(&tree.path().join("proc/sys/kernel/panic")).unwrap().unwrap(), "60\n");
-    // It is still known what to do about them, and said again.
+    // They are still in the journal, and are reported again.
     assert_eq!(run(revert(&mut PlayedMachine::new(tree.path()))).unwrap().len(), entries);
 }
 
@@ -389,7 +391,7 @@ fn unreadable_and_nonsensical_files_are_named_and_never_touched() {
     assert!(judged.steps.iter().all(|step| step.row != "persist.sysctls"));
 }
 
-/// A comment in German, saved by an editor of Windows.
+/// A comment in German, saved by a Windows editor.
 #[test]
 fn a_letter_of_latin_1_keeps_no_row_from_its_work_and_stays_as_it_is() {
     let tree = copy_of(VM);
@@ -399,7 +401,7 @@ fn a_letter_of_latin_1_keeps_no_row_from_its_work_and_stays_as_it_is() {
     let later = b"# f\xfcr den Server\nnet.ipv4.conf.all.forwarding = 0\n";
     fs::write_volatile(&tree.path().join("etc/sysctl.d/zz-own.conf"), later, 0o644).unwrap();
     let mut machine = PlayedMachine::new(tree.path());
-    // The played systemd starts from this fstab.
+    // The simulated systemd starts from this fstab.
     run(machine.reload(Reload::Units)).unwrap();
     let before = snapshot(tree.path());
     let prepared = run(prepare(&mut machine, &wanted())).unwrap();
@@ -446,7 +448,7 @@ fn a_machine_of_somebody_elses_k3s_is_named_as_one_and_not_changed() {
     let ours =
         plan(&probe_as(&Tree::new(tree.path()), Scope::Live), &HostWanted { k3s_runs: true, ..wanted() });
     assert!(ours.rows.iter().all(|row| row.row != "other-k3s") && !ours.steps.is_empty());
-    // In a container: it has a number in there, too.
+    // A process in a container has a second PID there.
     put(tree.path(), "/proc/47/status", "Name:\tk3s-server\nNSpid:\t47\t1\n");
     assert!(plan_of(tree.path()).rows.iter().all(|row| row.row != "other-k3s"));
 }
@@ -484,7 +486,7 @@ fn two_at_once_is_refused() {
     run(prepare(&mut second, &wanted())).unwrap();
 }
 
-/// The real calls on the real kernel, as far as a network namespace of its own goes: no other row is touched.
+/// Makes the real calls on the real kernel, within a separate network namespace. No other row is touched.
 #[test]
 fn a_sysctl_of_this_kernel_is_set_and_restored_in_a_namespace_of_its_own() {
     let key = "sysctl.net.ipv4.ip_forward";
@@ -560,7 +562,7 @@ fn blinded(facts: &HostFacts) -> Vec<(&'static str, HostFacts)> {
     all
 }
 
-/// What a step does, without the content of a file of ours, and the lines it would leave in it.
+/// Each step's action, without the content of Muster's files, and the lines that it would leave in the file.
 fn parts(plan: &HostPlan) -> Vec<(String, Vec<String>)> {
     let lines = |kept: &Option<FileState>| -> Vec<String> {
         kept.as_ref().and_then(FileState::text).unwrap_or_default().lines().map(ToOwned::to_owned).collect()
@@ -618,7 +620,7 @@ proptest! {
         put(tree.path(), FSTAB, &fstab);
         let mut machine = PlayedMachine::new(tree.path());
         machine.gpt_swap = gpt;
-        // The played systemd starts from this fstab, as the real one did at boot.
+        // The simulated systemd starts from this fstab, as the real one did at boot.
         run(machine.reload(Reload::Units)).unwrap();
         let before = snapshot(tree.path());
         let mut dying = PlayedMachine::failing(tree.path(), at, Fault::DieAfter);
@@ -631,7 +633,8 @@ proptest! {
     }
 }
 
-/// What keeps a new machine out is told on one that has k3s, and stops nothing there: nobody else would heal its cluster.
+/// A finding that keeps a new machine out is only reported on one that has k3s. It stops nothing there,
+/// because nobody else would heal its cluster.
 #[test]
 fn no_check_keeps_a_machine_with_k3s_from_running_it() {
     let tree = copy_of(VM);

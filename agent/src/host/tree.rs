@@ -24,8 +24,9 @@ impl Tree {
         &self.root
     }
 
-    /// Where an absolute path of the host lies. The last component is not followed; for an image, a link on the way that
-    /// leads outside is refused, so that preparing an image can never touch the machine that prepares it.
+    /// The location of an absolute path of the host. The last component is not followed. In an image, a link
+    /// on the way that leads outside is refused, so that preparing an image can never touch the machine that
+    /// prepares it.
     pub fn at(&self, path: &str) -> Result<PathBuf, HostError> {
         let inner = self.root.join(path.trim_start_matches('/'));
         if self.root == Path::new("/") {
@@ -85,8 +86,9 @@ impl Tree {
         }
     }
 
-    /// The text behind a path, links followed as far as they stay inside; a link to `/dev/null` is an empty text. A byte that is no
-    /// UTF-8 stands in it as U+FFFD: one letter of Latin-1 in a comment makes no file unreadable.
+    /// Reads the text at a path, following links that stay inside. A link to `/dev/null` is an empty text. A
+    /// byte that is not UTF-8 becomes U+FFFD, so one Latin-1 letter in a comment does not make a file
+    /// unreadable.
     pub fn text(&self, path: &str) -> Known<String> {
         match self.inside(path) {
             Ok(Some(at)) => match fs::read(&at) {
@@ -169,7 +171,7 @@ impl Tree {
     /// Writes or removes a file or a link. After a crash the path has the old content or the new one.
     ///
     /// # Errors
-    /// When it fails; what was there is then untouched, except that a directory may not be synced.
+    /// When it fails. The old content is then untouched, except that a directory may not be synced.
     pub fn put(&self, path: &str, state: Option<&FileState>) -> Result<(), HostError> {
         let at = self.at(path)?;
         match state {
@@ -186,7 +188,7 @@ impl Tree {
     /// of the host ensures that no other process writes there.
     ///
     /// # Errors
-    /// When the directory cannot be listed, or something of it stays.
+    /// When the directory cannot be listed, or a temporary file remains.
     pub fn sweep(&self, path: &str) -> Result<(), HostError> {
         let at = self.at(path)?;
         let Some(directory) = at.parent() else { return Ok(()) };

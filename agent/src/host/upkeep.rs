@@ -21,7 +21,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Default)]
 pub struct Checked {
-    /// Rows that were not as k3s needs them.
+    /// Rows that were not in the state that k3s needs.
     off: BTreeSet<&'static str>,
     reports: Vec<StepReport>,
 }
@@ -83,7 +83,7 @@ fn reason(row: &Row, repaired: &Repaired) -> Option<Why> {
         row.name
     );
     let detail = match &repaired.failed {
-        // Swap of the machine outside a container is no fault of this one.
+        // Swap on a container's host is not this machine's fault.
         Some(_) if row.level == Level::Wished => return None,
         Some(cause) => {
             format!("{} is not as k3s needs it, and Muster could not set it: {cause}", subject(row))
@@ -111,8 +111,8 @@ fn subject(row: &Row) -> &'static str {
     }
 }
 
-/// Checks once, and repairs what a running k3s needs. If all is well, this reads a few files, writes nothing
-/// and starts no process.
+/// Checks once, and repairs the settings that a running k3s needs. If all is well, this reads a few files,
+/// writes nothing and starts no process.
 pub async fn repair<M: Machine>(
     machine: &mut M,
     wanted: &HostWanted,
@@ -126,7 +126,7 @@ pub async fn repair<M: Machine>(
     let facts = probe_with(machine.tree(), machine.scope(), wanted.data_dir.as_deref());
     let mut judged = plan(&facts, wanted);
     judged.steps.retain(|step| off.contains(step.row));
-    // Somebody put it right meanwhile.
+    // Somebody fixed it in the meantime.
     off.retain(|name| {
         judged.rows.iter().any(|row| row.row == *name && row.verdict != super::HostVerdict::Ok)
     });
@@ -234,7 +234,7 @@ mod tests {
         now += UPKEEP_INTERVAL;
         assert!(look(&mut machine, &mut upkeep, now));
         assert_eq!(value(tree.path(), "proc/sys/net/ipv4/conf/eth0/forwarding"), "1");
-        // Nobody does it any more.
+        // The setting is no longer being changed.
         now += REPORT_DURATION;
         assert!(look(&mut machine, &mut upkeep, now) && upkeep.why().is_empty());
         let reports = run(revert(&mut machine)).unwrap();

@@ -17,7 +17,7 @@ pub struct Runner {
 /// Every process of this machine that can be seen.
 ///
 /// # Errors
-/// When `/proc` cannot be read: then nobody can say that nothing runs.
+/// When `/proc` cannot be read: it is then unknown whether anything runs.
 pub fn runners(proc: &Path, root: (u64, u64)) -> std::io::Result<Vec<Runner>> {
     let mut all = Vec::new();
     for entry in std::fs::read_dir(proc)? {

@@ -3,11 +3,12 @@
 //! ```text
 //! ROWS (data) --> survey (read only) --> offences --+--> verify: findings, and nothing is changed
 //!                      ^                            |
-//!                      +---- look again <--- seal --+ (one act for each offence, the worst first)
+//!                      +---- scan again <--- seal --+ (one act for each offence, the worst first)
 //! ```
 //!
-//! Nothing says that an image was sealed: only its content counts, each time. So an interrupted seal is noticed, and
-//! the next one continues where it ended. An image is foreign data: [`ImageTree`] resolves every path of it within its root.
+//! No marker records that an image was sealed: only its content counts, each time. So an interrupted seal is
+//! noticed, and the next one continues where it ended. An image is foreign data: [`ImageTree`] resolves every
+//! path of it within its root.
 
 mod live;
 mod mounts;
@@ -33,7 +34,8 @@ pub use tree::{EntryKind, ImageTree, TreeEntry, TreeError};
 /// The most scans in one sealing.
 const SCAN_LIMIT: usize = 16;
 
-/// An image that cannot be judged or must not be sealed. Nothing was changed, unless it says so.
+/// An image that cannot be judged or must not be sealed. Nothing was changed, unless the error states
+/// otherwise.
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
     /// Its files cannot be reached.
@@ -60,10 +62,10 @@ pub enum ImageError {
         /// Why, and what to do.
         String,
     ),
-    /// A row that is not to be kept, or does not exist.
+    /// A row that cannot be kept, or does not exist.
     #[error("--keep {name}: {reason}")]
     Keep { name: String, reason: String },
-    /// The file with the secret to search for has none.
+    /// The file with the secret to search for contains none.
     #[error("--secret-file {}: {reason}", path.display())]
     Secret { path: PathBuf, reason: String },
 }
@@ -85,7 +87,7 @@ pub struct ImageOptions {
 pub struct ImageFinding {
     pub row: &'static str,
     pub class: Class,
-    /// The path within the image; of several, the first.
+    /// The path within the image, or the first of several.
     pub path: PathBuf,
     /// How many more paths of the row there are.
     pub more: usize,
@@ -101,7 +103,7 @@ pub struct Verified {
     pub findings: Vec<ImageFinding>,
     /// Rows that were left out.
     pub kept: Vec<&'static str>,
-    /// Mounts in the tree that are no part of the image and were not looked at.
+    /// Mounts in the tree that are not part of the image and were not scanned.
     pub volatile: Vec<PathBuf>,
 }
 
@@ -123,7 +125,7 @@ pub struct Done {
     pub what: &'static str,
 }
 
-/// An image that is open, with what was asked.
+/// An open image, with the options.
 #[derive(Debug)]
 struct OpenImage {
     tree: ImageTree,
@@ -163,16 +165,16 @@ impl OpenImage {
     }
 }
 
-/// Looks at an image and changes nothing.
+/// Checks an image and changes nothing.
 pub fn verify(order: &ImageOptions) -> Result<Verified, ImageError> {
     Ok(OpenImage::of(order)?.verified(&[]))
 }
 
-/// Removes what must not be copied, then verifies the image. What cannot be removed becomes a finding and
-/// does not stop the rest.
+/// Removes everything that must not be copied, then verifies the image. A path that cannot be removed becomes
+/// a finding and does not stop the rest.
 ///
 /// # Errors
-/// When it cannot or must not be sealed; nothing was changed then.
+/// When the image cannot or must not be sealed. Nothing was changed then.
 pub fn seal(order: &ImageOptions) -> Result<SealReport, ImageError> {
     sealed(order, ImageTree::sync)
 }

@@ -1,6 +1,7 @@
 //! The mounts within an image's tree, from the text of `/proc/self/mountinfo`. [pure]
 //!
-//! Sealing removes by path: a directory of the building machine that is bound into the tree would be emptied with it.
+//! Sealing removes by path: a directory of the building machine that is bound into the tree would be emptied
+//! with it.
 
 use std::path::{Path, PathBuf};
 
@@ -26,7 +27,7 @@ const VOLATILE: [&str; 13] = [
 /// The mounts in the tree that sealing must not touch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ImageMounts {
-    /// Not part of the image: neither looked at nor touched. Paths within the tree.
+    /// Mounts that are not part of the image, and are neither scanned nor touched. Paths within the tree.
     pub volatile: Vec<PathBuf>,
     /// Also mounted elsewhere: parts of the machine that seals. Paths within the tree.
     pub shared: Vec<PathBuf>,
@@ -54,7 +55,7 @@ impl ImageMounts {
         found
     }
 
-    /// Whether a path of the tree lies on a file system that is no part of the image.
+    /// Whether a path of the tree lies on a file system that is not part of the image.
     pub fn hides(&self, path: &Path) -> bool {
         self.volatile.iter().any(|mount| path.starts_with(mount))
     }

@@ -1,4 +1,4 @@
-//! For people: one line for each finding. [pure]
+//! Renders the findings for people, one line each. [pure]
 
 use std::fmt::Write;
 

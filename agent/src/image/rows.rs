@@ -1,4 +1,4 @@
-//! The table: what must not be in an image, why, and what sealing does about it.
+//! The table of things that must not be in an image, each with its reason and the action that sealing takes.
 
 use std::fmt::Write;
 
@@ -12,7 +12,7 @@ pub enum Class {
     Identity,
     /// Data of k3s: copies would be members of a cluster that they never joined.
     K3s,
-    /// What a machine leaves behind. An operator may want to keep it.
+    /// Traces that a machine leaves behind. An operator may want to keep them.
     Trace,
 }
 
@@ -32,7 +32,7 @@ impl Class {
     }
 }
 
-/// A place in an image, and what may be there. `*` matches any characters within one name.
+/// A place in an image, and its allowed content. `*` matches any characters within one name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PathPattern {
     /// Nothing may be here; a file, a link and a directory with all that is in it are removed.
@@ -48,11 +48,12 @@ pub enum PathPattern {
     /// Absent, or exactly this text, which makes the distribution generate a new one at boot. Anything else
     /// is replaced by the text, or removed if the second path exists, whose service generates a missing file.
     Renewed(&'static str, &'static str, &'static str),
-    /// k3s's own directory: it may have settings for every machine, and nothing that one machine or a cluster left.
+    /// k3s's own directory: it may have settings for every machine, and nothing that one machine or a cluster
+    /// left.
     K3sSettings(&'static str),
     /// Absent, or without a name or password for a registry.
     NoLogin(&'static str),
-    /// What the image's own configuration of Muster names as the file of a token.
+    /// The token files that the image's own Muster configuration names.
     ConfiguredTokens,
     /// The files of Muster's state and k3s's data where the image's own configuration puts them.
     ConfiguredState,
@@ -226,7 +227,7 @@ pub const ROWS: &[ImageRow] = &[
         Class::Identity,
         &[
             Gone("/etc/udev/rules.d/70-persistent-net.rules"),
-            // What `cloud-init clean --configs network` removes.
+            // The files that `cloud-init clean --configs network` removes.
             Gone("/etc/netplan/50-cloud-init.yaml"),
             Gone("/etc/NetworkManager/conf.d/99-cloud-init.conf"),
             Gone("/etc/NetworkManager/conf.d/30-cloud-init-ip6-addr-gen-mode.conf"),
@@ -315,7 +316,7 @@ impl ImageRow {
 }
 
 impl PathPattern {
-    /// For people: where, and what may be there.
+    /// Describes the place and its allowed content, for people.
     fn words(&self) -> String {
         let list =
             |names: &[&str]| names.iter().map(|name| format!("`{name}`")).collect::<Vec<_>>().join(", ");

@@ -1,4 +1,4 @@
-//! Finds what violates the table in an image. It only reads, and serves both sealing and verifying.
+//! Finds the violations of the table in an image. It only reads, and serves both sealing and verifying.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -10,14 +10,14 @@ use crate::k3s::config::own::MARK;
 
 /// Largest file that is searched for the text of a token.
 const TOKEN_SEARCH_BYTES: u64 = 4 << 20;
-/// Largest file that is searched for a secret that is known, and largest empty-to-be file.
+/// Largest file that is searched for a known secret, and largest file that is expected to be empty.
 const SMALL_FILE_BYTES: u64 = 64 << 10;
 /// Top-level directories that are not searched for tokens, except for the paths in the second list.
 const NOT_SEARCHED: [&str; 8] = ["usr", "bin", "sbin", "lib", "lib32", "lib64", "libx32", "lost+found"];
 const SEARCHED_IN_USR: [&str; 2] = ["/usr/local", "/usr/lib/muster"];
 /// Deepest directory that is searched.
 const DEPTH_LIMIT: usize = 64;
-/// Where configuration of Muster lies in an image.
+/// The path of Muster's configuration in an image.
 const CONFIG_FILE: &str = "/etc/muster/muster.toml";
 const CONFIG_DIRS: [&str; 3] = ["/usr/lib/muster/conf.d", "/etc/muster/conf.d", "/run/muster/conf.d"];
 
@@ -48,11 +48,11 @@ pub struct Skipped {
     pub row: &'static ImageRow,
     /// The path within the image.
     pub path: PathBuf,
-    /// Why, and what to do.
+    /// The cause and the advice.
     pub cause: String,
 }
 
-/// Everything that was seen.
+/// The result of a scan.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Scan {
     /// In the order of the table.
@@ -63,11 +63,12 @@ pub struct Scan {
 /// Secrets to search for, in addition to the table.
 #[derive(Debug, Default)]
 pub struct ScanFor<'a> {
-    /// Rows that are not looked at: what `--keep` names.
+    /// Rows that are not scanned, from `--keep`.
     pub keep: &'a [&'static ImageRow],
     /// A secret that must not be anywhere in the image.
     pub secret: Option<&'a [u8]>,
-    /// The tree is this machine's: what a volatile file system hides cannot be seen, and is no fault.
+    /// Whether the tree is this machine's. Files hidden by a volatile file system then cannot be seen, which
+    /// is not an error.
     pub live: bool,
 }
 
@@ -139,7 +140,7 @@ impl Scanner<'_> {
         true
     }
 
-    /// What the image's configuration says; one that cannot be read is told under the row of tokens.
+    /// Reads the image's configuration. One that cannot be read is reported under the row of tokens.
     fn configuration(&mut self) {
         let mut files = vec![PathBuf::from(CONFIG_FILE)];
         for directory in CONFIG_DIRS.map(Path::new) {
@@ -190,7 +191,7 @@ impl Scanner<'_> {
         }
     }
 
-    /// Every path of the image that a pattern means; its last component may be anything, links included.
+    /// Every path of the image that a pattern matches. Its last component may be anything, links included.
     fn matching(&mut self, pattern: &'static str) -> Vec<PathBuf> {
         let mut paths = vec![PathBuf::from("/")];
         for part in pattern.split('/').filter(|part| !part.is_empty()) {
@@ -274,7 +275,7 @@ impl Scanner<'_> {
         }
     }
 
-    /// Settings that k3s's documentation tells people to write stay, as long as they hold no secret.
+    /// Settings that k3s's documentation recommends stay, as long as they hold no secret.
     fn k3s_settings(&mut self, path: &Path) {
         let kind = self.tree.kind(path);
         match self.told(path, kind) {
@@ -334,7 +335,7 @@ impl Scanner<'_> {
     }
 
     fn blank(&mut self, path: &Path) {
-        // systemd follows a link there; so the file behind it is what counts.
+        // systemd follows a link there, so its target counts.
         let real = self.tree.real(path);
         let Some(real) = self.told(path, real) else { return };
         if self.hidden(&real) {
@@ -419,7 +420,8 @@ impl Scanner<'_> {
 
     fn configured_state(&mut self) {
         for path in self.configured.state_dirs.clone() {
-            // By name: an image whose configuration says `/etc` does not have its `/etc` emptied.
+            // Remove only known names, so that an image whose configuration names `/etc` does not have its
+            // `/etc` emptied.
             let state = inner(&path);
             let names = self.tree.names(&state);
             for entry in self.told(&state, names).unwrap_or_default() {
@@ -483,7 +485,8 @@ impl Scanner<'_> {
     }
 
     fn file(&mut self, at: &Path, size: u64) {
-        // k3s's own programs and images are checked by their sums; a secret in one would need a person who put it there.
+        // k3s's own programs and images are verified by their checksums. A secret in one could only have been
+        // put there on purpose.
         if self.wanted.secret.is_none() && size > TOKEN_SEARCH_BYTES {
             return;
         }

@@ -1,7 +1,8 @@
-//! Text that can only be a token, and what an image's own configuration of Muster says about tokens and state. [pure]
+//! Finds text that can only be a token, and the paths of tokens and state in an image's own Muster
+//! configuration. [pure]
 //!
-//! A cluster token is any text without blanks: it has no shape that could be searched for. These have one, and
-//! `--secret-file` searches for a known one.
+//! A cluster token can be any text without spaces, so it has no pattern to search for. The kinds matched here
+//! have one, and `--secret-file` searches for a known token.
 
 use std::io::{self, Read};
 
@@ -25,7 +26,8 @@ pub fn token_in(bytes: &[u8]) -> Option<&'static str> {
     (given("K3S_TOKEN") || given("K3S_AGENT_TOKEN")).then_some("a value of K3S_TOKEN or K3S_AGENT_TOKEN")
 }
 
-/// The text after `muster-` in a token that `muster token new` made: a day, a number of days, 64 hexadecimal digits.
+/// The text after `muster-` in a token that `muster token new` made: a day, a number of days, 64 hexadecimal
+/// digits.
 fn is_cluster_token(rest: &[u8]) -> bool {
     let Some((day, rest)) = rest.split_at_checked(10) else { return false };
     let is_day = day.iter().enumerate().all(|(at, byte)| match at {
@@ -76,8 +78,8 @@ fn hex_after(bytes: &[u8], before: &[u8], digits: usize, after: &[u8]) -> bool {
     })
 }
 
-/// `NAME=value` with a value of at least eight characters that is no reference to another variable and no place for one to be
-/// filled in.
+/// Whether the text has `NAME=value` with a value of at least eight characters that is neither a reference to
+/// another variable nor a placeholder.
 fn assigns(bytes: &[u8], name: &[u8]) -> bool {
     positions(bytes, name).any(|at| {
         let joined = at.checked_sub(1).and_then(|before| bytes.get(before));
@@ -104,7 +106,7 @@ const K3S_SECRETS: [&str; 7] = [
     "vpn-auth",
     "password",
 ];
-/// Keys of a registries.yaml that let somebody in.
+/// Keys of a registries.yaml that hold credentials.
 const LOGINS: [&str; 5] = ["username", "password", "auth", "identity_token", "token"];
 
 /// Whether a file of k3s's settings holds a secret.
@@ -151,7 +153,7 @@ impl Configured {
     /// Adds one file. Later files do not override earlier ones, because any of them may take effect.
     ///
     /// # Errors
-    /// When it is no TOML; what the parser said, which quotes nothing of the text.
+    /// When it is not TOML. The parser's message quotes nothing of the text.
     pub fn add(&mut self, text: &str) -> Result<(), String> {
         let table: toml::Table =
             toml::from_str(text).map_err(|error| error.message().trim().replace('\n', ", "))?;
@@ -252,7 +254,7 @@ mod tests {
         for before in [0, 1, 31, (1 << 20) - 16, 1 << 20, (1 << 20) + 16, 3 << 20] {
             let text = [vec![b'0'; before], secret.to_vec(), vec![b'x'; 7]].concat();
             assert!(stream_holds(text.as_slice(), secret).unwrap(), "{before}");
-            // A reader that gives what it likes.
+            // A reader that returns short reads.
             let trickle = text
                 .chunks(4_099)
                 .fold(Box::new(io::empty()) as Box<dyn Read>, |all, part| Box::new(all.chain(part)));

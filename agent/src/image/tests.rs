@@ -27,12 +27,12 @@ fn snapshot(root: &Path) -> BTreeMap<PathBuf, String> {
     all
 }
 
-/// A file in an image, with its directories; not where a link stands in the way.
+/// Creates a file in an image, with its directories, unless a link is in the way.
 fn lay(image: &Path, path: &str, put: impl FnOnce(&Path) -> std::io::Result<()>) {
     let at = image.join(path.trim_start_matches('/'));
     let linked = |at: &Path| at.ancestors().skip(1).any(|up| up.starts_with(image) && up.is_symlink());
     if !linked(&at) && fs::create_directory(at.parent().unwrap(), 0o755).is_ok() {
-        // Something may stand there already.
+        // The path may exist already.
         let _ = put(&at);
     }
 }
@@ -82,7 +82,7 @@ fn every_place_of_every_row_is_found_alone_and_gone_after_sealing() {
             file(image.path(), "/etc/fstab", "kept");
             file(image.path(), &path, "of a machine");
             let verified = verify(&order(image.path())).unwrap();
-            // A path may serve two rows; the first of them speaks.
+            // A path may match two rows. The first of them reports it.
             assert_eq!(verified.findings.len(), 1, "{path}: {verified:?}");
             let sealed = seal(&order(image.path())).unwrap();
             assert_eq!(sealed.verified.findings, [], "{path}");
@@ -94,7 +94,8 @@ fn every_place_of_every_row_is_found_alone_and_gone_after_sealing() {
     assert!(tried > 50, "{tried}");
 }
 
-/// What a server leaves behind: everything that is known to be written by systemd, cloud-init, k3s, Muster and a person.
+/// The files that a server leaves behind: everything that systemd, cloud-init, k3s, Muster and a person are
+/// known to write.
 fn used_machine() -> tempfile::TempDir {
     let temporary = tempfile::tempdir().unwrap();
     let image = temporary.path();
@@ -216,7 +217,7 @@ fn secrets_are_found_where_the_configuration_puts_them_and_where_they_stand_as_t
     file(root, "/usr/bin/tool", "some bytes and correct-horse-battery-staple in it");
     assert_eq!(rows(&verify(&order(root)).unwrap()), ["token", "ledger", "token-text"]);
     let sealed = seal(&order(root)).unwrap();
-    // The file is the operator's own: it is named, and never cut.
+    // The file is the operator's own, so it is reported and never edited.
     assert_eq!(rows(&sealed.verified), ["token-text"]);
     let line = render_sealed(&sealed);
     assert!(line.contains("secret token-text: /etc/default/k3s: a value of K3S_TOKEN"), "{line}");
@@ -317,7 +318,7 @@ fn only_traces_are_kept_and_what_runs_is_not_sealed() {
         let error = seal(&ImageOptions { keep: vec![name.to_owned()], ..order(image.path()) }).unwrap_err();
         assert!(error.to_string().contains(words), "{error}");
     }
-    // This machine, by whatever name: not without its flag.
+    // This machine is refused without its flag, under any name.
     for root in ["/", "/proc/self/root", "/usr/.."] {
         let error = seal(&order(Path::new(root))).unwrap_err();
         assert!(matches!(error, ImageError::Refused(_)), "{root}: {error}");
@@ -340,7 +341,7 @@ fn a_machine_id_that_is_a_link_to_what_another_row_renews_becomes_a_file_of_its_
     }
 }
 
-/// Paths that rows speak of, and paths that no row speaks of.
+/// Paths that rows cover, and paths that no row covers.
 const SPOKEN: [&str; 24] = [
     "/etc/machine-id",
     "/var/lib/dbus/machine-id",
@@ -406,8 +407,9 @@ fn laid() -> impl Strategy<Value = (&'static str, Laid)> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
-    /// Whatever an image holds, and wherever its links lead: nothing outside of it is touched; what no row speaks of stays, unless a
-    /// link of a row leads to it; what is left after sealing is what no seal removes; and a second seal changes nothing.
+    /// For any image, wherever its links lead: nothing outside it is touched; a path that no row covers
+    /// stays, unless a link of a row leads to it; only findings that sealing cannot remove are left; and a
+    /// second seal changes nothing.
     #[test]
     fn sealing_stays_inside_ends_and_says_what_it_leaves(all in prop::collection::vec(laid(), 0..14)) {
         let place = tempfile::tempdir().unwrap();

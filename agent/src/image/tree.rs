@@ -2,8 +2,9 @@
 //! kernel. [edge]
 //!
 //! An image is somebody else's data. Its links may point anywhere, absolute ones most of all: `openat2` with
-//! `RESOLVE_IN_ROOT` resolves them within the image, `..` included, so that nothing here can read, write or remove a file of
-//! the machine that seals it. What is removed is named by an open directory and one name in it, never by a path.
+//! `RESOLVE_IN_ROOT` resolves them within the image, `..` included, so that nothing here can read, write or
+//! remove a file of the machine that seals it. A removal uses an open directory and one name in it, never by
+//! a path.
 
 use std::ffi::{OsStr, OsString};
 use std::io::Read;
@@ -20,7 +21,7 @@ use nix::unistd::{UnlinkatFlags, syncfs, unlinkat};
 /// Deepest tree that is removed: each level keeps a directory open.
 const DEPTH_LIMIT: usize = 200;
 
-/// Something of an image that could not be looked at or changed.
+/// A path of an image that could not be read or changed.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {doing} {} in the image", path.display())]
 pub struct TreeError {
@@ -105,7 +106,7 @@ impl ImageTree {
             .resolve(ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_MAGICLINKS);
         let inner = path.strip_prefix("/").unwrap_or(path);
         let inner = if inner.as_os_str().is_empty() { Path::new(".") } else { inner };
-        // EAGAIN: somebody renames directories beneath us; the kernel asks for another try.
+        // EAGAIN: directories are being renamed concurrently, and the kernel requires a retry.
         for _ in 0..16 {
             match openat2(&self.root, inner, how) {
                 Ok(fd) => return Ok(Some(fd)),
@@ -139,7 +140,8 @@ impl ImageTree {
         entries(&directory).map(Some).map_err(fail)
     }
 
-    /// The path that a path ends at within the image once all links are followed; none when they lead to nothing.
+    /// The path that a path ends at within the image once all links are followed; none when they lead to
+    /// nothing.
     pub fn real(&self, path: &Path) -> Result<Option<PathBuf>, TreeError> {
         let fail = |source| TreeError { doing: "follow", path: path.to_owned(), source };
         let Some(fd) = self.resolve(path, OFlag::O_PATH).map_err(|errno| fail(errno.into()))? else {
@@ -152,9 +154,10 @@ impl ImageTree {
         }
     }
 
-    /// A regular file, open for reading, links followed within the image; none when nothing, or no regular file, stands there.
+    /// Opens a regular file for reading, with links followed within the image. `None` if the path is missing
+    /// or is not a regular file.
     pub fn file(&self, path: &Path) -> Result<Option<std::fs::File>, TreeError> {
-        // Without O_NONBLOCK a pipe would hold us forever.
+        // Without O_NONBLOCK a pipe would block forever.
         let flags = OFlag::O_RDONLY | OFlag::O_NONBLOCK | OFlag::O_NOCTTY;
         let fd = match self.resolve(path, flags) {
             Ok(Some(fd)) => fd,
@@ -185,22 +188,22 @@ impl ImageTree {
         }
     }
 
-    /// Removes a path, with everything in it; a link is removed and not followed. Nothing there: done. It is on the
-    /// disk after [`ImageTree::sync`].
+    /// Removes a path, with everything in it. A link is removed and not followed. A missing path is not an
+    /// error. The removal is on the disk after [`ImageTree::sync`].
     ///
     /// # Errors
-    /// When something stays; what was removed before it is gone.
+    /// When something remains. Entries that were removed before it stay removed.
     pub fn remove(&self, path: &Path) -> Result<(), TreeError> {
         let fail = |errno| error("remove", path, errno);
         let Some((parent, name)) = self.parent(path).map_err(fail)? else { return Ok(()) };
         remove_in(&parent, name, 0).map_err(fail)
     }
 
-    /// Puts a small file in place of whatever file or link a path names, so that whoever reads it finds the old or the new. It is on the
-    /// disk after [`ImageTree::sync`].
+    /// Atomically replaces the file or link at a path with a small file. It is on the disk after
+    /// [`ImageTree::sync`].
     ///
     /// # Errors
-    /// When it fails; what stood there is untouched.
+    /// When it fails. The old entry is then untouched.
     pub fn put(&self, path: &Path, content: &str, mode: u32) -> Result<(), TreeError> {
         use std::io::Write;
         let fail = |errno| error("write", path, errno);
@@ -209,7 +212,7 @@ impl ImageTree {
         };
         let temporary = [b".muster-seal-".as_slice(), name.as_bytes()].concat();
         let temporary = OsStr::from_bytes(&temporary);
-        // Left by a seal that was cut off.
+        // An interrupted seal may have left this file.
         remove_in(&parent, temporary, 0).map_err(fail)?;
         let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
         let file = openat(&parent, temporary, flags, Mode::from_bits_truncate(0o600)).map_err(fail)?;
@@ -220,7 +223,7 @@ impl ImageTree {
         renameat(&parent, temporary, &parent, name).map_err(fail)
     }
 
-    /// Everything that was changed is on the disk afterwards.
+    /// Syncs all changes to the disk.
     pub fn sync(&self) -> Result<(), TreeError> {
         syncfs(&self.root).map_err(|errno| error("sync", Path::new("/"), errno))
     }
@@ -244,7 +247,7 @@ fn stat_in(parent: &impl AsFd, name: &OsStr) -> Result<Option<FileStat>, Errno> 
 
 fn entries(directory: &OwnedFd) -> Result<Vec<TreeEntry>, Errno> {
     let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
-    // A descriptor of its own: reading moves its position.
+    // Use a separate descriptor, because reading moves its position.
     let mut listed = Dir::openat(directory, ".", flags, Mode::empty())?;
     let mut all = Vec::new();
     for entry in listed.iter() {
@@ -253,7 +256,7 @@ fn entries(directory: &OwnedFd) -> Result<Vec<TreeEntry>, Errno> {
         if name == "." || name == ".." {
             continue;
         }
-        // Gone since it was listed: then it is not there.
+        // Skip an entry that has disappeared since it was listed.
         if let Some(stat) = stat_in(directory, name)? {
             let size = u64::try_from(stat.st_size).unwrap_or(0);
             all.push(TreeEntry { name: name.to_owned(), kind: EntryKind::of(stat.st_mode), size });
@@ -266,14 +269,14 @@ fn entries(directory: &OwnedFd) -> Result<Vec<TreeEntry>, Errno> {
 fn remove_in(parent: &OwnedFd, name: &OsStr, depth: usize) -> Result<(), Errno> {
     match unlinkat(parent, name, UnlinkatFlags::NoRemoveDir) {
         Ok(()) | Err(Errno::ENOENT) => return Ok(()),
-        // Linux says EISDIR, POSIX EPERM.
+        // Linux returns EISDIR, POSIX EPERM.
         Err(Errno::EISDIR | Errno::EPERM) => {}
         Err(errno) => return Err(errno),
     }
     if depth >= DEPTH_LIMIT {
         return Err(Errno::ENAMETOOLONG);
     }
-    // A directory: what is in it goes first. It is not followed if it has become a link meanwhile.
+    // A directory: remove its content first. It is not followed if it has become a link in the meantime.
     let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
     match openat(parent, name, flags, Mode::empty()) {
         Ok(directory) => {
@@ -282,7 +285,7 @@ fn remove_in(parent: &OwnedFd, name: &OsStr, depth: usize) -> Result<(), Errno> 
             }
         }
         Err(Errno::ENOENT) => return Ok(()),
-        // A file that cannot be removed (an immutable one) said EPERM, too.
+        // A file that cannot be removed (an immutable one) gives EPERM, too.
         Err(Errno::ENOTDIR) => return Err(Errno::EPERM),
         Err(errno) => return Err(errno),
     }

@@ -1,8 +1,9 @@
-//! The CA hash of a cluster, as k3s computes it over what `/cacerts` serves.
+//! The CA hash of a cluster, as k3s computes it over the bundle that `/cacerts` serves.
 //!
-//! One certificate: SHA-256 over the exact bytes, white space included. More than one: SHA-256 over the DER of the root
-//! that the first certificate chains to, so that a renewed intermediate keeps the hash; if no chain closes, over the bytes.
-//! This follows `hashCA` in k3s's `pkg/clientaccess/token.go`, except for the clock: validity times are not looked at here.
+//! One certificate: SHA-256 over the exact bytes, white space included. More than one: SHA-256 over the DER
+//! of the root that the first certificate chains to, so that a renewed intermediate keeps the hash; if no
+//! chain closes, over the bytes. This follows `hashCA` in k3s's `pkg/clientaccess/token.go`, except for the
+//! clock: validity times are not checked here.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -27,13 +28,13 @@ pub enum CaError {
     /// No certificate in it: an error page, or a file cut short.
     #[error("no certificate in the {length} bytes of a CA bundle")]
     Empty {
-        /// How long it was.
+        /// The length of the input.
         length: usize,
     },
     /// A PEM block that is not a valid certificate.
     #[error("certificate {index} of a CA bundle cannot be read: {cause}")]
     Broken {
-        /// Which one, from 1.
+        /// The index of the block, from 1.
         index: usize,
         /// The parser's message.
         cause: String,
@@ -99,7 +100,7 @@ impl CaBundle {
         follow(&blocks, has_its_key, |child, other| (other, child)).into_iter().flat_map(hashes).collect()
     }
 
-    /// What `K10<hash>::` carries for this cluster.
+    /// The hash in `K10<hash>::` for this cluster.
     pub fn hash(&self) -> &CaHash {
         &self.hash
     }
@@ -166,7 +167,8 @@ fn root(pem: &[u8]) -> Result<Option<Vec<u8>>, CaError> {
 
 type CaCertificate<'a> = (&'a [u8], X509Certificate<'a>);
 
-/// The DER of the root that this certificate chains to, if one of the others is that root. `checks` is what is left of them.
+/// The DER of the root that this certificate chains to, if one of the others is that root. `checks` is the
+/// number of signature checks that remain.
 fn root_of<'a>(
     child: &CaCertificate<'a>,
     others: &[CaCertificate<'a>],
@@ -268,7 +270,7 @@ pub(super) mod tests {
     fn a_bundle_without_a_chain_is_hashed_byte_for_byte() {
         let bundle = format!("{}{}", root("new").pem(), root("old").pem());
         assert_eq!(hash_of(&bundle), sha(bundle.as_bytes()));
-        // Same name, other key: the name alone is no chain.
+        // Same name, different key: the name alone does not make a chain.
         let (one, two) = (root("root"), root("root"));
         let bundle = format!("{}{}", under("ca", &one).pem(), two.pem());
         assert_eq!(hash_of(&bundle), sha(bundle.as_bytes()));
@@ -276,7 +278,8 @@ pub(super) mod tests {
 
     #[test]
     fn certificates_that_all_signed_each_other_do_not_take_for_ever() {
-        // Each of 40 has the name and the key of all and another one's mark as authority: none is a root, and there are 39^8 chains.
+        // All 40 share a name and a key, and each has another one's key id as its authority. None is a root,
+        // and there are 39^8 chains.
         let key = KeyPair::generate().unwrap();
         let mut bundle = String::new();
         for serial in 1..=40_u64 {
@@ -290,7 +293,8 @@ pub(super) mod tests {
         assert_eq!(hash_of(&bundle), sha(bundle.as_bytes()));
     }
 
-    /// A CA, and what follows it as k3s's `rotate-default-ca-certs.sh` makes it: a new root, the same signed by `by`, and the old CA as it was.
+    /// A CA, and its successor as k3s's `rotate-default-ca-certs.sh` makes it: a new root, the same root
+    /// signed by `by`, and the unchanged old CA.
     fn rotation(by: Option<&CertifiedIssuer<'static, KeyPair>>) -> (CaBundle, CaBundle) {
         let old = root("k3s-server-ca@1750000000");
         let key = KeyPair::generate().unwrap();

@@ -1,6 +1,6 @@
-//! What is known of k3s on this node, and the parsers of what it says.
+//! The facts about k3s on this node, and the parsers of its output.
 //!
-//! Every fact is three-valued. Nothing here reads anything: texts come in from `probe`.
+//! Every fact is three-valued. This module does no I/O: the texts come from `probe`.
 
 pub use muster_core::k3s::facts::{DiskFacts, Foreign, ForeignKind, MissingMount};
 use serde::{Deserialize, Deserializer};
@@ -20,20 +20,22 @@ use crate::types::{CaHash, Datastore, Known, NodeReady, brief};
 pub struct InstalledBinary {
     /// Version, such as `v1.33.1+k3s1`.
     pub version: Known<String>,
-    /// The whole first line of `k3s --version`: a stand-in says so there.
+    /// The whole first line of `k3s --version`. A stand-in identifies itself there.
     pub version_line: Known<String>,
     /// SHA-256 of the file.
     pub sha256: Known<String>,
 }
 
-/// The version in the output of `k3s --version`: its first line is `k3s version v1.33.1+k3s1 (<commit>)`, where the first word
-/// is the name under which the program was called: a download under a temporary name says that name (seen on a real k3s).
+/// The version in the output of `k3s --version`. Its first line is `k3s version v1.33.1+k3s1 (<commit>)`. The
+/// first word is the name under which the program was called, so a download under a temporary name prints
+/// that name (seen on a real k3s).
 pub fn parse_version(text: &str) -> Option<&str> {
     let version = text.lines().next()?.split_once(" version ")?.1.split_whitespace().next()?;
     version.starts_with('v').then_some(version)
 }
 
-/// The critical keys of a configuration drop-in, and those with an argument that decides as much. A file that cannot be parsed has the key `(unreadable)`.
+/// The critical keys of a configuration drop-in, and those with an equally critical argument. A file that
+/// cannot be parsed has the key `(unreadable)`.
 pub fn critical_keys_of(text: &str) -> Vec<String> {
     match read_mapping(text) {
         Ok(map) => map.iter().filter_map(|(key, value)| critical(key, value)).collect(),
@@ -45,8 +47,8 @@ fn critical(key: &str, value: &Value) -> Option<String> {
     if decides_cluster(key) { Some(brief(key)) } else { deciding(key, value) }
 }
 
-/// The `K3S_` variables that an environment file or a unit drop-in sets and Muster decides, and the lines of a drop-in that replace a
-/// command. The variables have no effect: our units take them away last.
+/// The `K3S_` variables that an environment file or a unit drop-in sets and Muster decides, and the lines of
+/// a drop-in that replace a command. The variables have no effect: our units unset them last.
 pub fn variables_of(text: &str) -> Vec<String> {
     let mut found = Vec::new();
     for line in text.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';'])) {
@@ -86,13 +88,13 @@ pub struct ListedMember {
     /// Not a voter yet.
     #[serde(rename = "isLearner", default)]
     pub is_learner: bool,
-    /// Where its cluster is: a server on an external database is no member of an etcd.
+    /// The cluster's datastore. A server on an external database is not a member of an etcd.
     #[serde(skip)]
     pub datastore: Datastore,
 }
 
 impl ListedMember {
-    /// The node name in the member's name: without the suffix that k3s draws.
+    /// The node name in the member's name, without k3s's random suffix.
     pub fn node_name(&self) -> &str {
         match self.name.rsplit_once('-') {
             Some((node, suffix)) if suffix.len() == 8 && suffix.bytes().all(|b| b.is_ascii_hexdigit()) => {
@@ -111,7 +113,7 @@ fn number_or_text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::
     }
 }
 
-/// Reads what `/db/info` answers.
+/// Parses the response of `/db/info`.
 pub fn parse_members(body: &[u8]) -> Result<Vec<ListedMember>, serde_json::Error> {
     #[derive(Deserialize)]
     struct List {
@@ -132,7 +134,7 @@ pub fn own_member<'a>(
     }
 }
 
-/// Reads what etcd's `/health` answers: `{"health":"true"}`.
+/// Parses the response of etcd's `/health`: `{"health":"true"}`.
 pub fn parse_health(body: &[u8]) -> Option<bool> {
     let value: Value = serde_json::from_slice(body).ok()?;
     match value.get("health")? {
@@ -142,12 +144,12 @@ pub fn parse_health(body: &[u8]) -> Option<bool> {
     }
 }
 
-/// What the running k3s of this node answers on loopback.
+/// The responses of this node's running k3s on loopback.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EndpointFacts {
     /// `/ping`: the listener exists. No proof of membership.
     pub ping: Known<()>,
-    /// Hash of what `/cacerts` serves.
+    /// Hash of the bundle that `/cacerts` serves.
     pub ca: Known<CaHash>,
     /// `/db/info`; servers only.
     pub members: Known<Vec<ListedMember>>,
@@ -164,7 +166,7 @@ pub struct EndpointFacts {
 /// Everything known of k3s on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct K3sFacts {
-    /// This node's name, as asked from the API.
+    /// This node's name, as used in requests to the API.
     pub node_name: String,
     pub binary: Known<InstalledBinary>,
     /// The server's unit; absent when it is not installed.
@@ -175,7 +177,8 @@ pub struct K3sFacts {
     pub strangers: Vec<K3sRole>,
     /// One of them that is in use next to Muster's own service. Its unit counts as absent here.
     pub intruder: Option<K3sRole>,
-    /// A certificate that k3s made with its CA. Without one the CA is an operator's own, put there before the first start.
+    /// A certificate that k3s made with its CA. Without one the CA is an operator's own, put there before the
+    /// first start.
     pub issued: Known<()>,
     /// config.yaml.
     pub config: Known<ConfigFile>,
@@ -187,7 +190,8 @@ pub struct K3sFacts {
     pub disk: DiskFacts,
     /// The endpoints; absent when no unit runs.
     pub live: Known<EndpointFacts>,
-    /// What the journal says, newest last; absent when the unit is well or says nothing that is known.
+    /// The findings from the journal, newest last. Absent when the unit is healthy or logs nothing that is
+    /// recognised.
     pub findings: Known<Vec<JournalFinding>>,
 }
 
@@ -218,19 +222,19 @@ impl K3sFacts {
         }
     }
 
-    /// Where its configuration says that the cluster is.
+    /// The datastore that the configuration names.
     pub fn datastore(&self) -> Datastore {
         self.config.yes().map_or(Datastore::Etcd, |config| config.datastore)
     }
 
-    /// What makes this machine the server that it is: etcd's log, or where an external database keeps the
-    /// cluster, the keys on its disk.
+    /// The data that makes this machine a server: etcd's log or, with an external database, the keys on its
+    /// disk.
     pub fn kept(&self) -> Known<()> {
         let (wal, keys) = (&self.disk.wal, self.disk.ca.as_ref().map(|_| ()));
         match self.config.yes().map(|config| config.datastore) {
             Some(Datastore::Etcd) => wal.clone(),
             Some(Datastore::Database) => keys,
-            // Without its configuration nobody knows which of the two counts.
+            // Without the configuration it is unknown which of the two counts.
             None if wal.is_absent() && !keys.is_absent() => {
                 Known::unknown("what k3s keeps here", "its configuration is not there or cannot be read")
             }
@@ -238,7 +242,8 @@ impl K3sFacts {
         }
     }
 
-    /// Whether a server has run here. A CA of the operator's own, put there before the first start, is no cluster's data.
+    /// Whether a server has run here. A CA of the operator's own, put there before the first start, is not
+    /// cluster data.
     pub fn left_by_a_server(&self) -> Known<()> {
         let parts = [&self.disk.wal, &self.disk.sqlite, &self.issued];
         let there = parts.iter().find(|part| part.yes().is_some());

@@ -1,4 +1,4 @@
-//! Entry points of the fuzzer into what k3s, etcd and their files say: see `crate::fuzz`.
+//! The fuzz targets for the output and the files of k3s and etcd: see `crate::fuzz`.
 
 use std::collections::BTreeMap;
 
@@ -32,10 +32,10 @@ const FIRST: [&str; 8] = [
     "token: !!int CANARY\n",
 ];
 
-/// Longest cause of an unknown fact, with what was looked at before it.
+/// Longest cause of an unknown fact, including the subject before it.
 const LONGEST: usize = 500;
 
-/// What the agent says of an answer that it could not read.
+/// Checks the agent's message for a response that it could not parse.
 fn unread(cause: String) {
     let Known::Unknown(unread) = Known::<()>::unknown("https://127.0.0.1:6443/db/info", cause) else {
         return;
@@ -47,7 +47,8 @@ fn rest(data: &[u8]) -> Option<(u8, &[u8])> {
     data.split_first().map(|(first, rest)| (*first, rest))
 }
 
-/// Files beside k3s: config.yaml, drop-ins, environment, token, checksums. The first byte says which.
+/// Fuzzes the files around k3s: config.yaml, drop-ins, environment, token, checksums. The first byte selects
+/// one.
 pub(crate) fn files(data: &[u8]) {
     let Some((which, body)) = rest(data) else { return };
     let Ok(text) = std::str::from_utf8(body) else { return };
@@ -103,7 +104,7 @@ fn config(first: &str, text: &str) {
     }
 }
 
-/// What Muster may write into k3s's file is read as it was meant.
+/// Checks that anything Muster may write into k3s's file is read back with the same meaning.
 fn check_written(map: BTreeMap<String, Value>) {
     let mut keys = map;
     keys.retain(|key, value| is_flag(key) && can_be_flag(value));
@@ -131,7 +132,7 @@ fn token(text: &str) {
     assert!(!matches!(file.form, TokenForm::Full { .. }) || text.trim().starts_with("K10"));
     let password = Secret::new(text.to_owned());
     match check_password(&password) {
-        // What may be a password is read back from each form as itself.
+        // A valid password is read back unchanged from each form.
         Ok(()) => {
             assert_eq!(file.form, TokenForm::Short);
             let ca = crate::types::CaHash::from_digest(&[0xab; 32]);
@@ -154,7 +155,8 @@ fn token(text: &str) {
     }
 }
 
-/// What the supervisor, etcd, the API, systemd and the journal answer. The first byte says who.
+/// Fuzzes the responses of the supervisor, etcd, the API, systemd and the journal. The first byte selects
+/// one.
 pub(crate) fn answers(data: &[u8]) {
     let Some((which, body)) = rest(data) else { return };
     match which % 8 {
@@ -220,7 +222,7 @@ fn members(body: &[u8]) {
     assert_eq!(again.expect("what was written can be read"), members);
 }
 
-/// The input with a token put in after its first line.
+/// Fuzzes the journal, with a token inserted after the input's first line.
 fn journal(text: &str) {
     if text.contains(CANARY) {
         return;
@@ -239,7 +241,7 @@ fn journal(text: &str) {
     assert!(times <= tail.lines().count());
 }
 
-/// A CA bundle, as anybody may serve it.
+/// Fuzzes a CA bundle, which anybody may serve.
 pub(crate) fn ca(data: &[u8]) {
     match CaBundle::from_pem(data.to_vec()) {
         Ok(bundle) => {

@@ -1,4 +1,4 @@
-//! The gate as a table: data on disk, configuration, token, ledger, and the word.
+//! Tests the gate as a table: data on disk, configuration, token, ledger, and the verdict.
 
 use std::path::Path;
 
@@ -215,7 +215,7 @@ fn what_a_server_may_start_on() {
         ("a sqlite database left", disk(joiner(), |d| d.sqlite = Known::Yes(())), "gate-sqlite"),
         ("no ledger", ledger(joiner(), Known::Absent), "gate-no-word"),
         ("ledger unreadable", ledger(joiner(), unread()), "gate-ledger-unreadable"),
-        // What cannot be told must be allowed both ways.
+        // An unknown fact must be acceptable with either value.
         ("data cannot be told, joiner", disk(joiner(), |d| d.wal = unread()), "gate-data-of-unknown-cluster"),
         ("data cannot be told, member", disk(member(), |d| d.wal = unread()), "ok"),
         (
@@ -365,12 +365,12 @@ fn not_knowing_never_opens_the_gate() {
         for (name, change) in blind {
             let mut blinded = facts.clone();
             change(&mut blinded);
-            // An unreadable token on a member's data is the one thing let through: k3s reads it, or dies of it.
+            // The only exception is an unreadable token with a member's data: k3s either reads it or exits.
             let allowed = name == "token" && facts.disk.wal == Known::Yes(());
             assert!(allowed || word(&blinded) != "ok", "{name}: {facts:?}");
             checked += 1;
         }
-        // Without a ledger only what can do nothing but be the same member again may start.
+        // Without a ledger, k3s may start only if it can become nothing but the same member again.
         let mut blinded = facts.clone();
         blinded.ledger = unread();
         if word(&blinded) == "ok" {

@@ -1,4 +1,4 @@
-//! k3s on this node: the binary, its configuration, its units, and what it says of itself.
+//! k3s on this node: the binary, its configuration, its units, and its state.
 //!
 //! ```text
 //! settings, certificate --> spec --> render --> files and units (pure) --> place [edge]
@@ -8,7 +8,7 @@
 //! data that must not be used again --> discard --> moves, performed one by one
 //! ```
 //!
-//! k3s is never a child of the agent: units run it, and each start asks `muster gate` first.
+//! k3s is never a child of the agent: units run it, and each start calls `muster gate` first.
 
 mod ca;
 pub mod facts;
@@ -43,8 +43,8 @@ use muster_core::k3s::token;
 pub use muster_core::k3s::{ConfigFile, K3sRole, balancer, gate, lease, step};
 pub use token::{PasswordError, TokenFile, TokenForm, full_agent_token, full_server_token};
 
-/// The loopback address on which k3s's own ports answer: IPv6 where the first service network is (`Loopback` in its
-/// `pkg/daemons/config`).
+/// The loopback address on which k3s's own ports answer: IPv6 if the first service network is IPv6
+/// (`Loopback` in its `pkg/daemons/config`).
 pub fn loopback(service_cidr: &str) -> IpAddr {
     let first = service_cidr.split(',').next().unwrap_or_default();
     if first.contains(':') { Ipv6Addr::LOCALHOST.into() } else { Ipv4Addr::LOCALHOST.into() }
@@ -65,7 +65,8 @@ pub struct Paths {
     pub state_dir: PathBuf,
 }
 
-/// Where programs are put; and the second place, for systems on which the first is read-only. k3s's own installer has the same two.
+/// The directory for programs, and the fallback for systems on which it is read-only. k3s's own installer has
+/// the same two.
 const PROGRAMS: [&str; 2] = ["/usr/local/bin", "/opt/bin"];
 
 /// Where a program of this name is, or will be installed.
@@ -143,8 +144,8 @@ impl Paths {
         }
     }
 
-    /// The file that tells a server which password agents use. Its content differs from that of an agent's own token file,
-    /// so a server has both names.
+    /// The file with the agents' password on a server. Its content differs from that of an agent's own token
+    /// file, so a server has both names.
     pub fn agent_password_file(&self) -> PathBuf {
         self.config_dir().join("muster-agent-token")
     }

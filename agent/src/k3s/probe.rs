@@ -1,7 +1,7 @@
 //! Reads the full state of k3s on this node: files, units, endpoints, journal.
 //!
-//! Cheap when nothing runs: endpoints are asked only while a unit is up, the journal only when a unit is not
-//! well, and the binary is hashed and asked for its version only when the file changes.
+//! It is cheap when nothing runs. Endpoints are probed only while a unit is up, and the journal is read only
+//! when a unit is unhealthy. The binary is hashed and run for its version only when the file changes.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::MetadataExt;
@@ -72,14 +72,14 @@ pub struct Probe {
     journal: Mutex<Option<JournalCache>>,
 }
 
-/// What the journal said, of which state of which unit, and when.
+/// The cached findings of the journal, with the unit, its state and the time.
 struct JournalCache {
     at: Duration,
     of: (K3sRole, UnitState),
     findings: Known<Vec<JournalFinding>>,
 }
 
-/// What tells one file from another without reading it.
+/// The metadata that distinguishes one file from another without reading it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct FileIdentity {
     path: PathBuf,
@@ -197,7 +197,7 @@ impl Probe {
         }
         let base = format!("https://{at}");
         if ping.is_absent() {
-            // Nothing listens yet: six more refusals would say no more.
+            // Nothing listens yet, so six more refused connections would add nothing.
             return EndpointFacts {
                 ping,
                 ca: Known::Absent,
@@ -267,8 +267,8 @@ impl Probe {
         supervisor.members(base, &ca, self.server_password.as_ref()).await
     }
 
-    /// Whether this member is in touch with a quorum. An alarm stops writes, and takes no vote from anybody: a full database is no lost
-    /// quorum.
+    /// Whether this member is in touch with a quorum. An alarm stops writes but removes no vote, so a full
+    /// database is not a lost quorum.
     async fn etcd_health(&self) -> Known<bool> {
         for at in loopbacks(self.ports.etcd_health) {
             let url = format!("http://{at}/health?exclude=NOSPACE&exclude=CORRUPT");
@@ -307,8 +307,7 @@ impl Probe {
     }
 }
 
-/// The servers of a cluster that an external database keeps: there is no etcd that lists them, so their Nodes
-/// count.
+/// The servers of a cluster in an external database. No etcd lists them, so their Nodes count.
 async fn servers(api: &KubeApi<'_>) -> Known<Vec<ListedMember>> {
     match api.nodes("node-role.kubernetes.io/control-plane=true").await {
         Ok(nodes) => Known::Yes(nodes.iter().filter(|node| !node.deleting).map(server).collect()),
@@ -346,7 +345,8 @@ fn journal_of(server: &Known<UnitState>, agent: &Known<UnitState>, ready: bool) 
     known().find(|(_, state)| state.active == "failed").map_or(Known::Absent, |(role, _)| Known::Yes(role))
 }
 
-/// Where the first service network is IPv6, k3s's etcd, and the balancer of older agents, listen on `[::1]` alone.
+/// Where the first service network is IPv6, k3s's etcd, and the balancer of older agents, listen on `[::1]`
+/// alone.
 fn loopbacks(port: u16) -> [SocketAddr; 2] {
     [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)].map(|ip| SocketAddr::new(ip, port))
 }
@@ -403,8 +403,8 @@ pub fn disk(paths: &Paths) -> DiskFacts {
     }
 }
 
-/// Whether a path exists; unknown when a link on the way leads nowhere: a disk that is not mounted is not an
-/// empty one.
+/// Whether a path exists. Unknown if a link on the way is dangling, because a disk that is not mounted is not
+/// an empty one.
 fn there(path: &Path) -> Known<()> {
     match fs::known_there(path) {
         Known::Absent => match discard::leads_nowhere(path) {
@@ -457,7 +457,7 @@ pub(super) fn extra_config_files(paths: &Paths) -> Known<Vec<(ForeignKind, PathB
     Known::Yes(files)
 }
 
-/// Files that are not ours and say something about which cluster k3s is in; absent when there are none.
+/// Files that are not ours and affect which cluster k3s is in. Absent when there are none.
 pub fn foreign(paths: &Paths) -> Known<Vec<Foreign>> {
     let files = try_yes!(extra_config_files(paths));
     let mut found = Vec::new();
@@ -499,7 +499,8 @@ pub fn gate_facts(paths: &Paths, ledger: Known<GateLedger>) -> GateFacts {
     let config = config(paths);
     let (mut disk, mut token) = (disk(paths), token(&config));
     if let Some(certificate) = ledger.yes().and_then(|ledger| ledger.certificate.as_ref()) {
-        // A CA that followed the one on the certificate counts as that one. The bundle on a server's disk proves itself.
+        // A CA that followed the one on the certificate counts as that one. The bundle on a server's disk
+        // proves itself.
         let mut kept = Permanent::read(&paths.state_dir, certificate);
         if let Known::Yes(bundle) = ca_of_servers(paths) {
             kept.learn(&bundle);

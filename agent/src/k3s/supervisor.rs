@@ -1,7 +1,7 @@
 //! The supervisor of a k3s server, this host's or another's: `/ping`, `/cacerts`, `/db/info`.
 //!
-//! Addresses are base URLs without a slash at the end, such as `https://10.77.0.2:6443`. Passwords are shown only to a server
-//! whose certificate a pinned CA has signed.
+//! Addresses are base URLs without a slash at the end, such as `https://10.77.0.2:6443`. Passwords are sent
+//! only to a server whose certificate a pinned CA has signed.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::types::{CaHash, Known, Secret, try_yes};
 
 /// The timeout of one call.
 pub const DEADLINE: Duration = Duration::from_secs(3);
-/// What etcd refuses with while its leader changes, and how soon it is asked again.
+/// etcd's error while its leader changes, and the delay before a retry.
 const LEADER_CHANGED: &str = "etcdserver: leader changed";
 const LEADS_SOON: Duration = Duration::from_millis(200);
 
@@ -36,7 +36,7 @@ impl<'a> SupervisorApi<'a> {
         }
     }
 
-    /// Whether a supervisor listens there; absent when the machine says that nothing does. Not a proof of membership.
+    /// Whether a supervisor listens there. Absent if the connection is refused. Not a proof of membership.
     pub async fn ping(&self, base: &str) -> Known<()> {
         let url = format!("{base}/ping");
         match try_yes!(self.get(&url, &Trust::Anyone, Credentials::Nothing).await) {
@@ -45,9 +45,9 @@ impl<'a> SupervisorApi<'a> {
         }
     }
 
-    /// The CA that the server at this address serves and holds a certificate of: fetched without verification, then again
-    /// verified against what its hash pins, so that somebody else's CA cannot be shown. Absent when nothing
-    /// listens there.
+    /// The CA that the server at this address serves and has a certificate from. It is fetched without
+    /// verification, then again verified against the certificates that its hash pins, so that a server cannot
+    /// present somebody else's CA. Absent when nothing listens there.
     pub async fn cacerts(&self, base: &str) -> Known<CaBundle> {
         let url = format!("{base}/cacerts");
         let fetch = async |trust: &Trust| {
@@ -68,8 +68,9 @@ impl<'a> SupervisorApi<'a> {
         self.cacerts(base).await.map(|bundle| bundle.hash().clone())
     }
 
-    /// The members of the server's etcd. From another host it needs the server password; on loopback none since April 2024.
-    /// A server that runs on another datastore says 400: unknown here, with its words.
+    /// The members of the server's etcd. From another host it needs the server password; on loopback it has
+    /// needed none since April 2024. A server on another datastore returns 400, which gives an unknown with
+    /// its message.
     pub async fn members(
         &self,
         base: &str,
@@ -83,7 +84,7 @@ impl<'a> SupervisorApi<'a> {
         };
         let trust = Trust::Only(ca.pinned());
         let mut answer = self.get(&url, &trust, credentials).await;
-        // etcd refuses what it is asked while its leader changes. That says nothing of its members.
+        // etcd refuses requests while its leader changes. That proves nothing about its members.
         for _ in 0..3 {
             if !matches!(&answer, Known::Unknown(unread) if unread.cause.contains(LEADER_CHANGED)) {
                 break;

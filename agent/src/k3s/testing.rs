@@ -17,7 +17,7 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::config::K3sSettings;
 
-/// Settings of k3s as they are when nothing is configured.
+/// The default settings of k3s.
 pub fn settings() -> K3sSettings {
     K3sSettings {
         version: "v1.33.1+k3s1".into(),
@@ -50,7 +50,7 @@ pub struct Seen {
     /// Header lines in lower case.
     pub headers: Vec<String>,
     pub body: String,
-    /// Whether the client showed a certificate.
+    /// Whether the client presented a certificate.
     pub certified: bool,
 }
 
@@ -60,7 +60,8 @@ impl Seen {
     }
 }
 
-/// What the server answers: status, more header lines, body, and how many bytes of it are sent before the line is cut.
+/// The server's response: status, extra header lines, body, and how many bytes of it are sent before the
+/// connection is cut.
 pub struct Reply {
     pub status: u16,
     pub headers: String,
@@ -171,7 +172,7 @@ async fn serve(
     let _ = stream.shutdown().await;
 }
 
-/// A cluster's CA, and what it signs: ECDSA P-256, as k3s makes them.
+/// A cluster's CA that signs certificates: ECDSA P-256, as k3s makes them.
 pub struct Authority(CertifiedIssuer<'static, KeyPair>);
 
 impl Authority {
@@ -187,7 +188,8 @@ impl Authority {
         self.0.pem()
     }
 
-    /// A server that shows a certificate for these names and takes certificates of the client CA, if one is given.
+    /// A server that presents a certificate for these names, and accepts certificates of the client CA if one
+    /// is given.
     pub fn server(&self, names: &[&str], clients: Option<&Authority>) -> ServerConfig {
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
         let mut params = CertificateParams::new(names).unwrap();

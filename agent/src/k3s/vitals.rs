@@ -13,19 +13,19 @@ use crate::edge::http::{Http, HttpRequest};
 use crate::types::{Known, try_yes};
 
 const DEADLINE: Duration = Duration::from_secs(5);
-/// etcd's metrics take a tenth of it.
+/// etcd's metrics are about a tenth of this size.
 const MAX_METRICS_BYTES: usize = 4 << 20;
-/// Fewer writes than this say nothing of a disk.
+/// Fewer writes than this are too few to judge a disk.
 const MIN_WRITES: u64 = 100;
 
-/// What etcd's own metrics say.
+/// Values from etcd's own metrics.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct EtcdMetrics {
     /// Bytes of its database on the disk.
     pub bytes: Option<u64>,
-    /// Those that hold data: the rest is free for new data.
+    /// The bytes that hold data. The rest is free for new data.
     pub in_use: Option<u64>,
-    /// What the database may grow to.
+    /// The size limit of the database.
     pub quota: Option<u64>,
     /// The minor version of the cluster, which is that of its oldest member.
     pub cluster_version: Option<u32>,
@@ -34,7 +34,7 @@ pub struct EtcdMetrics {
 }
 
 impl EtcdMetrics {
-    /// From the text format of Prometheus. What is not there stays unknown.
+    /// Parses the text format of Prometheus. Missing values stay unknown.
     pub fn parse(text: &str) -> Self {
         const WRITE: &str = "etcd_disk_wal_fsync_duration_seconds_bucket{le=\"";
         const VERSION: &str = "etcd_cluster_version{cluster_version=\"3.";
@@ -78,13 +78,13 @@ impl EtcdMetrics {
         let (_, all) = *since.last()?;
         let enough = all - all / 100;
         let (at_most, _) = since.iter().find(|(_, count)| all >= MIN_WRITES && *count >= enough)?;
-        // The last bucket has no upper bound, only that of the previous one below it.
+        // The last bucket has no upper bound, so use that of the previous one.
         let known = if at_most.is_finite() { *at_most } else { since.iter().rev().nth(1)?.0 };
         Some(Duration::from_secs_f64(known))
     }
 }
 
-/// What etcd says of itself.
+/// The status that etcd reports.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EtcdState {
     /// The id of its leader; none while it has none.
@@ -96,7 +96,7 @@ pub struct EtcdState {
 }
 
 impl EtcdState {
-    /// From its answer to `/v3/maintenance/status`.
+    /// Parses the response to `/v3/maintenance/status`.
     pub fn parse(body: &[u8]) -> Option<Self> {
         #[derive(Default, Deserialize)]
         #[serde(default)]
@@ -105,7 +105,7 @@ impl EtcdState {
             errors: Vec<String>,
         }
         let answer: serde_json::Value = serde_json::from_slice(body).ok()?;
-        // An error of the gateway has none.
+        // An error of the gateway has no header.
         answer.get("header")?;
         let Answer { leader, errors } = serde_json::from_value(answer).ok()?;
         // `memberID:10501334649042878790 alarm:NOSPACE `
@@ -125,7 +125,7 @@ impl EtcdState {
 /// A Deployment or DaemonSet that lacks pods.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Lacking {
-    /// As kubectl takes it, such as `deployment/coredns`.
+    /// Its name for kubectl, such as `deployment/coredns`.
     pub name: String,
     /// How many pods are not there or not ready.
     pub pods: u64,
@@ -147,7 +147,7 @@ pub fn lacking(kind: &str, body: &[u8]) -> Result<Vec<Lacking>, serde_json::Erro
     Ok(lacks.filter(|one| one.pods > 0).collect())
 }
 
-/// Asks etcd for its metrics, which k3s serves on loopback alone.
+/// Fetches etcd's metrics, which k3s serves only on loopback.
 pub async fn etcd_metrics(http: &Http, loopback: IpAddr) -> Known<EtcdMetrics> {
     let url = format!("http://{}/metrics", SocketAddr::new(loopback, 2381));
     let ask = HttpRequest::anonymous(&url, DEADLINE, MAX_METRICS_BYTES);

@@ -1,4 +1,5 @@
-//! The ledger: identity, votes, certificate and the state of k3s's data, in one file that is whole or an error.
+//! The ledger: identity, votes, certificate and the state of k3s's data, in one file. An incomplete file is
+//! an error.
 
 mod store;
 #[cfg(test)]

@@ -4,10 +4,10 @@
 //! {"sha256":"…","ledger":"{…}"}
 //! ```
 //!
-//! The inner text is hashed as it stands; a torn, truncated or edited file is an error, never a blank.
+//! The inner text is hashed as it is; a torn, truncated or edited file is an error, never an empty ledger.
 //!
-//! `version` is read before everything else, and grows only when an older program must not use the file. New facts are new
-//! fields: an older program writes them back as they were (`unknown`).
+//! `version` is read before everything else, and grows only when an older program must not use the file. New
+//! facts are new fields: an older program writes them back as they were (`unknown`).
 
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
@@ -22,19 +22,19 @@ use crate::edge::fs::{self, FsError};
 use crate::gossip::recovery_signature;
 use crate::identity::{Fingerprint, NodeKey};
 
-/// The ledger could not be read or written. Reading failures park the node: an unreadable ledger is not an empty one.
+/// The ledger could not be read or written. Reading failures park the node: an unreadable ledger is not an
+/// empty one.
 #[derive(Debug, thiserror::Error)]
 pub enum LedgerError {
-    /// The file is there and cannot be used. Nothing changed; a person must look.
+    /// The file exists and cannot be used. Nothing changed, and a person must check it.
     #[error("the ledger {} {}: {cause}", path.display(), if *newer { "was written by a newer version of muster" } else { "is damaged" })]
     Damaged {
         path: PathBuf,
-        /// What is wrong with it.
         cause: String,
         /// It is intact, but only a newer program may use it.
         newer: bool,
     },
-    /// The file system refused. The content on disk is what it was.
+    /// The file system failed. The content on disk is unchanged.
     #[error(transparent)]
     Io(#[from] FsError),
     /// The lock file is held by another agent. Nothing changed.
@@ -58,7 +58,7 @@ struct Outer {
 /// The version that this program writes, and the newest that it accepts.
 const VERSION: u64 = 1;
 
-/// What is read of a ledger before it is known whether the rest can be.
+/// The part of a ledger that is read first, to decide whether the rest can be.
 #[derive(Deserialize)]
 struct Versioned {
     version: u64,
@@ -79,20 +79,21 @@ pub struct Ledger {
     key: NodeKey,
     fingerprint: Fingerprint,
     record: Record,
-    /// What a newer program left in the file.
+    /// The fields that a newer program left in the file.
     unknown: Unknown,
-    /// Set when the file belonged to another machine and was put aside: which part differed.
+    /// Set if the file belonged to another machine and was moved aside. Names the part that differed.
     pub cloned_from: Option<&'static str>,
     in_doubt: bool,
     _lock: File,
 }
 
 impl Ledger {
-    /// Opens the ledger in a state directory, or makes the first one. A ledger that belongs to another machine (a cloned
-    /// disk) is put aside under another name, and a new identity is made.
+    /// Opens the ledger in a state directory, or makes the first one. A ledger that belongs to another
+    /// machine (a cloned disk) is put aside under another name, and a new identity is made.
     ///
     /// # Errors
-    /// When the directory cannot be used, the file is there and cannot be read completely, or another agent holds it.
+    /// When the directory cannot be used, the file is there and cannot be read completely, or another agent
+    /// holds it.
     pub fn open(state: &Path, cluster: &str, here: &Fingerprint) -> Result<Self, LedgerError> {
         fs::create_directory(state, 0o700)?;
         let lock = take_lock(state)?;
@@ -154,10 +155,11 @@ impl Ledger {
         &self.record
     }
 
-    /// Writes a new record and syncs it; only then is it the record.
+    /// Writes a new record and syncs it. Only then does it become the current record.
     ///
     /// # Errors
-    /// When it could not be written; the old record then stands here. On disk it may be either: see [`Ledger::is_in_doubt`].
+    /// When it could not be written. The old record then stays in memory. The disk may have either: see
+    /// [`Ledger::is_in_doubt`].
     pub fn commit(&mut self, mut record: Record) -> Result<(), LedgerError> {
         // Counters only grow: a record planned before gossip took a new generation must not take it back.
         record.generation = record.generation.max(self.record.generation);
@@ -178,7 +180,7 @@ impl Ledger {
         self.in_doubt
     }
 
-    /// Increments the generation, synced, and gives it: once for every start of gossip.
+    /// Increments, syncs and returns the generation. Call it once for every start of gossip.
     ///
     /// # Errors
     /// As [`Ledger::commit`].
@@ -239,7 +241,7 @@ fn at(error: &serde_json::Error) -> String {
     format!("line {} column {}", error.line(), error.column())
 }
 
-/// The inner text, which has its checksum.
+/// The inner text, verified against its checksum.
 fn content(path: &Path, text: &str) -> Result<String, LedgerError> {
     let damaged = |cause: String| LedgerError::Damaged { path: path.to_owned(), cause, newer: false };
     let outer: Outer =
@@ -271,7 +273,7 @@ fn parse(path: &Path, content: &str) -> Result<Inner, LedgerError> {
 fn unknown(content: &str, inner: &Inner) -> Unknown {
     match (serde_json::from_str(content), serde_json::to_value(inner)) {
         (Ok(read), Ok(known)) => Unknown::between(&read, &known),
-        // Both were possible a moment ago.
+        // Both conversions succeeded a moment ago.
         _ => Unknown::default(),
     }
 }

@@ -110,7 +110,8 @@ fn a_new_era_keeps_nothing_that_was_voted() {
     assert_eq!(record, expected);
 }
 
-/// Changes the inner text of a ledger and gives it its right checksum, as another version of the program would.
+/// Changes the inner text of a ledger and gives it its right checksum, as another version of the program
+/// would.
 fn rewrite(state: &std::path::Path, change: impl FnOnce(&mut serde_json::Value)) {
     let path = state.join("ledger.json");
     let outer: serde_json::Value = serde_json::from_str(&std::fs::read_to_string(&path).unwrap()).unwrap();
@@ -160,7 +161,7 @@ fn a_ledger_that_only_a_newer_program_may_go_on_with_is_named_so_and_can_be_look
         other => panic!("{other:?}"),
     };
 
-    // What is in it may be anything: the version is looked at first.
+    // The content may be anything, because the version is checked first.
     rewrite(state.path(), |inner| {
         inner["version"] = 2.into();
         inner["record"]["heard"] = "later".into();

@@ -1,4 +1,4 @@
-//! What a newer program wrote into the ledger and this one does not know: it is written back as it was.
+//! Preserves the fields that a newer program wrote into the ledger and this one does not know.
 //!
 //! An unknown field of the ledger, the record or the fingerprint is always kept. In a nested object it is
 //! kept only while the rest of that object is unchanged, because it described that content.
@@ -8,7 +8,8 @@ use std::fmt;
 
 use serde_json::{Map, Value};
 
-/// Objects down to here keep their unknown fields whatever else changes in them: the ledger, and what stands directly in it.
+/// Objects down to this depth keep their unknown fields whatever else changes in them: the ledger and its
+/// direct children.
 const ALWAYS: u8 = 1;
 
 /// The fields of one object that this program does not know, and those of the objects in it.
@@ -20,7 +21,7 @@ pub(super) struct Unknown {
     below: BTreeMap<String, Unknown>,
 }
 
-/// They may be anything: their number is all that is shown.
+/// The fields may hold anything, so only their number is shown.
 impl fmt::Debug for Unknown {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Unknown({})", self.count())
@@ -28,7 +29,8 @@ impl fmt::Debug for Unknown {
 }
 
 impl Unknown {
-    /// What stands in `read` and was lost on the way through this program, which knows `known`.
+    /// The fields of `read` that are missing from `known`, the same value after a round trip through this
+    /// program.
     pub(super) fn between(read: &Value, known: &Value) -> Self {
         Self::at(read, known, 0)
     }
@@ -65,7 +67,7 @@ impl Unknown {
         self.fields.len() + self.below.values().map(Unknown::count).sum::<usize>()
     }
 
-    /// Puts them back into what is about to be written.
+    /// Puts the fields back into a value that is about to be written.
     pub(super) fn restore(&self, into: &mut Value) {
         let stays = self.beside.as_ref().is_none_or(|beside| beside == into);
         let Value::Object(into) = into else { return };

@@ -1,7 +1,8 @@
-//! The wanted host, as one table. Everything else asks it: what to probe, what to change, what the documentation says.
+//! The wanted host, as one table. The probes, the changes and the documentation all follow from it.
 //!
-//! Sources: k3s's own behaviour (it loads modules, sets forwarding and tolerates swap by itself), the kubelet's
-//! `protect-kernel-defaults` list, k3s's documented requirements, and operators' advice. Which is which stands in each row.
+//! Sources: k3s's own behaviour (it loads modules, sets forwarding and tolerates swap by itself), the
+//! kubelet's `protect-kernel-defaults` list, k3s's documented requirements, and operators' advice. Each row
+//! names its source.
 
 mod packages;
 mod rows;
@@ -15,28 +16,27 @@ pub use rows::ROWS;
 pub const MODULES_FILE: &str = "/etc/modules-load.d/muster.conf";
 /// Where the sysctls to set at boot are kept.
 pub const SYSCTL_FILE: &str = "/etc/sysctl.d/90-muster.conf";
-/// Where NetworkManager is told to leave k3s's interfaces alone.
+/// The file that makes NetworkManager leave k3s's interfaces alone.
 pub const NETWORK_MANAGER_FILE: &str = "/etc/NetworkManager/conf.d/90-muster.conf";
-/// Where logind is told to wait for pods before the machine goes off. The last name counts, and Ubuntu's own one begins with a `u`.
+/// The file that makes logind wait for pods before a shutdown. The last name wins, and Ubuntu's own begins
+/// with a `u`.
 pub const LOGIND_FILE: &str = "/etc/systemd/logind.conf.d/zz-muster.conf";
 
-/// The kernel's switch of forwarding for all interfaces of IPv4. `net.ipv4.conf.all.forwarding` is the same one.
+/// The kernel's switch of forwarding for all interfaces of IPv4. `net.ipv4.conf.all.forwarding` is the same
+/// one.
 pub const FORWARDING: &str = "net.ipv4.ip_forward";
-/// Asked for by networks or addresses of IPv6.
+/// Needed if there are IPv6 networks or addresses.
 pub const IPV6_FORWARDING: &str = "net.ipv6.conf.all.forwarding";
 
-/// TCP or UDP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Protocol {
-    /// TCP.
     Tcp,
-    /// UDP.
     Udp,
 }
 
 impl Protocol {
-    /// As firewalls spell it.
+    /// The protocol's name in firewall rules.
     pub fn word(self) -> &'static str {
         match self {
             Protocol::Tcp => "tcp",
@@ -82,13 +82,14 @@ pub enum Applies {
 }
 
 impl Applies {
-    /// Whether a row is for a node that was told this role.
+    /// Whether a row applies to a node with this configured role.
     pub fn to(self, role: WantedRole) -> bool {
         self == Applies::Every || role != WantedRole::Agent
     }
 }
 
-/// The roles that an unmet row rules out. An unknown row counts as unmet, so no cluster is created on a guess.
+/// The roles that an unmet row rules out. An unknown row counts as unmet, so no cluster is created on a
+/// guess.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Blocks {
@@ -118,7 +119,7 @@ pub enum Wish {
     AtLeast(u64),
 }
 
-/// Things that are looked at and never changed.
+/// Conditions that are checked and never changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Check {
     /// No k3s that Muster did not install.
@@ -127,7 +128,7 @@ pub enum Check {
     NodeAddress,
     /// Whether another machine has the floating address.
     FloatingAddress,
-    /// Programs that may run where k3s's data lie.
+    /// Programs may run from k3s's data directory.
     Executable,
     /// A file system on which containerd's default snapshotter works.
     Snapshotter,
@@ -149,13 +150,13 @@ pub enum Check {
     HostName,
     /// At least this much memory, in MiB.
     Memory(u64),
-    /// At least as much memory as the configuration asks of a server.
+    /// At least as much memory as the configuration requires of a server.
     ServerMemory,
     /// At least this many processors.
     Processors(u32),
     /// A clock that is not before 1980.
     Clock,
-    /// The control group controllers that the kubelet asks for.
+    /// The control group controllers that the kubelet requires.
     CgroupControllers,
     /// Control groups of a version that the kubelet of this k3s accepts.
     CgroupVersion,
@@ -181,17 +182,17 @@ pub enum Check {
     Selinux,
     /// AppArmor's parser where AppArmor is on.
     AppArmor,
-    /// As many open files as k3s's unit asks for.
+    /// As many open files as k3s's unit requires.
     OpenFiles,
     /// Packets of the size that an overlay network needs.
     Mtu,
     /// A machine-id of its own; none in an image.
     MachineId,
-    /// A product uuid that tells this machine from others of its make.
+    /// A product uuid that distinguishes this machine from others of its make.
     ProductUuid,
     /// A hardware address on the node's interface.
     HardwareAddress,
-    /// A configuration that holds.
+    /// A valid configuration.
     Configuration,
     /// An odd number of servers.
     OddServers,
@@ -201,15 +202,15 @@ pub enum Check {
     Discarded,
     /// Free space within its limit.
     DiskFree,
-    /// Something that keeps the clock.
+    /// A source of time synchronisation.
     TimeSync,
     /// Clock offset within its limit.
     TimeOffset,
-    /// k3s's certificates hold for a while.
+    /// k3s's certificates do not expire soon.
     Certificates,
     /// Packets of the local interface's size get to the peers.
     PathMtu,
-    /// Peers that were given answer on this TCP port; on ports that have no row of their own, when it is none.
+    /// The given peers answer on this TCP port. `None` means the ports that have no row of their own.
     Peers(Option<u16>),
 }
 
@@ -230,11 +231,11 @@ pub enum RowKind {
     NetworkManager,
     /// The logind file.
     Logind,
-    /// A package, by what it brings.
+    /// A package, detected by its files.
     Package(Package),
     /// The firewall of the host.
     Firewall,
-    /// Looked at only.
+    /// A condition that is only checked.
     Check(Check),
 }
 
@@ -249,11 +250,11 @@ pub struct Row {
     pub level: Level,
     /// The component that needs it.
     pub need: Need,
-    /// Which roles it is for.
+    /// The roles that the row applies to.
     pub applies: Applies,
     /// The roles that are ruled out while the row is unmet.
     pub blocks: Blocks,
-    /// Why.
+    /// Why the row matters.
     pub reason: &'static str,
 }
 
@@ -262,14 +263,14 @@ pub fn row(name: &str) -> Option<&'static Row> {
     ROWS.iter().find(|row| row.name == name)
 }
 
-/// The row whose name is nearest to a text: what a misspelt `host.skip` entry may have meant.
+/// The row whose name is nearest to a text, as a suggestion for a misspelt `host.skip` entry.
 pub fn nearest_row(text: &str) -> &'static str {
     let near = |row: &&Row| (strsim::normalized_damerau_levenshtein(row.name, text) * 1000.0) as u32;
     ROWS.iter().max_by_key(near).map_or("", |row| row.name)
 }
 
 impl Row {
-    /// How it is looked at.
+    /// How the row is probed.
     pub fn probed(&self) -> String {
         match self.kind {
             RowKind::Swap => "`/proc/swaps`, `/etc/fstab`, swap units, zram generator files".into(),
@@ -295,7 +296,7 @@ impl Row {
         }
     }
 
-    /// How it is changed; empty when it is only looked at.
+    /// How the row is changed. Empty if it is only checked.
     pub fn changed(&self) -> &'static str {
         match self.kind {
             RowKind::Swap => "swapoff; fstab lines of type swap commented out; units and zram files masked",
@@ -312,7 +313,7 @@ impl Row {
         }
     }
 
-    /// How `muster revert` undoes it; empty when it is only looked at.
+    /// How `muster revert` undoes the row. Empty if it is only checked.
     pub fn undone(&self) -> &'static str {
         match self.kind {
             RowKind::Swap => "files and links as they were; swapon with the old priority",

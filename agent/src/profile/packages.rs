@@ -1,4 +1,4 @@
-//! Packages that come on request, by the distribution's own package manager. Pure.
+//! Optional packages, installed by the distribution's own package manager. Pure.
 
 use serde::{Deserialize, Serialize};
 
@@ -37,7 +37,7 @@ impl Package {
         }
     }
 
-    /// The programs of which one is there when it is installed.
+    /// The package is installed if one of these programs exists.
     pub fn programs(self) -> &'static [&'static str] {
         match self {
             Package::Iscsi => &["/usr/sbin/iscsiadm", "/sbin/iscsiadm", "/usr/bin/iscsiadm"],
@@ -60,7 +60,8 @@ impl Package {
 }
 
 impl Manager {
-    /// Every one, with the programs by which it is told. Debian's `apk` would be another program, so apt comes first.
+    /// Every manager, with the programs that identify it. Debian's `apk` would be another program, so apt
+    /// comes first.
     pub const ALL: [(Manager, &[&str]); 4] = [
         (Manager::Apt, &["/usr/bin/apt-get"]),
         (Manager::Dnf, &["/usr/bin/dnf"]),
@@ -68,7 +69,8 @@ impl Manager {
         (Manager::Apk, &["/sbin/apk", "/usr/sbin/apk", "/usr/bin/apk"]),
     ];
 
-    /// The command lines that install a package, all but the last allowed to fail: lists may be old or absent on a fresh machine.
+    /// The command lines that install a package, all but the last allowed to fail: lists may be old or absent
+    /// on a fresh machine.
     pub fn install(self, name: &str) -> Vec<Vec<String>> {
         let words = |text: &str| text.split(' ').chain([name]).map(ToOwned::to_owned).collect();
         match self {

@@ -1,4 +1,4 @@
-//! The table itself.
+//! The rows of the wanted host.
 
 use super::{
     Applies, Blocks, Check, Effect, FORWARDING, IPV6_FORWARDING, Level, Need, Package, Protocol, Row,

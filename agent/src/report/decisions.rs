@@ -1,7 +1,8 @@
-//! The decision log: what this node saw, voted, did and refused, one line of JSON each, chained by hashes.
+//! The decision log: this node's verdicts, votes, actions and refusals, one line of JSON each, chained by
+//! hashes.
 //!
 //! ```text
-//! {"hash":"<of the rest>","previous":"<hash of the line before>","n":7,"unix_ms":…,"boot_seconds":…,"kind":"vote",…}
+//! {"hash":"<of the rest>","previous":"<hash before>","n":7,"unix_ms":…,"boot_seconds":…,"kind":"vote",…}
 //! ```
 //!
 //! `hash` is the SHA-256 of the rest of the line as it is written. That text includes `previous`, so a line
@@ -103,7 +104,7 @@ impl Decision {
         Self { kind, subject, rule, detail, evidence: Vec::new() }
     }
 
-    /// The same with a fact more.
+    /// Adds a fact to the evidence.
     pub fn on(mut self, fact: impl Into<String>) -> Self {
         self.evidence.push(fact.into());
         self

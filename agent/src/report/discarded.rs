@@ -44,8 +44,8 @@ impl Discarded {
     }
 }
 
-/// Everything that was moved aside from a data directory of k3s: next to it, in it where it is a file system of its own, and in the
-/// database's own one. The oldest first.
+/// Everything that was moved aside from a data directory of k3s: next to it, in it where it is a file system
+/// of its own, and in the database's own one. The oldest first.
 pub fn list(data: &Path) -> Result<Vec<DiscardedDir>, Unread> {
     let own = data.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
     let beside = data.parent().unwrap_or(Path::new("/"));
@@ -73,7 +73,7 @@ pub fn list(data: &Path) -> Result<Vec<DiscardedDir>, Unread> {
     Ok(found)
 }
 
-/// The same in numbers.
+/// The totals of `list`.
 pub fn sum(data: &Path) -> Result<Discarded, Unread> {
     let found = list(data)?;
     let within = found.iter().filter(|aside| aside.path.starts_with(data.join("server/db")));

@@ -1,4 +1,4 @@
-//! What Kubernetes users see of Muster: the Events that a tick gives, and the queue that limits them. Pure.
+//! The Kubernetes Events that a tick produces, and the queue that limits them. Pure.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The status file: what the agent knows, for people and programs on this machine.
+//! The status file: the agent's state, for people and programs on this machine.
 
 use std::path::{Path, PathBuf};
 

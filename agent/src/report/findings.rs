@@ -1,4 +1,4 @@
-//! Everything that is wrong in the cluster, as one machine knows it: since when, and what to do.
+//! The problems of the cluster as seen from one machine, each with its duration and its advice.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,7 +22,7 @@ const SILENT_AGENT_LIFETIME: Duration = Duration::from_secs(86_400);
 /// A drill is due every week.
 const DRILL_DEADLINE: Duration = Duration::from_secs(15 * 86_400);
 
-/// Who fixes it.
+/// The party that fixes a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum FixedBy {
@@ -30,12 +30,12 @@ pub enum FixedBy {
     You,
     /// Muster, by itself.
     Muster,
-    /// Nobody needs to: a small or slow machine stays small or slow.
+    /// No fix is needed: a small or slow machine stays small or slow.
     Nobody,
 }
 
 impl FixedBy {
-    /// As a label.
+    /// The label for display.
     pub fn word(self) -> &'static str {
         match self {
             Self::You => "you",
@@ -48,16 +48,15 @@ impl FixedBy {
 /// One thing that is wrong.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Finding {
-    /// The rule, what it saw, and what to do.
+    /// The rule, the observation and the advice.
     #[serde(flatten)]
     pub why: Why,
-    /// How long, where that is known.
+    /// The duration, if it is known.
     pub since_seconds: Option<u64>,
-    /// Who fixes it.
     pub fixed_by: FixedBy,
 }
 
-/// What is known in addition to the status.
+/// The inputs in addition to the status.
 #[derive(Debug, Default)]
 pub struct FindingContext {
     /// Wall clock, seconds since 1970.
@@ -70,11 +69,11 @@ pub struct FindingContext {
 pub fn findings(status: &Status, context: &FindingContext) -> Vec<Finding> {
     let mut found = Vec::new();
     own(status, &mut found);
-    // A machine knows nothing of a cluster that it does not belong to.
+    // A machine has no facts about a cluster that it does not belong to.
     if matches!(status.phase, Phase::Serving | Phase::Degraded) {
         vitals::findings(status, context.now_unix, &mut found);
         let away = is_database_away(status);
-        // If the status already says so, everything else follows from it.
+        // If the status already reports this, everything else follows from it.
         if !(away && status.why.iter().any(|why| why.rule == DATABASE_AWAY)) {
             machines(status, context, &mut found);
         }
@@ -139,7 +138,7 @@ fn own(status: &Status, found: &mut Vec<Finding>) {
 fn machines(status: &Status, context: &FindingContext, found: &mut Vec<Finding>) {
     let cluster = Cluster::of(status);
     let wanted = &status.wanted;
-    // If all servers are silent, the status already says so, and nobody is left to replace them.
+    // If all servers are silent, the status already reports that, and no server is left to replace them.
     let none = status.phase == Phase::Degraded
         && status.why.first().is_some_and(|why| why.is_any(&[Rule::NoServerLive]));
     let all = cluster.servers_away.iter().chain(&cluster.agents_away);
@@ -232,7 +231,7 @@ pub(super) fn silent(status: &Status) -> Vec<Why> {
     found.into_iter().filter(waits).map(|one| one.why).collect()
 }
 
-/// What a person can do about a silent machine.
+/// The advice for a silent machine.
 fn destroyed(name: &str) -> String {
     format!(
         "Its pods with a volume hang until it is back. Only if it is destroyed, on a server: muster recover --destroyed {name} --yes"
@@ -255,7 +254,7 @@ fn away((name, seconds): Silent<'_>) -> Finding {
 fn shape(status: &Status, found: &mut Vec<Finding>) {
     let wanted = status.wanted.servers;
     // A server that does not vote at the moment is not missing: it is joining, or its etcd does not answer.
-    // Its own status says so.
+    // Its own status reports that.
     let own =
         (status.node.role == Role::Server).then_some((status.node.name.as_str(), status.node.zone.as_str()));
     let peers = status.peers.iter().filter(|peer| peer.live);
@@ -399,7 +398,7 @@ mod tests {
         .unwrap()
     }
 
-    /// Three servers and a worker, as node1 tells of them.
+    /// Three servers and a worker, as node1 reports them.
     fn well() -> Status {
         let mut status = crate::report::status::stuck("lab", "node1", Vec::new(), NOW);
         (status.phase, status.since_seconds) = (Phase::Serving, 86_400.0);
@@ -431,7 +430,7 @@ mod tests {
         findings(status, context).into_iter().map(|one| (one.why.rule.into_owned(), one.fixed_by)).collect()
     }
 
-    /// A database that answers, whose last backup is so many hours old.
+    /// A database that answers, and whose last backup is `hours` old.
     fn database(hours: Option<i64>, within: u64) -> StatusDatastore {
         StatusDatastore {
             answers: Some(true),
@@ -460,7 +459,7 @@ mod tests {
                 |seen, _| (seen.peers[2].live, seen.peers[2].silent_seconds) = (false, Some(60)),
                 &[("agent-silent", You)],
             ),
-            // Nobody here learns that its Node was deleted.
+            // This machine does not learn that the Node was deleted.
             (
                 |seen, _| (seen.peers[2].live, seen.peers[2].silent_seconds) = (false, Some(90_000)),
                 &[("agent-silent", Nobody)],
@@ -485,7 +484,7 @@ mod tests {
                 &[],
             ),
             (|seen, _| seen.peers[2].ready = Some(false), &[("node-not-ready", You)]),
-            // What is not known is no fault.
+            // An unknown value is not a fault.
             (|seen, _| seen.peers[2].ready = None, &[]),
             (
                 |_, context| _ = context.takes_requests.insert("node2".to_owned(), false),
@@ -517,9 +516,9 @@ mod tests {
                 |seen, _| (seen.peers[0].role, seen.wanted.spares) = (Role::Agent, 0),
                 &[("servers-missing", You)],
             ),
-            // A server that does not vote for a moment is there.
+            // A server that does not vote for a moment is not missing.
             (|seen, _| (seen.peers[0].voter, seen.wanted.spares) = (Some(false), 0), &[]),
-            // The only server has a disk on which its own etcd does not answer for moments.
+            // The only server has a slow disk, so its etcd briefly fails to answer.
             (
                 |seen, context| {
                     seen.peers.clear();
@@ -556,7 +555,8 @@ mod tests {
             (|_, context| context.now_unix += 9_000, &[("backup-late", You)]),
             (|seen, _| seen.backup.as_mut().unwrap().on.truncate(1), &[("backup-on-one-machine", You)]),
             (|seen, _| seen.since_seconds = 16.0 * 86_400.0, &[("backup-untried", You)]),
-            // Whoever runs the database's own tools notes it. Its files need no drill.
+            // The job that runs the database's own backup tools reports the backup. Muster's backup of the
+            // files needs no drill.
             (
                 |seen, _| {
                     seen.since_seconds = 16.0 * 86_400.0;
@@ -589,7 +589,7 @@ mod tests {
                 },
                 &[("datastore-silent", You)],
             ),
-            // An agent hears it from the servers.
+            // An agent learns it from the servers.
             (
                 |seen, _| {
                     (seen.phase, seen.node.role) = (Phase::Degraded, Role::Agent);
@@ -601,7 +601,7 @@ mod tests {
                 },
                 &[("machine-waits", You), ("k3s-starting", Muster)],
             ),
-            // One server alone does not reach it.
+            // Only one server cannot reach it.
             (
                 |seen, _| {
                     (seen.phase, seen.k3s.voter) = (Phase::Degraded, Some(false));
@@ -618,7 +618,7 @@ mod tests {
                 },
                 &[("floating-address-free", Muster)],
             ),
-            // What a machine that is in no cluster does not know, it does not tell.
+            // A machine that is in no cluster reports nothing about one.
             (
                 |seen, _| {
                     (seen.phase, seen.backup) = (Phase::Parked, None);

@@ -6,7 +6,7 @@ use super::Status;
 use crate::gossip::Role;
 use crate::types::{Phase, Rule};
 
-/// One sentence about the cluster, or about what keeps this machine out of it.
+/// One sentence about the cluster, or about the reason why this machine is not in it.
 pub fn headline(status: &Status) -> String {
     let (rule, detail) = status.why.first().map_or(("", ""), |why| (&*why.rule, &*why.detail));
     let name = &status.node.name;
@@ -35,13 +35,14 @@ pub fn headline(status: &Status) -> String {
     }
 }
 
-/// For how many seconds listed machines may be missing before that looks like a fault: a person starts them one after the other.
+/// For how many seconds listed machines may be missing before that looks like a fault: a person starts them
+/// one after the other.
 const START_PATIENCE: f64 = 300.0;
 
 /// Names the listed founders that have probably just not been started yet.
 pub fn awaited_founders(status: &Status) -> Option<String> {
     let waits = status.why.first()?.is_any(&[Rule::NoPeerAnswers, Rule::WaitingForFounders]);
-    // Messages that do not open come from a machine with another token.
+    // Messages that cannot be decrypted come from a machine with another token.
     if !waits || status.since_seconds >= START_PATIENCE || status.gossip.dropped_unopened > 0 {
         return None;
     }
@@ -125,7 +126,7 @@ impl<'a> Cluster<'a> {
                         cluster.not_ready.push(peer.name.as_str());
                     }
                 }
-                // A machine of this name is back, or it left in good order.
+                // A machine of this name is back, or it left cleanly.
                 (false, _) if live.contains(&*peer.name) || !served || peer.why == Rule::Leaving => {}
                 (false, Role::Server) => cluster.servers_away.push((peer.name.as_str(), peer.silent_seconds)),
                 (false, _) => cluster.agents_away.push((peer.name.as_str(), peer.silent_seconds)),
@@ -209,7 +210,7 @@ impl<'a> Cluster<'a> {
     }
 }
 
-/// What servers do for the cluster: they vote in etcd, or serve from an external database.
+/// The verb for the servers' work: they vote in etcd, or serve from an external database.
 pub(super) fn serves_how(status: &Status, servers: usize) -> &'static str {
     match (status.vitals.datastore.is_some(), servers) {
         (false, 1) => "votes",
@@ -219,7 +220,8 @@ pub(super) fn serves_how(status: &Status, servers: usize) -> &'static str {
     }
 }
 
-/// `node1 has not answered for 55 s, node2 for 40 s`; of many the one that is silent for longest.
+/// `node1 has not answered for 55 s, node2 for 40 s`. Of many nodes, it names the one that has been silent
+/// for longest.
 fn have_not_answered(silent: &[Silent<'_>]) -> Option<String> {
     let [(first, seconds), rest @ ..] = silent else { return None };
     let since = |seconds: &Option<u64>| match seconds {
@@ -238,7 +240,7 @@ fn have_not_answered(silent: &[Silent<'_>]) -> Option<String> {
     Some(text)
 }
 
-/// `node1, node2`; of many the first, and how many more there are.
+/// `node1, node2`. Of many nodes, it names the first ones and counts the rest.
 pub fn listed(all: &[&str]) -> String {
     let named = &all[..all.len().min(MAX_NAMED_NODES)];
     match all.len() - named.len() {

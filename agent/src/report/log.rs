@@ -1,4 +1,5 @@
-//! The log: standard error, which is the journal under systemd. `MUSTER_LOG` has levels, such as `info,chitchat=debug`.
+//! The log: standard error, which is the journal under systemd. `MUSTER_LOG` has levels, such as
+//! `info,chitchat=debug`.
 
 use tracing::Level;
 use tracing_subscriber::filter::Targets;
@@ -35,7 +36,7 @@ mod tests {
 
     #[test]
     fn levels_are_read_as_people_write_them() {
-        // The most that is logged of Muster and of chitchat.
+        // The highest log levels of Muster and of chitchat.
         for (wanted, own, gossip) in [
             (None, Level::INFO, Level::WARN),
             (Some("chitchat=loud"), Level::INFO, Level::WARN),

@@ -1,5 +1,5 @@
-//! Everything that people and programs see: the status file, its table, the reasons, the log, the decisions,
-//! the metrics and the page.
+//! The output for people and programs: the status file, its table, the reasons, the log, the decisions, the
+//! metrics and the page.
 
 pub mod decisions;
 pub mod discarded;

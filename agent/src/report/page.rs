@@ -20,7 +20,7 @@ use crate::types::Phase;
 use text::{name, sentence, title};
 
 const STYLE: &str = include_str!("page/style.css");
-/// The page loads itself again after so many seconds.
+/// The page reloads after this many seconds.
 const RELOAD_SECONDS: u64 = 10;
 /// An agent writes its status every few seconds. If it is older than this, in seconds, the agent hangs.
 const OLD: i64 = 30;
@@ -30,7 +30,7 @@ const HOUR: i64 = 3_600;
 const MAX_FINDINGS_PER_RULE: usize = 3;
 const MAX_CHANGES: usize = 12;
 
-/// What the page is allowed to load: its own style sheet, and its icon, which is part of it.
+/// The content security policy. The page may load only its own style sheet and its embedded icon.
 pub fn policy() -> String {
     let style = STANDARD.encode(digest(&SHA256, STYLE.as_bytes()));
     format!(
@@ -56,7 +56,7 @@ impl HealthLevel {
         }
     }
 
-    /// Its class in the style sheet, its sign, and what it means.
+    /// The level's class in the style sheet, its sign, and its meaning.
     fn shown(self) -> (&'static str, &'static str, &'static str) {
         match self {
             Self::Well => ("well", "✓", "Healthy"),

@@ -1,10 +1,12 @@
-//! Chooses the refusal that a machine publishes, so that the command that asked for the work can show it anywhere.
+//! Chooses the refusal that a machine publishes, so that the command that requested the work can show it
+//! anywhere.
 
 use crate::decide::{Act, Outcome, Report};
 use crate::gossip::RefusalClaim;
 use crate::types::{Rule, Why, brief};
 
-/// The rules by which a machine does not do what a command asked for. Their texts count no seconds, so the claim stays the same.
+/// The rules under which a machine refuses a command's request. Their texts count no seconds, so the claim
+/// stays the same.
 const REFUSALS: [Rule; 5] = [
     Rule::LeaveRefused,
     Rule::K3sUpgradeRefused,
@@ -13,7 +15,7 @@ const REFUSALS: [Rule; 5] = [
     Rule::K3sImagesMissing,
 ];
 
-/// What this machine refused in a tick. `host` has the problems that block nothing.
+/// This machine's refusal in a tick. `host` has the problems that block nothing.
 pub fn refusal(own: &str, report: &Report, host: &[Why]) -> Option<Box<RefusalClaim>> {
     let remedy = report.done.iter().find_map(|done| match done {
         (Act::Heal { remedy, .. }, Outcome::Refused(cause)) => {

@@ -31,9 +31,9 @@ pub struct Status {
     pub written_unix: i64,
     pub node: StatusNode,
     pub phase: Phase,
-    /// How long it has stood there, in seconds, when the file was written.
+    /// How long the node had been in its phase when the file was written, in seconds.
     pub since_seconds: f64,
-    /// Why, the blocking fact first.
+    /// The reasons, the blocking one first.
     pub why: Vec<Why>,
     /// Problems of this machine that block nothing, such as a missed limit, or an address that another
     /// machine has, too.
@@ -115,21 +115,21 @@ pub struct StatusBackup {
 /// How the agent would answer `muster founding annul` and `muster recover` now.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StatusObjections {
-    /// Who stands against an annulment.
+    /// The machines that object to an annulment.
     pub annulment: Objectors,
-    /// What a recovery by this machine would mean; none if it is not a server of the cluster.
+    /// The effect of a recovery by this machine. `None` if it is not a server of the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery: Option<Outlook>,
 }
 
-/// Which server has the floating address.
+/// The holder of the floating address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StatusFloating {
     pub address: IpAddr,
     /// The server that has it, if that is known.
     #[serde(default)]
     pub holder: Option<String>,
-    /// How long, as this machine saw it.
+    /// How long the server has held it, as seen from this machine.
     #[serde(default)]
     pub since_seconds: Option<u64>,
 }
@@ -152,7 +152,7 @@ pub struct StatusSummary {
 }
 
 impl StatusSummary {
-    /// Reads it; none when the text is no status of any version.
+    /// Parses a status. `None` if the text is not a status of any version.
     pub fn read(text: &str) -> Option<Self> {
         let value: Value = serde_json::from_str(text).ok()?;
         value.as_object()?;
@@ -189,12 +189,12 @@ pub struct StatusNode {
     pub zone: String,
 }
 
-/// After this time the agent has heard every live machine.
+/// After this time the agent has received gossip from every live machine.
 const HEARD: f64 = 30.0;
 
 impl Status {
-    /// Whether the agent has just started. Then machines may seem to be missing because it has not heard them
-    /// yet.
+    /// Whether the agent has just started. Machines may then seem to be missing because their gossip has not
+    /// arrived yet.
     pub fn has_just_begun(&self) -> bool {
         self.timeline.last().is_some_and(|last| last.at_seconds + last.seconds < HEARD)
     }
@@ -221,10 +221,11 @@ pub struct StatusPeer {
     pub log: Option<LogEnd>,
     /// Whether the failure detector considers it live.
     pub live: bool,
-    /// Whether it does not gossip, and asks members now and then.
+    /// Whether it polls members from time to time instead of gossiping.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub quiet: bool,
-    /// For how many seconds it has been silent; none when it is live, or was never live since this agent started.
+    /// For how many seconds it has been silent; none when it is live, or was never live since this agent
+    /// started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub silent_seconds: Option<u64>,
     /// The rule that blocks it; empty when none does.
@@ -261,7 +262,7 @@ pub struct StatusWanted {
     pub servers: usize,
     /// Whether dead servers are replaced.
     pub heals: bool,
-    /// After how many seconds of silence.
+    /// After how many seconds of silence a server is replaced.
     pub grace_seconds: u64,
     /// Live agents that could become servers.
     pub spares: usize,
@@ -342,7 +343,7 @@ impl Timeline {
         Self { started, entered: Vec::new() }
     }
 
-    /// Notes the phase of a tick; true when it is another one.
+    /// Records the phase of a tick. Returns true if it changed.
     pub fn note(&mut self, now: Duration, phase: Phase) -> bool {
         if self.entered.last().is_some_and(|(last, _)| *last == phase) {
             return false;
@@ -471,7 +472,8 @@ pub fn status(
 /// The version that can neither change the token nor upgrade itself.
 pub const FIRST_VERSION: &str = "0.1.0";
 
-/// A machine's version of Muster. Of the two versions that do not report it, only 0.2.0 reports its kind of token.
+/// A machine's version of Muster. Of the two versions that do not report it, only 0.2.0 reports its kind of
+/// token.
 fn version_of(claim: &Claim) -> String {
     match &claim.muster_version {
         Some(version) => brief(version),
@@ -495,13 +497,13 @@ pub struct StatusInputs {
     pub vitals: StatusVitals,
     pub backup: Option<StatusBackup>,
     pub refusal: Option<Box<RefusalClaim>>,
-    /// Whether this machine is to be a balancer.
+    /// Whether this machine is configured as a balancer.
     pub balances: bool,
     pub cluster: String,
     /// The zone of this machine; empty if it is not known.
     pub zone: String,
     pub k3s_version: String,
-    /// What the settings ask for; spares are counted with each tick.
+    /// The wanted values from the settings. Spares are counted with each tick.
     pub wanted: StatusWanted,
     /// Wall clock, seconds since 1970.
     pub wall_seconds: i64,
@@ -618,7 +620,7 @@ mod tests {
             value.as_object_mut().unwrap().remove(field);
             assert!(serde_json::from_value::<Status>(value).is_ok(), "{field}");
         }
-        // Who there is must not be taken for nobody.
+        // A list of peers that cannot be read must not count as empty.
         let mut value = told();
         value["peers"] = "another form".into();
         assert!(serde_json::from_value::<Status>(value).is_err());

@@ -1,4 +1,5 @@
-//! The status on one small screen: the headline, the machines, the API, the last backup, and one entry for each problem.
+//! The status on one small screen: the headline, the machines, the API, the last backup, and one entry for
+//! each problem.
 
 use std::fmt::Write;
 
@@ -88,7 +89,7 @@ fn problems(status: &Status) -> Vec<Finding> {
     if found.iter().any(|finding| finding.why.rule == Rule::QuorumLost) {
         found.retain(|finding| !finding.why.is_any(&[Rule::ServerSilent, Rule::NodeNotReady]));
     }
-    // A machine that was told to leave, and did, needs nobody.
+    // A machine that was asked to leave, and did, needs no action.
     let has_left = |finding: &Finding| {
         finding.why.rule == Rule::MachineWaits && finding.why.detail.ends_with(Rule::LeftCluster.name())
     };
@@ -113,7 +114,7 @@ fn problems(status: &Status) -> Vec<Finding> {
 
 fn entry(problem: &Finding, width: usize) -> String {
     let Finding { why, since_seconds, fixed_by } = problem;
-    // A text that names a duration has its clock already.
+    // A text that names a duration needs no second one.
     let has_clock = why.detail.split(' ').any(|word| word.trim_end_matches([';', ',', '.', ')']) == "s");
     let since = since_seconds.filter(|seconds| *seconds > 0 && !has_clock);
     let since = since.map(|seconds| format!(" (for {})", span(seconds))).unwrap_or_default();

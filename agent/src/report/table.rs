@@ -13,8 +13,8 @@ use crate::types::{Phase, Rule, Why, brief, columns};
 /// With more machines than this, healthy agents are counted and not listed.
 pub(super) const LISTED: usize = 24;
 
-/// The long status without its first line: this node, its reasons, the table of all nodes, the certificate. Scripts read it, so its
-/// columns stay.
+/// The long status without its first line: this node, its reasons, the table of all nodes, the certificate.
+/// Scripts read it, so its columns stay.
 pub fn status_table(status: &Status) -> String {
     let mut text = String::new();
     let _ = writeln!(
@@ -139,7 +139,8 @@ pub fn why_text(status: &Status) -> String {
     reasons(status, &status.why.iter().collect::<Vec<_>>(), &findings::silent(status))
 }
 
-/// The same with one entry for each silent server. The healer's own entry counts from its verdict, and would be a second clock.
+/// The reasons with one entry for each silent server. The healer's own entry counts from its verdict, and
+/// would show a second duration.
 fn merged_reasons(status: &Status) -> String {
     let mut silent = findings::silent(status);
     let found = findings::findings(status, &FindingContext::default());
@@ -168,7 +169,7 @@ fn reasons(status: &Status, own: &[&Why], silent: &[Why]) -> String {
     let others: Vec<&Why> = silent.iter().chain(&status.host).chain(&status.notes).collect();
     for why in own {
         let _ = writeln!(text, "  {}: {}", why.rule, why.detail);
-        // "nothing to do" must not stand above a problem.
+        // "nothing to do" must not appear above a problem.
         let misleads = why.rule == Rule::Serving && own.len() + others.len() > 1;
         if !why.next.is_empty() && !misleads {
             let _ = writeln!(text, "      next: {}", why.next);

@@ -1,4 +1,4 @@
-//! A status for tests of what is shown.
+//! A status for tests of the output.
 
 use super::status::stuck;
 use super::{Status, StatusPeer};

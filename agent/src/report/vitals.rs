@@ -10,7 +10,7 @@ use super::{Status, span};
 use crate::gossip::Role;
 use crate::types::{Rule, Why};
 
-/// Muster renews certificates 30 days before their end; after half of that it has failed.
+/// Muster renews certificates 30 days before they expire. After half of that time the renewal has failed.
 const CERTIFICATE_WARNING_SECONDS: i64 = 15 * 86_400;
 /// Pods are missing for a moment whenever a machine is restarted.
 const MISSING_POD_GRACE_SECONDS: u64 = 300;
@@ -32,7 +32,7 @@ pub struct StatusVitals {
     /// Parts of Kubernetes that have stopped working, such as `kube-scheduler`, and for how many seconds.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub idle: BTreeMap<String, u64>,
-    /// When each certificate of k3s ends, in seconds since 1970, by its file in k3s's data directory.
+    /// When each certificate of k3s expires, in seconds since 1970, by its file in k3s's data directory.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub certificates: BTreeMap<String, i64>,
 }
@@ -72,16 +72,16 @@ pub struct StatusEtcd {
     pub damaged: Vec<String>,
     /// Bytes of the database on the disk.
     pub bytes: Option<u64>,
-    /// Those that hold data.
+    /// The bytes that hold data.
     pub in_use_bytes: Option<u64>,
     pub quota_bytes: Option<u64>,
     /// The 99th percentile of the disk writes in the last minutes, in seconds.
     pub write_p99_seconds: Option<f64>,
-    /// What `host.max-fsync-ms` allows, in seconds.
+    /// The limit from `host.max-fsync-ms`, in seconds.
     pub write_limit_seconds: Option<f64>,
 }
 
-/// Something that lacks pods.
+/// A workload that lacks pods.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StatusLacking {
     /// Its name for kubectl, such as `deployment/coredns`.

@@ -4,10 +4,11 @@ use textwrap::{Options, WordSplitter};
 
 /// The beginnings of commands in a text.
 const COMMANDS: [&str; 4] = ["muster ", "kubectl ", "systemctl ", "journalctl "];
-/// Stands for the blanks of a command while the text is broken.
+/// Replaces the spaces of a command while the text is wrapped.
 const GLUE: char = '\u{a0}';
 
-/// The text in lines of at most `width` characters, each with its line end. A command stays on one line, so that it can be copied.
+/// The text in lines of at most `width` characters, each with its line end. A command stays on one line, so
+/// that it can be copied.
 pub fn wrap(text: &str, first: &str, rest: &str, width: usize) -> String {
     let options = Options::new(width)
         .initial_indent(first)

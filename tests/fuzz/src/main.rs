@@ -1,4 +1,4 @@
-//! libFuzzer around one of the targets of the agent, which `MUSTER_FUZZ` names. `tests/fuzz/run` builds and calls it.
+//! Runs libFuzzer on the target of the agent that `MUSTER_FUZZ` names. `tests/fuzz/run` builds and calls it.
 #![no_main]
 
 use std::alloc::{GlobalAlloc, Layout, System};
@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use libfuzzer_sys::fuzz_target;
 use muster::fuzz::{TARGETS, Target};
 
-/// Counts the bytes that are held, and the most that were held since it was last asked.
+/// Counts the allocated bytes, and their peak since the last query.
 struct Counting;
 
 static HELD: AtomicUsize = AtomicUsize::new(0);
@@ -16,7 +16,7 @@ static MOST: AtomicUsize = AtomicUsize::new(0);
 
 fn took(bytes: usize) {
     let held = HELD.fetch_add(bytes, Ordering::Relaxed).wrapping_add(bytes);
-    // What was there before the count began may be given back: that is no amount held.
+    // Memory allocated before the count began may be freed, which wraps the count. Ignore such values.
     if held < usize::MAX / 2 {
         MOST.fetch_max(held, Ordering::Relaxed);
     }
@@ -26,7 +26,7 @@ fn gave(bytes: usize) {
     HELD.fetch_sub(bytes, Ordering::Relaxed);
 }
 
-// An allocator can be written in no other way. Every call goes to the system's own allocator with the very arguments that came.
+// An allocator requires unsafe code. Every call is passed to the system allocator with unchanged arguments.
 #[expect(unsafe_code, reason = "the trait is unsafe; each call is passed on unchanged")]
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
@@ -60,8 +60,8 @@ fn target() -> &'static Target {
     })
 }
 
-/// A panic is a finding, unless it comes out of chitchat: the agent catches those, and that it does is what the targets `message`
-/// and `member` are for. One that is not caught still ends the run.
+/// A panic is a finding unless it comes from chitchat. The agent catches those, which the targets `message`
+/// and `member` verify. An uncaught panic still ends the run.
 fn prepare() {
     target();
     let said = std::panic::take_hook();

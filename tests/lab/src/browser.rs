@@ -1,4 +1,5 @@
-//! A page in a real browser, Debian's chromium. It has no network: what a page loads from elsewhere is seen, and goes nowhere.
+//! Shows a page in a real browser, Debian's chromium. It has no network: requests for other resources are
+//! recorded and go nowhere.
 
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use serde::Deserialize;
 use crate::run::Run;
 use crate::setup::packages;
 
-/// Chromium speaks to its makers otherwise.
+/// Without these flags Chromium contacts its vendor.
 const QUIET: [&str; 9] = [
     "--headless",
     "--no-sandbox",
@@ -21,7 +22,7 @@ const QUIET: [&str; 9] = [
     "--enable-logging=stderr",
 ];
 
-/// Tells of the page in the frame, in place of it.
+/// A script that replaces the frame with a report about the page in it.
 const TELLS: &str = "<script>onload = () => {
   const page = frames[0].document, root = page.documentElement;
   const requests = frames[0].performance.getEntriesByType('resource').length;
@@ -29,24 +30,24 @@ const TELLS: &str = "<script>onload = () => {
   document.body.textContent = 'seen:' + encodeURIComponent(JSON.stringify(seen)) + ':';
 }</script>";
 
-/// How a page looks.
+/// The rendered page.
 #[derive(Debug, Deserialize)]
 pub struct Seen {
-    /// Its text, as it is shown.
+    /// The visible text.
     pub text: String,
-    /// The width that it has, and the one that it needs, in pixels.
+    /// The available width, in pixels.
     pub width: u32,
-    /// See `width`.
+    /// The width that the page needs, in pixels.
     pub needs: u32,
-    /// What it loaded beside itself.
+    /// The number of other resources that it loaded.
     pub requests: u32,
-    /// What the browser wrote to its console.
+    /// The browser's console output.
     #[serde(skip)]
     pub console: Vec<String>,
 }
 
 impl Seen {
-    /// What is wrong with a page that must fit and need nothing else.
+    /// The faults of a page that must fit its width and load nothing else.
     pub fn faults(&self) -> Vec<String> {
         let mut faults = self.console.clone();
         if self.needs > self.width {
@@ -59,10 +60,10 @@ impl Seen {
     }
 }
 
-/// Shows a document in a frame of so many pixels.
+/// Renders a document in a frame that is `width` pixels wide.
 ///
 /// # Errors
-/// The browser cannot be had, or does not show it.
+/// The browser is not available, or does not render the document.
 pub fn look(html: &str, width: u32) -> Result<Seen> {
     packages::also(&[("chromium", "chromium")], &|line| eprintln!("{line}"))?;
     let room = tempfile::tempdir()?;
@@ -88,7 +89,7 @@ pub fn look(html: &str, width: u32) -> Result<Seen> {
     Ok(seen)
 }
 
-/// The text behind `%20` and its like.
+/// Decodes percent escapes such as `%20`.
 fn decoded(text: &str) -> String {
     let mut parts = text.split('%');
     let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();

@@ -1,5 +1,5 @@
-//! A store that speaks S3's protocol on the lab's switch: it checks every signature, heeds conditions, and can be out of order, deny or cut
-//! short on purpose.
+//! An S3-compatible store on the lab's switch. It checks every signature, honours conditional requests, and
+//! can fail, deny access or truncate on purpose.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -16,11 +16,10 @@ use crate::net::{GATEWAY, Net};
 use crate::wire::on_switch;
 use crate::worker::Worker;
 
-/// The one access key that is taken.
+/// The only access key that is accepted.
 pub const KEY_ID: &str = "AKIDLAB";
 /// Its secret.
 pub const SECRET: &str = "lab/secret+of=the/store";
-/// The bucket's name.
 pub const BUCKET: &str = "backups";
 /// Keys in one page of a list: few, so that every list has several.
 const PAGE: usize = 3;
@@ -28,16 +27,16 @@ const PAGE: usize = 3;
 /// How the store behaves.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Mood {
-    /// As it should.
+    /// Normal operation.
     #[default]
     Well,
     /// Every request is answered 503.
     Away,
     /// The credentials may only write.
     WriteOnly,
-    /// Conditions are not heeded, as by some stores.
+    /// Conditions are ignored, as by some stores.
     Careless,
-    /// Conditions are refused, as by others.
+    /// Conditions are refused, as by some other stores.
     Unconditional,
 }
 
@@ -60,26 +59,26 @@ struct State {
 /// A store that runs until it is dropped.
 #[derive(Debug)]
 pub struct Bucket {
-    /// Where it is reached, without a slash at the end.
+    /// Its URL, without a trailing slash.
     pub url: String,
     state: Arc<Mutex<State>>,
     _worker: Worker,
 }
 
 impl Bucket {
-    /// Begins to serve the lab's hosts.
+    /// Starts serving the lab's hosts.
     ///
     /// # Errors
-    /// The switch's namespace cannot be entered, or no port is to be had.
+    /// The switch's namespace cannot be entered, or no port is free.
     pub fn open(net: &Net) -> Result<Self> {
         let address: Ipv4Addr = GATEWAY.parse().context("the switch's address")?;
         Self::serve(on_switch(net, || Ok(TcpListener::bind(SocketAddrV4::new(address, 0))?))?)
     }
 
-    /// Serves callers of this listener.
+    /// Serves the clients of this listener.
     ///
     /// # Errors
-    /// When it is none any more.
+    /// The listener is no longer usable.
     pub fn serve(listener: TcpListener) -> Result<Self> {
         let url = format!("http://{}", listener.local_addr().context("the store's address")?);
         let state = Arc::<Mutex<State>>::default();
@@ -95,19 +94,19 @@ impl Bucket {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes how it behaves.
+    /// Changes the store's behaviour.
     pub fn feels(&self, mood: Mood) {
         self.state().mood = mood;
     }
 
-    /// Makes everything older: the store's clock counts.
+    /// Makes all objects older. Their age is measured by the store's clock.
     pub fn ages(&self, by: Duration) {
         for object in self.state().objects.values_mut() {
             object.written -= by;
         }
     }
 
-    /// Lets the next requests fail so, the last one first; 0 lets one pass.
+    /// Makes the next requests fail with these errors, the last one first. Status 0 lets a request pass.
     pub fn stumbles(&self, errors: &[(u16, &'static str)]) {
         self.state().stumbles = errors.to_vec();
     }
@@ -117,7 +116,7 @@ impl Bucket {
         self.state().objects.keys().cloned().collect()
     }
 
-    /// What an object holds.
+    /// The content of an object.
     pub fn object(&self, key: &str) -> Option<Vec<u8>> {
         self.state().objects.get(key).map(|object| object.body.clone())
     }
@@ -198,7 +197,7 @@ fn read(lines: &mut impl BufRead) -> Result<Option<Request>> {
     Ok(Some(Request { method, path: path.to_owned(), query: query.collect(), headers, body }))
 }
 
-/// One caller, who may ask several things on one connection.
+/// Serves one connection, which may carry several requests.
 fn converse(caller: &TcpStream, state: &Mutex<State>) -> Result<()> {
     caller.set_nonblocking(false)?;
     caller.set_read_timeout(Some(Duration::from_secs(30)))?;
@@ -224,7 +223,7 @@ fn converse(caller: &TcpStream, state: &Mutex<State>) -> Result<()> {
     Ok(())
 }
 
-/// A moment as HTTP has it.
+/// Formats a time as an HTTP date.
 fn date(at: SystemTime) -> String {
     const DAYS: [&str; 7] = ["Thu", "Fri", "Sat", "Sun", "Mon", "Tue", "Wed"];
     const MONTHS: [&str; 12] =
@@ -243,7 +242,7 @@ fn date(at: SystemTime) -> String {
     )
 }
 
-/// Why this request is not that of the one access key, if it is not.
+/// The reason why this request is not validly signed with the access key, if any.
 fn forged(request: &Request) -> Option<&'static str> {
     let header = |name: &str| request.headers.get(name).map(String::as_str).unwrap_or_default();
     let said = header("authorization");
@@ -498,7 +497,7 @@ mod tests {
             place.keep(&store, &about, 10).await.unwrap();
             kept.push(about.id);
         }
-        // In parts, the last of which is small.
+        // A multipart upload with a small last part.
         let large = about(0, Reason::Schedule);
         let bytes = place.keep(&store, &large, 33 << 20).await.unwrap();
         kept.push(large.id.clone());
@@ -515,7 +514,7 @@ mod tests {
         store.fetch(&found, &mut std::fs::File::create(&path).unwrap()).await.unwrap();
         assert!(std::fs::read(&path).unwrap() == bytes, "it came back changed");
 
-        // What a stalled connection or a busy store spoils is sent again.
+        // A request that fails on a stalled connection or a busy store is sent again.
         place.bucket.stumbles(&[(400, "BadDigest"), (400, "RequestTimeout")]);
         place.keep(&store, &large, 10).await.unwrap();
         let well = (0, "");
@@ -535,7 +534,7 @@ mod tests {
         assert!(place.bucket.refused().is_empty());
     }
 
-    /// The same against an implementation that is not ours: `tests/store/run`.
+    /// The same test against an independent implementation: see `tests/store/run`.
     #[tokio::test]
     #[ignore = "run by tests/store/run, which starts another server of the protocol"]
     async fn another_server_takes_it() {
@@ -614,7 +613,7 @@ mod tests {
         );
         assert_eq!(claim(one("x", 9), &[], Some("b")).await, ClaimResult::Ours);
         assert_eq!(store.restorer("0011").await.unwrap(), Some(one("x", 9)));
-        // Once others may vote for its cluster, it stays the only one.
+        // Once others may vote for its cluster, it remains the only restorer.
         assert_eq!(store.seal("0011", &one("b", 2)).await.unwrap(), ClaimResult::By(one("x", 9)));
         assert_eq!(store.seal("0011", &one("x", 9)).await.unwrap(), ClaimResult::Ours);
         let sealed = Restorer { sealed: true, ..one("x", 9) };

@@ -1,7 +1,8 @@
 //! One cgroup per host, on cgroup v1, hybrid and v2 machines.
 //!
-//! With `--keep-unit`, nspawn makes its own cgroups under the one it was started from; two hosts started from one
-//! cgroup would share them. So each host gets a cgroup of its own in every hierarchy before nspawn starts.
+//! With `--keep-unit`, nspawn makes its own cgroups under the one it was started from; two hosts started from
+//! one cgroup would share them. So each host gets a cgroup of its own in every hierarchy before nspawn
+//! starts.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,7 +13,8 @@ use anyhow::{Context, Result, bail};
 use crate::run::Run;
 
 const ROOT: &str = "/sys/fs/cgroup";
-/// The v1 controllers that a host is confined to. Others (hugetlb, perf_event, net_cls) stay with the machine.
+/// The v1 controllers that a host is confined to. Others (hugetlb, perf_event, net_cls) stay with the
+/// machine.
 const V1: [&str; 8] = ["cpu", "cpuacct", "cpuset", "memory", "pids", "devices", "freezer", "blkio"];
 
 /// The cgroup of one host: one directory per mounted hierarchy.
@@ -41,7 +43,7 @@ pub fn v1_controllers() -> Vec<&'static str> {
 }
 
 impl Cgroup {
-    /// The cgroup named `name`; nothing is made yet.
+    /// The cgroup named `name`. Nothing is created yet.
     pub fn new(name: &str) -> Self {
         Self { name: name.to_owned() }
     }
@@ -63,13 +65,14 @@ impl Cgroup {
         Self::hierarchies().into_iter().map(|dir| dir.join(&self.name)).collect()
     }
 
-    /// Makes the directories; gives the `cgroup.procs` files that a process must write itself to.
+    /// Creates the directories. Returns the `cgroup.procs` files that a process must write its id to.
     ///
     /// # Errors
-    /// A directory cannot be made, or a v1 cpuset cannot be filled (a cpuset is born empty and takes nobody).
+    /// A directory cannot be created, or a v1 cpuset cannot be filled (a new cpuset is empty and accepts no
+    /// process).
     pub fn create(&self) -> Result<Vec<PathBuf>> {
         if mode() == Mode::V2 {
-            // Best effort: on a machine whose root hands out nothing, hosts run without controllers.
+            // Best effort: if the root cgroup delegates no controllers, hosts run without them.
             drop(fs::write(Path::new(ROOT).join("cgroup.subtree_control"), "+cpu +memory +pids +io +cpuset"));
         }
         let mut procs = Vec::new();
@@ -88,7 +91,7 @@ impl Cgroup {
         Ok(procs)
     }
 
-    /// Stops every process of the host where it stands, or lets all go on.
+    /// Freezes or thaws every process of the host.
     ///
     /// # Errors
     /// The machine has no freezer, or it does not reach the wanted state within 10 seconds.
@@ -119,10 +122,10 @@ impl Cgroup {
         }
     }
 
-    /// Lets the host write so often in a second to the disk that a directory lies on, or as often as it can.
+    /// Limits the host's writes per second to the disk that holds a directory, or removes the limit.
     ///
     /// # Errors
-    /// The directory lies on no disk, or the machine's cgroups cannot hold writes back.
+    /// The directory is not on a disk, or the machine's cgroups cannot throttle writes.
     pub fn limit_writes(&self, directory: &Path, a_second: Option<u32>) -> Result<()> {
         let disk = disk_of(directory)?;
         let (file, value) = match mode() {
@@ -132,7 +135,7 @@ impl Cgroup {
             }
             Mode::V1 => {
                 let directory = Path::new(ROOT).join("blkio").join(&self.name);
-                // None is written as 0.
+                // No limit is written as 0.
                 (
                     directory.join("blkio.throttle.write_iops_device"),
                     format!("{disk} {}", a_second.unwrap_or(0)),
@@ -170,10 +173,10 @@ impl Cgroup {
         pids
     }
 
-    /// Removes the directories; processes must be gone. Says what could not be removed.
+    /// Removes the directories. All processes must be gone.
     ///
     /// # Errors
-    /// A directory is still there afterwards.
+    /// A directory could not be removed; the error names it.
     pub fn remove(&self) -> Result<()> {
         let deadline = Instant::now() + Duration::from_secs(5);
         loop {

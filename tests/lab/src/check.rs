@@ -1,4 +1,4 @@
-//! What must be true at every moment of every scenario, watched from outside while it runs.
+//! The invariants of every scenario, checked from outside while it runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,31 +12,33 @@ use crate::host::Host;
 use crate::probe;
 use crate::status::{Certificate, Status};
 
-/// How often every host's word is read.
+/// How often every host's status is read.
 const EVERY: Duration = Duration::from_millis(200);
 /// How often a node that holds a certificate is asked for the CA that it serves.
 const EVERY_CA: Duration = Duration::from_secs(4);
-/// How many answers in a row a node that gives its provisional cluster up may still serve that cluster's CA.
+/// For how many responses in a row a node that discards its provisional cluster may still serve that
+/// cluster's CA.
 const SERVING_WRONG: u32 = 2;
-/// How many looks in a row a node that holds a certificate may still be configured to found a cluster: 10 seconds.
-/// Until the file is gone, only the gate stands between it and a second cluster.
+/// For how many samples in a row a node with a certificate may still be configured to create a cluster: 10
+/// seconds. Until the file is gone, only the gate prevents a second cluster.
 const DISARMING: u32 = 50;
 
 /// How often a server is asked for the members of etcd.
 const EVERY_MEMBERS: Duration = Duration::from_secs(3);
-/// For how many looks a server counts as living after it said last that it votes: 15 seconds.
+/// For how many samples a server counts as alive after it last reported that it votes: 15 seconds.
 const VOTED: u64 = 75;
-/// For how many looks no API may be ready while a majority votes: a minute, longer than k3s needs to start.
+/// For how many samples all APIs may be down while a majority votes: a minute, longer than k3s needs to
+/// start.
 const API_DOWN: u64 = 300;
 
-/// What was seen of one host at one moment.
+/// The state of one host at one moment.
 #[derive(Debug, Clone, Default)]
 pub struct Sample {
     /// Name of the host, for the report.
     pub host: String,
-    /// What its node says.
+    /// The status that its node reports.
     pub status: Option<Status>,
-    /// Whether its k3s is configured to found a cluster.
+    /// Whether its k3s is configured to create a cluster.
     pub armed: bool,
     /// The hash of the CA that it serves, if it was asked.
     pub served_ca: Option<String>,
@@ -44,30 +46,30 @@ pub struct Sample {
     pub voters: Option<BTreeSet<String>>,
 }
 
-/// The memory that the invariants need, and what was found against them.
+/// The state that the invariants need, and the violations found.
 #[derive(Debug, Default)]
 pub struct Invariants {
     certificates: BTreeMap<u64, (Certificate, String)>,
     holders: BTreeMap<String, u64>,
     disarming: BTreeMap<String, u32>,
     wrong: BTreeMap<String, u32>,
-    /// Who voted when a list was read last.
+    /// The voters in the last member list.
     voters: BTreeSet<String>,
-    /// The look at which a node said last that it votes.
+    /// The sample in which each node last reported that it votes.
     voted: BTreeMap<String, u64>,
-    /// When a node's word was written, by its own clock, and the look at which that was new: the last word of one that is paused, or
-    /// hangs, stays in its file.
+    /// When a node's status was written, by its own clock, and the sample in which that was new. A node that
+    /// is paused or hangs leaves its last status in the file.
     fresh: BTreeMap<String, (i64, u64)>,
-    /// The last look at which some API was ready, or no majority voted.
+    /// The last sample in which an API was ready, or no majority voted.
     served: u64,
     /// Every violation, once.
     pub violations: BTreeSet<String>,
-    /// How many times all hosts were looked at.
+    /// How many times all hosts were sampled.
     pub looks: u64,
 }
 
 impl Invariants {
-    /// Looks at all hosts at one moment.
+    /// Checks one sample of all hosts.
     pub fn observe(&mut self, samples: &[Sample]) {
         self.looks += 1;
         for sample in samples {
@@ -87,7 +89,7 @@ impl Invariants {
         self.api(samples);
     }
 
-    /// Whoever is taken out of etcd leaves a majority that lives.
+    /// Checks that every removal from etcd leaves a live majority.
     fn quorum(&mut self, samples: &[Sample]) {
         for status in samples.iter().filter_map(|sample| sample.status.as_ref()) {
             if status.k3s.voter == Some(true) {
@@ -95,7 +97,7 @@ impl Invariants {
                 self.voted.insert(status.node.name.clone(), at);
             }
         }
-        // A recovery makes a new list, of the survivor alone.
+        // A recovery starts a new list with only the survivor.
         let recovers = |status: &Status| status.why.iter().any(|why| why.rule == "recovering");
         if samples.iter().filter_map(|sample| sample.status.as_ref()).any(recovers) {
             self.voters.clear();
@@ -171,7 +173,8 @@ impl Invariants {
         }
     }
 
-    /// Whoever knows the certificate serves its CA or none; what was provisional may need a moment to stop.
+    /// Checks that a node with the certificate serves that CA or none. A provisional cluster may need a
+    /// moment to stop.
     fn served(&mut self, host: &str, status: &Status, certificate: &Certificate, served: &str) {
         if *served == certificate.ca_hash {
             self.wrong.remove(host);
@@ -187,7 +190,8 @@ impl Invariants {
         }
     }
 
-    /// Before the certificate two nominees may be armed. Who holds one disarms itself soon, the founder too.
+    /// Before the certificate, two nominees may be armed. A node with a certificate must disarm soon, even
+    /// the founder.
     fn disarmed_in_time(&mut self, samples: &[Sample]) {
         for sample in samples {
             let holds = sample.status.as_ref().is_some_and(|status| status.certificate.is_some());
@@ -224,14 +228,13 @@ impl Invariants {
 #[derive(Debug)]
 pub struct Checker {
     hosts: Arc<Mutex<Vec<Host>>>,
-    /// By the name of the cluster: what is true of one holds for another beside it, too.
+    /// By cluster name: the invariants apply separately to each cluster.
     found: Arc<Mutex<BTreeMap<String, Invariants>>>,
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Checker {
-    /// Begins to watch.
     pub fn start(hosts: &[Host]) -> Self {
         let checker = Self {
             hosts: Arc::new(Mutex::new(hosts.to_vec())),
@@ -249,16 +252,15 @@ impl Checker {
         lock(&self.hosts).push(host.clone());
     }
 
-    /// What was found so far.
     pub fn violations(&self) -> Vec<String> {
         lock(&self.found).values().flat_map(|found| found.violations.iter().cloned()).collect()
     }
 
-    /// Ends the watch; gives how often all hosts were looked at, and what was found.
+    /// Stops watching. Returns how often all hosts were sampled, and the violations.
     pub fn finish(mut self) -> (u64, Vec<String>) {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
-            // A panic of the watcher must not pass for silence.
+            // A panic of the watcher must not count as success.
             if thread.join().is_err() {
                 let failed = "the watcher itself failed".to_owned();
                 lock(&self.found).entry(String::new()).or_default().violations.insert(failed);
@@ -288,7 +290,7 @@ fn watch(hosts: &Mutex<Vec<Host>>, found: &Mutex<BTreeMap<String, Invariants>>, 
         }
         let mut groups: BTreeMap<String, Vec<Sample>> = BTreeMap::new();
         for sample in samples {
-            // A host that has not said yet where it belongs.
+            // This host may not have reported its cluster yet.
             let cluster = clusters.get(&sample.host).or_else(|| clusters.values().next());
             groups.entry(cluster.cloned().unwrap_or_default()).or_default().push(sample);
         }
@@ -301,12 +303,12 @@ fn watch(hosts: &Mutex<Vec<Host>>, found: &Mutex<BTreeMap<String, Invariants>>, 
     }
 }
 
-/// Asks one of the servers whose API is ready, each in its turn.
+/// Queries one of the servers whose API is ready, taking them in turn.
 fn ask_for_voters(hosts: &[Host], samples: &mut [Sample], turn: usize) {
     let ready = |sample: &Sample| sample.status.as_ref().is_some_and(|status| status.k3s.api == Some(true));
     let serving: Vec<usize> = (0..samples.len()).filter(|at| ready(&samples[*at])).collect();
     let Some(at) = serving.get(turn % serving.len().max(1)).copied() else { return };
-    // An empty list would be nobody's: it is an answer that was not understood.
+    // No real member list is empty: the response was not understood.
     let members = probe::members(&hosts[at]).ok().filter(|members| !members.voters.is_empty());
     samples[at].voters = members.map(|members| members.voting_nodes().into_iter().collect());
 }

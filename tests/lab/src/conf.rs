@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-/// What the lab sets; everything else is left to Muster's defaults.
+/// The settings that the lab chooses. The rest are Muster's defaults.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Conf {
     /// Name of the cluster.
@@ -11,7 +11,7 @@ pub struct Conf {
     pub servers: u8,
     /// Votes that a certificate needs, when that is not the number of servers.
     pub founders: Option<u8>,
-    /// The founders by their addresses, in the place of that number.
+    /// The founders' addresses, instead of that number.
     pub listed: Vec<String>,
     /// Where to look for peers.
     pub seeds: Vec<String>,
@@ -27,7 +27,7 @@ pub struct Conf {
 pub const TOKEN_FILE: &str = "/etc/muster/token";
 /// Where the configuration is in every host.
 pub const CONFIG_FILE: &str = "/etc/muster/muster.toml";
-/// Where a scenario puts what is different on one host.
+/// The file for a scenario's per-host settings.
 pub const DROP_IN: &str = "/etc/muster/conf.d/50-scenario.toml";
 /// Where a host finds k3s and its checksums.
 pub const K3S_SOURCE: &str = "/opt/muster/k3s";
@@ -50,7 +50,7 @@ impl Conf {
             line(&mut text, "seeds", &list(&self.seeds));
         }
         line(&mut text, "token-file", &quoted(TOKEN_FILE));
-        // All hosts share this machine's disk: whoever met its slowest moment is no worse server.
+        // All hosts share this machine's disk, so a slow fsync must not count against one of them.
         text.push_str("\n[host]\nmax-fsync-ms = 10000\n\n[k3s]\n");
         line(&mut text, "version", &quoted(&self.version));
         line(&mut text, "sources", &list(&[K3S_SOURCE.to_owned()]));
@@ -68,7 +68,8 @@ impl Conf {
 }
 
 impl Conf {
-    /// What a host needs that is set up by hand or by an example: what the lab cannot give a k3s. None where that is nothing.
+    /// Settings for the lab's limits, for a host that is set up by hand or from an example; `None` if none
+    /// are needed.
     pub fn surroundings(&self) -> Option<String> {
         if self.disable.is_empty() && self.kubelet_args.is_empty() {
             return None;

@@ -1,5 +1,5 @@
-//! A real PostgreSQL or MariaDB beside the hosts, at the switch's address, for clusters without an etcd of their own. Its data lies in
-//! memory; its certificate comes from an authority of the lab.
+//! A real PostgreSQL or MariaDB at the switch's address, for clusters without embedded etcd. Its data is kept
+//! in memory, and its certificate comes from a CA of the lab.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,24 +15,21 @@ use crate::process::{Process, Started};
 use crate::run::Run;
 use crate::wait;
 
-/// The database's name.
 pub const DATABASE: &str = "k3s";
-/// The user's name.
 pub const USER: &str = "k3s";
-/// The user's password, with everything in it that an endpoint may trip over.
+/// The user's password, with every character that may break an endpoint.
 pub const PASSWORD: &str = "a@b/c:d#e%f?g";
-/// The name on the certificate, beside the address.
+/// The name on the certificate, in addition to the address.
 pub const NAME: &str = "db.example.org";
 /// Where Debian has the programs of its versions of PostgreSQL.
 const POSTGRES: &str = "/usr/lib/postgresql";
-/// Where data lies in memory on every Linux.
+/// A memory-backed directory that every Linux has.
 const MEMORY: &str = "/dev/shm";
 const START: Duration = Duration::from_secs(60);
 
-/// Which database it is.
+/// The type of database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// PostgreSQL.
     Postgres,
     /// MariaDB.
     Mysql,
@@ -41,11 +38,10 @@ pub enum Kind {
 /// A database server. Dropping it ends it.
 #[derive(Debug)]
 pub struct Database {
-    /// Which it is.
     pub kind: Kind,
     /// The authority of its certificate, PEM.
     pub authority: String,
-    // It ends before its room goes.
+    // Dropped before its directory is removed.
     server: Option<Started>,
     net: Net,
     room: TempDir,
@@ -53,7 +49,7 @@ pub struct Database {
 }
 
 impl Kind {
-    /// As Muster's configuration has it.
+    /// The name in Muster's configuration.
     pub fn word(self) -> &'static str {
         match self {
             Self::Postgres => "postgres",
@@ -61,7 +57,6 @@ impl Kind {
         }
     }
 
-    /// The port.
     pub fn port(self) -> u16 {
         match self {
             Self::Postgres => 5432,
@@ -96,7 +91,7 @@ impl Kind {
 }
 
 impl Database {
-    /// Makes one with an empty database and its user, and starts it.
+    /// Creates and starts a server with an empty database and its user.
     ///
     /// # Errors
     /// A program is missing or fails.
@@ -143,7 +138,7 @@ impl Database {
                 database.admin("mysql", &grant)?;
             }
         }
-        // An empty one to put in its place later.
+        // Keep an empty copy to swap in later.
         database.away()?;
         Run::new("cp").arg("-a").arg(&data).arg(database.path("other")).within(START).ok()?;
         database.back()?;
@@ -159,7 +154,7 @@ impl Database {
         Run::new("chown").args(["-R", &format!("{account}:{account}")]).arg(path).ok().map(drop)
     }
 
-    /// A program on the switch, as the database's user; it ends with this one.
+    /// A program that runs on the switch as the database's user. It ends with this process.
     fn program(&self, program: &Path) -> Run {
         Run::new("ip").args(["netns", "exec", &self.net.switch()]).args(self.as_account()).arg(program)
     }
@@ -174,7 +169,7 @@ impl Database {
     /// Runs SQL as the administrator.
     ///
     /// # Errors
-    /// The database is away, or refuses it.
+    /// The database is down, or refuses the SQL.
     pub fn admin(&self, database: &str, sql: &str) -> Result<String> {
         let room = self.room.path();
         let run = match self.kind {
@@ -189,11 +184,11 @@ impl Database {
                 run.args(["-D", database])
             }
         };
-        // Not an argument: a password may be in it.
+        // Not passed as an argument, because it may contain a password.
         run.input(sql).ok()
     }
 
-    /// Goes away, as a server that is shut down: its port is closed.
+    /// Shuts the server down, which closes its port.
     ///
     /// # Errors
     /// It does not end.
@@ -209,7 +204,7 @@ impl Database {
         }
     }
 
-    /// Returns with the data that it had.
+    /// Starts the server again with its old data.
     ///
     /// # Errors
     /// It does not start.
@@ -293,8 +288,8 @@ impl Database {
         self.admin(DATABASE, "CREATE TABLE kept AS SELECT * FROM kine").map(drop)
     }
 
-    /// Restores the backup under running servers, in one step as `pg_restore --single-transaction` does: no row of theirs comes between, and
-    /// the numbers of new rows go back, too.
+    /// Restores the backup under running servers in one transaction, like `pg_restore --single-transaction`.
+    /// No write of the servers comes in between, and the row id sequence goes back too.
     ///
     /// # Errors
     /// The database refuses it.
@@ -311,15 +306,16 @@ impl Database {
         self.admin(DATABASE, &sql).map(drop)
     }
 
-    /// The highest number of a row: kine's revision.
+    /// The highest row id, which is kine's revision.
     ///
     /// # Errors
-    /// The database is away.
+    /// The database is down.
     pub fn revision(&self) -> Result<i64> {
         Ok(self.admin(DATABASE, "SELECT max(id) FROM kine")?.trim().parse()?)
     }
 
-    /// Puts another database server in its place, the first time an empty one; called again, the old one returns.
+    /// Swaps in another database server. The first call brings an empty one, and the next call the old one
+    /// again.
     ///
     /// # Errors
     /// One of them does not end or start.
@@ -329,10 +325,10 @@ impl Database {
         self.back()
     }
 
-    /// Rows of the table whose names begin so, the latest of each name.
+    /// The latest row of each name that starts with `prefix`.
     ///
     /// # Errors
-    /// The database is away, or has no such table.
+    /// The database is down, or has no such table.
     pub fn keys(&self, prefix: &str) -> Result<Vec<String>> {
         let sql = format!(
             "SELECT name FROM kine WHERE deleted = 0 AND name LIKE '{prefix}%' \
@@ -351,7 +347,7 @@ fn postgres(program: &str) -> Result<PathBuf> {
     found.pop().with_context(|| format!("there is no {program} below {POSTGRES}: apt-get install postgresql"))
 }
 
-/// Writes the server's key and certificate; gives the authority's certificate.
+/// Writes the server's key and certificate. Returns the CA certificate.
 fn certificates(room: &Path) -> Result<String> {
     let key = KeyPair::generate()?;
     let mut authority = CertificateParams::default();
@@ -365,7 +361,7 @@ fn certificates(room: &Path) -> Result<String> {
     server.distinguished_name.push(DnType::CommonName, NAME);
     fs::write(room.join("server.crt"), server.signed_by(&key, &issuer)?.pem())?;
     fs::write(room.join("server.key"), key.serialize_pem())?;
-    // PostgreSQL takes no key that others may read.
+    // PostgreSQL refuses a key that others can read.
     Run::new("chmod").arg("600").arg(room.join("server.key")).ok()?;
     Ok(pem)
 }

@@ -7,31 +7,30 @@ use anyhow::{Result, bail};
 
 use crate::net::Net;
 
-/// What happens to frames that go from one host to another. One way: the other way is another fault.
+/// A fault on the frames from one host to another. The opposite direction needs its own fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fault {
     /// Number of the sending host.
     pub from: u8,
     /// Number of the receiving host.
     pub to: u8,
-    /// What is done to the frames.
     pub kind: Kind,
 }
 
-/// What a fault does to a frame.
+/// The effect of a fault on a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// Every frame is dropped.
     Cut,
-    /// So many frames of a hundred are dropped, at random.
+    /// This percentage of frames is dropped at random.
     Loss(u8),
-    /// Every UDP datagram is dropped; TCP goes through: gossip is deaf, k3s is not.
+    /// Every UDP datagram is dropped and TCP passes, so gossip fails and k3s works.
     Udp,
-    /// UDP datagrams of more than so many bytes, header included, are dropped: the greetings go through, the news does not.
+    /// UDP datagrams above this size, including the header, are dropped: greetings pass, and updates do not.
     Large(u16),
 }
 
-/// The faults that keep `groups` apart from each other, both ways. Hosts in no group talk to everybody.
+/// The faults that separate `groups` in both directions. Hosts in no group reach all others.
 pub fn partition(groups: &[Vec<u8>]) -> Vec<Fault> {
     let mut faults = Vec::new();
     for (i, a) in groups.iter().enumerate() {
@@ -53,7 +52,7 @@ pub fn among(hosts: &[u8], kind: Kind) -> Vec<Fault> {
 
 /// The text for `nft -f -` that replaces all earlier faults by these, in one transaction.
 pub fn rules(faults: &[Fault]) -> String {
-    // Declared, deleted, declared: the one way to empty a table that may not exist.
+    // Declare, delete, declare: the only way to empty a table that may not exist.
     let mut text = String::from("table bridge faults\ndelete table bridge faults\n");
     if faults.is_empty() {
         return text;

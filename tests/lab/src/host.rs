@@ -22,10 +22,11 @@ const POWER_SUPPLY: &str = include_str!("power.sh");
 /// How long a host may take to shut down.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(100);
 
-/// Directories of a host with a real k3s that lie beside its overlay: containerd's own overlays cannot lie on one.
+/// Directories of a host with a real k3s that are outside its overlay, because containerd's overlays cannot
+/// be on another overlay.
 const BESIDE: [(&str, &str); 3] =
     [("rancher", "var/lib/rancher"), ("kubelet", "var/lib/kubelet"), ("disk", "srv/disk")];
-/// What a host's disk consists of on this machine.
+/// The parts of a host's disk on this machine.
 const DISK: [&str; 5] = ["upper", "work", "rancher", "kubelet", "disk"];
 
 /// One host of a lab. Cheap to copy; it holds names, not processes.
@@ -57,7 +58,6 @@ pub struct Running {
 }
 
 impl Host {
-    /// The address.
     pub fn address(&self) -> String {
         net::address(self.index)
     }
@@ -84,7 +84,6 @@ impl Host {
         self.dir().join("console.log")
     }
 
-    /// The host's cgroup.
     pub fn cgroup(&self) -> Cgroup {
         Cgroup::new(&paths::cgroup(&self.lab, self.index))
     }
@@ -106,7 +105,7 @@ impl Host {
     }
 
     fn record(&self, running: Running) -> Result<()> {
-        // In one step: other threads and commands read it at any time.
+        // Write atomically: other threads and commands may read it at any time.
         let mut part = tempfile::NamedTempFile::new_in(paths::run_dir(&self.lab))?;
         serde_json::to_writer(&mut part, &running)?;
         part.persist(self.running_file()).with_context(|| format!("record that {} runs", self.name))?;
@@ -130,7 +129,8 @@ impl Host {
         processes.into_iter().filter(is_leader).find_map(Process::of)
     }
 
-    /// Makes the running host stay off after its next reboot, until [`Host::start`]: a machine whose firmware takes long.
+    /// Makes the running host stay off after its next reboot, until [`Host::start`]. This simulates slow
+    /// firmware.
     ///
     /// # Errors
     /// The mark cannot be written.
@@ -211,10 +211,10 @@ impl Host {
         command.arg("-D").arg(self.root()).arg("-M").arg(format!("{}-{}", self.lab, self.index));
         command.arg(format!("--hostname={}", self.hostname()));
         command.arg(format!("--network-namespace-path={}", self.net().host_path(self.index).display()));
-        // `network`: a host's net.* sysctls are its own. A kubelet also sets vm.* and kernel.*: then they are the
-        // machine's own, which is why only a real k3s gets `yes`.
+        // `network`: a host's net.* sysctls are its own. A kubelet also sets vm.* and kernel.*: then they are
+        // the machine's own, which is why only a real k3s gets `yes`.
         command.env("SYSTEMD_NSPAWN_API_VFS_WRITABLE", if self.real { "yes" } else { "network" });
-        // The kubelet ends without it, and Muster says so.
+        // The kubelet exits without it, and Muster reports that.
         if Path::new("/dev/kmsg").exists() {
             command.arg("--bind=/dev/kmsg");
         }
@@ -227,7 +227,7 @@ impl Host {
         let mut child = command.spawn().context("start systemd-nspawn")?;
         let pid = i32::try_from(child.id()).context("process id")?;
         let supply = Process::of(pid).context("systemd-nspawn ended at once")?;
-        // Reaps it, should it end while this program still runs.
+        // Reap the child if it ends while this program still runs.
         std::thread::spawn(move || drop(child.wait()));
         let leader = self.await_leader(supply).with_context(|| {
             let text = fs::read(&console).unwrap_or_default();
@@ -288,8 +288,8 @@ impl Host {
         }
     }
 
-    /// Cuts the power: everything in the host dies at once. The leader is killed, not nspawn: that would leave
-    /// the host's systemd running as an orphan.
+    /// Cuts the power: everything in the host dies at once. The leader is killed, not nspawn: that would
+    /// leave the host's systemd running as an orphan.
     ///
     /// # Errors
     /// The host is down, or something of it is left after 20 seconds.
@@ -306,7 +306,7 @@ impl Host {
         self.ended(running, Duration::from_secs(20))
     }
 
-    /// Shuts the host down in good order.
+    /// Shuts the host down cleanly.
     ///
     /// # Errors
     /// The host is down, or still there after 100 seconds.
@@ -317,19 +317,19 @@ impl Host {
         self.ended(running, SHUTDOWN_TIMEOUT)
     }
 
-    /// Shuts the host down in good order and powers it on again.
+    /// Shuts the host down cleanly and powers it on again.
     ///
     /// # Errors
     /// As [`Host::power_off`] and [`Host::start`].
     pub fn reboot(&self) -> Result<()> {
         let running = self.need_running()?;
-        // systemctl's own exit code tells nothing: the host may be gone before it can answer.
+        // Ignore systemctl's exit code: the host may be gone before it can answer.
         drop(self.inside(&["systemctl", "reboot"], Duration::from_secs(20)));
         running.leader.gone(SHUTDOWN_TIMEOUT).with_context(|| format!("{} does not end", self.name))?;
         self.await_leader(running.supply).map(drop).with_context(|| format!("boot {} again", self.name))
     }
 
-    /// The running host. One that is rebooting is waited for.
+    /// The running host. Waits if it is rebooting.
     fn need_running(&self) -> Result<Running> {
         if let (None, Some(supply)) = (self.running(), self.supply()) {
             drop(self.await_leader(supply));
@@ -347,7 +347,7 @@ impl Host {
         Ok(())
     }
 
-    /// Stops every process in the host where it stands.
+    /// Freezes every process in the host.
     ///
     /// # Errors
     /// The host is down, or the freezer does not do it.
@@ -356,7 +356,7 @@ impl Host {
         self.cgroup().freeze(true)
     }
 
-    /// Lets a frozen host go on.
+    /// Resumes a frozen host.
     ///
     /// # Errors
     /// The host is down, or the freezer does not do it.
@@ -365,7 +365,7 @@ impl Host {
         self.cgroup().freeze(false)
     }
 
-    /// Images the host anew: cuts the power if it runs, and gives it an empty disk over the same common layers.
+    /// Reimages the host: cuts the power if it runs, and gives it an empty disk over the same common layers.
     /// Name, address and configuration stay.
     ///
     /// # Errors
@@ -384,7 +384,8 @@ impl Host {
         self.create_disk()
     }
 
-    /// Gives this host a copy of another one's disk, as a captured image would; only the host name is its own.
+    /// Gives this host a copy of another one's disk, as a captured image would; only the host name is its
+    /// own.
     ///
     /// # Errors
     /// This host runs, or the copy fails.
@@ -419,13 +420,15 @@ impl Host {
         self.root().join(relative)
     }
 
-    /// The directories of this machine that hold what the host has written to its disk, and nothing of its image.
+    /// The directories of this machine that hold what the host has written to its disk, and nothing of its
+    /// image.
     pub fn written(&self) -> Vec<PathBuf> {
         let beside = BESIDE.iter().filter(|_| self.real).map(|(sub, _)| self.dir().join(sub));
         std::iter::once(self.dir().join("upper")).chain(beside).collect()
     }
 
-    /// Removes all that the host leaves on this machine but its namespace; see [`crate::sweep`] for the whole.
+    /// Removes all that the host leaves on this machine but its namespace; see [`crate::sweep`] for the
+    /// whole.
     ///
     /// # Errors
     /// Something of it cannot be removed.

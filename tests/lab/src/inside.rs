@@ -1,4 +1,4 @@
-//! Looking into a host: commands, files, journal, and what its node says about itself.
+//! Access to a host: commands, files, journal and the node's status.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -44,7 +44,7 @@ impl Host {
         run.within(within + Duration::from_secs(3)).output().with_context(|| format!("in {}", self.name))
     }
 
-    /// Runs a shell line in the host and demands exit code 0.
+    /// Runs a shell line in the host and requires exit code 0.
     ///
     /// # Errors
     /// As [`Host::inside`], and any other exit code.
@@ -53,7 +53,7 @@ impl Host {
         run.within(Duration::from_secs(65)).ok().with_context(|| format!("in {}", self.name))
     }
 
-    /// Reads a file of the host; nothing when it is not there.
+    /// Reads a file of the host; `None` if it does not exist.
     pub fn read(&self, path: &str) -> Option<Vec<u8>> {
         fs::read(self.path(path)).ok()
     }
@@ -85,7 +85,7 @@ impl Host {
         drop(fs::remove_file(self.path(path)));
     }
 
-    /// What the node says; nothing when the host is down or its agent has not written yet.
+    /// The node's status; `None` if the host is down or its agent has not written one yet.
     pub fn status(&self) -> Option<Status> {
         let text = self.read("/run/muster/status.json")?;
         PARSED.with_borrow_mut(|parsed| {
@@ -98,17 +98,18 @@ impl Host {
         })
     }
 
-    /// The file as it stands, for a report.
+    /// The raw status file, for a report.
     pub fn status_text(&self) -> Option<String> {
         String::from_utf8(self.read("/run/muster/status.json")?).ok()
     }
 
-    /// The certificate that the node says it holds.
+    /// The certificate in the node's status.
     pub fn certificate(&self) -> Option<Certificate> {
         self.status()?.certificate
     }
 
-    /// The host's journal as text, with seconds of this machine's clock; `unit` narrows it. Works for a host that is down.
+    /// The host's journal as text, with seconds of this machine's clock; `unit` narrows it. Works for a host
+    /// that is down.
     ///
     /// # Errors
     /// There is no journal.
@@ -126,7 +127,7 @@ impl Host {
         String::from_utf8(self.read("/etc/rancher/k3s/config.yaml")?).ok()
     }
 
-    /// Whether k3s's configuration tells it to found a cluster.
+    /// Whether k3s is configured to create a cluster.
     pub fn armed(&self) -> bool {
         self.k3s_config().is_some_and(|text| is_armed(&text))
     }

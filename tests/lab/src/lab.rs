@@ -18,12 +18,10 @@ use crate::setup::binaries::Binaries;
 use crate::setup::layer::Layer;
 use crate::{cgroup, paths, sweep};
 
-/// What a lab is made from.
+/// The parameters of a lab.
 #[derive(Debug, Clone)]
 pub struct Spec {
-    /// Its name.
     pub name: String,
-    /// How many hosts.
     pub hosts: u8,
     /// The configuration that all get.
     pub conf: Conf,
@@ -31,9 +29,10 @@ pub struct Spec {
     pub enabled: bool,
     /// Whether k3s is already installed, for a cluster that is made by hand.
     pub bare_k3s: bool,
-    /// Whether the lab belongs to this program alone, as a scenario's does: `down --all` leaves it while that runs.
+    /// Whether the lab belongs to this program alone, as a scenario's does: `down --all` leaves it while that
+    /// runs.
     pub owned: bool,
-    /// Whether the stand-in looks at learners sooner than k3s does: for what is not a measurement.
+    /// Whether the stand-in checks learners more often than k3s does. Not for measurements.
     pub hurried: bool,
     /// Whether the hosts' disks ignore syncs, which saves processor time.
     pub volatile: bool,
@@ -42,7 +41,6 @@ pub struct Spec {
 /// A lab that exists on this machine. Kept as `lab.json` for later commands.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Lab {
-    /// Its name.
     pub name: String,
     /// Servers wanted.
     pub servers: u8,
@@ -50,7 +48,6 @@ pub struct Lab {
     pub version: String,
     /// Whether k3s is a real one.
     pub real: bool,
-    /// The hosts.
     pub hosts: Vec<Host>,
     owner: Option<Process>,
     layers: Vec<PathBuf>,
@@ -77,7 +74,7 @@ impl Spec {
             let packaged = ["coredns", "traefik", "servicelb", "local-storage", "metrics-server"];
             conf.disable = packaged.map(str::to_owned).to_vec();
         }
-        // The agent refuses such a machine as the kubelet does, whoever plays k3s.
+        // The agent refuses such a machine as the kubelet does, even with the stand-in.
         if cgroup::mode() == cgroup::Mode::V1 && minor.is_some_and(|minor| minor >= 35) {
             conf.kubelet_args = vec!["fail-cgroupv1=false".to_owned()];
         }
@@ -94,7 +91,8 @@ impl Spec {
     }
 }
 
-/// With `founders` votes a certificate is unique among fewer than twice as many machines: a larger group needs more.
+/// With `founders` votes a certificate is unique among fewer than twice as many machines: a larger group
+/// needs more.
 fn founders(hosts: u8, servers: u8) -> Option<u8> {
     let needed = hosts / 2 + 1;
     (hosts > 1 && needed > servers).then_some(needed)
@@ -109,7 +107,7 @@ impl Lab {
     /// Makes the switch, the common layer and the hosts; nothing is powered on.
     ///
     /// # Errors
-    /// A lab of that name exists, or something cannot be made; what was made so far is removed.
+    /// A lab of that name exists, or something cannot be created. The parts created so far are removed.
     pub fn create(spec: &Spec, binaries: &Binaries, rootfs: &Path) -> Result<Self> {
         paths::check_name(&spec.name)?;
         if sweep::labs().contains(&spec.name) {
@@ -174,12 +172,11 @@ impl Lab {
         self.owner.filter(|owner| owner.alive()).map(|owner| owner.pid)
     }
 
-    /// The lab's network.
     pub fn net(&self) -> Net {
         Net::new(&paths::prefix(&self.name))
     }
 
-    /// Adds a host with the same layers and an empty disk; it is not powered on. Gives a copy of it.
+    /// Adds a host with the same layers and an empty disk, without powering it on. Returns a copy of it.
     ///
     /// # Errors
     /// The number is taken, or something cannot be made.
@@ -282,7 +279,8 @@ pub fn all(hosts: &[Host], act: impl Fn(&Host) -> Result<()> + Sync) -> Result<(
     })
 }
 
-/// An overlay cannot have its upper layer on another overlay, as inside a container: there memory serves as disk.
+/// An overlay cannot have its upper layer on another overlay, as inside a container. Memory is used as the
+/// disk there.
 fn disk_for(work: &Path) -> Result<()> {
     let kind = Run::new("stat").args(["-f", "-c", "%T"]).arg(work).ok()?;
     if kind.trim() == "overlayfs" {

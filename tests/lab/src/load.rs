@@ -7,14 +7,15 @@ use std::time::Duration;
 
 use crate::wait;
 
-/// So many run in any case.
+/// This many scenarios run regardless of the load.
 const FEWEST: usize = 3;
-/// How long the processors are watched before one more begins: by then the one before it boots its hosts.
+/// How long the CPU load is sampled before another scenario starts. By then the previous one is booting its
+/// hosts.
 const WATCHED: Duration = Duration::from_secs(3);
-/// A first look, which is enough if the processors are [`IDLE`].
+/// A first short sample, which is enough if the processors are [`IDLE`].
 const GLANCE: Duration = Duration::from_secs(1);
 const IDLE: f64 = 0.5;
-/// The busy part of the processors' time up to which one more begins.
+/// The highest CPU load at which another scenario starts.
 const BUSY: f64 = 0.85;
 /// Memory that must be left, in KiB.
 const MEMORY: u64 = 2 * 1024 * 1024;
@@ -26,7 +27,7 @@ pub struct Room {
     turn: Mutex<()>,
 }
 
-/// One that runs. Its place is free when this is dropped.
+/// The slot of a running scenario. Dropping it frees the slot.
 #[derive(Debug)]
 pub struct Place<'a>(&'a AtomicUsize);
 
@@ -56,7 +57,8 @@ impl Room {
     }
 }
 
-/// The processors' time since the machine started: what was busy, and all. Programs that give way to others (`nice`) are not in the way.
+/// The busy and the total CPU time since the machine started. Low-priority (`nice`) programs do not count as
+/// busy.
 fn processors() -> (u64, u64) {
     parse(&fs::read_to_string("/proc/stat").unwrap_or_default())
 }
@@ -75,7 +77,7 @@ fn busy(before: (u64, u64), after: (u64, u64)) -> f64 {
     (after.0 - before.0) as f64 / (after.1 - before.1).max(1) as f64
 }
 
-/// Memory that programs can still have, in KiB.
+/// The available memory, in KiB.
 fn memory() -> u64 {
     let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let line = text.lines().find_map(|line| line.strip_prefix("MemAvailable:"));

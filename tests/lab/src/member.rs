@@ -1,4 +1,4 @@
-//! A member of the gossip that holds the token and says what it likes. It signs with an identity of its own, as it must.
+//! A gossip member that holds the token and publishes arbitrary claims. It has to sign with its own identity.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -19,15 +19,13 @@ use ring::signature::Ed25519KeyPair;
 use crate::net::{GATEWAY, Net};
 use crate::wire::{GOSSIP, on_switch};
 
-/// How often what is to be said is looked for.
+/// How often the member checks for a claim to publish.
 const EVERY: Duration = Duration::from_millis(50);
 
 /// A member at the switch's address. Dropping it ends it.
 #[derive(Debug)]
 pub struct Member {
-    /// Its identity.
     pub id: NodeId,
-    /// Its address.
     pub address: IpAddr,
     say: Option<Sender<Claim>>,
     thread: Option<JoinHandle<Result<()>>>,
@@ -37,13 +35,14 @@ impl Member {
     /// Joins the gossip of a cluster with its token, and greets these addresses.
     ///
     /// # Errors
-    /// There is no identity to be had, or the switch's namespace cannot be entered.
+    /// No identity can be created, or the switch's namespace cannot be entered.
     pub fn join(net: &Net, cluster: &str, token: &str, peers: Vec<SocketAddr>) -> Result<Self> {
         let keys = ClusterKeys::derive(cluster, &Secret::new(token.to_owned()));
         Self::start(net, cluster, GossipKeys::single(*keys.gossip.expose()), None, peers)
     }
 
-    /// Answers machines that do not gossip, as a member does. One that knows no more than a worker token signs with a key of its own.
+    /// Answers machines that do not gossip, as a member does. With only a worker token, it signs with its own
+    /// key.
     ///
     /// # Errors
     /// As [`Member::join`].
@@ -101,7 +100,7 @@ impl Member {
         say.send(claim).map_err(|_| anyhow!("the member's gossip has ended"))
     }
 
-    /// A claim of a server that votes, to be changed into whatever is to be said.
+    /// The claim of a voting server, for the caller to modify.
     pub fn claim(
         &self,
         counter: u64,
@@ -114,7 +113,7 @@ impl Member {
     /// Ends the gossip.
     ///
     /// # Errors
-    /// What went wrong in it.
+    /// The error with which the gossip failed.
     pub fn end(&mut self) -> Result<()> {
         self.say = None;
         let Some(thread) = self.thread.take() else { return Ok(()) };
@@ -158,7 +157,7 @@ pub(crate) fn key() -> Result<Ed25519KeyPair> {
     Ed25519KeyPair::from_pkcs8(document.as_ref()).map_err(|_| anyhow!("the member's key is damaged"))
 }
 
-/// Gossips until nobody can give it anything more to say.
+/// Gossips until the channel of claims is closed.
 fn speak(
     config: GossipConfig,
     peers: &[SocketAddr],

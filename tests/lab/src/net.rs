@@ -10,7 +10,7 @@ use crate::run::Run;
 
 /// The first three octets of every lab's network.
 pub const NETWORK: &str = "10.77.0";
-/// The address of the switch itself: the hosts' default gateway, and the lab's own place to ask from.
+/// The address of the switch: the hosts' default gateway, and the source of the lab's own requests.
 pub const GATEWAY: &str = "10.77.0.254";
 
 /// The first half of the network of a lab without IPv4.
@@ -104,7 +104,7 @@ impl Net {
         batch(&self.switch(), &format!("link set {} up\n", Self::port(index)))
     }
 
-    /// Gives a host another address, as a lease that ran out would.
+    /// Gives a host another address, as an expired DHCP lease would.
     ///
     /// # Errors
     /// `ip` fails.
@@ -117,7 +117,7 @@ impl Net {
         )
     }
 
-    /// Takes a host's address of IPv4 away, and gives it one of IPv6 with the same number.
+    /// Replaces a host's IPv4 address by an IPv6 address with the same number.
     ///
     /// # Errors
     /// `ip` fails: this kernel has no IPv6.
@@ -136,7 +136,7 @@ impl Net {
     /// Adds or removes a host's default route.
     ///
     /// # Errors
-    /// `ip` fails, for one because there is nothing to remove.
+    /// `ip` fails, for example because there is no route to remove.
     pub fn default_route(&self, index: u8, present: bool) -> Result<()> {
         let verb = if present { "add" } else { "del" };
         batch(&self.host(index), &format!("route {verb} default via {GATEWAY}\n"))

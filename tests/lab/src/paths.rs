@@ -1,4 +1,4 @@
-//! Where a lab keeps its things, and how they are named, so that `down` finds them without any memory.
+//! The locations and names of a lab's resources, chosen so that `down` finds them without any record.
 
 use std::path::PathBuf;
 
@@ -10,7 +10,7 @@ pub const MARK: &str = "muster-";
 pub const RUN: &str = "/run/muster-lab";
 /// Disks of all labs: one directory each.
 pub const WORK: &str = "/var/lib/muster-lab";
-/// What the kernel's settings were before the first lab with a real k3s.
+/// The record of the kernel's settings before the first lab with a real k3s.
 pub const KERNEL_RECORD: &str = "/run/muster-lab-kernel.json";
 /// Root file systems and releases of k3s, shared by all labs.
 pub const CACHE: &str = "/var/cache/muster-lab";
@@ -25,7 +25,7 @@ pub fn work_dir(lab: &str) -> PathBuf {
     PathBuf::from(WORK).join(lab)
 }
 
-/// What the names of one lab's namespaces start with. The dot ends it: no lab's prefix is another's beginning.
+/// The prefix of one lab's namespaces. It ends with a dot, so that no prefix is the beginning of another.
 pub fn prefix(lab: &str) -> String {
     format!("{MARK}{lab}.")
 }
@@ -43,7 +43,7 @@ pub fn lab_of(name: &str) -> Option<&str> {
 /// Refuses names that cannot be part of a file name, a namespace and a cgroup.
 ///
 /// # Errors
-/// The name is empty, longer than 40 characters, or holds something else than a-z, 0-9 and `-`.
+/// The name is empty, longer than 40 characters, or has characters other than a-z, 0-9 and `-`.
 pub fn check_name(lab: &str) -> Result<()> {
     let fits = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     if lab.is_empty() || lab.len() > 40 || !lab.chars().all(fits) {

@@ -15,7 +15,7 @@ use crate::{wait, wire};
 pub const WEB_NODE_PORT: u16 = 30080;
 /// The port of a web server in its pod.
 pub const POD_PORT: u16 = 8080;
-/// What a web server answers, followed by the name of its host.
+/// A web server's response, which the name of its host follows.
 const GREETING: &str = "hello from ";
 
 /// Creates or updates objects through a server.
@@ -84,7 +84,8 @@ pub fn web_url(host: &Host) -> String {
     format!("http://{}:{WEB_NODE_PORT}/", host.address())
 }
 
-/// Asks the web service at one host until pods on `wanted` hosts have answered. Gives their hosts' names.
+/// Queries the web service at one host until pods on `wanted` hosts have answered. Returns the names of those
+/// hosts.
 ///
 /// # Errors
 /// Fewer have answered in time.

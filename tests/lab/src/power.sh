@@ -10,7 +10,7 @@ boot() {
   sh -c 'while [ "$1" != -- ]; do echo $$ > "$1" || exit 90; shift; done; shift; exec "$@"' sh "$@"
 }
 
-# The network namespace outlives the host. A machine's kernel keeps no rule, lease or pod network over a boot.
+# The network namespace outlives the host. A real kernel keeps no rule, lease or pod network across a boot.
 clear_network() {
   ip netns exec "$HOST_NAMESPACE" sh -c \
     'nft flush ruleset; ip -4 address flush dev host0 dynamic; ip link delete cni0; ip link delete flannel.1' 2>/dev/null

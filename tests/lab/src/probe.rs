@@ -1,4 +1,4 @@
-//! What can be learnt about a cluster without asking Muster: from the switch, and from k3s itself.
+//! Inspects a cluster without asking Muster: from the switch, and through k3s itself.
 
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
@@ -12,7 +12,7 @@ use crate::host::Host;
 use crate::net::Net;
 use crate::{paths, wire};
 
-/// The members of etcd as one server's k3s tells them.
+/// The members of etcd as one server's k3s lists them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Members {
     /// Names of the voters.
@@ -27,7 +27,7 @@ pub fn leads(host: &Host) -> bool {
     String::from_utf8_lossy(&said).lines().any(|line| line.trim() == "etcd_server_is_leader 1")
 }
 
-/// What a host's own loopback answers.
+/// Fetches a URL from a host's own loopback.
 fn asked_inside(host: &Host, url: &str, seconds: u64) -> Result<Vec<u8>> {
     ensure!(host.running().is_some(), "{} does not run", host.name);
     wire::get(&Net::new(&paths::prefix(&host.lab)), Some(host.index), url, Duration::from_secs(seconds))
@@ -41,7 +41,7 @@ impl Members {
     }
 }
 
-/// The CA hash of what the host serves at `/cacerts`, asked from the switch; nothing when it serves none.
+/// The hash of the CA that the host serves at `/cacerts`, fetched from the switch; `None` if it serves none.
 pub fn ca_hash(host: &Host) -> Option<String> {
     // In a lab without IPv4 the switch reaches the address that the node names.
     let named = host.status().and_then(|status| status.node.address?.parse::<Ipv6Addr>().ok());

@@ -1,4 +1,4 @@
-//! Processes by id, told from later ones that got the same id by the time of their start.
+//! Processes by id. The start time distinguishes a process from a later one with the same id.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
-/// A process that was started here, and ends with this.
+/// A child process that is killed on drop.
 #[derive(Debug)]
 pub struct Started(pub std::process::Child);
 
@@ -23,13 +23,12 @@ impl Drop for Started {
 /// One process, for as long as it lives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Process {
-    /// Its id.
     pub pid: i32,
     /// When it was started, clock ticks after the machine's boot.
     pub started: u64,
 }
 
-/// What `/proc/<pid>/stat` tells.
+/// The fields of `/proc/<pid>/stat`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stat {
     /// Name of the program.
@@ -51,7 +50,6 @@ impl Process {
         (stat.state != 'Z').then_some(Self { pid, started: stat.started })
     }
 
-    /// This very process.
     pub fn current() -> Option<Self> {
         Self::of(i32::try_from(std::process::id()).ok()?)
     }
@@ -64,7 +62,7 @@ impl Process {
     /// Kills it at once, if it is still that process.
     pub fn kill(self) {
         if self.alive() {
-            // It may end between the look and the signal: that is what was wanted.
+            // It may end between the check and the signal, which is fine.
             let _ = kill(Pid::from_raw(self.pid), Signal::SIGKILL);
         }
     }
@@ -124,7 +122,7 @@ mod tests {
         assert_eq!(stat(pid).unwrap().parent, Process::current().unwrap().pid);
         let process = Process::of(pid).unwrap();
         process.kill();
-        // Nobody has waited for it: a zombie counts as gone.
+        // The process has not been reaped: a zombie counts as gone.
         process.gone(Duration::from_secs(5)).unwrap();
         child.wait().unwrap();
         assert!(!Process { started: process.started + 1, ..process }.alive());

@@ -1,4 +1,4 @@
-//! What happens in a lab, as lines that a person can follow, one for each event.
+//! Prints the events of a lab, one readable line each.
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
@@ -8,7 +8,6 @@ use crate::lab::Lab;
 use crate::status::Certificate;
 use crate::view::{self, Row};
 
-/// Something that happened.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Event {
     /// Seconds since the beginning.
@@ -17,11 +16,10 @@ pub struct Event {
     pub node: String,
     /// The host's phase at that moment.
     pub phase: String,
-    /// What happened.
     pub text: String,
 }
 
-/// Follows a lab and tells each change once.
+/// Follows a lab and prints each change once.
 #[derive(Debug)]
 pub struct Progress {
     began: Instant,
@@ -53,7 +51,7 @@ impl Progress {
         self.began.elapsed().as_secs_f64()
     }
 
-    /// Looks at all hosts, prints what changed, and gives the rows.
+    /// Polls all hosts, prints the changes, and returns the rows.
     pub fn look(&mut self, lab: &Lab) -> Vec<Row> {
         let rows = view::rows(lab);
         let (events, certificate) =
@@ -67,7 +65,7 @@ impl Progress {
         rows
     }
 
-    /// Prints one line about the whole.
+    /// Prints one line about the whole cluster.
     pub fn say(&mut self, text: &str) {
         let event =
             Event { at: self.seconds(), node: String::new(), phase: String::new(), text: text.to_owned() };

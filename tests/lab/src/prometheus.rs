@@ -1,4 +1,5 @@
-//! A real Prometheus beside the hosts. Debian's package is unpacked and not installed: it would start a service on this machine.
+//! A real Prometheus next to the hosts. Debian's package is only unpacked, because installing it would start
+//! a service on this machine.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -29,7 +30,7 @@ pub fn program(name: &str) -> Result<PathBuf> {
     Ok(room.join("usr/bin").join(name))
 }
 
-/// One that asks the hosts every second.
+/// A Prometheus that scrapes the hosts every second.
 pub struct Prometheus {
     net: Net,
     _room: TempDir,
@@ -40,7 +41,7 @@ impl Prometheus {
     /// Starts it with these rules.
     ///
     /// # Errors
-    /// It cannot be had, or not be started.
+    /// It is not available, or does not start.
     pub fn start(net: &Net, targets: &[String], rules: &str) -> Result<Self> {
         let room = tempfile::tempdir()?;
         let settings = serde_json::json!({

@@ -1,10 +1,11 @@
-//! The rule names that scenarios expect: the one place to change when the agent names a rule anew.
+//! The rule names that scenarios expect: the one place to change when the agent renames a rule.
 
 /// No peer answers under this token.
 pub const NO_PEER: &str = "no-peer-answers";
 /// Some node has other parameters.
 pub const PARAMETERS: &str = "parameters-differ";
-/// The key that is named when two configurations ask for another number of servers: `founders` follows from it.
+/// The key that is named when two configurations ask for another number of servers: `founders` follows from
+/// it.
 pub const SERVERS_KEYS: &[&str] = &["servers", "founders"];
 /// Fewer machines are up than a founding needs.
 pub const WAITING: &str = "waiting-for-founders";
@@ -25,7 +26,7 @@ pub const SHARED_ID: &str = "machine-id-shared";
 /// There are as many servers as are wanted.
 pub const SERVERS_FULL: &str = "servers-full";
 
-/// What a node must say about bad input.
+/// The report that a node must give for bad input.
 #[derive(Debug, Clone, Copy)]
 pub struct Complaint {
     /// Any of these rule names is right.
@@ -42,7 +43,7 @@ pub const API_PORT: Complaint =
 /// The gossip port is taken by another program.
 pub const GOSSIP_PORT: Complaint =
     Complaint { rules: &["gossip-port-taken"], phases: &["parked", "preparing"], words: &["7846"] };
-/// There is no default route, so no address to be reached by.
+/// There is no default route, so the node has no reachable address.
 pub const NO_ROUTE: Complaint =
     Complaint { rules: &["no-default-route"], phases: &["parked", "preparing"], words: &["route"] };
 /// The pod network contains the host's address.
@@ -86,7 +87,7 @@ pub const TOKEN_SHORT: Complaint = refused(&["token", "at least 16"]);
 pub const TOKEN_K10: Complaint = refused(&["starts with K10"]);
 /// The token would be taken for a bootstrap token.
 pub const TOKEN_BOOTSTRAP: Complaint = refused(&["bootstrap token"]);
-/// Everybody may read the token.
+/// The token is world-readable.
 pub const TOKEN_OPEN: Complaint = refused(&["mode 0644", "chmod 600"]);
 const fn refused(words: &'static [&'static str]) -> Complaint {
     Complaint { rules: &["configuration-refused"], phases: &["parked"], words }

@@ -20,10 +20,9 @@ pub struct Run {
     deadline: Duration,
 }
 
-/// What a program left behind.
+/// The exit status and output of a program.
 #[derive(Debug)]
 pub struct Done {
-    /// Its exit status.
     pub status: ExitStatus,
     /// Everything it wrote to standard output, invalid UTF-8 replaced.
     pub stdout: String,
@@ -39,7 +38,7 @@ impl Done {
 }
 
 impl Run {
-    /// A run of `program`, found on the path, with 30 seconds to live.
+    /// A run of `program`, found on the path, with a deadline of 30 seconds.
     pub fn new(program: &str) -> Self {
         Self { command: Command::new(program), text: program.to_owned(), input: None, deadline: ORDINARY }
     }
@@ -63,7 +62,7 @@ impl Run {
         self
     }
 
-    /// Leaves out the variables whose names begin so.
+    /// Removes the environment variables with these prefixes.
     pub fn without_env(mut self, prefixes: &[&str]) -> Self {
         for (name, _) in std::env::vars_os() {
             if prefixes.iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
@@ -101,7 +100,8 @@ impl Run {
         self.command.stdin(stdin).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = self.command.spawn().with_context(|| format!("start `{}`", self.text))?;
         if let (Some(bytes), Some(mut pipe)) = (self.input.take(), child.stdin.take()) {
-            // A program that does not read its input closes the pipe: its exit code tells the story.
+            // A program that does not read its input closes the pipe. Its exit code shows whether that is a
+            // failure.
             std::thread::spawn(move || drop(pipe.write_all(&bytes)));
         }
         let out = drain(child.stdout.take());
@@ -112,14 +112,14 @@ impl Run {
             drop(child.wait());
             bail!("`{}` was still running after {:?}", self.text, self.deadline);
         };
-        // A daemon that the program left behind may hold the pipes open: what has come so far is enough.
+        // A daemon that the program left behind may hold the pipes open. The output so far is enough.
         let grace = Duration::from_secs(2);
         let stdout = out.recv_timeout(grace).unwrap_or_default();
         let stderr = err.recv_timeout(grace).unwrap_or_default();
         Ok(Done { status, stdout, stderr })
     }
 
-    /// Runs and demands exit code 0; gives standard output.
+    /// Runs the program and requires exit code 0. Returns its standard output.
     ///
     /// # Errors
     /// As [`Run::output`], and any other exit code, with what the program wrote to standard error.
@@ -133,7 +133,7 @@ impl Run {
         Ok(done.stdout)
     }
 
-    /// Runs with this process's own terminal, for programs that talk to a person.
+    /// Runs with this process's terminal, for interactive programs.
     ///
     /// # Errors
     /// The program cannot be started.
@@ -141,7 +141,7 @@ impl Run {
         self.command.status().with_context(|| format!("start `{}`", self.text))
     }
 
-    /// Runs with standard error passed through to the person watching, and demands exit code 0.
+    /// Runs with standard error passed through, and requires exit code 0.
     ///
     /// # Errors
     /// As [`Run::ok`].

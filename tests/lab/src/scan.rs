@@ -1,5 +1,5 @@
-//! Looks for secrets where they must not be: command lines, environments, the journal, what Muster shows, files that others than
-//! root can read, datagrams on the wire, core dumps.
+//! Searches for secrets where they must not be: command lines, environments, the journal, Muster's output,
+//! files that users other than root can read, datagrams on the wire, and core dumps.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -16,7 +16,8 @@ use crate::conf;
 use crate::host::Host;
 use crate::wire::Heard;
 
-/// Files that hold secrets, or tell everything, and are for root alone. Those of k3s are there only in the role that needs them.
+/// Files with secrets or full details, which only root may read. Those of k3s exist only in the role that
+/// needs them.
 const OWNED: [&str; 6] = [
     conf::TOKEN_FILE,
     "/var/lib/muster/ledger.json",
@@ -25,7 +26,7 @@ const OWNED: [&str; 6] = [
     "/etc/rancher/k3s/muster-agent-token",
     "/etc/rancher/k3s/k3s.yaml",
 ];
-/// What Muster shows when it is asked.
+/// The commands whose output is searched.
 const SHOWN: [&[&str]; 6] = [
     &["muster", "status", "--output", "json"],
     &["muster", "why"],
@@ -43,7 +44,7 @@ const LARGEST: u64 = 4 << 20;
 /// One secret, in every form in which it could be found.
 #[derive(Debug)]
 pub struct Needle {
-    /// What it is.
+    /// The name of the secret, for the report.
     pub name: &'static str,
     forms: Vec<Vec<u8>>,
 }
@@ -54,7 +55,7 @@ impl Needle {
         (text.len() >= 16).then(|| Self { name, forms: vec![text.into(), STANDARD.encode(text).into()] })
     }
 
-    /// A password that a person chose, also as it stands in a URL and in TOML or JSON.
+    /// A user-chosen password, also as it is escaped in a URL and in TOML or JSON.
     pub fn password(name: &'static str, text: &str) -> Self {
         let byte =
             |b: u8| if b.is_ascii_alphanumeric() { char::from(b).to_string() } else { format!("%{b:02X}") };
@@ -69,7 +70,7 @@ impl Needle {
         Self { name, forms: vec![key.to_vec(), hex::encode(key).into(), STANDARD.encode(key).into()] }
     }
 
-    /// Whether any of its forms is in there.
+    /// Whether `text` contains any of its forms.
     pub fn is_in(&self, text: &[u8]) -> bool {
         self.forms.iter().any(|form| memchr::memmem::find(text, form).is_some())
     }
@@ -100,10 +101,9 @@ pub fn needles(host: &Host) -> Result<Vec<Needle>> {
     Ok(needles)
 }
 
-/// What was looked at, and every hit as one line.
+/// The number of places searched, and one line per hit.
 #[derive(Debug, Default)]
 pub struct Report {
-    /// Places looked at.
     pub places: u64,
     /// `SECRET is in PLACE of HOST`.
     pub hits: Vec<String>,
@@ -117,10 +117,10 @@ impl Report {
         }
     }
 
-    /// Looks at a running host.
+    /// Searches a running host.
     ///
     /// # Errors
-    /// A place cannot be looked at; a file that must be there is not, or is not for root alone.
+    /// A place cannot be read, or a required file is missing or is not private to root.
     pub fn host(&mut self, host: &Host, needles: &[Needle]) -> Result<()> {
         let name = &host.name;
         for file in OWNED {
@@ -155,7 +155,8 @@ impl Report {
         Ok(())
     }
 
-    /// Looks at every file below a directory that somebody else than root may read. Other file systems are not entered.
+    /// Searches every file below a directory that a user other than root can read. Other file systems are not
+    /// entered.
     fn files(&mut self, root: &Path, needles: &[Needle], host: &str) -> Result<()> {
         let device = fs::metadata(root).with_context(|| root.display().to_string())?.dev();
         let mut directories = vec![root.to_owned()];
@@ -165,7 +166,7 @@ impl Report {
             for entry in entries.flatten() {
                 let Ok(meta) = entry.metadata() else { continue };
                 let mode = meta.permissions().mode();
-                // What is below a directory that only root may enter is as hidden as the directory.
+                // Files below a directory that only root may enter are hidden too.
                 if meta.is_dir() && meta.dev() == device && mode & 0o011 != 0 {
                     directories.push(entry.path());
                 } else if meta.is_file() && mode & 0o044 != 0 && meta.len() <= LARGEST {
@@ -177,7 +178,7 @@ impl Report {
         Ok(())
     }
 
-    /// Looks at what was on the wire.
+    /// Searches the captured datagrams.
     pub fn wire(&mut self, heard: &[Heard], needles: &[Needle]) {
         for datagram in heard {
             self.look(needles, &format!("a datagram from {}", datagram.from), &datagram.bytes);

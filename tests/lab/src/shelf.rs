@@ -19,24 +19,24 @@ pub type Files = BTreeMap<String, PathBuf>;
 /// Serves files to the hosts by plain HTTP until it is dropped.
 #[derive(Debug)]
 pub struct Shelf {
-    /// Where it is reached, without a slash at the end.
+    /// Its URL, without a trailing slash.
     pub url: String,
     asked: Arc<Mutex<Vec<String>>>,
     _worker: Worker,
 }
 
 impl Shelf {
-    /// Begins to serve.
+    /// Starts serving.
     ///
     /// # Errors
-    /// The switch's namespace cannot be entered, or no port is to be had.
+    /// The switch's namespace cannot be entered, or no port is free.
     pub fn open(net: &Net, files: Files) -> Result<Self> {
         let address: Ipv4Addr = GATEWAY.parse().context("the switch's address")?;
         Self::open_at(net, SocketAddrV4::new(address, 0), files)
     }
 
-    /// As [`Shelf::open`], at an address of the switch and a port that callers know. It asks for no method: what is put is answered as
-    /// what is got.
+    /// Like [`Shelf::open`], at a fixed address and port of the switch. The method is ignored: a PUT is
+    /// answered like a GET.
     ///
     /// # Errors
     /// As [`Shelf::open`], or the port is taken.
@@ -86,7 +86,7 @@ fn answer(caller: &TcpStream, files: &Files, asked: &Mutex<Vec<String>>) -> Resu
     Ok(())
 }
 
-/// The path of a request line, percent-encoded plus signs of k3s's versions made plain.
+/// The path of a request line, with the percent-encoded plus signs of k3s's versions decoded.
 fn target(request: &str) -> String {
     request.split(' ').nth(1).unwrap_or_default().replace("%2B", "+").replace("%2b", "+")
 }

@@ -1,6 +1,6 @@
-//! What a node says about itself: `/run/muster/status.json`, read from outside the host.
+//! A node's status: `/run/muster/status.json`, read from outside the host.
 //!
-//! Every field has a default: a node that leaves something out is shown with less, not refused.
+//! Every field has a default, so a status with missing fields is still shown.
 
 use muster::gossip::GossipCounters;
 use muster::report::StatusK3s;
@@ -18,13 +18,13 @@ pub struct Status {
     pub written_unix: i64,
     /// The node itself.
     pub node: Node,
-    /// Where it stands: `preparing`, `seeking`, `electing`, `founding`, `joining`, `serving`, `degraded`, `parked`.
+    /// The phase: `preparing`, `seeking`, `electing`, `founding`, `joining`, `serving`, `degraded`, `parked`.
     pub phase: String,
     /// Seconds in that phase.
     pub since_seconds: f64,
-    /// Why it stands there, most important first.
+    /// The reasons for the phase, most important first.
     pub why: Vec<Why>,
-    /// What is wrong with its machine and blocks nothing.
+    /// Problems of its machine that block nothing.
     pub host: Vec<Why>,
     /// The birth certificate, when the node knows one.
     pub certificate: Option<Certificate>,
@@ -38,7 +38,7 @@ pub struct Status {
     pub gossip: GossipCounters,
 }
 
-/// A node's idea of itself.
+/// A node's own details.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Node {
@@ -46,14 +46,14 @@ pub struct Node {
     pub id: String,
     /// Host name.
     pub name: String,
-    /// Address that others reach it by; nothing while it is unknown.
+    /// The address at which others reach it; `None` while it is unknown.
     pub address: Option<String>,
     /// `server`, `agent` or `undecided`.
     pub role: String,
-    /// Whether it runs no k3s, and carries connections.
+    /// Whether it only balances connections and runs no k3s.
     #[serde(default)]
     pub balances: bool,
-    /// Era that it lives in.
+    /// Its current era.
     pub era: u64,
     /// Generation of its gossip session.
     pub generation: u64,
@@ -63,11 +63,10 @@ pub struct Node {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Why {
-    /// The rule's name.
     pub rule: String,
-    /// What was seen.
+    /// The observation behind the rule.
     pub detail: String,
-    /// What happens next, or what a person can do.
+    /// The next automatic step, or advice for the operator.
     pub next: String,
 }
 
@@ -105,7 +104,7 @@ pub struct Peer {
     pub phase: String,
     /// Whether it answers.
     pub live: bool,
-    /// Whether it does not gossip, and asks members now and then.
+    /// Whether it polls members now and then instead of gossiping.
     pub quiet: bool,
     /// Its most important rule, or nothing.
     pub why: String,
@@ -115,7 +114,6 @@ pub struct Peer {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Stretch {
-    /// The phase.
     pub phase: String,
     /// When it began, seconds after the agent's start.
     pub at_seconds: f64,
@@ -124,7 +122,7 @@ pub struct Stretch {
 }
 
 impl Certificate {
-    /// What tells one certificate from another.
+    /// The fields that distinguish one certificate from another.
     pub fn identity(&self) -> (&str, u64, &str, &str, &str) {
         (&self.cluster_id, self.era, &self.ca_hash, &self.founder, &self.parameters_hash)
     }

@@ -1,4 +1,5 @@
-//! Removing all that a lab leaves on this machine, by name alone: it works for a lab whose program was killed.
+//! Removing all that a lab leaves on this machine, by name alone: it works for a lab whose program was
+//! killed.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -26,11 +27,11 @@ pub fn labs() -> Vec<String> {
     found.into_iter().collect()
 }
 
-/// Removes one lab: processes (each by its id, out of the lab's own cgroups), mounts, namespaces, cgroups, files.
-/// It also restores the kernel's settings.
+/// Removes one lab: processes (each by its id, out of the lab's own cgroups), mounts, namespaces, cgroups,
+/// files. It also restores the kernel's settings.
 ///
 /// # Errors
-/// Something is left; the rest is removed all the same.
+/// Something could not be removed. The rest is still removed.
 pub fn remove(lab: &str) -> Result<()> {
     let mut left = Vec::new();
     let prefix = paths::prefix(lab);

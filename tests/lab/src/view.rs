@@ -18,17 +18,16 @@ pub struct Row {
     pub name: String,
     /// Address of the host.
     pub address: String,
-    /// `server`, `agent`, `undecided`, or nothing when the node does not speak.
+    /// `server`, `agent`, `undecided`, or empty if the node has no status.
     pub role: String,
-    /// The node's phase; `off` when the host is down, `booting` when its agent has not spoken yet.
+    /// The node's phase; `off` if the host is down, `booting` if its agent has written no status yet.
     pub phase: String,
-    /// Whether it votes in etcd; nothing when unknown.
+    /// Whether it votes in etcd; `None` if unknown.
     pub voter: Option<bool>,
-    /// Whether its Node object is Ready; nothing when unknown.
+    /// Whether its Node object is Ready; `None` if unknown.
     pub ready: Option<bool>,
     /// Seconds in the phase.
     pub since: f64,
-    /// The reasons.
     pub why: Vec<Why>,
     /// The certificate it holds.
     pub certificate: Option<Certificate>,
@@ -79,7 +78,7 @@ pub fn certificate(rows: &[Row]) -> (Option<&Certificate>, bool) {
     (held().next(), distinct.len() <= 1)
 }
 
-/// What still keeps these hosts from being one cluster with `servers` voters, by the nodes' own words.
+/// The reason why these hosts are not yet one cluster with `servers` voters, according to their status.
 pub fn missing(rows: &[Row], servers: usize) -> Option<String> {
     for row in rows {
         let state = format!("{} is `{}`", row.name, row.phase);
@@ -105,7 +104,7 @@ pub fn missing(rows: &[Row], servers: usize) -> Option<String> {
     (found != wanted).then(|| format!("{found} servers, {wanted} wanted"))
 }
 
-/// What k3s itself says against the cluster being formed: Muster's word is not taken for it.
+/// Evidence from k3s that the cluster is not formed. Muster's status alone is not trusted.
 pub fn contradicted(lab: &Lab, rows: &[Row], servers: usize) -> Option<String> {
     let server = rows.iter().find(|row| row.role == "server")?;
     let host = lab.hosts.iter().find(|host| host.index == server.index)?;
@@ -195,7 +194,7 @@ pub fn columns(lines: &[Vec<String>]) -> String {
     text
 }
 
-/// A stretch of time for people: `4.2s`, `3m10s`, `2h05m`.
+/// Formats a duration for people: `4.2s`, `3m10s`, `2h05m`.
 pub fn seconds(value: f64) -> String {
     if value < 60.0 {
         return format!("{value:.1}s");

@@ -1,4 +1,4 @@
-//! Waiting for something to become true, with a deadline, and giving up when a person asks to stop.
+//! Waits for a condition with a deadline, and gives up when the user interrupts.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -8,13 +8,13 @@ use nix::sys::signal::{SigSet, Signal};
 
 static STOP: AtomicBool = AtomicBool::new(false);
 
-/// Whether a person asked to stop (Ctrl-C, or SIGTERM).
+/// Whether the user asked to stop (Ctrl-C or SIGTERM).
 pub fn stopping() -> bool {
     STOP.load(Ordering::Relaxed)
 }
 
-/// Turns the first Ctrl-C into a request that every wait notices, so that what was made is also removed;
-/// a second one ends the program at once. Must be called before any thread is made.
+/// Turns the first Ctrl-C into a request that every wait notices, so that cleanup runs. A second one ends the
+/// program at once. Must be called before any thread is spawned.
 ///
 /// # Errors
 /// The signals cannot be blocked.
@@ -34,7 +34,8 @@ pub fn catch_interrupts() -> Result<()> {
     Ok(())
 }
 
-/// For how long programs of this machine have waited for a processor since it booted; zero where the kernel does not count it.
+/// For how long programs of this machine have waited for a processor since it booted; zero where the kernel
+/// does not count it.
 fn crowded() -> Duration {
     let text = std::fs::read_to_string("/proc/pressure/cpu").unwrap_or_default();
     let total =
@@ -42,11 +43,11 @@ fn crowded() -> Duration {
     Duration::from_micros(total.unwrap_or_default())
 }
 
-/// Asks `look` every `every` until it gives something. On a busy machine it waits longer: time in which programs waited for a processor does
-/// not count, up to twice the limit.
+/// Calls `look` every `every` until it returns a value. On a busy machine it waits longer: time in which
+/// programs waited for a processor does not count, up to twice the limit.
 ///
 /// # Errors
-/// `look` fails, a person asks to stop, or nothing came `within` the time: `what` is then named.
+/// `look` fails, the user interrupts, or there is no value `within` the time. A timeout names `what`.
 pub fn until<T>(
     what: &str,
     within: Duration,

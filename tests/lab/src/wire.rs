@@ -1,4 +1,4 @@
-//! A stranger on the lab's switch: hears what goes over it, and sends what it likes. It holds no token.
+//! An outsider on the lab's switch that captures traffic and sends arbitrary datagrams. It holds no token.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -21,9 +21,9 @@ use nix::sys::time::{TimeVal, TimeValLike};
 use crate::net::{GATEWAY, Net};
 use crate::worker::Worker;
 
-/// The port of gossip, where nobody configured another.
+/// The default gossip port.
 pub const GOSSIP: u16 = 7846;
-/// Bytes of a challenge, the only answer that whoever replays a datagram of the group may get.
+/// The size of a challenge in bytes. That is the only answer that a replayed datagram of the group may get.
 const CHALLENGE: usize = 86;
 /// Datagrams kept of each tap; the oldest go first.
 const KEPT: usize = 20_000;
@@ -33,15 +33,13 @@ const OUTGOING: u8 = 4;
 /// One datagram that was on the wire.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Heard {
-    /// Who sent it.
     pub from: SocketAddrV4,
-    /// To whom.
     pub to: SocketAddrV4,
-    /// What was in it.
+    /// The payload.
     pub bytes: Vec<u8>,
 }
 
-/// Hears every datagram of UDP to one port that crosses the switch.
+/// Captures every UDP datagram to one port that crosses the switch.
 #[derive(Debug)]
 pub struct Tap {
     heard: Arc<Mutex<VecDeque<Heard>>>,
@@ -49,10 +47,10 @@ pub struct Tap {
 }
 
 impl Tap {
-    /// Begins to listen.
+    /// Starts capturing.
     ///
     /// # Errors
-    /// The switch's namespace cannot be entered, or no packet socket is to be had.
+    /// The switch's namespace cannot be entered, or no packet socket can be opened.
     pub fn start(net: &Net, port: u16) -> Result<Self> {
         let fd = on_switch(net, || {
             let (family, kind) = (AddressFamily::Packet, SockType::Datagram);
@@ -78,7 +76,7 @@ impl Tap {
         Ok(Self { heard, _worker })
     }
 
-    /// What was heard so far, the oldest first.
+    /// The datagrams captured so far, oldest first.
     pub fn heard(&self) -> Vec<Heard> {
         self.heard.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect()
     }
@@ -106,11 +104,11 @@ pub struct Stranger {
     pub sent: u64,
     /// Datagrams sent.
     pub datagrams: u64,
-    /// What came back, as far as it was read.
+    /// The answers that have been read so far.
     pub answers: Answers,
 }
 
-/// What came back to a stranger.
+/// The answers that a stranger has received.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Answers {
     /// Datagrams.
@@ -133,7 +131,7 @@ impl Stranger {
         Ok(Self { socket, sent: 0, datagrams: 0, answers: Answers::default() })
     }
 
-    /// Sends; what a full queue of the kernel swallows is not counted.
+    /// Sends a datagram. One that a full kernel queue drops is not counted.
     pub fn send(&mut self, bytes: &[u8], to: SocketAddrV4) {
         if self.socket.send_to(bytes, to).is_ok() {
             self.sent += bytes.len() as u64;
@@ -141,7 +139,7 @@ impl Stranger {
         }
     }
 
-    /// Counts what has come back. Called often: what the socket's buffer has no room for is lost, and would not be counted.
+    /// Counts the answers. Call it often: answers that overflow the socket's buffer are lost and not counted.
     pub fn read(&mut self) {
         let mut buffer = [0_u8; 2_048];
         while let Ok(length) = self.socket.recv(&mut buffer) {
@@ -158,7 +156,7 @@ impl Stranger {
     }
 }
 
-/// Does something in the switch's namespace. A thread of its own enters it; what it opens stays there.
+/// Runs `act` in the switch's namespace, on a separate thread. Sockets that it opens stay in that namespace.
 pub(crate) fn on_switch<T: Send>(net: &Net, act: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     in_namespace(&Path::new("/run/netns").join(net.switch()), act)
 }
@@ -173,7 +171,7 @@ fn in_namespace<T: Send>(path: &Path, act: impl FnOnce() -> Result<T> + Send) ->
         .map_err(|_| anyhow!("the thread in {} failed", path.display()))?
 }
 
-/// The addresses on a host's cards, whether it runs or not.
+/// The addresses on a host's interfaces, whether it runs or not.
 pub(crate) fn addresses(net: &Net, index: u8) -> Result<Vec<IpAddr>> {
     in_namespace(&net.host_path(index), || {
         let all = nix::ifaddrs::getifaddrs()?.filter_map(|card| card.address);
@@ -185,8 +183,8 @@ pub(crate) fn addresses(net: &Net, index: u8) -> Result<Vec<IpAddr>> {
     })
 }
 
-/// What a URL answers, asked from the switch, or from within a host. Scenarios ask several times a second: a `curl` would cost as much as
-/// a host. Whoever answers is believed.
+/// Fetches a URL from the switch or from within a host. Scenarios do this several times a second, where
+/// `curl` would cost as much as a host. The server's certificate is not checked.
 ///
 /// # Errors
 /// There is no answer in time, or one with another status than 200.

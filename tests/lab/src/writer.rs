@@ -1,4 +1,5 @@
-//! A client of the API that writes ten times a second at an address, as a controller does: it keeps its connection while that lasts.
+//! A client of the API that writes ten times a second at an address, as a controller does: it keeps its
+//! connection while that lasts.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -16,27 +17,26 @@ use crate::host::Host;
 use crate::net::Net;
 use crate::wire::on_switch;
 
-/// What etcd says then.
+/// etcd's error text for a change of leader.
 const LEADER_CHANGED: &str = "etcdserver: leader changed";
 const EVERY: Duration = Duration::from_millis(100);
 const TLS: &str = "/var/lib/rancher/k3s/server/tls";
 
-/// What it met.
+/// The results of a writer.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct Met {
     /// How many writes were sent.
     pub writes: usize,
-    /// Those without success, in words.
+    /// Descriptions of the failed writes.
     pub lost: Vec<String>,
-    /// The last one with success: the number that the Node bears since.
+    /// The number of the last successful write, which the Node now has.
     pub kept: usize,
     /// How often one was sent again because etcd changed its leader.
     pub again: usize,
-    /// The longest one, in milliseconds.
+    /// The duration of the slowest write, in milliseconds.
     pub slowest: u64,
 }
 
-/// A client that writes.
 #[derive(Debug)]
 pub struct Writer {
     stop: Arc<AtomicBool>,
@@ -44,7 +44,7 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Begins to write to the Node of a server, as its administrator, from beside the hosts.
+    /// Starts writing to a server's Node as its administrator, from outside the hosts.
     ///
     /// # Errors
     /// The server has no administrator's certificate.
@@ -66,10 +66,10 @@ impl Writer {
         Ok(Self { stop, thread })
     }
 
-    /// Ends it, and says what it met.
+    /// Stops the writer and returns its results.
     ///
     /// # Errors
-    /// It could not begin.
+    /// The writer could not start.
     pub fn stop(self) -> Result<Met> {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().map_err(|_| anyhow!("the client panicked"))?.context("the client")
@@ -88,7 +88,8 @@ async fn write(api: &KubeApi<'_>, node: &str, annotation: &str, stop: &AtomicBoo
         let began = Instant::now();
         let fields = json!({ "metadata": { "annotations": { annotation: met.writes.to_string() } } });
         let mut answer = api.merge_node(node, fields.clone(), None).await;
-        // etcd refuses what it was asked while its leader changes, whoever serves the address: a controller asks again.
+        // etcd refuses requests while its leader changes, whichever server has the address. A controller
+        // retries.
         for _ in 0..3 {
             if !answer.as_ref().is_err_and(|error| error.to_string().contains(LEADER_CHANGED)) {
                 break;

@@ -1,4 +1,4 @@
-//! From the small state to what [`judge`] takes, and back.
+//! Converts between the model's small state and the input and output of [`judge`].
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -15,10 +15,11 @@ use muster_core::types::{CaHash, ClusterId, Known, NodeId};
 use crate::models::{Control, Founding};
 use crate::state::{Ballot, Claim, Node, Step, Value};
 
-/// One other node in a view: who, which of its claims, whether it is taken for live.
+/// One other node in a view: its identity, one of its claims, and whether it counts as live.
 pub type Sight = (u8, Claim, bool);
 
-/// What a founder's address answers: a value's incarnation by founder, or nothing where the founder is not in the list.
+/// The answers of founders' addresses: a value's incarnation by founder. A founder that is not listed does
+/// not answer.
 pub type Answers = Vec<(u8, u8)>;
 
 fn id(n: u8) -> NodeId {
@@ -89,7 +90,7 @@ fn proposal(claim: &Claim) -> Option<founding::Proposal> {
     claim.proposal.map(|(b, v)| founding::Proposal { ballot: ballot(b), certificate: v.map(certificate) })
 }
 
-/// Under [`Control::NoLiveCheck`]: whatever was proposed is taken for served.
+/// Under [`Control::NoLiveCheck`], every proposed value counts as served.
 struct Believed<'a>(&'a [Other]);
 impl LiveCheck for Believed<'_> {
     fn served(&self, address: IpAddr) -> Known<CaHash> {
@@ -110,14 +111,15 @@ impl LiveCheck for Served<'_> {
     }
 }
 
-/// All that a judgement can depend on, what differs between models included.
+/// Everything that a judgement can depend on, including the differences between models.
 type Key = (Asked, Claim, u8, u8, Option<u8>, Vec<Sight>, Answers);
 
-/// Who is asked in which model, and whether its token's last day is over.
+/// The node and model of a query, and whether its token's last day has passed.
 type Asked = (usize, Control, u8, u8, bool, Option<u8>, u8);
 
 thread_local! {
-    /// Judgements made before: the same question comes up in very many states. One thread may ask for several models.
+    /// Cached judgements, because the same query comes up in very many states. One thread may query several
+    /// models.
     static MADE: RefCell<HashMap<Key, Option<Step>>> = RefCell::new(HashMap::new());
 }
 
@@ -154,7 +156,7 @@ fn ask(model: &Founding, who: u8, node: &Node, view: &[Sight], answers: &Answers
             id: id(*n),
             name: String::new(),
             live: *live,
-            // Who comes late says that it stays out.
+            // A late node claims that it does not take part.
             eligible: (*n < model.first_late() || model.control == Control::NoDoor) && model.may_found(*n),
             unlisted: !model.may_found(*n),
             era: 1,
@@ -165,8 +167,8 @@ fn ask(model: &Founding, who: u8, node: &Node, view: &[Sight], answers: &Answers
             zone: String::new(),
         })
         .collect();
-    // Every clock has run out and every pause is over. Less time only takes moves away, and not to move is always possible
-    // here, so this one reading covers all of them.
+    // Every timeout has expired and every pause is over. Less time only removes moves, and not moving is
+    // always possible here, so this one setting covers all others.
     let terms = Terms {
         founders: model.founders,
         servers: model.founders,
@@ -199,7 +201,7 @@ fn ask(model: &Founding, who: u8, node: &Node, view: &[Sight], answers: &Answers
     })
 }
 
-/// Whether a machine may found whose configuration lists these.
+/// Whether a machine may create the cluster if its configuration lists these founders.
 pub fn is_listed(listed: impl Iterator<Item = u8>, who: u8) -> bool {
     static SETTINGS: OnceLock<Settings> = OnceLock::new();
     thread_local! {
@@ -220,7 +222,7 @@ fn closed() -> Permission {
     Permission::Unknown { cause: String::new() }
 }
 
-/// The shipped judgement, or the one that a control puts in its place.
+/// The shipped judgement, or a control's replacement for it.
 fn controlled(
     control: Control,
     own: &Own,
@@ -255,7 +257,8 @@ fn controlled(
         Control::LeaderKey => {
             let mut judgement = judge(own, others, terms, check);
             judgement.moves.clear();
-            // The key in the registers of others: here, the vote that whoever took the lead published with it.
+            // The leader key in other nodes' registers. Here it is the vote that the leader published with
+            // it.
             let leaderless = others
                 .iter()
                 .all(|other| other.register.as_ref().is_none_or(|register| register.accepted.is_none()));

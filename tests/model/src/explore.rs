@@ -1,4 +1,4 @@
-//! What can happen in a model of the vote, and what must hold in it.
+//! The actions and invariants of a model of the vote.
 
 use std::cell::RefCell;
 
@@ -10,7 +10,7 @@ use crate::models::{Control, Founding, OVER, is_over};
 use crate::state::{Action, Flaw, Node, State, Step, Value};
 use crate::views;
 
-/// What one node may do next, in any of its views.
+/// The possible next moves of one node, over all its views.
 #[derive(Clone)]
 struct Options {
     steps: Vec<Step>,
@@ -31,7 +31,7 @@ impl Founding {
     /// Whether the configuration gives an identity a vote, by the rule that ships.
     pub fn may_found(&self, who: u8) -> bool {
         let Some(listed) = self.listed else { return true };
-        // Who comes in the place of a listed machine has its address.
+        // The replacement of a listed machine has its address.
         let at = who.checked_sub(self.first_replacement()).unwrap_or(who);
         match self.control {
             Control::UnlistedVote => true,
@@ -53,8 +53,8 @@ impl Founding {
         (0..self.first_replacement()).filter(gone).count() > usize::from(place)
     }
 
-    /// Whether somebody is without a certificate for ever although a nominee has a ballot left. Where nodes die or lose data that
-    /// may be right, and where storing is no part of the state it cannot be seen.
+    /// Whether a node stays without a certificate forever although a nominee has a ballot left. That may be
+    /// correct if nodes die or lose data, and it cannot be seen if storing is not part of the state.
     fn is_stuck(&self, state: &State) -> bool {
         let calm = self.control == Control::None && self.storing && self.deaths == 0 && !self.remakes;
         let left = (0..self.identities)
@@ -62,7 +62,7 @@ impl Founding {
         calm && left && state.nodes.iter().any(|node| node.stored.is_none())
     }
 
-    /// Many states look the same to one node, so its options are computed once for each such look.
+    /// Many states look the same to one node, so its options are computed once for each distinct view.
     fn options(&self, state: &State, who: u8) -> Options {
         type Key = (&'static str, bool, u8, u8, State);
         thread_local! {
@@ -96,7 +96,8 @@ impl Founding {
     fn moves(&self, state: &State, who: u8, actions: &mut Vec<Action>) {
         let node = &state.nodes[usize::from(who)];
         let Options { mut steps, acts_after_choice } = self.options(state, who);
-        // Whoever stored it tells it, and a certificate that is heard is stored: a vote may have been overwritten by a later one.
+        // A node that stored a certificate publishes it, and a received certificate is stored. This matters
+        // because a later vote may have overwritten an earlier one.
         if self.storing && self.control == Control::None {
             for value in state.nodes.iter().filter_map(|node| node.stored) {
                 if !steps.contains(&Step::Store(value)) {
@@ -210,7 +211,7 @@ impl Model for Founding {
             if node.gone || node.stored.is_some() || !self.exists(state, who) {
                 continue;
             }
-            // Who has no vote waits for a certificate.
+            // A node without a vote waits for a certificate.
             if self.may_found(who) {
                 self.moves(state, who, actions);
             }
@@ -245,7 +246,7 @@ impl Model for Founding {
         match action {
             Action::Move(who, step) => {
                 let flaw = perform(self.control, &mut state.nodes[usize::from(who)], step);
-                // A control is broken on purpose: there only the harm that it leads to counts.
+                // A control is broken on purpose, so only the harm that it causes counts.
                 state.flaw = flaw.filter(|_| self.control == Control::None);
             }
             Action::Lost(who, step) => {
@@ -351,7 +352,7 @@ impl Model for Founding {
     }
 }
 
-/// The property that everything is about.
+/// The central safety property.
 pub const ONE: &str = "at most one certificate is chosen";
 
 fn chosen(model: &Founding, state: &State) -> Option<Value> {

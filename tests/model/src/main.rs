@@ -1,7 +1,9 @@
-//! `cargo model`: explores the founding protocol over the code that ships, in every interleaving within each model's limits.
+//! `cargo model`: explores the founding protocol over the code that ships, in every interleaving within each
+//! model's limits.
 //!
-//! A published claim stays readable for ever, in any order, by anyone or never: that is loss, delay, duplication, reordering,
-//! stale reads and partitions at once. A node is its disk and nothing else: that is a crash and a restart at every point.
+//! A published claim stays readable forever, in any order, by any node or by none. That models loss, delay,
+//! duplication, reordering, stale reads and partitions at once. A node's only state is its disk. That models
+//! a crash and a restart at every point.
 
 mod adapter;
 mod explore;
@@ -28,7 +30,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 #[derive(Parser)]
 #[command(name = "cargo model", version)]
 struct Cli {
-    /// A model's name, `quick` (the set of the continuous integration), `all` (whatever has an end), or `list`.
+    /// A model's name, `quick` (the set of the continuous integration), `all` (whatever has an end), or
+    /// `list`.
     #[arg(default_value = "quick")]
     name: String,
     /// How results are printed.
@@ -57,7 +60,7 @@ enum Output {
     Json,
 }
 
-/// What one model came to.
+/// The result of one model.
 #[derive(serde::Serialize)]
 struct Line {
     name: &'static str,
@@ -68,7 +71,7 @@ struct Line {
     seconds: f64,
 }
 
-/// A model that ends when the time given is over.
+/// A model that stops at a time limit.
 trait Limited {
     fn until(self, end: Instant) -> Self;
 }
@@ -91,10 +94,10 @@ impl Limited for Outside {
     }
 }
 
-/// How often a search that takes long says how far it is.
+/// How often a long search reports its progress.
 const PROGRESS: Duration = Duration::from_secs(20);
 
-/// Waits for a search, and says every now and then how far it is.
+/// Waits for a search, and reports its progress periodically.
 fn finish<M: Model>(mut checker: impl Checker<M>, title: &str, began: Instant) -> impl Checker<M> {
     let running = checker.handles();
     let mut said = began;
@@ -127,7 +130,7 @@ where
     let failures = properties.iter().filter(|p| p.expectation.discovery_is_failure()).map(|p| p.name);
     let ends = HasDiscoveries::AnyOf(failures.chain([OVER]).collect());
     let checker = model.checker().threads(cli.threads).finish_when(ends);
-    // Two clusters are looked for in depth; where none is expected, everything is explored, in breadth.
+    // Search depth-first for two clusters. If none is expected, explore everything breadth-first.
     let (discoveries, states, depth) = if expected == Result::Violated {
         let done = finish(checker.spawn_dfs(), title, began);
         (done.discoveries(), done.unique_state_count(), done.max_depth())
@@ -220,7 +223,7 @@ fn main() -> anyhow::Result<std::process::ExitCode> {
     let agents = whole.iter().map(|model| run(model, (model.name, model.expected), &cli));
     let databases = outside.into_iter().map(|model| run(model, (model.name, model.expected), &cli));
     for line in votes.chain(agents).chain(databases) {
-        // What nobody has seen the end of may have one.
+        // A model that has never been seen to finish is allowed to finish.
         let ended = line.expected == Result::Unfinished && line.found == Result::Holds;
         good &= line.found == line.expected || ended;
         match cli.output {

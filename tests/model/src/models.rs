@@ -1,27 +1,27 @@
-//! The models: how many identities, what may fail, which control, and what must come out.
+//! The models: the number of identities, the possible faults, the control, and the expected result.
 
 use muster_core::founding::quorum::{votes_among, votes_of_list};
 
-/// One thing broken on purpose, outside the shipped code.
+/// One deliberate defect, outside the shipped code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Control {
-    /// Nothing.
+    /// No defect.
     None,
     /// A restart forgets the promise.
     PromiseForgotten,
-    /// A restart keeps the ballot, forgets what was proposed under it, and makes another provisional cluster.
+    /// A restart keeps the ballot, forgets its proposal, and creates another provisional cluster.
     BallotReused,
-    /// A proposer proposes its own cluster whatever was voted for.
+    /// A proposer proposes its own cluster regardless of earlier votes.
     VotesIgnored,
     /// A move is published before it is synced.
     PublishedFirst,
-    /// Whoever has the lowest identity in a view that is large enough founds.
+    /// The lowest identity in a large enough view creates the cluster.
     LowestIdentity,
-    /// Whoever sees no leader makes itself the leader; of two, the later written wins.
+    /// A node that sees no leader makes itself the leader. Of two leaders, the later write wins.
     LeaderKey,
-    /// A vote is cast without asking the founder's address.
+    /// A vote is cast without checking the founder's address.
     NoLiveCheck,
-    /// The token founds for ever.
+    /// The token's permission to create a cluster never expires.
     NoDoor,
     /// Machines that are not listed as founders vote like those that are.
     UnlistedVote,
@@ -29,41 +29,40 @@ pub enum Control {
     OtherLists,
 }
 
-/// What must come out.
+/// The result of exploring a model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Result {
-    /// Explored to the end: never two clusters, and everything that must be possible is.
+    /// Fully explored: there are never two clusters, and everything that must be possible is.
     Holds,
     /// Two clusters were found.
     Violated,
-    /// The time given was over first; nothing bad was found.
+    /// The time limit was reached, and no violation was found.
     Unfinished,
-    /// Nothing bad, because what must be possible is not.
+    /// No violation was found, but only because something that must be possible is not.
     Idle,
 }
 
-/// A model.
+/// A model of the vote.
 #[derive(Debug, Clone)]
 pub struct Founding {
-    /// Its name.
     pub name: &'static str,
-    /// What it is for, in one line.
+    /// Its purpose, in one line.
     pub what: &'static str,
     /// Votes a certificate needs.
     pub founders: usize,
     /// Identities that ever exist.
     pub identities: u8,
-    /// How many of them may nominate themselves: the first so many.
+    /// How many of them, counted from the first, may nominate themselves.
     pub candidates: u8,
     /// Highest ballot counter.
     pub counters: u8,
-    /// How many nodes may be destroyed for good.
+    /// How many nodes may be destroyed permanently.
     pub deaths: usize,
     /// How many identities, the last ones, exist only after as many others were destroyed.
     pub replacements: u8,
-    /// How many machines, the first ones, the configuration lists as founders; none where every machine votes. Replacements have the
-    /// addresses of listed machines.
+    /// How many machines, counted from the first, the configuration lists as founders; `None` if every
+    /// machine votes. Replacements have the addresses of listed machines.
     pub listed: Option<u8>,
     /// How many identities, the last ones, exist only after the token's last day.
     pub late: u8,
@@ -71,34 +70,33 @@ pub struct Founding {
     pub strikes: bool,
     /// Whether the data of provisional clusters may be lost, once each.
     pub remakes: bool,
-    /// Whether what was heard is part of the state; otherwise everybody has heard of everybody.
+    /// Whether the set of seen identities is part of the state. Otherwise every node has seen all others.
     pub hearing: bool,
     /// Whether storing is part of the state.
     pub storing: bool,
-    /// Whether the network is cut in two from the start, even identities from odd ones.
+    /// Whether the network is split from the start, into even and odd identities.
     pub halves: bool,
-    /// Every view instead of those that matter.
+    /// Whether to explore every view instead of only those that matter.
     pub all_views: bool,
-    /// What is broken.
+    /// The deliberate defect.
     pub control: Control,
-    /// What must come out.
     pub expected: Result,
     /// Whether it is in the quick set.
     pub quick: bool,
-    /// When the time given is over.
+    /// The deadline of the search.
     pub until: Option<std::time::Instant>,
 }
 
-/// True of every state once the time given is over. stateright's own limit ends nothing with one thread: it closes a market at
-/// which only several threads look.
+/// A property that holds in every state after the deadline. stateright's own limit has no effect with one
+/// thread: it closes a job market that is only checked with several threads.
 pub const OVER: &str = "the time given is over";
 
-/// Whether a moment is past.
+/// Whether a deadline has passed.
 pub fn is_over(until: Option<std::time::Instant>) -> bool {
     until.is_some_and(|until| std::time::Instant::now() >= until)
 }
 
-/// Without anything broken, two votes of three.
+/// The base model: no defect, and two votes of three.
 const BASE: Founding = Founding {
     name: "",
     what: "",

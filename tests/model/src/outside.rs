@@ -1,5 +1,6 @@
-//! Founding in a database outside: whole agents over the decision that ships, with k3s as it takes the database's lock. There is one database,
-//! and nobody can move a cluster in it aside; a k3s may stand still between any two of its steps, and go on when nobody counts on it.
+//! Models founding on an external database: whole agents run the shipped decision code, and k3s takes the
+//! database's lock. There is one database, and a cluster in it cannot be moved aside. A k3s may pause between
+//! any two of its steps, and resume unexpectedly.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -16,17 +17,15 @@ use crate::whole::{self, Cluster, Machine, WHOLE_BASE, ca, id};
 /// A model of founding in a database.
 #[derive(Debug, Clone)]
 pub struct Outside {
-    /// Its name.
     pub name: &'static str,
-    /// What it is for, in one line.
+    /// Its purpose, in one line.
     pub what: &'static str,
-    /// Whether power is lost once, at any moment, on any machine, which comes back or not.
+    /// Whether any one machine loses power once, at any moment. It may or may not come back.
     pub away: bool,
-    /// Whether a machine starts k3s without asking the database who founds in it.
+    /// Whether a machine starts k3s without checking the database for the founder.
     pub unasked: bool,
-    /// What must come out.
     pub expected: Result,
-    /// When the time given is over.
+    /// The deadline of the search.
     pub until: Option<Instant>,
 }
 
@@ -60,25 +59,24 @@ pub const OUTSIDE: &[Outside] = &[
 
 const MACHINES: usize = 2;
 
-/// How far a k3s is.
+/// The progress of a k3s.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Stage {
     /// It does not run.
     Down,
     /// It has started, and looks for the cluster's keys.
     Looks,
-    /// Somebody else has the lock. After a while k3s takes it.
+    /// Another k3s has the lock. After a while this one takes it.
     Waits,
-    /// It has the lock, and makes keys of its own.
+    /// It has the lock, and creates its own keys.
     Locked,
     /// It serves.
     Serves,
 }
 
-/// What is in the database where k3s keeps the cluster's keys.
+/// The content of the database row in which k3s keeps the cluster's keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Row {
-    /// Nothing.
     None,
     /// The lock, empty.
     Lock,
@@ -86,12 +84,12 @@ pub enum Row {
     Saved(u8),
 }
 
-/// Everything.
+/// The complete state of the model.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct State {
     /// The machines; a cluster's number is that of the machine that made its keys.
     pub group: whole::State,
-    /// k3s on each.
+    /// The stage of k3s on each machine.
     pub k3s: [Stage; MACHINES],
     /// k3s's row.
     pub row: Row,
@@ -99,14 +97,14 @@ pub struct State {
     pub founder: Option<usize>,
 }
 
-/// What can happen.
+/// A transition of the model.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// A turn of an agent that hears the other one, or does not.
+    /// A tick of an agent that does or does not see the other one.
     Turn(usize, bool),
-    /// The same, and a crash after its write.
+    /// Like `Turn`, with a crash after the write.
     Cut(usize, bool),
-    /// k3s goes on by one step.
+    /// k3s advances by one step.
     Step(usize),
     /// Power is lost.
     Off(usize),
@@ -138,7 +136,7 @@ impl State {
         }
     }
 
-    /// Tells the picture of the machines what follows from k3s's stages.
+    /// Updates the machines' state from k3s's stages.
     fn reflect(&mut self) {
         for (number, cluster) in self.group.clusters.iter_mut().enumerate() {
             let serves = |n: &usize| {
@@ -164,7 +162,7 @@ impl State {
         seen
     }
 
-    /// k3s's own way to the cluster's keys.
+    /// Advances k3s by one step towards the cluster's keys.
     fn step(&mut self, n: usize) {
         self.k3s[n] = match (self.k3s[n], self.row) {
             (Stage::Looks, Row::None) => {
@@ -172,7 +170,7 @@ impl State {
                 Stage::Locked
             }
             (Stage::Looks, Row::Lock) => Stage::Waits,
-            // It has waited for long: it deletes the lock and takes it.
+            // It has waited for a long time, so it deletes the lock and takes it.
             (Stage::Waits, Row::Lock | Row::None) => {
                 self.row = Row::Lock;
                 Stage::Locked
@@ -186,7 +184,7 @@ impl State {
                 self.group.machines[n].data = Some(n as u8);
                 Stage::Serves
             }
-            // Somebody else has saved others: it warns, and runs on with its own.
+            // Another k3s has saved other keys. This one warns, and continues with its own.
             (Stage::Locked, Row::Saved(_)) => {
                 self.group.machines[n].data = Some(n as u8);
                 Stage::Serves

@@ -1,21 +1,20 @@
-//! The state that is explored: what is on every disk, and everything that was ever published.
+//! The explored state: every disk, and everything that was ever published.
 
 /// A ballot: counter and proposer.
 pub type Ballot = (u8, u8);
 
-/// A certificate, in canonical form: two proposals of one founder differ by the counter of the ballot that first carried them,
-/// two provisional clusters of one founder by their incarnation.
+/// A certificate, in canonical form: two proposals of one founder differ by the counter of the ballot that
+/// first carried them, two provisional clusters of one founder by their incarnation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Value {
-    /// The founder.
     pub founder: u8,
-    /// Which of its provisional clusters.
+    /// The index of the founder's provisional cluster.
     pub incarnation: u8,
     /// Counter of the ballot under which it was proposed first.
     pub origin: u8,
 }
 
-/// What a node has on disk and publishes.
+/// The state that a node has on disk and publishes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Claim {
     /// The promise.
@@ -33,24 +32,26 @@ pub struct Node {
     pub disk: Claim,
     /// Highest ballot counter it used, on disk.
     pub counter: u8,
-    /// Identities it noted, one bit each, on disk. Everything from the start where the bound is not what is looked at.
+    /// The identities that it recorded on disk, one bit each. All are set from the start unless the model
+    /// checks the bound.
     pub heard: u8,
     /// Its provisional cluster, by incarnation.
     pub k3s: Option<u8>,
     /// The certificate it stored, where storing is part of the state.
     pub stored: Option<Value>,
-    /// Destroyed for good.
+    /// Permanently destroyed.
     pub gone: bool,
-    /// The token's last day is over here.
+    /// The token's last day has passed on this node.
     pub struck: bool,
-    /// It voted after that.
+    /// It voted after that day.
     pub voted_late: bool,
-    /// Everything it ever published but the empty claim of its birth, sorted: readers see any of it in any order.
+    /// All claims that it ever published, except its initial empty one, sorted. Readers see any of them in
+    /// any order.
     pub published: Vec<Claim>,
 }
 
 impl Node {
-    /// Makes the disk readable by all, for ever.
+    /// Makes the disk state readable by all nodes, forever.
     pub fn publish(&mut self, claim: Claim) {
         if let Err(place) = self.published.binary_search(&claim)
             && claim != Claim::default()
@@ -60,12 +61,12 @@ impl Node {
     }
 }
 
-/// Something that must never happen and is seen in one step rather than in a state.
+/// A violation that shows in one step rather than in a state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Flaw {
     /// A certificate was stored that is not chosen.
     StoredUnchosen,
-    /// With the votes of a quorum in view, something else than storing was decided.
+    /// A node saw the votes of a quorum and decided on something other than storing.
     ActedAfterChosen,
     /// A promise or a vote below the promise on disk.
     BelowPromise,
@@ -73,23 +74,24 @@ pub enum Flaw {
     BallotTwice,
     /// A vote for a CA that its founder does not serve.
     Unserved,
-    /// Somebody who had not taken part began to after the token's last day.
+    /// A node that had not taken part began to after the token's last day.
     BeganLate,
-    /// Nothing can happen any more, ballots are left, and somebody has no certificate.
+    /// No action is possible, ballots are left, and a node has no certificate.
     Stuck,
 }
 
-/// Everything.
+/// The complete state of the model.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct State {
     /// By identity.
     pub nodes: Vec<Node>,
-    /// What went wrong in a step.
+    /// The violation in a step, if any.
     pub flaw: Option<Flaw>,
 }
 
 impl State {
-    /// The part that a node can know: its own disk, what the others have published, and what their k3s serves.
+    /// The part that a node can know: its own disk, the others' published claims, and the CAs that their k3s
+    /// serves.
     pub fn visible_to(&self, who: u8) -> Self {
         let visible = |(n, node): (u8, &Node)| match n == who {
             true => Node { published: Vec::new(), ..*node },
@@ -98,7 +100,8 @@ impl State {
         Self { nodes: (0..).zip(&self.nodes).map(visible).collect(), flaw: None }
     }
 
-    /// Every value that has `founders` votes under one ballot, over all votes ever published, and every value stored.
+    /// Every value that has `founders` votes under one ballot, over all votes ever published, and every value
+    /// stored.
     pub fn clusters(&self, founders: usize) -> Vec<Value> {
         let mut clusters = self.chosen(founders);
         clusters.extend(self.nodes.iter().filter_map(|node| node.stored));
@@ -134,17 +137,14 @@ impl State {
 /// One durable move of one node, in canonical form.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Step {
-    /// Note identities.
+    /// Record identities.
     Hear(u8),
     /// Store a certificate.
     Store(Value),
-    /// Promise.
     Promise(Ballot),
     /// Vote.
     Accept(Ballot, Value),
-    /// Nominate.
     Nominate(Ballot),
-    /// Propose.
     Propose(Value),
     /// Give the ballot up.
     Withdraw,
@@ -152,14 +152,15 @@ pub enum Step {
     Start,
 }
 
-/// What can happen.
+/// A transition of the model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Action {
     /// A node makes the move that it judged right in some view.
     Move(u8, Step),
-    /// The move is published, and a crash loses it from the disk: only under the control that publishes first.
+    /// The move is published, and a crash loses it from the disk: only under the control that publishes
+    /// first.
     Lost(u8, Step),
-    /// A node is destroyed for good.
+    /// A node is destroyed permanently.
     Destroy(u8),
     /// The data of a provisional cluster is lost: its next start makes another CA.
     Remake(u8),
@@ -167,6 +168,6 @@ pub enum Action {
     Strike(u8),
     /// A restart, where a control makes one matter.
     Restart(u8),
-    /// A step that must never be.
+    /// A step that must never happen.
     Broken(Flaw),
 }

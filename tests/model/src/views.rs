@@ -1,13 +1,15 @@
-//! The views in which a node may find itself: for every other node nothing, or any claim it ever published, live or not.
+//! The possible views of a node: for every other node either nothing, or any claim that it ever published,
+//! live or not.
 //!
-//! All of them are far too many from four nodes on. [`few`] gives a small set that leads to the same moves, by what a move can
-//! depend on; that it leaves nothing out is tested where [`all`] can still be explored.
+//! From four nodes on there are far too many. [`few`] returns a small set that leads to the same moves, based
+//! on the facts that a move can depend on. Tests check that it omits nothing, in models where [`all`] can
+//! still be explored.
 
 use crate::adapter::{Answers, Sight};
 use crate::models::Founding;
 use crate::state::{Claim, State};
 
-/// A view, and what addresses answer.
+/// A view, and the answers of the addresses.
 pub type Scene = (Vec<Sight>, Answers);
 
 fn claims(state: &State, n: u8) -> std::slice::Iter<'_, Claim> {
@@ -18,7 +20,7 @@ fn peers(model: &Founding, who: u8) -> Vec<u8> {
     (0..model.identities).filter(|n| *n != who && (!model.halves || n % 2 == who % 2)).collect()
 }
 
-/// What addresses answer in truth.
+/// The true answers of the addresses.
 fn truth(state: &State) -> Answers {
     let up = |(n, node): (usize, &crate::state::Node)| {
         node.k3s.filter(|_| !node.gone).map(|k| (u8::try_from(n).expect("few nodes"), k))
@@ -26,7 +28,7 @@ fn truth(state: &State) -> Answers {
     state.nodes.iter().enumerate().filter_map(up).collect()
 }
 
-/// Every part of a list.
+/// Every subset of a list.
 fn parts<T: Clone>(list: &[T]) -> impl Iterator<Item = Vec<T>> {
     (0..1_u32 << list.len()).map(|mask| {
         list.iter().enumerate().filter(|(n, _)| mask & (1 << n) != 0).map(|(_, t)| t.clone()).collect()
@@ -42,7 +44,7 @@ fn product<T: Clone>(lists: &[Vec<T>]) -> Vec<Vec<T>> {
     })
 }
 
-/// Every view there is, with every truth answered or withheld.
+/// Every possible view, with each true answer either given or withheld.
 pub fn all(model: &Founding, state: &State, who: u8) -> Vec<Scene> {
     let lists: Vec<Vec<Option<Sight>>> = peers(model, who)
         .into_iter()
@@ -68,7 +70,8 @@ pub fn few(model: &Founding, state: &State, who: u8) -> Vec<Scene> {
     let truth = truth(state);
     let mut scenes: Vec<Scene> = Vec::new();
 
-    // To promise, to vote, to withdraw: one claim of one node is enough, for the highest proposal in view is what is answered.
+    // To promise, vote or withdraw, one claim of one node is enough, because only the highest proposal in
+    // view is answered.
     scenes.push((Vec::new(), truth.clone()));
     for n in &peers {
         if model.hearing {
@@ -76,7 +79,7 @@ pub fn few(model: &Founding, state: &State, who: u8) -> Vec<Scene> {
         }
         for claim in claims(state, *n) {
             let view = vec![(*n, *claim, true)];
-            // Where a vote is possible, withdrawing takes a founder that does not answer.
+            // If a vote is possible, withdrawing needs a founder that does not answer.
             scenes.push((view.clone(), Answers::new()));
             scenes.push((view, truth.clone()));
         }
@@ -126,7 +129,8 @@ pub fn few(model: &Founding, state: &State, who: u8) -> Vec<Scene> {
             }
         }
         Some((_, Some(_))) => {}
-        // To nominate: just enough live nodes, and one claim that may carry the highest promise, of one of them or of another.
+        // To nominate: just enough live nodes, and one claim that may carry the highest promise, of one of
+        // them or of another.
         None if model.may_nominate(who) => {
             for live in parts(&peers).filter(|live| live.len() + 1 == model.founders) {
                 let plain: Vec<Sight> = live.iter().map(|n| (*n, Claim::default(), true)).collect();
@@ -146,7 +150,8 @@ pub fn few(model: &Founding, state: &State, who: u8) -> Vec<Scene> {
     scenes
 }
 
-/// Views in which `founders` votes under one ballot are seen, with everybody live besides: storing is all that may follow.
+/// Views that show `founders` votes under one ballot, with all nodes live. The only valid next move is to
+/// store.
 pub fn decided(model: &Founding, state: &State, who: u8) -> Vec<Scene> {
     let own = &state.nodes[usize::from(who)].disk;
     let peers = peers(model, who);

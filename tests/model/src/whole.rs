@@ -1,5 +1,6 @@
-//! Whole agents in small: the decision that ships, on ledgers, with k3s and its gate, over annulment, a founder that is away and
-//! comes back, and data that are lost. The votes themselves are explored further in [`crate::explore`].
+//! A small model of whole agents: the shipped decision code, with ledgers, k3s and its gate. It covers
+//! annulment, a founder that goes away and returns, and lost data. [`crate::explore`] explores the votes
+//! themselves in more depth.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -26,40 +27,40 @@ use crate::models::Result;
 /// A model of whole agents.
 #[derive(Debug, Clone)]
 pub struct Whole {
-    /// Its name.
     pub name: &'static str,
-    /// What it is for, in one line.
+    /// Its purpose, in one line.
     pub what: &'static str,
-    /// Machines; two votes are needed.
+    /// The number of machines. Two votes are needed.
     pub machines: usize,
     /// How many of them nominate themselves.
     pub candidates: usize,
-    /// On which machines an operator may annul the first era; it happens once at most, at any moment.
+    /// The machines on which an operator may annul the first era. This happens at most once, at any moment.
     pub annul: &'static [usize],
-    /// Which machines may lose power: one of them, once, and it comes back or not.
+    /// The machines that may lose power. One of them does, once, and may or may not come back.
     pub away: &'static [usize],
-    /// Whether everybody serves from the start; how they came to it is another model's matter.
+    /// Whether all machines serve from the start. Another model covers how they got there.
     pub formed: bool,
-    /// Whether the data of k3s on one machine are lost once.
+    /// Whether k3s's data on one machine is lost once.
     pub lose: bool,
-    /// Whether somebody with the token lies to whoever takes part in the founding: that any of the clusters proposed was chosen, or that the
-    /// era is over. Each machine may hear another lie at every turn.
+    /// Whether a token holder lies to the participants of the founding, claiming that any proposed cluster
+    /// was chosen or that the era is over. Each machine may get a different lie on every turn.
     pub liar: bool,
-    /// Whether one machine's word about a certificate is enough, as it was for version 0.1.0.
+    /// Whether one machine's report of a certificate is enough, as in version 0.1.0.
     pub credulous: bool,
-    /// Whether a founder stays configured to found, and the gate is not asked.
+    /// Whether a founder stays configured to create a cluster, and the gate is not checked.
     pub armed: bool,
-    /// Whether an annulment is followed by founding again without discarding what was there.
+    /// Whether a new founding after an annulment keeps the old data.
     pub keeps: bool,
-    /// What must come out; `Unfinished` where nobody has seen the end: it runs by its name alone, for as long as `--limit` says.
+    /// The expected result. `Unfinished` marks a model that has never been seen to finish: it runs only when
+    /// named, for as long as `--limit` allows.
     pub expected: Result,
     /// Whether it is in the quick set.
     pub quick: bool,
-    /// When the time given is over.
+    /// The deadline of the search.
     pub until: Option<std::time::Instant>,
 }
 
-/// What the others are made of.
+/// The defaults for the other models.
 pub const WHOLE_BASE: Whole = Whole {
     name: "",
     what: "",
@@ -175,7 +176,7 @@ pub struct Machine {
     pub record: Record,
     /// Its last claim.
     pub said: Option<Arc<Claim>>,
-    /// k3s's data: of this cluster.
+    /// The cluster to which k3s's data belongs.
     pub data: Option<u8>,
     /// k3s's configuration.
     pub config: Option<K3sWanted>,
@@ -188,7 +189,7 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// One that is new in a group of so many.
+    /// A new machine in a group of this size.
     pub fn bare(machines: usize) -> Self {
         Self {
             record: bare(machines),
@@ -202,34 +203,33 @@ impl Machine {
     }
 }
 
-/// A k3s cluster: who founded it, and who is in it, a bit for each.
+/// A k3s cluster: its founder, and its members with one bit each.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Cluster {
     /// Voters.
     pub members: u8,
 }
 
-/// Everything.
+/// The complete state of the model.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct State {
-    /// The machines.
     pub machines: Vec<Machine>,
-    /// The clusters that ever were.
+    /// All clusters that ever existed.
     pub clusters: Vec<Cluster>,
     /// Every certificate that was stored anywhere, by era.
     pub stored: Vec<(u64, ClusterId)>,
-    /// The operator has spoken, the power was cut, the data were lost.
+    /// Whether the operator has annulled, the power was cut, and the data was lost.
     pub used: [bool; 3],
-    /// What must never happen and did.
+    /// The violation that happened, if any.
     pub flaw: Option<&'static str>,
 }
 
-/// What can happen.
+/// A transition of the model.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// A turn of an agent that hears these, a bit for each.
+    /// A tick of an agent that sees these machines, one bit each.
     Turn(usize, u8),
-    /// The same, and a crash between the write and all that follows it.
+    /// Like `Turn`, with a crash right after the write.
     Cut(usize, u8),
     /// The operator annuls the first era here.
     Annul(usize),
@@ -237,18 +237,18 @@ pub enum Action {
     Off(usize),
     /// Power is back.
     On(usize),
-    /// k3s's data are lost.
+    /// k3s's data is lost.
     Lose(usize),
 }
 
 /// The votes that a certificate needs.
 pub const FOUNDERS: usize = 2;
-/// Most clusters and ballots looked at.
+/// Maximum number of clusters and ballots explored.
 pub const MOST_CLUSTERS: usize = 3;
 const MOST_BALLOTS: u64 = 2;
-/// The place of the liar.
+/// The index of the liar.
 const LIAR: usize = 8;
-/// Where in a view the bits of its lie begin.
+/// The first bit of the lie in a view.
 pub const LIES: u32 = 4;
 
 /// The identity of a machine.
@@ -274,7 +274,7 @@ fn settings() -> &'static (Settings, Arc<HashedParameters>) {
     })
 }
 
-/// The record of a bare machine: everybody has been heard of, because hearing is explored elsewhere.
+/// The record of a new machine. It has already seen all others, because another model explores that.
 pub fn bare(machines: usize) -> Record {
     let mut record = Record::new(&settings().0.cluster);
     record.heard = (0..machines).map(id).collect();
@@ -292,7 +292,7 @@ impl State {
         members & (1 << n) != 0 && 2 * seen.count() > members.count_ones() as usize
     }
 
-    /// What an agent sees that hears these, a bit for each.
+    /// The observation of an agent that sees these machines, one bit each.
     pub fn seen(&self, n: usize, view: u8) -> Observed {
         let machine = &self.machines[n];
         let (_, shared) = settings();
@@ -358,12 +358,13 @@ impl State {
                 nominee_since: long_ago,
                 retry_at: long_ago,
                 started: long_ago,
-                // k3s says nothing here; what etcd ran, and has no vote, has had none for long.
+                // k3s logs nothing here. A member whose etcd ran and that has no vote counts as voteless for
+                // a long time.
                 out_since: None,
                 voteless_since: (machine.running && machine.data.is_some() && !self.votes(n))
                     .then_some(long_ago),
                 voted: machine.running && self.votes(n),
-                // How long a start may take is no part of this.
+                // Start timeouts are not modelled.
                 trying_for: Duration::ZERO,
                 gave_up: None,
             },
@@ -381,7 +382,8 @@ impl State {
         }
     }
 
-    /// What the liar tells a machine. One that has not met anybody yet believes whoever it meets first, and is not told any.
+    /// The liar's claim for a machine. A machine that has met no peer accepts the first claim that it sees,
+    /// so it gets no lie.
     fn lie(&self, n: usize, which: usize) -> Option<Claim> {
         let told = &self.machines[n];
         let certificate = match which.checked_sub(1)? {
@@ -461,12 +463,12 @@ impl State {
         }
     }
 
-    /// The decision of a machine, and the claim that follows from it; none where it goes beyond what is looked at.
+    /// A machine's decision and the resulting claim; `None` if it exceeds the model's limits.
     pub fn decided(&self, model: &Whole, n: usize, view: u8) -> Option<(Plan, Record, Claim)> {
         self.decided_on(model, n, view, &self.seen(n, view))
     }
 
-    /// The same on what it sees.
+    /// Like `decided`, for a given observation.
     pub fn decided_on(
         &self,
         model: &Whole,
@@ -499,7 +501,7 @@ impl State {
         Some((plan, record, claim))
     }
 
-    /// The gate's word, by the shipped rule.
+    /// The gate's verdict, by the shipped rule.
     pub fn may_start(&self, model: &Whole, n: usize) -> bool {
         let machine = &self.machines[n];
         let there = |yes: bool| if yes { Known::Yes(()) } else { Known::Absent };
@@ -541,7 +543,7 @@ impl State {
         model.armed || may_start(K3sRole::Server, &facts, data_dir).is_ok()
     }
 
-    /// k3s starts with what is on the disk, if the gate allows it.
+    /// Starts k3s with the data on disk, if the gate allows it.
     pub fn start(&mut self, model: &Whole, n: usize) {
         if !self.may_start(model, n) {
             return;
@@ -577,7 +579,7 @@ impl State {
         }
     }
 
-    /// A member's Node is deleted, because its machine asks for its name with nothing on its disk.
+    /// Deletes a member's Node, because its machine has an empty disk and asks for its name.
     pub fn remove(&mut self, by: usize, name: &str) {
         let Some(cluster) = self.machines[by].data.filter(|_| self.votes(by)) else { return };
         for n in 0..self.machines.len() {

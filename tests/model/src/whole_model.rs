@@ -1,4 +1,4 @@
-//! What can happen to whole agents, and what must hold.
+//! The actions and invariants of the model of whole agents.
 
 use muster_core::decide::{Act, K3sWanted};
 use muster_core::ledger::Data;
@@ -8,7 +8,7 @@ use crate::models::{OVER, is_over};
 use crate::whole::{Action, FOUNDERS, LIES, Machine, State, Whole, ca, id};
 
 impl Whole {
-    /// A turn of one agent: the write, then what is said, then the steps. A crash may cut it after the write.
+    /// One tick of an agent: write, publish, then the steps. A crash may end it after the write.
     fn turn(&self, last: &State, n: usize, view: u8, cut: bool) -> Option<State> {
         let (plan, record, claim) = last.decided(self, n, view)?;
         if cut && plan.commit.is_none() {
@@ -23,7 +23,7 @@ impl Whole {
             }
         }
         state.machines[n].record = record;
-        // The request is cleared once its era is over, and does not come true again.
+        // The request is cleared once its era is over, and never returns.
         state.machines[n].annul &= state.machines[n].record.era == 1;
         if cut {
             return (state != *last).then_some(state);
@@ -74,7 +74,8 @@ impl Whole {
         (state != *last).then_some(state)
     }
 
-    /// Where it comes to when everybody hears everybody, one after the other, anybody may nominate itself, and nothing fails.
+    /// The final state if all machines see each other and take turns, any may nominate itself, and nothing
+    /// fails.
     fn settled(&self, mut state: State) -> State {
         let free = Whole { candidates: self.machines, ..self.clone() };
         let mut still = 0;
@@ -93,17 +94,18 @@ impl Whole {
 
     fn views(&self, n: usize) -> Vec<u8> {
         let all = (1_u8 << self.machines) - 1;
-        // None, that the cluster of any machine was chosen, or that the era is over.
+        // The lies: none, that the cluster of any one machine was chosen, or that the era is over.
         let lies = if self.liar { self.machines as u8 + 2 } else { 1 };
         let heard = |lie: u8| (0..=all).map(move |view| view | lie << LIES);
         (0..lies).flat_map(heard).filter(|view| view & (1 << n) == 0).collect()
     }
 }
 
-/// How often one machine may give up what it has: for an annulled era, for lost data, for a place that is not its own any more.
+/// How often one machine may discard its data: for an annulled era, for lost data, and for a place that is no
+/// longer its own.
 const MOST_DISCARDS: u64 = 3;
 
-/// Whether a machine is a member, by its own word, that has a majority.
+/// Whether a machine claims to be a member and has a majority.
 fn serves(state: &State, n: usize) -> bool {
     matches!(state.machines[n].record.data, Data::Member { .. }) && state.votes(n)
 }
@@ -174,7 +176,7 @@ impl Model for Whole {
                 state.used[2] = true;
                 state.machines[n].data = None;
                 state.machines[n].running = false;
-                // The unit is enabled: systemd starts k3s again before any agent looks.
+                // The unit is enabled, so systemd starts k3s again before any agent runs.
                 state.start(self, n);
             }
         }
@@ -212,7 +214,7 @@ impl Model for Whole {
             Property::always("what the ledger calls nothing does not run", |_, s: &State| {
                 s.machines.iter().all(|m| m.record.data != Data::None || !m.running)
             }),
-            // Without it a machine that goes round for ever makes a model without an end instead of a failure.
+            // Without this, a machine that loops forever would make the model endless instead of failing it.
             Property::always("nobody gives its data up again and again", |_, s: &State| {
                 s.machines.iter().all(|m| m.record.discarded <= MOST_DISCARDS)
             }),
@@ -264,7 +266,7 @@ impl Model for Whole {
             properties.push(Property::always("no era ends by a lie", |_, s: &State| {
                 s.machines.iter().all(|m| m.record.era == 1)
             }));
-            // Otherwise machines that these have not heard of could still choose another certificate.
+            // Otherwise machines that these have not seen could still choose another certificate.
             properties.push(Property::always("a stored certificate has its votes", |_, s: &State| {
                 let votes = || s.machines.iter().filter_map(|m| m.record.register.accepted.as_ref());
                 let mut stored = s.machines.iter().filter_map(|m| m.record.certificate.as_ref());

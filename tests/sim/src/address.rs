@@ -1,4 +1,5 @@
-//! The floating address: who works for its Lease beside the loop, and whose card has it, as `engine/address/floating.rs` does it.
+//! The floating address: the task that competes for its Lease, and the interface that holds it. Mirrors
+//! `engine/address/floating.rs`.
 
 use std::time::Duration;
 
@@ -10,40 +11,39 @@ use crate::control::Control;
 use crate::machine::Machine;
 use crate::world::World;
 
-/// How often the Lease is looked at.
 const LEASE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The address on one machine.
+/// The state of the floating address on one machine.
 #[derive(Debug, Default)]
 pub struct Floating {
-    /// The Lease as its agent saw it, while it works for the address.
+    /// The Lease as the agent last read it, while the agent competes for the address.
     works: Option<LeaseTracker>,
-    /// When it looks next.
+    /// The time of the next Lease check.
     pub next: Option<Duration>,
-    /// Until when the card has the address, in truth: the kernel keeps it there whatever becomes of the agent.
+    /// When the address really expires on the interface. The kernel keeps it there even if the agent dies.
     held: Duration,
-    /// The cluster whose Lease gave it the address.
+    /// The cluster whose Lease granted the address.
     cluster: Option<usize>,
-    /// When its own API last answered it.
+    /// When the local API last answered.
     reached: Duration,
 }
 
 impl Floating {
-    /// The agent starts anew.
+    /// Returns the state after a restart of the agent.
     pub fn restart(self) -> Self {
         Self { works: None, next: None, ..self }
     }
 }
 
 impl World {
-    /// What a machine's agent sees of it; none where no address floats.
+    /// The address as a machine's agent sees it; `None` without a floating address.
     pub fn address_seen(&self, number: u8) -> Option<AddressSeen> {
         let at = usize::from(number) - 1;
         self.settings[at].floating_address?;
         Some(AddressSeen { works: self.machines[at].healer.floating.works.is_some(), balancers: false })
     }
 
-    /// Works for the address, or gives it back: first from the card, then the Lease.
+    /// Competes for the address, or releases it: first on the interface, then the Lease.
     pub fn hold_address(&mut self, number: u8, may: bool) {
         let (now, me) = (self.now, self.identity_of(number));
         let floating = &mut self.machine(number).healer.floating;
@@ -62,14 +62,14 @@ impl World {
         }
     }
 
-    /// One look at the Lease, and what follows for the card.
+    /// Checks the Lease once and updates the interface.
     pub fn observe_address(&mut self, number: u8) {
         let (now, clock, me) = (self.now, self.clock(number), self.identity_of(number));
         let Some(mut memory) = self.machine(number).healer.floating.works.take() else { return };
         let cluster = self.api(number);
         let (lease, _) = self.look_at_lease(number, &mut memory, |kube| &mut kube.address);
         let until = match address::until(&lease, &me) {
-            // The broken agent keeps what it has while it cannot ask.
+            // The broken agent keeps the address while it cannot read the Lease.
             Known::Unknown(_) if self.control == Control::AddressKept => Some(FLOATS.acts),
             Known::Unknown(_) => None,
             Known::Yes(until) => Some(Duration::from_secs(until.saturating_sub(clock).as_secs())),
@@ -95,12 +95,12 @@ impl World {
         machine.up && machine.paused.is_none() && machine.healer.floating.held > self.now
     }
 
-    /// Whether somebody has it, where one floats.
+    /// Whether a machine holds the floating address, if one is configured.
     pub fn is_address_held(&self) -> bool {
         self.settings[0].floating_address.is_none() || self.machines.iter().any(|one| self.has_address(one))
     }
 
-    /// Two machines that have the address, or one that has it long after its API served.
+    /// Reports two machines that hold the address, or one that holds it long after its API last served.
     pub fn wrong_holder(&self) -> Option<String> {
         let mut having = self.machines.iter().filter(|machine| self.has_address(machine));
         let late = |machine: &&Machine| self.now - machine.healer.floating.reached > FLOATS.duration;

@@ -1,5 +1,5 @@
-//! Every advice that `muster why` can give, and what a person does about it here. One list: an advice that is not in it fails a test, and
-//! a command that nobody follows breaks the history.
+//! All advice that `muster why` can give, and how the simulated operator follows it. Advice that is missing
+//! from this list fails a test, and a command that the operator cannot follow fails the history.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -14,22 +14,23 @@ use crate::k3s::Member;
 use crate::machine::{Data, Machine};
 use crate::world::World;
 
-/// What a person does.
+/// The operator's reaction to a piece of advice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Does {
-    /// Switches on what is off, frees disks, mends the network and the clocks: every peace does so.
+    /// Powers machines on, frees disk space, and fixes the network and the clocks. This happens whenever
+    /// faults end.
     Restores,
     /// Runs the command that the advice names.
     Runs,
     /// Makes the machine a new node.
     Renews,
-    /// Gives it a name of its own.
+    /// Gives the machine a unique name.
     Renames,
-    /// Tells etcd to remove a member that has no Node.
+    /// Removes an etcd member that has no Node.
     Removes,
-    /// Only looks.
+    /// Changes nothing.
     Looks,
-    /// Nothing here: the simulated world has no such thing.
+    /// The simulator does not model this case.
     Outside(&'static str),
 }
 
@@ -42,7 +43,7 @@ const LAN: Does = Outside("there is no LAN in the simulator");
 const REPORT: Does = Outside("only muster health --all says it");
 const FLAW: Does = Outside("a broken promise: the history ends with it");
 
-/// By rule. Those of the host's rows are in [`does`].
+/// The reaction to each rule. The rules for the host are handled in [`does`].
 pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::BootUrlUnfetched, FILES),
     (Rule::ConfigurationRefused, FILES),
@@ -229,7 +230,7 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::K3sVersionsApart, REPORT),
 ];
 
-/// What a person does about a rule; none where nobody has thought of it.
+/// The operator's reaction to a rule; `None` if none is defined.
 pub fn does(rule: &str) -> Option<Does> {
     if rule.starts_with("host.") {
         return Some(HOST);
@@ -252,13 +253,13 @@ pub enum Command {
     Fold,
     /// `muster upgrade k3s`
     Upgrade,
-    /// `muster founding open`: [`World::open_founding`], when all is calm.
+    /// `muster founding open`: [`World::open_founding`] runs it after the faults have ended.
     Open,
-    /// One that this list does not know.
+    /// A command that is not in this list.
     Other,
 }
 
-/// The commands that an advice names, but those that only show something.
+/// The commands that a piece of advice names, except the read-only ones.
 pub fn commands(next: &str) -> Vec<Command> {
     let named = next.match_indices("muster ").map(|(at, _)| &next[at + "muster ".len()..]);
     let shows = [
@@ -277,7 +278,7 @@ pub fn commands(next: &str) -> Vec<Command> {
         // `stop muster, move ...` and `restart muster there` name the service.
         .filter(|words| !words.starts_with(|c: char| !c.is_ascii_lowercase()) && !words.starts_with("there"))
         .filter(|words| !shows.iter().any(|show| words.starts_with(show)))
-        // Followed by rule, where that is all: see [`Does::Renews`].
+        // Where a reset is the whole advice, it is followed by rule: see [`Does::Renews`].
         .filter(|words| !words.starts_with("reset"))
         .map(|words| match words {
             _ if words.starts_with("founding annul") => Command::Annul,
@@ -291,10 +292,9 @@ pub fn commands(next: &str) -> Vec<Command> {
         .collect()
 }
 
-/// How long a word of a person counts.
 const REQUEST_LIFETIME: Duration = Duration::from_secs(300);
 
-/// What persons said on a machine, and for how long it has advised what.
+/// The operator's requests on a machine, and how long the machine has shown its advice.
 #[derive(Debug, Default)]
 pub struct Words {
     annul: Option<(Duration, AnnulRequest)>,
@@ -306,45 +306,45 @@ pub struct Words {
 }
 
 impl Words {
-    /// An annulment is asked for.
+    /// Records a request to annul.
     pub fn annul(&mut self, now: Duration, request: AnnulRequest) {
         self.annul = Some((now, request));
     }
 
-    /// The annulment that was asked for lately, about this era.
+    /// The recent request to annul this era, if any.
     pub fn annulment(&self, now: Duration, record: &Record) -> Option<AnnulRequest> {
         let (at, request) = self.annul.as_ref()?;
         (now < *at + REQUEST_LIFETIME && request.era >= record.era).then(|| request.clone())
     }
 
-    /// Whether the latest annulment that was asked for here is about this era.
+    /// Whether the latest request to annul on this machine is for this era.
     pub fn has_annulled(&self, era: u64) -> bool {
         self.annul.as_ref().is_some_and(|(_, request)| request.era == era)
     }
 
-    /// A recovery is asked for.
+    /// Records a request to recover.
     pub fn recover(&mut self, now: Duration, request: RecoverRequest) {
         self.recover = Some((now, request));
     }
 
-    /// A fold is asked for.
+    /// Records a request to fold.
     pub fn fold(&mut self, now: Duration, request: FoldRequest) {
         self.fold = Some((now, request));
     }
 
-    /// The fold that was asked for lately. One that is under way is cleared, as its file is.
+    /// The recent request to fold, if any. It is cleared once the fold has begun, like the real request file.
     pub fn folding(&mut self, now: Duration, record: &Record) -> Option<FoldRequest> {
         let under_way = |into: &str| record.fold.as_ref().is_some_and(|fold| fold.is(into));
         self.fold.take_if(|(at, request)| under_way(&request.into) || now >= *at + REQUEST_LIFETIME);
         self.fold.as_ref().map(|(_, request)| request.clone())
     }
 
-    /// Whether a person told this machine lately to go over to another cluster.
+    /// Whether an operator recently asked this machine to move to another cluster.
     pub fn folds(&self) -> bool {
         self.fold.is_some()
     }
 
-    /// The recovery that was asked for lately.
+    /// The recent request to recover, if any.
     pub fn recovery(&self, now: Duration, record: &Record) -> Option<RecoverRequest> {
         let known = muster_core::types::recovery::number(record.recovery.as_ref());
         let (at, request) = self.recover.as_ref()?;
@@ -353,8 +353,9 @@ impl Words {
 }
 
 impl World {
-    /// A person who looks at a machine now and then runs what it advises, once it has done so for a while. He takes a machine that is silent
-    /// for destroyed where the advice speaks of one, and says of no other that it is.
+    /// Simulates an operator who checks a machine now and then and follows advice that has been shown for a
+    /// while. The operator declares a silent machine destroyed only if the advice mentions a destroyed
+    /// machine.
     pub fn obey(&mut self, number: u8) {
         let now = self.now;
         let machine = &self.machines[usize::from(number) - 1];
@@ -362,7 +363,7 @@ impl World {
         let mut unknown = None;
         for why in &machine.why {
             let commands = commands(&why.next);
-            // Two clusters are a broken promise, unless persons who recovered one were wrong.
+            // Two clusters are a violation, unless an operator recovered one by mistake.
             let split = self.recovers.is_some() && does(&why.rule) == Some(FLAW);
             let followed = does(&why.rule) == Some(Runs) || split;
             if commands.contains(&Command::Other) || !commands.is_empty() && !followed {
@@ -405,12 +406,13 @@ impl World {
             }
             Command::Fold if self.recovers.is_none() => self.fold(number),
             Command::Upgrade => self.obey_upgrade(number),
-            // Only after a broken promise, which has ended the history; or when all is calm.
+            // These apply only after a violation, which has ended the history, or after the faults have
+            // ended.
             Command::Fold | Command::Other | Command::Open => {}
         }
     }
 
-    /// `muster fold`, as the machine's own advice names it, once the other one serves.
+    /// Runs `muster fold` as the machine's advice names it, once the other machine serves.
     fn fold(&mut self, number: u8) {
         let named = |why: &Why| {
             let name = why.next.split("muster fold --into ").nth(1)?.split_whitespace().next()?;
@@ -423,17 +425,17 @@ impl World {
         }
     }
 
-    /// The word to annul, on one machine. Said to be destroyed are those that truly hold nothing.
+    /// Requests an annulment on one machine. Only machines that really hold no data are declared destroyed.
     pub fn annul_on(&mut self, number: u8) {
         let now = self.now;
         let nothing = |machine: &&Machine| machine.gone || machine.disk.data == Data::Empty;
         let destroyed = self.machines.iter().filter(nothing).map(|machine| machine.name.clone());
-        // A machine that was never heard is named by its identity.
+        // A machine that was never seen in gossip is named by its identity.
         let holders = self.machines.iter().filter(|machine| !nothing(machine));
         let held: Vec<usize> = holders.map(|machine| usize::from(machine.disk.identity)).collect();
         let empty = self.identities.iter().enumerate().filter(|(at, _)| !held.contains(at));
         let destroyed = destroyed.chain(empty.map(|(_, id)| id.short().to_owned()));
-        // A liar that was found holds nothing either.
+        // A liar that was detected holds no data either.
         let destroyed = destroyed.chain([crate::liar::NAME.to_owned()]).collect();
         let machine = self.machine(number);
         let era = machine.record.era;
@@ -448,7 +450,8 @@ impl World {
         !machine.gone && machine.disk.data == Data::Server { cluster, member: member.id }
     }
 
-    /// `muster recover`, where a majority of the voters' disks is truly gone: a person starts the others first.
+    /// Runs `muster recover` if a majority of the voters' disks is really gone. The operator starts the other
+    /// machines first.
     fn recover(&mut self, number: u8) {
         let now = self.now;
         let machine = &self.machines[usize::from(number) - 1];
@@ -477,7 +480,8 @@ impl World {
         self.machine(number).words.recover = Some((now, request));
     }
 
-    /// k3s makes this machine's etcd a cluster of one. What the others hold is nobody's from now on.
+    /// k3s resets this machine's etcd to a cluster of one. The data of the other members belongs to no
+    /// cluster from now on.
     pub fn reset_etcd(&mut self, number: u8, recovery: u64, attempt: u32) -> bool {
         let Data::Server { cluster, member } = self.machine(number).disk.data else { return false };
         let (id, at) = (self.next_member, self.machine(number).at);
@@ -496,11 +500,12 @@ impl World {
         true
     }
 
-    /// Nobody gives up the last copy of a cluster's data that somebody else has joined, whatever a person said.
+    /// Checks that no machine discards the last copy of a cluster that another machine has joined, even on
+    /// request.
     pub fn check_last_copy(&mut self, number: u8, next: &Record) {
         let machine = &self.machines[usize::from(number) - 1];
         let served = matches!(machine.record.data, Kept::Member { .. } | Kept::Recovering { .. });
-        // Where a recovery leaves two clusters, `check_decision` judges.
+        // If a recovery leaves two clusters, `check_decision` does the check.
         let served = served && self.recovers.is_none();
         let Data::Server { cluster, member } = machine.disk.data else { return };
         if !served || !matches!(next.data, Kept::Discarding { .. }) {
@@ -523,9 +528,9 @@ mod tests {
 
     use super::*;
 
-    /// What a person is told to do about a rule, where there is anything.
+    /// The advice for a rule, if it has any.
     fn advice(rule: Rule) -> Option<&'static str> {
-        // Of k3s's own words and of the gate's, Muster's rules say what to do.
+        // For messages of k3s and of the gate, the advice comes from Muster's rules.
         let [_, _, advice] = rule.texts() else { return None };
         Some(*advice).filter(|advice| !advice.is_empty())
     }

@@ -1,4 +1,4 @@
-//! The promises, checked after every event against the whole truth, which no agent sees.
+//! The invariants. They are checked after every event against the true state, which no agent sees.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,7 +11,8 @@ use muster_core::types::{CaHash, ClusterId, NodeId, Rule};
 use crate::machine::{Data, Machine};
 use crate::world::World;
 
-/// The name under which the coverage counts histories that end with two clusters because of an operator's error.
+/// The name under which the coverage counts histories that end with two clusters because of an operator's
+/// error.
 pub const WRONG_ANNULMENT: &str = "wrong-annulment";
 
 /// The cluster whose data is on a machine's disk.
@@ -22,31 +23,31 @@ fn cluster_of(machine: &Machine) -> Option<usize> {
     }
 }
 
-/// What was voted for and stored, by whom, over the whole history.
+/// All votes and stored certificates of a history, with the machines that made them.
 #[derive(Debug, Default)]
 pub struct Truth {
     /// Era, ballot and certificate, with the voters.
     votes: Vec<(u64, Ballot, Arc<Certificate>, Vec<usize>)>,
     /// Certificates that have been chosen.
     chosen: Vec<Arc<Certificate>>,
-    /// CAs of clusters that were chosen, and are on no disk any more.
+    /// CAs of chosen clusters that are no longer on any disk.
     gone: Vec<CaHash>,
     /// Certificates that have been stored.
     stored: Vec<(u64, ClusterId)>,
     /// By voter: the era and the register it published last.
     published: Vec<(u64, Register)>,
-    /// By voter: the CAs that answered it.
+    /// By voter: the CAs that it received from other machines.
     shown: Vec<(usize, CaHash)>,
-    /// What each ballot carried.
+    /// The cluster that each ballot proposed.
     carried: Vec<(u64, Ballot, ClusterId)>,
     /// Eras that an operator annulled.
     annulled: BTreeSet<u64>,
-    /// Clusters that an operator annulled while all machines with their data were out of sight.
+    /// Clusters that an operator annulled while all machines with their data were unreachable.
     annulled_unseen: BTreeSet<usize>,
 }
 
 impl Truth {
-    /// A ledger of its own begins to exist.
+    /// Registers a new ledger as a voter.
     pub fn new_voter(&mut self, copied_from: Option<usize>) -> usize {
         let register = copied_from.map(|voter| self.published[voter].clone()).unwrap_or_default();
         self.published.push(register);
@@ -61,21 +62,21 @@ impl Truth {
         voter
     }
 
-    /// The CA that an address showed to a voter.
+    /// Records a CA that a voter received from an address.
     pub fn show(&mut self, voter: usize, ca: &CaHash) {
         if !self.shown.iter().any(|(who, shown)| *who == voter && shown == ca) {
             self.shown.push((voter, ca.clone()));
         }
     }
 
-    /// A cluster that is on no disk any more binds nobody.
+    /// Forgets the votes and certificates. A cluster that is no longer on any disk restricts no later choice.
     pub fn forget_clusters(&mut self) {
         self.votes.clear();
         self.gone.extend(self.chosen.drain(..).map(|certificate| certificate.ca_hash.clone()));
         self.stored.clear();
     }
 
-    /// Whether a cluster was given up with an operator's word.
+    /// Whether a cluster was given up at an operator's request.
     pub fn gave_up(&self) -> bool {
         !self.gone.is_empty()
     }
@@ -87,7 +88,7 @@ impl Truth {
 }
 
 impl World {
-    /// Notes a violation, the first of a history.
+    /// Records a violation, if it is the first of the history.
     pub fn broken(&mut self, text: impl FnOnce() -> String) {
         if self.violation.is_none() {
             let text = text();
@@ -96,7 +97,7 @@ impl World {
         }
     }
 
-    /// A record is durable on a machine: written, or found at a start.
+    /// Called when a record is durable on a machine: after a write, or when it is read at a start.
     pub fn durable(&mut self, number: u8) {
         let machine = &self.machines[usize::from(number) - 1];
         let (voter, record) = (machine.voter, std::sync::Arc::clone(&machine.record));
@@ -107,7 +108,8 @@ impl World {
         self.annulment_counts(number, &record, &me);
     }
 
-    /// Nobody gives up, as those of a member that was removed, the data of one that its cluster lists where it is.
+    /// Checks that no machine discards its data as a removed member while its cluster lists it at its current
+    /// address.
     pub fn data_counts(&mut self, number: u8, plan: &Plan) {
         let discards = plan.commit.as_ref().is_some_and(|next| matches!(next.data, Kept::Discarding { .. }));
         if !discards || !plan.why.iter().any(|why| why.is_any(&[Rule::Rejoining])) {
@@ -122,7 +124,7 @@ impl World {
         }
     }
 
-    /// Votes count by identity, as their readers count them: two copies of one ledger have one vote between them.
+    /// Counts votes by identity, as the agents do: two copies of one ledger share one vote.
     fn vote_counts(&mut self, voter: usize, identity: usize, record: &Record, me: &NodeId) {
         let Some(accepted) = &record.register.accepted else { return };
         let (era, ballot) = (record.era, &accepted.ballot);
@@ -176,7 +178,8 @@ impl World {
         self.truth.stored.push(stored);
     }
 
-    /// Notes the clusters that still exist when an operator annuls their era, and that the machine cannot see.
+    /// Notes the clusters that still exist when an operator annuls their era, and that the machine cannot
+    /// see.
     fn annulment_counts(&mut self, number: u8, record: &Record, me: &NodeId) {
         let machine = &self.machines[usize::from(number) - 1];
         let Some(era) = record.annulment.as_ref().filter(|one| one.by == *me).map(|one| one.era) else {
@@ -197,7 +200,8 @@ impl World {
     }
 
     /// Whether a cluster serves because of a wrong annulment, which no protocol can prevent: an operator
-    /// annulled it while it was out of sight, and others have joined its founder. All its servers must report that.
+    /// annulled it while it was out of sight, and others have joined its founder. All its servers must report
+    /// that.
     fn is_wrongly_annulled(&self, cluster: usize) -> bool {
         let holders = || self.machines.iter().filter(|machine| cluster_of(machine) == Some(cluster));
         let mut servers = holders().filter(|one| one.up && matches!(one.disk.data, Data::Server { .. }));
@@ -207,7 +211,7 @@ impl World {
             && servers.all(|server| server.why.iter().any(|why| why.rule == Rule::AnnulmentRefused))
     }
 
-    /// What a machine says must be on its disk, and never behind what it said before.
+    /// Checks that a published claim is on the machine's disk and is never behind an earlier claim.
     pub fn spoken(&mut self, number: u8, claim: &muster_core::gossip::Claim) {
         let machine = &self.machines[usize::from(number) - 1];
         let voter = machine.voter;
@@ -216,7 +220,7 @@ impl World {
             let ballot = |register: &Register| register.accepted.as_ref().map(|a| a.ballot.clone());
             disk.promised >= said.promised && ballot(disk) >= ballot(said)
         };
-        // A write that failed after its rename leaves more on the disk than is said.
+        // After a write that failed after its rename, the disk is ahead of the claim.
         if machine.disk.record.era == claim.era && !at_least(&machine.disk.record.register, register) {
             self.broken(|| format!("node{number} spoke of a promise or a vote that is not on its disk"));
             return;
@@ -250,7 +254,7 @@ impl World {
         }
     }
 
-    /// k3s makes a cluster of its own on this machine.
+    /// Called when k3s creates a new cluster on this machine.
     pub fn founds(&mut self, number: u8) {
         let record = &self.machines[usize::from(number) - 1].disk.record;
         if record.certificate.is_some() {
@@ -260,7 +264,7 @@ impl World {
         }
     }
 
-    /// Everything that must hold at every moment.
+    /// Checks the invariants that must hold at every moment.
     pub fn check_invariants(&mut self) {
         self.coverage.checks += 1;
         let mut serving: Option<(u64, usize)> = None;
@@ -276,7 +280,7 @@ impl World {
                     broken = Some(format!("{} serves a cluster without its certificate", machine.name));
                 }
                 match serving {
-                    // Which of them serve, and whether they may, is followed beside this where servers are recovered.
+                    // Histories with recoveries track separately which clusters serve and whether they may.
                     Some((era, other))
                         if era == record.era && other != cluster && self.recovers.is_none() =>
                     {
@@ -288,13 +292,13 @@ impl World {
             if record.data == Kept::None && machine.k3s.is_some() && !machine.disk.damaged {
                 broken = Some(format!("{} runs k3s without its ledger's word", machine.name));
             }
-            // Once a certificate is known, only its founder may still be configured to found.
+            // Once a certificate is known, only its founder may still be configured to create a cluster.
             let other = record
                 .certificate
                 .as_ref()
                 .is_some_and(|c| c.founder != self.identities[usize::from(machine.disk.identity)]);
-            // A machine on a copied disk finds a configuration that its own ledger never armed. The gate starts nothing with it, and joining
-            // writes it anew.
+            // A machine with a copied disk has a configuration that its own ledger never armed. The gate
+            // refuses to start k3s with it, and joining rewrites it.
             let copied = record.discarded == 0 && matches!(record.data, Kept::None | Kept::Joining { .. });
             let given_up = copied || matches!(record.data, Kept::Discarding { .. });
             if other && !given_up && machine.disk.config == Some(K3sWanted::Provisional) {
@@ -314,7 +318,8 @@ impl World {
         }
     }
 
-    /// Voters that do not report the lost quorum, although their agent runs and their ledger has the true list of voters.
+    /// Voters that do not report the lost quorum, although their agent runs and their ledger has the true
+    /// list of voters.
     pub fn hiding_lost_quorum(&self) -> Vec<u8> {
         let tells =
             [Rule::QuorumLost, Rule::ServersRenumbered, Rule::Recovering, Rule::RecoveryWaitsForFence];
@@ -331,7 +336,7 @@ impl World {
         self.machines.iter().filter(hides).map(|machine| machine.number).collect()
     }
 
-    /// Everything that must hold when all have come to rest.
+    /// Checks the invariants that must hold once all machines are at rest.
     pub fn check_rest(&mut self) {
         let mut clusters: Vec<usize> = Vec::new();
         let mut broken = None;

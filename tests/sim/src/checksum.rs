@@ -1,4 +1,5 @@
-//! One checksum of many histories: two builds that print the same one decided and did the same in every turn of every machine.
+//! One checksum over many histories. Two builds with the same checksum made the same decisions and effects in
+//! every turn of every machine.
 
 use std::hash::{DefaultHasher, Hasher};
 use std::process::ExitCode;
@@ -8,7 +9,7 @@ use muster_core::decide::Report;
 use crate::history::{History, Kind, Script};
 use crate::run::run_all;
 
-/// What all agents of a history decided and did, turn by turn.
+/// A hash of the decisions and effects of all agents in a history, turn by turn.
 #[derive(Debug, Default)]
 pub struct Turns(DefaultHasher);
 
@@ -22,7 +23,7 @@ impl Turns {
         self.0.write(format!("{:?} {:?} {:?} {done:?}", plan.eligible, plan.role, plan.wake).as_bytes());
     }
 
-    /// Ends a history.
+    /// The checksum of a finished history.
     pub fn of(mut self, history: &History) -> u64 {
         let coverage = history.coverage.json();
         let text = format!("{} {} {coverage}", history.story.join("\n"), history.verdict());
@@ -31,7 +32,7 @@ impl Turns {
     }
 }
 
-/// Prints the checksum of so many histories of each kind.
+/// Prints the checksum of `histories` histories of each kind.
 pub fn print(histories: usize, seed: u64, threads: usize) -> ExitCode {
     let kinds = [
         ("founding", Kind::Founding, false),

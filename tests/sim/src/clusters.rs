@@ -1,4 +1,5 @@
-//! What truly is around a recovery: which clusters serve, what clients wrote to them, and who has heard of which decision.
+//! The true state during a recovery: the serving clusters, the writes of clients, and the decisions that each
+//! machine has received.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,11 +17,11 @@ use crate::machine::{Data, Machine, identity};
 use crate::person::Persons;
 use crate::world::World;
 
-/// For how long nobody can be blamed for not having noticed yet.
+/// The time that an agent has to notice a change.
 const NOTICE_GRACE: Duration = Duration::from_secs(15);
-/// Two clusters that hear each other are named within this time.
+/// Two clusters that exchange gossip must be reported within this time.
 const REPORT_DEADLINE: Duration = Duration::from_secs(90);
-/// Reasons that tell of two clusters.
+/// Rules that report two clusters.
 pub const DISPUTES: &[&str] = &[
     "recovery-against-quorum",
     "recovery-disputed",
@@ -30,26 +31,26 @@ pub const DISPUTES: &[&str] = &[
     "recovery-unproven",
 ];
 
-/// What a world keeps for recoveries.
+/// The world's state for recoveries.
 #[derive(Debug, Default)]
 pub struct Recovers {
     /// The keys behind the identities, in their order.
     signers: Vec<Option<Signer>>,
     /// By etcd member: how many writes of clients its log holds.
     logs: BTreeMap<u64, u64>,
-    /// Clusters with a quorum, and since when they have it.
+    /// Clusters with a quorum, and since when they have had it.
     serves: BTreeMap<usize, Duration>,
     /// Machines whose agent runs, and since when.
     up: BTreeMap<u8, Duration>,
-    /// Servers that have heard of a true decision and have not taken it, and since when.
+    /// Servers that have received a real decision and have not applied it, and since when.
     heard: BTreeMap<u8, Duration>,
-    /// The network, and since when it is as it is.
+    /// The cut links, and when they last changed.
     cuts: (Vec<u32>, Duration),
-    /// Every decision that a survivor truly made.
+    /// Every decision that a survivor really made.
     decided: Vec<(u64, NodeId)>,
-    /// A holder of the token that speaks of a recovery which nobody decided.
+    /// A token holder that announces a recovery which no survivor decided.
     pub liar: Option<(u8, Recovery)>,
-    /// What persons have in mind.
+    /// The operators' state.
     pub persons: Persons,
 }
 
@@ -66,7 +67,7 @@ fn lasts<K: Ord>(map: &BTreeMap<K, Duration>, key: &K, now: Duration) -> Duratio
 }
 
 impl Recovers {
-    /// An identity with a key of its own.
+    /// Creates an identity with its own key.
     pub fn identity(&mut self, seed: &[u8; 32]) -> NodeId {
         let signer = Ed25519KeyPair::from_seed_unchecked(seed).ok().map(Signer::new);
         let id = signer.as_ref().map_or_else(|| identity(seed), |signer| signer.node_id().clone());
@@ -74,7 +75,7 @@ impl Recovers {
         id
     }
 
-    /// Signs a decision as the ledger of this identity does: its own, and no other.
+    /// Signs a decision as this identity's ledger does: only its own decision.
     pub fn sign(&self, identity: u8, record: &mut Record) {
         let (Some(Some(signer)), Some(recovery)) =
             (self.signers.get(usize::from(identity)), &mut record.recovery)
@@ -86,14 +87,15 @@ impl Recovers {
         }
     }
 
-    /// Signs a decision with the key of this identity, whoever it names.
+    /// Signs a decision with this identity's key, regardless of the survivor that it names.
     pub fn sign_as(&self, identity: u8, recovery: &mut Recovery, cluster: &str) {
         if let Some(Some(signer)) = self.signers.get(usize::from(identity)) {
             recovery_signature::sign_with(recovery, cluster, signer);
         }
     }
 
-    /// Signs a decision for the survivor that it names, whoever made it: what an agent that looks at no signature sees.
+    /// Signs any decision with the key of the survivor that it names. This simulates an agent that checks no
+    /// signature.
     fn forge(&self, recovery: &mut Recovery, cluster: &str) {
         let of_it = |signer: &&Signer| *signer.node_id() == recovery.survivor;
         if let Some(signer) = self.signers.iter().flatten().find(of_it) {
@@ -112,7 +114,7 @@ impl Recovers {
         self.serves.keys().copied()
     }
 
-    /// What somebody says instead of the truth.
+    /// Puts the false recovery into the liar's claim.
     pub fn lie(&self, number: u8, claim: &mut Claim) {
         if let Some((liar, recovery)) = &self.liar
             && *liar == number
@@ -124,7 +126,7 @@ impl Recovers {
 }
 
 impl World {
-    /// Every machine gets a key: from here on decisions are signed. Before anything is switched on.
+    /// Gives every machine a key, so that decisions are signed. Call it before any machine starts.
     pub fn hand_out_keys(&mut self) {
         let mut recovers = Recovers::default();
         for at in 0..self.identities.len() {
@@ -134,7 +136,7 @@ impl World {
         self.recovers = Some(recovers);
     }
 
-    /// How far etcd's log on a machine's disk reaches.
+    /// The end of etcd's log on a machine's disk.
     pub fn log_end(&self, number: u8) -> Option<LogEnd> {
         let recovers = self.recovers.as_ref()?;
         let Data::Server { cluster, member } = self.machines[usize::from(number) - 1].disk.data else {
@@ -144,7 +146,7 @@ impl World {
         Some(LogEnd { term: cluster as u64 + 1, index })
     }
 
-    /// Whether etcd's log on a machine's disk says that its member votes.
+    /// Whether etcd's log on a machine's disk lists its member as a voter.
     pub fn votes_by_log(&self, number: u8) -> bool {
         let Data::Server { cluster, member } = self.machines[usize::from(number) - 1].disk.data else {
             return false;
@@ -152,7 +154,7 @@ impl World {
         self.etcds[cluster].members.iter().any(|one| one.id == member && !one.learner)
     }
 
-    /// The agents that are broken on purpose.
+    /// Changes the observations of agents that are broken on purpose.
     pub fn break_recovery(&self, number: u8, seen: &mut Observed) {
         let Some(recovers) = &self.recovers else { return };
         let own = seen.record.recovery.clone();
@@ -175,7 +177,8 @@ impl World {
         }
     }
 
-    /// A machine's disk after a reset of etcd: a cluster of its own wherever others keep their data of the time before.
+    /// The cluster on a machine's disk after a reset of etcd. It is a separate cluster if other machines keep
+    /// their earlier data.
     pub fn fork(&mut self, number: u8, cluster: usize, member: u64) -> usize {
         let Some(recovers) = &mut self.recovers else { return cluster };
         let log = recovers.logs.get(&member).copied().unwrap_or_default();
@@ -188,13 +191,13 @@ impl World {
             return cluster;
         }
         let mut fork = self.etcds[cluster].clone();
-        // What the others have begun since is not in this log.
+        // Deletions that the others have begun since then are not in this log.
         fork.kube.nodes.values_mut().for_each(|node| node.deleting = None);
         self.etcds.push(fork);
         self.etcds.len() - 1
     }
 
-    /// Everything about clusters that serve beside each other, several times a second.
+    /// Tracks and checks clusters that serve at the same time. Runs several times a second.
     pub fn follow_clusters(&mut self) {
         let Some(mut recovers) = self.recovers.take() else { return };
         let now = self.now;
@@ -241,7 +244,7 @@ impl World {
         }
     }
 
-    /// An agent's k3s knows all servers that it was ever told of, and goes on with those that answer.
+    /// An agent's k3s remembers every server that it has learned of, and uses those that answer.
     fn agents_follow(&mut self) {
         for number in 1..=self.machines.len() as u8 {
             let Data::Agent { cluster } = self.machines[usize::from(number) - 1].disk.data else { continue };
@@ -264,7 +267,8 @@ impl World {
         }
     }
 
-    /// What must hold while two clusters serve: nobody serves in the old one who has heard of the decision, and both are named.
+    /// Checks two serving clusters: no machine that has received the decision serves in the old one, and both
+    /// are reported.
     fn judge_two(&self, recovers: &Recovers) -> Option<String> {
         let now = self.now;
         let mut all = Vec::new();
@@ -291,7 +295,7 @@ impl World {
             .then(|| "two clusters serve, and nobody says so".to_owned())
     }
 
-    /// A ledger is about to be written: what is decided, and what is given up.
+    /// Checks the decision and the discarded data before a ledger is written.
     pub fn check_decision(&mut self, number: u8, next: &Record) {
         let Some(mut recovers) = self.recovers.take() else { return };
         let machine = &self.machines[usize::from(number) - 1];
@@ -337,7 +341,7 @@ impl World {
         }
     }
 
-    /// Another voter that this one has heard for long, whose data is newer.
+    /// Another voter with newer data that this one has seen in gossip for a long time.
     fn newer(&self, number: u8, recovers: &Recovers) -> Option<&str> {
         const LONG: Duration = Duration::from_secs(45);
         let Data::Server { cluster, member } = self.machines[usize::from(number) - 1].disk.data else {
@@ -357,7 +361,7 @@ impl World {
     }
 }
 
-/// Whether a server has data of the time before a decision that it has heard of.
+/// Whether a server's data is older than a decision that it has received.
 fn is_behind(machine: &Machine, recovers: &Recovers) -> bool {
     let record = &machine.record;
     let server = matches!(

@@ -96,7 +96,7 @@ impl Control {
     /// Every control of recoveries.
     pub const RECOVERY: &[Control] = &[Control::NoSignature, Control::NoFence];
 
-    /// The histories that show it.
+    /// The kind of history that exposes this control.
     pub fn kind(self) -> Kind {
         if Self::HEALING.contains(&self) {
             Kind::Healing

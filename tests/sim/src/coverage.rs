@@ -1,4 +1,4 @@
-//! What histories went through: a simulator in which nothing happens proves nothing.
+//! Counts the events of histories, to prove that the simulator exercised them.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -32,34 +32,34 @@ fn count(map: &mut HashMap<String, u64>, name: &str, times: u64) {
 }
 
 impl Coverage {
-    /// The rules of a plan.
+    /// Counts the rules of a plan.
     pub fn why(&mut self, why: &[Why]) {
         for why in why {
             count(&mut self.rules, &why.rule, 1);
         }
     }
 
-    /// A phase that was entered.
+    /// Counts a phase that was entered.
     pub fn phase(&mut self, phase: Phase) {
         *self.phases.entry(phase).or_default() += 1;
     }
 
-    /// A fault that struck.
+    /// Counts an injected fault.
     pub fn fault(&mut self, name: &'static str) {
         *self.faults.entry(name).or_default() += 1;
     }
 
-    /// How a machine came to rest.
+    /// Counts the state in which a machine came to rest.
     pub fn rest(&mut self, name: &str) {
         count(&mut self.rests, name, 1);
     }
 
-    /// A start that the gate refused.
+    /// Counts a start that the gate refused.
     pub fn gate(&mut self, rule: &str) {
         count(&mut self.gates, rule, 1);
     }
 
-    /// Something that healing did, or refused to do just before.
+    /// Counts a remedy that was carried out, or refused at the last moment.
     pub fn remedy(&mut self, name: &'static str) {
         *self.remedies.entry(name).or_default() += 1;
     }
@@ -69,12 +69,12 @@ impl Coverage {
         &self.remedies
     }
 
-    /// How often a rule spoke.
+    /// How often a rule fired.
     pub fn times(&self, rule: &str) -> u64 {
         self.rules.get(rule).copied().unwrap_or_default()
     }
 
-    /// Adds what another has counted.
+    /// Adds the counts of `other`.
     pub fn add(&mut self, other: &Coverage) {
         for (from, into) in [
             (&other.rules, &mut self.rules),
@@ -112,7 +112,6 @@ impl Coverage {
         ]
     }
 
-    /// As JSON.
     pub fn json(&self) -> serde_json::Value {
         let mut all = serde_json::Map::new();
         for (title, counts) in self.groups() {

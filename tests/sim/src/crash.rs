@@ -1,4 +1,4 @@
-//! A crash after every single effect, one after another: nothing is left to chance here.
+//! Crashes a history after each of its effects in turn, with no randomness.
 
 use crate::history::{Kind, Script, run};
 use crate::machine::Crash;
@@ -6,22 +6,22 @@ use crate::recovery::Case;
 use crate::run::{Totals, run_all};
 use crate::scene::Scene;
 
-/// What the enumeration came to.
+/// The result of the enumeration.
 #[derive(Default)]
 pub struct Points {
-    /// Histories without faults that it started from.
+    /// The number of base histories, which have no faults.
     pub bases: usize,
-    /// Effects in them: each was crashed after twice, taking the machine and taking the agent alone.
+    /// The number of effects in them. Each gets two crashes: one of the machine, one of the agent alone.
     pub effects: usize,
     /// Histories run.
     pub points: usize,
-    /// Their sum; places are those of [`Points::scripts`].
+    /// The totals; their indexes refer to [`Points::scripts`].
     pub totals: Totals,
-    /// What was run.
+    /// The scripts that were run.
     pub scripts: Vec<Script>,
 }
 
-/// Crashes `bases` calm histories after each of their effects.
+/// Crashes `bases` fault-free histories after each of their effects.
 pub fn enumerate(bases: usize, seed: u64, threads: usize) -> Points {
     let mut scripts = Vec::new();
     let mut effects = 0;
@@ -39,13 +39,13 @@ pub fn enumerate(bases: usize, seed: u64, threads: usize) -> Points {
     Points { bases, effects, points: scripts.len(), totals, scripts }
 }
 
-/// Crashes whoever heals, or is being healed, at every point of one history of each scene.
+/// Crashes the healer, or the machine being healed, at every point of one history per scene.
 pub fn enumerate_healing(seed: u64, threads: usize) -> Points {
     let scenes = Scene::ENUMERATED.iter().map(|scene| (Some(*scene), None));
     of_all(Kind::Healing, scenes, seed, threads)
 }
 
-/// The same at every point of one history of each of so many cases of a recovery.
+/// Crashes at every point of one history per recovery case, for at most `most` cases.
 pub fn enumerate_recovery(most: usize, seed: u64, threads: usize) -> Points {
     let cases = Case::ENUMERATED[..most.min(Case::ENUMERATED.len())].iter().map(|case| (None, Some(*case)));
     of_all(Kind::Recovery, cases, seed, threads)

@@ -1,4 +1,4 @@
-//! How long a founding takes to be decided, once there are enough machines to decide it.
+//! Measures how long the founding decision takes once enough machines are present.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -9,40 +9,40 @@ use serde_json::json;
 use crate::history::Script;
 use crate::run::{Totals, run_all};
 
-/// Datagrams lost, per mille, and the gossip intervals within which the decision is to come in 99 of 100 histories.
+/// Datagram loss per mille, and the gossip intervals within which 99 of 100 histories must decide.
 const RUNS: [(u64, Option<f64>); 3] = [(0, Some(5.0)), (100, None), (300, Some(15.0))];
 
-/// When what happened, in one history.
+/// The timing of the decision in one history.
 #[derive(Debug, Default)]
 pub struct Decision {
-    /// When some agent first saw as many live machines that may vote, itself among them, as votes are needed.
+    /// When an agent first saw enough live candidates for a quorum, including itself.
     pub quorate: Option<Duration>,
-    /// From the start of k3s to a datastore that can vote, of every founding.
+    /// For every founding: the time from the start of k3s until its datastore can vote.
     founding: Vec<(CaHash, Duration)>,
-    /// When a certificate was chosen first, and how long the k3s of its founder took of that.
+    /// When the first certificate was chosen, and how much of that time its founder's k3s took.
     chosen: Option<(Duration, Duration)>,
 }
 
 impl Decision {
-    /// k3s begins to found a cluster.
+    /// Records that k3s has begun to create a cluster.
     pub fn founding(&mut self, ca: &CaHash, takes: Duration) {
         self.founding.push((ca.clone(), takes));
     }
 
-    /// A certificate is chosen.
+    /// Records that a certificate was chosen.
     pub fn choose(&mut self, now: Duration, ca: &CaHash) {
         let takes = self.founding.iter().find(|(of, _)| of == ca).map(|(_, takes)| *takes);
         self.chosen.get_or_insert((now, takes.unwrap_or_default()));
     }
 
-    /// From the quorate view to the choice, the time of k3s taken out; none where there was no choice.
+    /// The time from the quorate view to the choice, without k3s's time; `None` if nothing was chosen.
     pub fn took(&self) -> Option<Duration> {
         let ((chosen, k3s), quorate) = (self.chosen?, self.quorate?);
         Some(chosen.saturating_sub(quorate).saturating_sub(k3s))
     }
 }
 
-/// Measures it in histories without faults but loss, and sets the goals beside it.
+/// Measures the time in histories whose only fault is packet loss, and prints it next to the targets.
 pub fn bench(histories: usize, seed: u64, threads: usize, as_json: bool) -> ExitCode {
     let mut rows = Vec::new();
     let mut good = true;

@@ -1,4 +1,4 @@
-//! The door to founding in this world: what day it is, and where an operator opened it.
+//! The simulated permission to create a cluster: the current date, and where an operator opened the founding.
 
 use std::time::Duration;
 
@@ -10,19 +10,19 @@ use crate::control::Control;
 use crate::machine::Crash;
 use crate::world::World;
 
-/// The day on which every token here was made.
+/// The creation date of every simulated token.
 const BORN: &str = "2026-12-17";
-/// The day on which things begin to happen to a cluster that serves: long after its founding.
+/// The date on which faults begin in a serving cluster, long after its founding.
 const LATER: &str = "2027-03-01";
 
-/// The days on which every token here founds.
+/// The days on which every simulated token may create a cluster.
 pub fn window() -> Option<FoundingDays> {
     let day = birth::parse_day(BORN)?;
     FoundingDays::of(Some(Birth { day, founds_for: birth::FOUNDS_FOR }), None)
 }
 
 impl World {
-    /// What a machine sees of the door.
+    /// The permission as a machine sees it.
     pub fn permission_seen(&self, number: u8) -> PermissionSeen {
         let machine = &self.machines[usize::from(number) - 1];
         let heals = self.heals.as_ref();
@@ -43,7 +43,7 @@ impl World {
         PermissionSeen { today, opened, backups: Known::Absent }
     }
 
-    /// Every machine is imaged anew at once: nobody knows the cluster any more.
+    /// Reimages all machines at once, so that none remembers the cluster.
     pub fn image_all_anew(&mut self) {
         let all = 1..=u8::try_from(self.machines.len()).unwrap_or(u8::MAX);
         for number in all.clone() {
@@ -55,13 +55,13 @@ impl World {
         }
     }
 
-    /// Whether every machine that is on waits behind the closed door.
+    /// Whether every running machine waits because the founding is closed.
     pub fn is_shut_out(&self) -> bool {
         let mut up = self.machines.iter().filter(|machine| machine.up).peekable();
         up.peek().is_some() && up.all(|machine| machine.rule() == "founding-closed")
     }
 
-    /// An operator follows `founding-closed` to its end, on one machine: the cluster that was is on no disk any more.
+    /// Follows the advice of `founding-closed` on one machine, when the old cluster is no longer on any disk.
     pub fn open_founding(&mut self, number: u8) {
         self.truth.forget_clusters();
         if let Some(heals) = &mut self.heals {
@@ -79,7 +79,7 @@ mod tests {
     use crate::history::{Kind, Script, run, settings};
     use crate::scene::Heals;
 
-    /// Goes on for so long, or until something is so.
+    /// Runs the world for `seconds`, or until the condition holds.
     fn goes_on(world: &mut World, seconds: u64, is_so: impl Fn(&World) -> bool) -> bool {
         let end = world.now + Duration::from_secs(seconds);
         while world.now < end && world.violation.is_none() {
@@ -92,7 +92,7 @@ mod tests {
         false
     }
 
-    /// Two of three machines are replaced while the third is off; and, twice, every machine is imaged anew.
+    /// Two of three machines are replaced while the third is off. Every machine is also reimaged, twice.
     #[test]
     fn new_machines_found_nothing_beside_a_cluster_that_is_away() {
         for seed in [103_856, 600_010_189, 600_013_477] {

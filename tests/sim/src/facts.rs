@@ -1,4 +1,4 @@
-//! What the guards ask just before a step, answered by the world as it truly is, as far as a machine can reach it.
+//! Answers the guards' questions before a step from the true state, as far as the machine can reach it.
 
 use std::collections::BTreeSet;
 
@@ -32,14 +32,14 @@ impl One<'_> {
         facts
     }
 
-    /// As in the real world, who counts as living must answer now.
+    /// As in the real agent, a voter counts as alive only if it answers now.
     fn quorum_now(&self) -> Known<Quorum> {
         let Some(cluster) = self.world.api(self.number) else {
             return Known::unknown("the members of etcd", "no answer");
         };
         let machine = &self.world.machines[usize::from(self.number) - 1];
         if matches!(self.world.control, Control::NoQuorumCheck | Control::LearnerPending) {
-            // The broken agent believes in two more voters that live whatever happens.
+            // The broken agent counts two extra voters that are always alive.
             let voter = |name: &str| MemberSeen {
                 node: name.to_owned(),
                 learner: false,
@@ -76,7 +76,7 @@ impl One<'_> {
         let named =
             kube.servers(&BTreeSet::from([name.to_owned()])).into_iter().find(|node| node.name == name);
         let Some(mut node) = named else { return Known::Absent };
-        // Its own member makes it a server, labelled or not.
+        // A Node with an etcd member is a server, with or without the label.
         node.server |= kube.nodes.get(name).is_some_and(|node| node.member.is_some());
         Known::Yes(node)
     }

@@ -8,19 +8,19 @@ use crate::control::Control;
 use crate::machine::{Crash, Lie, Writes};
 use crate::world::World;
 
-/// What may still go wrong in one history.
+/// The faults that are still allowed in one history.
 #[derive(Debug, Clone)]
 pub struct Budget {
-    /// Identities that may still begin to exist before a certificate is chosen.
+    /// Identities that may still be created before a certificate is chosen.
     pub identities: usize,
     /// Disks that may still be lost or copied.
     pub disks: usize,
-    /// Machines that there may ever be.
+    /// The maximum number of machines.
     pub machines: usize,
 }
 
 impl World {
-    /// A machine that is there.
+    /// Picks a random existing machine.
     fn any(&mut self) -> u8 {
         loop {
             let number = self.dice.below(self.machines.len() as u64) as u8 + 1;
@@ -35,7 +35,7 @@ impl World {
         self.say(number, || format!("fault: {name}"));
     }
 
-    /// Lets one fault of chance happen.
+    /// Injects one random fault.
     pub fn strike(&mut self, budget: &mut Budget) {
         let number = self.any();
         let kind = self.dice.below(100);
@@ -209,7 +209,7 @@ impl World {
                 self.machine(number).disk.token = None;
                 self.machine(number).disk.tombstone = false;
             }
-            // A copy with its identity is one more voter, whatever it calls itself.
+            // A copy with the same identity is one more voter, whatever its name.
             with => {
                 let fits = self.machines.len() < budget.machines && budget.identities > 0;
                 if !fits || self.control != Control::None && with == 2 {
@@ -223,7 +223,7 @@ impl World {
                 self.struck(to, if with_identity { "cloned-with-identity" } else { "cloned-disk" });
                 self.clone_disk(number, to, with_identity);
                 if self.dice.chance(300) {
-                    // As a cloned image: the original never ran beside it.
+                    // Like a cloned image: the original never ran at the same time.
                     self.stop(number, Crash::Power);
                 }
                 self.start(to);

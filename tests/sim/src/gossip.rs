@@ -1,9 +1,9 @@
-//! Gossip in memory: every claim a node knows travels with every exchange, as chitchat's state does, and what is heard is judged
-//! by the agent's rules: the later claim of a generation and counter stays, an own claim that was never said is an echo or a
-//! twin, and a node is live while its heartbeat advances.
+//! Gossip in memory. Every exchange carries all claims that a node knows, like chitchat's state. Received
+//! claims follow the agent's rules: the later generation and counter wins, a claim with the node's own
+//! identity that it never published is an echo or a twin, and a node is live while its heartbeat advances.
 //!
-//! A claim arrives any number of times, late, early, through others or not at all; loss, delay, duplication, reordering and
-//! replay are all that.
+//! A claim may arrive any number of times, late, early, through other nodes or not at all. This covers loss,
+//! delay, duplication, reordering and replay.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -17,9 +17,8 @@ use crate::world::World;
 /// A claim as it was published.
 #[derive(Debug)]
 pub struct Said {
-    /// The claim.
     pub claim: Arc<Claim>,
-    /// Whose: an index of [`World::identities`].
+    /// The publisher: an index into [`World::identities`].
     pub owner: u8,
 }
 
@@ -29,18 +28,19 @@ impl Said {
     }
 }
 
-/// What is known of one identity.
+/// The received state of one identity.
 #[derive(Debug, Clone)]
 pub struct Heard {
     said: Rc<Said>,
-    /// The latest heartbeat, as the moment at which its owner made it, in nanoseconds: this is what is compared most often of all.
+    /// The latest heartbeat: the time at which its owner made it. In nanoseconds, because it is the most
+    /// frequently compared value.
     beat: u64,
-    /// When a heartbeat arrived that was later than the one before, in nanoseconds.
+    /// When the last newer heartbeat arrived, in nanoseconds.
     at: u64,
     live: bool,
 }
 
-/// What a process hears and said.
+/// The claims that a process has received and published.
 #[derive(Debug, Default)]
 pub struct Ears {
     /// By identity.
@@ -49,14 +49,14 @@ pub struct Ears {
     pub view: Arc<PeerView>,
     /// Own claims since the process began.
     pub said: Vec<Rc<Said>>,
-    /// When it gossips next: with the interval, or earlier because there is news.
+    /// The time of the next round: after the interval, or earlier if there is an update.
     pub next: Duration,
     round: Duration,
-    /// Rounds it may make before its interval is over.
+    /// The extra rounds that are allowed before the interval ends.
     pub rounds: u32,
 }
 
-/// A datagram on its way.
+/// A datagram in flight.
 #[derive(Debug, Clone)]
 pub struct Packet {
     to: u8,
@@ -69,21 +69,19 @@ fn nanoseconds(at: Duration) -> u64 {
     u64::try_from(at.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// The interval of gossip.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Rounds before the interval is over, and rounds earned with each interval: as the agent's own.
+/// The limit of extra rounds, and the rounds earned per interval. Both match the agent.
 const BURST: u32 = 40;
 const ROUNDS_PER_INTERVAL: u32 = 4;
-/// Peers told in a round.
+/// Peers contacted per round.
 const FANOUT: u64 = 5;
-/// A node without a heartbeat for this long is taken for dead.
+/// A node without a heartbeat for this long is considered dead.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(6);
-/// Own claims remembered.
 const MAX_OWN_CLAIMS: usize = 64;
 /// Claims kept for a replay.
 const MAX_REPLAY_CLAIMS: usize = 48;
 
-/// What the network does to gossip beside parting it.
+/// Network faults that affect gossip, other than partitions.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Weather {
     /// Datagrams lost, per mille.
@@ -92,7 +90,7 @@ pub struct Weather {
     pub delay: u64,
     /// The longest delay, in milliseconds.
     pub longest: u64,
-    /// Datagrams that come twice, per mille.
+    /// Datagrams duplicated, per mille.
     pub twice: u64,
 }
 
@@ -117,7 +115,7 @@ impl World {
         }
     }
 
-    /// One round of a machine: it tells some others all it knows, and they answer with all they know.
+    /// Runs one round: the machine sends its whole state to some peers, and they reply with theirs.
     pub fn gossip(&mut self, number: u8) {
         let now = self.now;
         let ears = &mut self.machine(number).ears;
@@ -128,7 +126,7 @@ impl World {
         self.tell_some(number);
     }
 
-    /// A round between intervals, because there is news.
+    /// Runs an extra round between intervals, because there is an update.
     pub fn gossip_news(&mut self, number: u8) {
         let ears = &mut self.machine(number).ears;
         ears.rounds = ears.rounds.saturating_sub(1);
@@ -147,7 +145,7 @@ impl World {
         }
     }
 
-    /// Sends all that one machine knows to another; whether it arrived at once.
+    /// Sends one machine's whole state to another. Returns whether it arrived at once.
     fn send(&mut self, from: u8, to: u8) -> bool {
         let weather = self.weather;
         if !self.hears(from, to) || (weather.loss > 0 && self.dice.chance(weather.loss)) {
@@ -169,7 +167,7 @@ impl World {
         true
     }
 
-    /// A claim that no machine of the group made reaches one.
+    /// Delivers a claim that no machine of the group made.
     pub fn say_to(&mut self, to: u8, said: &Rc<Said>) {
         let news = vec![(Rc::clone(said), nanoseconds(self.now))];
         self.packets.push(Packet { to, at: self.now, news });
@@ -177,7 +175,7 @@ impl World {
         self.deliver();
     }
 
-    /// What is on its way of an identity does not arrive.
+    /// Drops an identity's packets in flight.
     pub fn forget_packets(&mut self, owner: u8) {
         for packet in &mut self.packets {
             packet.news.retain(|(said, _)| said.owner != owner);
@@ -204,7 +202,7 @@ impl World {
         let mut changed = false;
         for (owner, heard) in sender.ears.heard.iter().enumerate() {
             let Some(heard) = heard.as_ref().filter(|_| deaf != Some(owner)) else { continue };
-            // Nothing but a heartbeat is new of a live node, as a rule: `hear` comes to the same, step by step.
+            // Fast path: usually only the heartbeat of a live node is new. `hear` would give the same result.
             if let Some(Some(known)) = receiver.ears.heard.get_mut(owner)
                 && known.live
                 && owner != usize::from(own)
@@ -226,7 +224,7 @@ impl World {
         }
     }
 
-    /// Delivers what is due.
+    /// Delivers the packets that are due.
     pub fn deliver(&mut self) {
         let now = self.now;
         if self.next_packet > now {
@@ -257,7 +255,7 @@ impl World {
         self.next_packet = self.packets.iter().map(|packet| packet.at).min().unwrap_or(Duration::MAX);
     }
 
-    /// Some old claim of anybody reaches a machine, with a heartbeat of its time.
+    /// Delivers a random old claim to a machine, with its old heartbeat.
     pub fn replay_old(&mut self, to: u8) {
         if self.old.is_empty() {
             return;
@@ -269,7 +267,7 @@ impl World {
         self.deliver();
     }
 
-    /// An identity that has been silent for long is in nobody's view any more.
+    /// Removes an identity from every view, as after a long silence.
     pub fn forget(&mut self, identity: u8) {
         let id = self.identities[usize::from(identity)].clone();
         for machine in &mut self.machines {
@@ -282,7 +280,7 @@ impl World {
         self.next_packet = Duration::MAX;
     }
 
-    /// Takes the silent for dead.
+    /// Marks silent nodes as dead.
     fn detect(&mut self, number: u8) {
         let now = self.now;
         let machine = self.machine(number);
@@ -300,7 +298,7 @@ impl World {
 }
 
 impl Ears {
-    /// A process that begins.
+    /// Sets up the state for a new process.
     pub fn begin(&mut self, now: Duration) {
         self.heard.clear();
         self.view = Arc::default();
@@ -310,7 +308,7 @@ impl Ears {
         self.rounds = BURST;
     }
 
-    /// Whether its interval is over.
+    /// Whether the gossip interval has elapsed.
     pub fn is_round(&self, now: Duration) -> bool {
         self.round <= now
     }
@@ -321,7 +319,8 @@ impl Ears {
         }
     }
 
-    /// Takes in one claim and heartbeat of an identity; whether the view changed. Times are nanoseconds.
+    /// Merges one claim and heartbeat of an identity. Returns whether the view changed. Times are in
+    /// nanoseconds.
     fn hear(
         &mut self,
         own: u8,
@@ -371,9 +370,9 @@ impl Ears {
         true
     }
 
-    /// A claim of the own identity: said by this process, by an earlier one, or by a copy.
+    /// Handles a claim with this node's identity. It comes from this process, an earlier one, or a copy.
     fn hear_own(&mut self, said: &Rc<Said>) -> bool {
-        // Each claim is published once: what was said here is this very one.
+        // Each claim is published once, so comparing pointers finds this process's claims.
         if self.said.iter().rev().any(|own| Rc::ptr_eq(own, said)) {
             return false;
         }

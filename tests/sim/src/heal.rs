@@ -18,7 +18,7 @@ use crate::removal::Removal;
 use crate::world::World;
 
 impl World {
-    /// k3s as the agent looks at it: several times a second while it comes up, every few seconds else.
+    /// k3s as the agent polls it: several times a second while it starts, otherwise every few seconds.
     pub fn k3s_looked_at(&mut self, number: u8) -> K3sSeen {
         if self.heals.is_none() {
             return self.k3s_seen(number);
@@ -129,7 +129,7 @@ impl One<'_> {
         terminated
     }
 
-    /// Kubernetes gives the volumes of a machine to another one: it must be gone for good.
+    /// Lets Kubernetes move a machine's volumes to another machine. The machine must be permanently gone.
     fn tell_gone(&mut self, cluster: usize, name: &str, gone: bool) -> Outcome {
         let node = self.world.etcds[cluster].kube.nodes.get(name);
         let runs = |node: &Node| !self.world.machines[usize::from(node.number) - 1].gone;
@@ -148,7 +148,7 @@ impl One<'_> {
         node.map(|node| (cluster, node)).ok_or(Outcome::AlreadySo)
     }
 
-    /// A remedy, carried out by the code that ships.
+    /// Carries out a remedy with the production code.
     pub async fn heal(&mut self, remedy: &Remedy) -> Outcome {
         if self.world.heals.is_none() {
             return Outcome::Done;
@@ -194,7 +194,7 @@ impl One<'_> {
         if self.world.delete_node(cluster, name) { Outcome::Done } else { Outcome::AlreadySo }
     }
 
-    /// The Node of a machine that was reimaged goes.
+    /// Deletes the Node of a reimaged machine.
     pub fn remove_newcomers_node(&mut self, name: &str) -> Outcome {
         match self.node(name) {
             Ok((cluster, _)) => self.delete(cluster, name, Removal::Newcomer),
@@ -202,7 +202,6 @@ impl One<'_> {
         }
     }
 
-    /// k3s stops and starts again.
     pub fn restart_k3s(&mut self, next: bool) -> Outcome {
         let (number, clock) = (self.number, self.world.clock(self.number));
         self.world.restarts_by_plan(number, next);
@@ -232,7 +231,7 @@ impl One<'_> {
         }
     }
 
-    /// A point at which a healer, or a machine that is being healed, may be crashed; true when the agent has just ended.
+    /// A crash point for a healer or for a machine being healed. Returns true if the agent has just crashed.
     pub fn heal_point(&mut self, heals: bool) -> bool {
         let data = &self.world.machines[usize::from(self.number) - 1].record.data;
         let amidst = matches!(data, Kept::Joining { .. } | Kept::Discarding { .. } | Kept::Recovering { .. });
@@ -243,7 +242,7 @@ impl One<'_> {
     }
 }
 
-/// The simulated cluster under a remedy; what is removed is judged by its kind.
+/// The simulated cluster that a remedy acts on. Each removal is checked according to its kind.
 struct InMemory<'a, 'w> {
     one: &'a mut One<'w>,
     kind: Removal,

@@ -1,4 +1,5 @@
-//! One history of healing: a cluster forms, things happen to it, and then peace, in which it must have its servers again.
+//! One history of healing: a cluster forms and suffers faults. After the faults end, it must get all its
+//! servers back.
 
 use std::time::Duration;
 
@@ -14,13 +15,12 @@ use crate::machine::{Crash, Data, Machine};
 use crate::scene::{Heals, Scene};
 use crate::world::World;
 
-/// How long the cluster may take to form.
 pub const FORMATION_TIMEOUT: Duration = Duration::from_secs(600);
-/// How long all must be at rest.
+/// How long all machines must stay at rest.
 pub const STABLE_PERIOD: Duration = Duration::from_secs(12);
-/// How long peace lasts before a person looks.
+/// The time from the end of the faults until an operator steps in.
 const OPERATOR_DELAY: Duration = Duration::from_secs(420);
-/// How long peace lasts.
+/// The maximum length of the fault-free period.
 const PEACE_TIMEOUT: Duration = Duration::from_secs(1_800);
 
 /// Runs a history of healing.
@@ -68,7 +68,7 @@ pub fn run(script: Script) -> History {
     }
 }
 
-/// Settings of one machine, with short paces.
+/// Settings of one machine, with short intervals.
 pub fn one(at: usize, founders: usize, script: Script, dice: &mut Dice) -> Settings {
     let mut settings = settings(at, founders, dice);
     settings.servers = founders;
@@ -83,7 +83,7 @@ pub fn one(at: usize, founders: usize, script: Script, dice: &mut Dice) -> Setti
     settings
 }
 
-/// Goes on until a thing has been so for a while; how long that took, or none after the given time.
+/// Runs until a condition has held for a while. Returns how long that took, or `None` on timeout.
 pub fn until(
     world: &mut World,
     most: Duration,
@@ -112,8 +112,8 @@ pub fn until(
     None
 }
 
-/// Goes on until three servers of five vote, the fourth learns, and spares serve: a learner by the certificate's word has no order,
-/// which would be waited for before the rule about learners is asked.
+/// Runs until three of five servers vote, the fourth is a learner, and the spares serve. A learner that the
+/// certificate names has no order; an order would be waited for before the rule about learners is checked.
 fn until_learning(world: &mut World) -> Option<Duration> {
     let began = world.now;
     while world.now < began + FORMATION_TIMEOUT && world.violation.is_none() {
@@ -145,7 +145,7 @@ fn trouble(world: &mut World, script: Script, dice: &mut Dice) {
         world.play(scene, false);
         return;
     }
-    // By chance it happens once in tens of thousands of histories.
+    // At random, this happens once in tens of thousands of histories.
     if script.control == Control::NoDoor {
         world.image_all_anew();
         return;
@@ -154,7 +154,7 @@ fn trouble(world: &mut World, script: Script, dice: &mut Dice) {
         world.play(Scene::Killed, false);
         return;
     }
-    // Agents are few, and are seldom off for long enough that Kubernetes calls them silent.
+    // There are few agents, and they are rarely off long enough for Kubernetes to mark them as silent.
     if script.control == Control::FreesSilent {
         let agent = world.machines.iter().find(|machine| matches!(machine.disk.data, Data::Agent { .. }));
         let Some(number) = agent.map(|machine| machine.number) else { return };
@@ -167,7 +167,7 @@ fn trouble(world: &mut World, script: Script, dice: &mut Dice) {
         }
         return;
     }
-    // By the seed and not by the dice, so that all other seeds keep their histories.
+    // Chosen by the seed, not by the dice, so that all other seeds keep their histories.
     match script.seed % 16 {
         6 => world.play(Scene::StoppedByHand, false),
         14 => world.play(Scene::DiskLate, false),
@@ -189,8 +189,8 @@ fn trouble(world: &mut World, script: Script, dice: &mut Dice) {
     }
 }
 
-/// Everybody is on who is not destroyed, and the network is whole: the cluster has its servers again, or nothing but a person with a
-/// backup helps.
+/// Starts every machine that is not destroyed and repairs the network. The cluster must get its servers back,
+/// unless only a restore from a backup can help.
 fn peace(world: &mut World) -> (Option<f64>, bool) {
     world.say(0, || "peace".to_owned());
     let began = world.now;
@@ -198,7 +198,7 @@ fn peace(world: &mut World) -> (Option<f64>, bool) {
     let each = |world: &mut World| {
         world.peace(None);
         if world.now > began + OPERATOR_DELAY {
-            // What only a person mends.
+            // Fix the faults that need an operator.
             for machine in &mut world.machines {
                 machine.healer.unfit = false;
             }
@@ -211,7 +211,7 @@ fn peace(world: &mut World) -> (Option<f64>, bool) {
             let before = (world.now - began).saturating_sub(STABLE_PERIOD).max(after);
             return (Some(before.as_secs_f64()), false);
         }
-        // New machines that know nobody found nothing by themselves, and a cluster when an operator says so.
+        // New machines that know no peer create a cluster only when an operator allows it.
         let opened = world.heals.as_ref().is_some_and(|heals| heals.opened_on.is_some());
         if !opened && world.violation.is_none() && world.is_forgotten() && world.is_shut_out() {
             let told = world.machines.iter().find(|machine| machine.up).map(|machine| machine.number);
@@ -248,7 +248,7 @@ fn check_lost_quorum_is_told(world: &mut World, each: impl FnMut(&mut World)) {
 }
 
 impl World {
-    /// Machines whose time off is over.
+    /// Starts the machines whose downtime is over.
     pub fn come_back(&mut self) {
         for number in 1..=self.machines.len() as u8 {
             let machine = &self.machines[usize::from(number) - 1];
@@ -258,8 +258,8 @@ impl World {
         }
     }
 
-    /// Whether the cluster has its servers: as many voters as are wanted, all serving, when enough machines may be one; nothing is
-    /// under way; and everybody serves, or is parked with a reason.
+    /// Whether the cluster is complete: it has the wanted number of serving voters if enough machines are
+    /// eligible, no change is in progress, and every machine serves or is parked with a reason.
     pub fn is_whole(&self) -> bool {
         let Some(target) = self.wanted().filter(|_| self.is_address_held()) else { return false };
         let up = || self.machines.iter().filter(|machine| machine.up);
@@ -294,7 +294,7 @@ impl World {
     }
 }
 
-/// Tells how everybody ends.
+/// Adds the final state of every machine to the story.
 pub fn tell_ends(world: &mut World) {
     for number in 1..=world.machines.len() as u8 {
         let machine = &world.machines[usize::from(number) - 1];

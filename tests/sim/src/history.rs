@@ -1,4 +1,5 @@
-//! One history: a group, a script of faults, and then peace, in which everybody must come to rest.
+//! One history: a group of machines, a script of faults, and then a fault-free period ("peace") in which all
+//! machines must come to rest.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -18,43 +19,41 @@ use crate::faults::Budget;
 use crate::machine::{Crash, address};
 use crate::world::World;
 
-/// What a history is about.
+/// The subject of a history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// The founding of a cluster.
     Founding,
-    /// The same from a backup of a lost cluster, in groups of any size.
+    /// A founding from the backup of a lost cluster, in groups of any size.
     Restoring,
-    /// Its healing.
+    /// The healing of a cluster.
     Healing,
-    /// What persons do when its quorum is lost.
+    /// The recovery from a lost quorum by operators.
     Recovery,
-    /// Another release of k3s for a cluster that serves.
+    /// An upgrade of k3s in a serving cluster.
     Upgrading,
 }
 
-/// What a history is made from.
+/// The parameters of a history.
 #[derive(Debug, Clone, Copy)]
 pub struct Script {
-    /// The seed.
     pub seed: u64,
-    /// What is broken on purpose.
+    /// The deliberate defect in the agents.
     pub control: Control,
-    /// No faults of chance; a crash after this effect, if any.
+    /// If set, there are no random faults, and at most one crash, after the given effect.
     pub calm: Option<Option<(u64, Crash)>>,
     /// Whether the story is kept.
     pub tell: bool,
-    /// Without faults of chance: datagrams lost all the same, per mille.
+    /// Datagram loss per mille in a history without random faults.
     pub loss: u64,
     /// Whether a member lies, in a history of founding.
     pub lies: bool,
     /// Whether the configuration lists the founders, in a history of founding.
     pub listed: bool,
-    /// What it is about.
     pub kind: Kind,
-    /// Of healing: this one scene, and a crash at a point of it under [`Script::calm`], instead of scenes of chance.
+    /// For healing: play only this scene instead of random ones, with the crash point from [`Script::calm`].
     pub scene: Option<crate::scene::Scene>,
-    /// Of a recovery: this one case, with the same.
+    /// For a recovery: play only this case, with the crash point set in the same way.
     pub case: Option<crate::recovery::Case>,
 }
 
@@ -76,31 +75,29 @@ impl Script {
     }
 }
 
-/// What became of a history.
+/// The outcome of a history.
 pub struct History {
-    /// The seed.
     pub seed: u64,
     /// The story, if it was asked for.
     pub story: Vec<String>,
-    /// What the agents decided and did, while the story was kept.
+    /// The agents' decisions and effects, recorded while the story is kept.
     pub turns: Turns,
-    /// The promise that was broken.
+    /// The violated invariant.
     pub violation: Option<String>,
-    /// Whether someone waits without end in peace.
+    /// Whether a machine still waits indefinitely after the faults have ended.
     pub stuck: bool,
     /// When every machine that was on served, in virtual seconds.
     pub formed_at: Option<f64>,
-    /// Whether the faults destroyed a majority of the voters' disks: then waiting is right.
+    /// Whether the faults destroyed a majority of the voters' disks. Waiting is correct in that case.
     pub lost_quorum: bool,
-    /// Whether too few machines are left to vote: then waiting is right.
+    /// Whether too few machines are left to vote. Waiting is correct in that case.
     pub too_few: bool,
     /// Effects, over all machines.
     pub effects: u64,
-    /// From the loss of a server for good to the full number, in milliseconds.
+    /// The time from the permanent loss of a server until its replacement, in milliseconds.
     pub filled_ms: Vec<u64>,
-    /// From a quorate view to the choice, k3s's own time taken out, in milliseconds.
+    /// The time from a quorate view to the choice, without k3s's own time, in milliseconds.
     pub decided_ms: Option<u64>,
-    /// What it went through.
     pub coverage: Coverage,
 }
 
@@ -121,9 +118,9 @@ impl History {
     }
 }
 
-/// How long peace lasts before an operator looks.
+/// The time from the end of the faults until an operator steps in.
 const OPERATOR_DELAY: Duration = Duration::from_secs(300);
-/// How long peace lasts.
+/// The maximum length of the fault-free period.
 const PEACE_TIMEOUT: Duration = Duration::from_secs(1_500);
 
 /// Runs a history.
@@ -149,17 +146,17 @@ pub fn run(script: Script) -> History {
     play(script, Group { machines: group, spare: most - machines, beyond }, dice)
 }
 
-/// Who begins a history of founding.
+/// The machines at the start of a founding history.
 struct Group {
     machines: Vec<Settings>,
-    /// Identities that may come besides.
+    /// The number of further identities that may appear.
     spare: usize,
-    /// Whether there are more that vote than the bound allows, and the network is cut in two.
+    /// Whether there are more voters than the bound allows, and the network is split in two.
     beyond: bool,
 }
 
-/// A group in which three to five machines are listed as founders and any number of others boots with them. Two identities may be wiped or
-/// replaced.
+/// A group in which three to five machines are listed as founders and any number of others boots with them.
+/// Two identities may be wiped or replaced.
 fn listed(script: Script, dice: &mut Dice) -> Group {
     let listed = 3 + dice.below(3) as usize;
     let votes = votes_of_list(listed);
@@ -216,7 +213,7 @@ fn play(script: Script, group: Group, mut dice: Dice) -> History {
         world.strike_halves();
     }
     trouble_time(&mut world, trouble, &mut starts, &mut budget, &mut dice);
-    // Whoever was to start later starts with the peace.
+    // Machines that were due to start later start when the faults end.
     let away = (script.calm.is_none() && dice.chance(60)).then(|| 1 + dice.below(machines as u64) as u8);
     let formed_at = peace(&mut world, &starts, away, &mut budget, script);
     let lost_quorum = formed_at.is_none() && world.lost_quorum();
@@ -286,8 +283,8 @@ fn trouble_time(
     }
 }
 
-/// Peace: everybody is on but one who may be kept away, and the network is whole. When all are at rest for ten seconds, or an
-/// end cannot come, it is over.
+/// Runs the fault-free period: the network is repaired and all machines run, except one that may be kept off.
+/// It ends when all have been at rest for ten seconds, or when they never can be.
 fn peace(
     world: &mut World,
     starts: &[(Duration, u8)],
@@ -316,7 +313,7 @@ fn peace(
                 world.peace(away);
             }
             let silent = world.now > began + OPERATOR_DELAY;
-            // Two words at most: an era whose founder is gone as well needs its own.
+            // At most two annulments: an era whose founder is also gone needs its own.
             if silent && annulled.is_none_or(|at| world.now > at + OPERATOR_DELAY) && world.founder_gone() {
                 annulled = Some(world.now);
                 world.annul();
@@ -331,12 +328,12 @@ fn peace(
             if silent {
                 world.say_restorer_is_gone();
             }
-            // Whoever was away returns to a group that went on, or waited.
+            // The machine that was kept off returns, whether the group has made progress or has waited.
             if away.is_some() && world.now > began + 2 * OPERATOR_DELAY {
                 away = None;
                 rest_since = None;
             }
-            // Nothing but a person with a backup ends this, and no fault is left to make it worse.
+            // Only a restore from a backup can fix this, and no fault is left to make it worse.
             if world.now > began + Duration::from_secs(120) && world.lost_quorum() {
                 return None;
             }
@@ -361,14 +358,14 @@ fn peace(
 }
 
 impl World {
-    /// The network is in two from the start, under the control that needs it.
+    /// Splits the network in two from the start, for the control that needs it.
     fn strike_halves(&mut self) {
         for (at, cut) in self.cut.iter_mut().enumerate() {
             *cut = if at % 2 == 0 { 0x5555_5555 } else { 0xaaaa_aaaa };
         }
     }
 
-    /// Whether fewer machines than votes are left that may vote, and no certificate is known.
+    /// Whether too few candidates are left for a quorum, and no certificate is known.
     fn too_few(&self, founders: usize) -> bool {
         let mut voters: Vec<u8> = Vec::new();
         for machine in self.machines.iter().filter(|machine| machine.up) {
@@ -383,7 +380,7 @@ impl World {
     }
 }
 
-/// Settings of one machine of a group: the same for all but, now and then, the role.
+/// Settings of one machine of a group. They are the same for all, except sometimes the role.
 pub fn settings(at: usize, founders: usize, dice: &mut Dice) -> Settings {
     let role = if at >= founders && dice.chance(100) { WantedRole::Agent } else { WantedRole::Auto };
     let defaults = muster_core::config::testing::settings(&[]);

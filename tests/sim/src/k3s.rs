@@ -1,4 +1,5 @@
-//! k3s and its etcd, as they truly are: which clusters exist, who is a member, who votes, and what a start does on this disk.
+//! The true state of k3s and its etcd: clusters, members and voters, and the result of a start on a given
+//! disk.
 
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ const DATA_DIR: &str = "/nowhere/var/lib/rancher/k3s";
 /// How long a member that was added has no name in the list: etcd writes it there once the member runs.
 const NAMELESS_PERIOD: Duration = Duration::from_secs(3);
 
-/// For how long after its start an etcd that learns of its removal takes its k3s's word along.
+/// If etcd learns of its removal within this time after its start, k3s misses the removal and hangs.
 const SETTING_UP: Duration = Duration::from_secs(2);
 
 /// How long after its etcd a server's kubelet listens.
@@ -30,7 +31,7 @@ const KUBELET_DELAY: Duration = Duration::from_millis(300);
 /// A member of an etcd cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// Its number in all clusters.
+    /// An id that is unique across all clusters.
     pub id: u64,
     /// Its machine.
     pub number: u8,
@@ -43,13 +44,11 @@ pub struct Member {
 /// An etcd cluster.
 #[derive(Debug, Clone)]
 pub struct Etcd {
-    /// Its CA.
     pub ca: CaHash,
-    /// Its members.
     pub members: Vec<Member>,
-    /// Since when its learner makes no progress.
+    /// Since when its learner has made no progress.
     pub stalled: Option<Duration>,
-    /// What Kubernetes keeps in it.
+    /// The Kubernetes objects stored in it.
     pub kube: Kube,
 }
 
@@ -59,7 +58,7 @@ const LEARNER_TIMEOUT: Duration = Duration::from_secs(300);
 const RESTART_DELAY: Duration = Duration::from_secs(5);
 
 impl World {
-    /// The gate's word: the shipped rule, on this machine's disk.
+    /// The gate's decision: the production rule, applied to this machine's disk.
     fn gate(&mut self, number: u8, role: K3sRole) -> bool {
         let machine = &self.machines[usize::from(number) - 1];
         let facts = self.gate_facts(machine);
@@ -131,7 +130,7 @@ impl World {
         let own = matches!(machine.disk.data, Data::Server { cluster: on_disk, .. } if on_disk == cluster);
         let works = !matches!(machine.writes, Writes::Full | Writes::ReadOnly) && !machine.wrong_date;
         let running = |k3s: &Running| !k3s.hangs && self.now >= k3s.ready;
-        // A member that moved is not where the others call it.
+        // The other members cannot reach a member whose address has changed.
         let moved = || self.etcds[cluster].members.iter().any(|m| m.number == number && m.at != machine.at);
         machine.up
             && machine.paused.is_none()
@@ -148,12 +147,12 @@ impl World {
         2 * seen.count() > voters().count()
     }
 
-    /// Whether some cluster has a learner, so that time moves it.
+    /// Whether any cluster has a learner, whose state changes with time.
     pub fn has_learners(&self) -> bool {
         self.etcds.iter().any(|etcd| etcd.members.iter().any(|member| member.learner))
     }
 
-    /// Lets learners progress, or fall, and the removed find out.
+    /// Promotes or drops learners, and lets removed members detect their removal.
     pub fn etcd(&mut self) {
         let now = self.now;
         for at in 0..self.machines.len() {
@@ -174,7 +173,8 @@ impl World {
                 self.say(number, || "its stalled learner is removed by the leader".to_owned());
                 continue;
             }
-            // Where a learner must be seen beside a death, the fourth server's takes its time.
+            // This control needs a learner and a dead server at the same time, so the fourth server learns
+            // slowly.
             let slow = self.control == Control::LearnerPending && self.etcds[cluster].members.len() > 3;
             if progress && self.dice.chance(if slow { 4 } else { 500 }) {
                 self.etcds[cluster].members[at].learner = false;
@@ -222,7 +222,7 @@ impl World {
         }
         let starts = machine.k3s.as_ref().is_some_and(|k3s| self.now < k3s.ready + SETTING_UP);
         if starts {
-            // As k3s does at times: the word is lost, and it waits for ever.
+            // As k3s sometimes does: it misses the removal and waits forever.
             self.coverage.fault("member-found-itself-removed-and-hangs");
             self.say(number, || "its etcd finds that it was removed, and k3s hangs".to_owned());
             if let Some(k3s) = &mut self.machine(number).k3s {
@@ -244,7 +244,7 @@ impl World {
         (self.linked(from, machine.number) && answers).then_some(cluster)
     }
 
-    /// systemd starts k3s: at boot, on the agent's order, or again after a death.
+    /// systemd starts k3s: at boot, at the agent's request, or after k3s has died.
     pub fn start_k3s(&mut self, number: u8) {
         let machine = self.machine(number);
         machine.k3s_again = None;
@@ -342,7 +342,7 @@ impl World {
         self.etcds[cluster].members.iter().any(|m| m.id == member && m.at != at)
     }
 
-    /// The process ends by itself.
+    /// Ends the k3s process, as if it had crashed.
     pub fn kill_k3s(&mut self, number: u8) {
         let again = self.now + RESTART_DELAY;
         let machine = self.machine(number);
@@ -353,7 +353,8 @@ impl World {
         }
     }
 
-    /// A provisional cluster that nobody joined comes up with another CA: its keys were lost before anything else was.
+    /// Restarts a provisional cluster that no machine has joined with a new CA, as if only its keys had been
+    /// lost.
     pub fn remake_ca(&mut self, number: u8) -> bool {
         let Data::Server { cluster, .. } = self.machine(number).disk.data else { return false };
         let machine = &self.machines[usize::from(number) - 1];
@@ -386,7 +387,7 @@ impl World {
         .collect()
     }
 
-    /// What a machine's agent sees of its k3s.
+    /// k3s as the machine's agent sees it.
     pub fn k3s_seen(&self, number: u8) -> K3sSeen {
         let machine = &self.machines[usize::from(number) - 1];
         let data = machine.disk.data;
@@ -458,7 +459,8 @@ impl World {
                             && self.member_up(m.number, cluster)
                             && self.quorate(m.number, cluster)
                     });
-                // Which unit starts again follows from the file that it was started with, not from what an earlier one left.
+                // The unit that restarts depends on the configuration that k3s was started with, not on data
+                // from an earlier run.
                 let as_server = matches!(&machine.disk.config, Some(wanted) if wanted.role() == Role::Server);
                 if machine.k3s.is_none() && as_server {
                     seen.server_unit = Known::Yes(unit(false));
@@ -466,7 +468,7 @@ impl World {
                     seen.agent_unit = Known::Yes(unit(served));
                 }
                 if machine.k3s.is_some() {
-                    // Without a server nobody tells an agent of its Node.
+                    // Without a server, an agent cannot read its Node.
                     let alone = !served && self.recovers.is_some();
                     seen.ready = if alone {
                         Known::unknown("this node's Node", "no answer")
@@ -511,7 +513,7 @@ impl World {
         })
     }
 
-    /// What k3s, or its gate, says is in its way.
+    /// The problems that k3s or its gate reports.
     fn k3s_says(&self, machine: &Machine) -> Vec<Why> {
         if machine.disk.tombstone && machine.k3s.is_none() && machine.k3s_again.is_none() {
             return vec![Why::new(Rule::GateTombstone, "the cluster has removed this member", "")];
@@ -533,7 +535,8 @@ impl World {
             Data::Server { cluster, member } if self.has_moved(machine.number, cluster, member) => {
                 vec![Why::new(Rule::K3sNotAMember, "this server is not a member of the etcd cluster", "")]
             }
-            // One that was added a moment ago does not find its own name in the list yet, and says what a removed one says.
+            // A member that was just added does not find its name in the list yet, and logs the same message
+            // as a removed one.
             Data::Server { cluster, member } if self.is_young(machine, cluster, member) => {
                 vec![Why::new(Rule::K3sNotAMember, "this server is not a member of the etcd cluster", "")]
             }

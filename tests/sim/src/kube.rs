@@ -1,5 +1,6 @@
-//! What Kubernetes keeps in its etcd, for healing: the Lease and the Nodes. It can be read and written only through a server whose
-//! etcd member votes among a majority; its controllers work only while there is such a server.
+//! The Kubernetes objects that healing uses: the Lease and the Nodes. They can be read and written only
+//! through a server whose etcd member votes in a majority. The controllers work only while such a server
+//! exists.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,18 +12,17 @@ use muster_core::types::{Known, NodeReady};
 use crate::machine::{Data, Machine, address};
 use crate::world::World;
 
-/// A Node without its kubelet's word for so long is of unknown condition.
+/// A Node's condition becomes unknown when its kubelet has not reported for this long.
 const KUBELET_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// How long a deletion hangs that hangs.
 const STUCK_DELETION_TIME: Duration = Duration::from_secs(600);
 
 /// The state of one cluster.
 #[derive(Debug, Clone, Default)]
 pub struct Kube {
-    /// The Lease of who heals.
+    /// The healer's Lease.
     pub lease: Option<LeaseSeen>,
-    /// That of the floating address.
+    /// The Lease of the floating address.
     pub address: Option<LeaseSeen>,
     /// The Lease of the server that may restart.
     pub turn: Option<LeaseSeen>,
@@ -33,22 +33,21 @@ pub struct Kube {
     pub entries: crate::passwords::Entries,
     /// The Nodes by name.
     pub nodes: BTreeMap<String, Node>,
-    /// When its controllers were last seen at work.
+    /// When the controllers last ran.
     worked: Option<Duration>,
 }
 
-/// A Node.
 #[derive(Debug, Clone)]
 pub struct Node {
-    /// Tells it from another of its name.
+    /// Distinguishes Nodes with the same name.
     pub uid: u64,
     /// The machine whose kubelet registered it.
     pub number: u8,
     /// The last part of its address.
     pub at: u8,
-    /// The hash of its password, as it were.
+    /// Stands for the hash of its password.
     pub password: u64,
-    /// Muster's mark.
+    /// The identity that Muster wrote on it.
     pub identity: Option<String>,
     pub order: Option<Order>,
     /// The keys for Secrets that its server shows.
@@ -57,13 +56,13 @@ pub struct Node {
     pub cordoned: bool,
     /// Its etcd member, while it is a server.
     pub member: Option<u64>,
-    /// It lacks k3s's label for etcd: k3s removes no member with it.
+    /// The Node lacks k3s's etcd label, so k3s removes no member when it is deleted.
     pub unlabelled: bool,
-    /// For how long the controllers have not heard its kubelet.
+    /// How long the controllers have had no report from its kubelet.
     pub silent: Duration,
-    /// When its deletion is over: the member goes first.
+    /// When its deletion completes. The member is removed first.
     pub deleting: Option<Duration>,
-    /// Kubernetes was told that its machine is gone for good, and frees its pods and volumes.
+    /// The Node is marked as permanently gone, so Kubernetes frees its pods and volumes.
     pub freed: bool,
 }
 
@@ -85,7 +84,7 @@ impl Node {
         self.member.is_some() && !self.unlabelled
     }
 
-    /// As healing looks at it.
+    /// The Node as healing sees it.
     pub fn seen(&self, name: &str) -> NodeSeen {
         NodeSeen {
             name: name.to_owned(),
@@ -115,7 +114,7 @@ impl Kube {
 }
 
 impl World {
-    /// The cluster whose API a machine's own server answers for: only with a majority.
+    /// The cluster whose API the machine's own server serves. This requires a majority.
     pub fn api(&self, number: u8) -> Option<usize> {
         let Data::Server { cluster, member } = self.machines[usize::from(number) - 1].disk.data else {
             return None;
@@ -124,7 +123,7 @@ impl World {
         (votes && self.member_up(number, cluster) && self.quorate(number, cluster)).then_some(cluster)
     }
 
-    /// The same for every machine, in their order: within a moment it is asked for again and again.
+    /// The result of `api` for every machine, in order. It is needed many times in each step.
     fn apis(&self) -> Vec<Option<usize>> {
         self.machines.iter().map(|machine| self.api(machine.number)).collect()
     }
@@ -159,7 +158,7 @@ impl World {
         Some(node.map_or(Known::Absent, Known::Yes))
     }
 
-    /// Whether the own Node is Ready: registered by this very machine.
+    /// Whether the machine's Node is Ready and was registered by this machine.
     pub fn own_node_ready(&self, number: u8) -> Known<bool> {
         match self.own_node(number) {
             Some(Known::Yes(node)) if node.number == number => node.ready().known(),
@@ -170,14 +169,15 @@ impl World {
         }
     }
 
-    /// Whether the Node of this machine's name was registered with another password: an agent is turned away.
+    /// Whether the Node with this machine's name was registered with another password. An agent is refused in
+    /// that case.
     pub fn password_differs(&self, machine: &Machine, cluster: usize) -> bool {
         let registered = machine.k3s.as_ref().is_none_or(|k3s| k3s.registered);
         let node = self.etcds[cluster].kube.nodes.get(&machine.name);
         !registered && node.is_some_and(|node| Some(node.password) != machine.disk.password)
     }
 
-    /// Kubelets register and speak, the controllers count and delete.
+    /// Runs one step: kubelets register and report, and the controllers track silence and delete Nodes.
     pub fn kubernetes(&mut self) {
         let now = self.now;
         let mut apis = self.apis();
@@ -230,8 +230,8 @@ impl World {
         }
         let password = *machine.disk.password.get_or_insert(drawn);
         let node = kube.nodes.get(name);
-        // For a server another password is an event and no refusal. A Node that is being deleted is taken over
-        // as it is (kubelet, tryRegisterWithAPIServer).
+        // For a server, a different password causes an event, not a refusal. A Node that is being deleted is
+        // taken over as it is (kubelet, tryRegisterWithAPIServer).
         if node.is_some_and(|node| node.password != password && member.is_none()) {
             return;
         }
@@ -268,7 +268,8 @@ impl World {
         self.say(number, || "its Node is registered".to_owned());
     }
 
-    /// A Node whose time has come: its member is removed, by a server other than itself, and then it is gone. Whether any was due.
+    /// Completes the deletions that are due: another server removes the member, and then the Node disappears.
+    /// Returns whether any was due.
     fn finish_deletions(&mut self, cluster: usize) -> bool {
         let now = self.now;
         let due: Vec<String> = self.etcds[cluster]
@@ -300,7 +301,8 @@ impl World {
 
     /// Asks the API to delete a Node: its finalizer waits for the member.
     pub fn delete_node(&mut self, cluster: usize, name: &str) -> bool {
-        // k3s may lack on the Node what it needs to find the member: it tries until a person clears that.
+        // The Node may lack the data that k3s needs to find the member. k3s then retries until an operator
+        // fixes it.
         let hangs = self.heals.is_some() && self.dice.below(50) == 0;
         let takes = if hangs {
             self.coverage.fault("deletion-hangs");

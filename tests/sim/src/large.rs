@@ -1,6 +1,8 @@
-//! Gossip of large groups: the agent's own tasks, seals and signatures over a network in memory, in paused time.
+//! Gossip of large groups: the agent's own tasks, seals and signatures over a network in memory, in paused
+//! time.
 //!
-//! Virtual time is exact whatever the machine; processor time is this machine's, for all nodes of the group together.
+//! Virtual time is exact whatever the machine; processor time is this machine's, for all nodes of the group
+//! together.
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -20,20 +22,20 @@ use tokio::time::Instant;
 
 use crate::dice::Dice;
 
-/// What one size showed.
+/// The results for one group size.
 struct Row {
     nodes: usize,
     wire: Wire,
     converged: Option<f64>,
     idle_bytes: f64,
-    /// Pairs of which one took the other for dead although all lived, while nothing happened.
+    /// Pairs of nodes in which one considered the other dead, while all were alive and idle.
     false_deaths: usize,
     detected_first: Option<f64>,
     detected_last: Option<f64>,
     processor: f64,
 }
 
-/// What the network does.
+/// The loss and latency of the network.
 #[derive(Clone, Copy)]
 pub struct Wire {
     /// Datagrams lost, per mille.
@@ -44,7 +46,7 @@ pub struct Wire {
 
 /// How long a group may take to converge, or to see a death.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long it is left idle and measured.
+/// How long the idle group is measured.
 const IDLE_PERIOD: Duration = Duration::from_secs(20);
 
 /// Measures groups of these sizes.
@@ -122,12 +124,12 @@ fn signer(n: usize) -> anyhow::Result<Signer> {
     Ok(Signer::new(key))
 }
 
-/// Who a node is.
+/// The identity and address of node `n`.
 pub fn named(n: usize) -> anyhow::Result<Named> {
     Ok((signer(n)?.node_id().clone(), address(n).ip()))
 }
 
-/// A node of the group, which gossips.
+/// The gossip configuration of node `n`.
 pub fn config(n: usize, network: &MemoryNetwork) -> anyhow::Result<GossipConfig> {
     Ok(GossipConfig {
         cluster: "large".to_owned(),
@@ -151,7 +153,7 @@ async fn start(n: usize, network: &MemoryNetwork) -> anyhow::Result<Gossip> {
     Ok(gossip)
 }
 
-/// Waits until this holds of every node; the moments at which it first held of one and of all.
+/// Waits until the condition holds for every node. Returns when it first held for one node, and for all.
 async fn until(nodes: &[Gossip], holds: impl Fn(&PeerView) -> bool) -> (Option<f64>, Option<f64>) {
     let began = Instant::now();
     let views: Vec<_> = nodes.iter().map(Gossip::view).collect();
@@ -176,7 +178,7 @@ async fn until(nodes: &[Gossip], holds: impl Fn(&PeerView) -> bool) -> (Option<f
     (first, None)
 }
 
-/// Looks on for so long; how many pairs there are of which one took the other for dead.
+/// Watches for `time`, and counts the pairs in which one node considered the other dead.
 async fn false_deaths(nodes: &[Gossip], time: Duration) -> usize {
     let views: Vec<_> = nodes.iter().map(Gossip::view).collect();
     let mut pairs = HashSet::new();
@@ -192,8 +194,9 @@ async fn false_deaths(nodes: &[Gossip], time: Duration) -> usize {
     pairs.len()
 }
 
-/// Everybody is given the same seeds, as one image for all would, and greets them until somebody is there, at the pace of the agent's
-/// discovery: a first greeting is lost now and then, with all that it leads to.
+/// All nodes get the same seeds, as with a shared image, and greet them at the rate of the agent's discovery
+/// until they find a peer. The retries matter: a first greeting, and everything that follows from it, is
+/// sometimes lost.
 pub async fn greet_seeds<G: Fn(SocketAddr)>(nodes: Vec<(G, watch::Receiver<Arc<PeerView>>)>, seeds: usize) {
     for times in 0.. {
         let alone =
@@ -224,7 +227,7 @@ async fn group(size: usize, wire: Wire) -> anyhow::Result<Row> {
     let greeting = tokio::spawn(greet_seeds(greeters, size.min(3)));
     let (_, converged) =
         until(&nodes, |view| view.peers.values().filter(|peer| peer.live).count() == others).await;
-    // What is left of the burst of the beginning is no idling.
+    // Let the initial burst end, so that it is not measured as idle traffic.
     tokio::time::sleep(Duration::from_secs(15)).await;
     let (before, busy) = (bytes.load(Ordering::Relaxed), processor());
     let false_deaths = false_deaths(&nodes, IDLE_PERIOD).await;

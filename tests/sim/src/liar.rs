@@ -1,7 +1,9 @@
-//! A member that lies. It has the token, so the others hear it; under an identity of its own it says whatever could split them, another thing
-//! every second: that the cluster of anybody who proposes one was chosen, or that the era is over.
+//! A member that lies. It has the token, so the others accept its gossip. Under its own identity it publishes
+//! a different claim every second that could split them: that some proposed cluster was chosen, or that the
+//! era is over.
 //!
-//! A machine that has met nobody yet believes whoever it hears first, as `docs/security.md` says: it hears none of this.
+//! A machine that has met no peer yet trusts the first one (see `docs/security.md`), so it receives none of
+//! these claims.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -16,26 +18,25 @@ use crate::gossip::Said;
 use crate::machine::{address, identity};
 use crate::world::World;
 
-/// What the liar calls itself.
+/// The liar's node name.
 pub const NAME: &str = "liar";
 
-/// The liar.
 #[derive(Debug)]
 pub struct Liar {
     /// Its identity: an index of [`World::identities`].
     pub identity: u8,
-    /// When it speaks next.
+    /// When it publishes its next claim.
     pub next: Duration,
     counter: u64,
 }
 
-/// Whether a machine knows enough to tell a lie.
+/// Whether a machine knows enough to detect a lie.
 pub fn may_hear_lies(record: &Record) -> bool {
     record.register != Register::default() || record.certificate.is_some()
 }
 
 impl World {
-    /// From now on somebody lies.
+    /// Adds the liar to the world.
     pub fn begin_lies(&mut self) {
         let own = identity(&self.dice.bytes());
         self.identities.push(own);
@@ -43,7 +44,7 @@ impl World {
         self.liar = Some(Liar { identity, next: self.now, counter: 0 });
     }
 
-    /// Says something to one machine.
+    /// Sends a false claim to one machine.
     pub fn lie(&mut self) {
         let Some(mut liar) = self.liar.take() else { return };
         if self.now >= liar.next {
@@ -97,7 +98,7 @@ impl World {
         })
     }
 
-    /// The liar is found, and every agent has been restarted since: nobody remembers it.
+    /// Removes the liar from every agent's memory, as if it had been found and all agents had restarted.
     pub fn end_lies(&mut self) {
         let Some(liar) = self.liar.take() else { return };
         let owner = usize::from(liar.identity);

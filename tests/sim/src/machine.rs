@@ -15,7 +15,6 @@ use crate::survey::Healer;
 /// k3s's data on the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Data {
-    /// Nothing.
     Empty,
     /// A server's data: a member of this etcd cluster.
     Server {
@@ -31,12 +30,12 @@ pub enum Data {
     },
 }
 
-/// How writes fare.
+/// The result of writes to the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Writes {
-    /// They succeed.
     Succeed,
-    /// No room: what replaces a file fails, k3s's datastore stops, and files can still be moved and removed.
+    /// The disk is full: replacing a file fails and k3s's datastore stops, but files can still be moved and
+    /// removed.
     Full,
     /// Nothing can be changed.
     ReadOnly,
@@ -55,10 +54,10 @@ pub enum Token {
     Pinned(CaHash, &'static str),
 }
 
-/// What the unit of a k3s that lies tells.
+/// A false state that k3s's unit reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lie {
-    /// Ready from the first moment, whatever works.
+    /// Ready from the start, whether k3s works or not.
     Ready,
     /// Failed, while it runs.
     Failed,
@@ -71,20 +70,19 @@ pub struct Running {
     pub ready: Duration,
     /// Never comes up.
     pub hangs: bool,
-    /// What its unit says against the truth.
+    /// The false state that its unit reports, if any.
     pub lies: Option<Lie>,
     /// Its kubelet has registered its Node.
     pub registered: bool,
 }
 
-/// Everything that outlives the power.
+/// The state that survives a power cut.
 #[derive(Debug, Clone)]
 pub struct Disk {
-    /// Whose ledger it is: an index of [`crate::world::World::identities`].
+    /// The ledger's owner: an index into [`crate::world::World::identities`].
     pub identity: u8,
-    /// The ledger.
     pub record: Arc<Record>,
-    /// The ledger does not have its checksum.
+    /// The ledger's checksum does not match.
     pub damaged: bool,
     /// k3s's data.
     pub data: Data,
@@ -92,50 +90,47 @@ pub struct Disk {
     pub config: Option<K3sWanted>,
     /// k3s's token file.
     pub token: Option<Token>,
-    /// Its etcd found that the cluster has removed it.
+    /// Its etcd has detected its removal from the cluster.
     pub tombstone: bool,
     /// k3s starts at boot.
     pub enabled: bool,
-    /// The password under which its Node was registered; none before.
+    /// The password with which its Node was registered; `None` before registration.
     pub password: Option<u64>,
 }
 
 /// One machine.
 #[derive(Debug)]
 pub struct Machine {
-    /// Its number.
     pub number: u8,
     /// The last part of its address: its number, unless it was given another one.
     pub at: u8,
-    /// Destroyed for good.
+    /// Permanently destroyed.
     pub gone: bool,
     /// Has power.
     pub up: bool,
     /// Its agent runs.
     pub agent: bool,
-    /// Stands still: a suspended guest.
+    /// Suspended, like a paused guest.
     pub paused: Option<Duration>,
-    /// What outlives the power.
     pub disk: Disk,
-    /// What it has done about a backup.
+    /// The progress of its restore from a backup.
     pub restoring: crate::store::Restoring,
-    /// How writes fare.
     pub writes: Writes,
     /// Whether the last write of the ledger failed.
     pub in_doubt: bool,
-    /// Its clock since boot is ahead by so much.
+    /// The offset by which its clock since boot is ahead.
     pub leap: Duration,
-    /// Its wall clock is years off: certificates are not valid to it.
+    /// Its wall clock is off by years, so it rejects certificates.
     pub wrong_date: bool,
-    /// Which body of a ledger it is: two machines with copies of one ledger are two voters.
+    /// Identifies this copy of the ledger: two machines with copies of one ledger are two voters.
     pub voter: usize,
-    /// Copied from another machine, identity and all.
+    /// Copied from another machine, including the identity.
     pub copy: bool,
-    /// When peace switches it on again.
+    /// When it is powered on again in the fault-free period.
     pub back: Duration,
-    /// Under [`crate::control::Control::PublishedFirst`]: what a power cut before a moment leaves on the disk.
+    /// Under [`crate::control::Control::PublishedFirst`]: the record that a power cut before this time leaves
+    /// on the disk.
     pub unsynced: Option<(Duration, Arc<Record>)>,
-    /// Its name.
     pub name: String,
     /// k3s, while it runs.
     pub k3s: Option<Running>,
@@ -147,15 +142,15 @@ pub struct Machine {
 
     /// The agent's memory: the ledger as it wrote it.
     pub record: Arc<Record>,
-    /// What it hears and said.
+    /// Its gossip state.
     pub ears: Ears,
     /// Counter of its latest claim.
     pub counter: u64,
     /// Answers to `/cacerts`, with their moments.
     pub checks: Vec<(IpAddr, Duration, Known<CaHash>)>,
-    /// The last member list asked for.
+    /// The last member list that was fetched.
     pub members: Option<(Duration, Vec<MemberSeen>)>,
-    /// Whether they were listed since it last looked.
+    /// Whether the members were listed since the last observation.
     pub members_are_fresh: bool,
     pub memory: Memory,
     /// When it looks again.
@@ -166,31 +161,32 @@ pub struct Machine {
     pub phase: Option<Phase>,
     /// The reasons of its last plan.
     pub why: Vec<Why>,
-    /// What persons said on this machine.
+    /// The operator's requests on this machine.
     pub words: Words,
-    /// What it remembers of healing.
+    /// The agent's healing state.
     pub healer: Healer,
     pub maintenance: crate::maintenance::Maintenance,
     /// Crash at the n-th effect from now on.
     pub crash_in: Option<(u32, Crash)>,
 }
 
-/// What a crash takes.
+/// The scope of a crash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Crash {
     /// The whole machine.
     Power,
-    /// The agent alone; k3s goes on.
+    /// The agent alone; k3s keeps running.
     Agent,
 }
 
 impl Machine {
-    /// The rule that its last plan put first.
+    /// The first rule of its last plan.
     pub fn rule(&self) -> &str {
         self.why.first().map_or("", |why| &*why.rule)
     }
 
-    /// Whether another one is a server of another cluster: after a recovery there may be two, each with Leases of its own.
+    /// Whether `other` is a server of a different cluster. After a recovery there may be two, each with its
+    /// own Leases.
     pub fn is_apart(&self, other: &Machine) -> bool {
         match (self.disk.data, other.disk.data) {
             (Data::Server { cluster: own, .. }, Data::Server { cluster: other, .. }) => own != other,
@@ -198,18 +194,15 @@ impl Machine {
         }
     }
 
-    /// Its address.
     pub fn address(&self) -> IpAddr {
         address(self.at)
     }
 }
 
-/// The name of a machine.
 pub fn name(number: u8) -> String {
     format!("node{number}")
 }
 
-/// The address of a machine.
 pub fn address(number: u8) -> IpAddr {
     [10, 0, 0, number].into()
 }

@@ -1,6 +1,8 @@
-//! `cargo sim`: founding histories of whole agents in an in-memory world with scripted faults and virtual time.
+//! `cargo sim`: founding histories of whole agents in an in-memory world with scripted faults and virtual
+//! time.
 //!
-//! Every agent runs the shipped decision, loop and gate; only the door to the outside is simulated. One seed gives one history.
+//! Every agent runs the production decision, loop and gate; only the outside world is simulated. One seed
+//! gives one history.
 
 mod address;
 mod advice;
@@ -53,7 +55,7 @@ use history::{Kind, Script};
 use machine::Crash;
 use run::run_all;
 
-/// A fifth of a history's time was the system's allocator: a view is many small maps, made anew in every turn.
+/// The system allocator takes a fifth of a history's time: a view is many small maps, rebuilt in every turn.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -213,13 +215,13 @@ fn main() -> ExitCode {
     report::run(&cli, threads)
 }
 
-/// Short enough to be typed, and far from the seeds that are always played.
+/// A random seed that is short enough to type, and far from the seeds that are always played.
 fn fresh_seed() -> std::io::Result<u64> {
     let drawn = muster_gossip::system::random::<8>()?;
     Ok(1_000_000_000 + u64::from_be_bytes(drawn) % 999_000_000_000)
 }
 
-/// Every control in turn, or those of one kind of histories: all must be caught.
+/// Runs every control, or those of one kind of history. All must be caught.
 fn controls(cli: &Cli, threads: usize) -> ExitCode {
     let (histories, seed) = (cli.histories, cli.seed);
     let wanted = |control: &&Control| match control.kind() {
@@ -257,7 +259,7 @@ fn controls(cli: &Cli, threads: usize) -> ExitCode {
 
 fn replay(seed: u64, cli: &Cli) -> ExitCode {
     let kind = if cli.agent_only { Crash::Agent } else { Crash::Power };
-    // Effect 0 is none: the calm history itself.
+    // Effect 0 means no crash: the fault-free history itself.
     let calm = cli.crash_after.map(|at| (at > 0).then_some((at, kind)));
     let kind = cli.kind();
     let scene = cli.scene.filter(|_| kind == Kind::Healing);

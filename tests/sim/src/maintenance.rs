@@ -1,4 +1,4 @@
-//! Reboots in turn and new keys for Secrets: what they do to the simulated cluster, and what must never happen.
+//! Rolling reboots and new keys for Secrets: their effects on the simulated cluster, and their invariants.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::world::World;
 /// The steps of one change of the key.
 pub const STEPS: u32 = 3;
 
-/// What one machine has. Keys are counted by the steps that made them.
+/// The maintenance state of one machine. A key is identified by the number of steps that produced it.
 #[derive(Debug, Default)]
 pub struct Maintenance {
     pub needs_reboot: bool,
@@ -90,7 +90,7 @@ impl World {
         Outcome::Done
     }
 
-    /// `muster secrets rotate`, where no server drives and the change is not over.
+    /// Runs `muster secrets rotate`, unless the change is complete or a server is already driving it.
     pub fn rotate_keys(&mut self) {
         if self.machines.iter().any(|machine| !machine.gone && machine.maintenance.keys_request.is_some()) {
             return;

@@ -1,4 +1,4 @@
-//! One machine's door to the simulated world: the same trait that the real world implements.
+//! One machine's interface to the simulated world. It implements the same trait as the real world.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,23 +18,23 @@ use crate::control::Control;
 use crate::machine::{Data, Token, Writes};
 use crate::world::World;
 
-/// Answers of other machines count this long.
+/// How long an answer from another machine stays valid.
 const ANSWER_LIFETIME: Duration = Duration::from_secs(5);
 
-/// The door of one machine.
+/// The world as one machine accesses it.
 pub struct One<'a> {
-    /// The world.
     pub world: &'a mut World,
-    /// Which machine.
+    /// The machine's number.
     pub number: u8,
     /// Set when the agent ended in the middle of a tick.
     pub crashed: bool,
-    /// Set while nothing has changed since everything was found to hold.
+    /// Set while nothing has changed since the invariants were last checked.
     pub settled: bool,
 }
 
 impl One<'_> {
-    /// Counts an effect, after which everything must hold; true when the agent has just ended, so that nothing more happens.
+    /// Counts an effect and checks the invariants. Returns true if the agent has just crashed and must do
+    /// nothing more.
     pub fn effect(&mut self) -> bool {
         if !self.crashed {
             if self.settled {
@@ -234,7 +234,7 @@ impl Door for One<'_> {
     }
 
     async fn commit(&mut self, mut record: Record) -> Result<Record, Why> {
-        // A crash may fall before the write, or after it and before anything is said.
+        // A crash may come before the write, or after it and before anything is published.
         let recovers = self.world.recovers.is_some() && matches!(record.data, Kept::Recovering { .. });
         if self.heal_point(recovers) || self.effect() {
             return Err(Why::named("power-cut", "", ""));
@@ -328,7 +328,7 @@ impl Door for One<'_> {
         if self.heal_point(heals) || self.effect() {
             return Outcome::Failed("power cut".to_owned());
         }
-        // What only asks, or is so already, leaves the last look at k3s as it is.
+        // An act that only reads or changes nothing keeps the last observation of k3s valid.
         let asks = matches!(
             act,
             Act::Check { .. } | Act::AskMembers { .. } | Act::Enable { .. } | Act::HoldAddress { .. }

@@ -1,4 +1,4 @@
-//! What a person sees and does, and when a history is over.
+//! The simulated operator, and the conditions that end a history.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,15 +12,15 @@ use crate::machine::{Crash, Data, Machine};
 use crate::world::World;
 
 impl World {
-    /// Whether the chosen cluster has lost its majority for good: more than half of its voters' disks are gone. Nothing may
-    /// repair that by itself.
+    /// Whether the chosen cluster has permanently lost its majority: more than half of its voters' disks are
+    /// gone. This must never be repaired automatically.
     pub fn lost_quorum(&self) -> bool {
         let mut chosen = self.etcds.iter().enumerate().filter(|(_, etcd)| {
             let certified =
                 |m: &Machine| m.disk.record.certificate.as_ref().is_some_and(|c| c.ca_hash == etcd.ca);
             self.machines.iter().any(|m| !m.gone && certified(m))
         });
-        // Clusters of one backup have one CA: one of them is enough.
+        // Clusters restored from one backup share a CA, and one of them is enough.
         let mut any = false;
         let kept = chosen.any(|(cluster, etcd)| {
             any = true;
@@ -36,16 +36,17 @@ impl World {
         any && !kept
     }
 
-    /// Whether every machine that knew of the cluster was imaged anew or destroyed: who is left founds another, or waits for founders.
+    /// Whether every machine that knew the cluster was reimaged or destroyed. The rest create another
+    /// cluster, or wait for founders.
     pub fn is_forgotten(&self) -> bool {
         self.machines.iter().filter(|m| !m.gone).all(|m| m.disk.record.certificate.is_none())
     }
 
-    /// Whether somebody waits, by name, for a founder whose cluster is on no disk any more, or whose machine is not coming back
-    /// soon: only an operator's word ends that.
+    /// Whether a machine waits for a named founder whose cluster is on no disk, or whose machine will not
+    /// return soon. Only an operator can end that wait.
     pub fn founder_gone(&self) -> bool {
         let silent = ["founder-silent", "voted-founder-silent", "name-held", "no-server-live"];
-        // Whoever brings the same backup back has the same CA, and is not the founder that is waited for.
+        // Another machine that restores the same backup has the same CA, but is not the awaited founder.
         let lives = |named: &Certificate| {
             self.machines.iter().any(|machine| match machine.disk.data {
                 Data::Server { cluster, .. } => {
@@ -67,7 +68,7 @@ impl World {
         })
     }
 
-    /// Gives the operator's word, on every machine that is on.
+    /// Requests an annulment on every running machine.
     pub fn annul(&mut self) {
         let era = self.machines.iter().map(|machine| machine.record.era).max().unwrap_or(1);
         let on: Vec<u8> = self.machines.iter().filter(|machine| machine.up).map(|m| m.number).collect();
@@ -78,7 +79,7 @@ impl World {
         self.say(0, || format!("the operator annuls era {era}"));
     }
 
-    /// Does what a machine asks a person for; `spare` says whether one more identity is within the bound.
+    /// Follows a machine's advice. `spare` returns whether one more identity is within the bound.
     pub fn mend(&mut self, late: bool, mut spare: impl FnMut() -> bool) {
         for number in 1..=self.machines.len() as u8 {
             let machine = &self.machines[usize::from(number) - 1];
@@ -91,7 +92,7 @@ impl World {
                     let is_copy = |m: &&Machine| m.up && m.copy && m.disk.identity == identity;
                     match self.machines.iter().find(is_copy).map(|machine| machine.number) {
                         Some(copy) => self.make_new(copy, &mut spare),
-                        // The original goes on under a later generation, once its copy is gone.
+                        // The original continues with a later generation once its copy is gone.
                         None => {
                             self.coverage.fault("mended-restart");
                             self.stop(number, Crash::Agent);
@@ -106,18 +107,19 @@ impl World {
                 | "annulled-cluster-lives" => {
                     self.make_new(number, &mut spare);
                 }
-                // It may go on by itself for minutes.
+                // These may resolve without help, which can take minutes.
                 "certificate-unproven"
                     if late && machine.why.iter().any(|why| why.next.contains("a new node")) =>
                 {
                     self.make_new(number, &mut spare);
                 }
-                // Also when the copy has been imaged anew since: the name is the machine's, not the disk's.
+                // This also applies if the copy has been reimaged since: the name belongs to the machine, not
+                // to the disk.
                 "duplicate-name" | "name-held" if machine.name != crate::machine::name(number) => {
                     self.coverage.fault("mended-rename");
                     self.machine(number).name = crate::machine::name(number);
                 }
-                // The person who annulled knows that it is true.
+                // The operator who annulled the era knows that the annulment is real.
                 _ if late
                     && machine.why.iter().any(|why| why.rule == Rule::AnnulmentUnproven)
                     && self.machines.iter().any(|other| other.words.has_annulled(machine.record.era)) =>
@@ -125,7 +127,8 @@ impl World {
                     self.coverage.fault("obeyed: founding annul");
                     self.annul_on(number);
                 }
-                // The disk of a machine that is gone, in another one: its member answers at the old address only.
+                // The disk of a destroyed machine, now in another one. Its member can be reached only at the
+                // old address.
                 _ if copy && late && machine.phase != Some(Phase::Serving) => {
                     self.make_new(number, &mut spare);
                 }
@@ -134,9 +137,9 @@ impl World {
         }
     }
 
-    /// Makes a machine a new node; where that would be one identity too many, it is scrapped.
+    /// Makes a machine a new node. If that would be one identity too many, the machine is destroyed instead.
     fn make_new(&mut self, number: u8, spare: &mut impl FnMut() -> bool) {
-        // One that is off tells a newcomer nothing.
+        // A newcomer learns nothing from a machine that is off.
         let knows = |m: &Machine| m.up && !m.disk.damaged && m.disk.record.certificate.is_some();
         let known = self.machines.iter().any(|machine| machine.number != number && knows(machine));
         self.stop(number, Crash::Power);
@@ -155,7 +158,7 @@ impl World {
     pub fn at_rest(&self) -> bool {
         self.machines.iter().filter(|machine| machine.up).all(|machine| {
             match machine.phase {
-                // It is as it was before: what it does when it goes on is to come.
+                // A paused machine still shows its old phase, which may change when it resumes.
                 _ if machine.paused.is_some() => false,
                 // A step that failed is tried again: not yet at rest.
                 Some(Phase::Serving) => machine.rule() == "serving",
@@ -165,8 +168,8 @@ impl World {
         })
     }
 
-    /// Copies a machine's disk onto another that is off: with the identity, or with the fingerprint of its own that makes the
-    /// agent take a new one.
+    /// Copies a machine's disk onto a machine that is off. The copy either keeps the identity, or has its own
+    /// fingerprint, which makes the agent create a new identity.
     pub fn clone_disk(&mut self, from: u8, to: u8, with_identity: bool) {
         let original = &self.machines[usize::from(from) - 1];
         let (mut disk, voter) = (original.disk.clone(), original.voter);
@@ -193,7 +196,7 @@ impl World {
         self.say(to, || format!("boots from a copy of node{from}'s disk"));
     }
 
-    /// Under the two controls that know no votes: a machine makes itself the founder.
+    /// For the two controls without votes: a machine makes itself the founder.
     pub fn turn_without_votes(&mut self, number: u8) {
         let founders = self.settings[0].founders;
         let machine = &self.machines[usize::from(number) - 1];
@@ -234,7 +237,7 @@ impl World {
         self.durable(number);
     }
 
-    /// Ends every fault that peace ends; a machine that is kept away stays off.
+    /// Ends all temporary faults. The machine `away` stays off.
     pub fn peace(&mut self, away: Option<u8>) {
         let now = self.now;
         for number in 1..=self.machines.len() as u8 {

@@ -1,5 +1,5 @@
-//! A change of k3s's passwords. What must never happen: a server starts with a password under which its etcd does not
-//! have the keys.
+//! A change of k3s's passwords. The invariant: a server never starts with a password for which its etcd has
+//! no keys.
 
 use std::collections::BTreeSet;
 
@@ -13,11 +13,11 @@ use crate::world::World;
 const OLD: &str = "old";
 const NEW: &str = "new";
 
-/// One machine. `false` stands for the old password.
+/// The passwords of one machine. `false` stands for the old password.
 #[derive(Debug, Default)]
 pub struct Passwords {
     knows_new: bool,
-    /// For the next configuration.
+    /// The password for the next configuration.
     chosen: bool,
     configured: bool,
     running: bool,

@@ -1,4 +1,5 @@
-//! What persons do around a recovery. Each looks at one machine and follows its words; all of them keep the same cluster in the end.
+//! The operators during a recovery. Each follows the advice of one machine, and in the end all keep the same
+//! cluster.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,26 +15,27 @@ use crate::clusters::DISPUTES;
 use crate::machine::{Data, Machine};
 use crate::world::World;
 
-/// How often persons look.
+/// How often the operators check the machines.
 const CHECK_INTERVAL: Duration = Duration::from_secs(15);
-/// How long nobody must serve before a person gives a quorum up.
+/// How long no machine must serve before an operator starts a recovery.
 const OUTAGE_BEFORE_RECOVERY: Duration = Duration::from_secs(60);
 
-/// What persons have in mind.
+/// The operators' state.
 #[derive(Debug, Default)]
 pub struct Persons {
-    /// The machine whose cluster stays, where there are two.
+    /// The machine whose cluster is kept if there are two.
     keep: Option<u8>,
-    /// When they look next.
+    /// The time of the next check.
     next: Duration,
-    /// Since when nobody serves.
+    /// Since when no machine has served.
     down: Option<Duration>,
-    /// Who was told to survive last.
+    /// The machine that was last chosen as the survivor.
     told: u8,
 }
 
 impl World {
-    /// `muster recover` on a machine: who is listed there and silent now is called destroyed, or may return.
+    /// Runs `muster recover` on a machine. Listed servers that are silent are declared destroyed, or allowed
+    /// to return.
     pub fn tell_to_recover(&mut self, number: u8, may_return: bool) {
         let now = self.now;
         let machine = &self.machines[usize::from(number) - 1];
@@ -86,7 +88,7 @@ impl World {
         if serving.is_empty() { all } else { serving }
     }
 
-    /// Whether two machines are of one cluster, by what is on their disks and in their ledgers.
+    /// Whether two machines belong to one cluster, according to their disks and ledgers.
     fn is_one_side(&self, one: u8, other: u8) -> bool {
         let [one, other] = [one, other].map(|number| &self.machines[usize::from(number) - 1]);
         let cluster = |data: Data| match data {
@@ -102,7 +104,7 @@ impl World {
         one.is_none() || one == other && same
     }
 
-    /// Persons look at every machine and do what it says.
+    /// The operators check every machine and follow its advice.
     pub fn persons_look(&mut self) {
         let now = self.now;
         let Some(recovers) = &mut self.recovers else { return };
@@ -144,7 +146,7 @@ impl World {
         }
     }
 
-    /// Does what one reason on one machine says; whether that was anything.
+    /// Follows the advice of one reason on one machine. Returns whether anything was done.
     fn follow_word(&mut self, number: u8, why: &Why, keep: Option<u8>, down: bool) -> bool {
         let name = self.machine(number).name.clone();
         let says = |text: &str| why.next.contains(text) || why.detail.contains(text);
@@ -157,7 +159,7 @@ impl World {
             if !says("muster fold --into") {
                 return false;
             }
-            // As it says: on every machine of the other side, whatever that one shows itself.
+            // As advised: run it on every machine of the other side, whatever that machine reports.
             let on = self.machines.iter().filter(|machine| machine.agent && machine.paused.is_none());
             let others: Vec<u8> =
                 on.map(|machine| machine.number).filter(|one| !self.is_one_side(*one, keep)).collect();
@@ -184,7 +186,7 @@ impl World {
                 }
                 serving.is_some()
             }
-            // As it says: whoever keeps its data and does not serve is switched off for a while.
+            // As advised: machines that keep their data and do not serve are powered off for a while.
             "recovery-waits-for-fence" if down => {
                 let waits_for = |machine: &&crate::machine::Machine| {
                     why.detail.starts_with(&format!("{} at ", machine.name)) && machine.up
@@ -200,7 +202,7 @@ impl World {
             "quorum-lost" if down && says("muster recover") => {
                 let voters = self.holders();
                 let told = self.recovers.as_ref().map_or(0, |recovers| recovers.persons.told);
-                // One after another: who has older data than another one refuses.
+                // Try one after another: a machine refuses if another one has newer data.
                 let next = voters.iter().find(|one| **one > told).or(voters.first());
                 if let Some(next) = next.copied().filter(|next| *next == number) {
                     if let Some(recovers) = &mut self.recovers {
@@ -220,7 +222,7 @@ impl World {
                 }
                 true
             }
-            // As the command says where agents alone are left.
+            // Follow the command's advice for the case that only agents are left.
             "annulment-refused" if says("the agents must leave first") => {
                 let agent =
                     |machine: &&Machine| machine.up && matches!(machine.disk.data, Data::Agent { .. });
@@ -247,7 +249,7 @@ impl World {
         self.start(number);
     }
 
-    /// `kubectl delete node` for machines that never return, when nobody else has their name.
+    /// Runs `kubectl delete node` for machines that never return, unless another machine has their name.
     pub fn delete_left_nodes(&mut self) {
         for cluster in 0..self.etcds.len() {
             let works = self.etcds[cluster].members.iter().any(|m| self.api(m.number) == Some(cluster));

@@ -1,4 +1,4 @@
-//! Machines and agents that start, end and are wiped.
+//! Starts, stops and wipes machines and agents.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::machine::{Crash, Writes};
 use crate::world::World;
 
 impl World {
-    /// Switches a machine on: k3s and the agent start with what is on disk.
+    /// Powers a machine on: k3s and the agent start from the state on disk.
     pub fn start(&mut self, number: u8) {
         let machine = self.machine(number);
         if machine.up || machine.gone {
@@ -28,7 +28,7 @@ impl World {
         self.start_agent(number);
     }
 
-    /// The agent starts, with a generation of its own.
+    /// Starts the agent with a new generation.
     pub fn start_agent(&mut self, number: u8) {
         let (now, forgets) = (self.now, self.control == Control::PromiseForgotten);
         let clock = self.clock(number);
@@ -42,7 +42,7 @@ impl World {
             (machine.writes != Writes::Succeed).then_some(Rule::LedgerUnwritable)
         };
         if let Some(why) = why {
-            // Nothing runs without its ledger; what is in the way is looked at again by itself.
+            // The agent cannot run without its ledger. It retries automatically.
             machine.agent_again = Some(now + Duration::from_secs(2));
             machine.phase = Some(Phase::Parked);
             machine.why = vec![Why::new(why, "", "")];
@@ -102,7 +102,7 @@ impl World {
         }
     }
 
-    /// Whether a crash falls after the effect that was just made, and if so, makes it.
+    /// Crashes the machine if a crash is planned after the latest effect. Returns whether it did.
     pub fn crash_is_due(&mut self, number: u8) -> bool {
         self.effects += 1;
         self.coverage.effects += 1;

@@ -1,5 +1,6 @@
-//! One history of a recovery: a cluster forms, loses its quorum or seems to, persons say `muster recover`, and then peace, in which one
-//! cluster must serve with the survivor's data, and nobody waits without a reason that leads on.
+//! One history of a recovery: a cluster forms and loses its quorum, or seems to, and operators run `muster
+//! recover`. After the faults end, one cluster must serve with the survivor's data, and no machine may wait
+//! without a reason that can be acted on.
 
 use std::time::Duration;
 
@@ -15,33 +16,33 @@ use crate::machine::{Crash, Data};
 use crate::scene::Heals;
 use crate::world::World;
 
-/// How long peace lasts before persons delete what is left of machines that never return.
+/// The time from the end of the faults until operators delete the remains of machines that never return.
 const OPERATOR_DELAY: Duration = Duration::from_secs(300);
-/// How long peace lasts.
+/// The maximum length of the fault-free period.
 const PEACE_TIMEOUT: Duration = Duration::from_secs(1_800);
-/// Off until somebody says when.
+/// The return time of a machine that stays off until further notice.
 const AWAY: Duration = Duration::from_secs(1 << 40);
 
-/// What happens.
+/// The scenario of a recovery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Case {
-    /// The founder is imaged anew in the moment in which a second server votes.
+    /// The founder is reimaged just as a second server becomes a voter.
     Young,
-    /// A majority burns, and a survivor is told.
+    /// A majority is destroyed, and one survivor is asked to recover.
     Burnt,
-    /// Two survivors are told at once.
+    /// Two survivors are asked at once.
     Both,
-    /// New machines wait for long before anybody is told.
+    /// New machines wait a long time before any survivor is asked.
     Late,
-    /// A survivor is told twice, and once more after another majority burnt.
+    /// A survivor is asked twice, and once more after another majority is destroyed.
     Twice,
-    /// Servers that were called destroyed return one by one.
+    /// Servers that were declared destroyed return one by one.
     Return,
-    /// They return all at once, and hear nothing for a while.
+    /// Those servers return all at once, and receive no gossip for a while.
     Together,
-    /// They were never gone: the survivor is cut off from a quorum that lives.
+    /// Those servers were never gone: the survivor is cut off from a live quorum.
     Hidden,
-    /// A holder of the token speaks of a recovery that nobody decided, while no server votes.
+    /// A token holder announces a recovery that no survivor decided, while no server votes.
     Invented,
 }
 
@@ -58,7 +59,7 @@ impl Case {
         Case::Invented,
     ];
 
-    /// Those whose every step is crashed in turn.
+    /// The cases that are crashed at every step in turn.
     pub const ENUMERATED: &[Case] = &[Case::Burnt, Case::Both, Case::Return, Case::Hidden];
 
     fn word(self) -> &'static str {
@@ -81,7 +82,7 @@ pub fn run(script: Script) -> History {
     let mut dice = Dice::new(script.seed.wrapping_mul(0x9e6c_63d0_876a_46ad));
     let drawn = Case::DRAWN[dice.below(Case::DRAWN.len() as u64) as usize];
     let case = match script.control {
-        // By chance it takes the right one of the cases.
+        // Each control needs a particular case, which a random draw would give only by luck.
         Control::NoSignature => Case::Invented,
         Control::NoFence => Case::Return,
         _ => script.case.unwrap_or(drawn),
@@ -146,7 +147,7 @@ pub fn run(script: Script) -> History {
 }
 
 impl World {
-    /// Goes on for so long, with machines that come back when their time is over.
+    /// Runs the world for `time`, and starts machines whose downtime is over.
     fn pass(&mut self, time: Duration) {
         let end = self.now + time;
         while self.now < end && self.violation.is_none() {
@@ -156,7 +157,7 @@ impl World {
         }
     }
 
-    /// The voters of the cluster that serves, in an order of chance.
+    /// The voters of the serving cluster, in random order.
     fn shuffled_voters(&self, dice: &mut Dice) -> Vec<u8> {
         let cluster = self.recovers.as_ref().and_then(|recovers| recovers.serving().last());
         let members = cluster.map(|cluster| self.etcds[cluster].members.as_slice()).unwrap_or_default();
@@ -167,7 +168,7 @@ impl World {
         voters
     }
 
-    /// A majority of the voters goes: those that stay, and those that went.
+    /// Takes down a majority of the voters. Returns the remaining voters and the lost ones.
     fn lose_majority(&mut self, dice: &mut Dice, for_good: bool, stay: usize) -> (Vec<u8>, Vec<u8>) {
         let mut voters = self.shuffled_voters(dice);
         let most = voters.len().saturating_sub(1) / 2;
@@ -184,7 +185,7 @@ impl World {
         (voters, gone)
     }
 
-    /// New machines for those that burnt, as an autoscaler starts them.
+    /// Starts new machines in place of the destroyed ones, as an autoscaler does.
     fn come_anew(&mut self, dice: &mut Dice, gone: &[u8]) {
         for number in gone {
             if dice.chance(600) {
@@ -194,7 +195,7 @@ impl World {
         }
     }
 
-    /// Goes on until the founder has a second voter beside it.
+    /// Runs until the cluster has a second voter.
     fn until_two_vote(&mut self) -> bool {
         let end = self.now + FORMATION_TIMEOUT;
         while self.now < end && self.violation.is_none() && self.voters().len() < 2 {
@@ -204,7 +205,7 @@ impl World {
         self.voters().len() == 2
     }
 
-    /// The machine that founded the cluster.
+    /// The machine that created the cluster.
     fn founder(&self) -> Option<u8> {
         let founded = |machine: &&crate::machine::Machine| {
             let own = &self.identities[usize::from(machine.disk.identity)];
@@ -288,7 +289,7 @@ impl World {
         }
     }
 
-    /// A network in two: these machines, and all others.
+    /// Partitions the network between these machines and all others.
     fn cut_off(&mut self, side: &[u8]) {
         let side = side.iter().fold(0_u32, |side, number| side | 1 << number);
         for (at, cut) in self.cut.iter_mut().enumerate() {
@@ -297,7 +298,7 @@ impl World {
         self.say(0, || "the network parts".to_owned());
     }
 
-    /// A machine that is no server says that a server survived a lost quorum, when no server votes.
+    /// Makes a machine that is not a server announce a false recovery while no server votes.
     fn lies(&mut self, dice: &mut Dice) {
         let voters = self.shuffled_voters(dice);
         let agent = |m: &&crate::machine::Machine| matches!(m.disk.data, Data::Agent { .. });
@@ -339,7 +340,8 @@ impl World {
         self.pass(Duration::from_secs(30 + dice.below(90)));
     }
 
-    /// Everybody is on who is not destroyed, the network is whole, and persons follow what the machines say.
+    /// Starts every machine that is not destroyed, repairs the network, and lets the operators follow the
+    /// advice.
     fn settles(&mut self) -> Option<f64> {
         self.say(0, || "peace".to_owned());
         let began = self.now;
@@ -347,7 +349,7 @@ impl World {
             let machine = self.machine(number);
             machine.back = machine.back.min(began);
         }
-        // Whoever made a recovery up is found and imaged anew, and what it said is forgotten in time.
+        // The machine that invented a recovery is found and reimaged, and its claim expires.
         let liar = self.recovers.as_mut().and_then(|recovers| recovers.liar.take()).map(|(liar, _)| liar);
         if let Some(liar) = liar {
             let identity = self.machine(liar).disk.identity;
@@ -367,8 +369,8 @@ impl World {
         Some(rested.saturating_sub(STABLE_PERIOD).as_secs_f64())
     }
 
-    /// Whether one cluster serves with all its servers, nobody speaks of another, and whoever stands still names a reason that nobody
-    /// here can do anything about.
+    /// Whether one cluster serves with all its servers, no machine reports another cluster, and every waiting
+    /// machine gives a reason that the simulated operators cannot fix.
     fn is_settled(&self) -> bool {
         let one = self.recovers.as_ref().is_some_and(|recovers| recovers.serving().count() == 1);
         let leads_on = |rule: &str| {

@@ -1,5 +1,5 @@
-//! Histories of upgrades: another release of k3s is named for a cluster that serves, while machines fail. What must never happen then is
-//! checked at every start of k3s.
+//! Histories of upgrades: a serving cluster is given another release of k3s while machines fail. The
+//! invariants are checked at every start of k3s.
 
 use std::time::Duration;
 
@@ -18,24 +18,24 @@ use crate::machine::Data;
 use crate::scene::{Heals, Scene};
 use crate::world::World;
 
-/// Releases in their order. The second has another etcd than the first, and the last has a [`Flaw`].
+/// The releases in order. The second has a different etcd from the first, and the last has a [`Flaw`].
 const RELEASES: [&str; 3] = ["v1.36.4+k3s1", "v1.37.1+k3s1", "v1.37.2+k3s1"];
 const OLD: &str = RELEASES[0];
 const NEW: &str = RELEASES[1];
 const BAD: &str = RELEASES[2];
-/// When a release gets ready that never does.
+/// The ready time of a release that never becomes ready.
 const NEVER: Duration = Duration::from_secs(1 << 40);
-/// How long an upgrade may take after everything was mended.
+/// How long an upgrade may take after all faults are fixed.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(3_600);
 
-/// What is wrong with the last release.
+/// The defect of the last release.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Flaw {
     #[default]
     NeverReady,
-    /// Its Node is Ready, and what ran before does not run again.
+    /// Its Node is Ready, but the workloads do not start again.
     StopsWorkloads,
-    /// The same, on agents alone.
+    /// The same defect, on agents only.
     StopsAgents,
     /// An operator has removed the cause.
     Repaired,
@@ -44,27 +44,27 @@ enum Flaw {
 /// The k3s of one machine.
 #[derive(Debug, Clone)]
 pub struct K3s {
-    /// What its configuration names.
+    /// The release in its configuration.
     named: Option<&'static str>,
-    /// On its disk, in place.
+    /// The installed release.
     installed: &'static str,
-    /// When it was put there, by the machine's own clock.
+    /// When it was installed, by the machine's own clock.
     placed: Duration,
-    /// Beside it, for this server's turn.
+    /// The release that is staged until this server's turn.
     beside: Option<&'static str>,
-    /// What its k3s runs, or ran last.
+    /// The release that k3s runs, or ran last.
     runs: &'static str,
-    /// It was restarted by plan, and has not served since.
+    /// k3s had a planned restart and has not served since.
     away: bool,
-    /// An operator's word on this machine.
+    /// An operator's upgrade request on this machine.
     word: Option<Upgrade>,
 }
 
-/// What a world keeps of releases.
+/// The world's state for releases.
 #[derive(Debug, Default)]
 pub struct Releases {
     machines: Vec<K3s>,
-    /// By cluster: the newest etcd that all its members have run. It opens for no older one.
+    /// By cluster: the newest etcd that all its members have run. An older etcd cannot open its data.
     etcd: Vec<usize>,
     flaw: Flaw,
 }
@@ -87,7 +87,7 @@ impl Releases {
         &mut self.machines[at]
     }
 
-    /// What a machine says that it runs.
+    /// The release that a machine reports as running.
     pub fn said(&mut self, number: u8) -> String {
         self.of(number).runs.to_owned()
     }
@@ -97,7 +97,7 @@ fn place(release: &str) -> usize {
     RELEASES.iter().position(|one| *one == release).expect("a release of these histories")
 }
 
-/// Which etcd a release has.
+/// The etcd version of a release.
 fn etcd(release: &str) -> usize {
     usize::from(place(release) > 0)
 }
@@ -162,7 +162,7 @@ impl World {
         heal.requests.upgrade = k3s.word.clone().filter(|word| Some(word) > seen.record.wanted());
     }
 
-    /// k3s starts with what is on the disk; none where it never gets ready.
+    /// Starts k3s with the release on disk. Returns when it becomes ready, which may be never.
     pub fn starts_release(&mut self, number: u8, ready: Duration) -> Duration {
         let Some(mut releases) = self.releases.take() else { return ready };
         self.load_keys(number);
@@ -200,7 +200,7 @@ impl World {
         if runs == BAD && flaw == Flaw::NeverReady { NEVER } else { ready }
     }
 
-    /// A server that votes is restarted by plan: nobody else may be away for such a reason.
+    /// Checks a planned restart of a voter: no other machine may be down for a planned reason.
     pub fn restarts_by_plan(&mut self, number: u8, next: bool) {
         let serves = self.api(number).is_some();
         let voters = self.voters();
@@ -220,7 +220,7 @@ impl World {
         }
     }
 
-    /// Who serves is not away, and an etcd that all members run is the cluster's.
+    /// Clears `away` on serving machines, and records the etcd version once all members run it.
     pub fn follow_releases(&mut self) {
         let Some(mut releases) = self.releases.take() else { return };
         for number in 1..=self.machines.len() as u8 {
@@ -260,7 +260,7 @@ impl World {
         self.say(number, || format!("muster upgrade k3s {release}"));
     }
 
-    /// Whether a machine has given the flawed release up, and no machine that it harms runs it.
+    /// Whether a machine has given up the flawed release, and no machine that it harms runs it.
     fn has_gone_back(&self) -> bool {
         let Some(releases) = &self.releases else { return false };
         let gave_up = self.machines.iter().any(|machine| machine.record.halted.is_some());
@@ -293,11 +293,11 @@ impl World {
 enum Way {
     /// By a command on one server.
     Command,
-    /// In the files of all machines, one after the other.
+    /// In the configuration files of all machines, one after the other.
     Files,
-    /// In the file of one machine alone: nothing comes of it.
+    /// In the file of only one machine, which causes no upgrade.
     OneFile,
-    /// By a command, and the release has a flaw; then a good one.
+    /// By a command: first a flawed release, then a good one.
     BadFirst,
     /// No release: every machine needs a reboot.
     Reboots,
@@ -318,7 +318,7 @@ const WAYS: [Way; 8] = [
     Way::Everything,
 ];
 
-/// Runs a history of an upgrade: a quarter of them without faults.
+/// Runs a history of an upgrade. A quarter of these histories have no faults.
 pub fn run(script: Script) -> History {
     let mut dice = Dice::new(script.seed.wrapping_mul(0x2545_f491_4f6c_dd1d));
     let way = WAYS[(script.seed % 8) as usize];
@@ -387,7 +387,7 @@ impl World {
         }
     }
 
-    /// Machines, programs and links fail now and then for some minutes.
+    /// Injects occasional failures of machines, programs and links for some minutes.
     fn upset(&mut self, dice: &mut Dice) {
         let scenes = [
             Scene::Reboot,
@@ -408,14 +408,14 @@ impl World {
         }
     }
 
-    /// Waits in peace until everybody runs what they should; how long that took.
+    /// Waits without faults until every machine runs the wanted release. Returns how long that took.
     fn end(&mut self, way: Way) -> Option<Duration> {
         let peace = |world: &mut World| world.peace(None);
         match way {
             Way::OneFile => {
                 // Time enough for every turn.
                 until(self, Duration::from_secs(600), peace, |_| false);
-                // There a k3s that dies starts with it, as its file says.
+                // Skip the first machine: if its k3s dies, it restarts with the release in its file.
                 let others = self.releases.as_ref()?.machines[1..].iter().all(|k3s| k3s.runs == OLD);
                 return others.then_some(Duration::ZERO);
             }
@@ -454,7 +454,8 @@ impl World {
         until(self, UPGRADE_TIMEOUT, peace, |world| world.all_run(NEW))
     }
 
-    /// A person does what the advice says: `muster upgrade k3s RELEASE --yes`. With a release that failed he looks for the cause.
+    /// Follows the advice `muster upgrade k3s RELEASE --yes`. If the release has failed, the operator looks
+    /// for the cause.
     pub fn obey_upgrade(&mut self, number: u8) {
         let machine = &self.machines[usize::from(number) - 1];
         let names = |release: &&&str| machine.why.iter().any(|why| why.next.contains(**release));

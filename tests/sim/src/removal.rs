@@ -1,4 +1,4 @@
-//! What must hold whenever a member is removed, judged by what is truly so and no agent sees.
+//! The invariants for the removal of a member, checked against the true state, which no agent sees.
 
 use std::time::Duration;
 
@@ -6,14 +6,14 @@ use crate::k3s::Member;
 use crate::machine::{Crash, Data};
 use crate::world::World;
 
-/// For how long nobody can be blamed for not having noticed yet: gossip takes a machine for dead after six seconds, and k3s is looked at
-/// every four.
+/// The time that an agent has to notice a change: gossip marks a machine as dead after six seconds, and k3s
+/// is polled every four.
 const NOTICE_GRACE: Duration = Duration::from_secs(15);
 
 /// Why a Node is deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Removal {
-    /// Its server is called dead, or gone.
+    /// Its server is considered dead or gone.
     Dead,
     /// One server too many.
     Surplus,
@@ -26,7 +26,6 @@ pub enum Removal {
 }
 
 impl Removal {
-    /// The word printed for it.
     pub fn word(self) -> &'static str {
         match self {
             Removal::Dead => "remove",
@@ -60,7 +59,7 @@ impl World {
         data == Data::Server { cluster, member: member.id } && self.api(member.number) == Some(cluster)
     }
 
-    /// Follows who truly serves, by the cluster whose API answers on each machine.
+    /// Tracks which machines really serve, from the cluster whose API answers on each.
     pub fn follow(&mut self, apis: &[Option<usize>]) {
         let now = self.now;
         let mut serving = Vec::new();
@@ -81,7 +80,7 @@ impl World {
             }
         }
         if let Some(heals) = &mut self.heals {
-            // A member that was being removed, stayed, and serves again is one of them.
+            // A member that was being removed, but stayed and serves again, counts as a voter again.
             let serves = self.etcds.iter().flat_map(|etcd| &etcd.members);
             let serves = serves.filter(|m| serving.contains(&m.number) && !m.learner);
             let stays = |m: &&Member| {
@@ -117,7 +116,7 @@ impl World {
         }
     }
 
-    /// Two agents that may act at one time.
+    /// Reports two agents that may act at the same time.
     pub fn two_healers(&self) -> Option<String> {
         let mut acting = self.machines.iter().filter(|machine| {
             machine.agent && machine.healer.told_until.is_some_and(|until| self.now + machine.leap < until)
@@ -127,7 +126,7 @@ impl World {
         Some(format!("node{} and node{} both act as the holder of the Lease", first.number, second.number))
     }
 
-    /// Everything that must hold when a Node is about to be deleted.
+    /// Checks the invariants before a Node is deleted.
     pub fn check_removal(&mut self, by: u8, cluster: usize, name: &str, kind: Removal) {
         let Some(node) = self.etcds[cluster].kube.nodes.get(name).cloned() else { return };
         let members = &self.etcds[cluster].members;
@@ -147,7 +146,7 @@ impl World {
         }
     }
 
-    /// The same, by the member.
+    /// Checks the same invariants for a member.
     pub fn check_member(&mut self, by: u8, cluster: usize, member: &Member, name: &str, kind: Removal) {
         let members = &self.etcds[cluster].members;
         let now = self.now;
@@ -186,7 +185,7 @@ impl World {
             let intact = !machine.gone
                 && machine.at == member.at
                 && machine.disk.data == Data::Server { cluster, member: member.id };
-            // Kubernetes needs 40 s to call a kubelet silent, and the grace begins only then.
+            // Kubernetes needs 40 s to mark a kubelet as silent, and the grace begins only then.
             let grace = self.settings[usize::from(by) - 1].healing.grace + Duration::from_secs(35);
             let served = machine.healer.served.unwrap_or_default();
             if kind == Removal::Dead && intact && now.saturating_sub(served) < grace {
@@ -197,7 +196,7 @@ impl World {
             if self.recovers.is_some() {
                 // Losses are counted for one cluster, and there may be two.
             } else if quiet && let Some(heals) = &mut self.heals {
-                // Its Node first and its member then is one removal in two steps.
+                // Deleting the Node and then its member counts as one removal.
                 heals.dead_removed += usize::from(heals.counted.insert(member.id));
                 let before = voters.len() + heals.dead_removed + heals.by_hand - 1;
                 let most = (heals.voters_then.min(before).max(1) - 1) / 2;
@@ -208,12 +207,12 @@ impl World {
                         heals.voters_then
                     ));
                 } else if well {
-                    // Everybody who stays lives: whoever dies from now on is of another go.
+                    // All remaining voters are alive, so a later death starts a new count.
                     heals.count_anew(stay);
                 }
             } else if let Some(heals) = &mut self.heals {
-                // One that lives goes: what may be taken from those who stay is counted anew. If it dies before it is out, it is the
-                // same removal.
+                // A live voter leaves, so the removal budget of the remaining voters is reset. If it dies
+                // before it is out, that is the same removal.
                 heals.counted.insert(member.id);
                 heals.count_anew(voters.len() - 1);
             }

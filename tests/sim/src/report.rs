@@ -1,4 +1,4 @@
-//! Runs many histories of one kind and reports what they came to.
+//! Runs many histories of one kind and reports the results.
 
 use std::process::ExitCode;
 
@@ -14,7 +14,7 @@ use crate::scene::Scene;
 use crate::suite::Suite;
 use crate::{Cli, Output};
 
-/// A run of so many histories must cover all that its suite lists.
+/// A run with at least this many histories must cover everything that its suite lists.
 const LARGE_RUN: u64 = 400;
 /// How many violations are printed, and how many stuck histories.
 const SHOWN: usize = 8;
@@ -75,7 +75,7 @@ impl Report<'_> {
         remedies.chain(rules).copied().collect()
     }
 
-    /// Histories in a second, and in a second of one core.
+    /// Histories per second, in total and per core.
     fn rates(&self) -> [f64; 2] {
         [self.seconds, self.totals.processor.as_secs_f64()]
             .map(|seconds| (self.totals.histories as f64 / seconds.max(1e-9)).round())

@@ -1,5 +1,5 @@
-//! Ordinary events on a real machine, and the checks that they cost nothing: a person stops k3s, a disk mounts
-//! late, and the last line of an earlier k3s stays in the log.
+//! Ordinary events on a real machine, and the checks that they cost nothing: a person stops k3s, a disk
+//! mounts late, and the last line of an earlier k3s stays in the log.
 
 use std::time::Duration;
 
@@ -64,7 +64,7 @@ impl World {
         self.start(number);
     }
 
-    /// The person starts k3s again when the work is done.
+    /// Starts k3s again when the operator's work is done.
     pub fn end_maintenance(&mut self, number: u8) {
         let now = self.now;
         if self.machine(number).routine.stopped_until.take_if(|until| *until <= now).is_some() {

@@ -1,4 +1,4 @@
-//! Many histories on several threads, added up so that the sum does not depend on which thread ran what.
+//! Runs many histories on several threads. The totals do not depend on which thread ran which history.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -6,10 +6,9 @@ use std::time::Duration;
 use crate::coverage::Coverage;
 use crate::history::{History, Script, run};
 
-/// What many histories came to.
+/// The totals of many histories.
 #[derive(Debug, Default)]
 pub struct Totals {
-    /// How many.
     pub histories: u64,
     /// How many formed a cluster.
     pub formed: u64,
@@ -17,21 +16,20 @@ pub struct Totals {
     pub lost_quorum: u64,
     /// How many had too few machines left.
     pub too_few: u64,
-    /// Place in the list of scripts, and what was violated.
+    /// The index of the script, and its violation.
     pub violations: Vec<(usize, String)>,
-    /// Places of the stuck.
+    /// The indexes of the stuck histories.
     pub stuck: Vec<usize>,
-    /// Virtual seconds until all served, in milliseconds so that they can be sorted.
+    /// The virtual time until all machines served, in milliseconds so that it can be sorted.
     pub formed_ms: Vec<u64>,
-    /// From the loss of a server for good to the full number, in milliseconds.
+    /// The time from the permanent loss of a server until its replacement, in milliseconds.
     pub filled_ms: Vec<u64>,
-    /// From a quorate view to the choice, k3s's own time taken out, in milliseconds.
+    /// The time from a quorate view to the choice, without k3s's own time, in milliseconds.
     pub decided_ms: Vec<u64>,
-    /// What they went through.
     pub coverage: Coverage,
     /// The sum of their checksums, where their stories were kept.
     pub checksum: u64,
-    /// Time of the processor that it took.
+    /// The CPU time used.
     pub processor: Duration,
 }
 
@@ -56,7 +54,6 @@ impl Totals {
         self.coverage.add(&history.coverage);
     }
 
-    /// Adds others.
     pub fn add(&mut self, other: Totals) {
         self.histories += other.histories;
         self.formed += other.formed;
@@ -77,12 +74,12 @@ impl Totals {
         self.decided_ms.sort_unstable();
     }
 
-    /// A percentile of the virtual seconds to all serving.
+    /// A percentile of the virtual seconds until all machines served.
     pub fn percentile(&self, p: usize) -> Option<f64> {
         percentile(&self.formed_ms, p)
     }
 
-    /// A percentile of the virtual seconds from a loss for good to the full number of servers.
+    /// A percentile of the virtual seconds from the permanent loss of a server until its replacement.
     pub fn filled(&self, p: usize) -> Option<f64> {
         percentile(&self.filled_ms, p)
     }
@@ -92,7 +89,7 @@ impl Totals {
         percentile(&self.decided_ms, p)
     }
 
-    /// Whether nothing was violated and nobody is stuck.
+    /// Whether there was no violation and no stuck history.
     pub fn is_clean(&self) -> bool {
         self.violations.is_empty() && self.stuck.is_empty()
     }
@@ -106,7 +103,7 @@ fn percentile(sorted_ms: &[u64], p: usize) -> Option<f64> {
 /// Histories taken by a thread at a time.
 const CHUNK: usize = 32;
 
-/// Runs `count` scripts, each made from its place.
+/// Runs `count` scripts, each built from its index.
 pub fn run_all(count: usize, threads: usize, script: &(impl Fn(usize) -> Script + Sync)) -> Totals {
     let next = AtomicUsize::new(0);
     let work = || {
@@ -136,7 +133,7 @@ pub fn run_all(count: usize, threads: usize, script: &(impl Fn(usize) -> Script 
     sum
 }
 
-/// Time of the processor that this thread has taken.
+/// The CPU time that this thread has used.
 fn thread_time() -> Duration {
     nix::time::clock_gettime(nix::time::ClockId::CLOCK_THREAD_CPUTIME_ID)
         .map_or(Duration::ZERO, Duration::from)

@@ -1,4 +1,4 @@
-//! What happens to a cluster that serves: one scene after another, each with its name.
+//! Named scenes: the events that happen to a serving cluster, one after another.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,20 +10,20 @@ use crate::kube::Node;
 use crate::machine::{Crash, Data};
 use crate::world::World;
 
-/// What a world keeps for healing.
+/// The world's state for healing.
 #[derive(Debug, Default)]
 pub struct Heals {
-    /// The cluster serves: from here on points are counted.
+    /// Set once the cluster serves. Crash points are counted from then on.
     pub begun: bool,
     /// Where an operator allowed another founding.
     pub opened_on: Option<u8>,
-    /// Points so far, over all machines.
+    /// Crash points so far, over all machines.
     pub points: u64,
     /// Crash at this point.
     pub crash_at: Option<(u64, Crash)>,
-    /// Since when a server is gone for good.
+    /// When a server was permanently lost.
     pub vacant_since: Option<Duration>,
-    /// From such a loss to the full number of servers, in milliseconds.
+    /// The time from such a loss until the replacement, in milliseconds.
     pub filled_ms: Vec<u64>,
     /// Dead voters removed since a voter was added.
     pub dead_removed: usize,
@@ -35,31 +35,31 @@ pub struct Heals {
     pub voters_then: usize,
     /// When something was last changed by hand.
     pub struck: Duration,
-    /// A cloud tells whose machine it has ended.
+    /// Whether a cloud reports the machines that it has terminated.
     pub cloud: bool,
     /// The machine that is destroyed when k3s next removes a member.
     pub doomed: Option<u8>,
 }
 
 impl Heals {
-    /// Counts the dead that are removed anew, from so many voters on.
+    /// Restarts the count of removed dead voters, from this number of voters.
     pub fn count_anew(&mut self, voters: usize) {
         (self.voters_then, self.dead_removed, self.by_hand) = (voters, 0, 0);
     }
 }
 
-/// What may happen.
+/// An event in a serving cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scene {
-    /// A server is destroyed for good.
+    /// A server is permanently destroyed.
     Killed,
     /// A server is destroyed, and the autoscaler starts a new machine.
     Replaced,
-    /// A server is reimaged in its place: another identity, its old name and address.
+    /// A server is reimaged in place: it has a new identity, and its old name and address.
     Reimaged,
     /// A server is destroyed, and a new machine takes its name at another address.
     Renamed,
-    /// A server loses k3s's data alone.
+    /// A server loses only k3s's data.
     DataLost,
     /// A machine boots with another address.
     Moved,
@@ -67,22 +67,23 @@ pub enum Scene {
     Reboot,
     /// A server is off for longer than the grace, and returns.
     LongOff,
-    /// A server's agent is stopped, and one other cannot reach its k3s; the server goes on.
+    /// A server's agent is stopped, and one other machine cannot reach its k3s. The server keeps running.
     AgentOff,
-    /// A machine stands still.
+    /// A machine is paused.
     Paused,
-    /// A machine stands still until long after it was removed.
+    /// A machine is paused until long after it was removed.
     PausedLong,
-    /// A machine is told to leave.
+    /// A machine is asked to leave.
     Leaves,
-    /// A machine is told to leave while another server is down.
+    /// A machine is asked to leave while another server is down.
     LeavesTooLate,
-    /// A server leaves, and another one is destroyed just as k3s removes the member. Chance finds it too seldom, so a test asks for it.
+    /// A server leaves, and another one is destroyed just as k3s removes the member. This is too rare at
+    /// random, so a test requests it.
     #[cfg(test)]
     LeavesBesideALoss,
     /// Another number of servers is wanted.
     Resized,
-    /// The network parts.
+    /// The network is partitioned.
     Parted,
     /// Some links are cut in one direction.
     OneWay,
@@ -100,7 +101,7 @@ pub enum Scene {
     Joins,
     /// The network loses and delays gossip.
     Weather,
-    /// Whoever heals next crashes in it.
+    /// The next healer crashes during its remedy.
     HealerCrashes,
     /// A person stops a server's k3s for a while.
     StoppedByHand,
@@ -109,7 +110,7 @@ pub enum Scene {
 }
 
 impl Scene {
-    /// All, the frequent ones more than once.
+    /// All random scenes. The frequent ones are listed more than once.
     const DRAWN: &[Scene] = &[
         Scene::Killed,
         Scene::Killed,
@@ -145,7 +146,7 @@ impl Scene {
         Scene::HealerCrashes,
     ];
 
-    /// Those whose every point is crashed in turn.
+    /// The scenes that are crashed at every point in turn.
     pub const ENUMERATED: &[Scene] = &[
         Scene::Killed,
         Scene::Replaced,
@@ -157,7 +158,6 @@ impl Scene {
         Scene::Unfit,
     ];
 
-    /// Its name.
     pub fn word(self) -> &'static str {
         match self {
             Scene::Killed => "server-destroyed",
@@ -193,7 +193,7 @@ impl Scene {
 }
 
 impl World {
-    /// Voters of the cluster there is, by machine.
+    /// The machine numbers of the current cluster's voters.
     pub fn voters(&self) -> Vec<u8> {
         let voters = |etcd: &crate::k3s::Etcd| {
             etcd.members.iter().filter(|m| !m.learner).map(|m| m.number).collect::<Vec<u8>>()
@@ -234,7 +234,7 @@ impl World {
         2 * kept.count() > voters.len()
     }
 
-    /// Lets a scene happen; `reckless` may cost the cluster its quorum.
+    /// Plays a scene. With `reckless`, it may cost the cluster its quorum.
     pub fn play(&mut self, scene: Scene, reckless: bool) {
         let now = self.now;
         let Some(number) = self.voter() else { return };
@@ -398,13 +398,13 @@ impl World {
         self.check_invariants();
     }
 
-    /// One of the scenes.
+    /// Plays a random scene.
     pub fn play_any(&mut self, reckless: bool) {
         let scene = Scene::DRAWN[self.dice.below(Scene::DRAWN.len() as u64) as usize];
         self.play(scene, reckless);
     }
 
-    /// Destroys a machine for good.
+    /// Destroys a machine permanently.
     pub fn destroy(&mut self, number: u8) {
         self.stop(number, Crash::Power);
         self.machine(number).gone = true;
@@ -424,7 +424,7 @@ impl World {
         self.say(number, || "is told to leave".to_owned());
     }
 
-    /// A new machine, off until its time.
+    /// Adds a machine, which stays off until its start time.
     pub fn come(&mut self, settings: Settings, name: Option<String>) {
         if self.machines.len() >= 24 {
             return;
@@ -436,7 +436,7 @@ impl World {
         self.back_after(number, 60_000);
     }
 
-    /// All machines are configured with another number of servers, and their agents start anew.
+    /// Configures all machines with another number of servers, and restarts their agents.
     fn resize(&mut self) {
         let servers = if self.wanted() == Some(3) { 5 } else { 3 };
         for settings in &mut self.settings {
@@ -459,7 +459,7 @@ impl World {
         }
     }
 
-    /// What a person does about a member whose Node was deleted by force.
+    /// Removes, as an operator would, the members whose Nodes were deleted by force.
     pub fn remove_members_without_node(&mut self) {
         for cluster in 0..self.etcds.len() {
             let works = self.etcds[cluster].members.iter().any(|m| self.api(m.number) == Some(cluster));

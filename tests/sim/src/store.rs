@@ -1,5 +1,5 @@
-//! A store that every machine reaches, whatever is cut, with a backup of a lost cluster in it: groups of any size may be in any number of
-//! parts, and the cluster comes back once.
+//! A store that every machine reaches despite any partition, with a backup of a lost cluster. The cluster
+//! must be restored exactly once, for any group size and any number of partitions.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,28 +18,27 @@ use crate::control::Control;
 use crate::machine::Data;
 use crate::world::World;
 
-/// The store.
 pub struct Store {
-    /// The authority of the lost cluster: whoever brings it back has the same.
+    /// The CA of the lost cluster. Every restore has the same CA.
     pub ca: CaHash,
-    /// Who has the right to bring it back.
+    /// The machine that has the right to restore.
     mark: Option<Restorer>,
-    /// Where a person said that it is to be brought back, and in whose place.
+    /// The machine on which an operator requested the restore, and the restorer that it replaces.
     word: Option<(u8, String)>,
 }
 
-/// What a machine has done about it; gone with its memory or its disk.
+/// A machine's progress with the restore. It is lost with the machine's memory or disk.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct Restoring {
-    /// Under which ballot the backup was brought back.
+    /// The ballot under which the backup was restored.
     pub ballot: Option<u64>,
-    /// Whether nobody else may do so any more.
+    /// Whether other machines are now barred from restoring.
     pub sealed: bool,
-    /// Whether another one has the right.
+    /// Whether another machine has the right to restore.
     pub elsewhere: bool,
 }
 
-/// As `backup.restore = "latest"` does.
+/// Has the effect of `backup.restore = "latest"`.
 pub fn allow(settings: &mut Settings) {
     settings.backups.store = Some(StoreSettings {
         bucket: "backups".to_owned(),
@@ -53,7 +52,7 @@ pub fn allow(settings: &mut Settings) {
 }
 
 impl World {
-    /// Puts the backup there, and lets every machine use it without being asked.
+    /// Puts the backup in the store, and lets every machine restore it automatically.
     pub fn open_store(&mut self) {
         let ca = CaHash::from_digest(&self.dice.bytes());
         self.store = Some(Store { ca, mark: None, word: None });
@@ -62,7 +61,7 @@ impl World {
         }
     }
 
-    /// What a machine sees of it at the door.
+    /// Adds the state of the store to a machine's permission to create a cluster.
     pub fn store_seen(&self, number: u8, mut seen: PermissionSeen) -> PermissionSeen {
         let Some(store) = &self.store else { return seen };
         seen.backups = Known::Yes(NewestBackup {
@@ -106,7 +105,7 @@ impl World {
         Restorer { node, name: machine.name.clone(), ballot: machine.record.ballot_counter, sealed: false }
     }
 
-    /// Takes the right, and makes a cluster of the backup.
+    /// Acquires the right to restore, and creates a cluster from the backup.
     pub fn restore(&mut self, number: u8, ballot: u64) -> Outcome {
         let me = self.nominee(number);
         let record = &self.machines[usize::from(number) - 1].record;
@@ -122,7 +121,7 @@ impl World {
         };
         self.machine(number).restoring.elsewhere = !ours;
         if !ours {
-            // As in the agent, where it is found out beside the loop.
+            // As in the agent, where a background task detects this.
             return Outcome::Begun;
         }
         if let Some(store) = &mut self.store
@@ -137,7 +136,7 @@ impl World {
         Outcome::Done
     }
 
-    /// Keeps the right for good.
+    /// Makes the right to restore permanent.
     pub fn seal(&mut self, number: u8) -> Outcome {
         let me = self.nominee(number);
         let careless = self.control == Control::CarelessStore;
@@ -158,7 +157,7 @@ impl World {
         }
     }
 
-    /// Whether the machine that has the right counts more voters than is safe: a person must tell it how many there are.
+    /// Whether the restorer counts more voters than is safe. An operator must then give it the real number.
     pub fn is_restorer_parked(&self) -> bool {
         let mark = self.store.as_ref().and_then(|store| store.mark.as_ref());
         let has = |machine: &crate::machine::Machine| {
@@ -167,7 +166,7 @@ impl World {
         self.machines.iter().any(|machine| machine.rule() == "too-many-founders" && has(machine))
     }
 
-    /// A person who reads that another machine has the right, and knows that its disk is gone, says so on one that waits.
+    /// If the restorer's disk is gone, an operator declares that on one of the waiting machines.
     pub fn say_restorer_is_gone(&mut self) {
         let Some(mark) = self.store.as_ref().and_then(|store| store.mark.as_ref()) else { return };
         let has = |machine: &&crate::machine::Machine| {

@@ -1,17 +1,17 @@
-//! What a run of each kind of histories plays first, and what it must have covered.
+//! For each kind of history: the seeds that a run plays first, and the coverage that it must reach.
 
 use crate::history::Kind;
 
 pub struct Suite {
-    /// What the report calls the histories.
+    /// The name of these histories in the report.
     pub name: &'static str,
     /// The command that plays them.
     pub command: &'static str,
     /// Seeds that once failed: replayed first, every time.
     pub failed_once: &'static [u64],
-    /// What must have been done or refused at least once in a large run.
+    /// Remedies that must be carried out or refused at least once in a large run.
     pub remedies: &'static [&'static str],
-    /// What must have been reported at least once in a large run.
+    /// Rules that must be reported at least once in a large run.
     pub rules: &'static [&'static str],
 }
 
@@ -30,15 +30,19 @@ impl Suite {
 const FOUNDING: Suite = Suite {
     name: "foundings",
     command: "cargo sim",
-    // 8, 82: the gate took the next era's provisional cluster for the annulled one; a removed learner did not say so.
-    // 273, 1317: a server whose k3s data was lost joined again under a name that was still in the list.
-    // 2814, 8177: the gate let k3s run on a copied disk once the copy's new identity knew the certificate.
-    // 5658, 6575: k3s waited for ever for the server it was first sent to, which had been replaced.
-    // 14875: the same, and the replacement waited in turn for the server that waited for it.
-    // 58522: a member kept the address of a server whose place another machine had taken in its configuration.
-    // 9046938: a copied disk's configuration to found was taken for the machine's own, which no ledger had armed.
-    // 9025726, 555011115, 7100047216: a copy with the original's name was imaged anew, and nobody gave it a name of its own.
-    // 1683, 2395, 9065, 12315, 372051649068: the simulator's own operator and checks were wrong.
+    // - 8, 82: the gate mistook the next era's provisional cluster for the annulled one; a removed learner
+    //   did not report it.
+    // - 273, 1317: a server whose k3s data was lost joined again under a name that was still in the list.
+    // - 2814, 8177: the gate let k3s run on a copied disk once the copy's new identity knew the certificate.
+    // - 5658, 6575: k3s waited forever for the server it was first sent to, which had been replaced.
+    // - 14875: the same, and the replacement waited in turn for the server that waited for it.
+    // - 58522: a member kept the address of a server whose place another machine had taken in its
+    //   configuration.
+    // - 9046938: a copied disk's founding configuration was mistaken for the machine's own, which no ledger
+    //   had armed.
+    // - 9025726, 555011115, 7100047216: a copy with the original's name was reimaged, and was never given its
+    //   own name.
+    // - 1683, 2395, 9065, 12315, 372051649068: the simulator's own operator and checks were wrong.
     failed_once: &[
         8,
         82,

@@ -1,5 +1,5 @@
-//! What the agent does beside its loop for healing, as `engine/heal/survey.rs` does it: the Lease, the Nodes and direct questions;
-//! and the pods of a machine that are moved away.
+//! The agent's background task for healing, mirroring `engine/heal/survey.rs`: the Lease, the Nodes and
+//! direct probes. Also simulates draining a machine's pods.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,13 +15,13 @@ use crate::kube::Kube;
 use crate::machine::{Data, address};
 use crate::world::World;
 
-/// The paces and bounds of the real survey.
+/// The intervals and timeouts of the real survey.
 const STEADY_INTERVAL: Duration = Duration::from_secs(3);
 const ALERT_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_AGE: Duration = Duration::from_secs(12);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(2_500);
 
-/// What one agent remembers of healing; a restart forgets it all.
+/// One agent's healing state. A restart clears it.
 #[derive(Debug, Default)]
 pub struct Healer {
     /// The last look at k3s, which is not repeated at every turn.
@@ -30,15 +30,14 @@ pub struct Healer {
     pub leave: Option<LeaveRequest>,
     /// When the agent last restarted k3s.
     pub restarted: Option<Duration>,
-    /// Its k3s cannot run as a server, and nothing says so beforehand.
+    /// Its k3s cannot run as a server, and no check shows that in advance.
     pub unfit: bool,
-    /// Until when it was last told that it may act, by its own clock.
+    /// The end of its latest permission to act, by its own clock.
     pub told_until: Option<Duration>,
-    /// Since when, in truth, its member serves without a break.
+    /// Since when its member has really served without a break.
     pub serves_since: Option<Duration>,
-    /// When, in truth, it last served.
+    /// When its member really served last.
     pub served: Option<Duration>,
-    /// The floating address here.
     pub floating: Floating,
     /// Whether its server asks for the turn to restart.
     pub wants_turn: bool,
@@ -63,7 +62,7 @@ struct Found {
 }
 
 impl Healer {
-    /// The agent starts anew.
+    /// Resets the state for a restart of the agent.
     pub fn restart(&mut self) {
         let kept = std::mem::take(self);
         self.leave = kept.leave;
@@ -73,14 +72,14 @@ impl Healer {
         self.floating = kept.floating.restart();
     }
 
-    /// When it does something next.
+    /// The time of its next action.
     pub fn next_event(&self, agent: bool) -> Option<Duration> {
         let coming = self.coming.as_ref().map(|(at, _)| *at);
         let at = [self.next, self.floating.next, coming, self.draining.as_ref().map(|(_, at)| *at)];
         at.into_iter().flatten().min().filter(|_| agent)
     }
 
-    /// Runs while its server serves, and not otherwise.
+    /// Runs the survey only while its server serves.
     pub fn keep(&mut self, wanted: bool, (ask, names): (BTreeSet<IpAddr>, BTreeSet<String>), now: Duration) {
         (self.ask, self.names) = (ask, names);
         match (&self.running, wanted) {
@@ -120,7 +119,7 @@ impl Healer {
         true
     }
 
-    /// A machine that is schedulable again is drained anew.
+    /// Forgets a drain, so that a machine that is schedulable again gets a new one.
     pub fn forget_drain(&mut self, name: &str) {
         self.drained.take_if(|drained| drained == name);
     }
@@ -132,7 +131,7 @@ impl Healer {
 }
 
 impl World {
-    /// Everything of the survey that is due.
+    /// Runs the parts of the survey that are due.
     pub fn survey(&mut self, number: u8) {
         let now = self.now;
         let machine = self.machine(number);
@@ -208,7 +207,7 @@ impl World {
             .filter(|at| **at != own)
             .map(|at| (*at, self.reach(number, *at)))
             .collect();
-        // A machine that says nothing is waited for.
+        // A silent machine delays the result until the probe times out.
         let slow = reach.values().any(|reach| *reach == Reach::Silent);
         let at = self.now + if slow { PROBE_TIMEOUT } else { Duration::ZERO };
         let found = Found { lease, turn, nodes, reach };
@@ -244,7 +243,8 @@ impl World {
         self.identities[usize::from(identity)].as_str().to_owned()
     }
 
-    /// One look at a Lease, and the write that follows from it; and whether that took the Lease from another one.
+    /// Reads a Lease once and makes the resulting write. Also returns whether it took the Lease from another
+    /// holder.
     pub fn look_at_lease(
         &mut self,
         number: u8,
@@ -263,7 +263,8 @@ impl World {
             LeaseAction::Take(seen) | LeaseAction::Renew(seen) => Some(Some(seen)),
         };
         if let Some(over) = over {
-            // Refused because another wrote first; written, and the answer lost; written.
+            // Three outcomes: refused because another machine wrote first, written with the reply lost, or
+            // written.
             let fate = self.dice.below(100);
             if fate > 0 {
                 let now = self.now;
@@ -294,7 +295,7 @@ impl World {
         (holder, taken)
     }
 
-    /// What a direct question to an address brings now.
+    /// The result of a direct probe of an address now.
     pub fn reach(&self, from: u8, at: IpAddr) -> Reach {
         let there = |m: &&crate::machine::Machine| !m.gone && m.up && address(m.at) == at;
         let Some(machine) = self.machines.iter().find(there) else { return Reach::Silent };

@@ -49,12 +49,13 @@ fn groups_of_any_size_form_a_cluster_when_the_founders_are_listed() {
     assert!(totals.formed > 150, "only {} formed", totals.formed);
 }
 
-/// Each was broken or stuck once: a founder that was only off, and annulled; a copied disk under the name of its original; a copy that
-/// recovered itself, alone and beside a server that had joined; an only server whose Node is being deleted; a founder that returned after an
-/// annulment and kept its cluster for a machine that had only begun to join; a ledger that was written half-way; a vote for a restorer that is
-/// destroyed; a founder that lost its data and was annulled; a founder known by its identity alone; an annulment that a
-/// reimaged founder cannot check; a quorum that is lost by one death and one new address; a survivor that
-/// was taken for a machine without data; a founder whose copy was joined.
+/// Each was broken or stuck once: a founder that was only off, and annulled; a copied disk under the name of
+/// its original; a copy that recovered itself, alone and beside a server that had joined; an only server
+/// whose Node is being deleted; a founder that returned after an annulment and kept its cluster for a machine
+/// that had only begun to join; a ledger that was written half-way; a vote for a restorer that is destroyed;
+/// a founder that lost its data and was annulled; a founder known by its identity alone; an annulment that a
+/// reimaged founder cannot check; a quorum that is lost by one death and one new address; a survivor that was
+/// taken for a machine without data; a founder whose copy was joined.
 #[test]
 fn histories_that_went_wrong_once_end_well() {
     let founding = [
@@ -172,7 +173,8 @@ fn histories_of_recoveries_keep_the_promises_and_one_seed_gives_the_same_bytes()
     assert_eq!(story(), story());
 }
 
-/// Another server votes already, and its agent may not know it yet: the cluster comes back with its data, and no empty one takes its place.
+/// Another server already votes, and its agent may not know that yet. The cluster must return with its data,
+/// and not be replaced by an empty one.
 #[test]
 fn the_last_member_survives_and_not_the_server_that_left() {
     for seed in 1..=12 {

@@ -1,4 +1,5 @@
-//! What workers cost that ask and do not gossip: ten members and any number of them, with the agent's own tasks, in paused time.
+//! Measures the cost of workers, which poll and do not gossip: ten members and any number of workers, with
+//! the agent's own tasks, in paused time.
 
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -14,9 +15,9 @@ use crate::large;
 
 const SERVERS: usize = 3;
 const MEMBERS: usize = SERVERS + SPARES;
-/// How long all have to find each other.
+/// How long all nodes may take to find each other.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(300);
-/// How long a group rests before it is measured, and for how long it is.
+/// How long a group settles before it is measured, and how long it is measured.
 const SETTLE_PERIOD: Duration = Duration::from_secs(180);
 const MEASURE_PERIOD: Duration = Duration::from_secs(600);
 /// IP and UDP headers of a datagram.
@@ -132,7 +133,7 @@ async fn group(workers: usize) -> anyhow::Result<serde_json::Value> {
         // Sent and received, with IP and UDP headers.
         "bytes_per_worker_second": each(bytes(others) - before.1, workers),
         "bytes_per_member_second": each(bytes(members) - before.0, MEMBERS),
-        // All of the process, workers included.
+        // The whole process, including the workers.
         "processor_percent_per_member_at_most": (10_000.0 * busy / MEASURE_PERIOD.as_secs_f64() / MEMBERS as f64).round() / 100.0,
     }))
 }

@@ -1,4 +1,4 @@
-//! The group: virtual time, who reaches whom, machines that come and go, and the turn of each agent.
+//! The simulated group: virtual time, network links, machines that come and go, and the turn of each agent.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -27,67 +27,65 @@ use crate::one::One;
 use crate::scene::Heals;
 use crate::survey::Healer;
 
-/// The whole world.
 pub struct World {
     /// Virtual time since the start.
     pub now: Duration,
-    /// Chance.
     pub dice: Dice,
-    /// The machines; a destroyed one keeps its place.
+    /// The machines. A destroyed one keeps its index.
     pub machines: Vec<Machine>,
     /// Each machine's settings.
     pub settings: Vec<Arc<Settings>>,
-    /// What all machines share.
+    /// The parameters that all machines share.
     pub parameters: Arc<HashedParameters>,
-    /// Every identity there ever was.
+    /// Every identity that has ever existed.
     pub identities: Vec<NodeId>,
-    /// By sender: a bit for every machine that does not get what it sends.
+    /// By sender: a bit for every machine that does not receive its packets.
     pub cut: Vec<u32>,
-    /// What the network does to gossip.
+    /// The loss, delay and duplication of gossip.
     pub weather: Weather,
-    /// Datagrams on their way.
+    /// Datagrams in flight.
     pub packets: Vec<Packet>,
     /// When the first of them arrives.
     pub next_packet: Duration,
     /// Old claims, for replays.
     pub old: Vec<Rc<Said>>,
-    /// All etcd clusters that ever were.
+    /// Every etcd cluster that has ever existed.
     pub etcds: Vec<Etcd>,
     /// The number of the next etcd member.
     pub next_member: u64,
-    /// What truly happened.
+    /// The true record of votes and certificates.
     pub truth: Truth,
     /// Whether some machine is a copy of another.
     pub has_copies: bool,
-    /// How the founding came to its decision.
+    /// The timing of the founding decision.
     pub decision: Decision,
-    /// What is broken on purpose.
+    /// The deliberate defect in the agents.
     pub control: Control,
     /// Effects so far, over all machines.
     pub effects: u64,
     /// Crash at this effect.
     pub crash_at: Option<(u64, Crash)>,
-    /// How long a machine that lost power stays off in peace.
+    /// How long a machine that lost power stays off in the fault-free period.
     pub outage: Duration,
     /// The story, while it is kept.
     pub story: Option<Vec<String>>,
-    /// What was decided and done, while the story is kept.
+    /// The decisions and effects, recorded while the story is kept.
     pub turns: Turns,
     /// Counts.
     pub coverage: Coverage,
     /// The first violation.
     pub violation: Option<String>,
-    /// What healing adds: none where only the founding is looked at.
+    /// The state for healing; `None` in histories that only test the founding.
     pub heals: Option<Heals>,
-    /// What recoveries add to it.
+    /// The state for recoveries.
     pub recovers: Option<Recovers>,
     /// The releases of k3s; none where they are all the same.
     pub releases: Option<crate::release::Releases>,
     /// A store with a backup of a lost cluster.
     pub store: Option<crate::store::Store>,
-    /// Somebody who lies.
+    /// The member that lies, if any.
     pub liar: Option<Liar>,
-    /// How soon a person does what a machine advises; none where nobody looks before the peace.
+    /// How soon an operator follows a machine's advice; `None` if no operator acts before the faults end.
     pub prompt: Option<Duration>,
     next_etcd: Duration,
 }
@@ -185,7 +183,7 @@ impl World {
         number
     }
 
-    /// The disk of a machine that has never done anything: a new identity.
+    /// A blank disk, with a new identity.
     pub fn bare(&mut self, number: u8) -> Disk {
         let cluster = &self.settings[usize::from(number) - 1].cluster;
         let record = Arc::new(Record::new(cluster));
@@ -209,7 +207,7 @@ impl World {
         }
     }
 
-    /// Adds a line to the story; number 0 is nobody.
+    /// Adds a line to the story. Number 0 stands for no machine.
     pub fn say(&mut self, number: u8, text: impl FnOnce() -> String) {
         if let Some(story) = &mut self.story {
             let who = if number == 0 { "-----".to_owned() } else { name(number) };
@@ -217,7 +215,6 @@ impl World {
         }
     }
 
-    /// The machine of a number.
     pub fn machine(&mut self, number: u8) -> &mut Machine {
         &mut self.machines[usize::from(number) - 1]
     }
@@ -243,7 +240,7 @@ impl World {
         up(a) && up(b) && (a == b || (reaches(a, b) && reaches(b, a)))
     }
 
-    /// The next moment at which something happens by itself, at most a given one.
+    /// The time of the next scheduled event, at most `limit`.
     pub fn next_event(&self, limit: Duration) -> Duration {
         let mut next = limit;
         for machine in self.machines.iter().filter(|machine| machine.up) {
@@ -267,7 +264,7 @@ impl World {
         next
     }
 
-    /// Goes to a moment, and lets everything happen that is due then.
+    /// Advances the time to `to`, and runs everything that is due then.
     pub fn step(&mut self, to: Duration) {
         self.now = self.now.max(to);
         let now = self.now;
@@ -359,8 +356,8 @@ impl World {
     }
 }
 
-/// Every fourth history has a person who obeys at once, every eighth one who takes a minute; others look when all is calm. Not by dice, which
-/// would change every history.
+/// The operator reacts at once in every fourth history, after a minute in every eighth, and otherwise after
+/// the faults end. This does not use the dice, which would change every history.
 fn prompt(seed: u64) -> Option<Duration> {
     match seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 61 {
         0 | 1 => Some(Duration::from_secs(5)),

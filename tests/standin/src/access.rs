@@ -1,5 +1,5 @@
-//! A client of another server's supervisor: trust in its CA, credentials from the token, errors in the words of Go's
-//! HTTP client, because those are what operators and hazard tables match on.
+//! A client of another server's supervisor: trust in its CA, and credentials from the token. Errors are
+//! worded like those of Go's HTTP client, because operators and hazard tables match on that text.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -24,7 +24,7 @@ pub struct Access {
     certificate: Option<(PathBuf, PathBuf)>,
 }
 
-/// What modifies a validation.
+/// Options for a validation.
 #[derive(Clone, Copy, Default)]
 pub struct Options<'a> {
     /// User that replaces the token's.
@@ -61,12 +61,12 @@ pub fn client(
     builder.build().map_err(|e| format!("cannot make a TLS client: {e}"))
 }
 
-/// A request's failure in Go's words.
+/// Formats a failed request as Go does.
 pub fn go_failure(method: &str, url: &str, error: &reqwest::Error) -> String {
     format!("{method} \"{url}\": {}", cause(error))
 }
 
-/// The innermost cause in Go's words.
+/// Formats the innermost cause as Go does.
 pub fn cause(error: &reqwest::Error) -> String {
     let host = error.url().map(|u| {
         let port = u.port_or_known_default().unwrap_or(443);
@@ -125,7 +125,7 @@ fn x509(error: &rustls::Error) -> String {
     }
 }
 
-/// The body of a good answer, or the text k3s makes of a bad one.
+/// The body of a successful response, or k3s's error text for a failed one.
 ///
 /// # Errors
 /// `message` of a Status object, else `<url>: <status line>`.
@@ -144,11 +144,12 @@ pub async fn body(url: &str, response: Response) -> Result<Vec<u8>, String> {
 }
 
 impl Access {
-    /// Parses the token, fetches and checks the server's CA. The operating system's trust store is not consulted.
+    /// Parses the token, fetches and checks the server's CA. The operating system's trust store is not
+    /// consulted.
     ///
     /// # Errors
-    /// The texts of k3s: bad token, `only https:// URLs are supported`, `failed to get CA certs`,
-    /// `CA cert validation failed`, `token CA hash does not match the Cluster CA certificate hash`.
+    /// The texts of k3s: bad token, `only https:// URLs are supported`, `failed to get CA certs`, `CA cert
+    /// validation failed`, `token CA hash does not match the Cluster CA certificate hash`.
     pub async fn validate(server: &str, text: &str, options: Options<'_>) -> Result<Self, String> {
         let token = Token::parse(text)?;
         let user = match (&options.user, &token.credentials) {
@@ -205,10 +206,10 @@ impl Access {
         }
     }
 
-    /// One request; the caller reads the answer.
+    /// Sends one request; the caller reads the response.
     ///
     /// # Errors
-    /// In Go's words when there was no answer.
+    /// Go's error text when there was no response.
     pub async fn send(
         &self,
         method: Method,
@@ -234,7 +235,7 @@ impl Access {
         request.send().await.map_err(|e| go_failure(verb, &url, &e))
     }
 
-    /// GET, body of a good answer.
+    /// Sends a GET request and returns the body of a successful response.
     ///
     /// # Errors
     /// As [`Access::send`] and [`body`].

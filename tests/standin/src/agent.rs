@@ -18,14 +18,14 @@ pub const WATCHDOG: Duration = Duration::from_secs(15 * 60);
 /// Runs an agent until the process ends.
 ///
 /// # Errors
-/// The text k3s dies with.
+/// k3s's fatal error message.
 pub async fn run(mut agent: Agent) -> Result<(), String> {
     logs::info(format!("Starting k3s agent {} (stand-in)", settings::version()));
     logs::chatter();
     let paths = Paths::new(&agent.data_dir);
     crate::paths::make_dir(&paths.agent("etc"))?;
     let state = paths.agent("etc/k3s-agent-load-balancer.json");
-    // On the loopback of the node's own family alone, as k3s did until the autumn of 2025.
+    // Listen only on the loopback of the node's address family, as k3s did until autumn 2025.
     let loopback = if agent.node_ip.contains(':') { "[::1]" } else { "127.0.0.1" };
     let balancer = Balancer::start(state, &agent.server_url, loopback, agent.lb_port).await?;
     let supervisor = balancer.url();
@@ -35,7 +35,7 @@ pub async fn run(mut agent: Agent) -> Result<(), String> {
     tokio::spawn(kubelet::run(agent.clone(), Arc::clone(&credentials)));
     wait_for_api(&credentials).await?;
     balancer.update(first_servers(&agent, &paths, &supervisor).await);
-    // k3s says so only where somebody waits for it.
+    // k3s logs this only when systemd waits for the notification.
     if std::env::var_os("NOTIFY_SOCKET").is_some() {
         logs::info("k3s agent is up and running");
         crate::notify_ready();
@@ -53,7 +53,7 @@ pub async fn run(mut agent: Agent) -> Result<(), String> {
     }
 }
 
-/// The servers as the supervisor lists them, before the agent's own look at the API.
+/// The servers as the supervisor lists them, before the agent first queries the API.
 async fn first_servers(agent: &Agent, paths: &Paths, supervisor: &str) -> Vec<String> {
     let (certificate, key) = (paths.agent("client-kubelet.crt"), paths.agent("client-kubelet.key"));
     let options = Options { certificate: Some((&certificate, &key)), ..Options::default() };
@@ -74,7 +74,7 @@ async fn first_servers(agent: &Agent, paths: &Paths, supervisor: &str) -> Vec<St
     }
 }
 
-/// Loops until a server answers and its CA agrees with the token; the token in full form.
+/// Loops until a server answers and its CA matches the token. Returns the token in full form.
 async fn validated(agent: &Agent, paths: &Paths, supervisor: &str) -> String {
     let (certificate, key) = (paths.agent("client-kubelet.crt"), paths.agent("client-kubelet.key"));
     let options =

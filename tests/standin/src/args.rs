@@ -1,7 +1,8 @@
 //! Command line, config files and environment, merged the way k3s merges them.
 //!
-//! k3s turns the files into command-line arguments placed in front of the real ones, so the command line wins over the
-//! files, and for list options both count. The environment is used only for options found nowhere else.
+//! k3s turns the files into command-line arguments placed in front of the real ones, so the command line wins
+//! over the files, and for list options both count. The environment is used only for options found nowhere
+//! else.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,7 +18,7 @@ pub const DEFAULT_CONFIG: &str = "/etc/rancher/k3s/config.yaml";
 #[derive(Default)]
 pub struct Parsed {
     values: BTreeMap<&'static str, Vec<String>>,
-    /// What is not an option, in order.
+    /// The arguments that are not options, in order.
     pub rest: Vec<String>,
     /// Keys of the files that the command does not know (already reported).
     pub unknown: Vec<String>,
@@ -44,10 +45,12 @@ impl Parsed {
     }
 }
 
-/// Merges everything for `command`. `arguments` is what follows the command word; `environment` looks a variable up.
+/// Merges all sources for `command`. `arguments` are those after the command word; `environment` looks up a
+/// variable.
 ///
 /// # Errors
-/// The text k3s prints: an option that does not exist, one without its value, an unreadable or malformed file.
+/// The text k3s prints: an option that does not exist, one without its value, an unreadable or malformed
+/// file.
 pub fn parse(
     command: &str,
     arguments: &[String],
@@ -58,7 +61,7 @@ pub fn parse(
     let mut all = Vec::new();
     if let Some(file) = config_file(arguments, environment) {
         for (key, value) in read_files(&file)? {
-            // The agent leaves unknown keys in place, and its command-line parser then dies of them.
+            // The agent leaves unknown keys in place, and its command-line parser then fails on them.
             if command == "agent" || table.iter().any(|f| f.name == key || f.alias == key) {
                 all.push(dashed(&key, &value));
             } else {

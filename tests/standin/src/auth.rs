@@ -1,4 +1,4 @@
-//! Who asks: passwords of `cred/passwd`, or a client certificate of the cluster's client CA.
+//! Authentication by a password in `cred/passwd`, or by a client certificate from the cluster's client CA.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -37,11 +37,8 @@ impl User {
 /// One line of `cred/passwd`: password, user, uid, groups.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Password {
-    /// Secret.
     pub password: String,
-    /// User name.
     pub user: String,
-    /// Groups.
     pub groups: Vec<String>,
 }
 
@@ -57,13 +54,13 @@ pub fn passwords(text: &str) -> Vec<Password> {
         .collect()
 }
 
-/// Accepts any client certificate whose key the client holds: like k3s, whose listener only asks for one and lets the
-/// request handlers decide (a foreign certificate is a 401, not a broken handshake).
+/// Accepts any client certificate whose key the client holds: like k3s, whose listener only asks for one and
+/// lets the request handlers decide (a foreign certificate is a 401, not a broken handshake).
 #[derive(Debug)]
 pub struct AnyCertificate(WebPkiSupportedAlgorithms);
 
 impl AnyCertificate {
-    /// With ring's algorithms.
+    /// Uses ring's algorithms.
     pub fn new() -> Arc<Self> {
         Arc::new(Self(provider::default_provider().signature_verification_algorithms))
     }
@@ -108,7 +105,7 @@ impl ClientCertVerifier for AnyCertificate {
 /// The user of a request; `None` without credentials.
 ///
 /// # Errors
-/// Credentials that prove nothing.
+/// When the credentials are invalid.
 pub fn authenticate(
     passwd_file: &Path,
     client_ca: &Path,
@@ -149,7 +146,8 @@ fn by_certificate(
     leaf: &CertificateDer<'static>,
     rest: &[CertificateDer<'static>],
 ) -> Result<User, String> {
-    // Verifying costs more than the rest of a request. A result counts within the same ten seconds, and for the same CA.
+    // Verifying costs more than the rest of a request, so a result is cached for the same ten seconds and the
+    // same CA.
     type Chain = (u64, String, Vec<CertificateDer<'static>>);
     thread_local! {
         static VERIFIED: RefCell<HashMap<Chain, Result<User, String>>> = RefCell::default();

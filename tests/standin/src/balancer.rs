@@ -1,5 +1,5 @@
-//! The agent's client load balancer: a TCP proxy on loopback to whichever server answers, with the list of servers
-//! kept in a state file.
+//! The agent's client load balancer: a TCP proxy on loopback to whichever server answers, with the list of
+//! servers kept in a state file.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};

@@ -1,6 +1,6 @@
-//! Bootstrap data: the CAs, keys and passwords every server of a cluster shares, in the datastore under a name and a key
-//! derived from the token's password. Rules: key `/bootstrap/<first 12 hex of SHA-256(password)>`, value
-//! `<salt>:<base64(nonce + AES-256-GCM)>`, key by PBKDF2-SHA1 with 4096 rounds.
+//! Bootstrap data: the CAs, keys and passwords every server of a cluster shares, in the datastore under a
+//! name and a key derived from the token's password. Rules: key `/bootstrap/<first 12 hex of
+//! SHA-256(password)>`, value `<salt>:<base64(nonce + AES-256-GCM)>`, key by PBKDF2-SHA1 with 4096 rounds.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::paths::{self, Paths};
 use crate::{clock, logs, token};
 
-/// Names in the bootstrap data and the files they stand for, below `server/`.
+/// Names in the bootstrap data and their files, below `server/`.
 pub const FILES: &[(&str, &str)] = &[
     ("ClientCA", "tls/client-ca.crt"),
     ("ClientCAKey", "tls/client-ca.key"),
@@ -79,7 +79,7 @@ pub fn encrypt(password: &str, plain: &[u8]) -> Result<String, String> {
     Ok(format!("{salt}:{}", STANDARD.encode([&nonce[..], &sealed].concat())))
 }
 
-/// Opens what [`encrypt`] sealed.
+/// Decrypts the output of [`encrypt`].
 ///
 /// # Errors
 /// `cipher: message authentication failed` for the wrong password.
@@ -136,7 +136,8 @@ pub fn to_disk(paths: &Paths, json: &[u8]) -> Result<(), String> {
 /// Makes the disk agree with the datastore.
 ///
 /// # Errors
-/// When a file on disk is newer and different: k3s refuses to start then. In a reset the datastore always wins.
+/// When a file on disk is newer and different: k3s refuses to start then. In a reset the datastore always
+/// wins.
 pub fn reconcile(paths: &Paths, json: &[u8], reset: bool) -> Result<(), String> {
     logs::info("Reconciling bootstrap data between datastore and disk");
     let filled =
@@ -198,8 +199,8 @@ fn copy_dir(from: &std::path::Path, to: &std::path::Path) -> Result<(), String> 
     Ok(())
 }
 
-/// A copy of the datastore's entry, kept beside etcd's data. k3s reads the entry out of etcd's file while etcd is down;
-/// the stand-in has no reader for that file.
+/// A copy of the datastore's entry, kept next to etcd's data. k3s reads the entry from etcd's file while etcd
+/// is down; the stand-in has no reader for that file.
 #[derive(Serialize, Deserialize)]
 struct Copy {
     key: String,
@@ -235,7 +236,8 @@ pub fn remember_all(paths: &Paths, entries: &BTreeMap<String, String>) -> Result
 /// The bootstrap data of the local datastore, while etcd is down.
 ///
 /// # Errors
-/// `bootstrap data already found and encrypted with different token`, or `no bootstrap data found in datastore - …`.
+/// `bootstrap data already found and encrypted with different token`, or `no bootstrap data found in
+/// datastore - …`.
 pub fn from_local_datastore(paths: &Paths, password: &str) -> Result<Vec<u8>, String> {
     const NONE: &str =
         "no bootstrap data found in datastore - check server token value and verify datastore integrity";

@@ -1,5 +1,5 @@
-//! What runs behind the API: leases that elect one server per task, the removal of deleted Nodes' members, the node
-//! lifecycle, this server's own labels, and the list of API servers.
+//! The controllers behind the API: leases that elect one server per task, the removal of deleted Nodes'
+//! members, the node lifecycle, this server's own labels, and the list of API servers.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -16,8 +16,8 @@ use crate::store::Store;
 use crate::{clock, leader, logs, nodepassword, settings};
 
 const RETRY: Duration = Duration::from_secs(2);
-/// How often a Lease is renewed, or looked at by who does not hold it. k3s does it every two seconds, which is most of what a quiet
-/// cluster asks of its etcd.
+/// How often the holder renews a Lease, and the others check it. k3s does this every two seconds, which is
+/// most of the load on the etcd of an idle cluster.
 const LOOK: Duration = Duration::from_secs(5);
 /// How long one try to renew a lease may take.
 const TRY: Duration = Duration::from_secs(5);
@@ -28,7 +28,7 @@ const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 const MASTERS: &str = "/registry/masterleases/";
 
-/// Starts everything.
+/// Starts all controllers.
 pub fn start(shared: &Arc<Shared>) {
     let own = shared.settings.agent.knobs.lease.as_secs();
     for (name, seconds, deadline) in [
@@ -46,7 +46,7 @@ pub fn start(shared: &Arc<Shared>) {
     tokio::spawn(repeat(Arc::clone(shared), LOOK, |s| async move { own_node(&s).await }));
     tokio::spawn(repeat(Arc::clone(shared), Duration::from_secs(10), |s| async move { endpoints(&s).await }));
     if !shared.has_etcd() && shared.is_shared() {
-        // Whoever emptied the database gets a new cluster, with new namespaces.
+        // An emptied database becomes a new cluster, which needs new namespaces.
         let again = |s: Arc<Shared>| async move { namespaces(s.store().ok_or("no datastore")?).await };
         tokio::spawn(repeat(Arc::clone(shared), Duration::from_secs(10), again));
     }
@@ -72,7 +72,8 @@ fn host() -> String {
     nix::unistd::gethostname().map(|h| h.to_string_lossy().into_owned()).unwrap_or_default()
 }
 
-/// Tries for ever to hold a lease and does its task while holding it. Losing a lease ends the process, as in k3s.
+/// Keeps trying to hold a lease, and runs its task while holding it. Losing a lease ends the process, as in
+/// k3s.
 async fn lead(shared: Arc<Shared>, name: &'static str, seconds: u64, deadline: Duration) {
     let identity = match name {
         "k3s" | "k3s-etcd" => format!("{}_{}", host(), shared.settings.agent.node_name),
@@ -84,7 +85,7 @@ async fn lead(shared: Arc<Shared>, name: &'static str, seconds: u64, deadline: D
     let mut looked: Option<Instant> = None;
     loop {
         if !shared.is_shared() {
-            // A lone server elects nobody.
+            // A lone server needs no election.
             held = Some(Instant::now());
         } else if looked.is_some_and(|at| at.elapsed() < LOOK) {
             held = held.map(|_| Instant::now());
@@ -132,7 +133,8 @@ async fn lead(shared: Arc<Shared>, name: &'static str, seconds: u64, deadline: D
     }
 }
 
-/// Puts the finalizers on Nodes, and for deleted ones removes the etcd member, the password, and then the Node.
+/// Puts the finalizers on Nodes, and for deleted ones removes the etcd member, the password, and then the
+/// Node.
 async fn removals(shared: &Shared, store: &Store) -> Result<(), String> {
     let (nodes, _) = objects::list(store, &NODES, "").await.map_err(|e| e.message)?;
     for node in nodes {
@@ -226,7 +228,7 @@ async fn asked_removal(shared: &Shared, store: &Store, name: &str, node: &Value)
     }
 }
 
-/// The second is for servers with etcd of their own.
+/// The finalizers of a Node. The second is only for servers with embedded etcd.
 fn finalizers(shared: &Shared) -> &'static [&'static str] {
     if shared.has_etcd() { &FINALIZERS } else { &FINALIZERS[..1] }
 }
@@ -255,7 +257,7 @@ async fn edit(store: &Store, name: &str, change: impl Fn(&mut Value)) -> Result<
     }
 }
 
-/// No pod runs here: all that a Deployment wants are missing.
+/// No pod runs here, so all replicas of a Deployment are missing.
 async fn deployments(store: &Store) -> Result<(), String> {
     let (all, _) = objects::list(store, &DEPLOYMENTS, "").await.map_err(|e| e.message)?;
     for one in all {
@@ -325,7 +327,8 @@ async fn lifecycle(store: &Store, nodes: &[Value], silence: Duration) -> Result<
     Ok(())
 }
 
-/// Frees the pods and volumes of machines that are said to be gone, and are not Ready: the real ones need up to 20 s.
+/// Frees the pods and volumes of Nodes that are marked as out of service and are not Ready. The real
+/// controllers need up to 20 s.
 async fn out_of_service(store: &Store, nodes: &[Value]) -> Result<(), String> {
     let tainted = |node: &&Value| {
         node["spec"]["taints"].as_array().into_iter().flatten().any(|t| t["key"] == OUT_OF_SERVICE)
@@ -358,8 +361,8 @@ async fn own_node(shared: &Shared) -> Result<(), String> {
     if shared.settings.disable_agent {
         return Ok(());
     }
-    // Until the kubelet has registered the Node this is worth a quick retry: without its label a deleted server would
-    // leave its member behind.
+    // Until the kubelet has registered the Node this is worth a quick retry: without its label a deleted
+    // server would leave its member behind.
     let changed = objects::change(store, &NODES, "", name, None, |node| {
         let mut node = node.clone();
         if !node["metadata"]["deletionTimestamp"].is_null() {
@@ -377,7 +380,7 @@ async fn own_node(shared: &Shared) -> Result<(), String> {
             return Ok(node);
         }
         labels[ETCD_ROLE] = json!("true");
-        // With the label, not some time after it: a Node deleted in between would leave its member behind. In k3s a
+        // Set them together with the label: a Node deleted in between would leave its member behind. In k3s a
         // watch sets them within milliseconds.
         add_finalizers(&mut node, &FINALIZERS);
         let member = shared.member_name.get().cloned().unwrap_or_default();
@@ -421,7 +424,7 @@ async fn endpoints(shared: &Shared) -> Result<(), String> {
     }
 }
 
-/// Takes this API server off the list: what the apiserver does when it stops.
+/// Removes this API server from the list, as the apiserver does when it stops.
 pub async fn withdraw(shared: &Shared) {
     let Some(store) = shared.store() else { return };
     let key = format!("{MASTERS}{}", shared.settings.advertise_ip);
@@ -445,7 +448,7 @@ pub async fn namespaces(store: &Store) -> Result<(), String> {
     Ok(())
 }
 
-/// After a cluster reset: this node's password Secret and every removal mark belong to the past.
+/// After a cluster reset: clears this node's password Secret and every removal mark, which are out of date.
 ///
 /// # Errors
 /// A failure of the store, or the flag cannot be removed.

@@ -1,7 +1,7 @@
-//! Which datastore a server start ends up with. This is the table that decides between joining, founding and silently
-//! becoming a cluster of one, so it is a function of its own.
+//! Chooses the datastore when a server starts. This table decides between joining, creating a cluster and
+//! silently becoming a cluster of one, so it is a separate function.
 
-/// What is known at the start.
+/// The inputs of the choice.
 #[derive(Clone, Copy, Debug, Default)]
 #[allow(missing_docs)]
 pub struct Start<'a> {
@@ -12,7 +12,7 @@ pub struct Start<'a> {
     pub endpoint: &'a str,
 }
 
-/// What the start becomes.
+/// The datastore that the server uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Choice {
     /// Embedded etcd, a member already.
@@ -23,13 +23,12 @@ pub enum Choice {
     Join,
     /// `--cluster-init` with `--server` and no token: fatal.
     TokenRequired,
-    /// kine/sqlite: a standalone cluster, whatever the URL says.
+    /// kine/sqlite: a standalone cluster, regardless of the URL.
     Lone,
     /// An external datastore.
     External,
 }
 
-/// The table.
 pub fn choose(start: &Start<'_>) -> Choice {
     let joins = !start.server_url.is_empty() && !start.token.is_empty();
     if start.wal_exists {

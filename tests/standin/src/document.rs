@@ -34,7 +34,7 @@ fn ip_net(cidr: &str) -> Value {
     json!({"IP": network, "Mask": base64::engine::general_purpose::STANDARD.encode(mask)})
 }
 
-/// The document at `/v1-k3s/config`, also what a joiner compares itself with.
+/// The document at `/v1-k3s/config`. A joining server compares its settings with it.
 pub fn config(shared: &Shared) -> Value {
     let settings = &shared.settings;
     let mut value = critical(&settings.critical);
@@ -51,7 +51,7 @@ pub fn config(shared: &Shared) -> Value {
     value
 }
 
-/// The critical settings as they stand in that document.
+/// The critical settings as they appear in that document.
 pub fn critical(c: &crate::settings::Critical) -> Value {
     let nets = |list: &[String]| list.iter().map(|cidr| ip_net(cidr)).collect::<Vec<_>>();
     json!({

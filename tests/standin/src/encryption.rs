@@ -1,5 +1,5 @@
-//! `k3s secrets-encrypt`: its stages, files and checks. Nothing is encrypted. A stored Secret begins with the name and the hash of
-//! the key that wrote it, and a server without that key cannot read it.
+//! `k3s secrets-encrypt`: its stages, files and checks. Nothing is encrypted. A stored Secret begins with the
+//! name and the hash of the key that wrote it, and a server without that key cannot read it.
 
 use std::path::PathBuf;
 use std::sync::OnceLock;
@@ -19,14 +19,15 @@ pub const STATE: &str = "cred/encryption-state.json";
 const WRITTEN_WITH: &str = "standinKey";
 const PREFIX: &str = "k8s:enc:aescbc:v1:";
 
-/// The file with the keys, if this server started with the flag. It is read at every use; k3s reads it once a minute.
+/// The file with the keys, if this server started with the flag. It is read at every use; k3s reads it once a
+/// minute.
 static LOADED: OnceLock<PathBuf> = OnceLock::new();
 static REWRITING: AtomicBool = AtomicBool::new(false);
 
 #[derive(Default)]
 struct Keys {
     all: Vec<Value>,
-    /// Whether the first key writes. Otherwise Secrets are written unencrypted.
+    /// Whether writes use the first key. Otherwise Secrets are written unencrypted.
     enabled: bool,
 }
 
@@ -72,7 +73,7 @@ fn label(key: &Value) -> String {
     )
 }
 
-/// A server that finds no file makes a key of its own, also in a cluster that exists.
+/// Loads the keys. A server without the file generates its own key, even in an existing cluster.
 pub fn load(paths: &Paths) -> Result<(), String> {
     if !paths.server(CONFIG).exists() {
         let mut keys = Keys { all: Vec::new(), enabled: true };
@@ -84,7 +85,7 @@ pub fn load(paths: &Paths) -> Result<(), String> {
     LOADED.set(paths.server(CONFIG)).map_err(|_| "the keys are loaded already".to_owned())
 }
 
-/// An object as the datastore has it.
+/// Encodes an object for the datastore.
 pub fn seal(mut object: Value) -> String {
     if object["kind"] != "Secret" {
         return object.to_string();
@@ -114,12 +115,12 @@ pub fn open(object: Value) -> Result<Value, Failure> {
     Err(Failure::new(500, "no matching key was found for the provided AES transformer"))
 }
 
-/// Whether an update that changes nothing is still written, because another key, or none, writes now.
+/// Whether an update that changes nothing is still written, because writes now use another key, or none.
 pub fn is_stale(object: &Value) -> bool {
     object["kind"] == "Secret" && parse(&seal(object.clone()))[WRITTEN_WITH] != object[WRITTEN_WITH]
 }
 
-/// What this server's Node shows.
+/// The annotation on this server's Node.
 pub fn annotation(paths: &Paths) -> Option<String> {
     let state = LOADED.get().and_then(|_| paths::read(&paths.server(STATE)).ok())?;
     Some(if REWRITING.load(Ordering::Relaxed) {

@@ -1,5 +1,5 @@
-//! Bootstrap data in an external datastore: who makes the cluster's authorities, and who takes them over. An empty value under the
-//! token's key is the lock of whoever makes them.
+//! Bootstrap data in an external datastore: one server creates the cluster's CAs, and the others load them.
+//! The creating server locks the token's key with an empty value.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::paths::Paths;
 use crate::settings::Server;
 use crate::{bootstrap, logs, material};
 
-/// How often a locked key is looked at before its lock counts as left behind.
+/// How often a locked key is checked before its lock counts as abandoned.
 const LOOKS: u32 = 5;
 const PAUSE: Duration = Duration::from_secs(5);
 /// How long k3s needs to make its keys, and holds the lock.
@@ -25,10 +25,11 @@ pub struct External {
     pub saves: bool,
 }
 
-/// Connects, and takes the bootstrap data over or the lock for making it. Gives the password in force, too.
+/// Connects, and either loads the bootstrap data or takes the lock to create it. Also returns the effective
+/// password.
 ///
 /// # Errors
-/// The text k3s dies with.
+/// k3s's fatal error message.
 pub async fn attach(settings: &Server, paths: &Paths) -> Result<(External, String), String> {
     let opened = async {
         let endpoint = endpoint::parse(&settings.datastore, settings.datastore_files.clone())?;
@@ -48,7 +49,7 @@ pub async fn attach(settings: &Server, paths: &Paths) -> Result<(External, Strin
     Ok((External { kine, saves }, password))
 }
 
-/// The entry under the token's key, if any key is there.
+/// The entry under the token's key, if any key exists.
 async fn stored(kine: &Kine, password: &str) -> Result<Option<crate::etcd::Entry>, String> {
     let (entries, _) = kine.list("/bootstrap/").await?;
     if entries.len() > 1 {
@@ -90,10 +91,11 @@ async fn agree(kine: &Kine, paths: &Paths, password: &str) -> Result<bool, Strin
     }
 }
 
-/// Stores what this server made. Whoever lost its lock meanwhile runs on with authorities of its own, as k3s does.
+/// Stores the data that this server created. A server that has lost its lock keeps running with its own CAs,
+/// as k3s does.
 ///
 /// # Errors
-/// The text k3s dies with.
+/// k3s's fatal error message.
 pub async fn save(external: &External, paths: &Paths, password: &str) -> Result<(), String> {
     if !external.saves {
         return Ok(());

@@ -1,7 +1,7 @@
 //! The options k3s knows, per command. An option that the stand-in accepts and ignores is still listed here,
 //! because an option k3s does not know is an error (agent) or a warning (server).
 
-/// What may follow an option.
+/// The kind of value that an option takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// `--x` or `--x=true|false`.
@@ -21,7 +21,6 @@ pub struct Flag {
     pub alias: &'static str,
     /// Environment variable, empty if none.
     pub env: &'static str,
-    /// What follows.
     pub kind: Kind,
 }
 
@@ -173,7 +172,7 @@ const SERVER: &[Flag] = &[
     value("secrets-encryption-provider"),
 ];
 
-/// Options of `etcd-snapshot` beside the server's: its own short names.
+/// Options of `etcd-snapshot` in addition to the server's: its own short names.
 const SNAPSHOT: &[Flag] = &[
     flag("name", "", "", Kind::Value),
     flag("etcd-server", "s", "K3S_URL", Kind::Value),

@@ -1,4 +1,4 @@
-//! TLS connections with an optional client certificate, and the shape of answers.
+//! TLS connections with an optional client certificate, and the format of responses.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -25,19 +25,16 @@ use crate::logs;
 
 const BODY_LIMIT: usize = 4 << 20;
 
-/// Everything a handler may look at.
+/// A request as a handler receives it.
 pub struct Request {
-    /// Method.
     pub method: Method,
     /// Path and query.
     pub uri: Uri,
-    /// Headers.
     pub headers: HeaderMap,
-    /// Body.
     pub body: Bytes,
-    /// Who connected.
+    /// The client's address.
     pub remote: SocketAddr,
-    /// The client certificate and what came with it.
+    /// The client's certificate chain.
     pub certificates: Arc<Vec<CertificateDer<'static>>>,
 }
 
@@ -65,10 +62,11 @@ pub fn tls(certificate_pem: &str, key_pem: &str) -> Result<TlsAcceptor, String> 
     Ok(TlsAcceptor::from(Arc::new(config)))
 }
 
-/// All addresses, IPv6 included where there is any. Others of this user may listen at one address of the port, as k3s allows.
+/// Listens on all addresses, including IPv6 if available. Other processes of this user may listen on one
+/// address of the port, as k3s allows.
 ///
 /// # Errors
-/// In Go's words: `listen tcp :6443: bind: address already in use`.
+/// Go's error text: `listen tcp :6443: bind: address already in use`.
 pub fn listen(port: u16) -> Result<TcpListener, String> {
     let failed = |e: std::io::Error| {
         let text = match e.kind() {
@@ -91,7 +89,7 @@ pub fn listen(port: u16) -> Result<TcpListener, String> {
     }
 }
 
-/// Accepts for ever; every connection is a task, and ends with this one.
+/// Accepts connections forever. Each connection is a task that ends with this one.
 pub async fn serve<H, F>(listener: TcpListener, acceptor: TlsAcceptor, handler: H)
 where
     H: Fn(Request) -> F + Clone + Send + Sync + 'static,
@@ -179,7 +177,7 @@ pub fn send_error(request: &Request, code: u16, error: &str) -> Response<Body> {
         500 => format!("Internal error occurred: {error}"),
         _ => error.to_owned(),
     };
-    // Unlike the apiserver's, these carry no apiVersion, and are printed for reading.
+    // Unlike the apiserver's, these have no apiVersion and are pretty-printed.
     let mut status = Failure::new(code, message).body();
     if let Some(map) = status.as_object_mut() {
         map.remove("apiVersion");

@@ -78,7 +78,7 @@ pub async fn certificate(shared: &Shared, request: &Request, name: &str, user: &
         if request.method == Method::POST && !request.body.is_empty() {
             return ca.sign_request(&leaf, &request.body);
         }
-        // A client without a request of its own gets a key with the certificate.
+        // A client that sends no certificate request gets a key with the certificate.
         let key = keys::generate()?;
         Ok(format!("{}{}", ca.sign(&leaf, &key)?, keys::to_pem(&key)))
     });

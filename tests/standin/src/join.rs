@@ -1,4 +1,5 @@
-//! Starting the local etcd member: as an existing one, as the first of a new cluster, or by joining as a learner.
+//! Starting the local etcd member: as an existing one, as the first of a new cluster, or by joining as a
+//! learner.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,7 +58,8 @@ pub fn start_process(shared: &Arc<Shared>, plan: &Plan) -> Result<(), String> {
         if reason != Exit::Failed {
             return;
         }
-        // k3s has etcd inside: what ends etcd ends k3s. A member that never got going is reported as the start's error.
+        // k3s embeds etcd, so k3s ends when etcd does. A member that never came up is reported as a start
+        // error.
         let error = shared.member.get().map(Process::last_error).unwrap_or_default();
         if shared.phase() < crate::shared::Phase::Api {
             logs::fatal(format!(
@@ -69,7 +71,7 @@ pub fn start_process(shared: &Arc<Shared>, plan: &Plan) -> Result<(), String> {
     Ok(())
 }
 
-/// Makes the client of the local member known: from now on `/db/info` asks it.
+/// Registers the client of the local member. From now on `/db/info` uses it.
 ///
 /// # Errors
 /// When the certificates cannot be read.
@@ -94,13 +96,13 @@ pub fn new_cluster(shared: &Arc<Shared>, reset: bool) -> Result<(), String> {
     start_process(shared, &plan)
 }
 
-/// What a failed attempt means.
+/// The consequence of a failed attempt.
 enum Attempt {
     Retry(String),
     Give(String),
 }
 
-/// Joins, retrying what k3s retries, and otherwise ends the process in its way.
+/// Joins the cluster. Retries the errors that k3s retries, and otherwise ends the process as k3s does.
 pub async fn poll_join(shared: Arc<Shared>, access: Access) {
     loop {
         let attempt = match tokio::time::timeout(ATTEMPT, attempt(&shared, &access)).await {
@@ -127,7 +129,8 @@ pub async fn poll_join(shared: Arc<Shared>, access: Access) {
     }
 }
 
-/// k3s finds the bootstrap data in the replicated store at the next start; the stand-in keeps its copy from now on.
+/// k3s finds the bootstrap data in the replicated store at the next start; the stand-in keeps its copy from
+/// now on.
 fn remember(shared: &Shared) {
     let kept = bootstrap::from_disk(&shared.paths)
         .and_then(|data| bootstrap::encrypt(&shared.password, &data))
@@ -161,7 +164,7 @@ fn client_urls(members: &[Member], own: &str, contacted: &str) -> Vec<String> {
     urls
 }
 
-/// Whether a member of this name would be the same node: the suffix after the last hyphen is random.
+/// The node name in a member name. The suffix after the last hyphen is random.
 fn node_of(member: &str) -> &str {
     match member.rfind('-') {
         Some(at) if at > 1 => &member[..at],
@@ -192,7 +195,8 @@ async fn attempt(shared: &Arc<Shared>, access: &Access) -> Result<Plan, Attempt>
     let mut add = true;
     for member in &mut members {
         for url in &member.peer_urls {
-            // A member that was added and never started has no name; with our address it is us.
+            // A member that was added and never started has no name. If it has this node's address, it is
+            // this node.
             if member.name.is_empty() && host_of(url) == own {
                 member.name.clone_from(&name);
             }

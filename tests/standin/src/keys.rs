@@ -1,6 +1,6 @@
-//! Private keys as k3s writes them: P-256, `EC PRIVATE KEY` (SEC 1), while the libraries here speak PKCS #8.
+//! Private keys as k3s writes them: P-256, `EC PRIVATE KEY` (SEC 1). The libraries here use PKCS #8.
 //!
-//! For P-256 both encodings have a fixed length, so one is made of the other by position.
+//! For P-256 both encodings have a fixed length, so they are converted by byte position.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -8,9 +8,9 @@ use rcgen::KeyPair;
 use rustls_pki_types::PrivateKeyDer;
 use rustls_pki_types::pem::PemObject;
 
-/// SEQUENCE, version 1, OCTET STRING of 32: what stands before the scalar.
+/// SEQUENCE, version 1, OCTET STRING of 32: the bytes before the scalar.
 const SEC1_HEAD: [u8; 7] = [0x30, 0x77, 0x02, 0x01, 0x01, 0x04, 0x20];
-/// [0] { OID prime256v1 }, [1] { BIT STRING }: what stands before the public point.
+/// `[0] { OID prime256v1 }, [1] { BIT STRING }`: the bytes before the public point.
 const SEC1_MIDDLE: [u8; 17] =
     [0xa0, 0x0a, 0x06, 0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07, 0xa1, 0x44, 0x03, 0x42, 0x00];
 /// PKCS #8 version 0, ecPublicKey, prime256v1, and the inner key without its parameters.

@@ -108,7 +108,7 @@ async fn once(agent: &Agent, paths: &Paths, supervisor: &str) -> Result<Credenti
     })
 }
 
-/// Configuration and certificates from a server, tried until they come (5 s to 10 s apart).
+/// Fetches configuration and certificates from a server, and retries every 5 s to 10 s until it succeeds.
 pub async fn credentials(agent: &Agent, paths: &Paths, supervisor: &str) -> Credentials {
     loop {
         match once(agent, paths, supervisor).await {
@@ -205,8 +205,8 @@ fn status(agent: &Agent, ready: bool) -> Value {
     })
 }
 
-/// Registers the Node and keeps it alive. Like the kubelet it registers once: a Node deleted meanwhile stays away until
-/// the next start.
+/// Registers the Node and keeps it alive. Like the kubelet it registers once: a Node deleted meanwhile stays
+/// away until the next start.
 pub async fn run(agent: Agent, credentials: std::sync::Arc<Credentials>) {
     tokio::spawn(healthz());
     let client = credentials.kubelet();

@@ -40,7 +40,7 @@ pub async fn hold(
     let revision = lease["metadata"]["resourceVersion"].as_str().unwrap_or_default();
     let mine = holder == identity;
     if !mine && !holder.is_empty() {
-        // Another's clock is not trusted: what counts is how long the lease has not changed here.
+        // The holder's clock is not trusted. Measure locally how long the lease has not changed.
         if seen.0 != revision {
             *seen = (revision.to_owned(), Instant::now());
         }

@@ -47,11 +47,11 @@ pub fn line(now: std::time::SystemTime, level: &str, message: &str) -> String {
 
 fn write(level: &str, message: &str) {
     let text = line(std::time::SystemTime::now(), level, message);
-    // A closed standard error must not end the program: k3s goes on without a log too.
+    // A closed standard error must not end the program: k3s also keeps running without a log.
     let _ = writeln!(std::io::stderr().lock(), "{text}");
 }
 
-/// As many lines as a real k3s says in a start, and more than whoever reads only the end of its journal takes.
+/// Logs as many lines as a real k3s does at a start. That is more than a reader of the journal's tail gets.
 pub fn chatter() {
     for number in 1..=600 {
         info(format!("FLAG: --flag-of-a-component-{number}=\"\""));
@@ -92,7 +92,7 @@ pub fn debug(message: impl AsRef<str>) {
     }
 }
 
-/// Level fatal, then exit status 1: what logrus.Fatal does. The etcd child dies with this process.
+/// Logs at level fatal and exits with status 1, like logrus.Fatal. The etcd child dies with this process.
 pub fn fatal(message: impl AsRef<str>) -> ! {
     write("fatal", message.as_ref());
     std::process::exit(1)

@@ -1,5 +1,6 @@
-//! A stand-in for k3s, for tests only: k3s's command line, files, endpoints, log lines and exit codes over a real etcd.
-//! It runs no container. It says that it is a stand-in in its version, its first log line and every Node object.
+//! A stand-in for k3s, for tests only: k3s's command line, files, endpoints, log lines and exit codes over a
+//! real etcd. It runs no container. Its version, its first log line and every Node object mark it as a
+//! stand-in.
 
 mod access;
 mod agent;
@@ -45,7 +46,7 @@ use std::path::Path;
 
 use crate::args::Parsed;
 
-/// Tells systemd that the start is complete, if systemd asked.
+/// Notifies systemd that the start is complete, if systemd waits for that.
 pub fn notify_ready() {
     if let Err(e) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
         logs::warn(format!("cannot notify the service manager: {e}"));
@@ -53,7 +54,7 @@ pub fn notify_ready() {
 }
 
 fn print_version() {
-    // k3s says the name under which it was called, be it the temporary name of a download.
+    // k3s prints the name under which it was called, even the temporary name of a download.
     let called = std::env::args_os().next().map(std::path::PathBuf::from);
     let name = called.as_deref().and_then(std::path::Path::file_name).unwrap_or("k3s".as_ref());
     let name = if name == "k3s-standin" { "k3s".into() } else { name.to_string_lossy() };
@@ -166,7 +167,7 @@ async fn run_agent(settings: settings::Agent) -> Result<(), String> {
 }
 
 fn main() {
-    // Fails only when a provider is installed already, and then there is one.
+    // This fails only if a provider is already installed, which is fine.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let mut arguments: Vec<String> = std::env::args().collect();
     let called = arguments.remove(0);

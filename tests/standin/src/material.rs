@@ -1,4 +1,5 @@
-//! The files a server makes for itself: authorities if the cluster has none yet, leaves, passwords, tokens, kubeconfig.
+//! The files a server makes for itself: authorities if the cluster has none yet, leaves, passwords, tokens,
+//! kubeconfig.
 
 use std::path::Path;
 
@@ -53,7 +54,7 @@ fn key_file(path: &Path) -> Result<rcgen::KeyPair, String> {
     Ok(key)
 }
 
-/// Makes whatever is missing. Leaves are made anew at each start, with their keys kept.
+/// Creates the missing certificates. Leaves are reissued at each start, with the same keys.
 ///
 /// # Errors
 /// When a file cannot be written or an authority cannot be used.
@@ -91,7 +92,8 @@ fn leaf_file(paths: &Paths, file: &str, signer: &Authority, leaf: &Leaf<'_>) -> 
     paths::write_secret(&paths.tls(&format!("{file}.crt")), &signer.sign(leaf, &key)?)
 }
 
-/// The password in force on this server: configured, else of the token file, else of `cred/passwd`, else invented.
+/// The effective password on this server: from the configuration, the token file or `cred/passwd`, in that
+/// order, or else generated.
 ///
 /// # Errors
 /// When a configured or stored token cannot be read as one.

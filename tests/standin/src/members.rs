@@ -1,4 +1,4 @@
-//! What the etcd leader does for the others: promoting learners, removing members, recording who votes.
+//! The etcd leader's duties: promoting learners, removing members and recording the voters.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ pub const REMOVE: &str = "etcd.k3s.cattle.io/remove";
 /// Annotation left behind by that.
 pub const REMOVED_NAME: &str = "etcd.k3s.cattle.io/removed-node-name";
 
-/// Looks at learners for ever, on the member that leads.
+/// Keeps checking the learners, on the member that leads.
 pub async fn manage(shared: Arc<Shared>) {
     let mut progress: BTreeMap<u64, (u64, Instant)> = BTreeMap::new();
     let mut recorded: Option<(Instant, Vec<Member>)> = None;
@@ -41,7 +41,7 @@ pub async fn manage(shared: Arc<Shared>) {
     loop {
         tick.tick().await;
         let Some(client) = shared.etcd.get() else { continue };
-        // Only learners and new members are looked at sooner than k3s does it.
+        // Only learners and new members are checked sooner than in k3s.
         if let Some((at, known)) = &recorded
             && at.elapsed() < RECORD
             && client.local_members(LIMIT).await.is_ok_and(|members| members == *known)
@@ -104,7 +104,8 @@ async fn track(client: &Client, member: &Member, progress: &mut BTreeMap<u64, (u
     }
 }
 
-/// Sets the condition `EtcdIsVoter` on every server's Node. Returns on how many it was true already.
+/// Sets the condition `EtcdIsVoter` on every server's Node. Returns the number of Nodes on which it was
+/// already true.
 async fn record(shared: &Shared, client: &Client, members: &[Member]) -> usize {
     let Some(store) = shared.store() else { return 0 };
     let Ok((nodes, _)) = objects::list(store, &NODES, "").await else { return 0 };

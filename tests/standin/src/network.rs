@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 /// The address of the interface that holds the default route.
 ///
 /// # Errors
-/// k3s's words when there is no default route.
+/// k3s's error text when there is no default route.
 pub fn default_address() -> Result<IpAddr, String> {
     const NONE: &str = "unable to select an IP from default routes.";
     let routes = std::fs::read_to_string("/proc/net/route").map_err(|_| NONE.to_owned())?;

@@ -57,9 +57,9 @@ fn verify(hash: &str, password: &str) -> bool {
 /// Why a node's password was not accepted.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// It is not the node's: HTTP 403.
+    /// The password does not match: HTTP 403.
     Wrong(String),
-    /// It could not be looked at.
+    /// The stored password could not be read.
     Store(String),
 }
 
@@ -89,7 +89,7 @@ pub async fn ensure(store: &Store, node: &str, password: &str) -> Result<(), Ref
                 });
                 match objects::create(store, &SECRETS, NAMESPACE, secret).await {
                     Ok(_) => return Ok(()),
-                    // Somebody else was faster: look again.
+                    // Another writer was faster: read again.
                     Err(e) if e.code == 409 => {}
                     Err(e) => return Err(Refusal::Store(e.message)),
                 }

@@ -11,7 +11,6 @@ pub struct Paths {
 }
 
 impl Paths {
-    /// For this data directory.
     pub fn new(root: impl Into<PathBuf>) -> Self {
         Self { root: root.into() }
     }
@@ -77,7 +76,7 @@ pub fn write(path: &Path, content: &[u8], mode: u32) -> Result<(), String> {
     std::fs::rename(&temporary, path).map_err(fail)
 }
 
-/// [`write()`] for secrets and everything else k3s keeps to itself.
+/// [`write()`] for secrets and k3s's other private files.
 ///
 /// # Errors
 /// As [`write()`].
@@ -101,12 +100,12 @@ pub fn make_dir(path: &Path) -> Result<(), String> {
 /// Reads a text file.
 ///
 /// # Errors
-/// In Go's words, path first.
+/// Go's error text, path first.
 pub fn read(path: &Path) -> Result<String, String> {
     std::fs::read_to_string(path).map_err(|e| format!("open {}: {}", path.display(), go_error(&e)))
 }
 
-/// The operating system's words as Go prints them.
+/// Formats an operating system error as Go does.
 pub fn go_error(error: &std::io::Error) -> String {
     match error.kind() {
         std::io::ErrorKind::NotFound => "no such file or directory".to_owned(),

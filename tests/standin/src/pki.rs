@@ -1,5 +1,5 @@
-//! Certificate authorities and leaves, as k3s makes them: P-256, CAs for ten years, leaves for 365 days, all back-dated
-//! one hour.
+//! Certificate authorities and leaves, as k3s makes them: P-256, CAs for ten years, leaves for 365 days, all
+//! back-dated one hour.
 
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -16,7 +16,7 @@ use crate::keys;
 const BACKDATE: Duration = Duration::from_secs(3_600);
 const DAY: Duration = Duration::from_secs(86_400);
 
-/// What a leaf may be used for.
+/// The permitted use of a leaf.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Use {
     /// TLS client only.
@@ -27,7 +27,7 @@ pub enum Use {
     Both,
 }
 
-/// What a leaf says.
+/// The contents of a leaf certificate.
 #[derive(Clone, Debug)]
 pub struct Leaf<'a> {
     /// Common name: the Kubernetes user.

@@ -1,4 +1,4 @@
-//! What a server does before anything runs: which datastore, whose CA, whose bootstrap data, which files.
+//! A server's preparation before anything runs: its datastore, CA, bootstrap data and files.
 
 use crate::access::{Access, Options};
 use crate::datastore::Choice;
@@ -10,11 +10,11 @@ use crate::{bootstrap, clock, document, join, logs, material};
 /// How many etcd directories of removed members are kept.
 const BACKUPS: usize = 5;
 
-/// Driver, token, remote CA, bootstrap data: everything before the listener opens. Returns access to the server that is
-/// joined or reconciled with, if any, and the password in force.
+/// Does everything before the listener opens: driver, token, remote CA and bootstrap data. Returns access to
+/// the server that is joined or reconciled with, if any, and the effective password.
 ///
 /// # Errors
-/// The text k3s dies with.
+/// k3s's fatal error message.
 pub async fn prepare(
     settings: &Server,
     paths: &Paths,
@@ -144,8 +144,8 @@ pub fn generate(settings: &Server, paths: &Paths, password: &str) -> Result<Stri
     material::passwords_and_tokens(paths, settings, password)
 }
 
-/// A tombstone means: this member was removed. With a server to join the old data moves aside, without one the start
-/// ends here. Returns the name of the local member.
+/// A tombstone means: this member was removed. With a server to join the old data moves aside, without one
+/// the start ends here. Returns the name of the local member.
 ///
 /// # Errors
 /// k3s's text, or a failure of the file system.

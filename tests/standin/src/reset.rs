@@ -11,7 +11,7 @@ use crate::{bootstrap, clock, join, logs, material, paths};
 const DONE: &str = "Managed etcd cluster membership has been reset, restart without --cluster-reset flag now. Backup \
                     and delete ${datadir}/server/db on each peer etcd server and rejoin the nodes";
 
-/// What forbids a reset before anything is touched.
+/// Checks that a reset is allowed, before anything is changed.
 ///
 /// # Errors
 /// k3s's texts.
@@ -38,7 +38,7 @@ pub fn check(settings: &Server) -> Result<(), String> {
     Ok(())
 }
 
-/// Starts etcd as a cluster of one and ends the process when it is.
+/// Starts etcd as a cluster of one, and ends the process once that is done.
 ///
 /// # Errors
 /// k3s's texts.
@@ -71,8 +71,8 @@ pub async fn run(shared: &Arc<Shared>) -> Result<(), String> {
     Ok(())
 }
 
-/// Waits until the single member is up under its new name and at its own address, then takes the bootstrap data out of
-/// the datastore and asks for the end.
+/// Waits until the single member is up under its new name and at its own address. Then reads the bootstrap
+/// data from the datastore and requests the shutdown.
 async fn finish(shared: Arc<Shared>, name: String) {
     let limit = Duration::from_secs(10);
     loop {

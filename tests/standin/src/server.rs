@@ -1,4 +1,4 @@
-//! `k3s server`: the order of events of one start, and what follows READY.
+//! `k3s server`: the sequence of one start, and the tasks that follow READY.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +25,7 @@ const LIMIT: Duration = Duration::from_secs(10);
 /// Runs a server until it is asked to stop.
 ///
 /// # Errors
-/// The text k3s dies with.
+/// k3s's fatal error message.
 pub async fn run(settings: Server) -> Result<(), String> {
     reset::check(&settings)?;
     logs::info(format!("Starting k3s {} (stand-in)", settings::version()));
@@ -75,7 +75,7 @@ pub async fn run(settings: Server) -> Result<(), String> {
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
     }
-    // Its ports close before etcd stops, as k3s's do: its clients ask another server.
+    // Close the ports before etcd stops, as k3s does, so that clients move to another server.
     for door in doors {
         door.abort();
     }
@@ -88,9 +88,9 @@ pub async fn run(settings: Server) -> Result<(), String> {
     Ok(())
 }
 
-/// What a start goes on with once everything is prepared.
+/// The datastore that the start uses once everything is prepared.
 enum Datastore {
-    /// A database of somebody else.
+    /// An external database.
     External(External),
     /// This server's own, with access to the server that it joins or reconciles with, if any.
     Own(Option<Access>),
@@ -236,8 +236,9 @@ async fn start_database(shared: &Arc<Shared>, access: Option<Access>) -> Result<
             logs::info("Starting etcd for existing cluster member");
             join::start_process(shared, &join::plan(shared, String::new(), "existing", false))
         }
-        // Also where a tombstoned member ends up whose token fits no CA on disk and whose server did not answer: it
-        // founds, as k3s does. With the CA on disk no answer is needed for access, and it goes on to join.
+        // A tombstoned member also gets here if its token matches no CA on disk and its server did not
+        // answer. It creates a cluster, as k3s does. With the CA on disk, access needs no answer, and the
+        // member joins.
         (false, None) => join::new_cluster(shared, false),
         (false, Some(access)) => {
             tokio::spawn(join::poll_join(Arc::clone(shared), access));
@@ -295,7 +296,8 @@ pub async fn test_etcd(shared: &Shared) -> Result<(), String> {
     ))
 }
 
-/// Waits for ever. k3s looks every five seconds; the stand-in looks more often and logs as often as k3s.
+/// Waits without a timeout. k3s checks every five seconds; the stand-in checks more often but logs as often
+/// as k3s.
 pub async fn wait_for_etcd(shared: &Shared) {
     let mut logged: Option<std::time::Instant> = None;
     loop {
@@ -312,8 +314,8 @@ pub async fn wait_for_etcd(shared: &Shared) {
     }
 }
 
-/// Makes sure the datastore holds the bootstrap data under this token, and no other. Keys for Secrets reach a cluster
-/// that exists only through `secrets-encrypt`, which passes `with_keys`.
+/// Makes sure the datastore holds the bootstrap data under this token, and no other. Keys for Secrets reach a
+/// cluster that exists only through `secrets-encrypt`, which passes `with_keys`.
 pub async fn save_bootstrap(shared: &Shared, with_keys: bool) -> Result<(), String> {
     let client = shared.etcd.get().ok_or("etcd datastore is not started")?;
     let key = bootstrap::key_of(&shared.password);

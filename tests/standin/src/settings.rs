@@ -11,11 +11,12 @@ use crate::{clock, network, paths};
 /// Version the stand-in claims; `K3S_STANDIN_VERSION` replaces it (to rehearse upgrades).
 pub const VERSION: &str = "v1.36.3+k3s1";
 
-/// How the line begins that makes another release of the program: whoever tests an upgrade appends `k3s-standin release v1.37.1+k3s1` to the
-/// file, with `never-ready` behind it for one whose server never gets ready.
+/// The prefix of the line that turns the program into another release. An upgrade test appends `k3s-standin
+/// release v1.37.1+k3s1` to the file, followed by `never-ready` for a release whose server never becomes
+/// ready.
 const RELEASE: &str = "\nk3s-standin release ";
 
-/// What that line says, as this very process was started with it.
+/// The content of that line in the program file that this process was started from.
 fn release() -> Option<String> {
     let mut file = std::fs::File::open("/proc/self/exe").ok()?;
     file.seek(SeekFrom::End(-128)).ok()?;
@@ -37,7 +38,8 @@ pub fn is_never_ready() -> bool {
     release().is_some_and(|release| release.ends_with(" never-ready"))
 }
 
-/// Whether servers of this version still carry the old role `master`: seen gone in 1.35, so 1.34 counts as gone.
+/// Whether servers of this version still carry the old role `master`: seen gone in 1.35, so 1.34 counts as
+/// gone.
 pub fn has_master_role() -> bool {
     let version = version();
     version.split('.').nth(1).and_then(|minor| minor.parse::<u32>().ok()).is_some_and(|minor| minor < 34)
@@ -48,10 +50,10 @@ pub fn node_version() -> String {
     format!("{}-standin", version())
 }
 
-/// What the stand-in alone can be told, all by environment, none of it known to k3s.
+/// Settings of the stand-in that k3s does not have. All come from the environment.
 #[derive(Clone, Debug)]
 pub struct Knobs {
-    /// `K3S_STANDIN_LEARNER_SECONDS`: how often the etcd leader looks at learners; k3s has 15 s.
+    /// `K3S_STANDIN_LEARNER_SECONDS`: how often the etcd leader checks learners; k3s has 15 s.
     pub learner_period: Duration,
     /// `K3S_STANDIN_LEASE_SECONDS`: for how long k3s's own Leases hold after their holder died; k3s has 45 s.
     pub lease: Duration,
@@ -81,7 +83,6 @@ impl Knobs {
 /// Settings of the agent part, which servers run too.
 #[derive(Clone)]
 pub struct Agent {
-    /// Data directory.
     pub data_dir: PathBuf,
     /// Name of the Node object and of the etcd member.
     pub node_name: String,
@@ -126,7 +127,7 @@ pub struct Server {
     pub sans: Vec<String>,
     /// Where the administrator's kubeconfig goes, and its mode.
     pub kubeconfig: (PathBuf, u32),
-    /// What every server must agree on.
+    /// The settings that every server must agree on.
     pub critical: Critical,
     /// Snapshot settings.
     pub snapshots: Snapshots,
@@ -136,14 +137,16 @@ pub struct Server {
     pub expose_metrics: bool,
     /// `--etcd-arg`, as `name=value`.
     pub etcd_args: Vec<String>,
-    /// How long a Node may be silent before it is marked: `--kube-controller-manager-arg=node-monitor-grace-period=...`.
+    /// How long a Node may be silent before it is marked:
+    /// `--kube-controller-manager-arg=node-monitor-grace-period=...`.
     pub node_silence: Duration,
     /// How long the scheduler's Lease lasts: `--kube-scheduler-arg=leader-elect-lease-duration=...`.
     pub scheduler_lease: Duration,
 }
 
 impl Server {
-    /// Where k3s's etcd listens beside its own address, as it stands in a URL: on IPv6 alone where the first service network is.
+    /// The loopback address of k3s's etcd, in URL form. If the first service network is IPv6, etcd listens
+    /// only on the IPv6 loopback.
     pub fn loopback(&self) -> &'static str {
         let first = self.critical.service_cidr.first();
         if first.is_some_and(|cidr| cidr.contains(':')) { "[::1]" } else { "127.0.0.1" }
@@ -296,7 +299,7 @@ pub fn token_file(path: &str) -> Result<String, String> {
 /// Settings of `k3s agent`.
 ///
 /// # Errors
-/// The text k3s dies with.
+/// k3s's fatal error message.
 pub fn agent(parsed: &Parsed) -> Result<Agent, String> {
     let token = match parsed.value("token-file") {
         Some(file) => token_file(file)?,
@@ -321,7 +324,7 @@ fn node_silence(arguments: &[String]) -> Result<Duration, String> {
     seconds(arguments, "node-monitor-grace-period=", if minor >= 32 { 50 } else { 40 })
 }
 
-/// What an argument of a component says, in seconds alone.
+/// The value of a component's argument, which must be in seconds.
 fn seconds(arguments: &[String], key: &str, default: u64) -> Result<Duration, String> {
     let Some(text) = arguments.iter().rev().find_map(|argument| argument.strip_prefix(key)) else {
         return Ok(Duration::from_secs(default));
@@ -333,7 +336,7 @@ fn seconds(arguments: &[String], key: &str, default: u64) -> Result<Duration, St
 /// Settings of `k3s server`.
 ///
 /// # Errors
-/// The text k3s dies with.
+/// k3s's fatal error message.
 pub fn server(parsed: &Parsed) -> Result<Server, String> {
     let text = |name: &str, default: &str| parsed.value(name).unwrap_or(default).to_owned();
     let agent_token = match parsed.value("agent-token-file") {

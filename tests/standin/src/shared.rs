@@ -1,4 +1,4 @@
-//! What the parts of one running server share.
+//! The state that the parts of one running server share.
 
 use std::sync::{Arc, OnceLock};
 
@@ -11,7 +11,7 @@ use crate::paths::Paths;
 use crate::settings::Server;
 use crate::store::Store;
 
-/// How far the start has come; it decides what 6443 answers.
+/// The progress of the start. It decides how port 6443 responds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
     /// The listener is open, nothing is behind it: 503 `starting`.
@@ -26,15 +26,12 @@ pub enum Phase {
 
 /// One running server.
 pub struct Shared {
-    /// Its settings.
     pub settings: Server,
-    /// Its files.
     pub paths: Paths,
     /// Which datastore it runs on.
     pub choice: Choice,
-    /// The password in force.
+    /// The effective password.
     pub password: String,
-    /// How far the start has come.
     pub phase: watch::Sender<Phase>,
     /// Client of the local etcd member, from the moment etcd is being started or joined.
     pub etcd: OnceLock<Client>,
@@ -48,7 +45,7 @@ pub struct Shared {
 }
 
 impl Shared {
-    /// Before anything has started; the receiver yields reasons to shut down.
+    /// The initial state. The receiver yields reasons to shut down.
     pub fn new(
         settings: Server,
         paths: Paths,
@@ -79,7 +76,6 @@ impl Shared {
     pub fn is_shared(&self) -> bool {
         self.choice != Choice::Lone
     }
-    /// How far the start has come.
     pub fn phase(&self) -> Phase {
         *self.phase.borrow()
     }
@@ -96,7 +92,7 @@ impl Shared {
         logs::error(format!("Shutdown request received: {}", logs::go_quote(reason)));
         let _ = self.shutdown.send(reason.to_owned());
     }
-    /// Waits until the start has come this far.
+    /// Waits until the start has reached this phase.
     pub async fn reached(&self, phase: Phase) {
         let mut receiver = self.phase.subscribe();
         // The sender lives as long as this value does, so waiting cannot fail.

@@ -116,7 +116,7 @@ fn delete(shared: &Shared, matches: impl Fn(&File) -> bool, keep: usize) -> Vec<
 /// `k3s etcd-snapshot save|ls|delete|prune`, against the local server.
 ///
 /// # Errors
-/// The text k3s dies with.
+/// k3s's fatal error message.
 pub async fn command(verb: &str, parsed: &Parsed, settings: &Server) -> Result<(), String> {
     let paths = Paths::new(&settings.agent.data_dir);
     let token = match settings.agent.token.as_str() {

@@ -1,4 +1,5 @@
-//! Where API objects live: etcd, kine's table in a database, or for a lone cluster one file (k3s has sqlite there).
+//! Where API objects live: etcd, kine's table in a database, or for a lone cluster one file (k3s has sqlite
+//! there).
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -11,16 +12,15 @@ use crate::etcd::{Client, Entry};
 use crate::kine::Kine;
 use crate::paths;
 
-/// etcd gives up by itself after 15 s without a quorum; until then a request hangs, as it does behind an apiserver.
+/// etcd gives up by itself after 15 s without a quorum; until then a request hangs, as it does behind an
+/// apiserver.
 const LIMIT: Duration = Duration::from_secs(20);
 
 /// The store behind the API.
 pub enum Store {
-    /// A quorum.
     Etcd(Client),
-    /// A database.
     Kine(Kine),
-    /// This file alone.
+    /// A single local file.
     Lone(Lone),
 }
 
@@ -37,7 +37,7 @@ struct State {
 }
 
 impl Lone {
-    /// Opens or begins the file.
+    /// Opens or creates the file.
     ///
     /// # Errors
     /// When it exists and cannot be read.
@@ -142,7 +142,7 @@ impl Store {
         }
     }
 
-    /// Writes with a time to live (the lone store keeps it for ever).
+    /// Writes with a time to live (the lone store keeps it forever).
     ///
     /// # Errors
     /// etcd's text.
@@ -157,7 +157,7 @@ impl Store {
         }
     }
 
-    /// Deletes whatever is there.
+    /// Deletes a key unconditionally.
     ///
     /// # Errors
     /// etcd's text.

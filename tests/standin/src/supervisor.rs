@@ -1,5 +1,5 @@
-//! What port 6443 answers, in k3s's order: database endpoints first (they work while everything else is 503), then
-//! the supervisor, then the API.
+//! The routes of port 6443, in k3s's order: database endpoints first (they work while everything else is
+//! 503), then the supervisor, then the API.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -63,7 +63,6 @@ fn with_role(shared: &Shared, request: &Request, roles: &[&str]) -> Result<User,
     }
 }
 
-/// One request.
 pub async fn handle(shared: Arc<Shared>, request: Request) -> Response<Body> {
     let path = request.uri.path().to_owned();
     if path.starts_with("/db/") && !shared.has_etcd() {
@@ -229,7 +228,7 @@ async fn api(shared: &Shared, request: &Request) -> Response<Body> {
     let Some(store) = shared.store().filter(|_| shared.phase() >= Phase::Api) else {
         return http::send_error(request, 503, "apiserver not ready");
     };
-    // The API knows certificates only: passwords are the supervisor's.
+    // The API accepts only certificates. Passwords are for the supervisor.
     let user = auth::authenticate(
         &shared.paths.server("cred/passwd"),
         &shared.paths.tls("client-ca.crt"),

@@ -1,7 +1,8 @@
 //! Token forms, the hash of the cluster's CA, and the key that guards bootstrap data.
 //!
-//! Rules: a string starting with `K10` is always the full form; a chosen password is normalised (prefix and user
-//! removed) before anything is derived from it; servers always authenticate as `server`, agents as `node`.
+//! Rules: a string starting with `K10` is always the full form; a chosen password is normalised (prefix and
+//! user removed) before anything is derived from it; servers always authenticate as `server`, agents as
+//! `node`.
 
 use ring::digest;
 use rustls_pki_types::CertificateDer;
@@ -10,12 +11,11 @@ use rustls_pki_types::pem::PemObject;
 const PREFIX: &str = "K10";
 const HASH_LENGTH: usize = 64;
 
-/// What a token holds.
+/// A parsed token.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token {
     /// Pinned CA hash, hex; empty if the token pins none.
     pub ca_hash: String,
-    /// What it proves.
     pub credentials: Credentials,
 }
 
@@ -26,7 +26,6 @@ pub enum Credentials {
     Basic {
         /// User name as written in the token.
         user: String,
-        /// Secret.
         password: String,
     },
     /// kubeadm-style `id.secret`, sent as Bearer; agents only.

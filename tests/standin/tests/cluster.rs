@@ -1,5 +1,5 @@
-//! A cluster of stand-ins over a real etcd, in network namespaces of its own. Needs root, `ip` and `etcd`; says so and
-//! passes where one is missing.
+//! A cluster of stand-ins over a real etcd, in its own network namespaces. Needs root, `ip` and `etcd`. If
+//! one is missing, the test prints that and passes.
 
 mod common;
 
@@ -43,7 +43,7 @@ fn a_cluster_forms_loses_a_member_and_takes_it_back() {
     let net = Net::new(4);
     let founding = format!("{{\"cluster-init\": true, \"token\": \"{TOKEN}\"}}");
 
-    // The founder: READY, token and kubeconfig for nobody else's eyes, a Node that says what it is.
+    // The founder: READY, a private token and kubeconfig, and a Node that is marked as a stand-in.
     let mut first = net.start(1, "server", &founding);
     first.logs("k3s is up and running");
     first.ready();
@@ -57,7 +57,7 @@ fn a_cluster_forms_loses_a_member_and_takes_it_back() {
     assert_eq!(node["metadata"]["labels"]["muster.test/standin"], "true");
     assert_eq!(members(&net, 1), voters(&["node1"]));
 
-    // Wrong secrets: a server ends with status 1, an agent asks for ever.
+    // Wrong secrets: a server exits with status 1, and an agent retries forever.
     let mut wrong = net.start(2, "server", &joining(&net, 1, "not-the-right-token"));
     wrong.logs("not authorized");
     assert_eq!(wrong.code(), Some(1));
@@ -80,7 +80,8 @@ fn a_cluster_forms_loses_a_member_and_takes_it_back() {
     second.ready();
     third.ready();
     assert_eq!(members(&net, 2), voters(&["node1", "node2", "node3"]));
-    // The loser is refused, or, when both asked in the same instant, etcd drops its request and k3s asks again.
+    // The loser is refused, or, when both asked in the same instant, etcd drops its request and k3s asks
+    // again.
     let queued = ["Waiting for other members to finish joining etcd cluster", "MemberAdd request timed out"];
     let waited = [&second, &third].iter().any(|host| queued.iter().any(|words| host.has_logged(words)));
     assert!(waited, "two joiners at once must have queued");
@@ -108,7 +109,8 @@ fn a_cluster_forms_loses_a_member_and_takes_it_back() {
     third.logs("k3s is up and running");
     assert_ne!(std::fs::read_to_string(net.path(3, "data/server/db/etcd/name")).unwrap(), before);
 
-    // A power cut of the founder: its etcd dies with it, the others go on, and it comes back by its own data.
+    // A power cut of the founder: its etcd dies with it, the others keep running, and it returns with its own
+    // data.
     first.kill();
     net.until("the API on node2", || condition(&net.raw(2, "/api/v1/nodes/node2"), "Ready") == "True");
     let mut first = net.start(1, "server", &founding.replace(TOKEN, "some-other-token"));

@@ -1,4 +1,4 @@
-//! What the rules know about backups.
+//! Backup types that the rules use.
 
 mod name;
 mod restorer;

@@ -3,8 +3,8 @@
 pub const HOUR: i64 = 3_600;
 pub const DAY: i64 = 24 * HOUR;
 
-/// When a backup with this name was made, seconds since 1970: `20261219T210000Z-1a2b3c`. None if the name has
-/// another form.
+/// The creation time in a backup name such as `20261219T210000Z-1a2b3c`, in seconds since 1970. `None` if the
+/// name has another form.
 pub fn made_at(id: &str) -> Option<i64> {
     let (moment, chance) = id.split_once('-')?;
     let digits = |from: usize, to: usize| -> Option<i64> {

@@ -1,4 +1,4 @@
-//! The mark in a store that lets only one machine restore a cluster.
+//! The marker in a store that lets only one machine restore a cluster.
 
 use std::collections::BTreeSet;
 
@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 /// The machine that restores a cluster: a nominee, under its ballot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Restorer {
-    /// Its identity.
+    /// Node ID.
     pub node: String,
-    /// Its name, for people.
+    /// Display name.
     pub name: String,
     /// Counter of its ballot.
     pub ballot: u64,
@@ -19,8 +19,9 @@ pub struct Restorer {
 }
 
 impl Restorer {
-    /// Whether another nominee may take over. It may under a higher ballot if it has `heard` of this one, so
-    /// that one vote decides between them. It also may if a person's command `replaces` this one.
+    /// Whether another nominee may take over. It may under a higher ballot if this nominee is in its `heard`
+    /// set, so that one vote decides between them. It also may if an operator's command `replaces` this
+    /// nominee.
     pub fn yields_to(&self, to: &Restorer, heard: &BTreeSet<String>, replaces: Option<&str>) -> bool {
         let below = !self.sealed && heard.contains(&self.node) && self.ballot <= to.ballot;
         below || replaces == Some(&self.node)

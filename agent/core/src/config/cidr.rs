@@ -9,7 +9,7 @@ use ipnet::IpNet;
 pub struct Cidr(IpNet);
 
 impl Cidr {
-    /// The network in which an address with this prefix length lies.
+    /// The network that contains an address given with a prefix length.
     pub fn containing(text: &str) -> Option<Self> {
         let (ip, prefix) = text.split_once('/')?;
         let ip: IpAddr = ip.parse().ok()?;
@@ -46,7 +46,6 @@ impl Cidr {
         self.0.prefix_len()
     }
 
-    /// Whether the address lies in the network.
     pub fn contains(self, ip: IpAddr) -> bool {
         self.0.contains(&ip)
     }
@@ -55,7 +54,6 @@ impl Cidr {
         self.first().is_ipv4()
     }
 
-    /// Whether the two share an address.
     pub fn overlaps(self, other: Cidr) -> bool {
         self.0.contains(&other.0) || other.0.contains(&self.0)
     }

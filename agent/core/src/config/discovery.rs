@@ -1,4 +1,4 @@
-//! Settings of the sources of peers.
+//! Peer discovery settings.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -9,7 +9,6 @@ pub use super::cidr::Cidr;
 /// Where to look for peers in addition to the seeds.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DiscoverySettings {
-    /// Names in the DNS.
     pub dns: Option<DnsSettings>,
     pub sweep: Option<SweepSettings>,
     /// Multicast DNS.
@@ -21,18 +20,17 @@ pub struct DiscoverySettings {
     pub clouds: Vec<CloudSettings>,
 }
 
-/// Names in the DNS.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DnsSettings {
     /// Names; those that begin with `_` are looked up as SRV.
     pub names: Vec<String>,
-    /// Name servers, when not those of the machine.
+    /// Name servers to use instead of the machine's own.
     pub servers: Vec<SocketAddr>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SweepNetwork {
-    /// The one of this node's address.
+    /// The network of this node's address.
     Local,
     Of(Cidr),
 }
@@ -40,7 +38,7 @@ pub enum SweepNetwork {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SweepSettings {
     pub networks: Vec<SweepNetwork>,
-    /// Probes in a second.
+    /// Probes per second.
     pub rate: u32,
 }
 
@@ -78,14 +76,14 @@ impl CloudKind {
     }
 }
 
-/// Which machines of a cloud are asked for.
+/// Which machines to request from a cloud API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Find {
     /// No peers: only the metadata service, for the zone and notices.
     Metadata,
-    /// Those of this machine's own scaling group.
+    /// The machines of this machine's scaling group.
     Group,
-    /// Those with this tag or label, and value where there are such.
+    /// The machines with this tag or label, and with this value where the cloud has values.
     Tag(String, Option<String>),
 }
 
@@ -97,7 +95,7 @@ pub struct CloudSettings {
     pub endpoint: Option<String>,
     /// Base URL of the metadata service instead of the usual one.
     pub metadata: Option<String>,
-    /// Region, where it is not told by the machine.
+    /// Region, if the machine does not provide it.
     pub region: Option<String>,
     /// File with the API's token or secret.
     pub token_file: Option<PathBuf>,
@@ -106,7 +104,7 @@ pub struct CloudSettings {
 }
 
 impl DiscoverySettings {
-    /// Whether anything at all is configured to look for others.
+    /// Whether any discovery source is configured.
     pub fn looks(&self) -> bool {
         let asks = |cloud: &CloudSettings| cloud.find != Find::Metadata;
         self.clouds.iter().any(asks) || Self { clouds: Vec::new(), ..self.clone() } != Self::default()
@@ -114,7 +112,7 @@ impl DiscoverySettings {
 }
 
 impl Cidr {
-    /// Addresses that machines can have in it; none for IPv6.
+    /// The number of host addresses in the network; zero for IPv6.
     pub fn hosts(self) -> u64 {
         match (self.first(), self.prefix()) {
             (IpAddr::V6(_), _) => 0,
@@ -123,7 +121,7 @@ impl Cidr {
         }
     }
 
-    /// The address of this number, from 0.
+    /// The host address at this index, counted from 0.
     pub fn host(self, number: u64) -> Option<Ipv4Addr> {
         let IpAddr::V4(first) = self.first() else { return None };
         // The first and the last address belong to no host, unless the network has no others.
@@ -131,7 +129,7 @@ impl Cidr {
         Some(Ipv4Addr::from(u32::from(first).checked_add(u32::try_from(number).ok()?)?))
     }
 
-    /// Why it is not swept, if so.
+    /// Why the network cannot be swept, if it cannot.
     pub fn unfit_for_sweep(self) -> Option<&'static str> {
         match self.first() {
             IpAddr::V6(_) => {

@@ -1,21 +1,22 @@
-//! What it takes to add, change or remove a flag of k3s on a running cluster.
+//! How each k3s flag can be added, changed or removed on a running cluster.
 
 use super::k3s_flags::{FLAGS, Whose};
 
 /// A column of the table of flags.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Change {
-    /// A restart of one machine after another is safe.
+    /// A rolling restart is safe.
     Rolls,
     /// It needs a procedure, which Muster runs.
     ByMuster,
-    /// It needs a procedure that interrupts pods. Muster keeps the old value until a person allows the change.
+    /// It needs a procedure that interrupts pods. Muster keeps the old value until a person allows the
+    /// change.
     ByHand {
         /// k3s's default: `false` for a switch, empty where there is none.
         default: &'static str,
-        /// What a restart alone would do.
+        /// The harm that a plain restart would do.
         harm: &'static str,
-        /// What a person does once the change is allowed.
+        /// The manual steps after the change is allowed.
         steps: &'static str,
     },
     /// It never changes, or only Muster sets it.
@@ -112,7 +113,8 @@ const ARGUMENTS: [(&str, &str, Change); 7] = [
     ),
 ];
 
-/// A flag, or one argument of it, that a person must change by hand. The texts are those of [`Change::ByHand`].
+/// A flag, or one argument of it, that a person must change by hand. The texts are those of
+/// [`Change::ByHand`].
 #[derive(Debug, Clone, Copy)]
 pub struct Procedure {
     pub flag: &'static str,

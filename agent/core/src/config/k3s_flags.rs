@@ -1,24 +1,25 @@
-//! The flags of k3s that Muster knows, who may set each, and what a change of it needs. The names are those of k3s's own flags
-//! (`pkg/cli/cmds` of k3s), with the old ones that it still takes.
+//! The k3s flags that Muster knows: who may set each one, and how it can be changed. The names come from k3s
+//! (`pkg/cli/cmds`) and include old names that it still accepts.
 
-/// Who may set a flag.
+/// The owner of a flag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Whose {
-    /// Muster manages it. The text names the alternative, or says why there is none.
+    /// Muster manages it. The text names the alternative, or explains why there is none.
     Muster(&'static str),
-    /// The same, and it decides which cluster a node is in, so no other file may set it either.
+    /// Like `Muster`, and the flag decides which cluster a node is in, so no other file may set it either.
     Cluster(&'static str),
     /// A cluster-wide value with this Muster setting. Before a cluster is created, k3s's own files must agree
     /// with it.
     Group(&'static str),
-    /// The same, and it decides which cluster a node is in.
+    /// Like `Group`, and the flag decides which cluster a node is in.
     GroupCluster(&'static str),
     /// An operator may set it for servers and agents.
     Free,
     /// An operator may set it for servers only.
     Servers,
-    /// The same, and k3s compares it between servers at their first join, or documents a difference as an error
-    /// (`server.CriticalControlArgs`). What is compared and has a setting of its own is compared there.
+    /// Like `Servers`, and k3s compares the flag between servers at their first join, or documents a
+    /// difference as an error (`server.CriticalControlArgs`). A compared flag that has its own Muster setting
+    /// is compared through that setting.
     AllServers,
 }
 
@@ -169,21 +170,21 @@ pub const FLAGS: [(&str, Whose, Change); 124] = [
     ("write-kubeconfig-name", Servers, Rolls),
 ];
 
-/// Beginnings of more flags that decide which cluster a node is in.
+/// Prefixes of further flags that decide which cluster a node is in.
 pub const FAMILIES: [(&str, Whose); 2] =
     [("cluster-reset", Cluster(RESET)), ("datastore-", GroupCluster(DATASTORE))];
 
 /// Short for `server`, `token`, `data-dir`, `node-ip` and `config`.
 const SHORT: [&str; 5] = ["s", "t", "d", "i", "c"];
 
-/// A key as k3s takes it: without dashes in front or the `+` that appends. Blanks between them go, too: k3s would not know such a key,
-/// but one that looks like another is judged as that one.
+/// Strips leading dashes and the `+` that appends from a key. Blanks between them are stripped too: k3s would
+/// not know such a key, but a key that looks like another is checked as that one.
 pub fn plain_key(key: &str) -> &str {
     let key = key.trim_start_matches(|c: char| c == '-' || c.is_whitespace());
     key.trim_end_matches(|c: char| c == '+' || c.is_whitespace())
 }
 
-/// Who may set a flag; `None` if Muster does not know it.
+/// The owner of a flag; `None` if Muster does not know the flag.
 pub fn whose(key: &str) -> Option<Whose> {
     let family = || FAMILIES.iter().find(|(begin, _)| key.starts_with(begin)).map(|(_, whose)| *whose);
     FLAGS.iter().find(|(name, ..)| *name == key).map(|(_, whose, _)| *whose).or_else(family)
@@ -204,16 +205,16 @@ pub fn is_for_agents(key: &str) -> bool {
     whose(key) == Some(Free)
 }
 
-/// Whether a key of a file, as written there, decides which cluster a node is in. Muster alone writes such keys; a drop-in that sets one is
-/// refused.
+/// Whether a key of a file, as written there, decides which cluster a node is in. Muster alone writes such
+/// keys; a drop-in that sets one is refused.
 ///
-/// A trailing `+` (append) and k3s's one-letter aliases are seen through.
+/// A trailing `+` (append) and k3s's one-letter aliases are recognised.
 pub fn decides_cluster(key: &str) -> bool {
     let key = plain_key(key);
     SHORT.contains(&key) || matches!(whose(key), Some(Cluster(_) | GroupCluster(_)))
 }
 
-/// Muster's setting for a property of the whole cluster that a flag of k3s has.
+/// The Muster setting that corresponds to a cluster-wide k3s flag.
 pub fn group_setting(key: &str) -> Option<&'static str> {
     let long = if key == "d" { "data-dir" } else { key };
     match whose(long) {

@@ -21,20 +21,22 @@ pub enum Stage {
     Done,
 }
 
-/// A token that followed another one.
+/// A token that replaced another one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NextToken {
     pub token: Secret,
     pub stage: Stage,
-    /// The machines that get it: those that were members when it was made. Empty until the agent has listed them.
+    /// The machines that get it: those that were members when it was made. Empty until the agent has listed
+    /// them.
     pub members: BTreeSet<NodeId>,
     /// When it was made, seconds since 1970.
     pub made_unix: i64,
-    /// Somebody else has the old token: only servers are waited for, and machines that are off do not get the new one.
+    /// Whether the old token has leaked. Then the change waits only for servers, and machines that are off do
+    /// not get the new token.
     pub leaked: bool,
 }
 
-/// The same as text, on the disk and sealed between two machines.
+/// The serialised form, stored on disk and sent sealed between two machines.
 #[derive(Serialize, Deserialize)]
 struct NextTokenText<T> {
     token: T,
@@ -54,7 +56,7 @@ impl NextToken {
         Some(Self { token, stage, members, made_unix, leaked })
     }
 
-    /// Its text, which is as secret as the token.
+    /// Serialises the token. The result is as secret as the token.
     pub fn text(&self) -> Zeroizing<Vec<u8>> {
         let text = NextTokenText {
             token: self.token.expose(),
@@ -63,7 +65,7 @@ impl NextToken {
             made_unix: self.made_unix,
             leaked: self.leaked,
         };
-        // Room for all of it: a growing text leaves copies in memory.
+        // Reserve the full size: a growing buffer leaves copies in memory.
         let mut bytes = Zeroizing::new(Vec::with_capacity(4_096 + 64 * self.members.len()));
         let written = serde_json::to_writer(&mut *bytes, &text);
         debug_assert!(written.is_ok(), "it is text");
@@ -112,7 +114,7 @@ mod tests {
         let later = successor::next(&token, [8; 32]).unwrap();
         assert!(one.follows(&old) && one.follows(&token) && !one.follows(&later), "the newest counts");
         assert!(!one.follows(&Secret::new("another-cluster-altogether".to_owned())));
-        // A text that followed nothing is nobody's next token.
+        // A token without a predecessor is not a next token.
         assert_eq!(
             NextToken::parse(br#"{"token":"correct-horse-battery-staple","stage":"done","made_unix":1}"#),
             None

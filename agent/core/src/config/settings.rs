@@ -15,15 +15,15 @@ use crate::identity::{BackupKey, ClusterKeys, GroupToken, WorkerKeys};
 use crate::types::labels::WantedLabels;
 use crate::types::{Secret, url_host};
 
-/// What carries connections on a machine that only balances.
+/// The program that forwards connections on a dedicated balancer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Engine {
     /// Muster itself.
     #[default]
     Muster,
-    /// HAProxy, and Muster keeps its file. The floating address is Muster's affair.
+    /// HAProxy. Muster maintains its configuration file and manages the floating address.
     Haproxy,
-    /// The same, and Keepalived gives the floating address to one of the balancers.
+    /// HAProxy, with Keepalived assigning the floating address to one of the balancers.
     HaproxyKeepalived,
 }
 
@@ -33,7 +33,7 @@ pub enum FoundingMode {
     /// As the protocol decides.
     #[default]
     Auto,
-    /// Never: what an autoscaling group should be switched to after the first boot.
+    /// Never. An autoscaling group should be switched to this after the first boot.
     Never,
 }
 
@@ -42,7 +42,7 @@ pub enum FoundingMode {
 pub enum Seed {
     /// A literal address.
     Address(SocketAddr),
-    /// A host name, resolved again and again, and a port.
+    /// A host name, which is resolved repeatedly, and a port.
     Name(String, u16),
 }
 
@@ -55,14 +55,13 @@ pub enum BinarySource {
     Url(String),
 }
 
-/// A database outside the group that keeps the cluster.
+/// An external database that stores the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DatastoreSettings {
     pub kind: DatabaseKind,
     /// A name or an address.
     pub host: String,
     pub port: u16,
-    /// The database's name.
     pub database: String,
     pub user: String,
     /// File with the password, read whenever it is needed.
@@ -71,28 +70,29 @@ pub struct DatastoreSettings {
     pub trust: DatabaseTrust,
     /// Certificate and key of this machine.
     pub client: Option<(PathBuf, PathBuf)>,
-    /// How old its last backup may be; zero where nobody notes them.
+    /// Maximum age of its last backup; zero if backups are not recorded.
     pub backup_within: Duration,
 }
 
 impl DatastoreSettings {
-    /// Which database it is, for comparing machines and for people: nothing of it is secret.
+    /// Identifies the database, for comparison between machines and for display. Contains no secret.
     pub fn address(&self) -> String {
         let kind = if self.kind == DatabaseKind::Postgres { "postgres" } else { "mysql" };
         format!("{kind}://{}/{}", authority(&self.host, self.port), self.database)
     }
 }
 
-/// What k3s is given.
+/// Settings passed to k3s.
 #[derive(Clone)]
 pub struct K3sSettings {
     /// Pinned version, such as `v1.33.1+k3s1`.
     pub version: String,
-    /// Whether the configuration names it; else it is this program's default, which is for new clusters.
+    /// Whether the configuration names the version. Otherwise it is this program's default, which is meant
+    /// for new clusters.
     pub version_named: bool,
     /// Artefact sources in order.
     pub sources: Vec<BinarySource>,
-    /// Checksum file to use instead of the one beside the artefact.
+    /// Checksum file to use instead of the one next to the artefact.
     pub checksums: Option<BinarySource>,
     /// SHA-256 of the binary, in hexadecimal; no checksum file is read then.
     pub sha256: Option<String>,
@@ -125,8 +125,9 @@ pub struct K3sSettings {
 }
 
 impl K3sSettings {
-    /// The flags of k3s that must be the same on all machines; empty where k3s's default applies. Each is the setting `k3s.<flag>`.
-    /// Servers get them, machines compare them, and k3s's own files must agree with them. Before adding one, read [`Settings::parameters`].
+    /// The flags of k3s that must be the same on all machines; empty where k3s's default applies. Each is the
+    /// setting `k3s.<flag>`. Servers get them, machines compare them, and k3s's own files must agree with
+    /// them. Before adding one, read [`Settings::parameters`].
     pub fn shared_flags(&self) -> [(&'static str, &str); 5] {
         [
             ("cluster-cidr", &self.cluster_cidr),
@@ -165,7 +166,8 @@ pub struct Timing {
     pub gossip_interval_ms: u64,
     /// How long the set of eligible nodes must be unchanged before a node nominates itself, in milliseconds.
     pub settle_ms: u64,
-    /// How long a nominee may take to bring its provisional cluster up before the next one is tried, in milliseconds.
+    /// How long a nominee may take to bring its provisional cluster up before the next one is tried, in
+    /// milliseconds.
     pub nominee_patience_ms: u64,
 }
 
@@ -179,13 +181,13 @@ impl Default for Timing {
 /// ranks below all that meet them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Slowest 99th percentile of one `fdatasync`, in milliseconds.
+    /// Maximum 99th percentile of `fdatasync` latency, in milliseconds.
     pub max_fsync_ms: u64,
-    /// Least memory of a server, in MiB; a machine with less is no server.
+    /// Minimum memory in MiB. A machine with less cannot be a server.
     pub min_memory_mib: u64,
-    /// Least free space where k3s's data lie, in MiB.
+    /// Minimum free space for k3s's data directory, in MiB.
     pub min_disk_free_mib: u64,
-    /// Largest distance of the clock from its time source, in milliseconds.
+    /// Maximum offset of the clock from its time source, in milliseconds.
     pub max_clock_offset_ms: u64,
 }
 
@@ -198,7 +200,7 @@ impl Default for Limits {
     }
 }
 
-/// The host's settings, in addition to the table of rows.
+/// Host settings that supplement the table of host requirements.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostSettings {
     /// Rows switched off by name.
@@ -207,7 +209,7 @@ pub struct HostSettings {
     pub modules: BTreeSet<String>,
     /// Packages of the table that are installed only when asked for.
     pub packages: BTreeSet<String>,
-    /// Whether a firewall that is on is opened for k3s; otherwise it is only reported.
+    /// Whether to open an active firewall for k3s. Otherwise it is only reported.
     pub open_firewall: bool,
     /// Limits of the measurements.
     pub limits: Limits,
@@ -216,29 +218,29 @@ pub struct HostSettings {
 /// Whether this node heals the cluster's membership when it holds the Lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum HealingMode {
-    /// It does.
+    /// Heal automatically.
     #[default]
     Auto,
-    /// It only says what is wrong.
+    /// Only report problems.
     Off,
 }
 
-/// How the membership is healed. What a machine does about itself alone is not bounded by this.
+/// Settings for healing the membership. They do not limit repairs that a machine makes only to itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Healing {
     pub mode: HealingMode,
-    /// How long a server must have been dead, by every witness, before it is replaced.
+    /// How long every witness must have seen a server dead before it is replaced.
     pub grace: Duration,
     /// How long a promoted machine may take to become a server before another one is tried.
     pub patience: Duration,
     /// How long the pods of a machine that changes its role may take to move away.
     pub drain: Duration,
-    /// Whether a cloud's notice that this machine will be taken away makes it leave.
+    /// Whether this machine leaves the cluster when its cloud announces its termination.
     pub notices: bool,
     pub reboots: Reboots,
 }
 
-/// Who reboots this machine when its system needs that.
+/// How this machine is rebooted when its system needs a reboot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reboots {
     ByHand,
@@ -249,9 +251,10 @@ pub enum Reboots {
 }
 
 impl Default for Healing {
-    /// Kubernetes moves pods away from a silent node after five minutes; so long a reboot may take. A k3s that joins needs one to
-    /// two minutes on a slow disk; one that cannot start must have given up before etcd's leader removes its learner, after five
-    /// minutes, since k3s adds it again in the same second.
+    /// Kubernetes moves pods away from a silent node after five minutes, so a reboot may take that long. A
+    /// joining k3s needs one to two minutes on a slow disk. A k3s that cannot start must give up before
+    /// etcd's leader removes its learner after five minutes, because k3s adds the learner again in the same
+    /// second.
     fn default() -> Self {
         Self {
             mode: HealingMode::Auto,
@@ -267,42 +270,42 @@ impl Default for Healing {
 /// Backups of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackupSettings {
-    /// Whether this machine makes and keeps them.
+    /// Whether this machine makes and keeps backups.
     pub on: bool,
-    /// How often one is made.
+    /// Interval between backups.
     pub every: Duration,
-    /// How many other machines keep the newest.
+    /// How many other machines keep the newest backup.
     pub copies: usize,
     /// The external store, if any.
     pub store: Option<StoreSettings>,
 }
 
-/// A bucket that speaks S3's protocol.
+/// An S3-compatible bucket.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoreSettings {
     pub bucket: String,
-    /// A folder in it, without slashes at its ends; empty for none.
+    /// A folder in the bucket, without leading or trailing slashes; empty for none.
     pub folder: String,
     /// Base URL of the service; none for AWS.
     pub endpoint: Option<String>,
-    /// Its region, where it is told.
+    /// Region, if configured.
     pub region: Option<String>,
     /// File with the access key; none for the machine's role.
     pub credentials: Option<PathBuf>,
-    /// File with an authority of the operator's own.
+    /// File with the operator's own certificate authority.
     pub authority: Option<PathBuf>,
     /// Whether new machines restore a lost cluster automatically.
     pub restores: bool,
 }
 
 impl Default for BackupSettings {
-    /// One costs a second or two and some megabytes.
+    /// A backup costs a second or two and a few megabytes.
     fn default() -> Self {
         Self { on: true, every: Duration::from_secs(3_600), copies: 2, store: None }
     }
 }
 
-/// Everything the agent was told, checked.
+/// The agent's complete, validated configuration.
 #[derive(Debug, Clone)]
 pub struct Settings {
     /// Name of the cluster; part of every key derivation.
@@ -311,15 +314,17 @@ pub struct Settings {
     pub servers: usize,
     /// Votes a certificate needs.
     pub founders: usize,
-    /// The machines that vote, by address, where the configuration lists them; empty where every machine does.
+    /// The machines that vote, by address, where the configuration lists them; empty where every machine
+    /// does.
     pub listed_founders: BTreeSet<IpAddr>,
     /// Wanted role.
     pub role: WantedRole,
-    /// Whether it runs no k3s and carries connections to the API servers. Its role is that of an agent then.
+    /// Whether this machine runs no k3s and forwards connections to the API servers. Its role is then that of
+    /// an agent.
     pub balances: bool,
-    /// By which program.
+    /// The program that forwards the connections.
     pub engine: Engine,
-    /// The failure domain of this machine, when it is told; else a cloud's metadata may know it.
+    /// The failure domain of this machine, if configured. Otherwise a cloud's metadata may provide it.
     pub zone: Option<String>,
     /// Whether this node may create the cluster.
     pub founding: FoundingMode,
@@ -327,21 +332,22 @@ pub struct Settings {
     pub founds: Option<FoundingDays>,
     /// Where to look for peers.
     pub seeds: Vec<Seed>,
-    /// Where else.
+    /// Further sources of peers.
     pub discovery: DiscoverySettings,
-    /// The cluster token, or the worker token of a machine that only works.
+    /// The cluster token, or the worker token on a worker-only machine.
     pub token: GroupToken,
     /// The cluster token that is being replaced: its key opens datagrams and seals none.
     pub previous_token: Option<Secret>,
     /// Node name, when not the host name.
     pub node_name: Option<String>,
-    /// Node addresses, the first of the family of the first pod network; empty when they are chosen.
+    /// Node addresses, the first of the family of the first pod network; empty when they are chosen
+    /// automatically.
     pub node_ips: Vec<IpAddr>,
     /// Interface to take the node address from.
     pub interface: Option<String>,
     /// UDP port of gossip.
     pub gossip_port: u16,
-    /// Where the metrics are read over plain HTTP; none when they are off.
+    /// Address that serves the metrics over plain HTTP; `None` if they are off.
     pub metrics_listen: Option<SocketAddr>,
     /// Durable state: the ledger, the decision log and the host journal.
     pub state_dir: PathBuf,
@@ -351,7 +357,7 @@ pub struct Settings {
     pub host: HostSettings,
     /// API addresses (VIP, DNS name, load balancer) that must not answer when a cluster is created.
     pub api_addresses: Vec<String>,
-    /// The address that one server after the other holds; `api_addresses` begins with it.
+    /// The address that moves between servers. It is the first entry of `api_addresses`.
     pub floating_address: Option<IpAddr>,
     pub timing: Timing,
     /// Healing of the membership.
@@ -367,7 +373,7 @@ impl Settings {
         self.token.cluster_keys(&self.cluster)
     }
 
-    /// Tells this token from others. It is in clear on every datagram, and says nothing of the token.
+    /// Identifies this token. The ID is sent in clear on every datagram and reveals nothing about the token.
     pub fn token_id(&self) -> String {
         self.token.id(&self.cluster)
     }
@@ -377,12 +383,13 @@ impl Settings {
         self.token.worker_keys(&self.cluster)
     }
 
-    /// What seals and opens backups; none on a machine with a worker token.
+    /// The key that seals and opens backups; `None` on a machine with a worker token.
     pub fn backup_key(&self) -> Option<BackupKey> {
         self.token.backup_key(&self.cluster)
     }
 
-    /// Whether these settings name a host as one of this group: as a seed or founder, as this machine, or where the API answers.
+    /// Whether these settings name a host as part of this group: as a seed or founder, as this machine, or as
+    /// an API address.
     pub fn names_host(&self, host: &str) -> bool {
         let ip: Option<IpAddr> = host.parse().ok();
         let is_seed = |seed: &Seed| match seed {
@@ -395,25 +402,26 @@ impl Settings {
             || self.k3s.tls_san.iter().any(|name| name == host)
     }
 
-    /// Whether this node is told to look for others, by seeds or in any other way.
+    /// Whether this node is configured to look for peers, by seeds or in any other way.
     pub fn looks_for_peers(&self) -> bool {
         !self.seeds.is_empty() || self.discovery.looks()
     }
 
-    /// Whether a machine with this address may vote and create the cluster, as far as the configuration goes.
-    /// Its address is the one that it tells the others.
+    /// Whether the configuration lets a machine with this address vote and create the cluster. The address is
+    /// the one that the machine advertises.
     pub fn may_found(&self, own: IpAddr) -> bool {
         self.role != WantedRole::Agent && self.founding != FoundingMode::Never && self.gives_vote(own)
     }
 
-    /// Whether the parameters, which all machines share, give a machine with this address a vote in the founding.
+    /// Whether the parameters, which all machines share, give a machine with this address a vote in the
+    /// founding.
     pub fn gives_vote(&self, address: IpAddr) -> bool {
         self.listed_founders.is_empty() || self.listed_founders.contains(&address.to_canonical())
     }
 
-    /// The values that every node must share: compared before any vote, hashed on the certificate. Agents of
-    /// two versions create a cluster together only while both hash the same: a parameter that comes later
-    /// goes in only where it is not its default, and no default of these ever changes.
+    /// The values that every node must share. They are compared before any vote and hashed on the
+    /// certificate. Agents of two versions can create a cluster together only if both hash the same values.
+    /// So a new parameter is included only when it differs from its default, and these defaults never change.
     pub fn parameters(&self) -> Parameters {
         let mut map = BTreeMap::new();
         let mut put = |key: &str, value: String| {
@@ -421,7 +429,7 @@ impl Settings {
         };
         put("cluster", self.cluster.clone());
         put("servers", self.servers.to_string());
-        // A list stands in the place of the number that follows from it.
+        // A list of founders replaces the number derived from it.
         let listed: Vec<String> = self.listed_founders.iter().map(IpAddr::to_string).collect();
         put("founders", if listed.is_empty() { self.founders.to_string() } else { listed.join(",") });
         for (flag, value) in self.k3s.shared_flags() {

@@ -1,4 +1,5 @@
-//! Settings for tests and the model. A test of the program checks that they agree with its own reading of the same variables.
+//! Settings for tests and the model. A test of the program checks that they agree with its own reading of the
+//! same variables.
 
 use std::net::SocketAddr;
 
@@ -19,7 +20,7 @@ const GOSSIP_PORT: u16 = 7846;
 /// The default settings, changed by these environment variables.
 ///
 /// # Panics
-/// On a variable or value that is not listed here.
+/// Panics on a variable or value that is not listed here.
 pub fn settings(variables: &[(&str, &str)]) -> Settings {
     let mut settings = defaults();
     let mut founders = None;

@@ -1,8 +1,7 @@
-//! Kinds of database, and of trust in its certificate.
+//! Database kinds and certificate trust modes.
 
 use std::path::PathBuf;
 
-/// The kind of database server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum DatabaseKind {
     Postgres,
@@ -11,7 +10,7 @@ pub enum DatabaseKind {
 }
 
 impl DatabaseKind {
-    /// The port where such a server listens when nobody says otherwise.
+    /// The default port.
     pub fn port(self) -> u16 {
         match self {
             DatabaseKind::Postgres => 5432,
@@ -23,9 +22,9 @@ impl DatabaseKind {
 /// How the database's certificate is checked.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DatabaseTrust {
-    /// Not at all: nothing is encrypted.
+    /// No check and no encryption.
     Plain,
-    /// By the authorities in this file; by the system's where there is none.
+    /// Against the authorities in this file, or the system's if no file is given.
     Authorities(Option<PathBuf>),
 }
 

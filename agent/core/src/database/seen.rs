@@ -1,15 +1,15 @@
-//! What Muster knows of the database.
+//! The observed state of the database.
 
 /// The keys of a cluster, which k3s keeps in its database, encrypted with the token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Keys {
-    /// None: no cluster was ever begun here.
+    /// No cluster was ever started in this database.
     None,
     /// A k3s has begun to create the cluster and has not saved the keys yet.
     Begun,
-    /// Those of this token: every k3s with it continues this cluster.
+    /// The keys belong to this token: every k3s with the token continues this cluster.
     Saved,
-    /// Those of another token.
+    /// The keys belong to another token.
     Foreign,
 }
 
@@ -17,13 +17,13 @@ pub enum Keys {
 /// saved.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Founder {
-    /// Its identity.
+    /// Node ID.
     pub node: String,
-    /// Its name, for people.
+    /// Display name.
     pub name: String,
 }
 
-/// What would fail later.
+/// A problem that would make k3s fail later.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Fault {
     /// The table sorts names by a language's rules, and k3s finds nothing in it.
@@ -34,16 +34,16 @@ pub enum Fault {
     Steps(u64),
     /// The server's isolation of snapshots keeps k3s from deleting old rows.
     Isolation,
-    /// The server takes fewer connections than k3s needs.
+    /// The server accepts fewer connections than k3s needs.
     Connections {
-        /// How many it takes.
+        /// The server's connection limit.
         takes: u64,
     },
-    /// The server has another database, or this one another table, whose name differs in upper and lower case alone.
+    /// The server has another database, or this database has another table, whose name differs only in case.
     Case(String),
-    /// The user may not do this.
+    /// The user lacks the right to do this.
     Rights(String),
-    /// The database is not there, and the user may not do this to make it.
+    /// The database does not exist, and the user lacks the right to do this to create it.
     Missing(String),
 }
 
@@ -52,20 +52,21 @@ pub enum Fault {
 pub struct DatabaseSeen {
     /// The keys of its cluster.
     pub keys: Keys,
-    /// The UID of the namespace `kube-system`: which cluster it is. An emptied database gets another one under the same CA.
+    /// The UID of the namespace `kube-system`, which identifies the cluster. An emptied database gets another
+    /// UID under the same CA.
     pub cluster: Option<String>,
     /// The machine that may create the cluster here.
     pub founder: Option<Founder>,
-    /// When its own tools backed it up last, seconds since 1970, as far as somebody noted it.
+    /// Time of the last recorded backup by the database's own tools, in seconds since 1970.
     pub backed_up_unix: Option<i64>,
-    /// What would fail later.
+    /// Problems that would make k3s fail later.
     pub faults: Vec<Fault>,
     /// The server's release, such as `PostgreSQL 15.8`.
     pub release: String,
-    /// kine's revision, until it was compared with the one before.
+    /// kine's revision, kept until it has been compared with the previous one.
     pub revision: i64,
-    /// The revision to which Muster raised it last, after a restore; 0 where that never was.
+    /// The revision that Muster last raised it to after a restore; 0 if it never did.
     pub raised: i64,
-    /// It was put back to an earlier state under the k3s of this machine.
+    /// Whether the database was restored to an earlier state under this machine's k3s.
     pub restored: bool,
 }

@@ -1,4 +1,4 @@
-//! Who may hold the floating address. Where several machines may, its Lease says which one does.
+//! Decides which machines may hold the floating address. If several may, the Lease picks one.
 
 use std::time::Duration;
 
@@ -17,7 +17,8 @@ pub(super) fn hold(seen: &Observed, settings: &Settings) -> Option<Act> {
     (may != address.works).then_some(Act::HoldAddress { may })
 }
 
-/// Whether this machine may hold the address; none where that is not known. Then it keeps the address for as long as it renews the Lease.
+/// Whether this machine may hold the address. `None` if that is unknown: it then keeps the address for as
+/// long as it renews the Lease.
 fn may_hold(seen: &Observed, address: AddressSeen, settings: &Settings) -> Option<bool> {
     let data = &seen.record.data;
     if settings.balances && *data == Data::None {
@@ -25,7 +26,7 @@ fn may_hold(seen: &Observed, address: AddressSeen, settings: &Settings) -> Optio
         return Some(stays && seen.record.certificate.is_some());
     }
     let drilled = seen.heal.requests.drill.is_some_and(|hold| hold.off == Off::Address);
-    // Balancers hold it before servers do.
+    // Balancers take precedence over servers.
     if drilled || address.balancers {
         return Some(false);
     }
@@ -38,8 +39,8 @@ fn may_hold(seen: &Observed, address: AddressSeen, settings: &Settings) -> Optio
     (!server || !runs).then_some(false)
 }
 
-/// Until when a machine has the address, by its last read of the Lease; absent if another machine holds it.
-/// While that is unknown, the last lifetime runs out.
+/// How long this machine keeps the address, according to its last read of the Lease; absent if another
+/// machine holds it. While this is unknown, the last lifetime runs out.
 pub fn until(lease: &Known<Holder>, me: &str) -> Known<Duration> {
     match lease {
         Known::Yes(holder) if holder.id == me => match holder.until {

@@ -13,19 +13,18 @@ const TAKEOVER_DELAY: Duration = Duration::from_secs(180);
 /// How far a clock may be ahead. A backup with a later time does not count.
 const MAX_CLOCK_LEAD: i64 = 600;
 
-/// What a machine, this one included, has to do with backups.
+/// The backup state of one machine, which may be this one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackupHolder {
     pub id: NodeId,
     /// Its failure domain.
     pub zone: String,
-    /// Whether it is a server.
     pub server: bool,
-    /// Whether it serves as one.
+    /// Whether it is currently serving as a server.
     pub serves: bool,
-    /// The newest whole backup on its disk; none when it has none.
+    /// The newest complete backup on its disk, if any.
     pub newest: Option<String>,
-    /// When it last tried one, seconds since 1970.
+    /// When it last tested a backup, in seconds since 1970.
     pub drilled: Option<i64>,
 }
 
@@ -46,7 +45,7 @@ impl BackupHolder {
     }
 }
 
-/// The newest backup of all machines. One that a wrong clock dated into the future does not count.
+/// The newest backup across all machines. Ignores backups that a wrong clock dated into the future.
 fn newest(all: &[BackupHolder], now_unix: i64) -> Option<&str> {
     let names = all.iter().filter_map(|one| one.newest.as_deref());
     let made = names.filter_map(|name| Some((made_at(name)?, name)));

@@ -1,4 +1,4 @@
-//! A person's deliberate act stands: k3s that was stopped by hand stays stopped, and every machine reports it.
+//! Respects manual action: k3s that was stopped by hand stays stopped, and every machine reports it.
 
 use super::observed::Observed;
 use super::plan::{WAITING_TICK, waits};

@@ -42,12 +42,12 @@ pub fn complete(seen: &mut Observed) {
     seen.members = Known::Yes(members.collect());
 }
 
-/// Why k3s may not run as a server here, as far as the database goes.
+/// A reason why the database keeps k3s from running as a server here.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Blocker {
-    /// It does not answer: nothing is known of it.
+    /// The database does not answer, so its state is unknown.
     Silent(Why),
-    /// It is not this cluster's, or k3s could not use it.
+    /// The database does not belong to this cluster, or k3s could not use it.
     Wrong(Why),
     /// No machine has the right to create the cluster yet.
     Free,
@@ -99,7 +99,7 @@ fn restored() -> Blocker {
     Blocker::Restored(Why::new(Rule::DatastoreRestored, detail, next))
 }
 
-/// Whether k3s can begin with this fault.
+/// Whether k3s can start despite this fault.
 fn is_tolerable(fault: &Fault) -> bool {
     matches!(fault, Fault::Connections { .. } | Fault::Isolation)
 }
@@ -173,7 +173,7 @@ pub(super) fn notes(seen: &Observed) -> Option<Why> {
     faults.iter().find(|fault| is_tolerable(fault) || matches!(fault, Fault::Steps(_))).map(unfit)
 }
 
-/// What a nominee does before it may start k3s in the database.
+/// The steps that a nominee takes before it may start k3s on the database.
 pub(super) fn before_founding(seen: &Observed) -> Option<Plan> {
     let holds = |instead: Option<String>| {
         let detail = "this machine asks the database whether it may create the cluster there";
@@ -193,8 +193,8 @@ pub(super) fn before_founding(seen: &Observed) -> Option<Plan> {
     })
 }
 
-/// The founder in the database, where it is silent and an operator allowed another founding: it is
-/// permanently gone.
+/// The founder recorded in the database, if it is silent and an operator has allowed another founding. It
+/// then counts as permanently gone.
 fn gone(seen: &Observed) -> Option<&str> {
     let founder = &*seen.database.yes()?.founder.as_ref()?.node;
     let live = seen.live().any(|claim| claim.owner.as_str() == founder);
@@ -225,7 +225,7 @@ pub(super) fn gives_way(seen: &Observed) -> Option<Plan> {
     }
 }
 
-/// A server of the cluster whose database is not the cluster's, or does not answer while k3s is down.
+/// The plan of a server whose database is not the cluster's, or does not answer while k3s is down.
 pub(super) fn parked(seen: &Observed) -> Option<Plan> {
     let server = match &seen.record.data {
         Data::Joining { role, .. } | Data::Member { role, .. } => *role == Role::Server,
@@ -262,9 +262,9 @@ pub(super) fn takes_its_name(seen: &Observed) -> Option<Act> {
     })
 }
 
-/// Why a new machine leaves the last places to servers that are silent: they may only be rebooting. As with etcd, it joins as an agent, and
-/// the healer promotes it when a silent server has been dead for the grace. Where no server serves, nobody could promote it, and the cluster
-/// needs it at once.
+/// Why a new machine leaves the last places to silent servers: they may only be rebooting. As with etcd, it
+/// joins as an agent, and the healer promotes it once a silent server has been dead for the grace period. If
+/// no server is serving, none could promote it, and the cluster needs it at once.
 pub(super) fn place_kept(
     seen: &Observed,
     settings: &Settings,
@@ -296,8 +296,9 @@ pub(super) fn place_kept(
     Some(Why::new(Rule::PlaceKept, detail, next))
 }
 
-/// A server whose Node was removed while enough others serve: another machine has its place, and it becomes an agent. Its k3s would
-/// register the Node again at its next start, and there would be one server too many again.
+/// Turns a server into an agent if its Node was removed while enough others serve, because another machine
+/// has taken its place. Otherwise its k3s would register the Node again at its next start, and there would
+/// again be one server too many.
 pub(super) fn was_replaced(case: &Case<'_>) -> Option<Says> {
     let Case { seen, settings, certificate, .. } = *case;
     let since =
@@ -329,9 +330,10 @@ pub(super) fn starts_alone(seen: &Observed, certificate: &Certificate, running: 
     Some(plan)
 }
 
-/// Whether two certificates are of one cluster. When all servers were lost, new machines continue from the database with a certificate of their
-/// own; an old server that returns has the first one. A machine that is never a server need not know of the database, and has no data that
-/// could be of the wrong one.
+/// Whether two certificates belong to the same cluster. When all servers were lost, new machines continue
+/// from the database with a certificate of their own; an old server that returns has the first one. A machine
+/// that is never a server need not know of the database, and has no data that could belong to the wrong
+/// cluster.
 pub(super) fn is_same(seen: &Observed, settings: &Settings, one: &Certificate, other: &Certificate) -> bool {
     let same = || one.cluster_id == other.cluster_id && one.ca_hash == other.ca_hash;
     let outside = || seen.datastore() == Datastore::Database || settings.role == WantedRole::Agent;
@@ -361,7 +363,8 @@ pub(super) fn hinders(seen: &Observed) -> Option<Why> {
     }
 }
 
-/// Whether the keys of a cluster and its `kube-system` are in the database: then it outlives this machine.
+/// Whether a cluster's keys and its `kube-system` are in the database. The cluster then outlives this
+/// machine.
 pub(super) fn is_saved(database: &DatabaseSeen) -> bool {
     database.keys == Keys::Saved && database.cluster.is_some()
 }

@@ -14,10 +14,10 @@ const APART: [Rule; 6] = [
     Rule::MembersUnknown,
 ];
 
-/// The warning of a machine that hears a server in gossip and cannot connect to it.
+/// The warning of a machine that sees a server in gossip but cannot connect to it.
 const CLOSED_API_PORT: &str = "host.peer.6443";
 
-/// Adds what is known about firewalls to the reasons of a plan.
+/// Adds known firewall details to the reasons of a plan.
 pub(super) fn explain(seen: &Observed, plan: &mut Plan) {
     let own = named(seen, plan);
     // `muster up` shows only the first reason, so that one must not just say that Muster retries.
@@ -30,12 +30,12 @@ pub(super) fn explain(seen: &Observed, plan: &mut Plan) {
     plan.why.extend(own);
 }
 
-/// This machine's firewall, if it may be the cause. Machines of a group have the same setup: if a firewall closes the
-/// founder's ports, the others have it, too.
+/// This machine's firewall, if it may be the cause. Machines of a group have the same setup: if a firewall
+/// closes the founder's ports, the others have it, too.
 fn named(seen: &Observed, plan: &Plan) -> Option<Why> {
     let found = seen.host.firewall.as_ref().filter(|found| !seen.host.short.contains(found))?;
     let says = |rule: &str| APART.iter().any(|apart| rule == apart.name());
-    // A founder waits for votes, and the others say why they do not vote.
+    // A founder waits for votes, and the others report why they do not vote.
     let waits = plan.why.first().is_some_and(|why| why.rule == Rule::WaitingForVotes);
     let apart = says(&plan.why.first()?.rule) || waits && seen.live().any(|claim| says(&claim.why));
     apart.then(|| {

@@ -1,11 +1,12 @@
-//! May k3s start here, now? Asked before every start, by `ExecCondition=`, from local facts alone.
+//! Decides from local facts alone whether k3s may start now. `ExecCondition=` runs this before every start.
 //!
 //! Left to itself, k3s creates a cluster, joins one or silently runs alone, depending on what is on disk. So
 //! an empty data directory needs the ledger's permission, and existing data must belong to this cluster. A
 //! member with its data may always start, even without network or peers.
 //!
-//! A file that cannot be read counts as either of its possible states, and the start is allowed only if it would be under
-//! both. That keeps a member of a running cluster alive when only Muster's own ledger is damaged.
+//! A file that cannot be read counts as either of its possible states, and the start is allowed only if it
+//! would be under both. That keeps a member of a running cluster alive when only Muster's own ledger is
+//! damaged.
 
 use std::path::Path;
 
@@ -21,7 +22,7 @@ const UNRECORDED: &str = "if this machine is a member that ran without Muster, l
                           ExecCondition=, then systemctl start k3s. Never do so on a copy of another machine's disk";
 const MUSTER_WRITES: &str = "Muster writes it and starts k3s when this machine's role is known";
 
-/// The rule.
+/// Decides whether k3s may start in this role.
 pub fn may_start(role: K3sRole, facts: &GateFacts, data_dir: &Path) -> Result<(), Why> {
     let is_member = facts.ledger.yes().is_some_and(|ledger| ledger.member);
     let has_data = !facts.disk.ca.is_absent() || !facts.disk.kubelet_certificate.is_absent();
@@ -94,13 +95,13 @@ fn check_config(config: &ConfigFile, data_dir: &Path) -> Result<(), Why> {
     Ok(())
 }
 
-/// Whether a key of a drop-in moves the data or is laid over them at every start.
+/// Whether a drop-in key moves the data or overrides it at every start.
 fn overrides_data(key: &str) -> bool {
     ["cluster-reset", "etcd-arg:", "kube-apiserver-arg:"].iter().any(|begin| key.starts_with(begin))
         || ["data-dir", "d", "rootless"].contains(&key)
 }
 
-/// Drop-ins can say anything that config.yaml does not. Where data decide, only the keys that override data matter.
+/// Drop-ins can set any key that config.yaml does not. If data exists, only the keys that override it matter.
 fn check_foreign(facts: &GateFacts, has_data: bool) -> Result<(), Why> {
     let foreign = match &facts.foreign {
         Known::Yes(foreign) => foreign.as_slice(),
@@ -122,8 +123,8 @@ fn server(config: &ConfigFile, facts: &GateFacts, wal: bool, tombstone: bool) ->
     check_foreign(facts, wal)?;
     check_token(facts, wal)?;
     if tombstone {
-        // Even with `server:` set: if that peer does not answer at this very restart, k3s has moved its database away and
-        // may continue alone.
+        // Even with `server:` set: if that peer does not answer at this very restart, k3s has moved its
+        // database away and may continue alone.
         let detail = "the cluster has removed this member, and its etcd left a tombstone";
         return refuse(
             Rule::GateTombstone,
@@ -232,9 +233,9 @@ fn on_a_database(config: &ConfigFile, facts: &GateFacts) -> Result<(), Why> {
     Ok(())
 }
 
-/// Data of a member and a configuration that cannot create a cluster: k3s starts the same member again and
-/// can do nothing else, so a ledger that cannot be read does not keep it down. Muster writes `server:`, and a
-/// token that pins a CA, only with a certificate in hand.
+/// With a member's data and a configuration that cannot create a cluster, k3s can only restart the same
+/// member. So an unreadable ledger does not block it. Muster writes `server:`, and a token that pins a CA,
+/// only when it has a certificate.
 fn unreadable_ledger(facts: &GateFacts, config: &ConfigFile, wal: bool, unread: &Unread) -> Result<(), Why> {
     let pinned = match (&facts.token, &facts.disk.ca) {
         (Known::Yes(TokenFile { form: TokenForm::Full { ca, user }, .. }), Known::Yes(found)) => {
@@ -256,8 +257,8 @@ fn member(ca: &CaHash, ledger: &GateLedger, facts: &GateFacts) -> Result<(), Why
     match &facts.disk.ca {
         Known::Yes(found) if found == ca => Ok(()),
         Known::Yes(found) => other_cluster(ca, found),
-        // k3s writes the CA again from its own datastore. Before this node was ever seen as a member, the data may be a
-        // provisional cluster's.
+        // k3s writes the CA again from its own datastore. Before this node was ever seen as a member, the
+        // data may be a provisional cluster's.
         Known::Absent | Known::Unknown(_) if ledger.member => Ok(()),
         Known::Absent => {
             let detail = "there is k3s data without a CA, and this node was never seen as a member";
@@ -352,7 +353,7 @@ fn check_pinned(ca: &CaHash, facts: &GateFacts, user: &str) -> Result<(), Why> {
     }
 }
 
-/// An agent makes no cluster; what must not happen is that it joins another one.
+/// An agent cannot create a cluster. The only risk is that it joins the wrong one.
 fn agent(config: &ConfigFile, facts: &GateFacts) -> Result<(), Why> {
     check_foreign(facts, false)?;
     if config.cluster_init || config.server.is_none() {
@@ -365,7 +366,7 @@ fn agent(config: &ConfigFile, facts: &GateFacts) -> Result<(), Why> {
     check_token(facts, false)?;
     let ledger = match &facts.ledger {
         Known::Yes(ledger) => ledger,
-        // The pinned token came from a certificate, and k3s checks it against what answers.
+        // The pinned token came from a certificate, and k3s checks it against the server that answers.
         Known::Unknown(_) if pins_something(facts) => return Ok(()),
         Known::Unknown(unread) => return refuse(Rule::GateLedgerUnreadable, unread.to_string(), PARKED),
         Known::Absent => {

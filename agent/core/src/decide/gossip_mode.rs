@@ -15,7 +15,7 @@ use crate::types::zones::Zones;
 /// the first release do not answer polls.
 const FOUNDER_BOOT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Whether this machine gossips before it has heard any peer.
+/// Whether this machine gossips before it has seen any peer.
 pub fn gossips_at_start(settings: &Settings, own: IpAddr, record: &Record) -> bool {
     let worker = matches!(
         record.data,
@@ -67,15 +67,15 @@ pub fn should_gossip(seen: &Observed, settings: &Settings) -> bool {
         return speaks_now && (!answered() || settings.balances && servers() < settings.servers);
     }
     if !speaks_now {
-        // Every machine must hear a possible founder.
+        // Every machine must see a possible founder.
         let founds = seen.record.certificate.is_none() && settings.may_found(seen.node.address);
         return seen.peers.invited || (undecided && founds);
     }
-    // Machines without a role must hear each other.
+    // Machines without a role must see each other.
     undecided || !answered() || is_spare(seen, settings, live())
 }
 
-/// Whether it is one of the best spares: they are spread over the zones.
+/// Whether this machine is one of the best spares, which are spread over the zones.
 fn is_spare<'a>(seen: &'a Observed, settings: &'a Settings, live: impl Iterator<Item = &'a Claim>) -> bool {
     let quiet = |claim: &Claim| seen.peers.peers.get(&claim.owner).is_some_and(|peer| peer.quiet);
     let mut left: Vec<(&str, u8, &NodeId)> = live
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
     use crate::founding::testing::certificate;
 
-    /// A worker beside two servers and so many others, all of which come before it.
+    /// A worker with two servers and this many other workers, all of which rank above it.
     fn worker(others: u8) -> (Observed, Settings) {
         let settings = settings(&[]);
         let mut seen = alone(&settings);
@@ -123,7 +123,7 @@ mod tests {
         assert!(should_gossip(&few, &settings), "it is the seventh");
         let (mut many, _) = worker(7);
         assert!(!should_gossip(&many, &settings));
-        // Who is better stays, and one that is quiet already takes nobody's place.
+        // A fitter machine keeps gossiping, and a quiet machine takes no spare's place.
         many.node.fitness = 3;
         assert!(should_gossip(&many, &settings));
         many.node.fitness = 1;
@@ -154,7 +154,7 @@ mod tests {
         assert!(should_gossip(&seen, &settings));
         (view(&mut seen).invited, view(&mut seen).unanswered) = (false, true);
         assert!(should_gossip(&seen, &settings));
-        // Members of the first release hear nobody who does not gossip.
+        // Members of the first release see only machines that gossip.
         view(&mut seen).asks = false;
         for peer in view(&mut seen).peers.values_mut() {
             peer.claim_mut().answers = false;

@@ -1,5 +1,5 @@
-//! The final check before every step: may what was just decided still be done? It is pure, so the agent and
-//! the simulator share it.
+//! The final check before every step, which confirms that the step is still allowed. It is pure, so the agent
+//! and the simulator share it.
 //!
 //! Both functions match every step, so a new step does not compile until it has a guard.
 
@@ -27,7 +27,7 @@ pub struct GuardFacts {
     pub heals: bool,
     /// Seconds until the first of k3s's certificates expires.
     pub leaf_ends: Known<i64>,
-    /// How long there has been no Node of this machine.
+    /// How long this machine has had no Node.
     pub nodeless: Duration,
     /// Whether this server has no vote to lose: k3s failed with a new release, and the previous one is
     /// staged.
@@ -47,7 +47,7 @@ pub struct GuardFacts {
 }
 
 impl GuardFacts {
-    /// Before anything was asked.
+    /// The facts before any question is answered.
     pub fn new(seen: &Observed) -> Self {
         let unasked = "it was not asked";
         Self {
@@ -105,10 +105,10 @@ pub fn asks(act: &Act) -> Vec<Question> {
     }
 }
 
-/// Whether a step may be done: `record` is the ledger as it is on disk now, whatever was planned.
+/// Checks whether a step may be done. `record` is the ledger as it is on disk now, regardless of the plan.
 ///
 /// # Errors
-/// With the reason why not. What cannot be told refuses.
+/// Returns the reason for a refusal. An unknown fact causes a refusal.
 pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refusal> {
     let data = &record.data;
     let ledger = |allows: bool| {
@@ -125,7 +125,7 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
         | Act::Check { .. }
         | Act::AskMembers { .. }
         | Act::Seal { .. } => Ok(()),
-        // k3s's own gate asks the ledger at every start.
+        // k3s's own gate checks the ledger at every start.
         Act::Enable { .. } => Ok(()),
         // Write `cluster-init` only if the ledger allows it.
         Act::Configure { wanted: K3sWanted::Provisional } => {
@@ -145,7 +145,7 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
             Data::Member { role: own, .. } => own == role && *own == Role::Agent,
             Data::None | Data::Provisional { .. } | Data::Discarding { .. } => false,
         }),
-        // Only the role that the ledger no longer gives.
+        // Retire only a role that the ledger no longer assigns.
         Act::Retire { role } => ledger(matches!(data, Data::Joining { role: wanted, .. } if wanted != role)),
         Act::Restart { role, .. } => {
             ledger(matches!(data, Data::Member { role: own, .. } if own == role))?;
@@ -164,7 +164,7 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
             ledger(record.is_member_server())?;
             if *costs_quorum { Ok(()) } else { pauses(facts) }
         }
-        // Only a Node that this very k3s registered.
+        // Mark only a Node that this k3s registered.
         Act::Mark => ledger(record.is_member_server()),
         // etcd itself refuses a learner that lags, and a promotion that would leave no majority.
         Act::PromoteLearner { member } => {
@@ -184,7 +184,7 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
             ))?;
             is_down(facts)
         }
-        // This deletes what an earlier attempt left, so nobody may have voted for that cluster.
+        // This deletes the remains of an earlier attempt, so that cluster must have no votes.
         Act::Restore { backup, ballot } => {
             ledger(
                 record.certificate.is_none()
@@ -231,7 +231,7 @@ fn restarts(facts: &GuardFacts) -> Result<(), Refusal> {
     }
 }
 
-/// A drill or a reboot can wait: every other voter must live, and they must be a majority of all.
+/// A drill or a reboot can wait: every other voter must be live, and they must be a majority of all.
 fn pauses(facts: &GuardFacts) -> Result<(), Refusal> {
     let quorum = needed(&facts.quorum, "the members of etcd")?;
     let others = || quorum.members.iter().filter(|member| member.node != facts.name);
@@ -258,9 +258,9 @@ fn takes(facts: &GuardFacts) -> Result<(), Refusal> {
     }
 }
 
-/// The Node must not be this machine's, and must have the address from which the new machine of its name asks, or be an agent's. Where
-/// there is no Node, its password may have been left behind: k3s takes one before it registers the Node, and keeps it for ten
-/// minutes when none comes.
+/// The Node must not be this machine's. It must be an agent's, or have the address of the new machine that
+/// asks for its name. Without a Node, its password may have been left behind: k3s stores the password before
+/// it registers the Node, and keeps it for ten minutes if no Node appears.
 fn removes(name: &str, address: IpAddr, seen_dead: bool, facts: &GuardFacts) -> Result<(), Refusal> {
     let datastore = facts.quorum.yes().map(|quorum| Datastore::of(&quorum.members));
     if name == facts.name && datastore == Some(Datastore::Database) {

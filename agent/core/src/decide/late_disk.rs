@@ -1,4 +1,5 @@
-//! Late is not gone: data on a disk that is not mounted yet is unknown, and data that returns is recognised.
+//! Handles disks that mount late: data on a disk that is not mounted yet is unknown, and data that returns is
+//! recognised.
 
 use std::time::Duration;
 
@@ -13,8 +14,8 @@ use crate::types::{Phase, Rule};
 /// The wait for a disk that has never held k3s's data. systemd gives a device 90 s to appear.
 const NEW_DISK_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Decides nothing while the data may be out of sight. A new machine also waits a while, because a late mount
-/// would hide what k3s has written.
+/// Decides nothing while the data may be on an unmounted disk. A new machine also waits a while, because a
+/// late mount would hide what k3s has written.
 pub(super) fn waits_for_mount(seen: &Observed) -> Option<Says> {
     let mount = seen.k3s.missing_mount.as_ref()?;
     let is_member = matches!(seen.record.data, Data::Member { .. } | Data::Recovering { .. });
@@ -27,7 +28,7 @@ pub(super) fn waits_for_mount(seen: &Observed) -> Option<Says> {
     Says::plan(waits(phase, mount.why(), WAITING_TICK))
 }
 
-/// Moves aside a server's data of this very cluster that appears after the machine has given it up as lost. A
+/// Moves aside a server's data of this same cluster that appears after the machine has given it up as lost. A
 /// server that serves has a quorum without this one, and so has all the data.
 pub(super) fn moves_returned_data_aside(seen: &Observed, certificate: &Certificate) -> Option<Plan> {
     let returned = seen.record.discarded > 0 && seen.k3s.disk_ca.yes() == Some(&certificate.ca_hash);

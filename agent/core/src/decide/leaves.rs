@@ -1,4 +1,4 @@
-//! What `muster leave` or a termination notice asks of a member.
+//! The rules for a member after `muster leave` or a termination notice.
 
 use std::time::Duration;
 
@@ -9,15 +9,15 @@ use super::rules::{Case, Says, Step};
 use crate::gossip::{Ask, Role};
 use crate::types::{Datastore, MemberSeen, Phase, Rule, Why};
 
-/// How long an agent that leaves waits for a server that answers, so that its pods can be moved first: longer than k3s's own way to
-/// another server takes, and shorter than the notice of two minutes that clouds give.
+/// How long a leaving agent waits for a server to answer, so that its pods can be moved first. This is longer
+/// than k3s's own failover to another server, and shorter than the two-minute notice that clouds give.
 const SERVER_ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// An agent that leaves. The first rule that answers decides.
+/// The rules for a leaving agent. The first match decides.
 const AGENT: &[Step] = &[waits_for_a_server, moves_its_pods, is_free];
 
-/// A server that leaves. The first rule that answers decides: a server that may already be out skips the
-/// quorum check.
+/// The rules for a leaving server. The first match decides: a server that may already be out skips the quorum
+/// check.
 const SERVER: &[Step] = &[
     has_left,
     // Its own API gives no answer.
@@ -85,7 +85,8 @@ fn is_free(case: &Case<'_>) -> Option<Says> {
     discard(case, format!("this agent leaves: {}", reason(case)))
 }
 
-/// Whether its own list of members counts, and no other server is asked: on a database all servers read the same Nodes.
+/// Whether its own member list counts, so that no other server is asked. On a database all servers read the
+/// same Nodes.
 fn own_list_counts(case: &Case<'_>) -> bool {
     case.seen.datastore() == Datastore::Database
 }
@@ -115,7 +116,7 @@ fn listed_elsewhere<'a>(case: &Case<'a>) -> Option<&'a MemberSeen> {
     members.iter().find(|member| member.node == seen.node.name)
 }
 
-/// This member cannot come back, and the healer removes it when its machine says so.
+/// This member cannot come back, and the healer removes it when its machine reports that.
 fn has_another_address(case: &Case<'_>) -> Option<Says> {
     listed_elsewhere(case)?.address.filter(|address| *address != case.seen.node.address)?;
     discard(case, format!("this server leaves, and its address changed: {}", reason(case)))
@@ -153,7 +154,7 @@ fn asks_whether_it_was_removed(case: &Case<'_>) -> Option<Says> {
     Says::plan(acts(Phase::Degraded, why, vec![ask_members(server, case.certificate)], FAST_TICK))
 }
 
-/// Its own list does not count: it may be the one that was left behind.
+/// Its own list does not count, because this server may be the one that was left behind.
 fn is_not_listed(case: &Case<'_>) -> Option<Says> {
     if lists(case, case.seen.k3s.members.yes()?) {
         return None;

@@ -1,4 +1,5 @@
-//! A member of a cluster: keeps its configuration such that it can only ever join, keeps its unit enabled, and tells whether it serves.
+//! The rules for a cluster member: keep its configuration such that it can only ever join, keep its unit
+//! enabled, and report whether it serves.
 
 use super::heal::quorum::{self, MemberChange};
 use super::heal::{self, NodeSeen};
@@ -14,7 +15,8 @@ use crate::gossip::{Role, WantedRole};
 use crate::ledger::{Data, Record};
 use crate::types::{Phase, Rule, Why};
 
-/// What ends or interrupts a membership. The first plan decides; where there is none, the member serves, or is on its way back.
+/// The rules that end or interrupt a membership. The first plan decides. Without one, the member serves or is
+/// coming back.
 const MEMBER: &[Step] = &[
     by_hand::stays_stopped,
     waits_for_host_and_k3s,
@@ -22,7 +24,7 @@ const MEMBER: &[Step] = &[
     has_lost_a_servers_data,
     has_lost_an_agents_data,
     server::is_cut_off,
-    // What a person asks for comes before what the cluster does about this machine.
+    // An operator's request takes precedence over the cluster's actions on this machine.
     leaves::decide,
     removed::was_removed,
     database::was_replaced,
@@ -37,7 +39,7 @@ pub(super) fn decide(case: &Case<'_>) -> Plan {
     let goes_on =
         || if case.seen.is_ready(case.role) { serves(case, notes) } else { comes_back(case, notes) };
     let mut plan = plan.unwrap_or_else(goes_on);
-    // Whatever else a server does, it may be the one that is left when the quorum is lost.
+    // In any state, a server may be the one that remains when the quorum is lost.
     if plan.commit.is_none() && case.is_server() {
         let saved = |voters| Box::new(Record { voters, ..Record::clone(&case.seen.record) });
         plan.commit = heal::voters_changed(case.seen).map(saved);
@@ -88,7 +90,7 @@ fn has_lost_an_agents_data(case: &Case<'_>) -> Option<Says> {
     ))
 }
 
-/// A member that is Ready.
+/// Plans for a member that is Ready.
 fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     let Case { seen, settings, certificate, role } = *case;
     if !seen.record.served {
@@ -135,7 +137,7 @@ fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     plan
 }
 
-/// What a member that serves has learned, for its ledger.
+/// The ledger update with the facts that a serving member has learned.
 fn learned(case: &Case<'_>) -> Option<Box<Record>> {
     let Case { seen, certificate, .. } = *case;
     let upgrade = heal::learns(seen, certificate).filter(|_| case.is_server());
@@ -150,10 +152,10 @@ fn learned(case: &Case<'_>) -> Option<Box<Record>> {
     Some(Box::new(next))
 }
 
-/// What k3s says when too few voters live.
+/// The problems that k3s reports when too few voters are live.
 const FOLLOW_A_LOST_QUORUM: [Rule; 3] = [Rule::K3sSlowDisk, Rule::K3sApiLate, Rule::K3sEtcdUnhealthy];
 
-/// A member that is not Ready yet, or not any more.
+/// Plans for a member that is not Ready yet, or no longer Ready.
 fn comes_back(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     let Case { seen, settings, certificate, role } = *case;
     let phase = match (seen.record.served, certificate.founder == seen.node.id) {

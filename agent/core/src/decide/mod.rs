@@ -1,8 +1,8 @@
 //! The decision of one tick: [`Observed`] and settings in, [`Plan`] out. Pure.
 //!
-//! [`decide`] is where it begins. What follows is a list of short rules, too: `founding/fenced.rs` before there is a cluster,
-//! `join/joining.rs` on the way into one, `member.rs` and `leaves.rs` in it. Every rule asks `view.rs` about the world, and no rule asks
-//! another one.
+//! [`decide`] is the entry point. The later stages are also lists of short rules: `founding/fenced.rs` before
+//! there is a cluster, `join/joining.rs` on the way into one, `member.rs` and `leaves.rs` in it. Every rule
+//! reads the world through `view.rs`, and no rule calls another one.
 
 pub mod address;
 pub mod backups;
@@ -69,14 +69,14 @@ use crate::types::{NodeId, Phase};
 /// A rule for every machine, with the annulment that it follows.
 type First = fn(&Observed, &Settings, Option<&Annulment>) -> Option<Says>;
 
-/// What decides before anything else. The first plan counts.
+/// The rules that run before all others. The first plan counts.
 const FIRST: &[First] = &[
-    // Every later rule would take the data for lost.
+    // Every later rule would treat the data as lost.
     |seen, _, _| late_disk::waits_for_mount(seen),
     // Before parking: a parked machine must not keep serving an abandoned cluster.
     |seen, settings, _| recover::decide(seen, settings),
     |seen, settings, _| parked::decide(seen, settings),
-    // Data of a cluster that is over goes before any other cluster is considered.
+    // Data of an ended cluster is moved aside before any other cluster is considered.
     |seen, _, _| settled::moves_data_aside(seen),
     |seen, _, _| annul::goes_on(seen).map(Says::Plan),
     |seen, settings, annulment| Says::plan(annul::follow(seen, settings, annulment?)),
@@ -87,7 +87,7 @@ const FIRST: &[First] = &[
     |seen, settings, _| Says::plan(join::decide(seen, settings, seen.record.certificate.as_ref()?)),
 ];
 
-/// Decides what to do about what was seen.
+/// Computes the plan for an observation.
 pub fn decide(seen: &Observed, settings: &Settings) -> Plan {
     let annulment = annul::judge(seen, settings);
     let followed = annulment.as_ref().and_then(|said| said.as_ref().ok());
@@ -98,7 +98,7 @@ pub fn decide(seen: &Observed, settings: &Settings) -> Plan {
     plan.why.splice(0..0, refused);
     annul::temper(seen, &mut plan);
     if let Some(Err(refused)) = annulment {
-        // What others announce is not this machine's own reason.
+        // An annulment that others announce is not this machine's own reason.
         let at = if refused.asked { 0 } else { plan.why.len() };
         plan.why.insert(at, refused.why);
     }
@@ -117,7 +117,7 @@ pub fn decide(seen: &Observed, settings: &Settings) -> Plan {
     plan.role = role_of(&seen.record);
     plan.eligible =
         plan.phase != Phase::Parked && may_vote(seen, settings) && join::give_up::gave_up(seen).is_none();
-    // The host and the binary are prepared while the peers are still being looked for.
+    // Prepare the host and the binary while peer discovery is still running.
     let begins = plan.commit.is_none() && plan.phase != Phase::Parked;
     if seen.host.due || begins && !seen.host.prepared {
         plan.acts.insert(0, Act::PrepareHost);
@@ -140,7 +140,7 @@ fn keep_node_name(seen: &Observed, plan: &mut Plan) {
     }
 }
 
-/// Most peers kept for a cold start.
+/// Maximum number of peers kept for a cold start.
 const MAX_REMEMBERED_PEERS: usize = 64;
 
 /// Saves live peers and voters in the ledger, along with any other write and once this node serves. A cold
@@ -191,7 +191,7 @@ fn remember(seen: &Observed, plan: &mut Plan) {
 
 /// Whether configuration and host allow this node to vote and to create the cluster.
 ///
-/// Once there is a certificate, this says whether it may become a server: then nobody needs to be listed.
+/// Once there is a certificate, this is whether it may become a server, and the node need not be listed.
 fn may_vote(seen: &Observed, settings: &Settings) -> bool {
     settings.role != WantedRole::Agent
         && (seen.record.certificate.is_some() || settings.gives_vote(seen.node.address))

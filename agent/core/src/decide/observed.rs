@@ -27,18 +27,18 @@ pub struct Observed {
     pub record: Arc<Record>,
     /// An operator's request to annul an era's certificate.
     pub annul: Option<AnnulRequest>,
-    /// What decides whether a founding may begin.
+    /// The facts that decide whether a founding may begin.
     pub permission: PermissionSeen,
     /// The host's fitness.
     pub host: HostSeen,
     /// The floating address, and a balancer's own; none where there is neither.
     pub address: Option<AddressSeen>,
     pub peers: Arc<PeerView>,
-    /// What every node must share, as this node has it.
+    /// This node's values of the parameters that every node must share.
     pub shared: Arc<HashedParameters>,
     /// The timers that the agent keeps in memory.
     pub watch: Watch,
-    /// Addresses asked for `/cacerts` in the last seconds.
+    /// Recent results of fetching `/cacerts`, by address.
     pub checks: BTreeMap<IpAddr, Known<CaHash>>,
     /// Etcd members, as a server of the cluster listed them in the last seconds.
     pub members: Known<Vec<MemberSeen>>,
@@ -49,12 +49,12 @@ pub struct Observed {
     /// k3s on this machine.
     pub k3s: K3sSeen,
     pub heal: Arc<HealSeen>,
-    /// What the sources of peers said, and what they know for certain.
+    /// The results of peer discovery.
     pub discovery: DiscoverySeen,
 }
 
 impl Observed {
-    /// Where the cluster is, or will be.
+    /// The datastore that holds the cluster, or will hold it.
     pub fn datastore(&self) -> Datastore {
         match self.database {
             Known::Absent => Datastore::Etcd,
@@ -64,9 +64,8 @@ impl Observed {
     }
 }
 
-/// What discovery knows besides addresses: facts of an authority (a cloud's API, its metadata service), and
-/// the state of every source. Nothing here is ever concluded from a failed look-up: a field that nobody could
-/// answer stays empty.
+/// Discovery results other than addresses: facts from an authority (a cloud's API or metadata service), and
+/// the state of every source. Nothing is concluded from a failed look-up: the field stays empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DiscoverySeen {
     /// The zone this machine runs in.
@@ -85,9 +84,10 @@ pub struct DiscoverySeen {
 /// One source of peers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct SourceSeen {
-    /// Its name: that of its configuration.
+    /// Its name in the configuration.
     pub source: String,
-    /// Addresses in its last good answer; none while it has never answered, which is not "no peers".
+    /// The number of addresses in its last good answer. `None` if it has never answered, which differs from
+    /// "no peers".
     pub found: Option<usize>,
     /// Age of that answer in milliseconds.
     pub age_ms: Option<u64>,
@@ -109,7 +109,7 @@ impl SourceSeen {
         }
     }
 
-    /// The same with the answer's age.
+    /// The state with the answer's age.
     pub fn words(&self) -> String {
         match self.age_ms {
             Some(age) => format!("{}, {} s ago", self.state(), age / 1_000),
@@ -118,16 +118,16 @@ impl SourceSeen {
     }
 }
 
-/// What this machine does for the floating address.
+/// This machine's part in holding the floating address.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct AddressSeen {
-    /// Whether it has the address, or takes it as soon as the Lease lets it.
+    /// Whether it has the address, or takes it as soon as the Lease allows.
     pub works: bool,
-    /// Whether balancers ask for it.
+    /// Whether balancers compete for it.
     pub balancers: bool,
 }
 
-/// What `muster founding annul` left for the agent.
+/// The request that `muster founding annul` left for the agent.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct AnnulRequest {
     /// The era to end; a request for another one is stale and does nothing.
@@ -139,14 +139,14 @@ pub struct AnnulRequest {
     pub destroyed: BTreeSet<String>,
 }
 
-/// This node.
+/// Facts about this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeFacts {
     pub id: NodeId,
     /// Its Kubernetes name.
     pub name: String,
     pub address: IpAddr,
-    /// Its generation of gossip.
+    /// Its gossip generation.
     pub generation: u64,
     /// The counter of its latest published claim.
     pub counter: u64,
@@ -154,10 +154,10 @@ pub struct NodeFacts {
     pub fitness: u8,
 }
 
-/// What the host checks say.
+/// The results of the host checks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostSeen {
-    /// Whether preparation has run to its end since the agent started.
+    /// Whether preparation has completed since the agent started.
     pub prepared: bool,
     /// Whether the host must be checked again, after a fault or before another k3s release.
     pub due: bool,
@@ -165,7 +165,7 @@ pub struct HostSeen {
     pub blocks_all: Vec<Why>,
     /// Reasons why no server may run here.
     pub blocks_server: Vec<Why>,
-    /// The firewall that is on, if it is not known to let k3s through.
+    /// The active firewall, if it is not known to let k3s through.
     pub firewall: Option<Why>,
     /// Warnings that block nothing: missed limits and duplicate identities.
     pub short: Vec<Why>,
@@ -188,12 +188,12 @@ pub struct Watch {
     pub voteless_since: Option<Duration>,
     /// Whether this machine's etcd voted when that was last known.
     pub voted: bool,
-    /// How long this machine has tried to become a server of a cluster that serves; nothing is counted while
-    /// it waits for others.
+    /// How long this machine has tried to become a server of a serving cluster. Time spent waiting for others
+    /// is not counted.
     pub trying_for: Duration,
-    /// When it gave that up.
+    /// When it gave up trying.
     pub gave_up: Option<Duration>,
-    /// Since when this machine has come no closer to being Ready, although nothing known held it back.
+    /// Since when this machine has made no progress towards Ready, although no known cause blocks it.
     pub stalled_since: Option<Duration>,
     /// How often it has moved its data aside since it was last Ready.
     pub failed_joins: u32,
@@ -201,14 +201,14 @@ pub struct Watch {
     pub discarded_at: Duration,
 }
 
-/// The k3s binary.
+/// The state of the k3s binary.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Binary {
-    /// Not there, or not the wanted one; fetching has not begun.
+    /// Missing, or not the wanted one. Fetching has not begun.
     Wanted,
-    /// On its way.
+    /// Being fetched.
     Fetching {
-        /// What is being done, with its position.
+        /// The current step and its progress.
         progress: String,
     },
     /// In place.
@@ -222,16 +222,16 @@ pub enum Binary {
     },
 }
 
-/// A unit, as far as it matters here.
+/// The relevant states of a systemd unit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UnitSeen {
     /// Stopped, or never started, or its start condition refused.
     Inactive,
-    /// On its way up, or waiting for its automatic restart.
+    /// Starting, or waiting for its automatic restart.
     Starting,
-    /// Told systemd that it is ready.
+    /// It has reported to systemd that it is ready.
     Active,
-    /// Given up by systemd.
+    /// systemd has given up on it.
     Failed,
 }
 
@@ -269,9 +269,9 @@ pub struct K3sSeen {
     pub not_ready: Option<String>,
     /// A file system for k3s's data that is not mounted, while k3s does not run.
     pub missing_mount: Option<MissingMount>,
-    /// Whether k3s ran in this boot, and somebody other than Muster stopped it.
+    /// Whether k3s ran in this boot and was stopped by something other than Muster.
     pub stopped_by_hand: bool,
-    /// Whether the running etcd has another log open than the one in the data directory.
+    /// Whether the running etcd has a different log open than the one in the data directory.
     pub data_replaced: bool,
     /// The local etcd member, while it reports that it is a learner.
     pub learner: Option<Learner>,

@@ -1,4 +1,4 @@
-//! Ordinary events on a running cluster must cost no data, and must not repeat without end.
+//! Tests that ordinary events on a running cluster lose no data and do not repeat endlessly.
 
 use std::time::Duration;
 

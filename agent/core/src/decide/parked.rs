@@ -10,9 +10,9 @@ use crate::config::Settings;
 use crate::ledger::{Data, Record};
 use crate::types::{Phase, Rule, Why};
 
-/// The first rule that answers decides. Each of them stops everything, so the order only chooses what people read.
+/// The first matching rule decides. Each one stops everything, so the order only selects the message.
 const PARKED: &[Check] = &[
-    // The machine is not what its configuration or its disk says.
+    // The machine does not match its configuration or its disk.
     cluster_was_renamed,
     disk_was_rolled_back,
     has_a_twin,
@@ -83,7 +83,7 @@ fn name_is_taken(seen: &Observed, _: &Settings) -> Option<Says> {
     Says::plan(plan)
 }
 
-/// If two machines have one address, nobody can prove which of them serves a founder's CA.
+/// If two machines have one address, it cannot be proven which of them serves a founder's CA.
 fn address_is_shared(seen: &Observed, _: &Settings) -> Option<Says> {
     let shared = seen.host.short.iter().find(|why| why.rule == Rule::AddressShared);
     parks(shared.filter(|_| seen.record.data == Data::None)?.clone(), WAITING_TICK)

@@ -21,19 +21,19 @@ use crate::types::{CaHash, Datastore, KeyStep, MusterRelease, NodeId, Phase, Rul
 pub enum K3sWanted {
     /// With `cluster-init`: the provisional cluster of a nominee.
     Provisional,
-    /// In the cluster of this CA. Without an address of another server the data on disk decides, and an empty data directory
-    /// is stopped by the gate.
+    /// In the cluster of this CA. Without the address of another server, the data on disk decides, and the
+    /// gate refuses an empty data directory.
     InCluster {
         role: Role,
-        /// Through this server.
+        /// The server to join through.
         server: Option<IpAddr>,
-        /// Pinned to this CA.
+        /// The CA to pin.
         ca: CaHash,
     },
 }
 
 impl K3sWanted {
-    /// The role it runs in.
+    /// The role that k3s runs in.
     pub fn role(&self) -> Role {
         match self {
             K3sWanted::Provisional => Role::Server,
@@ -61,11 +61,11 @@ pub enum TokenStep {
     RemoveOldPasswords,
 }
 
-/// One step. All are idempotent; the irreversible ones carry a guard that is asked again just before.
+/// One step. All steps are idempotent. Irreversible ones have a guard that is checked just before they run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case", tag = "do")]
 pub enum Act {
-    /// Make the host fit: swap, modules, sysctls.
+    /// Prepare the host: swap, modules, sysctls.
     PrepareHost,
     /// Compete for the floating address, or release it.
     HoldAddress {
@@ -74,13 +74,12 @@ pub enum Act {
     },
     /// Put the pinned k3s binary in place.
     FetchK3s,
-    /// Ask what an address serves at `/cacerts`.
+    /// Fetch `/cacerts` from an address.
     Check { address: IpAddr },
     /// Ask a server for its etcd members.
     AskMembers {
-        /// The server.
         address: IpAddr,
-        /// Pinned to this CA.
+        /// The CA to pin.
         ca: CaHash,
     },
     /// Write k3s's token files, configuration and unit, where they differ.
@@ -119,22 +118,22 @@ pub enum Act {
     PromoteLearner { member: u64 },
     /// Write this machine's identity on its Node.
     Mark,
-    /// A remedy of the cluster's membership, as the holder of the Lease; or this machine's own leaving.
+    /// Apply a membership remedy as the holder of the Lease, or take this machine out of the cluster.
     Heal {
         remedy: Remedy,
-        /// Why, for the log.
+        /// The reason, for the log.
         why: Why,
     },
-    /// Let k3s start at boot; its gate still asks the ledger.
+    /// Let k3s start at boot. Its gate still checks the ledger.
     Enable { role: Role },
-    /// Copy the snapshots aside and let k3s reset the members of etcd to this one.
+    /// Copy the snapshots aside and let k3s reset etcd's membership to this member alone.
     ResetEtcd {
-        /// The recovery decision that asks for it.
+        /// The recovery decision that requires the reset.
         number: u64,
-        /// Which reset of that decision.
+        /// The attempt number within that decision.
         attempt: u32,
     },
-    /// Fetch a backup and let k3s make a provisional cluster of it.
+    /// Fetch a backup and let k3s create a provisional cluster from it.
     Restore {
         backup: String,
         /// Counter of the ballot under which it is done.
@@ -144,7 +143,7 @@ pub enum Act {
     Seal { backup: String },
     /// Stop k3s and move its data aside.
     Discard {
-        /// Number of the directory it goes to.
+        /// Number of the target directory.
         number: u64,
     },
     /// Request the right to create the cluster in the external database.
@@ -158,15 +157,16 @@ pub enum Act {
     Halt,
     /// Raise the revision of a restored database above every revision that clients have seen.
     RaiseDatabase,
-    /// Delete the Node of a machine that was reimaged under the same name and address, so that it can join again.
+    /// Delete the Node of a machine that was reimaged under the same name and address, so that it can join
+    /// again.
     RemoveNode {
         name: String,
         /// The address that both the old and the new machine have.
         address: IpAddr,
         /// The new identity that asks for the name.
         by: NodeId,
-        /// Whether the old identity was seen dead in gossip. If nobody remembers it, Kubernetes must say that the node is not
-        /// Ready, and that its address is the newcomer's.
+        /// Whether the old identity was seen dead in gossip. If it is not known, Kubernetes must show that
+        /// the Node is not Ready and has the newcomer's address.
         seen_dead: bool,
     },
 }
@@ -177,13 +177,14 @@ pub enum Act {
 pub struct Plan {
     /// The node's phase.
     pub phase: Phase,
-    /// Why, the blocking fact first.
+    /// The reasons, the blocking one first.
     pub why: Vec<Why>,
-    /// The ledger's next content: written and synced before anything else happens, and the world is looked at again.
+    /// The ledger's next content. It is written and synced before anything else happens, and then the world
+    /// is observed again.
     pub commit: Option<Box<Record>>,
     /// Steps in order.
     pub acts: Vec<Act>,
-    /// Whether this node may vote and create the cluster, as its claim will say.
+    /// Whether this node may vote and create the cluster, as published in its claim.
     pub eligible: bool,
     /// The role it has, or is taking.
     pub role: Role,
@@ -195,7 +196,7 @@ pub struct Plan {
 pub(super) const FAST_TICK: Duration = Duration::from_millis(250);
 /// The tick interval while waiting for peers, whose claims also wake the agent.
 pub(super) const WAITING_TICK: Duration = Duration::from_secs(1);
-/// The pace of a node that serves.
+/// The tick interval of a node that serves.
 pub(super) const STEADY_TICK: Duration = Duration::from_secs(5);
 
 /// A plan that only waits.
@@ -211,7 +212,7 @@ pub(super) fn waits(phase: Phase, why: Why, wake: Duration) -> Plan {
     }
 }
 
-/// A plan that writes the ledger and looks again.
+/// A plan that writes the ledger and then observes again.
 pub(super) fn commits(phase: Phase, why: Why, record: Record) -> Plan {
     Plan { commit: Some(Box::new(record)), ..waits(phase, why, Duration::ZERO) }
 }
@@ -220,7 +221,7 @@ pub(super) fn acts(phase: Phase, why: Why, acts: Vec<Act>, wake: Duration) -> Pl
     Plan { acts, ..waits(phase, why, wake) }
 }
 
-/// A plan that gives up what this machine has of a cluster, under a rule.
+/// A plan that discards this machine's cluster data, under the given rule.
 pub(super) fn discards(record: &Record, rule: Rule, reason: String, then: &'static str) -> Plan {
     let mut next = Record::clone(record);
     next.data = Data::Discarding { reason: reason.clone() };
@@ -232,7 +233,7 @@ pub(super) fn ask_members(server: &Claim, certificate: &Certificate) -> Act {
     Act::AskMembers { address: server.address, ca: certificate.ca_hash.clone() }
 }
 
-/// Stores a certificate: the end of founding for this node.
+/// Stores a certificate, which ends the founding for this node.
 pub(super) fn store(seen: &Observed, certificate: Arc<Certificate>) -> Plan {
     let mut next = Record::clone(&seen.record);
     let detail =

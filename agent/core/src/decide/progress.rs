@@ -1,5 +1,5 @@
-//! Limits on work that makes no progress, whatever its cause: nothing repeats without end, and no wait is
-//! left to end "by itself" forever.
+//! Limits on work that makes no progress, whatever the cause. Nothing repeats endlessly, and no wait that
+//! should end "by itself" lasts forever.
 
 use std::time::Duration;
 
@@ -7,9 +7,9 @@ use super::observed::Observed;
 use super::plan::{Plan, STEADY_TICK, waits};
 use crate::types::{Phase, ResolvedBy, Rule, Why};
 
-/// Failed attempts to join that follow each other without a pause.
+/// The number of failed join attempts that may follow each other without a pause.
 const FREE_ATTEMPTS: u32 = 3;
-/// The pause after them. It doubles with each further failure.
+/// The pause after those attempts. It doubles with each further failure.
 const FIRST_PAUSE: Duration = Duration::from_secs(15);
 const LONGEST_PAUSE: Duration = Duration::from_secs(600);
 /// Twice the time after which etcd removes a learner that is stuck, which is the slowest remedy.
@@ -29,7 +29,7 @@ pub(super) fn backs_off(seen: &Observed) -> Option<Plan> {
     Some(waits(Phase::Joining, Why::new(Rule::NoProgress, detail, next), STEADY_TICK))
 }
 
-/// Asks for a person when a wait that should end by itself has not. The plan's steps stay as they are.
+/// Calls for an operator when a wait that should end by itself has not. The plan's steps are unchanged.
 pub(super) fn stalled(seen: &Observed, plan: &Plan) -> Option<Why> {
     let waited = seen.age(seen.watch.stalled_since);
     if waited < STALL_TIMEOUT || matches!(plan.phase, Phase::Serving | Phase::Parked) {

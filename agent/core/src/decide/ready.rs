@@ -1,4 +1,5 @@
-//! What k3s still lacks on this machine: what must be in place before it can run, and what it has not shown yet.
+//! The prerequisites that k3s still lacks on this machine, and the signs of readiness that it has not shown
+//! yet.
 
 use std::borrow::Cow;
 
@@ -7,13 +8,13 @@ use super::plan::{FAST_TICK, Plan, WAITING_TICK, waits};
 use crate::gossip::{Claim, Role};
 use crate::types::{Datastore, Known, Phase, ResolvedBy, Rule, Why};
 
-/// Why the host is not ready, if so.
+/// Why the host is not ready, if it is not.
 pub(super) fn lacks_host(seen: &Observed) -> Option<Why> {
     let detail = "setting up swap, kernel modules and sysctls";
     (!seen.host.prepared).then(|| Why::new(Rule::PreparingHost, detail, "continues by itself"))
 }
 
-/// Why there is no binary, if so.
+/// Why the binary is missing, if it is.
 pub(super) fn lacks_binary(seen: &Observed) -> Option<Why> {
     Some(match &seen.k3s.binary {
         Binary::Ready => return None,
@@ -27,7 +28,7 @@ pub(super) fn lacks_binary(seen: &Observed) -> Option<Why> {
     })
 }
 
-/// What is waited for before k3s can run at all.
+/// The plan that waits for the prerequisites of k3s.
 pub(super) fn waits_to_run(seen: &Observed) -> Option<Plan> {
     let host = lacks_host(seen).map(|why| waits(Phase::Preparing, why, FAST_TICK));
     host.or_else(|| Some(waits(Phase::Preparing, lacks_binary(seen)?, WAITING_TICK)))

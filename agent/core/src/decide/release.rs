@@ -1,7 +1,8 @@
-//! Which release of k3s this machine should have.
+//! Decides which k3s release this machine should have.
 //!
-//! Servers go to the newest release that an operator names: in the configuration, or by `muster upgrade k3s`. Where nobody names one, they keep
-//! the k3s they have: this program's own default is for new clusters. All other machines take the release that the servers run.
+//! Servers move to the newest release that an operator names, in the configuration or with `muster upgrade
+//! k3s`. If none is named, they keep their current k3s: this program's own default is for new clusters. All
+//! other machines take the release that the servers run.
 
 use std::net::IpAddr;
 
@@ -11,19 +12,20 @@ use crate::k3s::step::{Release, may_go_back, step, upgrades};
 use crate::ledger::{Data, Record};
 use crate::types::{Rule, Upgrade, Why};
 
-/// What Muster 0.1.0 installed where the configuration named nothing. Its agents do not say which k3s they have.
+/// The release that Muster 0.1.0 installed if the configuration named none. Its agents do not report their
+/// k3s release.
 pub const FIRST_DEFAULT: &str = "v1.33.1+k3s1";
 
-/// What k3s's data on this machine mean for its release.
+/// How k3s's data on this machine affects its release.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DataRole {
     /// No cluster is known yet.
     New,
-    /// It has nothing of the cluster yet.
+    /// It has no data of the cluster yet.
     Joins,
-    /// It is an agent, or on its way in: it follows the servers.
+    /// It is an agent, or is joining, so it follows the servers.
     Follows,
-    /// It is a server of the cluster, or makes one.
+    /// It is a server of the cluster, or is creating a cluster.
     Server,
 }
 
@@ -32,14 +34,14 @@ pub enum DataRole {
 pub struct ReleaseFacts<'a> {
     /// `k3s.version`.
     pub version: &'a str,
-    /// Whether the configuration names it; else it is this program's default.
+    /// Whether the configuration names it. Otherwise it is this program's default.
     pub named: bool,
-    /// The version of the installed binary, where there is one that tells it.
+    /// The version of the installed binary, if there is one and it reports a version.
     pub installed: Option<&'a str>,
-    /// What this machine is.
+    /// This machine's role.
     pub place: DataRole,
-    /// The versions that the cluster's live servers say they have; none for those of Muster 0.1.0. Before there is a cluster, those of machines
-    /// that do not tell it.
+    /// The versions that the cluster's live servers report; `None` for those of Muster 0.1.0. Before a
+    /// cluster exists, the entries are for machines that report no version.
     pub servers: &'a [Option<String>],
     /// A server that has not reported its running release, if any. Agents wait for it.
     pub untold: Option<String>,
@@ -52,14 +54,14 @@ pub struct ReleaseFacts<'a> {
 /// A release that failed its trial.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Halted<'a> {
-    /// Where.
+    /// The machine on which it failed.
     pub on: &'a str,
     pub release: &'a str,
-    /// What this machine runs, or ran before; none where etcd does not let it go back.
+    /// The release that this machine runs, or ran before; `None` if etcd does not allow a rollback.
     pub back: Option<&'a str>,
 }
 
-/// What to do about the binary.
+/// The action to take for the binary.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Aim {
     /// Install this release.
@@ -72,7 +74,7 @@ pub enum Aim {
     Keep(Option<Why>),
 }
 
-/// What this machine knows of its own release.
+/// This machine's facts about its own release.
 #[derive(Debug)]
 pub struct OwnRelease<'a> {
     /// Its name.
@@ -91,13 +93,14 @@ pub struct OwnRelease<'a> {
     pub servers: usize,
 }
 
-/// The choice for a machine, by its ledger and what others say.
+/// Chooses a machine's release from its ledger and its peers' claims.
 pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Aim {
     let live = || peers.live();
     let cluster = record.certificate.is_some();
     let servers: Vec<Option<String>> = live()
         .filter(|claim| !cluster || claim.role == Role::Server)
-        // Before there is a cluster, only machines that do not tell their release count: they run the one of their program.
+        // Before a cluster exists, only machines that report no release count. They run their program's
+        // default.
         .filter(|claim| cluster || claim.k3s_version.is_none())
         .map(|claim| claim.k3s_version.clone())
         .collect();
@@ -160,7 +163,8 @@ pub fn aim(scene: &ReleaseFacts<'_>) -> Aim {
     match (scene.place, scene.installed) {
         (DataRole::New, _) if scene.named => Aim::Have(scene.version.to_owned()),
         (DataRole::New, _) => lowest().map_or_else(|| Aim::First(scene.version.to_owned()), Aim::Have),
-        // Whatever its own file says: a newer k3s must not join older servers, nor an older one newer data.
+        // Ignore its own configuration: a newer k3s must not join older servers, and an older k3s must not
+        // join newer data.
         (DataRole::Joins, _) | (_, None) => {
             let told = scene.servers.iter().flatten().min_by_key(|version| Release::parse(version)).cloned();
             // If no server reports a release, prefer a local file to this program's default.
@@ -214,7 +218,7 @@ fn newest<'a>(scene: &ReleaseFacts<'a>) -> Option<&'a str> {
     named.into_iter().chain(scene.wanted).max_by_key(|version| Release::parse(version))
 }
 
-/// An agent goes to the release that all servers run.
+/// An agent moves to the release that all servers run.
 fn follows(scene: &ReleaseFacts<'_>, kept: &str) -> Aim {
     let told = || scene.servers.iter().flatten().map(String::as_str);
     let by_age = |version: &&str| Release::parse(version);
@@ -292,14 +296,15 @@ pub fn untold(listed: &[IpAddr], peers: &PeerView) -> Option<String> {
     if servers().next().is_none() {
         return Some("every server".to_owned());
     }
-    // Muster 0.1.0 does not tell it at all.
+    // Muster 0.1.0 does not report it at all.
     let mut silent = servers().filter(|claim| {
         claim.ready != Some(true) || claim.k3s_version.is_none() || claim.restart.unwell.is_some()
     });
     silent.next().map(|claim| claim.name.clone())
 }
 
-/// The release of a silent server, if it is one step behind all live ones. Its API may still serve, so a new kubelet must not be newer.
+/// The release of a silent server, if it is one step behind all live ones. Its API may still serve, so a new
+/// kubelet must not be newer.
 fn of_a_silent_server<'a>(live: &[Option<String>], peers: &'a PeerView) -> Option<&'a str> {
     let lowest = live.iter().flatten().min_by_key(|release| Release::parse(release))?;
     let silent = peers.peers.values().filter(|peer| !peer.live && peer.claim.role == Role::Server);
@@ -464,7 +469,7 @@ mod tests {
             untold(&both, &peers)
         };
         assert_eq!(says(1, Some(true), Some(NEW)).as_deref(), Some("the server at 10.0.0.2"));
-        // Its agent has just started: it tells the binary on its disk.
+        // Its agent has just started, so it reports the binary on its disk.
         assert_eq!(says(2, None, Some(NEW)).as_deref(), Some("node2"));
         assert_eq!(says(2, Some(true), None).as_deref(), Some("node2"), "Muster 0.1.0");
         assert_eq!(says(2, Some(true), Some(NEW)), None);

@@ -1,26 +1,26 @@
-//! What became of a plan.
+//! The outcome of a plan.
 
 use super::plan::{Act, Plan};
 
-/// What became of one step.
+/// The outcome of one step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
     /// Something changed.
     Done,
     /// Nothing needed to change.
     AlreadySo,
-    /// It continues in the background; the world wakes the engine when it ends.
+    /// The step continues in the background. The world wakes the engine when it ends.
     Begun,
-    /// The guard did not hold, or it could not be determined whether it does: nothing was done.
+    /// The guard refused, or could not be evaluated. Nothing was done.
     Refused(String),
-    /// It failed; nothing half-done remains, and it is tried again after its back-off.
+    /// The step failed. Nothing half-done remains, and it is retried after its back-off.
     Failed(String),
 }
 
-/// What one tick did.
+/// The result of one tick.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Report {
-    /// The plan it followed, its reasons completed by what failed.
+    /// The plan that was followed, with failures added to its reasons.
     pub plan: Plan,
     /// The steps taken, with their outcomes.
     pub done: Vec<(Act, Outcome)>,

@@ -1,5 +1,5 @@
-//! How long an operator's request counts. One that is over is deleted, so that it cannot take effect later, when
-//! nobody expects it.
+//! How long an operator's request is valid. An expired request is deleted, so that it cannot take effect
+//! unexpectedly later.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::ledger::Record;
 use crate::types::recovery::number;
 use crate::types::{MusterProgress, Upgrade};
 
-/// How long a request to give data up is valid, in seconds.
+/// How long a request to discard data is valid, in seconds.
 const REQUEST_LIFETIME: u64 = 300;
 
 /// The moment at which a request is read.
@@ -61,7 +61,7 @@ impl Expires for FoldRequest {
 }
 
 impl Expires for Upgrade {
-    /// Until it is in the ledger, or a later one is.
+    /// Valid until this request, or a later one, is in the ledger.
     fn counts(&self, record: &Record, _: ReadAt) -> bool {
         Some(self) > record.wanted()
     }

@@ -1,4 +1,5 @@
-//! A machine whose token its cluster does not use any more: it comes from an old image, or was off while the token was changed.
+//! Handles a machine whose token its cluster no longer uses. It comes from an old image, or was off while the
+//! token was changed.
 
 use super::observed::Observed;
 use super::plan::{Plan, STEADY_TICK, commits, waits};
@@ -10,8 +11,8 @@ const NEXT: &str = "write the new token into this machine's token file, then: sy
                     On a server of the cluster, muster token show prints it. Change the image or template \
                     that this machine comes from, too";
 
-/// The plan of a machine that must not create a cluster, if this is one. It is written down first: the cluster may be out of reach after the
-/// next boot.
+/// Parks this machine if it must not create a cluster. That is saved first, because the cluster may be
+/// unreachable after the next boot.
 pub(super) fn parks(seen: &Observed, settings: &Settings) -> Option<Plan> {
     let record = &seen.record;
     if record.certificate.is_some() {
@@ -58,13 +59,13 @@ mod tests {
         let plan = decide(&seen, &ours);
         assert_eq!((plan.phase, rule(&plan)), (Phase::Parked, "token-retired"));
         assert!(plan.acts.is_empty(), "{:?}", plan.acts);
-        // It was rebooted, and the cluster is out of reach.
+        // It was rebooted, and the cluster is unreachable.
         let mut later = alone(&ours);
         *record(&mut later) = *plan.commit.unwrap();
         let plan = decide(&later, &ours);
         assert_eq!((plan.phase, rule(&plan)), (Phase::Parked, "token-retired"));
         assert!(plan.commit.is_none());
-        // With another token it begins again.
+        // With another token it starts over.
         let other = settings(&[("MUSTER_TOKEN", "another-token-for-tests-0123456789")]);
         assert_ne!(decide(&later, &other).phase, Phase::Parked);
     }

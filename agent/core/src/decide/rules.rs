@@ -1,4 +1,4 @@
-//! How rules are asked: each is a short function with a name, and a list gives their order.
+//! How rules are run: each is a short named function, and a list gives their order.
 
 use super::observed::Observed;
 use super::plan::Plan;
@@ -9,9 +9,9 @@ use crate::types::Why;
 
 /// The answer of a rule that applies.
 pub(super) enum Says {
-    /// What is done: no later rule is asked.
+    /// The plan. No later rule runs.
     Plan(Plan),
-    /// Something for people. The later rules decide.
+    /// A note for the operator. The later rules decide.
     Note(Why),
 }
 
@@ -32,7 +32,7 @@ impl Says {
 /// A rule for any machine.
 pub(super) type Check = fn(&Observed, &Settings) -> Option<Says>;
 
-/// A machine that has a role in a cluster, or is on its way into it.
+/// A machine that has a role in a cluster, or is joining one.
 pub(super) struct Case<'a> {
     pub(super) seen: &'a Observed,
     pub(super) settings: &'a Settings,
@@ -41,7 +41,7 @@ pub(super) struct Case<'a> {
 }
 
 impl Case<'_> {
-    /// Whether k3s runs in this role, or is on its way up.
+    /// Whether k3s runs in this role, or is starting.
     pub(super) fn runs(&self) -> bool {
         self.seen.runs(self.role)
     }
@@ -51,7 +51,7 @@ impl Case<'_> {
     }
 }
 
-/// A rule for such a machine.
+/// A rule for a machine that has a role or is joining.
 pub(super) type Step = fn(&Case<'_>) -> Option<Says>;
 
 /// Runs the rules in order until one returns a plan. Also returns the notes of the earlier ones.

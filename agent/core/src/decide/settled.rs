@@ -1,4 +1,4 @@
-//! What is settled already: data that must be moved aside, and a second certificate.
+//! Rules for settled facts: data that must be moved aside, and a second certificate.
 
 use super::database;
 use super::observed::Observed;
@@ -8,7 +8,7 @@ use crate::config::Settings;
 use crate::ledger::{Data, Record};
 use crate::types::{Phase, Rule, Why};
 
-/// One era has one certificate, so two of them need a person.
+/// An era has one certificate, so two of them need an operator.
 pub(super) fn two_clusters(seen: &Observed, settings: &Settings) -> Option<Says> {
     let (record, known) = (&seen.record, seen.record.certificate.as_ref()?);
     let heard = seen.heard().filter_map(|claim| claim.certificate.as_ref());
@@ -28,7 +28,8 @@ pub(super) fn two_clusters(seen: &Observed, settings: &Settings) -> Option<Says>
 
 pub(super) fn moves_data_aside(seen: &Observed) -> Option<Says> {
     let Data::Discarding { reason } = &seen.record.data else { return None };
-    // The configuration must be gone, too: a nominee may have died after it wrote that and before k3s wrote any data.
+    // The configuration must be gone, too: a nominee may have died after it wrote that and before k3s wrote
+    // any data.
     let gone = seen.k3s.server_data.is_absent()
         && seen.k3s.agent_data.is_absent()
         && seen.k3s.configuration.is_absent();

@@ -10,7 +10,7 @@ pub fn surveys(seen: &Observed) -> bool {
     seen.serves()
 }
 
-/// Whether it reads etcd's own figures.
+/// Whether this machine reads etcd's metrics.
 pub fn reads_vitals(seen: &Observed) -> bool {
     seen.record.is_member_server() && seen.k3s.voter.yes().is_some()
 }

@@ -164,7 +164,7 @@ fn without_a_certificate_each_obstacle_has_its_name() {
         ("duplicate-name", Phase::Parked, |seen, ours, _| {
             hears(seen, Claim { name: "node1".into(), ..claim(2, ours) }, ours);
         }),
-        // On its way in with nothing on its disk: k3s would turn it away for as long as the other lives.
+        // Joining with an empty disk: k3s would refuse it for as long as the other machine is live.
         ("duplicate-name", Phase::Parked, |seen, ours, _| {
             hears(seen, Claim { name: "node1".into(), ..claim(2, ours) }, ours);
             record(seen).certificate = Some(certificate(2));
@@ -210,7 +210,7 @@ fn who_hears_nobody_is_told_what_came_and_was_dropped() {
     assert!(detail(0, 9).contains("9 messages name more than 600 members"));
 }
 
-/// What the others hold of this node is its own last word, or one before it.
+/// Peers hold this node's latest claim, or an earlier one.
 #[test]
 fn an_echo_that_is_not_ahead_is_no_clone() {
     let ours = settings(&[]);
@@ -224,7 +224,7 @@ fn an_echo_that_is_not_ahead_is_no_clone() {
     }
 }
 
-/// Data are unclaimed where nothing in the ledger can have made them, on a host that is prepared.
+/// On a prepared host, data is unclaimed if nothing in the ledger can have created it.
 #[test]
 fn data_are_unclaimed_only_where_the_ledger_knows_of_none() {
     let ours = settings(&[]);
@@ -258,7 +258,7 @@ fn a_group_that_may_outgrow_its_founders_is_named_where_this_node_may_found() {
         let plan = decide(&seen, &ours);
         plan.why.into_iter().find(|why| why.rule == "group-exceeds-founders")
     };
-    // Three founders are safe for five that ever vote.
+    // Three founders are safe as long as at most five identities ever vote.
     let why = named(&[], Some(6)).unwrap();
     assert_eq!(
         why.detail,
@@ -403,7 +403,8 @@ fn two_certificates_of_one_era_freeze_everything() {
     );
 }
 
-/// The next era begins with the annulment of this one, which every claim of it carries; a certificate alone opens none.
+/// The next era begins with the annulment of this one, which all its claims carry. A certificate alone starts
+/// no era.
 #[test]
 fn a_certificate_of_another_era_is_not_stored_and_clashes_with_none() {
     let ours = settings(&[]);
@@ -563,7 +564,7 @@ fn an_annulment_opens_the_next_era_except_where_its_cluster_is_in_use() {
     let next = plan.commit.unwrap();
     assert_eq!((next.era, &next.certificate, &next.annulment), (2, &None, &Some(annulment)));
 
-    // After the last era there is none: such a word would be followed again and again.
+    // No era follows the last one, so such an annulment would be followed endlessly.
     let last = Annulment { era: u64::MAX, cluster_id: None, by: id(2), reason: "a lie".into() };
     let mut lied = seen.clone();
     view(&mut lied).peers.get_mut(&id(2)).unwrap().claim_mut().annulment = Some(last);
@@ -648,7 +649,7 @@ fn a_reimaged_machine_is_let_in_only_when_its_old_self_is_dead_and_quorum_stays(
     assert_eq!(evidence(&seen), Some(false), "another address is no proof: Kubernetes is asked");
 }
 
-/// Property 2 of the design: unknown never adds an irreversible step.
+/// Property 2 of the design: an unknown fact never adds an irreversible step.
 #[test]
 fn blinding_any_fact_never_adds_an_irreversible_step() {
     let ours = settings(&[]);
@@ -758,7 +759,7 @@ fn k3s_does_not_wait_for_a_server_that_is_gone_while_there_is_another() {
     seen.k3s.configured_server = Known::Yes(address(2));
     assert_eq!(decide(&seen, &ours).acts, []);
     seen.k3s.configured_server = Known::Yes(address(7));
-    // It stands still before its file changes: the file alone would not tell what runs.
+    // k3s stops before its file changes, or the file would not show what is running.
     let called_back = [Act::Stop { role: Role::Agent }];
     let mut stands = seen.clone();
     stands.k3s.agent_unit = Known::Yes(UnitSeen::Inactive);
@@ -767,7 +768,7 @@ fn k3s_does_not_wait_for_a_server_that_is_gone_while_there_is_another() {
     let sent = [Act::Configure { wanted }, Act::Start { role: Role::Agent }];
     assert_eq!(decide(&stands, &ours).acts, sent);
     assert_eq!(decide(&seen, &ours).acts, called_back);
-    // A machine that was reimaged at that address and joins itself takes nobody in.
+    // A machine that was reimaged at that address and is itself joining cannot admit others.
     let reimaged = Claim {
         role: Role::Server,
         phase: Phase::Joining,
@@ -776,7 +777,7 @@ fn k3s_does_not_wait_for_a_server_that_is_gone_while_there_is_another() {
     };
     hears(&mut seen, reimaged, &ours);
     assert_eq!(decide(&seen, &ours).acts, called_back);
-    // A member that starts again is waited for, and so is one that was heard of within the minute.
+    // The agent waits for a member that is restarting, or that was seen within the last minute.
     hears(&mut seen, Claim { phase: Phase::Degraded, api: Some(false), ..server(7, &born, &ours) }, &ours);
     assert_eq!(decide(&seen, &ours).acts, []);
     hears(&mut seen, Claim { role: Role::Undecided, ..claim(7, &ours) }, &ours);
@@ -817,7 +818,8 @@ fn an_agent_whose_server_is_gone_is_sent_through_another() {
     };
     silent(&mut seen, 59);
     assert!(!sent(&seen), "not for long");
-    // Its file keeps naming that server meanwhile, also when a recovery has made it nobody's: what runs knows no other.
+    // Its file keeps naming that server in the meantime, even if a recovery has removed it, because the
+    // running k3s knows no other.
     let mut recovered = seen.clone();
     let recovery = crate::types::Recovery {
         number: 1,
@@ -847,13 +849,13 @@ fn an_agent_whose_server_is_gone_is_sent_through_another() {
     let wanted =
         K3sWanted::InCluster { role: Role::Agent, server: Some(address(2)), ca: born.ca_hash.clone() };
     assert_eq!(decide(&stands, &ours).acts, [Act::Configure { wanted }, Act::Start { role: Role::Agent }]);
-    // What is configured then lives: it is not sent about again, and started when it stands still.
+    // The newly configured server is live, so k3s is not redirected again, and is started if it is stopped.
     let mut next = seen.clone();
     next.k3s.configured_server = Known::Yes(address(2));
     assert!(!sent(&next));
     next.k3s.agent_unit = Known::Yes(UnitSeen::Inactive);
     assert!(decide(&next, &ours).acts.contains(&Act::Start { role: Role::Agent }));
-    // Its balancer found another by itself; or nobody else serves.
+    // Its balancer found another server by itself, or no other server serves.
     let mut well = seen.clone();
     well.k3s.ready = Known::Yes(true);
     assert!(!sent(&well));

@@ -27,7 +27,8 @@ const RESTART_SPACING: Duration = Duration::from_secs(15);
 
 type TokenRule = fn(&Observed, &Settings, &TokenSeen) -> Option<TokenStep>;
 
-/// The first rule that answers decides. A token is listed before it advances, so that it waits for the right machines.
+/// The first matching rule decides. A token's members are listed before it advances, so that it waits for the
+/// right machines.
 const CHANGING: [TokenRule; 5] = [accepts, lists_members, advances, restarts, asks];
 
 pub(super) fn change(seen: &Observed, settings: &Settings) -> Option<Act> {
@@ -73,7 +74,7 @@ fn restarts(seen: &Observed, _: &Settings, own: &TokenSeen) -> Option<TokenStep>
     (!own.restarts).then_some(TokenStep::RestartAfter(wait))
 }
 
-/// Asks for a token that others have and this machine has not.
+/// Requests a token that others have and this machine lacks.
 fn asks(seen: &Observed, settings: &Settings, own: &TokenSeen) -> Option<TokenStep> {
     let is_newer = |id: &String| match &own.next {
         Some(next) if next.stage == Stage::Known => *id > next.id,
@@ -104,7 +105,8 @@ pub fn progress(seen: &Observed) -> Option<Why> {
     Some(Why::new(Rule::TokenChanging, format!("the new token is being {does}; {waits}"), after))
 }
 
-/// Whether most servers use this server's token. A single machine that got another token by mistake retires nothing.
+/// Whether most servers use this server's token. A single machine that got another token by mistake retires
+/// nothing.
 pub fn is_used_by_most(seen: &Observed, settings: &Settings) -> bool {
     let live =
         seen.peers.peers.values().filter(|peer| peer.live && !peer.quiet && peer.claim.role == Role::Server);
@@ -135,7 +137,7 @@ struct RotationView<'a> {
     members: Vec<&'a Claim>,
 }
 
-/// The stage after this one, or the same.
+/// The next stage, or the same one if it must wait.
 fn after(stage: Stage, id: &str, group: &RotationView<'_>) -> Stage {
     let is = |said: &Option<String>| said.as_deref() == Some(id);
     let uses = |claim: &&Claim| is(&claim.token.uses);
@@ -147,7 +149,7 @@ fn after(stage: Stage, id: &str, group: &RotationView<'_>) -> Stage {
     }
 }
 
-/// Names of the members that have not taken the step which the next one waits for.
+/// Names of the members that have not yet taken the step required for the next stage.
 fn behind(stage: Stage, id: &str, group: &RotationView<'_>) -> Vec<String> {
     let late = group
         .members
@@ -156,7 +158,8 @@ fn behind(stage: Stage, id: &str, group: &RotationView<'_>) -> Vec<String> {
     if stage == Stage::Done { Vec::new() } else { late.map(|claim| claim.name.clone()).collect() }
 }
 
-/// The machines from which this one takes a token: those that it knew as servers. An agent keeps no list of voters.
+/// The machines from which this one accepts a token: those that it knew as servers. An agent keeps no list of
+/// voters.
 pub fn trusted(record: &Record) -> BTreeSet<NodeId> {
     let agent = matches!(record.data, Data::Member { role: Role::Agent, .. });
     let known = record.peers.iter().filter(|(_, peer)| agent || peer.voter).map(|(id, _)| id);
@@ -164,7 +167,8 @@ pub fn trusted(record: &Record) -> BTreeSet<NodeId> {
     known.chain(first).cloned().collect()
 }
 
-/// After a leak, a thief's machine must not hold the change up. Agents that fall behind hear that their token is retired, and ask for the new one.
+/// After a leak, a thief's machine must not hold the change up. Agents that fall behind learn that their
+/// token is retired, and ask for the new one.
 fn is_awaited(claim: &Claim, next: &TokenChange, record: &Record) -> bool {
     next.members.contains(&claim.owner)
         && (!next.leaked || claim.role == Role::Server && trusted(record).contains(&claim.owner))

@@ -1,4 +1,4 @@
-//! Questions about the observation, each answered in one place. Rules call them; they never call a rule.
+//! Queries on the observation, each implemented in one place. Rules call them; they never call a rule.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -14,7 +14,7 @@ use crate::ledger::{Data, Record};
 use crate::types::recovery::number;
 use crate::types::{Datastore, Known, MemberSeen, NodeId, Phase, Rule, Why};
 
-/// What k3s says when the cluster has removed this member, or never took it in.
+/// The messages of k3s when the cluster has removed this member, or never admitted it.
 const REMOVED: [Rule; 6] = [
     Rule::GateTombstone,
     Rule::K3sRemoved,
@@ -24,10 +24,11 @@ const REMOVED: [Rule; 6] = [
     Rule::K3sLearnerStalled,
 ];
 
-/// How long a member must run without a vote before the others are asked whether it is one: longer than a start takes.
+/// How long a member must run without a vote before it asks the others whether it is still a member. This is
+/// longer than a start takes.
 const VOTELESS_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The others.
+/// Queries about other machines.
 impl Observed {
     /// Every peer's latest claim, and whether the peer is live.
     pub(super) fn claims(&self) -> impl Iterator<Item = (&Claim, bool)> {
@@ -67,7 +68,7 @@ impl Observed {
         number(theirs) > number(own) && !self.holds_data()
     }
 
-    /// A machine that was told to fold into a server joins only through that server, unless that server is
+    /// A machine that was ordered to fold into a server joins only through that server, unless that server is
     /// itself joining.
     pub(super) fn may_join_through(&self, claim: &Claim) -> bool {
         let Some(fold) = &self.record.fold else { return true };
@@ -75,8 +76,8 @@ impl Observed {
         fold.address == claim.address || self.live().any(|one| one.address == fold.address && left(one))
     }
 
-    /// A server of the cluster that can take a newcomer in, the founder first. While k3s's passwords change,
-    /// one with the new password comes before it: k3s cannot go back to an older one.
+    /// A server of the cluster that can admit a newcomer, preferably the founder. While k3s's passwords
+    /// change, a server with the new password comes first, because k3s cannot go back to an older one.
     pub(super) fn target<'a>(&'a self, certificate: &Certificate) -> Option<&'a Claim> {
         self.live()
             .filter(|claim| claim.serves() && claim.is_of(&certificate.cluster_id) && self.is_current(claim))
@@ -86,7 +87,7 @@ impl Observed {
             })
     }
 
-    /// Names of the cluster's servers that live, this one among them when it votes.
+    /// Names of the cluster's live servers, including this one if it votes.
     pub(super) fn alive(&self, certificate: &Certificate) -> BTreeSet<String> {
         let others = self.live_in(certificate).filter(|claim| claim.votes()).map(|claim| &claim.name);
         others.chain(self.k3s.votes().then_some(&self.node.name)).cloned().collect()
@@ -122,7 +123,7 @@ impl Observed {
         self.heal.own.tombstone.yes().is_some()
     }
 
-    /// The members that the local etcd lists; none while it lists none.
+    /// The members that the local etcd lists; empty if there is no list.
     pub fn own_members(&self) -> &[MemberSeen] {
         self.k3s.members.yes().map_or(&[], Vec::as_slice)
     }
@@ -153,7 +154,7 @@ impl Observed {
         Some(nodes.iter().any(|node| node.identity.as_deref() == Some(id.as_str()) && votes(&node.name)))
     }
 
-    /// Where an operator allowed this founding, if one did: here, or on a live peer.
+    /// The machine on which an operator allowed this founding, if any: this one or a live peer.
     pub(super) fn opened(&self) -> Option<&str> {
         let era = self.record.era;
         if self.permission.opened.as_ref().is_some_and(|request| request.era == era) {
@@ -168,7 +169,7 @@ impl Observed {
     }
 }
 
-/// This machine.
+/// Queries about this machine.
 impl Observed {
     /// The failure domain, from the configuration or a cloud's metadata. Empty if it is unknown or not a
     /// valid label value.
@@ -191,12 +192,13 @@ impl Observed {
         if role == Role::Server { &self.k3s.server_unit } else { &self.k3s.agent_unit }
     }
 
-    /// Whether k3s runs in a role, or is on its way up.
+    /// Whether k3s runs in a role, or is starting.
     pub(super) fn runs(&self, role: Role) -> bool {
         matches!(self.unit_of(role), Known::Yes(UnitSeen::Active | UnitSeen::Starting))
     }
 
-    /// Whether it has joined: its own member votes and is healthy, the API is ready, and the Node is Ready; for an agent the last alone.
+    /// Whether this machine has joined: its own member votes and is healthy, the API is ready, and the Node
+    /// is Ready. An agent needs only the last.
     pub(super) fn is_ready(&self, role: Role) -> bool {
         let ready = self.k3s.ready == Known::Yes(true);
         match role {
@@ -206,25 +208,25 @@ impl Observed {
         }
     }
 
-    /// Whether it is a server that serves: its own member votes, and its API is ready.
+    /// Whether this machine is a serving server: its own member votes, and its API is ready.
     pub fn serves(&self) -> bool {
         self.record.is_member_server() && self.k3s.serves()
     }
 
-    /// Whether it has a server's data to lose: one that has not joined yet has none.
+    /// Whether this machine has server data to lose. A machine that has not joined yet has none.
     pub(super) fn holds_data(&self) -> bool {
         let joins = matches!(self.record.data, Data::Joining { .. });
         is_server(&self.record) && !(joins && self.k3s.server_data.is_absent())
     }
 
-    /// Whether a server's data is missing on the disk. Without etcd's log it is, whatever other files k3s has
-    /// recreated.
+    /// Whether a server's data is missing from the disk. It is missing without etcd's log, whatever other
+    /// files k3s has recreated.
     pub(super) fn lacks_server_data(&self) -> bool {
         self.k3s.server_data.is_absent() || self.heal.own.wal.is_absent()
     }
 
-    /// Whether it has no cluster's data. A machine that only began to join before the servers were lost has
-    /// none.
+    /// Whether this machine has no cluster data. A machine that only began to join before the servers were
+    /// lost has none.
     pub(super) fn is_bare(&self) -> bool {
         match self.record.data {
             Data::None => true,
@@ -249,7 +251,7 @@ impl Observed {
         member && self.age(self.watch.voteless_since) >= VOTELESS_TIMEOUT
     }
 
-    /// Whether this member cannot take part: k3s says so, or it has run for long without a vote.
+    /// Whether this member cannot take part: k3s reports that, or it has run without a vote for a long time.
     pub(super) fn is_out(&self) -> bool {
         self.k3s.removal_notice().is_some() || self.is_voteless()
     }
@@ -261,8 +263,8 @@ impl K3sSeen {
         self.voter == Known::Yes(true)
     }
 
-    /// k3s's message that the cluster has removed this member, or never took it in. Where k3s does not run
-    /// and there is no data, the message is about data that was moved aside.
+    /// k3s's message that the cluster has removed this member, or never admitted it. If k3s does not run and
+    /// there is no data, the message is about data that was moved aside.
     pub(super) fn removal_notice(&self) -> Option<&Why> {
         let stopped = matches!(self.server_unit, Known::Yes(UnitSeen::Inactive | UnitSeen::Failed));
         let outdated = stopped && self.server_data.is_absent();
@@ -279,7 +281,7 @@ fn has_new_password(seen: &Observed, claim: &Claim) -> bool {
     seen.heal.passwords.as_ref().is_some_and(|own| claim.token.password.as_ref() == own.known.first())
 }
 
-/// Whether a ledger is that of a server, or of a machine on its way to be one.
+/// Whether a ledger belongs to a server, or to a machine that is becoming one.
 pub(super) fn is_server(record: &Record) -> bool {
     matches!(
         record.data,
@@ -301,7 +303,7 @@ pub(super) fn claims_it_began(role: Role, voter: Option<bool>, ready: Option<boo
     role != Role::Undecided && (voter.is_some() || ready.is_some())
 }
 
-/// Whether a claim shows data in use. In doubt, it does.
+/// Whether a claim shows data in use. Doubtful cases count as in use.
 pub(super) fn claims_data(role: Role, phase: Phase, voter: Option<bool>, ready: Option<bool>) -> bool {
     let by_phase = match phase {
         Phase::Serving | Phase::Degraded => true,

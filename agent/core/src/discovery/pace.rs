@@ -1,13 +1,13 @@
-//! Decides when to ask a source, when to greet, and when to stop. Time and randomness are arguments.
+//! Decides when to query a source, when to greet, and when to stop. Time and randomness are arguments.
 
 use std::time::Duration;
 
-/// How often a source may be asked, and how long it may take.
+/// How often a source may be queried, and how long it may take.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Pace {
     /// Timeout of one request.
     pub deadline: Duration,
-    /// Pause after the first request while too few peers are known; doubled each time.
+    /// Pause after the first request while too few peers are known. It doubles each time.
     pub first: Duration,
     /// The longest of those pauses.
     pub longest: Duration,
@@ -16,7 +16,8 @@ pub struct Pace {
 }
 
 impl Pace {
-    /// A pace in milliseconds (the deadline and the first pause) and seconds (the longest and the settled one).
+    /// A pace in milliseconds (the deadline and the first pause) and seconds (the longest and the settled
+    /// one).
     pub const fn of(deadline_ms: u64, first_ms: u64, longest: u64, settled: u64) -> Self {
         Self {
             deadline: Duration::from_millis(deadline_ms),
@@ -49,7 +50,7 @@ pub fn greeting(times: u32) -> Duration {
 /// The pause between greetings once enough peers are live.
 pub const GREETING_SETTLED: Duration = Duration::from_secs(60);
 
-/// How many machines of the group are there.
+/// The machine counts of the group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerCounts {
     /// Peers live now, without this node.
@@ -62,10 +63,10 @@ pub struct PeerCounts {
     pub servers: usize,
 }
 
-/// Whether to search for peers. That is so if this node is alone, sees too few machines to create a cluster,
-/// or sees no majority of the wanted servers or of the machines that were there within the last hour. So two
-/// halves that lost each other meet soon. Two complete groups that have never met do not search, and meet by
-/// the slow check.
+/// Whether to search for peers. A node searches if it is alone, sees too few machines to create a cluster, or
+/// sees no majority of the wanted servers or of the machines that were live within the last hour. So two
+/// halves that lost each other meet soon. Two complete groups that have never met do not search, and meet
+/// through the slow check.
 pub fn is_seeking(counts: PeerCounts) -> bool {
     let here = counts.live + 1;
     let majority = |of: usize| of / 2 + 1;
@@ -132,8 +133,8 @@ mod tests {
             prop_assert!(paused >= wish.unwrap_or_default().min(MAX_PAUSE));
         }
 
-        /// Two halves that lost each other: if both thought that they are complete, only the slow check would
-        /// bring them together.
+        /// If two halves that lost each other both counted as complete, only the slow check would bring them
+        /// together.
         #[test]
         fn of_two_halves_at_least_one_seeks(one in 1_usize..50, two in 1_usize..50, founders in 1_usize..5) {
             let half = |here: usize, lost: usize| {

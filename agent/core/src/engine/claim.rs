@@ -130,14 +130,14 @@ fn is_token_retired(plan: &Plan) -> bool {
     plan.why.iter().any(|why| why.rule == Rule::TokenRetired)
 }
 
-/// What the plan asks of other machines. It may come from any reason, because the first one is chosen for
-/// people.
+/// The plan's request to other machines. It may come from any reason, because the first reason is chosen for
+/// display.
 fn asks(plan: &Plan) -> Option<Ask> {
     let asks = plan.why.iter().find_map(|why| Ask::of(&why.rule));
     asks.filter(|_| plan.phase != Phase::Serving)
 }
 
-/// The rule that blocks; nothing for a node that serves.
+/// The blocking rule; empty for a node that serves.
 fn blocking(plan: &Plan) -> Cow<'static, str> {
     match plan.why.first() {
         Some(why) if plan.phase != Phase::Serving => why.rule.clone(),

@@ -25,8 +25,8 @@ use crate::types::{Rule, Why};
 pub trait World {
     /// Reads everything that a decision needs. It writes nothing, and starts no task.
     async fn observe(&mut self) -> Observed;
-    /// Saves the facts that the gate of k3s and the next start need, deletes requests that are over, and steers the
-    /// background tasks. The next tick retries what fails.
+    /// Saves the facts that the gate of k3s and the next start need, deletes expired requests, and steers the
+    /// background tasks. The next tick retries any failure.
     fn keep_up(&mut self, _seen: &Observed) {}
 
     /// Answers a guard's questions just before its step. An unknown answer makes the guard refuse.
@@ -68,7 +68,7 @@ pub async fn tick<W: World>(world: &mut W, settings: &Settings) -> Report {
             Ok(written) => plan.commit = Some(Box::new(written)),
             Err(why) => {
                 plan.why.insert(0, why);
-                // Giving something up needs no ledger.
+                // Releasing the address needs no ledger.
                 plan.acts.retain(|act| *act == Act::HoldAddress { may: false });
                 plan.wake = Duration::from_secs(1);
             }

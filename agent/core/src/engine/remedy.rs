@@ -1,7 +1,7 @@
-//! Carries out a remedy, over a small trait: the same steps for a real cluster and for the simulated one.
+//! Carries out a remedy through a small trait, so that the real and the simulated cluster get the same steps.
 //!
-//! The guard of [`crate::decide::Act::Heal`] has just allowed it. Here the Node and the members are read once
-//! more, so that nothing is done to another one of the same name.
+//! The guard of [`crate::decide::Act::Heal`] has just allowed the remedy. The Node and the members are read
+//! once more here, so that it cannot affect another one of the same name.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,45 +10,45 @@ use super::Outcome;
 use crate::decide::heal::{NodeSeen, Order, Remedy};
 use crate::types::{Known, MemberSeen};
 
-/// A member of etcd, with the number by which it is removed.
+/// An etcd member, with the ID needed to remove it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EtcdMember {
-    /// etcd's own number for it.
+    /// etcd's member ID.
     pub id: u64,
     pub seen: MemberSeen,
 }
 
-/// What is changed on a Node.
+/// A change to a Node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NodeChange<'a> {
     Order(Order),
     /// Removes Muster's order and cordon.
     Settle,
-    /// These labels are set.
+    /// Sets these labels.
     Labels(&'a BTreeMap<String, String>),
-    /// Whether Kubernetes is told that its machine is permanently gone.
+    /// Marks its machine as permanently gone for Kubernetes, or removes that mark.
     Gone(bool),
 }
 
 /// Why a machine is drained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DrainFor {
-    /// It leaves, or gets another role. Pods that do not move in time do not stop that.
+    /// It leaves, or gets another role. Pods that do not move in time do not block that.
     Change,
-    /// Unless it is forced, a pod that cannot move stops it.
+    /// It reboots. A pod that cannot move blocks the reboot unless it is forced.
     Reboot { forced: bool },
 }
 
-/// What a remedy does to a cluster, one call each.
+/// The cluster operations that remedies use, one call each.
 #[expect(async_fn_in_trait, reason = "both implementations are ours and run on one task")]
 pub trait ClusterOps {
     async fn node(&mut self, name: &str) -> Known<NodeSeen>;
     async fn members(&mut self) -> Known<Vec<EtcdMember>>;
-    /// Tells etcd to remove a member.
+    /// Removes a member from etcd.
     async fn remove(&mut self, member: &EtcdMember) -> Outcome;
-    /// Deletes a Node, if it still is this one.
+    /// Deletes a Node, unless it has been replaced.
     async fn delete_node(&mut self, node: &NodeSeen) -> Outcome;
-    /// Changes a Node, if it still is this one.
+    /// Changes a Node, unless it has been replaced.
     async fn change_node(&mut self, node: &NodeSeen, change: NodeChange<'_>) -> Outcome;
     /// Begins to move a machine's pods away, in the background.
     async fn drain(&mut self, node: &NodeSeen, purpose: DrainFor) -> Outcome;
@@ -139,7 +139,7 @@ mod tests {
     use crate::decide::heal::Held;
     use crate::types::{Datastore, NodeReady};
 
-    /// A cluster in which every step is written down.
+    /// A fake cluster that records every step.
     struct Written {
         node: Known<NodeSeen>,
         members: Known<Vec<EtcdMember>>,
@@ -234,7 +234,7 @@ mod tests {
         let free =
             |uid: &str| Remedy::Free { name: name(), uid: uid.into(), address: None, by: "aws".into() };
         let unread = || Known::unknown("the Node", "no answer");
-        // Remedy, its Node, whether it was drained, what is done.
+        // Columns: remedy, its Node, whether it was drained, expected steps.
         let cases: &[(Remedy, Known<NodeSeen>, bool, &[&str])] = &[
             (remove("u1"), node(false, false), false, &["delete u1"]),
             (remove("u1"), node(true, false), false, &[]),

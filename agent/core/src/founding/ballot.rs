@@ -1,6 +1,7 @@
-//! What is voted on and with what: ballots, registers, proposals and the birth certificate.
+//! The data of a vote: ballots, registers, proposals and the birth certificate.
 //!
-//! A register is written only by its owner, synced to the owner's disk before it is published, and read by all.
+//! A register is written only by its owner, synced to the owner's disk before it is published, and read by
+//! all.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::{CaHash, ClusterId, NodeId, ParametersHash};
 
-/// A ballot number of single-decree Paxos: unique because it names its proposer, ordered by counter first. The counter is
-/// incremented and synced before use, so that a proposer that restarts never reuses one.
+/// A ballot number of single-decree Paxos: unique because it names its proposer, ordered by counter first.
+/// The counter is incremented and synced before use, so that a proposer that restarts never reuses one.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Ballot {
     /// Durable counter of the proposer.
@@ -20,21 +21,21 @@ pub struct Ballot {
     pub node: NodeId,
 }
 
-/// The fact that a cluster exists: chosen once per era, kept by every node forever. No field is ever added:
-/// agents of the first release refuse a claim whose certificate or annulment has one more.
+/// The record that a cluster exists. It is chosen once per era, and every node keeps it forever. Never add a
+/// field: agents of the first release refuse a claim whose certificate or annulment has an extra one.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Certificate {
-    /// The cluster's own name, drawn by the proposer.
+    /// The cluster's ID, drawn at random by the proposer.
     pub cluster_id: ClusterId,
-    /// Which founding this is: 1, and one more for every annulment.
+    /// The number of this founding: 1, plus one for every annulment.
     pub era: u64,
-    /// What `K10<hash>::` must carry to join this cluster.
+    /// The hash that `K10<hash>::` must carry to join this cluster.
     pub ca_hash: CaHash,
     /// The one node that runs k3s with `cluster-init`.
     pub founder: NodeId,
-    /// Its host name, for people.
+    /// The founder's host name, for display.
     pub founder_name: String,
-    /// Where the others find it.
+    /// The founder's address.
     pub founder_address: IpAddr,
     /// The initial servers, founder first, in the order in which they join.
     pub first_servers: Vec<NodeId>,
@@ -42,12 +43,10 @@ pub struct Certificate {
     pub parameters_hash: ParametersHash,
 }
 
-/// A vote: the certificate accepted, and under which ballot.
+/// A vote: the accepted certificate and its ballot.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Accepted {
-    /// Under which ballot it was accepted.
     pub ballot: Ballot,
-    /// What was accepted.
     pub certificate: Arc<Certificate>,
 }
 
@@ -60,8 +59,8 @@ pub struct Register {
     pub accepted: Option<Accepted>,
 }
 
-/// What a nominee asks for: a promise while `certificate` is none, then votes for the certificate. Durable before it is
-/// published; the certificate of a ballot is written once and never changed.
+/// A nominee's request: for promises while `certificate` is `None`, then for votes. It is durable before it
+/// is published. The certificate of a ballot is written once and never changed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Proposal {
     pub ballot: Ballot,
@@ -88,10 +87,10 @@ impl Parameters {
         ParametersHash::from_digest(context.finish().as_ref())
     }
 
-    /// The first key whose value differs, with mine and theirs (`none` for a missing one).
+    /// The first key whose value differs, with both values (`none` for a missing one).
     pub fn first_difference(&self, theirs: &Parameters) -> Option<(String, String, String)> {
         let text = |value: Option<&String>| value.map_or_else(|| "none".to_owned(), Clone::clone);
-        // `founders` and others follow from `servers` unless they are set: the cause is named before what follows from it.
+        // `founders` and other values derive from `servers` unless they are set, so report `servers` first.
         let servers = "servers".to_owned();
         std::iter::once(&servers)
             .chain(self.0.keys())
@@ -101,7 +100,7 @@ impl Parameters {
     }
 }
 
-/// The parameters of one node with their hash: made once, for the settings of a run do not change.
+/// One node's parameters with their hash. Computed once, because the settings do not change during a run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HashedParameters {
     /// By configuration key.

@@ -1,7 +1,7 @@
-//! The records of a founding: what travels, what is stored, and the arithmetic of quorums.
+//! The records of a founding: messages, stored state, and quorum arithmetic.
 //!
-//! A cluster exists when its birth certificate has been chosen by single-decree Paxos with `founders` votes. `decide/founding` has the
-//! rules.
+//! A cluster exists when its birth certificate has been chosen by single-decree Paxos with `founders` votes.
+//! `decide/founding` has the rules.
 
 mod ballot;
 mod permission;

@@ -15,7 +15,8 @@ use crate::types::{Known, Rule, Why};
 /// The days on which a token can create a cluster, in UTC.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FoundingDays {
-    /// The day on which the token was made, if it says so: a clock that shows an earlier one is wrong.
+    /// The day on which the token was made, if the token includes it. A clock that shows an earlier day is
+    /// wrong.
     pub from: Option<Date>,
     /// The last day.
     pub until: Date,
@@ -42,7 +43,7 @@ pub struct OpenRequest {
     pub until_ms: u64,
     /// The operator's reason.
     pub reason: String,
-    /// The backup that the cluster begins with; none for an empty one.
+    /// The backup that the cluster starts from; `None` for an empty cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restores: Option<String>,
     /// A machine that restored the same cluster before, and that the operator declared destroyed.
@@ -70,7 +71,7 @@ pub struct PermissionClaim {
     /// The node lacks permission and takes no part in a founding.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub closed: bool,
-    /// An operator gave permission on this node. It extends to every node that hears this.
+    /// An operator gave permission on this node. It extends to every node that receives this claim.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub opened: bool,
 }
@@ -88,7 +89,7 @@ pub struct PermissionSeen {
     pub today: Known<Date>,
     /// An operator's local request, if it has not expired.
     pub opened: Option<OpenRequest>,
-    /// What the store has; absent where there is none, or nothing in it.
+    /// The newest backup in the store; absent if there is no store, or it is empty.
     pub backups: Known<NewestBackup>,
 }
 
@@ -104,11 +105,11 @@ impl Default for PermissionSeen {
 pub enum Permission {
     #[default]
     Open,
-    /// The token's last day is over.
+    /// The token's last day has passed.
     Closed { until: Date, today: Date },
     /// The store has backups: there was a cluster, and an empty one must not take its place.
     Backups {
-        /// The newest.
+        /// The newest backup.
         id: String,
         /// As in [`NewestBackup`].
         silent_for: Known<Duration>,
@@ -120,7 +121,7 @@ pub enum Permission {
 }
 
 impl Permission {
-    /// `opened` says whether an operator's request is in force.
+    /// `opened` is whether an operator's request is in force.
     pub fn of(
         window: Option<FoundingDays>,
         today: &Known<Date>,
@@ -235,20 +236,20 @@ mod tests {
             // An operator's request needs no clock.
             (dated, Known::Yes(day("2027-12-21")), true, None),
             (dated, unset.clone(), true, None),
-            // A token without a date founds as it always did.
+            // A token without a date can always create a cluster.
             (None, Known::Yes(day("2099-01-01")), false, None),
             (None, unset, false, None),
         ] {
             let why = Permission::of(window, &today, opened, &Known::Absent).why();
             assert_eq!(why.as_ref().map(|why| &*why.rule), rule, "{window:?} {today:?} {opened}");
         }
-        // What the configuration says counts for a dated token, too; its birthday still shows a wrong clock.
+        // The configured date also applies to a dated token, whose creation date still reveals a wrong clock.
         let longer = FoundingDays::of(Some(birth), Some(day("2027-06-30")));
         let of =
             |today: &str, opened, backups| Permission::of(longer, &Known::Yes(day(today)), opened, &backups);
         assert_eq!(of("2027-06-30", false, Known::Absent), Permission::Open);
         assert!(of("2026-12-16", false, Known::Absent).why().is_some());
-        // Where there are backups, or may be, no empty cluster is created without a word.
+        // If backups exist, or might, no empty cluster is created without an operator's request.
         let found = Known::Yes(NewestBackup { id: "one".to_owned(), era: 1, silent_for: Known::Absent });
         for (backups, rule) in
             [(found, "backups-found"), (Known::unknown("the store", "503"), "backups-unknown")]

@@ -1,9 +1,9 @@
 //! The arithmetic of single-decree Paxos over registers that are read, not sent.
 //!
-//! Agreement rests on three facts, each of which has a control in the tests that must break without it: a register is synced
-//! before it is published; a ballot is never used twice; two sets of `founders` voters out of fewer than `2 x founders`
-//! identities share a member. Reading stale registers costs time, never safety: a register only moves forward, and an old
-//! acceptance still counts.
+//! Agreement rests on three facts, each of which has a control in the tests that must break without it: a
+//! register is synced before it is published; a ballot is never used twice; two sets of `founders` voters out
+//! of fewer than `2 x founders` identities share a member. Reading stale registers costs time, never safety:
+//! a register only moves forward, and an old acceptance still counts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,21 +14,24 @@ use crate::types::NodeId;
 /// Registers by owner: this node's own from its disk, the others' as their owners signed them.
 pub type Registers<'a> = BTreeMap<&'a NodeId, &'a Register>;
 
-/// Most distinct identities that may ever vote in one era: two sets of `founders` among that many always meet.
+/// The maximum number of distinct identities that may ever vote in one era. Any two sets of `founders` among
+/// that many overlap.
 pub fn most_voters(founders: usize) -> usize {
     (2 * founders).saturating_sub(1)
 }
 
-/// Votes that a certificate needs where so many identities may vote: any two sets of that many meet.
+/// Votes that a certificate needs if this many identities may vote, so that any two quorums overlap.
 pub const fn votes_among(identities: usize) -> usize {
     identities / 2 + 1
 }
 
-/// Machines that may be wiped or replaced before the cluster exists, where three founders or more are listed.
+/// How many machines may be wiped or replaced before the cluster exists, if three or more founders are
+/// listed.
 const REPLACEABLE_FOUNDERS: usize = 2;
 
-/// Votes that a certificate needs where the machines that may vote are listed. A listed machine that is wiped votes as a new identity:
-/// of three machines or more, two may be. Fewer machines all vote, since one alone must not choose.
+/// Votes that a certificate needs if the voting machines are listed. A listed machine that is wiped votes as
+/// a new identity; with three or more machines, two may be wiped. With fewer machines all must vote, because
+/// one alone must not choose.
 pub const fn votes_of_list(listed: usize) -> usize {
     let votes = votes_among(listed + REPLACEABLE_FOUNDERS);
     if votes < listed { votes } else { listed }
@@ -45,22 +48,24 @@ pub fn chosen<'a>(registers: &Registers<'a>, founders: usize) -> Option<&'a Arc<
     votes.into_iter().find(|(_, count)| *count >= founders.max(1)).map(|(accepted, _)| &accepted.certificate)
 }
 
-/// What a proposer may propose under its ballot.
+/// The values that a proposer may propose under its ballot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Free<'a> {
-    /// Too few promises yet: this many.
+    /// Too few promises so far, with their count.
     Promises(usize),
     /// Enough promises.
     Enough {
-        /// Whether a quorum of the promises carries no vote, so that the proposer's own certificate may be proposed.
+        /// Whether a quorum of the promises carries no vote, so that the proposer's own certificate may be
+        /// proposed.
         own: bool,
         /// Certificates already voted for that a quorum of the promises allows, the latest ballot first.
         adopt: Vec<&'a Arc<Certificate>>,
     },
 }
 
-/// Reads the promises for a ballot. A register that promised more does not count for it. Any quorum of the promises will do,
-/// so every quorum is considered: a value is allowed when, in some quorum, no vote has a higher ballot than its own.
+/// Reads the promises for a ballot. A register that promised a higher ballot does not count for it. Any
+/// quorum of the promises will do, so every quorum is considered: a value is allowed when, in some quorum, no
+/// vote has a higher ballot than its own.
 pub fn free<'a>(registers: &Registers<'a>, ballot: &Ballot, founders: usize) -> Free<'a> {
     let founders = founders.max(1);
     let promised: Vec<&'a Register> =
@@ -84,7 +89,7 @@ pub fn free<'a>(registers: &Registers<'a>, ballot: &Ballot, founders: usize) -> 
     Free::Enough { own: empty >= founders, adopt }
 }
 
-/// The highest ballot promised in any register that is seen.
+/// The highest ballot promised in any visible register.
 pub fn highest_promise<'a>(registers: &Registers<'a>) -> Option<&'a Ballot> {
     registers.values().filter_map(|register| register.promised.as_ref()).max()
 }

@@ -1,4 +1,4 @@
-//! What a node says about itself: typed, versioned, small, signed by its owner, and never a secret.
+//! A node's published description of itself: typed, versioned, small, signed by its owner, and never secret.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -52,15 +52,16 @@ pub fn role_or_unknown<'de, D: Deserializer<'de>>(value: D) -> Result<Role, D::E
     Ok(Role::deserialize(StrDeserializer::<ValueError>::new(&word)).unwrap_or(Role::Unknown))
 }
 
-/// What a node asks of the others. Machines act on these words: they are never renamed and never get another meaning.
+/// A node's request to its peers. Machines act on these values, so they must never be renamed or change
+/// meaning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Ask {
-    /// Its name, which another Node or member still holds.
+    /// Free its name, which another Node or member still holds.
     Name,
-    /// That no other server leaves while it does, and that its cordon stays.
+    /// No other server may leave while this one does, and its cordon must stay.
     Leaving,
-    /// That nobody changes the members: it sees two clusters under one certificate.
+    /// The members must not change, because this node sees two clusters under one certificate.
     Split,
     /// A value from a newer version, which is ignored.
     #[serde(other)]
@@ -70,7 +71,8 @@ pub enum Ask {
 impl Ask {
     const SPOKEN: [Ask; 3] = [Ask::Name, Ask::Leaving, Ask::Split];
 
-    /// The rule that says the same to people. Agents of version 0.1.0 read it in `why`: it is never renamed.
+    /// The rule that reports this request to the operator. Agents of version 0.1.0 read it in `why`, so it
+    /// must never be renamed.
     pub fn rule(self) -> &'static str {
         match self {
             Ask::Name => Rule::NameHeld.name(),
@@ -80,7 +82,7 @@ impl Ask {
         }
     }
 
-    /// What a rule asks of others.
+    /// The request that a rule implies, if any.
     pub fn of(rule: &str) -> Option<Self> {
         Self::SPOKEN.into_iter().find(|ask| ask.rule() == rule)
     }
@@ -104,17 +106,17 @@ pub enum NoVote {
 /// How well suited a machine is as the founder. Higher is better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Default)]
 pub struct Fitness {
-    /// Rank of the class that its measurements put it in, 0 (unfit) to 3: coarse, so that noise does not decide.
+    /// Rank of its class by measurements, 0 (unfit) to 3. It is coarse so that noise does not decide.
     pub class: u8,
 }
 
-/// What a machine says of its backups.
+/// The part of a claim about backups.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BackupClaim {
-    /// The newest whole one on its disk; empty when there is none.
+    /// The newest complete backup on its disk; empty if there is none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub newest: String,
-    /// Whether it put that one into the store.
+    /// Whether it uploaded that backup to the store.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stored: bool,
     /// When its last restore drill succeeded, in seconds since 1970.
@@ -128,13 +130,13 @@ pub struct BackupClaim {
 /// A machine's planned restarts and its next k3s release.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RestartClaim {
-    /// Whether one is due there, and waits for nothing but its turn.
+    /// Whether a restart is due there and waits only for its turn.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub due: bool,
     /// The release that is staged there, while another one runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<String>,
-    /// The release that an operator wants for the cluster; servers say it.
+    /// The release that an operator wants for the cluster. Published by servers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wanted: Option<Upgrade>,
     /// The release that failed there. No other server starts it before an operator's next request.
@@ -155,7 +157,7 @@ pub struct RestartClaim {
     pub muster: Option<Box<MusterProgress>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unwell: Option<Unwell>,
-    /// The agent for which the other agents wait; servers say it.
+    /// The agent that the other agents wait for. Published by servers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub agents_wait: Option<AgentsWait>,
     /// The newest release whose images it has, if it takes them from an archive.
@@ -163,7 +165,7 @@ pub struct RestartClaim {
     pub images: Option<String>,
 }
 
-/// Why a machine is not known to work, whatever its Node says.
+/// Why a machine is not known to work, regardless of its Node's status.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Unwell {
     pub cause: String,
@@ -172,7 +174,7 @@ pub struct Unwell {
     pub lasts: bool,
 }
 
-/// An agent whose turn has not ended well, or that tries a release before the others.
+/// An agent whose turn left it unhealthy, or that tries a release before the others.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct AgentsWait {
     pub name: String,
@@ -198,11 +200,11 @@ impl RestartClaim {
     }
 }
 
-/// What a machine says of the cluster's tokens.
+/// The part of a claim about the cluster's tokens.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TokenClaim {
-    /// Whether it was told that its own token is retired: a machine with the same one creates no cluster
-    /// either.
+    /// Whether it has learned that its own token is retired. Other machines with the same token then create
+    /// no cluster either.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub retired: bool,
     /// The public id of the token that it sends with.
@@ -211,10 +213,10 @@ pub struct TokenClaim {
     /// The id of the next token, which it already accepts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub knows: Option<String>,
-    /// Whether it has no more than a worker token.
+    /// Whether it has only a worker token.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub worker: bool,
-    /// The keys of retired tokens, each sealed with the present one; servers say them.
+    /// The keys of retired tokens, each sealed with the current one. Published by servers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub past: Vec<String>,
     /// The id of the server password that its k3s runs with, once its token has more than one.
@@ -228,7 +230,8 @@ impl TokenClaim {
     }
 }
 
-/// Work that a machine refuses or cannot do, so that a command on another machine can show it. It is only for people.
+/// Work that a machine refuses or cannot do, so that a command on another machine can show it. It is only for
+/// display.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RefusalClaim {
@@ -243,11 +246,11 @@ pub struct RefusalClaim {
 pub struct Claim {
     /// Version of this format: 1.
     pub v: u8,
-    /// Whose claim it is: the hash of the key that signed it.
+    /// The owner: the hash of the key that signed the claim.
     pub owner: NodeId,
     /// Durable counter of starts of the agent.
     pub generation: u64,
-    /// Counter of claims within the generation; with it, later claims are told from earlier.
+    /// Counter of claims within the generation, which orders them.
     pub counter: u64,
     /// Node name, as Kubernetes will know it.
     pub name: String,
@@ -274,7 +277,7 @@ pub struct Claim {
     /// The certificate it knows to be chosen.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificate: Option<Arc<Certificate>>,
-    /// How far etcd's log on its disk reaches, while it is a server whose member does not vote.
+    /// The end of etcd's log on its disk, while it is a server whose member does not vote.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log: Option<crate::types::LogEnd>,
     /// Why this server would not vote even if the others returned.
@@ -305,10 +308,10 @@ pub struct Claim {
     /// Whether its Kubernetes node is Ready, as it sees it; none when unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready: Option<bool>,
-    /// Keyed hashes of what no two machines may share.
+    /// Keyed hashes of the values that no two machines may share.
     #[serde(rename = "marks", default, skip_serializing_if = "IdentityHashes::is_empty")]
     pub identity_hashes: IdentityHashes,
-    /// The release of k3s that it runs, or is to run, such as `v1.36.3+k3s1`.
+    /// The k3s release that it runs, or will run, such as `v1.36.3+k3s1`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub k3s_version: Option<String>,
     /// Its version of Muster. 0.1.0 and the first 0.2.0 do not report it.
@@ -319,31 +322,33 @@ pub struct Claim {
     /// Its planned restarts.
     #[serde(default, skip_serializing_if = "RestartClaim::is_nothing")]
     pub restart: RestartClaim,
-    /// Its token, by public ids alone.
+    /// Its token, by public IDs only.
     #[serde(default, skip_serializing_if = "TokenClaim::is_nothing")]
     pub token: TokenClaim,
-    /// Whether its pods' packets leave by the interface of the default route, which is not that of its address.
+    /// Whether its pods' packets leave through the interface of the default route, and that is not the
+    /// interface of its address.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub pods_by_route: bool,
-    /// Whether its cloud says that its machine will be taken away.
+    /// Whether its cloud has announced the machine's termination.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ending: bool,
-    /// Whether it runs no k3s, and carries connections to the API servers.
+    /// Whether it runs no k3s, and forwards connections to the API servers.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub balances: bool,
     /// Whether it answers machines that do not gossip; those of version 0.1.0 do not.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub answers: bool,
-    /// Its backups; none of agents that keep none.
+    /// Its backups; `None` for agents that keep none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupClaim>,
     /// The backup that an operator chose on this machine for a new cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restores: Option<String>,
-    /// What it asks of others; agents of version 0.1.0 do not say it here. Read it by [`Claim::asks`].
+    /// Its request to other machines. Agents of version 0.1.0 do not set this field, so read it through
+    /// [`Claim::asks`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub asks: Option<Ask>,
-    /// For people: the rule that its first reason names, or that of what it asks for; empty when nothing blocks.
+    /// For display: the rule of its first reason, or of its request; empty if nothing blocks.
     #[serde(default, skip_serializing_if = "is_blank")]
     pub why: Cow<'static, str>,
 }
@@ -395,12 +400,13 @@ impl Claim {
         }
     }
 
-    /// What it asks of others. An agent of version 0.1.0 says it by the name of its first reason.
+    /// Its request to other machines. An agent of version 0.1.0 expresses it through the name of its first
+    /// reason.
     pub fn asks(&self) -> Option<Ask> {
         self.asks.or_else(|| Ask::of(&self.why))
     }
 
-    /// The release of k3s with which it starts next; none where it does not say which it has.
+    /// The k3s release that it starts with next; `None` if it reports no release.
     pub fn next_release(&self) -> Option<&str> {
         self.restart.next.as_deref().or(self.k3s_version.as_deref())
     }
@@ -410,12 +416,13 @@ impl Claim {
         self.role == Role::Server && self.no_vote.is_none()
     }
 
-    /// Whether it is the survivor of a recovery that is not finished. It then claims no role, and has a server's data.
+    /// Whether it is the survivor of a recovery that is not finished. It then claims no role, and has a
+    /// server's data.
     pub fn is_recovering(&self) -> bool {
         !self.fenced && self.recovery.as_ref().is_some_and(|recovery| recovery.survivor == self.owner)
     }
 
-    /// Whether it is of this cluster.
+    /// Whether it belongs to this cluster.
     pub fn is_of(&self, cluster: &ClusterId) -> bool {
         self.certificate.as_ref().is_some_and(|one| one.cluster_id == *cluster)
     }
@@ -430,7 +437,7 @@ impl Claim {
         self.votes() && self.api == Some(true)
     }
 
-    /// Whether an operator allowed, on that machine, creating this era's cluster.
+    /// Whether an operator on that machine allowed creating this era's cluster.
     pub fn opens(&self, era: u64) -> bool {
         self.era == era && self.door.opened && self.certificate.is_none()
     }

@@ -1,4 +1,4 @@
-//! What gossip carries and shows: claims, their signatures, and the view of the peers. `muster-gossip` sends them.
+//! The data of gossip: claims, their signatures, and the view of the peers. `muster-gossip` sends them.
 
 mod claim;
 pub mod recovery_signature;

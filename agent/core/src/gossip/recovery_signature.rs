@@ -1,4 +1,5 @@
-//! The survivor's signature on a recovery decision: it counts wherever it is heard, and years later, when its survivor is gone.
+//! The survivor's signature on a recovery decision. It stays valid whichever machine passes it on, even years
+//! after the survivor is gone.
 
 use ring::signature::Ed25519KeyPair;
 
@@ -9,17 +10,18 @@ use crate::types::Recovery;
 /// The signature's context. It differs from gossip's keys, so a claim cannot pass for a decision.
 const KEY: &str = "recovery";
 
-/// Signs this node's own decision that has no signature yet: a new one, or one of an agent that did not sign.
+/// Signs this node's own decision if it has no signature yet, because it is new or an older agent did not
+/// sign it.
 pub fn sign(recovery: &mut Recovery, cluster: &str, key: &NodeKey) {
     if recovery.survivor != *key.id() || !recovery.signature.is_empty() {
         return;
     }
-    // The bytes were a key when the ledger was opened.
+    // The bytes were a valid key when the ledger was opened.
     let Ok(pair) = Ed25519KeyPair::from_pkcs8(key.pkcs8()) else { return };
     sign_with(recovery, cluster, &Signer::new(pair));
 }
 
-/// Signs a decision with this key, whoever it names.
+/// Signs a decision with this key, whichever survivor it names.
 pub fn sign_with(recovery: &mut Recovery, cluster: &str, signer: &Signer) {
     let text = recovery.statement();
     let mut value = signer.sign(cluster, KEY, &text);
@@ -27,7 +29,7 @@ pub fn sign_with(recovery: &mut Recovery, cluster: &str, signer: &Signer) {
     recovery.signature = value;
 }
 
-/// Whether the survivor itself signed it, for this cluster and as it stands.
+/// Whether the survivor itself signed this exact decision for this cluster.
 pub fn is_signed(recovery: &Recovery, cluster: &str) -> bool {
     if recovery.signature.is_empty() {
         return false;
@@ -75,14 +77,14 @@ mod tests {
             change(&mut changed);
             assert!(!is_signed(&changed, "lab"), "{changed:?}");
         }
-        // A thief signs with a key of its own, and names the server whose data it wants gone.
+        // An attacker signs with its own key, and names the server whose data it wants discarded.
         let mut forged = decision(&key);
         let pair = Ed25519KeyPair::from_pkcs8(thief.pkcs8()).unwrap();
         sign_with(&mut forged, "lab", &Signer::new(pair));
         assert!(!is_signed(&forged, "lab"));
     }
 
-    /// Made once, kept forever: another text or another key in the signature locks old decisions out.
+    /// Signatures are kept forever, so a change of the signed text or key would invalidate old decisions.
     #[test]
     fn the_signed_text_is_part_of_the_format() {
         let pair = Ed25519KeyPair::from_seed_unchecked(&[1; 32]).unwrap();

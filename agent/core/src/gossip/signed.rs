@@ -1,7 +1,8 @@
 //! Values that only their owner can have written: Ed25519 over cluster name, key and text.
 //!
-//! A member of the gossip can rewrite every other member's state, so a value counts only with its owner's signature. Text
-//! form, in one line: `<public key>.<signature>.<text>`, the first two in unpadded URL-safe base64 (43 and 86 characters).
+//! A member of the gossip can rewrite every other member's state, so a value counts only with its owner's
+//! signature. Text form, in one line: `<public key>.<signature>.<text>`, the first two in unpadded URL-safe
+//! base64 (43 and 86 characters).
 
 use std::fmt;
 
@@ -15,13 +16,13 @@ use crate::types::NodeId;
 const PUBLIC_KEY_CHARS: usize = 43;
 const SIGNATURE_CHARS: usize = 86;
 
-/// Why a value does not count.
+/// Why a signed value is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SignatureError {
     /// It does not have the form of a signed value.
     #[error("the value is not in the form of a signed value")]
     Malformed,
-    /// The signature is not that of the key on it, over this cluster, key and text.
+    /// The signature does not match the value's public key, or this cluster, key and text.
     #[error("the signature does not match the value")]
     Wrong,
 }
@@ -39,7 +40,7 @@ impl Signer {
         Self { key, node }
     }
 
-    /// The node that this key is the identity of.
+    /// The node that this key identifies.
     pub fn node_id(&self) -> &NodeId {
         &self.node
     }
@@ -63,10 +64,10 @@ impl fmt::Debug for Signer {
     }
 }
 
-/// Checks a signed value and gives its owner and its text.
+/// Verifies a signed value and returns its owner and its text.
 ///
 /// # Errors
-/// When it is malformed, or was not signed for this cluster and key by the owner it names.
+/// Fails if the value is malformed, or was not signed for this cluster and key by the owner that it names.
 pub fn open<'a>(cluster: &str, key: &str, value: &'a str) -> Result<(NodeId, &'a str), SignatureError> {
     let mut parts = value.splitn(3, '.');
     let (Some(public), Some(signature), Some(text)) = (parts.next(), parts.next(), parts.next()) else {
@@ -86,11 +87,12 @@ pub fn open<'a>(cluster: &str, key: &str, value: &'a str) -> Result<(NodeId, &'a
     Ok((owner(&public), text))
 }
 
-/// The points of small order on the curve of Ed25519, as they may be written, without the bit of the sign: 0 and 1, the two of order
-/// eight, and -1, 0 and 1 once more, not reduced.
+/// The encodings of the small-order points on the Ed25519 curve, without the sign bit: 0 and 1, the two of
+/// order eight, and -1, 0 and 1 again in unreduced form.
 ///
-/// Under such a key one signature fits at least every eighth text and needs no private key, so that anybody speaks for its owner. RFC 8032
-/// leaves them in, and ring with it; libsodium and the strict check of ed25519-dalek leave them out.
+/// Under such a key, one signature fits at least every eighth text and needs no private key, so anyone can
+/// sign as its owner. RFC 8032 and ring accept these keys; libsodium and the strict check of ed25519-dalek
+/// reject them.
 const SMALL_ORDER: [[u8; 32]; 7] = [
     [0; 32],
     ends(0x01, 0x00, 0x00),
@@ -115,7 +117,7 @@ const fn ends(first: u8, between: u8, last: u8) -> [u8; 32] {
     bytes
 }
 
-/// Whether a public key is of small order: nobody's identity. No key pair of ours has one.
+/// Whether a public key is of small order, and so no valid identity. None of our key pairs has such a key.
 fn is_weak(public: &[u8]) -> bool {
     let Some((last, rest)) = public.split_last() else { return false };
     SMALL_ORDER.iter().any(|point| *rest == point[..31] && last & 0x7f == point[31])
@@ -126,7 +128,7 @@ pub fn owner(public_key: &[u8]) -> NodeId {
     NodeId::from_digest(digest(&SHA256, public_key).as_ref())
 }
 
-/// What is signed. Each part has a length prefix, so that no two triples give the same bytes.
+/// The bytes that are signed. Each part has a length prefix, so that no two triples give the same bytes.
 fn statement(cluster: &str, key: &str, text: &str) -> Vec<u8> {
     let mut bytes = b"muster signed value v1\n".to_vec();
     for part in [cluster, key, text] {
@@ -181,7 +183,8 @@ mod tests {
         assert_eq!(&owner, theirs.node_id());
     }
 
-    /// Found by the fuzzer: a value of nothing but A, which is a key and a signature of zeros, opened.
+    /// Regression test from the fuzzer: a value of only `A`s, which is an all-zero key and signature, must
+    /// not open.
     #[test]
     fn a_key_under_which_anybody_can_sign_is_nobodys() {
         let signs = |point: [u8; 32]| [0, 0x80].map(|sign| ends_with(point, point[31] | sign));

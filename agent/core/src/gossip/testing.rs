@@ -1,4 +1,4 @@
-//! What the tests of gossip share.
+//! Shared helpers for the gossip tests.
 
 use ring::signature::Ed25519KeyPair;
 

@@ -1,4 +1,4 @@
-//! What gossip shows: every other node's latest claim that its owner signed, and whether the node is live.
+//! The gossip view: every other node's latest validly signed claim, and whether the node is live.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,41 +9,40 @@ use crate::types::{ClusterId, NodeId};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
-    /// Its latest claim with a good signature. Shared: a view is made again for every change of any node, and
-    /// a claim is large.
+    /// Its latest validly signed claim. It is shared because claims are large and the view is rebuilt on
+    /// every change of any node.
     pub claim: Arc<Claim>,
     /// Its parameters by name, once they have arrived and match the hash in the claim.
     pub parameters: Option<Parameters>,
-    /// Whether the failure detector takes it for live. Local opinion, no more.
+    /// Whether the local failure detector considers it live. Other nodes may disagree.
     pub live: bool,
-    /// Where its gossip comes from.
+    /// The source address of its gossip.
     pub gossip_address: std::net::SocketAddr,
-    /// Whether it polls instead of gossiping, so that news of it is rarer.
+    /// Whether it polls instead of gossiping, so that its updates arrive less often.
     pub quiet: bool,
 }
 
 impl Peer {
-    /// For tests and the simulator. A real node never changes what a peer has signed.
+    /// For tests and the simulator. A real node never changes a peer's signed claim.
     pub fn claim_mut(&mut self) -> &mut Claim {
         Arc::make_mut(&mut self.claim)
     }
 }
 
-/// A claim of *this* node's identity that others hold and this process has not published: of an earlier run, as a rule; higher
-/// than what is on this disk means a clone or a rollback.
+/// A claim of *this* node's identity that others hold and this process has not published. It usually comes
+/// from an earlier run. If it is ahead of this disk, the disk is a clone or was rolled back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Echo {
-    /// Generation in it.
     pub generation: u64,
-    /// Counter in it.
     pub counter: u64,
 }
 
-/// Live members that are no servers, at most: enough to take the place of servers, few enough that gossip stays cheap.
+/// The maximum number of live gossip members that are not servers: enough to replace servers, and few enough
+/// to keep gossip cheap.
 pub const SPARES: usize = 7;
 
-/// Members of a group at most, those remembered as dead included: a message that lists more is dropped.
-/// chitchat asserts at about 890, at fewer with IPv6 addresses.
+/// The maximum number of members in a group, including remembered dead ones. A message that lists more is
+/// dropped. chitchat asserts at about 890, or fewer with IPv6 addresses.
 pub const MOST_MEMBERS: u16 = 600;
 
 /// Datagram counters since the agent started.
@@ -52,7 +51,7 @@ pub const MOST_MEMBERS: u16 = 600;
 pub struct GossipCounters {
     /// Bytes sent, UDP payload.
     pub sent_bytes: u64,
-    /// Bytes received, UDP payload, whatever became of them.
+    /// Bytes received, UDP payload, including dropped datagrams.
     pub received_bytes: u64,
     pub sent_datagrams: u64,
     pub received_datagrams: u64,
@@ -62,12 +61,12 @@ pub struct GossipCounters {
     pub dropped_replayed: u64,
     /// Challenges sent to unknown sessions.
     pub challenged: u64,
-    /// Messages of which a peer had lost a part, and was sent it again.
+    /// Messages that were partly resent because a peer had lost a part.
     #[serde(default)]
     pub said_again: u64,
-    /// Values ignored: unsigned, foreign, malformed or older than what is known.
+    /// Values ignored: unsigned, foreign, malformed or older than the known one.
     pub ignored_claims: u64,
-    /// Times the gossip task was started again after it had died.
+    /// Restarts of the gossip task after it died.
     pub restarts: u64,
     /// Dropped after opening: not a message that this version understands.
     #[serde(default)]
@@ -78,7 +77,7 @@ pub struct GossipCounters {
     /// Datagrams or messages that could not be sent.
     #[serde(default)]
     pub send_failed: u64,
-    /// Probes of others that opened.
+    /// Probes from other nodes that opened successfully.
     #[serde(default)]
     pub probed: u64,
 }
@@ -86,20 +85,22 @@ pub struct GossipCounters {
 /// The whole view at one moment.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PeerView {
-    /// Every other node ever heard since the agent started, by identity: forgotten by the gossip does not mean forgotten here.
+    /// Every other node seen since the agent started, by identity. Nodes stay here even after gossip has
+    /// forgotten them.
     pub peers: BTreeMap<NodeId, Peer>,
-    /// The highest claim of this node's own identity that was heard and that this process has not published, if any.
+    /// The highest claim of this node's own identity that was received and that this process has not
+    /// published, if any.
     pub echo: Option<Echo>,
-    /// Whether another machine speaks under this node's identity: a validly signed claim of this generation that this process
-    /// has not published.
+    /// Whether another machine publishes under this node's identity: a validly signed claim of this
+    /// generation that this process has not published.
     pub twin: bool,
-    /// Whether this machine does not gossip, and asks members now and then.
+    /// Whether this machine polls members instead of gossiping.
     pub asks: bool,
-    /// Whether members want this machine, which does not gossip, among them.
+    /// Whether the members have invited this polling machine to gossip.
     pub invited: bool,
-    /// Whether nobody answers this machine's questions although members of the first release are there.
+    /// Whether this machine's polls go unanswered although members of the first release are present.
     pub unanswered: bool,
-    /// Whether a member of the cluster says that this machine's token is not the cluster's any more.
+    /// Whether a member of the cluster reports that this machine's token is retired.
     pub retired: bool,
     /// Counters at the moment of the last change of anything else.
     pub counters: GossipCounters,

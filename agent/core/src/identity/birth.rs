@@ -1,7 +1,9 @@
-//! The day on which a cluster token was made, and for how many days it creates clusters. Both are in the token itself. [pure]
+//! The day on which a cluster token was made, and for how many days it creates clusters. Both are in the
+//! token itself. [pure]
 //!
-//! `muster-2026-12-17-3d-<64 hexadecimal digits>`. The whole text is the secret, so a program that knows nothing of the day takes it
-//! like any other token, and derives the same keys. Only the digits are random: the rest protects nothing.
+//! `muster-2026-12-17-3d-<64 hexadecimal digits>`. The whole text is the secret, so a program that does not
+//! know about the date treats it like any other token, and derives the same keys. Only the digits are random:
+//! the rest protects nothing.
 
 use time::{Date, Month};
 use zeroize::Zeroize;
@@ -11,9 +13,10 @@ use crate::types::Secret;
 const PREFIX: &str = "muster-";
 const DIGITS: usize = 64;
 
-/// For how many days a token creates clusters by default. A token made on a Friday creates clusters until Monday.
+/// For how many days a token creates clusters by default. A token made on a Friday creates clusters until
+/// Monday.
 pub const FOUNDS_FOR: u16 = 3;
-/// Most days that may be asked for: ten years.
+/// The maximum number of days that may be requested: ten years.
 pub const MOST_DAYS: u16 = 3_650;
 
 /// The date in a token.
@@ -39,7 +42,7 @@ impl Birth {
     /// A new token with this date. The bytes are wiped.
     pub fn token(self, mut random: [u8; 32]) -> Secret {
         let head = format!("{PREFIX}{}-{}d-", self.day, self.founds_for);
-        // Allocated at its full size: a growing text leaves copies in memory.
+        // Allocate the full size: a growing string leaves copies in memory.
         let mut text = String::with_capacity(head.len() + DIGITS);
         text.push_str(&head);
         let mut digits = hex::encode(random);
@@ -55,7 +58,7 @@ impl Birth {
     }
 }
 
-/// A day as `2026-12-17`, and nothing else.
+/// Parses a day in exactly the form `2026-12-17`.
 pub fn parse_day(text: &str) -> Option<Date> {
     let digits = |part: &str, length| part.len() == length && part.bytes().all(|byte| byte.is_ascii_digit());
     let mut parts = text.split('-');
@@ -67,14 +70,14 @@ pub fn parse_day(text: &str) -> Option<Date> {
     Date::from_calendar_date(year.parse().ok()?, month, day.parse().ok()?).ok()
 }
 
-/// A number of days as `90d`.
+/// Parses a number of days such as `90d`.
 pub fn parse_days(text: &str) -> Result<u16, String> {
     let days = text.strip_suffix('d').and_then(parse_number);
     days.filter(|days| (1..=MOST_DAYS).contains(days))
         .ok_or_else(|| format!("give a number of days from 1d to {MOST_DAYS}d, such as 90d"))
 }
 
-/// Without sign and leading zeroes: one number has one spelling.
+/// Rejects signs and leading zeroes, so that each number has one spelling.
 fn parse_number(text: &str) -> Option<u16> {
     let plain = !text.starts_with('0') && text.bytes().all(|byte| byte.is_ascii_digit());
     plain.then(|| text.parse().ok()).flatten()
@@ -98,7 +101,7 @@ mod tests {
         assert_eq!(made.expose(), format!("muster-2026-12-17-3d-{}", "ab".repeat(32)));
         assert_eq!(token::parse(made.expose()), Ok(made.clone()));
         assert!(token::parse_worker(made.expose()).is_err());
-        // k3s would take it as a plain password, if it ever got there.
+        // k3s would read it as a plain password, if it ever received it.
         let k3s = token::parse_k3s(made.expose(), token::K3sUser::Server);
         assert_eq!(k3s.as_ref(), Ok(&made));
         assert_eq!(Birth::of(&made), Some(birth));

@@ -1,11 +1,11 @@
-//! The token that a machine was given for its group: the cluster token, or the worker token, which does not reveal the cluster token.
-//! [pure]
+//! The token that a machine was given for its group: the cluster token, or the worker token, which does not
+//! reveal the cluster token. [pure]
 
 use super::keys::{BackupKey, ClusterKeys, KeyRing, WorkerKeys};
 use super::token::{self, TokenError, WorkerToken};
 use crate::types::Secret;
 
-/// Which of its group's secrets a machine has.
+/// The group secret that a machine has.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GroupToken {
     /// A machine with it can become a server, or add one.
@@ -15,7 +15,8 @@ pub enum GroupToken {
 }
 
 impl GroupToken {
-    /// Reads either. Only a machine that `works`, and does nothing else, may have a worker token.
+    /// Parses either kind. A worker token is allowed only if `works` is set, which marks a worker-only
+    /// machine.
     pub fn parse(text: &str, works: bool) -> Result<Self, TokenError> {
         if works && token::names_worker(text) {
             return token::parse_worker(text).map(Self::Worker);
@@ -38,7 +39,7 @@ impl GroupToken {
         }
     }
 
-    /// Tells this token from others. It is in clear on every datagram, and says nothing of the token.
+    /// Identifies this token. The ID is sent in clear on every datagram and reveals nothing about the token.
     pub fn id(&self, cluster: &str) -> String {
         hex::encode(KeyRing::gossip(cluster, self, None).sealing().id())
     }
@@ -48,7 +49,7 @@ impl GroupToken {
         self.cluster().map(|token| ClusterKeys::derive(cluster, token))
     }
 
-    /// The keys of its workers, from either token.
+    /// The workers' keys, derived from either kind of token.
     pub fn worker_keys(&self, cluster: &str) -> WorkerKeys {
         match self {
             Self::Cluster(token) => {
@@ -58,7 +59,7 @@ impl GroupToken {
         }
     }
 
-    /// What its backups are sealed with; none from a worker token.
+    /// The key that seals backups; `None` for a worker token.
     pub fn backup_key(&self, cluster: &str) -> Option<BackupKey> {
         self.cluster().map(|token| BackupKey::derive(cluster, token))
     }
@@ -90,7 +91,7 @@ mod tests {
         let text = cluster_token().cluster_keys("lab").unwrap().worker_token.expose().to_owned();
         assert_eq!(GroupToken::parse(&text, false), Err(TokenError::Worker));
         assert!(GroupToken::parse(&format!("{text}\r\n"), true).is_ok());
-        // What was one is never taken for a cluster token.
+        // A damaged worker token is never accepted as a cluster token.
         for changed in
             [text.to_uppercase(), format!("\"{text}\""), text[..50].into(), format!("token={text}")]
         {

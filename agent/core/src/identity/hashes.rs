@@ -1,5 +1,6 @@
-//! Identity hashes: short keyed hashes of what no two machines may share, for a claim. Two live nodes with an equal one have a copied disk or
-//! are copies of one virtual machine. Without the cluster token nobody learns from a hash what it was made of.
+//! Identity hashes: short keyed hashes, published in a claim, of the values that no two machines may share.
+//! Two live nodes with an equal hash have a copied disk or are copies of one virtual machine. Without the
+//! cluster token, a hash reveals nothing about its input.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,8 @@ use serde::{Deserialize, Serialize};
 use super::{Fingerprint, successor};
 use crate::types::Secret;
 
-/// The key of the hashes: it comes from the cluster token, so that one machine has other hashes in another cluster.
+/// The hash key. It is derived from the cluster token, so that a machine has different hashes in another
+/// cluster.
 #[derive(Clone)]
 pub struct IdentityHashKey(hmac::Key);
 
@@ -29,37 +31,38 @@ impl IdentityHashKey {
         Self(hmac::Key::new(hmac::HMAC_SHA256, &bytes[..]))
     }
 
-    /// The first 64 bits of HMAC-SHA256 over what it is and its value.
+    /// The first 64 bits of HMAC-SHA256 over the kind and the value.
     fn hash(&self, what: &str, value: &str) -> u64 {
         let tag = hmac::sign(&self.0, format!("{what}\0{value}").as_bytes());
         tag.as_ref().iter().take(8).fold(0, |hash, byte| hash << 8 | u64::from(*byte))
     }
 }
 
-/// The identity hashes of one machine. What it does not have, or could not be read, has none.
+/// The identity hashes of one machine. A value that is missing or unreadable has no hash.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct IdentityHashes {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<u64>,
-    /// Of its maker's uuid.
+    /// Hash of the product UUID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uuid: Option<u64>,
-    /// Of the hardware address of its node's interface.
+    /// Hash of the hardware address of the node's interface.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mac: Option<u64>,
 }
 
-/// What two machines must not share.
+/// A value that two machines must not share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum UniqueFact {
     MachineId,
-    /// The maker's uuid.
+    /// The product UUID set by the vendor.
     ProductUuid,
     HardwareAddress,
 }
 
 impl IdentityHashes {
-    /// The hashes of a machine: its ids without known fillers, and the hardware address of its node's interface.
+    /// The hashes of a machine: its ids without known placeholders, and the hardware address of its node's
+    /// interface.
     pub fn of(key: &IdentityHashKey, print: &Fingerprint, mac: Option<&str>) -> Self {
         let of = |what: &str, value: Option<&str>| {
             let value = value.map(|value| value.trim().to_ascii_lowercase());
@@ -76,7 +79,8 @@ impl IdentityHashes {
         *self == Self::default()
     }
 
-    /// What this machine shares with each of others, by name. What is not known on both sides is not shared.
+    /// The values that this machine shares with each other machine, by name. A value counts only if it is
+    /// known on both sides.
     pub fn shared<'a>(
         &self,
         others: impl IntoIterator<Item = (&'a str, &'a IdentityHashes)>,
@@ -97,14 +101,15 @@ impl IdentityHashes {
     }
 }
 
-/// Uuids that makers leave in place of one.
+/// Placeholder UUIDs that vendors use instead of a real one.
 const COMMON_UUIDS: [&str; 3] = [
     "03000200-0400-0500-0006-000700080009",
     "12345678-1234-5678-90ab-cddeefaabbcc",
     "fefefefe-fefe-fefe-fefe-fefefefefefe",
 ];
 
-/// Whether an id in lower case is a placeholder that many machines have: empty, all zeroes or ones, or a vendor's sample.
+/// Whether an id in lower case is a placeholder that many machines have: empty, all zeroes or ones, or a
+/// vendor's sample.
 pub fn tells_nothing(id: &str) -> bool {
     let only = |digit: u8| id.bytes().all(|byte| byte == digit || matches!(byte, b'-' | b':'));
     only(b'0') || only(b'f') || id == "uninitialized" || COMMON_UUIDS.contains(&id)
@@ -131,7 +136,7 @@ mod tests {
             let theirs = IdentityHashes::of(&other, &print("abc", "u-1"), Some("52:54:00:12:34:56"));
             assert!(hashes.shared([("b", &theirs)]).is_empty());
         }
-        // One value in two places is no match: a hash is of one kind.
+        // The same value in two fields is no match, because each hash includes its kind.
         let same = IdentityHashes::of(&lab, &print("x", "x"), Some("x"));
         assert!(same.id != same.uuid && same.uuid != same.mac);
         assert_eq!(format!("{lab:?}"), "IdentityHashKey(***)");

@@ -2,29 +2,32 @@
 //!
 //! | input | label | output |
 //! |---|---|---|
-//! | cluster token | `gossip sealing key` | 32 bytes that seal datagrams between server-eligible nodes |
+//! | cluster token | `gossip sealing key` | 32 bytes that seal datagrams of server-eligible nodes |
 //! | cluster token | `k3s server password` | 64 hexadecimal characters |
-//! | cluster token | `worker token` | 64 hexadecimal characters after `muster-worker.`: the secret of the worker token |
-//! | cluster token | `directory signing key` | seed of the Ed25519 key with which members sign what they tell the others |
-//! | cluster token | `marks of machines` | key of the hashes that tell copied machines |
-//! | secret of the worker token | `k3s agent password` | 64 hexadecimal characters |
-//! | secret of the worker token | `worker gossip sealing key` | 32 bytes that seal datagrams between workers and servers |
-//! | secret of the worker token | `address exchange` | key of the proofs by which balancers ask servers for the API's address |
+//! | cluster token | `worker token` | the worker secret: 64 hexadecimal characters after `muster-worker.` |
+//! | cluster token | `directory signing key` | seed of the Ed25519 key that signs members' replies to polls |
+//! | cluster token | `marks of machines` | key of the hashes that detect copied machines |
+//! | worker secret | `k3s agent password` | 64 hexadecimal characters |
+//! | worker secret | `worker gossip sealing key` | 32 bytes that seal datagrams between workers and servers |
+//! | worker secret | `address exchange` | key that authenticates balancers' requests for the API's address |
 //! | a sealing key | `public key id` | 4 bytes that are in clear on every datagram |
-//! | cluster token | `backup key` | 32 bytes, of which the following two are made |
-//! | backup key | `backup file`, with the SHA-256 of its first two lines in the place of the cluster | 32 bytes that seal one backup |
+//! | cluster token | `backup key` | 32 bytes, the input of the following rows |
+//! | backup key | `backup file` | 32 bytes that seal one backup |
 //! | backup key | `backup store` | 4 bytes in the name of this cluster's folder in a store |
 //! | backup key | `backup age` | 4 bytes by which a backup names the token that opens it |
 //! | backup key | `backup exchange` | key of the proofs by which machines give each other backups |
 //!
-//! A token that [followed another one](super::successor) gives new keys for gossip and backups, and may give a new server
-//! password and worker token. Everything else is made of the cluster's first one, and stays.
+//! A token that [followed another one](super::successor) gives new keys for gossip and backups, and may give
+//! a new server password and worker token. Everything else is derived from the cluster's first token, and
+//! never changes.
 //!
-//! The salt is `muster/v1`; the info is the label, a zero byte and the cluster's name, so that one token used for two clusters
-//! gives two sets of keys. Every label is part of the format: changing one locks every node out of its own cluster.
-//! The worker token also names the public half of the directory signing key: all workers know its secret, and members alone can sign.
-//! A leaked sealing key gives no password, and a worker token neither the cluster token nor the servers' password: HKDF has no
-//! way back. `ring` keeps its intermediate key in memory that it does not wipe; what is handed out here is wiped.
+//! The salt is `muster/v1`; the info is the label, a zero byte and the cluster's name, so that one token used
+//! for two clusters gives two sets of keys. For `backup file`, the SHA-256 of the backup's first two lines
+//! replaces the name. Every label is part of the format: changing one locks every node out of its own
+//! cluster. The worker token also names the public half of the directory signing key: all workers know its
+//! secret, but only members can sign. A leaked sealing key gives no password, and a worker token neither the
+//! cluster token nor the servers' password: HKDF is one-way. `ring` keeps its intermediate key in memory that
+//! it does not wipe; the keys returned here are wiped.
 
 use std::fmt;
 
@@ -38,7 +41,7 @@ use crate::types::{NodeId, Secret};
 
 const SALT: &[u8] = b"muster/v1";
 
-/// A length that HKDF is asked for.
+/// An output length for HKDF.
 struct Length(usize);
 
 impl KeyType for Length {
@@ -51,7 +54,8 @@ pub(super) fn derive<const N: usize>(input: &[u8], label: &str, cluster: &str) -
     let mut out = Zeroizing::new([0_u8; N]);
     let info = [label.as_bytes(), b"\0", cluster.as_bytes()];
     let key = Salt::new(HKDF_SHA256, SALT).extract(input);
-    // Both calls fail only for more than 255 blocks or for two lengths that differ: N is 32 or 4 here, and given once.
+    // Both calls fail only for more than 255 blocks or for two lengths that differ: N is 32 or 4 here, and
+    // given once.
     key.expand(&info, Length(N))
         .and_then(|okm| okm.fill(&mut out[..]))
         .expect("HKDF gives up to 8,160 bytes");
@@ -68,10 +72,11 @@ fn derive_hex(input: &[u8], label: &str, cluster: &str, prefix: &str) -> Secret 
     Secret::new(text)
 }
 
-/// Names a sealing key in clear on a datagram, so that the receiver tries the right one first. Says nothing of the key.
+/// Identifies a sealing key in clear on a datagram, so that the receiver tries the right key first. Reveals
+/// nothing about the key.
 pub type KeyId = [u8; 4];
 
-/// A key that seals and opens datagrams: wiped when dropped, shown by its public id alone.
+/// A key that seals and opens datagrams. It is wiped when dropped, and displayed only by its public ID.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SealingKey {
     id: KeyId,
@@ -84,12 +89,12 @@ impl SealingKey {
         Self { id, bytes }
     }
 
-    /// Its public id. Two keys may share one: an id chooses what is tried first, opening decides.
+    /// Its public ID. Two keys may share an ID, so it only picks the key to try first; opening decides.
     pub fn id(&self) -> KeyId {
         self.id
     }
 
-    /// The key itself: goes to the cipher and nowhere else.
+    /// The raw key. Pass it only to the cipher.
     pub fn expose(&self) -> &[u8; 32] {
         &self.bytes
     }
@@ -108,11 +113,11 @@ pub struct ClusterKeys {
     pub gossip: SealingKey,
     pub server_password: Secret,
     pub agent_password: Secret,
-    /// The weaker token for machines that only ever work.
+    /// The weaker token for worker-only machines.
     pub worker_token: WorkerToken,
-    /// Seals what workers and servers say to each other.
+    /// Seals messages between workers and servers.
     pub worker_gossip: SealingKey,
-    /// Seed of the key with which members sign what they tell machines that do not gossip.
+    /// Seed of the key with which members sign their messages to machines that do not gossip.
     pub directory: DirectorySeed,
 }
 
@@ -137,12 +142,13 @@ impl ClusterKeys {
     }
 }
 
-/// Seed of the key with which members sign what they tell machines that do not gossip. A worker token names its public half only.
+/// Seed of the key with which members sign their messages to machines that do not gossip. A worker token
+/// names its public half only.
 #[derive(Clone)]
 pub struct DirectorySeed(Zeroizing<[u8; 32]>);
 
 impl DirectorySeed {
-    /// The seed itself: goes to the signer and nowhere else.
+    /// The raw seed. Pass it only to the signer.
     pub fn expose(&self) -> &[u8; 32] {
         &self.0
     }
@@ -163,10 +169,10 @@ impl fmt::Debug for DirectorySeed {
 /// The keys that a worker derives from its token.
 #[derive(Debug, Clone)]
 pub struct WorkerKeys {
-    /// Seals what workers and servers say to each other.
+    /// Seals messages between workers and servers.
     pub gossip: SealingKey,
     pub agent_password: Secret,
-    /// The key that signs what members report to workers, who accept nothing else.
+    /// The key that signs members' reports to workers. Workers accept no other.
     pub directory: NodeId,
     /// Authenticates balancers that ask servers for the floating address.
     pub address: ProofKey,
@@ -184,7 +190,7 @@ impl WorkerKeys {
     }
 }
 
-/// Proves a token to another machine, without showing it.
+/// Proves possession of a token to another machine without revealing it.
 #[derive(Clone)]
 pub struct ProofKey(ring::hmac::Key);
 
@@ -193,7 +199,7 @@ impl ProofKey {
         Self(ring::hmac::Key::new(ring::hmac::HMAC_SHA256, key))
     }
 
-    /// The proof. `said` is never the same twice.
+    /// Computes the proof. `said` is never the same twice.
     pub fn proof(&self, said: &str) -> String {
         hex::encode(ring::hmac::sign(&self.0, said.as_bytes()))
     }
@@ -209,10 +215,11 @@ impl fmt::Debug for ProofKey {
     }
 }
 
-/// What backups are sealed with. Every machine with the cluster token has it.
+/// The key that seals backups. Every machine with the cluster token has it.
 #[derive(Clone)]
 pub struct BackupKey {
-    /// One for this token and one for each that it followed, the newest first: the present token opens them all.
+    /// One key for this token and one for each predecessor, newest first, so that the current token opens all
+    /// backups.
     ages: Vec<Zeroizing<[u8; 32]>>,
 }
 
@@ -222,12 +229,13 @@ impl BackupKey {
         Self { ages: successor::ages(token).into_iter().map(key).collect() }
     }
 
-    /// Names the token that opens what is sealed now; none for a cluster's first one.
+    /// Identifies the token that opens newly sealed backups; `None` for a cluster's first token.
     pub fn age(&self) -> Option<String> {
         (self.ages.len() > 1).then(|| age_of(&self.ages[0]))
     }
 
-    /// The key of one backup, bound to the lines before it; none where it was sealed under a token that this one does not know.
+    /// The key of one backup, bound to its header lines; `None` if it was sealed under a token that this one
+    /// does not know.
     pub fn of_file(&self, age: Option<&str>, lines: &str) -> Option<Zeroizing<[u8; 32]>> {
         let key = match age {
             None => self.ages.last(),
@@ -237,12 +245,12 @@ impl BackupKey {
         Some(derive(&key?[..], "backup file", &hex::encode(sum)))
     }
 
-    /// What stays when the token is changed.
+    /// The key of the first token, which survives token changes.
     fn first(&self) -> &[u8] {
         self.ages.last().map_or(&[], |key| &key[..])
     }
 
-    /// Tells clusters of one name apart in a store. Says nothing of the key.
+    /// Distinguishes clusters of the same name in a store. Reveals nothing about the key.
     pub fn mark(&self) -> String {
         hex::encode(&derive::<4>(self.first(), "backup store", "")[..])
     }
@@ -251,7 +259,8 @@ impl BackupKey {
         ProofKey::new(&derive::<32>(&self.ages[0][..], "backup exchange", "")[..])
     }
 
-    /// Proves the token to another machine, without showing it: `said` is never the same twice.
+    /// Proves possession of the token to another machine without revealing it. `said` is never the same
+    /// twice.
     pub fn proof(&self, said: &str) -> String {
         self.exchange().proof(said)
     }
@@ -271,7 +280,8 @@ impl fmt::Debug for BackupKey {
     }
 }
 
-/// The sealing keys of a node: one seals, all of them open, so that a token can be changed one machine after the other.
+/// A node's sealing keys. One seals and all of them open, so that a token can be changed one machine at a
+/// time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyRing {
     /// The first one seals.
@@ -279,11 +289,11 @@ pub struct KeyRing {
 }
 
 impl KeyRing {
-    /// The ring of the gossip between server-eligible nodes: the current token's key seals; the previous token's, if one is
-    /// given and it is another, opens too.
+    /// The ring of the gossip between server-eligible nodes. The current token's key seals. The previous
+    /// token's key also opens, if it is given and differs.
     ///
-    /// A machine with a worker token takes no part in that gossip. It asks members under the workers' key, and accepts only answers that the
-    /// directory key signed.
+    /// A machine with a worker token takes no part in that gossip. It polls members under the workers' key,
+    /// and accepts only answers that the directory key signed.
     pub fn gossip(cluster: &str, current: &GroupToken, previous: Option<&Secret>) -> Self {
         let key = |token: &Secret| {
             let own = successor::own(token);
@@ -333,7 +343,7 @@ mod tests {
         ]
     }
 
-    /// Computed apart from this program, by RFC 5869 written out over an HMAC of another library.
+    /// The vectors were computed independently, by implementing RFC 5869 over another library's HMAC.
     #[test]
     fn the_vectors_hold() {
         let token = secret("correct-horse-battery-staple");
@@ -369,7 +379,7 @@ mod tests {
         let worker = WorkerKeys::derive("lab", &all.worker_token);
         assert_eq!(worker.agent_password, all.agent_password);
         assert_eq!(worker.gossip, all.worker_gossip);
-        // The key whose name the token has is the one that members sign with.
+        // The key that the token names is the one that members sign with.
         let pair = Ed25519KeyPair::from_seed_unchecked(all.directory.expose()).unwrap();
         assert_eq!(worker.directory, *crate::gossip::signed::Signer::new(pair).node_id());
     }

@@ -1,7 +1,9 @@
-//! Who this node is: an Ed25519 key that lives in the ledger, and nothing else. A wiped machine is a new node.
+//! This node's identity: an Ed25519 key stored in the ledger, and nothing else. A wiped machine is a new
+//! node.
 //!
-//! The key is never derived from machine-id, MAC or instance id; but the ledger is bound to a fingerprint of the machine, so
-//! that a cloned disk makes a new identity instead of a second writer of one register.
+//! The key is never derived from machine-id, MAC or instance id. But the ledger is bound to a fingerprint of
+//! the machine, so that a cloned disk gets a new identity instead of becoming a second writer of one
+//! register.
 
 use ring::rand::SecureRandom;
 use ring::signature::{Ed25519KeyPair, KeyPair};
@@ -10,12 +12,12 @@ use zeroize::Zeroizing;
 
 use crate::types::NodeId;
 
-/// The key could not be made or read; nothing changed.
+/// The key could not be generated or read. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct KeyError(&'static str);
 
-/// The node's key pair and the identity that follows from it.
+/// The node's key pair and the identity derived from it.
 pub struct NodeKey {
     pkcs8: Zeroizing<Vec<u8>>,
     pair: Ed25519KeyPair,
@@ -53,7 +55,7 @@ impl NodeKey {
         &self.id
     }
 
-    /// The private key, for the ledger and for the signer of claims; nowhere else.
+    /// The private key. Use it only for the ledger and for signing claims.
     pub fn pkcs8(&self) -> &[u8] {
         &self.pkcs8
     }
@@ -68,7 +70,8 @@ pub fn id_of(public_key: &[u8]) -> NodeId {
     NodeId::from_digest(ring::digest::digest(&ring::digest::SHA256, public_key).as_ref())
 }
 
-/// What distinguishes two machines. A part that could not be read is `None`, and `None` never counts as different.
+/// The values that distinguish two machines. A part that could not be read is `None`, and `None` never counts
+/// as different.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fingerprint {
     /// `/etc/machine-id`.
@@ -78,7 +81,8 @@ pub struct Fingerprint {
 }
 
 impl Fingerprint {
-    /// The first part that is known on both sides and differs: the disk was cloned, or moved to another machine.
+    /// The first part that is known on both sides and differs: the disk was cloned, or moved to another
+    /// machine.
     pub fn differs(&self, here: &Fingerprint) -> Option<&'static str> {
         let part = |a: &Option<String>, b: &Option<String>| matches!((a, b), (Some(a), Some(b)) if a != b);
         if part(&self.machine_id, &here.machine_id) {

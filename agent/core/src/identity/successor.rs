@@ -1,14 +1,17 @@
-//! A token that follows others of the same cluster. It carries the first one, so that a machine needs nothing but the new token. [pure]
+//! A token that follows others of the same cluster. It carries the first one, so that a machine needs nothing
+//! but the new token. [pure]
 //!
 //! ```text
 //! muster-next-<digits>-<digits of the one before>-<...>.<the first token>
-//!             \ new keys: gossip, backups             \ what stays: the name of the backups' folder, the key of the directory
+//!             \ new keys: gossip, backups             \ unchanged: backup folder name, directory key
 //! ```
 //!
-//! k3s's passwords and the worker token come from the newest age whose digits begin with eight zeros, or else from the first token.
+//! k3s's passwords and the worker token come from the newest age whose digits begin with eight zeros, or else
+//! from the first token.
 //!
-//! The digits are 64 random hexadecimal ones, so the old tokens say nothing of the new one. The keys of an age are made of its own digits and of
-//! the first token: they stay the same when the oldest digits are left out, which keeps the text short.
+//! Each age has 64 random hexadecimal digits, so the old tokens reveal nothing about the new one. The keys of
+//! an age are derived from its own digits and the first token. So they stay the same when the oldest digits
+//! are left out, which keeps the text short.
 
 use zeroize::Zeroize;
 
@@ -33,7 +36,7 @@ fn parts(token: &Secret) -> (Vec<&str>, &str) {
     split().unwrap_or((Vec::new(), whole))
 }
 
-/// Allocated at its full size: a growing text leaves copies in memory.
+/// Allocate the full size: a growing string leaves copies in memory.
 fn join(digits: &[&str], first: &str) -> Secret {
     let mut text = String::with_capacity(PREFIX.len() + digits.len() * (DIGITS + 1) + first.len());
     text.push_str(PREFIX);
@@ -46,7 +49,7 @@ fn join(digits: &[&str], first: &str) -> Secret {
     Secret::new(text)
 }
 
-/// This token and those that it followed, the newest first.
+/// This token and its predecessors, newest first.
 pub fn ages(token: &Secret) -> Vec<Secret> {
     let (digits, first) = parts(token);
     let followed = (0..digits.len()).map(|at| join(&digits[at..], first));
@@ -64,24 +67,26 @@ pub fn first(token: &Secret) -> Secret {
     Secret::new(parts(token).1.to_owned())
 }
 
-/// Whether a token is an older one of the same cluster than another.
+/// Whether `token` is an older token of the same cluster as `than`.
 pub fn is_older(token: &Secret, than: &Secret) -> bool {
     ages(than).iter().skip(1).any(|one| own(one) == own(token))
 }
 
-/// Whether a token followed another one: its cluster exists, so it never creates one.
+/// Whether a token has a predecessor. Its cluster then exists, so it never creates one.
 pub fn follows(token: &Secret) -> bool {
     !parts(token).0.is_empty()
 }
 
-/// The sources of every set of k3s's passwords that this token knows, the newest first. The last is the first token.
+/// The sources of every set of k3s's passwords that this token knows, the newest first. The last is the first
+/// token.
 pub fn password_sources(token: &Secret) -> Vec<Secret> {
     let (digits, first) = parts(token);
     let marked = digits.iter().filter(|one| one.starts_with(NEW_PASSWORDS)).map(|one| join(&[one], first));
     marked.chain([Secret::new(first.to_owned())]).collect()
 }
 
-/// A token that follows this one and keeps k3s's passwords; none where the first is too long for that. The bytes are wiped.
+/// Creates a successor that keeps k3s's passwords; `None` if the first token is too long for that. The bytes
+/// are wiped.
 pub fn next(token: &Secret, mut random: [u8; 32]) -> Option<Secret> {
     if random[..NEW_PASSWORDS.len() / 2].iter().all(|byte| *byte == 0) {
         random[0] = 1;
@@ -101,7 +106,7 @@ fn with_age(token: &Secret, mut random: [u8; 32]) -> Option<Secret> {
     let mut own = hex::encode(random);
     random.zeroize();
     let mut digits: Vec<&str> = std::iter::once(own.as_str()).chain(older.iter().copied()).collect();
-    // The oldest ages go first, but never the one whose passwords k3s uses now.
+    // Drop the oldest ages first, but never the one whose passwords k3s uses now.
     let in_use = older.iter().find(|one| one.starts_with(NEW_PASSWORDS));
     while digits.len() > room
         && let Some(at) = digits.iter().skip(1).rposition(|one| Some(one) != in_use)

@@ -1,8 +1,8 @@
-//! The cluster token, the tokens of an existing k3s cluster, and what is not one of them.
+//! Parses and validates the cluster token and the tokens of an existing k3s cluster.
 //!
-//! The cluster token is Muster's own secret: keys are derived from it and it never reaches k3s itself. The forms that k3s gives
-//! a meaning (a full `K10...` token, a bootstrap token) are refused here, because a person who writes one expects that meaning. No
-//! error says anything of the token but its length.
+//! The cluster token is Muster's own secret: keys are derived from it and it never reaches k3s itself. Forms
+//! that have a meaning to k3s (a full `K10...` token, a bootstrap token) are refused here, because a user who
+//! writes one expects that meaning. Errors reveal nothing about the token but its length.
 
 use std::fmt;
 
@@ -10,23 +10,22 @@ use zeroize::Zeroize;
 
 use crate::types::{NodeId, Secret};
 
-/// Shortest cluster token, in characters. Datagrams sealed with a key from the token can be collected and tried against
-/// guesses, so the token itself must be out of reach of guessing.
+/// Minimum length of a cluster token, in characters. Sealed datagrams can be collected and tested against
+/// guesses, so the token must be too long to guess.
 pub const SHORTEST: usize = 16;
 
-/// Longest token, in bytes: a longer file is not a token.
+/// Maximum length of a token, in bytes. A longer file is not a token.
 pub const LONGEST: usize = 1_024;
 
-/// What a worker token begins with.
 pub const WORKER_PREFIX: &str = "muster-worker.";
 
-/// A text that is not the token it should be. Nothing was changed; a person must give another one.
+/// An invalid token. Nothing was changed; the user must provide another one.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// Nothing there but the end of the line.
+    /// The text is empty except for the line ending.
     #[error("the token is empty; `muster token new` makes one")]
     Empty,
-    /// Can be guessed.
+    /// The token is short enough to be guessed.
     #[error(
         "the token has {found} characters, at least {SHORTEST} are needed, so that nobody can guess it; \
          `muster token new` makes one"
@@ -37,7 +36,8 @@ pub enum TokenError {
     },
     #[error("the token is longer than {LONGEST} bytes: is this the right file?")]
     Long,
-    /// Blank, control or non-ASCII character inside: two machines would not read the same token, or k3s would not.
+    /// The token contains a blank, a control character or a non-ASCII character. Two machines, or k3s, might
+    /// read it differently.
     #[error(
         "the token has {what} at character {at}; only printable ASCII without blanks is allowed, and one line"
     )]
@@ -66,27 +66,28 @@ pub enum TokenError {
          for one, and such a token cannot join servers"
     )]
     Bootstrap,
-    /// A worker token where the cluster token belongs.
+    /// A worker token given as the cluster token.
     #[error(
         "this is a worker token. It is for `token-file` of machines with role = \"agent\" or \"balancer\": set such a role here, or give this machine \
          the cluster token"
     )]
     Worker,
-    /// Something else where a worker token belongs, or a worker token that was cut off or changed.
+    /// Another kind of text given as a worker token, or a worker token that was truncated or changed.
     #[error(
         "this is not a whole worker token ({WORKER_PREFIX}, 64 hexadecimal digits, a dot and 32 more, in lower case); on a machine \
          with the cluster token, `muster token worker` prints it"
     )]
     NotWorker,
-    /// The token of k3s agents where the servers' belongs.
+    /// The token of k3s agents given as the servers' token.
     #[error("this is a token of k3s agents (user `node`); servers need the one of user `server`")]
     AgentForm,
 }
 
-/// Reads the cluster token: the end of the line is dropped, everything else must be right as it stands.
+/// Parses the cluster token. Only the line ending is dropped; everything else must be valid as written.
 ///
 /// # Errors
-/// When it is empty, short, long, holds a blank, or has one of the shapes that mean something else.
+/// Fails if the token is empty, too short or too long, contains a blank, or has a form that means something
+/// else.
 pub fn parse(text: &str) -> Result<Secret, TokenError> {
     let token = one_line(text)?;
     if token.starts_with("K10") {
@@ -108,9 +109,10 @@ pub fn parse(text: &str) -> Result<Secret, TokenError> {
     Ok(Secret::new(token.to_owned()))
 }
 
-/// What a worker knows of its group: a secret, and the key by which it recognises members.
+/// A worker's credentials: a secret, and the key by which it recognises members.
 ///
-/// `muster-worker.<64 hexadecimal digits>.<32 hexadecimal digits>`: the secret, and the id of the key with which members sign.
+/// `muster-worker.<64 hexadecimal digits>.<32 hexadecimal digits>`: the secret, and the id of the key with
+/// which members sign.
 #[derive(Clone, PartialEq, Eq)]
 pub struct WorkerToken {
     text: Secret,
@@ -118,10 +120,11 @@ pub struct WorkerToken {
 }
 
 impl WorkerToken {
-    /// Of a secret, [`WORKER_PREFIX`] with 64 hexadecimal digits, and the id of the members' key.
+    /// Builds the token from a secret ([`WORKER_PREFIX`] with 64 hexadecimal digits) and the ID of the
+    /// members' key.
     pub(super) fn new(secret: &Secret, directory: NodeId) -> Self {
         let secret = secret.expose();
-        // Allocated at its full size: a growing text leaves copies in memory.
+        // Allocate the full size: a growing string leaves copies in memory.
         let mut text = String::with_capacity(secret.len() + 1 + NodeId::LENGTH);
         text.push_str(secret);
         text.push('.');
@@ -129,18 +132,18 @@ impl WorkerToken {
         Self { text: Secret::new(text), directory }
     }
 
-    /// The whole text, as a person hands it on.
+    /// The whole text, as the user copies it.
     pub fn expose(&self) -> &str {
         self.text.expose()
     }
 
-    /// The part that is secret, of which keys are derived.
+    /// The secret part, from which keys are derived.
     pub fn secret(&self) -> &str {
         let text = self.text.expose();
         text.rsplit_once('.').map_or(text, |(secret, _)| secret)
     }
 
-    /// The id of the key with which members sign what they tell workers.
+    /// The ID of the key with which members sign their messages to workers.
     pub fn directory(&self) -> &NodeId {
         &self.directory
     }
@@ -164,13 +167,13 @@ pub fn parse_worker(text: &str) -> Result<WorkerToken, TokenError> {
     Ok(WorkerToken { text: Secret::new(token.to_owned()), directory })
 }
 
-/// Whether a text is a worker token, or was one before somebody cut it off, wrote it in capitals or put something before it.
+/// Whether a text is a worker token, possibly truncated, in capitals, or with something before it.
 pub fn names_worker(text: &str) -> bool {
     let prefix = WORKER_PREFIX.as_bytes();
     text.as_bytes().windows(prefix.len()).any(|part| part.eq_ignore_ascii_case(prefix))
 }
 
-/// Whose token of an existing k3s cluster is read.
+/// The k3s user whose token is read from an existing cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum K3sUser {
     /// The servers': user `server`.
@@ -179,11 +182,12 @@ pub enum K3sUser {
     Agent,
 }
 
-/// Reads the token of an existing k3s cluster, short or full, and gives its password part: the two forms are interchangeable
-/// to k3s once the CA hash is put in front (`clientaccess.ParseAndValidateToken`).
+/// Reads the token of an existing k3s cluster, short or full, and returns its password part. The two forms
+/// are interchangeable to k3s once the CA hash is put in front (`clientaccess.ParseAndValidateToken`).
 ///
 /// # Errors
-/// When k3s would read it as something else, or not at all. A short password is the operator's own choice and is taken.
+/// Fails if k3s would read it as something else, or not at all. A short password is the operator's own choice
+/// and is accepted.
 pub fn parse_k3s(text: &str, user: K3sUser) -> Result<Secret, TokenError> {
     let token = one_line(text)?;
     if names_worker(token) {
@@ -207,8 +211,9 @@ pub fn parse_k3s(text: &str, user: K3sUser) -> Result<Secret, TokenError> {
     Ok(Secret::new(password.to_owned()))
 }
 
-/// A new cluster token without a date: 32 random bytes as 64 hexadecimal characters. The bytes are wiped. A single machine makes one for
-/// itself, and loses it together with its cluster; a group's token has a date: [`super::Birth::token`].
+/// A new cluster token without a date: 32 random bytes as 64 hexadecimal characters. The bytes are wiped. A
+/// single machine makes one for itself, and loses it together with its cluster; a group's token has a date:
+/// [`super::Birth::token`].
 pub fn generate(mut bytes: [u8; 32]) -> Secret {
     let token = Secret::new(hex::encode(bytes));
     bytes.zeroize();
@@ -308,7 +313,7 @@ mod tests {
         {
             assert_eq!(parse(text).unwrap().expose(), "sixteen-letters!");
         }
-        // Nearly a bootstrap token is not one.
+        // A token that only resembles a bootstrap token is accepted.
         assert!(parse("abcdeF.0123456789abcdef").is_ok());
         assert!(parse("abcdef.0123456789abcdef0").is_ok());
     }

@@ -6,18 +6,19 @@ use ring::digest::{SHA256, digest};
 
 use crate::types::{CaHash, Datastore, Known, Rule, Why};
 
-/// Where a key or variable that is not ours was found.
+/// Where a key or variable that Muster did not write was found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ForeignKind {
     /// A file in `config.yaml.d`: k3s reads it after config.yaml.
     ConfigDropIn,
-    /// An environment file of k3s's own installer. Our units read it, without the variables that contradict Muster.
+    /// An environment file of k3s's own installer. Our units read it, without the variables that contradict
+    /// Muster.
     Environment,
     /// A drop-in of our unit.
     UnitDropIn,
 }
 
-/// A file that is not Muster's and says something about which cluster k3s is in.
+/// A file that is not Muster's and affects which cluster k3s is in.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Foreign {
     pub kind: ForeignKind,
@@ -29,13 +30,13 @@ pub struct Foreign {
 /// The contents of k3s's data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiskFacts {
-    /// `server/db/etcd/member/wal`: with it k3s starts as an existing member, whatever the configuration says.
+    /// `server/db/etcd/member/wal`: with it k3s starts as an existing member, whatever the configuration.
     pub wal: Known<()>,
     /// `server/db/state.db`: a single-server database.
     pub sqlite: Known<()>,
     /// `server/db/etcd/tombstone`: this member was removed.
     pub tombstone: Known<()>,
-    /// `server/db/reset-flag`: a cluster-reset was begun. Present does not mean it worked.
+    /// `server/db/reset-flag`: a cluster-reset was started. It may not have succeeded.
     pub reset_flag: Known<()>,
     /// Hash of `server/tls/server-ca.crt`.
     pub ca: Known<CaHash>,
@@ -50,7 +51,7 @@ pub struct DiskFacts {
 /// A file system for k3s's data that is not mounted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MissingMount {
-    /// The mount point, or a link that leads nowhere.
+    /// The mount point, or a dangling link.
     pub path: PathBuf,
     /// The file that records that the data was there; `None` if the mount is only configured.
     pub recorded_in: Option<PathBuf>,
@@ -73,8 +74,8 @@ impl MissingMount {
     }
 }
 
-/// The few keys of a configuration file that matter here, and a digest of the text. The text itself is not kept: an
-/// operator's own keys may be secrets.
+/// The few keys of a configuration file that matter here, and a digest of the text. The text itself is not
+/// kept: an operator's own keys may be secrets.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ConfigFile {
     /// SHA-256 of the text.
@@ -95,7 +96,7 @@ pub struct ConfigFile {
     pub cluster_reset: bool,
     /// An argument for etcd or the API that decides which cluster the node is in, with its key.
     pub argument: Option<String>,
-    /// Where the cluster is: with a `datastore-endpoint` in an external database.
+    /// The datastore: an external database if `datastore-endpoint` is set.
     pub datastore: Datastore,
     /// `data-dir`.
     pub data_dir: Option<PathBuf>,

@@ -5,12 +5,13 @@ use super::{ConfigFile, K3sRole, TokenFile};
 use crate::ledger::{Data, Record, RecoveryStep};
 use crate::types::{CaHash, Known};
 
-/// What the ledger says about this node, as far as a start goes.
+/// The ledger's facts that matter for starting k3s.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct GateLedger {
     /// The CA hash of the certificate this node knows to be chosen.
     pub certificate: Option<CaHash>,
-    /// The node may run a provisional cluster: written before its first start, cleared when it is chosen or discarded.
+    /// The node may run a provisional cluster: written before its first start, cleared when it is chosen or
+    /// discarded.
     pub provisional_armed: bool,
     /// The node has been seen as a member of the certificate's cluster.
     pub member: bool,
@@ -23,7 +24,7 @@ pub struct GateLedger {
 }
 
 impl GateLedger {
-    /// What a record says about a start.
+    /// Extracts these facts from a record.
     pub fn of(record: &Record) -> Self {
         let role = match &record.data {
             Data::Provisional { .. } => Some(K3sRole::Server),
@@ -55,7 +56,7 @@ impl GateLedger {
     }
 }
 
-/// Everything the gate looks at.
+/// All input of the gate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GateFacts {
     /// The ledger; absent when this node has none.
@@ -66,9 +67,9 @@ pub struct GateFacts {
     pub token: Known<TokenFile>,
     /// The data directory.
     pub disk: DiskFacts,
-    /// What else k3s or its unit would read.
+    /// Other files that k3s or its unit would read.
     pub foreign: Known<Vec<Foreign>>,
-    /// The agent permits it: the external database is the right one.
+    /// Whether the agent has confirmed that the external database is the right one.
     pub database_is_right: bool,
     pub missing_mount: Option<MissingMount>,
 }

@@ -1,11 +1,11 @@
-//! Leases in `kube-system`: whose turn it is to heal, to restart k3s, and to hold the floating address.
+//! Leases in `kube-system` that pick the machine that heals, restarts k3s, or holds the floating address.
 //!
-//! As in Kubernetes' own leader election: no clock is compared between machines. A holder that has not
+//! As in Kubernetes' own leader election, no clock is compared between machines. A holder that has not
 //! changed its Lease for a whole duration, by the observer's own monotonic clock, has lost it; a holder stops
 //! acting well before that. Every write carries the version it read, so that of two writers one is refused.
 //!
-//! Servers of different versions share the Lease, each with its own times: `DURATION` never gets shorter and `AUTHORITY_PERIOD` never longer than in
-//! version 0.1.0, or two of them would act at one time.
+//! Servers of different versions share the Lease, each with its own times: `DURATION` never gets shorter and
+//! `AUTHORITY_PERIOD` never longer than in version 0.1.0, or two of them would act at one time.
 
 use std::time::Duration;
 
@@ -19,7 +19,8 @@ pub const FLOATING: &str = "muster-address";
 pub const DURATION: Duration = Duration::from_secs(15);
 /// How often a holder renews.
 pub const RENEW_INTERVAL: Duration = Duration::from_secs(3);
-/// How long after its last renewal a holder still acts: well before anybody else may take the Lease.
+/// How long after its last renewal a holder still acts. This ends well before another node may take the
+/// Lease.
 pub const AUTHORITY_PERIOD: Duration = Duration::from_secs(9);
 
 /// The times of a Lease.
@@ -33,9 +34,10 @@ pub struct Times {
     pub acts: Duration,
 }
 
-/// Of healing, and of the turn to restart.
+/// The times of the healer's Lease and the restart Lease.
 pub const HEALS: Times = Times { duration: DURATION, renew: RENEW_INTERVAL, acts: AUTHORITY_PERIOD };
-/// Of the floating address. Its holder's 8 seconds outlast most elections of etcd, so that requests wait instead of failing.
+/// The times of the floating address's Lease. The holder's 8 seconds outlast most etcd elections, so that
+/// requests wait instead of failing.
 pub const FLOATS: Times =
     Times { duration: Duration::from_secs(10), renew: Duration::from_secs(1), acts: Duration::from_secs(8) };
 
@@ -44,15 +46,15 @@ pub const FLOATS: Times =
 pub struct LeaseSeen {
     /// Its holder: a node's identity.
     pub holder: String,
-    /// When the holder says it renewed; only ever compared for equality.
+    /// The renewal time that the holder wrote. It is only ever compared for equality.
     pub renewed: String,
-    /// Times it changed hands.
+    /// How often the holder has changed.
     pub transitions: u64,
     /// Version that a write must name.
     pub version: String,
 }
 
-/// What a machine remembers of a Lease.
+/// A machine's local state for one Lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeaseTracker {
     times: Times,
@@ -62,16 +64,16 @@ pub struct LeaseTracker {
     renewed: Option<Duration>,
 }
 
-/// What to do about it.
+/// The next action on a Lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LeaseAction {
-    /// There is none: make it.
+    /// The Lease does not exist: create it.
     Create,
     /// Its holder is silent: take it.
     Take(LeaseSeen),
     /// It is this node's: renew it.
     Renew(LeaseSeen),
-    /// Nothing now.
+    /// Do nothing now.
     Wait,
 }
 
@@ -82,7 +84,7 @@ impl Default for LeaseTracker {
 }
 
 impl LeaseTracker {
-    /// Of a Lease with these times.
+    /// Creates a tracker for a Lease with these times.
     pub fn of(times: Times) -> Self {
         Self { times, last: None, renewed: None }
     }
@@ -166,7 +168,7 @@ mod tests {
         assert_eq!(memory.next_action(at(124), "b", seen("a", 2)), LeaseAction::Wait);
         assert!(matches!(memory.next_action(at(125), "b", seen("a", 2)), LeaseAction::Take(_)));
         assert_eq!(memory.until(), None);
-        // Given back by its holder: anybody's at once.
+        // A Lease that its holder released can be taken at once.
         assert!(matches!(memory.next_action(at(126), "b", seen("", 3)), LeaseAction::Take(_)));
     }
 
@@ -189,8 +191,8 @@ mod tests {
         assert_eq!(memory.until(), None);
     }
 
-    /// Nobody takes it while its holder may still act: the holder's last moment comes before any observer's first, whichever of the two
-    /// has the times of version 0.1.0.
+    /// No node takes the Lease while its holder may still act, whichever of the two uses the times of version
+    /// 0.1.0.
     #[test]
     fn the_holders_last_act_lies_before_the_next_holders_first_in_every_version() {
         let (first_duration, first_acts) = (at(15), at(9));
@@ -200,7 +202,7 @@ mod tests {
             assert!(acts + RENEW_INTERVAL < duration, "{acts:?} {duration:?}");
         }
         assert!(DURATION >= first_duration && AUTHORITY_PERIOD <= first_acts);
-        // The kernel takes an address away up to 0.3 s late.
+        // The kernel removes an address up to 0.3 s late.
         assert!(FLOATS.acts + FLOATS.renew < FLOATS.duration);
     }
 }

@@ -1,4 +1,4 @@
-//! What the rules know about k3s: roles, releases, tokens, Leases, and the facts for the gate.
+//! The k3s types that the rules use: roles, releases, tokens, Leases, and the facts for the gate.
 
 pub mod balancer;
 pub mod facts;

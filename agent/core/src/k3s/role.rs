@@ -4,7 +4,7 @@ use std::fmt;
 
 use crate::gossip::Role;
 
-/// What k3s runs as on a node.
+/// The role in which k3s runs on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum K3sRole {
     /// `k3s server`.
@@ -14,7 +14,7 @@ pub enum K3sRole {
 }
 
 impl K3sRole {
-    /// For a machine's role in the cluster; none while that is undecided.
+    /// The k3s role for a machine's role in the cluster; `None` while that is undecided.
     pub fn of(role: Role) -> Option<Self> {
         match role {
             Role::Server => Some(K3sRole::Server),

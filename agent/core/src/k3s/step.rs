@@ -1,20 +1,22 @@
 //! Which releases of k3s may follow each other. Pure.
 //!
-//! An upgrade goes one minor release at a time, and into etcd 3.6 only from etcd 3.5.26 or later: older ones bring members back as voters
-//! that were removed long ago (etcd's CHANGELOG-3.5, k3s's notes on upgrades). A newer minor release may have been built before an older one:
-//! it lacks fixes that run already.
+//! An upgrade goes one minor release at a time, and into etcd 3.6 only from etcd 3.5.26 or later: older
+//! releases bring back members that were removed long ago, as voters (etcd's CHANGELOG-3.5, k3s's notes on
+//! upgrades). A newer minor release may have been built before an older one, and then lacks fixes that the
+//! cluster already has.
 //!
-//! A patch release can be taken back. etcd refuses an older minor release of its own (`server/etcdserver/version/downgrade.go`), and
-//! Kubernetes may have stored objects that an older minor release cannot read.
+//! A patch release can be rolled back. etcd refuses an older minor release of its own
+//! (`server/etcdserver/version/downgrade.go`), and Kubernetes may have stored objects that an older minor
+//! release cannot read.
 
 /// The last release of k3s with etcd 3.5, from which every cluster can upgrade.
 const LAST_WITH_ETCD_35: &str = "v1.33.10+k3s1";
-/// The first one of the same minor release with etcd 3.6.
+/// The first k3s release of the same minor version with etcd 3.6.
 const FIRST_WITH_ETCD_36: &str = "v1.33.11+k3s1";
-/// The first release of v1.36 with etcd 3.6.11 or later, which etcd wants on all members before 3.7.
+/// The first release of v1.36 with etcd 3.6.11 or later, which etcd requires on all members before 3.7.
 const FIRST_BEFORE_ETCD_37: &str = "v1.36.2+k3s1";
 
-/// A release of k3s, in the order in which they may follow each other.
+/// A k3s release, ordered by upgrade sequence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Release {
     minor: u32,
@@ -41,7 +43,7 @@ impl Release {
         }
     }
 
-    /// Whether it starts again after a change of the key for Secrets was interrupted (k3s#13763).
+    /// Whether this release starts again after an interrupted change of the key for Secrets (k3s#13763).
     pub fn survives_key_rotation(self) -> bool {
         matches!((self.minor, self.patch), (33, 10..) | (34, 6..) | (35, 3..) | (36.., _))
     }
@@ -59,9 +61,10 @@ impl Release {
         }
     }
 
-    /// The first patch release of the next minor one that was built as late as this one. Kubernetes builds the patches of all its minor
-    /// releases together, and the first of a new one with the fifth of the one before (v1.33.5 with v1.34.1, v1.36.5 with v1.37.1), but for
-    /// v1.35.1, which came with v1.34.4.
+    /// The first patch release of the next minor version that was built no earlier than this one. Kubernetes
+    /// builds the patches of all minor versions together, and the first patch of a new version with the fifth
+    /// of the previous one (v1.33.5 with v1.34.1, v1.36.5 with v1.37.1). The exception is v1.35.1, which came
+    /// with v1.34.4.
     fn as_late(self) -> u32 {
         let before_the_first = if self.minor == 34 { 3 } else { 4 };
         self.patch.saturating_sub(before_the_first)
@@ -102,7 +105,8 @@ pub fn step(from: &str, to: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether servers may be upgraded from one release to another: by the rules for their data, and without losing fixes.
+/// Whether servers may be upgraded from one release to another: by the rules for their data, and without
+/// losing fixes.
 pub fn upgrades(from: &str, to: &str) -> Result<(), String> {
     step(from, to)?;
     let (Some(old), Some(new)) = (Release::parse(from), Release::parse(to)) else { return Ok(()) };
@@ -121,9 +125,10 @@ pub fn upgrades(from: &str, to: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether a server may start k3s `from` again after it has tried `to`. etcd refuses an older minor release of its own once the cluster's
-/// version has risen, which it does when every member has run the newer one (`server/etcdserver/version/monitor.go`). `others` are the
-/// releases of the other servers, and `cluster` is the highest minor version of etcd's cluster that they report.
+/// Whether a server may start k3s `from` again after it has tried `to`. etcd refuses an older minor release
+/// of its own once the cluster's version has risen, which it does when every member has run the newer one
+/// (`server/etcdserver/version/monitor.go`). `others` are the releases of the other servers, and `cluster` is
+/// the highest minor version of etcd's cluster that they report.
 pub fn may_go_back(
     from: &str,
     to: &str,

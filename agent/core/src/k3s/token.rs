@@ -5,7 +5,7 @@ use ring::digest::{SHA256, digest};
 use crate::identity::token::is_bootstrap;
 use crate::types::{CaHash, Secret};
 
-/// A password that k3s would take for something else.
+/// Why k3s would misread a password.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PasswordError {
     /// k3s treats an empty token as no token, and a server without one may run alone.
@@ -25,7 +25,7 @@ pub enum PasswordError {
 /// Checks that k3s reads a password literally.
 ///
 /// # Errors
-/// When k3s would read it in another way, or as nothing.
+/// Fails if k3s would read it in another way, or as nothing.
 pub fn check_password(password: &Secret) -> Result<(), PasswordError> {
     let text = password.expose();
     if text.is_empty() {
@@ -43,12 +43,12 @@ pub fn check_password(password: &Secret) -> Result<(), PasswordError> {
     Ok(())
 }
 
-/// `K10<hash>::server:<password>`: what a server joins with.
+/// `K10<hash>::server:<password>`: the token with which a server joins.
 pub fn full_server_token(ca: &CaHash, password: &Secret) -> Secret {
     Secret::new(format!("K10{ca}::server:{}", password.expose()))
 }
 
-/// `K10<hash>::node:<password>`: what an agent joins with.
+/// `K10<hash>::node:<password>`: the token with which an agent joins.
 pub fn full_agent_token(ca: &CaHash, password: &Secret) -> Secret {
     Secret::new(format!("K10{ca}::node:{}", password.expose()))
 }
@@ -56,13 +56,12 @@ pub fn full_agent_token(ca: &CaHash, password: &Secret) -> Secret {
 /// The form of a token, without its secret part.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TokenForm {
-    /// Nothing but white space: k3s takes it for no token.
+    /// Only white space, which k3s treats as no token.
     Empty,
-    /// A password alone: joins whatever answers.
+    /// A bare password, which joins any cluster that answers.
     Short,
     /// Pins this CA.
     Full {
-        /// The pinned CA.
         ca: CaHash,
         /// `server` or `node`.
         user: String,
@@ -77,7 +76,8 @@ pub enum TokenForm {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TokenFile {
     pub form: TokenForm,
-    /// First 12 hexadecimal characters of the SHA-256 of the password: the name under which k3s keeps its bootstrap data.
+    /// First 12 hexadecimal characters of the SHA-256 of the password: the name under which k3s keeps its
+    /// bootstrap data.
     pub password_hash12: String,
 }
 
@@ -96,7 +96,7 @@ impl TokenFile {
         Secret::new(read(content.trim()).1.to_owned())
     }
 
-    /// The same with another CA in the place of the pinned one.
+    /// Replaces the pinned CA.
     pub fn with_ca(mut self, of: impl FnOnce(CaHash) -> CaHash) -> Self {
         if let TokenForm::Full { ca, user } = self.form {
             self.form = TokenForm::Full { ca: of(ca), user };

@@ -14,54 +14,54 @@ use crate::types::{ClusterId, NodeId, ParametersHash, Recovery, Upgrade};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "is")]
 pub enum Data {
-    /// None of ours: the data directory must be empty.
+    /// Muster has created no data, so the data directory must be empty.
     #[default]
     None,
-    /// A provisional cluster that nobody else may join, worth nothing until its certificate is chosen.
+    /// A provisional cluster that no other machine may join. It has no value until its certificate is chosen.
     Provisional {
         /// The ballot under which it was started.
         ballot: Ballot,
-        /// The backup that it begins with; none for an empty cluster.
+        /// The backup that it starts from; `None` for an empty cluster.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         restores: Option<String>,
     },
-    /// On its way into the cluster.
+    /// Joining the cluster.
     Joining {
         role: Role,
-        /// Into this cluster.
+        /// The cluster that it is joining.
         cluster: ClusterId,
     },
-    /// A member of the cluster: it has been ready in it at least once, or it founded it.
+    /// A member of the cluster: it has been ready in it at least once, or it created it.
     Member {
         role: Role,
-        /// Of this cluster.
+        /// The cluster that it belongs to.
         cluster: ClusterId,
     },
-    /// This server survives a lost quorum: its etcd becomes a cluster of one, in steps that a crash resumes.
+    /// This server survives a lost quorum. Its etcd becomes a cluster of one, in steps that resume after a
+    /// crash.
     Recovering {
-        /// Of this cluster.
         cluster: ClusterId,
-        /// Under the recovery decision of this number.
+        /// The number of the recovery decision.
         number: u64,
-        /// Which reset this is, from 1; another one follows only when the result was not a cluster of one.
+        /// The reset attempt, counted from 1. Another follows only if the result was not a cluster of one.
         attempt: u32,
-        /// How far it is.
         step: RecoveryStep,
     },
-    /// To be moved aside: stop k3s, move its data, then `None`. Kept until that is done, so that a crash resumes it.
+    /// The data must be moved aside: stop k3s, move its data, then `None`. The state is kept until then, so
+    /// that the work resumes after a crash.
     Discarding {
-        /// Why, for the log.
+        /// The reason, for the log.
         reason: String,
     },
 }
 
-/// How far a recovery is on the surviving server.
+/// The progress of a recovery on the surviving server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RecoveryStep {
     /// k3s is stopped, and every live server gives its data up first.
     Fencing,
-    /// k3s resets the members of etcd to this one.
+    /// k3s resets etcd's membership to this member alone.
     Resetting,
     /// k3s starts as usual; it must be the only member.
     Starting,
@@ -81,23 +81,24 @@ impl Fold {
     }
 }
 
-/// A peer that was met, for the next cold start.
+/// A known peer, kept for the next cold start.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Remembered {
     pub name: String,
-    /// Where its gossip was.
+    /// Its last gossip address.
     pub address: SocketAddr,
-    /// Whether the cluster itself named it as the machine of a voter, when this server last served: such a machine may decide a
-    /// recovery.
+    /// Whether the cluster itself listed it as a voter when this server last served. Such a machine may
+    /// decide a recovery.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub voter: bool,
 }
 
-/// Everything but the key.
+/// The ledger's content, except for the key.
 ///
-/// A new field has `#[serde(default, skip_serializing_if = …)]`, so that it is not in the file while it says nothing: an older
-/// program then reads the file as its own. It names what it speaks of (an era, a cluster), for an older program changes the rest
-/// and writes it back as it was. No field is ever removed, renamed or given another meaning.
+/// A new field has `#[serde(default, skip_serializing_if = …)]`, so that it is not in the file while it is
+/// empty and an older program can read the file as its own. The field must name the era or cluster that it
+/// refers to, because an older program changes the rest and writes the field back unchanged. No field is ever
+/// removed, renamed or given another meaning.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Record {
     /// Name of the cluster it was written for; another name in the configuration parks the node.
@@ -112,9 +113,10 @@ pub struct Record {
     pub register: Register,
     /// The proposal of this era.
     pub proposal: Option<Proposal>,
-    /// Server-eligible identities ever heard in this era before a certificate.
+    /// All server-eligible identities seen in this era before a certificate.
     pub heard: BTreeSet<NodeId>,
-    /// The parameters under which they were heard, where those list the founders: another list begins another count.
+    /// The parameters under which they were seen, if those list the founders. Another list starts another
+    /// count.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub heard_under: Option<ParametersHash>,
     /// The certificate of this era.
@@ -128,7 +130,7 @@ pub struct Record {
     /// only an operator may discard this data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kept_against: Option<u64>,
-    /// Where this machine was told to join, until it has.
+    /// The server through which this machine was ordered to join, until it has joined.
     #[serde(default)]
     pub fold: Option<Fold>,
     /// The backup with which this era begins, until it has a certificate.
@@ -138,14 +140,16 @@ pub struct Record {
     pub ever_certified: bool,
     /// k3s's data here.
     pub data: Data,
-    /// Whether this node has served in the cluster of its certificate: what is missing afterwards is a degradation.
+    /// Whether this node has served in the cluster of its certificate. After that, anything missing counts as
+    /// degraded.
     pub served: bool,
     /// Data directories discarded so far; names the next one.
     pub discarded: u64,
-    /// The number of the data that are moved aside because this machine could not become a server: it is not tried again for a while.
+    /// The number of the data that was moved aside because this machine could not become a server. It does
+    /// not try again for a while.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gave_up: Option<u64>,
-    /// The voters of etcd, as this server last saw them listed: without a quorum nobody can be asked.
+    /// etcd's voters, as this server last saw them listed. They cannot be fetched without a quorum.
     #[serde(default)]
     pub voters: BTreeMap<String, IpAddr>,
     /// The newest release of k3s that an operator wants for the cluster that it names.
@@ -157,14 +161,15 @@ pub struct Record {
     /// The release that did not become ready here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub halted: Option<Upgrade>,
-    /// The public id of this machine's token, where a member of its cluster has said that it is retired: no cluster is ever created with it.
+    /// The public ID of this machine's token, if a member of its cluster has reported it as retired. No
+    /// cluster is ever created with it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retired_token: Option<String>,
-    /// The name of this machine's Node when it last stopped being a member. It rejoins under that name, because
-    /// volumes are bound to it.
+    /// The name of this machine's Node when it last stopped being a member. It rejoins under that name,
+    /// because volumes are bound to it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node_name: Option<String>,
-    /// Peers met.
+    /// Known peers.
     pub peers: BTreeMap<NodeId, Remembered>,
 }
 
@@ -183,7 +188,7 @@ impl Record {
         matches!(self.data, Data::Member { role: Role::Server, .. })
     }
 
-    /// The operator's request on k3s's release that counts for this machine's cluster.
+    /// The operator's k3s upgrade request that applies to this machine's cluster.
     pub fn wanted(&self) -> Option<&Upgrade> {
         let cluster = &self.certificate.as_ref()?.cluster_id;
         self.upgrade.as_ref().filter(|wanted| wanted.cluster == *cluster)
@@ -200,7 +205,7 @@ impl Record {
         self.discarded.saturating_add(1)
     }
 
-    /// Opens the era after an annulled one: everything that was voted stays behind with it.
+    /// Opens the era after an annulled one. No vote carries over.
     pub fn open_next_era(&mut self, annulment: Annulment) {
         self.era = annulment.era.saturating_add(1);
         self.register = Register::default();

@@ -1,4 +1,4 @@
-//! What an error says of its causes.
+//! Formats the causes of an error.
 
 use std::error::Error;
 
@@ -14,7 +14,7 @@ pub fn chain(error: &dyn Error) -> String {
     text
 }
 
-/// The first cause alone: for a text that already says what failed.
+/// Only the first cause, for a message that already names what failed.
 pub fn first_cause(error: &(dyn Error + 'static)) -> String {
     let mut first = error;
     while let Some(cause) = first.source() {

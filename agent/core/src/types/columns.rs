@@ -1,9 +1,9 @@
-//! Tables for people. [pure]
+//! Formats text tables. [pure]
 
-/// Widest column, in characters: a longer cell pushes the rest of its own line to the right, and no other line's.
+/// Maximum column width, in characters. A longer cell shifts only the rest of its own line.
 const MAX_COLUMN_WIDTH: usize = 80;
 
-/// Rows in columns, each as wide as its widest cell, up to a bound.
+/// Aligns rows in columns, each as wide as its widest cell, up to a limit.
 pub fn columns<const N: usize>(rows: &[[String; N]]) -> String {
     let width = |cell: &String| cell.chars().take(MAX_COLUMN_WIDTH).count();
     let mut widths = [0; N];
@@ -17,7 +17,7 @@ pub fn columns<const N: usize>(rows: &[[String; N]]) -> String {
         let mut line = String::new();
         for (cell, widest) in row.iter().zip(widths) {
             line.push_str(cell);
-            // Not by a width in a format string, which is 65,535 at most.
+            // A width in a format string would not work here: it is limited to 65,535.
             line.extend(std::iter::repeat_n(' ', widest - width(cell) + 2));
         }
         text.push_str(line.trim_end());

@@ -2,7 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-/// `<stage>-<hash of the file with the keys>`. k3s keeps it in `cred/encryption-state.json` and on each server's Node.
+/// `<stage>-<hash of the file with the keys>`. k3s keeps it in `cred/encryption-state.json` and on each
+/// server's Node.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct KeyState(pub String);
 
@@ -29,7 +30,7 @@ impl KeyState {
         self.is_at("start")
     }
 
-    /// Whether k3s rewrites the Secrets, or has given that up.
+    /// Whether k3s is rewriting the Secrets, or has abandoned the rewrite.
     pub fn is_rewriting(&self) -> bool {
         self.is_at("reencrypt_active")
     }
@@ -39,7 +40,7 @@ impl KeyState {
         self != from && self.is_at("reencrypt_finished")
     }
 
-    /// None while k3s rewrites the Secrets, and in a stage that Muster does not know.
+    /// The next step; `None` while k3s rewrites the Secrets, and in a stage that Muster does not know.
     pub fn next_step(&self) -> Option<KeyStep> {
         match self.0.split_once('-')?.0 {
             "start" | "reencrypt_finished" => Some(KeyStep::Prepare),

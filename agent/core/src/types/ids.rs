@@ -5,15 +5,15 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// A text that is not the identity it should be.
+/// A text that is not a valid identity.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{kind} must be {wanted} lowercase hexadecimal characters, found {found}")]
 pub struct IdError {
-    /// What was being read, such as `node id`.
+    /// The kind of identity, such as `node id`.
     pub kind: &'static str,
     /// Wanted length in characters.
     pub wanted: usize,
-    /// What was found: a length, or the word `other characters`.
+    /// The problem found: a length, or the words `other characters`.
     pub found: String,
 }
 
@@ -22,7 +22,8 @@ const DIGITS: &[u8; 16] = b"0123456789abcdef";
 macro_rules! hex_id {
     ($(#[$doc:meta])* $name:ident, $kind:literal, $len:literal) => {
         $(#[$doc])*
-        // The characters in place, not on the heap: an identity is cloned and compared far more often than it is printed.
+        // Stored inline, not on the heap: an identity is cloned and compared far more often than it is
+        // printed.
         #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
         #[serde(try_from = "String", into = "String")]
         pub struct $name([u8; $len]);
@@ -45,7 +46,7 @@ macro_rules! hex_id {
             }
 
             pub fn as_str(&self) -> &str {
-                // Made of hexadecimal digits alone, above and below.
+                // Every constructor stores only hexadecimal digits.
                 std::str::from_utf8(&self.0).unwrap_or_default()
             }
 

@@ -1,4 +1,4 @@
-//! Three answers, not two: held, absent, or could not tell.
+//! A fact with three states: present, absent, or unknown.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -8,25 +8,25 @@ use serde::{Deserialize, Serialize};
 /// The result of reading a fact. `Unknown` is never treated as `Absent`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Known<T> {
-    /// It is there, and this is it.
+    /// The value is present.
     Yes(T),
-    /// It was looked for and is not there.
+    /// The value was checked for and is absent.
     Absent,
-    /// It could not be determined: nothing irreversible may follow from this.
+    /// The value could not be determined. Nothing irreversible may follow from this.
     Unknown(Unread),
 }
 
-/// A failed read: what was read, and why it failed.
+/// A failed read, with its subject and cause.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unread {
-    /// What was being looked at, such as `the ledger /var/lib/muster/ledger.json`.
+    /// The subject, such as `the ledger /var/lib/muster/ledger.json`.
     pub what: Cow<'static, str>,
-    /// The cause, as the system said it.
+    /// The cause, as the system reported it.
     pub cause: Cow<'static, str>,
 }
 
-/// Somebody else's words as they may stand in a line of ours: without line breaks and other control characters, cut after
-/// 400 characters.
+/// Sanitises external text for one line: no line breaks or other control characters, and cut after 400
+/// characters.
 pub fn brief(text: &str) -> String {
     const MAX_CHARS: usize = 400;
     let text = text.trim();
@@ -73,7 +73,8 @@ macro_rules! try_yes {
 }
 
 impl<T> Known<T> {
-    /// An unknown with its words. A cause that is not a constant of ours is often another program's: it is made [`brief`].
+    /// Builds `Unknown` from a subject and a cause. A cause that is not one of our constants often comes from
+    /// another program, so it goes through [`brief`].
     pub fn unknown(what: impl Into<Cow<'static, str>>, cause: impl Into<Cow<'static, str>>) -> Self {
         let cause = match cause.into() {
             Cow::Owned(words) => Cow::Owned(brief(&words)),
@@ -114,27 +115,26 @@ impl<T> Known<T> {
         }
     }
 
-    /// True only when it was looked for and is not there.
+    /// True only if the value was checked for and is absent.
     pub fn is_absent(&self) -> bool {
         matches!(self, Known::Absent)
     }
 
-    /// True when it could not be determined.
     pub fn is_unknown(&self) -> bool {
         matches!(self, Known::Unknown(_))
     }
 
-    /// The same answer about something made from the value.
+    /// Maps the value, and keeps `Absent` and `Unknown`.
     pub fn map<U>(self, f: impl FnOnce(T) -> U) -> Known<U> {
         Known::Yes(f(try_yes!(self)))
     }
 
-    /// The answer to the next question, which the value leads to.
+    /// Chains a second look-up that depends on the value.
     pub fn and_then<U>(self, f: impl FnOnce(T) -> Known<U>) -> Known<U> {
         f(try_yes!(self))
     }
 
-    /// The same answer, borrowed.
+    /// Borrows the value.
     pub fn as_ref(&self) -> Known<&T> {
         match self {
             Known::Yes(value) => Known::Yes(value),
@@ -144,7 +144,7 @@ impl<T> Known<T> {
     }
 }
 
-/// What nobody has read is unknown, never absent.
+/// A fact that was not read is unknown, never absent.
 impl<T> Default for Known<T> {
     fn default() -> Self {
         Self::unknown("this fact", "not looked at yet")

@@ -1,17 +1,18 @@
-//! Labels that a kubelet may not set itself, such as `node-role.kubernetes.io/*`: set through the API by the healer, from the
-//! configuration that all machines share.
+//! Labels that a kubelet may not set itself, such as `node-role.kubernetes.io/*`: set through the API by the
+//! healer, from the configuration that all machines share.
 
 use std::collections::BTreeMap;
 
 use super::zones::LABEL;
 
-/// Node annotation with the identity of the machine that serves under this name: it tells a replaced machine from a renamed one.
+/// Node annotation with the identity of the machine that serves under this name. It distinguishes a replaced
+/// machine from a renamed one.
 pub const IDENTITY: &str = "muster.internal/identity";
 /// Node label with the role that the healer wants a machine to take.
 pub const ORDER: &str = "muster.internal/order";
 /// Node label of a machine that Muster cordoned, and that Muster makes schedulable again.
 pub const CORDONED: &str = "muster.internal/cordoned";
-/// Node label of a machine that is permanently gone: a person or its cloud said so.
+/// Node label of a machine that an operator or its cloud has declared permanently gone.
 pub const DESTROYED: &str = "muster.internal/destroyed";
 /// Kubernetes' own taint for such a machine: its pods and volumes are freed at once.
 pub const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
@@ -20,7 +21,6 @@ pub const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Labelled {
     pub name: String,
-    /// Whether it is a server.
     pub server: bool,
     pub labels: BTreeMap<String, String>,
 }
@@ -28,22 +28,19 @@ pub struct Labelled {
 /// The labels that machines of a role should have.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct WantedLabels {
-    /// Of servers.
     pub server: BTreeMap<String, String>,
-    /// Of agents.
     pub agent: BTreeMap<String, String>,
 }
 
 impl WantedLabels {
-    /// Whether there is anything to do at all.
     pub fn is_empty(&self) -> bool {
         self.server.is_empty() && self.agent.is_empty()
     }
 }
 
-/// The first Node that lacks some, and the labels to set on it: what the configuration asks for, and the zone
-/// that its machine says it stands in, by the Node's name. A label that is no longer configured stays,
-/// because its owner is unknown.
+/// The first Node that lacks labels, and the labels to set on it: the configured ones, and the zone that its
+/// machine claims, looked up by the Node's name. A label that is no longer configured stays, because its
+/// owner is unknown.
 pub fn missing(
     nodes: &[Labelled],
     wanted: &WantedLabels,
@@ -133,7 +130,8 @@ mod tests {
         ];
         let none = BTreeMap::new();
         assert_eq!(missing(&done, &wanted, &none), None);
-        // A zone is set beside them, on the machine that told it; the configuration's own word for that label comes first.
+        // The zone label is also set, on the machine that claims the zone. A configured value for that label
+        // takes precedence.
         let zones = BTreeMap::from([("b", "rack-1"), ("c", "rack-2")]);
         let (name, set) = missing(&done, &wanted, &zones).unwrap();
         assert_eq!((name.as_str(), set), ("b", map("topology.kubernetes.io/zone=rack-1")));

@@ -1,11 +1,11 @@
-//! A server of the cluster, as the list of its members has it.
+//! A server of the cluster, as it appears in the member list.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
 
 use super::{Datastore, Known};
 
-/// A member of etcd; where an external database keeps the cluster, a server on it.
+/// A member of etcd, or a server on an external database.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberSeen {
     /// Its node's name: the member name without the suffix that k3s adds.
@@ -14,7 +14,7 @@ pub struct MemberSeen {
     pub learner: bool,
     /// The address of its peer URL.
     pub address: Option<IpAddr>,
-    /// Where its cluster is: the same for all members.
+    /// The cluster's datastore, which is the same for all members.
     pub datastore: Datastore,
 }
 
@@ -23,9 +23,9 @@ pub struct MemberSeen {
 pub enum NodeReady {
     /// `True`.
     Ready,
-    /// `False`: its kubelet says so.
+    /// `False`, as reported by its kubelet.
     NotReady,
-    /// `Unknown`: Kubernetes does not hear its kubelet any more. With the reason it gives.
+    /// `Unknown`: Kubernetes has lost contact with its kubelet. Holds the reason that Kubernetes gives.
     Unheard(Cow<'static, str>),
 }
 

@@ -1,6 +1,6 @@
 //! The types that all modules share: identities, facts, phases and reasons.
 //!
-//! Nothing here touches a socket, file, clock or dice.
+//! Nothing here touches a socket, file, clock or random source.
 
 mod causes;
 mod columns;

@@ -1,4 +1,4 @@
-//! Where a node stands. Computed from what is seen on every tick, never remembered.
+//! The phase of a node. It is computed from the observation on every tick, and never stored.
 
 use std::fmt;
 
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Phase {
-    /// The host is being made fit: swap, modules, sysctls, the k3s binary.
+    /// The host is being prepared: swap, modules, sysctls, the k3s binary.
     Preparing,
     /// No certificate, and too few peers to vote.
     Seeking,
@@ -16,21 +16,21 @@ pub enum Phase {
     Electing,
     /// This node runs a provisional cluster, or is about to.
     Founding,
-    /// A certificate is known and k3s on this node is on its way into that cluster.
+    /// A certificate is known, and k3s on this node is joining that cluster.
     Joining,
     /// k3s runs here in its role and the node is ready.
     Serving,
     /// It served, and something it needs is missing now.
     Degraded,
-    /// Nothing more happens without a person, or until the named cause is gone.
+    /// Nothing more happens until an operator acts or the named cause is gone.
     Parked,
-    /// A value from a newer version. Never this node's own phase, and never taken for any of the others.
+    /// A value from a newer version. Never this node's own phase, and never treated as any of the others.
     #[serde(other)]
     Unknown,
 }
 
 impl Phase {
-    /// The word printed for it.
+    /// The display name.
     pub fn word(self) -> &'static str {
         match self {
             Phase::Preparing => "preparing",

@@ -1,11 +1,12 @@
-//! Texts of the docs, for the terminal.
+//! Converts texts of the docs for the terminal.
 
-/// Without backticks, and of links their words alone.
+/// Removes backticks, and reduces links to their text.
 pub fn plain(markdown: &str) -> String {
     without_marks(markdown, |_| String::new())
 }
 
-/// Without backticks, and with the place behind the words of a link. `page` is the one below `docs/` that the text stands on.
+/// Removes backticks, and puts each link's target after its text. `page` is the page under `docs/` that
+/// contains the text.
 pub fn plain_with_places(markdown: &str, page: &str) -> String {
     without_marks(markdown, |to| match to {
         _ if to.starts_with('#') => format!(" (docs/{page}{to})"),

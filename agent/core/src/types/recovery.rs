@@ -4,35 +4,35 @@ use serde::{Deserialize, Serialize};
 
 use super::{ClusterId, NodeId};
 
-/// Longest reason that is kept, in characters: it travels in every claim.
+/// Maximum length of a stored reason, in characters. It is sent in every claim.
 pub const REASON: usize = 120;
 
 /// A recovery decision. The survivor saves it before it acts, and publishes it in its claims. Every node that
 /// accepts it keeps it, and servers from before it discard their data.
 ///
-/// Two of them are one decision when [`Recovery::is`] says so: whatever an older agent leaves out when it passes one on, and
-/// whatever a newer one adds, makes no second decision of it.
+/// [`Recovery::is`] defines when two values are the same decision. Fields that an older agent drops when it
+/// passes a decision on, or that a newer one adds, do not make it a second decision.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Recovery {
     /// Grows by one with every decision about the cluster; the highest counts.
     pub number: u64,
-    /// The cluster that it is about.
     pub cluster: ClusterId,
     /// The server whose data the cluster keeps.
     pub survivor: NodeId,
-    /// Its name, for people.
+    /// The survivor's name, for display.
     pub name: String,
     /// The operator's reason, of at most [`REASON`] characters.
     pub reason: String,
-    /// Whether the survivor's cluster continues as it is, with all its members: nobody gives data up for it, and the decisions
-    /// before it are void.
+    /// Whether the survivor's cluster continues unchanged, with all its members. No machine then discards
+    /// data, and earlier decisions are void.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keeps: bool,
     /// The backup that replaces the survivor's data. Every other server then discards its data, even with a
     /// quorum.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restores: Option<String>,
-    /// The survivor's signature over all of it, with its public key. Empty in decisions of agents that did not sign any.
+    /// The survivor's signature over all of it, with its public key. Empty in decisions of agents that did
+    /// not sign any.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub signature: String,
 }
@@ -43,7 +43,8 @@ impl Recovery {
         (self.number, &self.survivor, &self.cluster) == (other.number, &other.survivor, &other.cluster)
     }
 
-    /// The text that the survivor signs: part of the format. The length stands before the name, which people choose.
+    /// The text that the survivor signs, which is part of the format. The name has a length prefix because
+    /// users choose it.
     pub fn statement(&self) -> String {
         let Self { number, cluster, survivor, name, reason, keeps, restores, .. } = self;
         let kind = match restores {
@@ -60,8 +61,8 @@ pub fn number(recovery: Option<&Recovery>) -> u64 {
     recovery.map_or(0, |recovery| recovery.number)
 }
 
-/// How far etcd's log on a disk reaches. Of the members of one cluster, the one with the greatest has everything that was ever
-/// acknowledged, if a majority of them is compared: etcd's own elections rest on the same.
+/// The end of etcd's log on a disk. Among a majority of a cluster's members, the one with the greatest value
+/// has everything that was ever acknowledged. etcd's own elections rely on the same fact.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct LogEnd {
     /// The term of the last entry.

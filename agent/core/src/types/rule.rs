@@ -1,4 +1,5 @@
-//! The rules that give a [`Why`](super::Why) its name. The log, the status, `muster why` and the tests quote the same names.
+//! The rules that give a [`Why`](super::Why) its name. The log, the status, `muster why` and the tests quote
+//! the same names.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -7,13 +8,13 @@ use std::fmt;
 #[derive(Debug, PartialEq, Eq)]
 pub struct Section {
     pub title: &'static str,
-    /// What each text of its rules is about.
+    /// The subject of each text of its rules.
     pub columns: &'static [&'static str],
     /// Its rules, in order.
     pub rules: &'static [Rule],
 }
 
-/// Who ends the state that a rule reports.
+/// How the state that a rule reports gets resolved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ResolvedBy {
     /// Muster, k3s or time.
@@ -30,7 +31,8 @@ const ERROR: &[&str] = &["what it means", "what to do"];
 
 macro_rules! rules {
     ($($title:literal $columns:ident { $($rule:ident $name:literal $by:ident: $($text:literal)|+;)+ })+) => {
-        /// A rule. Those of the host's rows, `host.<row>`, are made of the row's name; a few of them stand here, too.
+        /// A rule. The rules of host checks, `host.<row>`, are built from the row's name; a few of them are
+        /// also listed here.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Rule {
             $($(#[doc = concat!("`", $name, "`")] $rule,)+)+
@@ -46,7 +48,7 @@ macro_rules! rules {
                 match self { $($(Self::$rule => ResolvedBy::$by,)+)+ }
             }
 
-            /// What is said about it: a text for each column of its section.
+            /// Its description: one text for each column of its section.
             pub const fn texts(self) -> &'static [&'static str] {
                 match self { $($(Self::$rule => &[$($text),+],)+)+ }
             }
@@ -63,7 +65,8 @@ mod table;
 pub use table::{Rule, SECTIONS};
 
 impl Rule {
-    /// The rule of this name, with its section; none for a row of the host that has no line of its own, and for a name of another version.
+    /// The rule with this name, and its section. `None` for a host check without its own entry, and for a
+    /// name from another version.
     pub fn named(name: &str) -> Option<(Self, &'static Section)> {
         SECTIONS.iter().find_map(|section| {
             let rule = section.rules.iter().find(|rule| rule.name() == name)?;
@@ -73,14 +76,14 @@ impl Rule {
 }
 
 impl Rule {
-    /// What a person must do about it; none where Muster, k3s or time see to it.
+    /// The action that an operator must take; `None` if Muster, k3s or time resolves it.
     pub fn advice(self) -> Option<&'static str> {
         self.texts().get(1..)?.last().copied().filter(|_| self.resolved_by() != ResolvedBy::Muster)
     }
 }
 
 impl ResolvedBy {
-    /// For the rule of this name. A name of another version, or of a host's row, may need a person.
+    /// Looks up the rule by name. A name from another version, or of a host check, may need an operator.
     pub fn of(name: &str) -> Self {
         Rule::named(name).map_or(Self::Either, |(rule, _)| rule.resolved_by())
     }
@@ -98,7 +101,7 @@ impl From<Rule> for Cow<'static, str> {
     }
 }
 
-/// Names that were read, or came from another machine, are texts.
+/// Names that were read from a file or received from another machine are plain strings.
 impl PartialEq<Rule> for Cow<'_, str> {
     fn eq(&self, rule: &Rule) -> bool {
         **self == *rule.name()
@@ -153,7 +156,7 @@ mod tests {
                 assert!(names.insert(rule.name()), "{rule} stands twice");
                 assert_eq!(rule.texts().len(), section.columns.len(), "{rule}");
                 assert_eq!(Rule::named(rule.name()), Some((*rule, section)));
-                // The name in the code is the name that people see.
+                // The name in the code matches the name that users see.
                 let joined = rule.name().split(['-', '.', '_']).collect::<String>();
                 assert_eq!(format!("{rule:?}").to_lowercase(), joined);
             }

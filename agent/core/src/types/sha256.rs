@@ -1,4 +1,4 @@
-//! Sums of files.
+//! File checksums.
 
 use std::fmt;
 

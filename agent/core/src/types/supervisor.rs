@@ -1,4 +1,4 @@
-//! Where every server of a cluster answers.
+//! The supervisor's address on a server.
 
 use std::net::{IpAddr, SocketAddr};
 

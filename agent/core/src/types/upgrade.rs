@@ -15,7 +15,6 @@ pub struct Upgrade {
     pub number: u64,
     /// The release, such as `v1.37.1+k3s1`.
     pub release: String,
-    /// The cluster that it is about.
     pub cluster: ClusterId,
     /// Whether the API may go down during the upgrade, as it does with one or two servers.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -31,7 +30,8 @@ impl Upgrade {
     }
 }
 
-/// What `muster upgrade muster` asked for. The highest number counts, and each machine installs it only once.
+/// The release that `muster upgrade muster` requested. The highest number counts, and each machine installs
+/// it only once.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct MusterRelease {
     pub number: u64,
@@ -47,7 +47,7 @@ impl MusterRelease {
         MusterProgress { release: self, stage, cause: cause.to_owned() }
     }
 
-    /// Its version against that of this program. A pre-release counts as its release.
+    /// Compares its version with this program's. A pre-release counts as its release.
     pub fn compared_to_own(&self) -> Ordering {
         let numbers =
             |text: &str| -> Vec<u64> { text.split(['.', '-', '+']).take(3).flat_map(str::parse).collect() };
@@ -68,7 +68,7 @@ pub enum MusterStage {
     Unknown,
 }
 
-/// How far one machine is with a new Muster.
+/// One machine's progress with a Muster upgrade.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct MusterProgress {
     pub release: MusterRelease,

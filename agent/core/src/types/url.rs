@@ -5,14 +5,14 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 /// Everything but the unreserved characters of RFC 3986.
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
-/// A text as a part of a path or of a query.
+/// Percent-encodes a text for use in a path or a query.
 pub fn url_encoded(text: &str) -> String {
     utf8_percent_encode(text, RESERVED).to_string()
 }
 
-/// The host in `https://10.0.0.1:6443/path`, as it is written there; an address of IPv6 without its brackets.
-/// A URL library would spell it again (`EXAMPLE.org`, `0x7f000001`), and what becomes k3s's configuration
-/// keeps its spelling.
+/// The host in `https://10.0.0.1:6443/path`, exactly as written, but an IPv6 address without its brackets. A
+/// URL library would normalise it (`EXAMPLE.org`, `0x7f000001`), and values for k3s's configuration must keep
+/// their spelling.
 pub fn url_host(url: &str) -> &str {
     let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
     let authority = rest.split('/').next().unwrap_or_default();

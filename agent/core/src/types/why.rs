@@ -6,15 +6,15 @@ use serde::{Deserialize, Serialize};
 
 use super::Rule;
 
-/// One reason: which rule spoke, about what, and what happens next. Most of the words are the program's own, so they are not copied
-/// at every turn.
+/// One reason: the rule that applied, the details, and what happens next. Most texts are constants, so they
+/// are not copied on every tick.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Why {
     /// The rule's stable name, such as `waiting-for-founders`.
     pub rule: Cow<'static, str>,
-    /// What it saw, in words and values.
+    /// The observed facts, in words and values.
     pub detail: Cow<'static, str>,
-    /// What happens by itself, or what a person must do.
+    /// The next automatic step, or the action that an operator must take.
     pub next: Cow<'static, str>,
 }
 

@@ -1,7 +1,8 @@
-//! Failure domains: servers are spread over the zones that their machines say they stand in.
+//! Failure domains: servers are spread over the zones that their machines claim.
 //!
-//! A zone is advice: it ranks machines that may all be chosen, and never keeps a place empty. Machines that know no zone stand in
-//! one of their own, so that a group without zones is ranked as if there were none.
+//! A zone is only a preference: it ranks machines that may all be chosen, and never keeps a place empty.
+//! Machines without a zone form a zone of their own, so that a group without zones is ranked as if zones did
+//! not exist.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -9,7 +10,7 @@ use std::collections::BTreeMap;
 /// The well-known Node label of a failure domain.
 pub const LABEL: &str = "topology.kubernetes.io/zone";
 
-/// How many servers stand in each zone.
+/// The number of servers in each zone.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Zones<'a>(BTreeMap<&'a str, usize>);
 
@@ -28,13 +29,13 @@ impl<'a> Zones<'a> {
         *self.0.entry(zone).or_default() += 1;
     }
 
-    /// Servers there.
+    /// The number of servers in a zone.
     pub fn count(&self, zone: &str) -> usize {
         self.0.get(zone).copied().unwrap_or_default()
     }
 
-    /// How well a machine fills a place, more is better: a fit one before an unfit one (class 0), then one of a zone with fewer
-    /// servers, then the fitter one.
+    /// Ranks a machine for a place; higher is better. Fit beats unfit (class 0), then a zone with fewer
+    /// servers wins, then the fitter machine.
     pub fn rank(&self, zone: &str, class: u8) -> (bool, Reverse<usize>, u8) {
         (class > 0, Reverse(self.count(zone)), class)
     }

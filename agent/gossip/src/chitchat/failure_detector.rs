@@ -10,17 +10,19 @@ use std::time::Duration;
 use chitchat::ChitchatId;
 use tokio::time::Instant;
 
-/// Advances of a heartbeat before its node counts as live: the first may be an old copy of a dead node's.
+/// How often a heartbeat must advance before its node counts as live. The first advance may be an old copy
+/// from a dead node.
 const REQUIRED_HEARTBEATS: u8 = 2;
-/// Times that a member just heard of is greeted to see its heartbeat advance.
+/// How often a newly seen member is greeted to see its heartbeat advance.
 const MAX_GREETINGS: u8 = 3;
-/// Intervals without a sign of life after which a node is asked directly: in a group of forty news of a heartbeat takes two rounds, and at 10%
-/// loss one of them is often lost.
+/// Intervals without a sign of life after which a node is pinged directly. In a group of forty, a heartbeat
+/// takes two rounds to spread, and at 10% loss one of them is often lost.
 const SUSPECT: f64 = 1.5;
 /// The same for a node that others watch, in case both of its watchers fail.
 const SUSPECT_UNWATCHED: u32 = 60;
-/// Intervals that a suspect has to answer. A fixed time and not chitchat's estimate: a burst of rounds teaches that to expect heartbeats every
-/// few milliseconds, and it would take the silence afterwards for death.
+/// Intervals in which a suspect must answer. This is a fixed time, not chitchat's estimate: after a burst of
+/// rounds that estimate expects heartbeats every few milliseconds, and would treat the following silence as
+/// death.
 const ANSWER: f64 = 1.5;
 /// Pings to a suspect per interval, twelve in all. At 10% loss, all twelve fail twice in a billion times.
 const PINGS_PER_INTERVAL: u32 = 8;
@@ -36,11 +38,11 @@ struct Heartbeat {
     asked: u8,
     /// It was dead, and may be back.
     returns: bool,
-    /// How long it may be silent before it is asked.
+    /// How long it may be silent before it is pinged.
     patience: Duration,
     /// When it becomes a suspect unless it shows a sign of life.
     suspect: Instant,
-    /// When it may be asked again.
+    /// When it may be pinged again.
     next: Instant,
 }
 
@@ -59,7 +61,7 @@ impl Heartbeat {
     }
 }
 
-/// Heartbeats as this node sees them advance.
+/// Tracks heartbeats as this node sees them advance.
 pub(super) struct FailureDetector {
     interval: Duration,
     answer: Duration,
@@ -105,12 +107,13 @@ impl FailureDetector {
         }
     }
 
-    /// Whether a node was heard of recently, or has no need to be.
+    /// Whether a node showed a sign of life recently, or does not need to.
     pub(super) fn is_beating(&self, now: Instant, id: &ChitchatId) -> bool {
         self.beats.get(id).is_some_and(|beat| beat.is_live(now, self.answer))
     }
 
-    /// Live members that will soon not be, unless they answer when asked, and dead ones that may be back.
+    /// Live members that will soon count as dead unless they answer a ping, and dead members that may be
+    /// back.
     pub(super) fn suspects(&self, now: Instant) -> Vec<ChitchatId> {
         let asked = |beat: &Heartbeat| match beat.is_live(now, self.answer) {
             true => beat.suspect <= now,
@@ -178,8 +181,8 @@ impl FailureDetector {
         self.beats.values().filter_map(of).min()
     }
 
-    /// Members whose heartbeat has not advanced enough to call them live, and who were not greeted often enough yet to
-    /// leave them to chitchat's own rounds.
+    /// Members whose heartbeat has not advanced enough to count as live, and that have not been greeted often
+    /// enough to be left to chitchat's own rounds.
     pub(super) fn strangers(&self) -> Vec<ChitchatId> {
         let strangers = self.beats.iter().filter(|(_, beat)| is_stranger(beat));
         strangers.map(|(id, _)| id.clone()).collect()
@@ -216,7 +219,7 @@ mod tests {
         ChitchatId::new(node, 1, ([10, 0, 0, 1], 7846).into())
     }
 
-    /// Somebody whose heartbeat was seen to advance.
+    /// Adds a member whose heartbeat was seen to advance.
     fn live(detector: &mut FailureDetector, now: Instant, node: &str) {
         (1..=3).for_each(|heartbeat| detector.beat(now, &id(node), heartbeat, false));
     }

@@ -28,7 +28,7 @@ impl Idle {
         Self { interval, disturbed: now, rested: None }
     }
 
-    /// There is news, or somebody does not answer.
+    /// Ends the idle state, because there is news or a member does not answer.
     pub(super) fn disturb(&mut self, now: Instant) {
         self.disturbed = now;
     }

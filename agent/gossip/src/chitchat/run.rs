@@ -22,22 +22,23 @@ use crate::task::{GossipCommand, GossipState};
 use crate::{GossipCounters, MOST_MEMBERS};
 use muster_core::types::NodeId;
 
-/// The same for everybody: clusters are told apart by their keys, not by this.
+/// The same for all clusters. They are distinguished by their keys, not by this ID.
 const CLUSTER_ID: &str = "muster";
-/// How long chitchat remembers the dead. Every remembered member makes every message longer, and too many end it.
+/// How long chitchat remembers dead members. Each one makes every message longer, and too many end the
+/// gossip.
 const DEAD_GRACE: Duration = Duration::from_secs(15 * 60);
-/// Mean intervals without a heartbeat after which chitchat takes a member for dead: its own default. It only
-/// decides whom chitchat's rounds choose; [`FailureDetector`] decides who is live.
+/// Mean intervals without a heartbeat after which chitchat considers a member dead (its default). This only
+/// affects which members chitchat's rounds choose; [`FailureDetector`] decides which are live.
 const PHI: f64 = 8.0;
-/// Longest time between two heartbeats that chitchat learns from, in intervals, and what it expects at first:
-/// in an idle group news of a heartbeat takes a while.
+/// The longest gap between two heartbeats that chitchat learns from, and its initial estimate, in intervals.
+/// In an idle group a heartbeat spreads slowly.
 const MAX_HEARTBEAT_GAP: u32 = 300;
 const USUAL_HEARTBEAT_GAP: u32 = 5;
 /// Samples of the detector for each peer, instead of 1,000: 8 KB less each.
 const SAMPLES: usize = 30;
-/// How long news from others is collected before it is passed on, in milliseconds, at most.
+/// Maximum time to collect news from others before forwarding it, in milliseconds.
 const FORWARD_MS: u64 = 8;
-/// Time between two greetings of members just heard of.
+/// Time between two greetings of newly seen members.
 const GREETING_INTERVAL: Duration = Duration::from_millis(20);
 /// Ticks between two greetings of a member that chitchat has forgotten: a partition may outlast its memory.
 const REMIND_TICKS: u64 = 10;
@@ -46,7 +47,7 @@ const LOG_EVERY: Duration = Duration::from_secs(60);
 /// Pings to a suspect before it gets a full greeting. A greeting also works between new sessions, and with
 /// agents that know no pings.
 const PINGS_BEFORE_GREETING: u8 = 4;
-/// Versions above this leave no room to count on: only a hostile member writes them.
+/// Versions above this leave no room to increment. Only a hostile member writes them.
 const MAX_VERSION: u64 = u64::MAX / 2;
 
 pub(crate) struct Run {
@@ -96,12 +97,12 @@ struct Driver {
     asks: Instant,
     looked: Instant,
     dice: Dice,
-    /// Version of each value that was looked at.
+    /// The version of each value that was read.
     read: HashMap<ChitchatId, [u64; 2]>,
     known: HashSet<ChitchatId>,
     live: HashSet<SocketAddr>,
     ticks: u64,
-    /// Times that remembered nodes were greeted.
+    /// How often remembered nodes were greeted.
     reminded: u64,
     renewal: Renewal,
     logged: (Instant, GossipCounters),
@@ -180,7 +181,7 @@ pub(crate) async fn run(
                     driver.greet(address);
                     Ok(())
                 }
-                // chitchat's task owns the socket: it is waited for.
+                // Wait for chitchat's task, because it owns the socket.
                 Some(GossipCommand::Shutdown) | None => {
                     let _ = driver.handle.shutdown().await;
                     return Ended::Asked;
@@ -276,7 +277,8 @@ impl Driver {
         }
         if shared.link.take_alarm() && self.is_small() {
             self.detector.alarm(now);
-            // If only one member's path to a peer is broken, it still hears of that peer through the others.
+            // If only one member's path to a peer is broken, it still gets that peer's heartbeat through the
+            // others.
             self.idle.disturb(now);
         }
         self.silence = self.detector.due(now).map(|due| due.max(self.asks));
@@ -317,7 +319,7 @@ impl Driver {
         self.run.shared.link.set_idle(is_idle);
     }
 
-    /// Copies what changed out of chitchat's state: its lock is held for as short as possible.
+    /// Copies the changes out of chitchat's state, so that its lock is held as briefly as possible.
     async fn peek(&mut self) -> ChitchatSnapshot {
         let chitchat = self.chitchat.lock().await;
         let mut look = ChitchatSnapshot::default();
@@ -345,7 +347,8 @@ impl Driver {
         look
     }
 
-    /// Who is live, and where each node is: at the address of its latest live incarnation, else of its latest.
+    /// Determines each node's liveness and address. The address is that of its latest live incarnation, or
+    /// else of its latest.
     fn judge(
         &mut self,
         now: Instant,
@@ -380,9 +383,9 @@ impl Driver {
         (live, addresses)
     }
 
-    /// Greets some members now: first those just heard of, who are not live before their heartbeat was seen to advance, then
-    /// live ones, who get what is new. The next live one is always among them: chance alone leaves somebody out once in
-    /// a hundred times.
+    /// Greets some members now. Newly seen members come first, because they are not live until their
+    /// heartbeat has advanced. Live members follow, and get the news. The next live member is always
+    /// included: random choice alone misses a member once in a hundred times.
     fn round(&mut self) {
         if !self.rounds.try_start(Instant::now()) {
             return;
@@ -436,7 +439,7 @@ impl Driver {
         self.refresh().await
     }
 
-    /// Takes the answer of a machine that does not gossip.
+    /// Handles the answer of a machine that does not gossip.
     fn hear(&self, poll_message: &PollMessage, answer: &PollReply) {
         let shared = &self.run.shared;
         if answer.quiet
@@ -455,7 +458,7 @@ impl Driver {
             return;
         }
         self.run.shared.link.ask(address);
-        // An error means that chitchat has ended, which its watcher tells.
+        // An error means that chitchat has ended, which its watcher reports.
         let _ = self.handle.gossip(address);
     }
 
@@ -481,7 +484,7 @@ impl Driver {
         if self.run.shared.clients().settle(Instant::now()) {
             self.run.shared.show();
         }
-        // A member may have overwritten this node's state: its own disk is right, not gossip.
+        // A member may have overwritten this node's state. This node's disk is authoritative, not gossip.
         self.say().await?;
         self.refresh().await?;
         self.rest();
@@ -494,7 +497,7 @@ impl Driver {
         Ok(())
     }
 
-    /// One line per minute about what was dropped, however much it was.
+    /// Logs at most one line per minute about dropped datagrams.
     fn log_drops(&mut self) {
         let (at, before) = self.logged;
         if at.elapsed() < LOG_EVERY {

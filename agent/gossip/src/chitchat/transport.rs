@@ -24,17 +24,17 @@ use crate::system;
 use crate::{GossipCounters, MOST_MEMBERS};
 use muster_core::types::lock;
 
-/// Replies waiting to be sent; more are dropped, as a network would.
+/// Maximum number of replies waiting to be sent. More are dropped, as on a network.
 const MAX_OUTBOX: usize = 512;
 /// How long a member's last datagram proves its address. Kubernetes takes longer to notice a silent machine.
 const ADDRESS_PROOF_LIFETIME: Duration = Duration::from_secs(30);
-/// Receive errors in a row after which the socket is taken for broken.
+/// Consecutive receive errors after which the socket counts as broken.
 const MAX_ERRORS: u32 = 64;
-/// Intervals between two of chitchat's own rounds in an idle group: they repair what was lost of the last
+/// Intervals between two of chitchat's own rounds in an idle group. These rounds repair losses of the latest
 /// news.
 const IDLE_ROUND_INTERVALS: u32 = 10;
-/// Compressed blocks in one message. Each may unpack to 64 KiB; chitchat fills a block with 16 KiB, and its largest message holds some
-/// 25 of them. Without a bound one message unpacks to gigabytes.
+/// Maximum number of compressed blocks in one message. Each may unpack to 64 KiB; chitchat fills a block with
+/// 16 KiB, and its largest message holds some 25 of them. Without a bound one message unpacks to gigabytes.
 const MAX_BLOCKS: usize = 64;
 
 /// Counters shared by the transport and its readers.
@@ -82,9 +82,9 @@ impl Counters {
     }
 }
 
-/// How many of chitchat's own rounds go out. It greets three live members per interval whatever their number; in a small
-/// group that is everybody, and the same news travels several times. Rounds that Muster asked for, and greetings of members
-/// that are not live, always go out.
+/// Limits chitchat's own rounds. chitchat greets three live members per interval, whatever the group's size.
+/// In a small group that is every member, so the same news is sent several times. Rounds that Muster
+/// requests, and greetings of members that are not live, are always sent.
 #[derive(Debug)]
 struct Throttle {
     interval: Duration,
@@ -120,8 +120,8 @@ impl Throttle {
     }
 }
 
-/// Live members greeted per interval in a group of so many live peers: enough for the failure detector to hear of each
-/// member several times within its patience.
+/// Live members greeted per interval in a group with this many live peers. It is enough for the failure
+/// detector to get each member's heartbeat several times within its timeout.
 fn greetings(live: usize) -> usize {
     if live < 12 { 2 } else { 3 }
 }
@@ -138,7 +138,7 @@ pub(crate) enum Lane {
 /// A poll or its reply, with its source and key.
 pub(crate) type PollMessage = (SocketAddr, Vec<u8>, Lane);
 
-/// What the transport, the gossip task and the handle share; it outlives restarts of chitchat.
+/// State shared by the transport, the gossip task and the handle. It outlives restarts of chitchat.
 pub(crate) struct TransportState {
     pub(crate) counters: Counters,
     /// Notified after each message that chitchat has processed.
@@ -148,14 +148,15 @@ pub(crate) struct TransportState {
     clients: Option<Mutex<Sealer>>,
     /// Incoming polls and replies.
     post: mpsc::Sender<PollMessage>,
-    /// The wire of the present run, for probes. Not held: its address must be free for the next run.
+    /// The wire of the current run, for probes. The reference is weak because its address must be free for
+    /// the next run.
     wire: Mutex<Option<Weak<dyn Wire>>>,
     here: broadcast::Sender<SocketAddr>,
     /// Incarnations that answered a ping since the last refresh.
     living: Mutex<HashSet<Incarnation>>,
     /// Whether a member raised the alarm since the last refresh.
     alarmed: AtomicBool,
-    /// Whether a member has said that this node's token is retired.
+    /// Whether a member has reported that this node's token is retired.
     retired: AtomicBool,
     throttle: Mutex<Throttle>,
     started: Instant,
@@ -236,7 +237,7 @@ impl TransportState {
         lock(&self.throttle)
     }
 
-    /// Addresses from which members have spoken recently.
+    /// Addresses from which members have sent recently.
     pub(crate) fn speakers(&self) -> BTreeSet<IpAddr> {
         let mut speakers = self.sealer().speakers(self.now(), ADDRESS_PROOF_LIFETIME);
         speakers.extend(
@@ -247,12 +248,12 @@ impl TransportState {
         speakers
     }
 
-    /// The next greeting to this address goes out whatever the pace.
+    /// Exempts the next greeting to this address from the throttle.
     pub(crate) fn ask(&self, address: SocketAddr) {
         *self.throttle().asked.entry(address).or_default() += 1;
     }
 
-    /// Tells which addresses are those of live members.
+    /// Sets the addresses of the live members.
     pub(crate) fn set_live(&self, live: HashSet<SocketAddr>) {
         self.throttle().live = live;
     }
@@ -267,29 +268,29 @@ impl TransportState {
         self.send(probe).await
     }
 
-    /// Asks whether an incarnation lives.
+    /// Pings an incarnation.
     pub(crate) async fn ping(&self, to: SocketAddr, mark: Incarnation) -> io::Result<()> {
         let ping = self.sealer().ping(self.now(), to, mark).map_err(io::Error::other)?;
         self.send(ping).await
     }
 
-    /// Tells a member that somebody does not answer.
+    /// Alerts a member that some peer does not answer.
     pub(crate) async fn alarm(&self, to: SocketAddr) -> io::Result<()> {
         let alarm = self.sealer().alarm(to).map_err(io::Error::other)?;
         self.send(alarm).await
     }
 
-    /// Whether a member has given the alarm since this was last called.
+    /// Whether a member has raised the alarm since the last call.
     pub(crate) fn take_alarm(&self) -> bool {
         self.alarmed.swap(false, Ordering::Relaxed)
     }
 
-    /// Whether a member has said that this node's token is retired.
+    /// Whether a member has reported that this node's token is retired.
     pub(crate) fn is_retired(&self) -> bool {
         self.retired.load(Ordering::Relaxed)
     }
 
-    /// Takes another key ring.
+    /// Switches to another key ring.
     pub(crate) fn rotate(&self, keys: &GossipKeys) {
         self.sealer().rotate(keys);
         // The refusal applied to the previous key.
@@ -315,17 +316,17 @@ impl TransportState {
         self.processed.notify_one();
     }
 
-    /// The incarnations that said they live since this was last called.
+    /// The incarnations that answered a ping since the last call.
     pub(crate) fn take_pongs(&self) -> HashSet<Incarnation> {
         std::mem::take(&mut *lock(&self.living))
     }
 
-    /// The addresses that answer probes from here on.
+    /// Subscribes to the addresses that answer probes from now on.
     pub(crate) fn here(&self) -> broadcast::Receiver<SocketAddr> {
         self.here.subscribe()
     }
 
-    /// Forgets what was asked of a chitchat that is gone.
+    /// Forgets the greetings requested from a chitchat that has ended.
     pub(crate) fn forget_asked(&self) {
         self.throttle().asked.clear();
     }
@@ -335,7 +336,7 @@ impl TransportState {
     }
 }
 
-/// Gives chitchat a socket on a wire that is bound already.
+/// Gives chitchat a socket on a wire that is already bound.
 pub(crate) struct SealedTransport {
     pub(crate) link: Arc<TransportState>,
     pub(crate) wire: Arc<dyn Wire>,
@@ -358,7 +359,8 @@ impl Transport for SealedTransport {
 struct SealedSocket {
     link: Arc<TransportState>,
     wire: Arc<dyn Wire>,
-    /// Challenges and answers to them. They are kept here, not in the future of `recv`, which may be dropped at any time.
+    /// Challenges and answers to them. They are kept here, not in the future of `recv`, which may be dropped
+    /// at any time.
     outbox: VecDeque<Datagram>,
     buffer: Box<[u8]>,
     handed: bool,
@@ -419,7 +421,7 @@ impl SealedSocket {
             Opened::Unopened | Opened::Refused => add(&counters.dropped_unopened, 1),
             Opened::Replayed => add(&counters.dropped_replayed, 1),
             Opened::Probed => add(&counters.probed, 1),
-            // Nobody listens while no sweep runs.
+            // There is no receiver while no sweep runs.
             Opened::Here(address) => drop(self.link.here.send(address)),
             Opened::Asked => add(&counters.said_again, 1),
             Opened::Lives(mark) => self.link.lives(mark),
@@ -512,7 +514,7 @@ pub(crate) async fn sleep_until(due: Option<Instant>) {
     }
 }
 
-/// Errors that break the socket. All others are transient: ICMP messages, memory, firewalls.
+/// Whether an error breaks the socket. All others are transient: ICMP messages, memory, firewalls.
 fn is_fatal(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EBADF | libc::ENOTSOCK | libc::EINVAL | libc::EFAULT))
         || error.kind() == io::ErrorKind::BrokenPipe
@@ -533,11 +535,12 @@ pub(crate) fn decode(bytes: &[u8]) -> Option<ChitchatMessage> {
 
 /// Whether a message lists more members than a digest may have.
 fn is_crowded(bytes: &[u8]) -> bool {
-    // Magic number, protocol version, type; SYN and SYN-ACK go on with the number of members in the digest.
+    // Magic number, protocol version, type; SYN and SYN-ACK continue with the number of members in the
+    // digest.
     matches!(bytes, [_, _, _, 0 | 1, low, high, ..] if u16::from_le_bytes([*low, *high]) > MOST_MEMBERS)
 }
 
-/// Counts the compressed blocks of a message without unpacking one; none when it ends before its blocks do.
+/// Counts the compressed blocks of a message without unpacking any; `None` if the message is truncated.
 fn compressed_blocks(bytes: &[u8]) -> Option<usize> {
     let (kind, mut rest) = bytes.get(3..)?.split_first()?;
     match kind {
@@ -556,7 +559,7 @@ fn compressed_blocks(bytes: &[u8]) -> Option<usize> {
     }
 }
 
-/// What follows a digest: for each member its name, generation, address, port and three counters.
+/// Skips a digest, which has each member's name, generation, address, port and three counters.
 fn after_digest(bytes: &[u8]) -> Option<&[u8]> {
     let (members, mut rest) = bytes.split_first_chunk::<2>()?;
     for _ in 0..u16::from_le_bytes(*members) {
@@ -572,7 +575,7 @@ fn after_digest(bytes: &[u8]) -> Option<&[u8]> {
     Some(rest)
 }
 
-/// What follows a length of two bytes and as many bytes as it says.
+/// Skips a two-byte length and that many bytes.
 fn after_counted(bytes: &[u8]) -> Option<&[u8]> {
     let (length, rest) = bytes.split_first_chunk::<2>()?;
     rest.get(usize::from(u16::from_le_bytes(*length))..)
@@ -635,7 +638,8 @@ mod tests {
 
     #[test]
     fn a_message_that_would_unpack_to_gigabytes_is_not_unpacked() {
-        // A zstd frame of ten bytes for 65,535 times the byte 2, nine of which are an operation of a delta: 3 GB in one message.
+        // A ten-byte zstd frame that unpacks to 65,535 copies of the byte 2. Nine such bytes are one delta
+        // operation, so one message takes 3 GB.
         let block = [1, 10, 0, 0x28, 0xb5, 0x2f, 0xfd, 0, 0x30, 0xfb, 0xff, 7, 2];
         let message = |kind: &[u8], blocks: usize| {
             let mut bytes = [&45_139_u16.to_le_bytes()[..], &[0], kind].concat();

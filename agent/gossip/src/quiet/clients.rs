@@ -1,4 +1,4 @@
-//! The machines that do not gossip, as a member knows them. No socket, no clock.
+//! A member's record of the machines that do not gossip. It uses no socket or clock.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -15,9 +15,9 @@ use super::messages::{PollRequest, name_of};
 use muster_core::founding::{Certificate, PermissionClaim};
 use muster_core::types::NodeId;
 
-/// Machines remembered.
+/// Maximum number of machines to remember.
 const MAX_CLIENTS: usize = 10_000;
-/// Silent ones remembered.
+/// Maximum number of silent machines to remember.
 const MOST_SILENT: usize = 500;
 /// How long a poll may be overdue before the machine counts as silent.
 const GRACE: Duration = Duration::from_secs(15);
@@ -34,27 +34,28 @@ struct Client {
     trusted: bool,
 }
 
-/// How a poll relates to what this member knows.
+/// How a poll relates to this member's knowledge.
 #[derive(Debug, PartialEq, Eq)]
 pub(in super::super) enum Recognition {
     /// Its claim is known.
     Known,
     /// It must send its claim.
     Unknown,
-    /// Another claim of its identity is known, a later one or one of the same number: it was copied, or its disk was rolled back.
+    /// Another claim of its identity is known, with the same or a later number. The machine was copied, or
+    /// its disk was rolled back.
     Other(Arc<str>),
 }
 
 #[derive(Default)]
 pub(in super::super) struct Clients {
     list: BTreeMap<NodeId, Client>,
-    /// The cluster's, which thousands of claims name: they share this one.
+    /// The cluster's certificate. Thousands of claims name it, so they share this copy.
     certificate: Option<Arc<Certificate>>,
     changed: bool,
 }
 
 impl Clients {
-    /// Records what a poll says about its sender.
+    /// Records a poll's information about its sender.
     pub(in super::super) fn hear(
         &mut self,
         cluster: &str,
@@ -62,7 +63,7 @@ impl Clients {
         (owner, from, lane): (&NodeId, SocketAddr, Lane),
         question: &PollRequest,
     ) -> Recognition {
-        // A message under the workers' key cannot speak for a machine that has the group's key.
+        // A message under the workers' key cannot update a machine that has the group's key.
         if lane == Lane::Workers
             && let Some(known) = self.list.get(owner).filter(|known| known.trusted && known.live)
             && !has_changed_its_token(cluster, owner, question, known)
@@ -176,7 +177,7 @@ impl Clients {
         others.take(4).map(|(_, client)| (Arc::clone(&client.value), client.at)).collect()
     }
 
-    /// What one said of itself.
+    /// A machine's own claim.
     pub(in super::super) fn claim(&self, owner: &NodeId) -> Option<Arc<Claim>> {
         self.list.get(owner).map(|client| Arc::clone(&client.claim))
     }
@@ -207,8 +208,8 @@ impl Clients {
     }
 }
 
-/// Whether a machine that had the group's key asks under the workers': it was given a worker token, and has
-/// started again.
+/// Whether a machine that had the group's key now polls under the workers' key, because it was given a worker
+/// token and has restarted.
 ///
 /// The machine signed the poll, and its claim is later than the known one, so this is no replay. A holder of
 /// the workers' key cannot read polls under the group's key, and polls from before that key have earlier
@@ -302,7 +303,7 @@ mod tests {
             clients.hear("lab", Instant::now(), (&id, at(2), Lane::Workers), &earlier),
             Recognition::Other(known)
         );
-        // Nobody speaks for another one.
+        // No machine can send a claim for another one.
         let other = signer(2).node_id().clone();
         assert_eq!(
             clients.hear("lab", Instant::now(), (&other, at(2), Lane::Workers), &later),
@@ -317,7 +318,7 @@ mod tests {
             Claim { certificate: Some(muster_core::founding::testing::certificate(1)), ..claim(&id, 1, 1) };
         let question = asks(1, &certified);
         clients.hear("lab", Instant::now(), (&id, at(1), Lane::Group), &question);
-        // What it said is recorded, and said again under the workers' key from elsewhere.
+        // Its poll is recorded, and replayed under the workers' key from another address.
         clients.hear("lab", Instant::now(), (&id, at(2), Lane::Workers), &question);
         let mut view = PeerView::default();
         clients.join(&mut view, signer(9).node_id(), &[]);
@@ -335,13 +336,14 @@ mod tests {
             (client.claim.generation, client.at, client.trusted)
         };
         assert_eq!(clients.hear("lab", now, group, &known), Recognition::Known);
-        // It was a worker before, and somebody recorded what it asked then. Its latest claim is known to all workers, in answers.
+        // It was a worker before, and an attacker recorded its poll from that time. All workers know its
+        // latest claim from replies.
         clients.hear("lab", now, workers, &earlier);
         clients.hear("lab", now, workers, &PollRequest { claim: None, ..earlier });
         let answer = (at(2), Vec::new(), Lane::Workers);
         assert!(!clients.hear_answer("lab", now, &answer, later.claim.as_deref().unwrap()));
         assert_eq!(shown(&clients), (2, at(1), true));
-        // It says its claim when it is asked for it.
+        // It sends its claim on request.
         let short = PollRequest { claim: None, ..later.clone() };
         assert_eq!(clients.hear("lab", now, workers, &short), Recognition::Unknown);
         assert_eq!(clients.hear("lab", now, workers, &later), Recognition::Known);
@@ -367,7 +369,7 @@ mod tests {
         let heard = confirmed(&Arc::new(humble), &[]);
         let works = |claim: Claim| Claim { eligible: false, wants: WantedRole::Agent, ..claim };
         assert_eq!(*heard, works(Claim { role: Role::Undecided, ..claim(&id, 1, 1) }));
-        // What a member says, too, is nothing new.
+        // A certificate that a member also claims is kept.
         let member =
             Arc::new(Claim { certificate: bold.certificate.clone(), ..claim(signer(2).node_id(), 1, 1) });
         let worker = Claim { role: Role::Agent, certificate: bold.certificate, ..claim(&id, 1, 1) };

@@ -1,11 +1,13 @@
 //! The polls of machines that do not gossip, and the members' replies.
 //!
 //! ```text
-//! question: "muster?1" | signed by the asker under `q`          answer: "muster!1" | signed with the group's directory key under `a`
+//! question: "muster?1" | signed by the asker under `q`
+//! answer:   "muster!1" | signed with the group's directory key under `a`
 //! ```
 //!
-//! They travel under the group's key, or under the workers' key where one side has no other. Every worker knows that one. So an answer counts only with the signature of the directory key, which no
-//! worker has, and repeats the number that was drawn for the question.
+//! They travel under the group's key, or under the workers' key if one side has no other. Every worker knows
+//! that key. So an answer counts only if it is signed with the directory key, which no worker has, and
+//! repeats the question's random number.
 
 use std::net::SocketAddr;
 
@@ -33,23 +35,23 @@ pub(in super::super) struct PollRequest {
     pub(in super::super) n: u64,
     /// The digest of the sender's claim.
     pub(in super::super) said: u64,
-    /// The claim, where the member may not know it.
+    /// The claim, if the member may not know it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(in super::super) claim: Option<String>,
     /// The sorted digests of the members' claims that the sender has.
     #[serde(default)]
     pub(in super::super) have: Vec<u64>,
-    /// The most seconds until its next poll.
+    /// Maximum seconds until its next poll.
     pub(in super::super) again: u32,
 }
 
-/// A machine in an answer.
+/// A machine listed in a reply.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(in super::super) struct Listed {
     /// The digest of its claim.
     #[serde(rename = "s")]
     pub(in super::super) said: u64,
-    /// Where it is asked.
+    /// The address at which it is polled.
     #[serde(rename = "a")]
     pub(in super::super) at: SocketAddr,
     /// Whether it does not gossip either, and is listed as a possible copy of the sender.
@@ -59,24 +61,24 @@ pub(in super::super) struct Listed {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in super::super) struct PollReply {
-    /// The question's number.
+    /// The poll's random number.
     pub(in super::super) n: u64,
-    /// Nothing differs from what the asker holds: no list follows.
+    /// The polling machine is up to date, so no list follows.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(in super::super) same: bool,
     /// The live members, and possible copies of the polling machine.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(in super::super) list: Vec<Listed>,
-    /// Signed values that the asker does not hold, each under its key.
+    /// Signed values that the polling machine lacks, each under its key.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(in super::super) values: Vec<(String, String)>,
     /// The responder does not gossip either. Its own claim is the first value, and the rest is second-hand.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(in super::super) quiet: bool,
-    /// There are more values: ask again.
+    /// There are more values, so the machine should poll again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(in super::super) more: bool,
-    /// The member does not know the asker's claim.
+    /// The member does not know the polling machine's claim.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(in super::super) tell: bool,
     /// The members invite the polling machine to gossip.
@@ -84,17 +86,17 @@ pub(in super::super) struct PollReply {
     pub(in super::super) come: bool,
 }
 
-/// Whether a message is one of these, and not gossip.
+/// Whether a message is a poll or a reply, and not gossip.
 pub(in super::super) fn is_poll_message(bytes: &[u8]) -> bool {
     bytes.starts_with(ASKS) || bytes.starts_with(ANSWERS)
 }
 
-/// A message that was read.
+/// A parsed message.
 #[derive(Debug, PartialEq, Eq)]
 pub(in super::super) enum Heard {
-    /// A question and who asks.
+    /// A poll and its sender.
     Asked(NodeId, PollRequest),
-    /// An answer of a member.
+    /// A member's reply.
     Answered(PollReply),
 }
 
@@ -112,7 +114,7 @@ impl PollReply {
     }
 }
 
-/// Reads a message; none for what does not count.
+/// Parses a message; `None` if it is invalid.
 pub(in super::super) fn read(cluster: &str, directory: &NodeId, bytes: &[u8]) -> Option<Heard> {
     let (kind, value) = bytes.split_at_checked(ASKS.len())?;
     let value = std::str::from_utf8(value).ok()?;
@@ -145,7 +147,7 @@ mod tests {
         assert!(
             matches!(read("lab", directory.node_id(), &question), Some(Heard::Asked(who, _)) if who == *worker.node_id())
         );
-        // What was signed as a question is no answer, whatever stands before it.
+        // A signed poll is not accepted as a reply, whatever its prefix.
         let turned = [ANSWERS, &question[8..]].concat();
         assert_eq!(read("lab", worker.node_id(), &turned), None);
         for cut in [0, 7, 8, good.len() - 1] {

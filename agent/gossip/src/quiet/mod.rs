@@ -31,13 +31,13 @@ pub struct DirectoryKeys {
 }
 
 impl DirectoryKeys {
-    /// Those of a machine with the cluster token.
+    /// The keys of a machine with the cluster token.
     pub fn of_member(seal: GossipKeys, seed: &[u8; 32]) -> Option<Self> {
         let signer = Signer::new(Ed25519KeyPair::from_seed_unchecked(seed).ok()?);
         Some(Self { seal: Some(seal), id: signer.node_id().clone(), signer: Some(signer) })
     }
 
-    /// Those of a machine with a worker token, which names the directory key.
+    /// The keys of a machine with a worker token, which names the directory key.
     pub fn of_worker(id: NodeId) -> Self {
         Self { seal: None, id, signer: None }
     }

@@ -18,37 +18,38 @@ use crate::system;
 
 /// The interval between polls once the machine serves.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
-/// The same while it is on its way into the cluster.
+/// The interval between polls while the machine is joining.
 const BUSY_INTERVAL: Duration = Duration::from_secs(2);
-/// How long an answer is waited for.
+/// How long to wait for a reply.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The longest back-off after a round without replies. While no member is known, greeting a candidate also
 /// polls it.
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
-/// How long a machine that has just started asks before it gossips, if nobody answers: members of the first release do not.
+/// How long a machine that has just started polls without a reply before it gossips. Members of the first
+/// release do not reply.
 const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// The same after it has had a reply. The first machines to gossip then answer the others.
+/// The same timeout after it has had a reply. The first machines to gossip then answer the others.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The most addresses from discovery to remember.
 const MAX_DISCOVERED: usize = 64;
-/// Servers that hear of a new claim at once.
+/// The number of servers that get a new claim at once.
 const NEWS_FANOUT: usize = 5;
-/// Most servers that are asked in turn.
+/// Maximum number of servers that are polled in turn.
 const MAX_SERVERS: usize = 12;
 
 struct MemberPoller {
     shared: Arc<GossipState>,
     dice: Dice,
     met: VecDeque<SocketAddr>,
-    /// Questions that wait for their answer, by number.
+    /// Polls that await their reply, by number.
     open: BTreeMap<u64, (SocketAddr, Instant)>,
     next: Instant,
     turn: usize,
-    /// Questions in a row that nobody answered.
+    /// Consecutive unanswered polls.
     failed: u32,
-    /// Whether the last answer brought nothing new: where something changes, more may follow.
+    /// Whether the last reply had no news. After a change, more may follow.
     steady: bool,
-    /// When it gossips because no member answers.
+    /// When it starts to gossip because no member answers.
     alone: Instant,
 }
 
@@ -156,7 +157,7 @@ impl MemberPoller {
         }
     }
 
-    /// Does what is due. An unanswered poll is retried elsewhere.
+    /// Sends the polls that are due. An unanswered poll is retried elsewhere.
     async fn poll_due(&mut self) {
         let now = Instant::now();
         let late: Vec<u64> =
@@ -198,7 +199,7 @@ impl MemberPoller {
         if is_idle { IDLE_INTERVAL } else { BUSY_INTERVAL }
     }
 
-    /// Up to a fifth more or less: machines that booted together do not ask together forever.
+    /// Varies a wait by up to a fifth, so that machines that booted together do not poll together forever.
     fn jittered(&mut self, wait: Duration) -> Duration {
         let part = u32::try_from(self.dice.roll() % 400).unwrap_or_default();
         wait * (800 + part) / 1_000
@@ -225,7 +226,7 @@ impl MemberPoller {
         }
     }
 
-    /// Servers hear at once of what changed here.
+    /// Sends local changes to the servers at once.
     async fn tell_news(&mut self) {
         let targets = self.targets();
         for at in self.dice.choose(targets, NEWS_FANOUT) {
@@ -246,8 +247,8 @@ impl MemberPoller {
         let (mut changed, lacks) = self.learn(answer);
         let servers = self.servers();
         if servers.iter().any(|at| *at != from && !known.contains(at)) {
-            // A new server hears of this machine at once: it would seem to be silent there until its turn comes. With more servers the
-            // turn of the others comes later, too.
+            // Poll a new server at once, or this machine would seem silent there until that server's turn
+            // comes. More servers also delay the turns of the others.
             for at in servers.into_iter().take(MAX_SERVERS) {
                 self.ask(at, !known.contains(&at)).await;
             }
@@ -283,12 +284,12 @@ impl MemberPoller {
     async fn redirect(&self, from: SocketAddr) {
         let known = self.shared.knowledge().members().iter().any(|one| one.at == from);
         if !known && let Some(answer) = self.shared.pointer(from) {
-            // It greets again.
+            // The peer greets again if this is lost.
             let _ = self.shared.link.write(from, &answer, Lane::Group).await;
         }
     }
 
-    /// Addresses of members that another quiet machine knows.
+    /// Records the member addresses that another quiet machine knows.
     fn hear_of(&mut self, answer: &PollReply) {
         for one in answer.list.iter().filter(|one| !one.quiet) {
             if !self.met.contains(&one.at) {

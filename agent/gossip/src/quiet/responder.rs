@@ -1,4 +1,4 @@
-//! How a machine answers those that do not gossip.
+//! Answers the polls of machines that do not gossip.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -15,11 +15,11 @@ use super::clients::Recognition;
 use super::messages::{Heard, Listed, PollReply, PollRequest, name_of, read};
 use muster_core::types::NodeId;
 
-/// Members listed at most, servers first.
+/// Maximum number of members listed, servers first.
 const MAX_LISTED_MEMBERS: usize = 12;
-/// Bytes of values in one answer.
+/// Maximum size of the values in one reply.
 const MAX_ANSWER_BYTES: usize = 40_000;
-/// How long an invitation stands for a machine that is on its way.
+/// How long an invitation stays valid for a machine that is about to gossip.
 const INVITATION_LIFETIME: Duration = Duration::from_secs(20);
 
 /// Members that were invited recently.
@@ -53,7 +53,7 @@ impl GossipState {
             Heard::Answered(answer) => Some(answer),
             Heard::Asked(owner, question) => {
                 if let Some(reply) = self.reply((&owner, *from, *lane), &question, gossips) {
-                    // An answer that is lost is asked for again.
+                    // A lost reply is requested again.
                     let _ = self.link.write(*from, &reply, *lane).await;
                 }
                 None
@@ -61,7 +61,7 @@ impl GossipState {
         }
     }
 
-    /// What a machine that does not gossip says to one that greets it.
+    /// The reply of a machine that does not gossip to a greeting.
     pub(in super::super) fn pointer(&self, to: SocketAddr) -> Option<Vec<u8>> {
         self.reply((&self.node, to, Lane::Group), &PollRequest::default(), false)
     }
@@ -86,7 +86,7 @@ impl GossipState {
             Recognition::Other(value) => values.push((CLAIM, value.to_string())),
         }
         let client = clients.claim(owner);
-        // Another machine gossips under the asker's identity, or did so later.
+        // Another machine gossips under the polling machine's identity, or did so later.
         let number = |claim: &Claim| (claim.generation, claim.counter);
         let twin = known.iter().find(|one| one.claim.owner == *owner && name_of(&one.value) != question.said);
         if let (Some(twin), Some(claim)) = (twin, &client)
@@ -110,7 +110,7 @@ impl GossipState {
             let own = published.claim;
             let spares = known.iter().filter(|one| !one.quiet && is_spare(&one.claim)).count()
                 + usize::from(is_spare(&own));
-            // A zone without any spare gets one, as long as that takes none from another.
+            // A zone without any spare gets one, as long as no other zone loses its own.
             let zones: BTreeSet<&str> = known
                 .iter()
                 .filter(|one| !one.quiet && is_spare(&one.claim))

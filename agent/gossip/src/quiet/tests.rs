@@ -1,4 +1,4 @@
-//! Machines that do not gossip beside members, over a network in memory and in virtual time.
+//! Tests of machines that poll members instead of gossiping, over an in-memory network in virtual time.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -93,7 +93,7 @@ async fn a_worker_that_knows_one_address_knows_the_servers_and_all_of_them_know_
     for server in &servers {
         until(server, "it knows the workers", |view| live(view, true) == 5 && live(view, false) == 2).await;
     }
-    // What a worker says is known to every server at once.
+    // A worker's claim reaches every server at once.
     let news = said(&workers[0], 10, Role::Agent, 2);
     workers[0].publish(&news, &parameters()).unwrap();
     for server in &servers {
@@ -163,7 +163,7 @@ async fn a_machine_becomes_a_member_and_is_quiet_again() {
     for (speaks, generation) in [(true, 2), (false, 2), (true, 3)] {
         workers[0].speak(speaks);
         let next = Claim { generation, ..said(&workers[0], 10, Role::Agent, 5 + generation) };
-        // The new generation is taken by the gossip itself.
+        // The gossip takes the new generation by itself.
         workers[0].publish(&next, &parameters()).unwrap();
         workers[0].meet(at(1));
         for server in &servers {
@@ -184,7 +184,7 @@ async fn no_more_spares_are_invited_than_are_needed() {
 #[tokio::test(start_paused = true)]
 async fn a_worker_that_answers_as_a_member_is_not_believed() {
     let network = MemoryNetwork::default();
-    // It has the workers' key, and a directory key of its own making.
+    // It has the workers' key, and a forged directory key.
     let forger = DirectoryKeys::of_member(GossipKeys::single([8; 32]), &[66; 32]).unwrap();
     let liar = node(&network, 66, Role::Server, forger).await;
     let trusted = keys().id;

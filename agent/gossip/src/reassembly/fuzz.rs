@@ -1,4 +1,5 @@
-//! Fragments of three sessions in any order and number: what comes out is what went in, and what is held stays within the bounds.
+//! Fuzzes fragments of three sessions in any order and number. The output must equal the input, and memory
+//! must stay within the limits.
 
 use super::*;
 use crate::fuzz::Tape;
@@ -18,7 +19,7 @@ pub(crate) fn fragments(data: &[u8]) {
         let (session, message) = (tape.byte() % 3, u32::from(tape.byte() % 6));
         let (index, count) = (tape.byte(), tape.byte());
         let length = usize::from(tape.short()) % 1_200;
-        // Each part has content of its own, so that it shows where it went.
+        // Each part has distinct content, so that a misplaced part shows.
         let part = vec![step; length];
         given.entry((session, (message, index, count))).or_default().push(part.clone());
         if let Some(whole) = reassembly.add(now, session, FragmentPosition { message, index, count }, &part) {

@@ -1,5 +1,5 @@
-//! Three nodes with one key on a network that belongs to the input: it says what is sent, delivered, altered, sent from elsewhere,
-//! repeated and invented, by strangers and by members.
+//! Three nodes with one key on a network that the input controls. It decides which datagrams strangers and
+//! members send, deliver, alter, send from elsewhere, repeat and invent.
 
 use std::collections::HashSet;
 
@@ -37,7 +37,8 @@ impl World {
         }
     }
 
-    /// Gives a node bytes from an address; `sealed_by` a node, or changed or invented by somebody without a key.
+    /// Delivers bytes from an address to a node. They were either `sealed_by` a node, or changed or invented
+    /// without a key.
     fn receive(&mut self, node: usize, from: SocketAddr, sealed_by: Option<usize>, bytes: &[u8]) {
         let mut out = Vec::new();
         let opened = self.nodes[node].open(self.now, from, bytes, &mut out);
@@ -164,7 +165,7 @@ pub(crate) fn datagram(data: &[u8]) {
                 world.receive(to, address(from), None, bytes);
             }
             6 => {
-                // A member may say anything under the key: only that it harms nobody is asked.
+                // A member may send anything under the key. The only requirement is that it does no harm.
                 let mut plain = tape.piece().to_vec();
                 plain.truncate(MAX_DATAGRAM);
                 let bytes = world.nodes[from].seal_one(&mut plain).expect("a seal");
@@ -173,7 +174,8 @@ pub(crate) fn datagram(data: &[u8]) {
             }
             _ => {
                 let wait = u64::from(tape.byte());
-                // The same byte for short and for long waits: what is missing is asked for after milliseconds.
+                // One byte covers both short and long waits, because missing fragments are requested after
+                // milliseconds.
                 world.now += Duration::from_millis(if wait < 100 { wait } else { (wait - 99) * 100 });
                 let mut questions = Vec::new();
                 world.nodes[from].ask(world.now, &mut questions);

@@ -1,20 +1,21 @@
-//! The sealed envelope of every gossip datagram. No socket, clock or dice: bytes, time since boot and random numbers are
-//! arguments, datagrams to send are results.
+//! The sealed envelope of every gossip datagram. It uses no socket, clock or random source: bytes, time since
+//! boot and random numbers are arguments, and datagrams to send are results.
 //!
 //! ```text
 //! version 1 | key id 4 | session 16 | counter 8 | AES-256-GCM( kind 1 | cookie 0 or 16 | body ) | tag 16
 //! ```
 //!
-//! The header is authenticated; each boot session of a sender has a key of its own, so its counter is a sound
-//! nonce. A receiver knows a session together with its address and a window of counters. Whatever comes from
-//! an unknown session, or from a known one at another address, is answered with a challenge smaller than
-//! three times the request, and nothing of it is delivered; the sender says its last message for that address
-//! again, this time with the challenge's cookie. The cookie is a MAC over session, address and a coarse tick,
-//! so the receiver remembers nothing meanwhile. A challenge counts only where it names a datagram that was
-//! sent to the very address it comes from a moment ago: it then proves its own session fresh, too, and first
-//! contact costs one extra round trip for both sides together. Fragments that were lost on the way are asked
-//! for by the receiver: see `repair`. A member that was silent for long is asked whether it lives: see
-//! `ping`. A machine that greets under the key of a token that was changed is told so: see `retired`.
+//! The header is authenticated. Each boot session of a sender has a key of its own, so its counter is a sound
+//! nonce. A receiver knows a session together with its address and a window of counters. A datagram from an
+//! unknown session, or from a known one at another address, is answered with a challenge smaller than three
+//! times the request, and is not delivered. The sender then resends its last message for that address with
+//! the challenge's cookie. The cookie is a MAC over session, address and a coarse tick, so the receiver
+//! remembers nothing meanwhile. A challenge counts only if it names a datagram that was recently sent to the
+//! challenge's own source address. It then also proves its own session fresh, so first contact costs one
+//! extra round trip for both sides together.
+//!
+//! The receiver requests lost fragments: see `repair`. A member that has been silent for long is pinged: see
+//! `ping`. A greeting under the key of a retired token gets a refusal: see `retired`.
 
 #[cfg(any(test, feature = "fuzz"))]
 pub(super) mod fuzz;
@@ -45,20 +46,22 @@ use super::rate_limit::RateLimit;
 use super::reassembly::{FragmentPosition, MAX_FRAGMENTS, Reassembly};
 use super::window::{ReplayWindow, SessionId};
 
-/// Largest message sealed or put together, in bytes.
+/// Largest message that is sealed or reassembled, in bytes.
 pub const MAX_MESSAGE: usize = 65_536;
-/// Sessions remembered, a quarter of a kilobyte each: thousands of workers ask. The one unused for longest makes room.
+/// Maximum number of sessions to remember, at a quarter of a kilobyte each, because thousands of workers
+/// poll. The least recently used one is evicted.
 const MAX_SESSIONS: usize = 8_192;
-/// How long a cookie is good: between one and two of these.
+/// A cookie is valid for between one and two of these ticks.
 const COOKIE_TICK: Duration = Duration::from_secs(10);
 
-/// A message that cannot be sealed. Nothing was sent and no counter was used up in vain.
+/// A message that cannot be sealed. Nothing was sent and no counter was wasted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SealError {
-    /// It is larger than what any receiver puts together.
+    /// The message is larger than any receiver reassembles.
     #[error("a gossip message of {0} bytes exceeds the limit of {MAX_MESSAGE}")]
     TooLarge(usize),
-    /// The counter of this boot session is used up, or the cipher refused its input: neither happens in a lifetime.
+    /// The counter of this boot session is used up, or the cipher refused its input. Neither happens in
+    /// practice.
     #[error("the gossip session cannot seal any more")]
     Exhausted,
 }
@@ -71,22 +74,22 @@ pub struct Datagram {
     pub bytes: Vec<u8>,
 }
 
-/// What became of a datagram.
+/// The result of opening a datagram.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Opened {
     /// A whole message from a session that has answered its challenge.
     Message(Vec<u8>),
-    /// A part of one; more is to come.
+    /// A fragment of a message that is not complete yet.
     Partial,
-    /// It opened, and its session or address is new: a challenge goes out, nothing was delivered.
+    /// It opened, but its session or address is new. A challenge is sent, and nothing is delivered.
     Challenged,
     /// It challenged a recent message, which is resent.
     Answered,
     /// It requested lost fragments, which are resent if they are still kept.
     Asked,
-    /// It was a probe: it was answered, where this node has an address to tell.
+    /// It was a probe, and was answered if this node has an address to advertise.
     Probed,
-    /// It answers a probe of a moment ago: this address is to be greeted.
+    /// It answers a recent probe. This address should be greeted.
     Here(SocketAddr),
     /// It was a ping, and was answered.
     Pinged,
@@ -96,7 +99,7 @@ pub enum Opened {
     Alarm,
     /// It is a greeting under a retired key, and got only a refusal.
     Refused,
-    /// A member of the cluster says that this node's own token is not the cluster's any more.
+    /// A member of the cluster reports that this node's own token is retired.
     Retired,
     /// It does not open under any key: dropped, no reply.
     Unopened,
@@ -106,19 +109,20 @@ pub enum Opened {
     Own,
 }
 
-/// Its key is derived for every datagram. Kept here, it would take more memory than all the rest, for thousands of workers.
+/// Its key is derived for every datagram. Kept here, it would take more memory than all the rest, for
+/// thousands of workers.
 struct PeerSession {
     address: SocketAddr,
     window: ReplayWindow,
     used: Duration,
 }
 
-/// Seals what a node sends and opens what it receives.
+/// Seals a node's outgoing datagrams and opens its incoming ones.
 pub struct Sealer {
     cluster: String,
     ring: Ring,
     session: SessionId,
-    /// The one before: datagrams of it may still come back to this node.
+    /// The previous session. Its datagrams may still come back to this node.
     former: Option<SessionId>,
     own_key: Option<LessSafeKey>,
     counter: u64,
@@ -135,8 +139,8 @@ pub struct Sealer {
 }
 
 impl Sealer {
-    /// A sealer for one run of a node. `session` and `secret` must be fresh random bytes: a session used twice
-    /// would use nonces twice.
+    /// A sealer for one run of a node. `session` and `secret` must be fresh random bytes: a session used
+    /// twice would use nonces twice.
     pub fn new(keys: &GossipKeys, cluster: &str, session: SessionId, mut secret: [u8; 32]) -> Self {
         let ring = Ring::new(keys, cluster);
         let own_key = ring.sealing().session(cluster, &session);
@@ -162,15 +166,16 @@ impl Sealer {
         }
     }
 
-    /// Takes another key ring from here on. Sessions whose key left the ring are forgotten; a peer sees this node's first
-    /// datagram under a new key as a new session and challenges it.
+    /// Switches to another key ring. Sessions whose key left the ring are forgotten. A peer sees this node's
+    /// first datagram under a new key as a new session, and challenges it.
     pub fn rotate(&mut self, keys: &GossipKeys) {
         self.ring = Ring::new(keys, &self.cluster);
         self.own_key = self.ring.sealing().session(&self.cluster, &self.session);
         self.sessions.retain(|(key, _), _| self.ring.by_id(key).is_some());
     }
 
-    /// Begins another session, of fresh random bytes: peers challenge its first datagram and go on.
+    /// Starts a new session, which must be fresh random bytes. Peers challenge its first datagram and
+    /// continue.
     pub fn renew(&mut self, session: SessionId) {
         self.own_key = self.ring.sealing().session(&self.cluster, &session);
         self.former = Some(std::mem::replace(&mut self.session, session));
@@ -178,22 +183,22 @@ impl Sealer {
         self.pending = Pending::default();
     }
 
-    /// Sessions known at present.
+    /// The number of known sessions.
     pub fn sessions(&self) -> usize {
         self.sessions.len()
     }
 
-    /// Addresses from which sessions have spoken within a time.
+    /// Addresses from which sessions have sent within the given time.
     pub fn speakers(&self, now: Duration, within: Duration) -> BTreeSet<IpAddr> {
         let lately = self.sessions.values().filter(|session| now.saturating_sub(session.used) <= within);
         lately.map(|session| session.address.ip().to_canonical()).collect()
     }
 
-    /// Seals a message for an address, in as many datagrams as it takes, and remembers it for a moment in case the
-    /// receiver answers with a challenge.
+    /// Seals a message for an address, in as many datagrams as it takes, and remembers it for a moment in
+    /// case the receiver answers with a challenge.
     ///
     /// # Errors
-    /// When the message is over the bound; nothing is sent then.
+    /// Fails if the message is too large. Nothing is sent then.
     pub fn seal(
         &mut self,
         now: Duration,
@@ -210,7 +215,8 @@ impl Sealer {
         Ok(())
     }
 
-    /// Opens what came from an address. Datagrams to send at once are added to `out`: a challenge, or an answer to one.
+    /// Opens a datagram from an address. Datagrams to send at once, a challenge or an answer to one, are
+    /// added to `out`.
     pub fn open(
         &mut self,
         now: Duration,
@@ -231,8 +237,8 @@ impl Sealer {
         let Some(sealed) = plain.and_then(|plain| read_plain(known, counter, plain)) else {
             return Opened::Unopened;
         };
-        // A challenge is used up by the message it names, not by the window: two nodes that call each other at once would
-        // otherwise shut out the challenge that was overtaken by an answer.
+        // A challenge is used up by the message that it names, not by the window. Otherwise two nodes that
+        // contact each other at once would reject a challenge that an answer has overtaken.
         match sealed.kind {
             KIND_CHALLENGE => return self.answer(now, from, &sealed, out),
             KIND_PROBE => return self.answer_probe(now, from, &sealed, out),
@@ -274,7 +280,7 @@ impl Sealer {
         self.reassembly.add(now, sealed.known, place, part).map_or(Opened::Partial, Opened::Message)
     }
 
-    /// Lets a session in, or takes its new address.
+    /// Admits a session, or updates its address.
     fn admit(&mut self, now: Duration, known: SessionRef, address: SocketAddr, counter: u64) {
         if let Some(session) = self.sessions.get_mut(&known) {
             session.address = address;
@@ -367,7 +373,7 @@ impl Sealer {
         self.seal_fragments(to, cookie, self.next_message, message, u64::MAX, out)
     }
 
-    /// Seals those fragments of a message whose bits are set, the lowest for the first.
+    /// Seals the fragments of a message whose bits are set. The lowest bit is the first fragment.
     fn seal_fragments(
         &mut self,
         to: SocketAddr,
@@ -421,7 +427,7 @@ impl Sealer {
         let tick = ticks(now);
         [tick, tick.saturating_sub(1)].into_iter().any(|tick| {
             let wanted = self.cookie(tick, session, from);
-            // Constant time: no byte of a cookie may be learnt by trying.
+            // Compare in constant time, so that no byte of a cookie can be learned by trial.
             wanted.iter().zip(cookie).fold(0, |difference, (a, b)| difference | (a ^ b)) == 0
         })
     }
@@ -445,7 +451,7 @@ fn seal_under(
     Ok(bytes)
 }
 
-/// The beginning of what is sealed.
+/// The start of the plaintext.
 fn start(kind: u8, cookie: Option<&[u8]>) -> Vec<u8> {
     let mut plain = Vec::with_capacity(MAX_DATAGRAM);
     plain.push(kind | if cookie.is_some() { WITH_COOKIE } else { 0 });

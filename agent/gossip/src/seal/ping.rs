@@ -17,15 +17,16 @@ use super::{
     Datagram, Duration, KIND_ALARM, KIND_PING, KIND_PONG, Opened, SealError, Sealer, SocketAddr, Unsealed,
 };
 
-/// Names one incarnation of a node.
+/// Identifies one incarnation of a node.
 pub type Incarnation = [u8; 16];
 
 /// The size of a ping and of its answer.
 const BODY: usize = 16 + 8 + 16;
-/// How long an answer is good for.
+/// How long an answer is valid.
 const ANSWER_LIFETIME: Duration = Duration::from_secs(1);
 
-/// The mark of a node's generation at an address: copies of one disk may share the rest.
+/// Identifies a node's generation at an address. The address is included because copies of one disk may share
+/// the rest.
 pub fn mark(node: &str, generation: u64, address: SocketAddr) -> Incarnation {
     let mut text = digest::Context::new(&digest::SHA256);
     text.update(b"muster incarnation\0");
@@ -48,15 +49,15 @@ impl Sealer {
         self.mark = Some(mark);
     }
 
-    /// No incarnation lives here any more.
+    /// Clears this node's incarnation.
     pub fn forget_mark(&mut self) {
         self.mark = None;
     }
 
-    /// A question to a member.
+    /// Builds a ping for a member.
     ///
     /// # Errors
-    /// When the session cannot seal any more.
+    /// Fails if the session can no longer seal.
     pub fn ping(&mut self, now: Duration, to: SocketAddr, mark: Incarnation) -> Result<Datagram, SealError> {
         let mut plain = vec![KIND_PING];
         plain.extend_from_slice(&mark);
@@ -65,15 +66,15 @@ impl Sealer {
         Ok(Datagram { to, bytes: self.seal_one(&mut plain)? })
     }
 
-    /// Tells a member that some peer is silent, so that it pings them itself.
+    /// Alerts a member that some peer is silent, so that it pings them itself.
     ///
     /// # Errors
-    /// When the session cannot seal any more.
+    /// Fails if the session can no longer seal.
     pub fn alarm(&mut self, to: SocketAddr) -> Result<Datagram, SealError> {
         Ok(Datagram { to, bytes: self.seal_one(&mut vec![KIND_ALARM])? })
     }
 
-    /// Answers a question of a session that has met this one.
+    /// Answers a ping from an established session.
     pub(super) fn answer_ping(
         &mut self,
         from: SocketAddr,
@@ -139,7 +140,7 @@ mod tests {
         (opened, out)
     }
 
-    /// Two nodes that have met.
+    /// Two nodes with established sessions.
     fn met() -> (Sealer, Sealer) {
         let (mut a, mut b) = (node(1), node(2));
         let mut out = Vec::new();
@@ -186,7 +187,7 @@ mod tests {
             "from what is to come"
         );
         assert_eq!(open(&mut a, NOW, at(9), &third), (Opened::Replayed, vec![]), "from elsewhere");
-        // A third node that has met the second, too, hears the answer that was meant for the first.
+        // A third node, which also has a session with the second, receives the answer meant for the first.
         let mut c = node(3);
         let mut out = Vec::new();
         c.seal(NOW, at(2), b"hello", &mut out).unwrap();
@@ -215,7 +216,7 @@ mod tests {
         let (mut a, mut b) = met();
         let ping = a.ping(NOW, at(2), own(2)).unwrap();
         assert_eq!(open(&mut b, NOW, at(9), &ping.bytes), (Opened::Replayed, vec![]), "from elsewhere");
-        // A body of another length is nobody's question.
+        // A body of another length is not a ping.
         let short = a.seal_one(&mut [&[KIND_PING][..], &own(2)].concat()).unwrap();
         assert_eq!(open(&mut b, NOW, at(1), &short), (Opened::Unopened, vec![]));
         let short = b.seal_one(&mut [&[KIND_PONG][..], &own(2)].concat()).unwrap();

@@ -2,8 +2,8 @@
 //! changes any session, window or pending message.
 //!
 //! ```text
-//! probe:  kind | cookie of the address knocked at | address it is sent from, 16 | padding, 18
-//! answer: kind | the same cookie                  | session of the probe, 16    | address to greet, 16, and port, 2
+//! probe:  kind | cookie of the probed address | address it is sent from, 16 | padding, 18
+//! answer: kind | the same cookie              | session of the probe, 16    | address to greet, 16 + port, 2
 //! ```
 //!
 //! Without the key, a probe looks like noise and nothing gets an answer. A probe names its source address, so
@@ -20,19 +20,19 @@ use super::{
 
 /// Bytes after the cookie, in a probe as in its answer.
 const BODY: usize = 16 + 16 + 2;
-/// Probes remembered, so that none is answered twice.
+/// Number of probes to remember, so that none is answered twice.
 const MAX_REMEMBERED_PROBES: usize = 4_096;
 /// Answers in a burst, and per second.
 const ANSWERS: f64 = 256.0;
 
-/// What a node keeps of the probes that it has answered, and of those it sends itself.
+/// A node's state for the probes that it has answered and those that it sends.
 #[derive(Default)]
 pub(super) struct Probes {
     seen: HashSet<(SessionId, u64)>,
     order: VecDeque<(SessionId, u64)>,
     spent: f64,
     counted: Duration,
-    /// Where this node is to be greeted.
+    /// The address at which this node should be greeted.
     own: Option<SocketAddr>,
     /// The probed multicast address. Its answers come from other addresses.
     group: Option<SocketAddr>,
@@ -74,7 +74,7 @@ impl Sealer {
     /// A probe for an address, which may be a multicast one. `source` is the address it will leave from.
     ///
     /// # Errors
-    /// When the session cannot seal any more.
+    /// Fails if the session can no longer seal.
     pub fn probe(&mut self, now: Duration, source: IpAddr, to: SocketAddr) -> Result<Datagram, SealError> {
         if to.ip().is_multicast() {
             self.probes.group = Some(to);
@@ -129,7 +129,8 @@ impl Sealer {
         let Some((ip, port)) = address.split_first_chunk::<16>() else { return Opened::Unopened };
         let Ok(port) = <[u8; 2]>::try_from(port) else { return Opened::Unopened };
         let told = SocketAddr::new(IpAddr::V6(Ipv6Addr::from(*ip)).to_canonical(), u16::from_be_bytes(port));
-        // By multicast it answers from its link-local address; another family's says nothing about the way here.
+        // A multicast probe is answered from a link-local address, so use the advertised one. An advertised
+        // address of another family may not be reachable from here.
         let greets = from.ip().is_ipv6() && told.ip().is_ipv6();
         Opened::Here(if greets { told } else { from })
     }

@@ -6,18 +6,18 @@
 //! question: kind | number of the message 4 | missing fragments, a bit for each 8
 //! ```
 //!
-//! Only a session that has answered its challenge is asked, at its address, and only such a session is answered, with fragments of a
-//! message that went to the very address it asks from a moment ago. Both are bounded for each message: by
-//! [`QUESTIONS`](crate::reassembly::QUESTIONS).
+//! Requests go only to a session that has answered its challenge, at its address. Only such a session gets an
+//! answer, and only with fragments of a message that was recently sent to the request's source address. Both
+//! are limited for each message by [`QUESTIONS`](crate::reassembly::QUESTIONS).
 
 use std::collections::VecDeque;
 
 use super::{Datagram, Duration, KIND_MISSING, Opened, Sealer, SocketAddr, start};
 use crate::reassembly::QUESTIONS;
 
-/// How long a message may be asked about: its receiver does not wait longer for the rest.
+/// How long a message's fragments may be requested. Its receiver waits no longer than this for the rest.
 const KEPT_FOR: Duration = Duration::from_secs(3);
-/// Bytes of messages kept.
+/// Maximum total size of kept messages.
 const MAX_BYTES: usize = 2 * 1024 * 1024;
 
 struct Message {
@@ -28,7 +28,7 @@ struct Message {
     bytes: Vec<u8>,
 }
 
-/// Messages of several fragments that were sent a moment ago, the oldest first.
+/// Recently sent messages of several fragments, oldest first.
 #[derive(Default)]
 pub(super) struct SentMessages {
     messages: VecDeque<Message>,
@@ -36,7 +36,7 @@ pub(super) struct SentMessages {
 }
 
 impl SentMessages {
-    /// Keeps a message, at the expense of the oldest.
+    /// Keeps a message, evicting the oldest if necessary.
     pub(super) fn keep(&mut self, now: Duration, to: SocketAddr, number: u32, message: &[u8]) {
         self.bytes += message.len();
         self.messages.push_back(Message { to, number, at: now, answers: 0, bytes: message.to_vec() });
@@ -49,7 +49,7 @@ impl SentMessages {
         }
     }
 
-    /// A message that was sent to this address recently and may be answered for once more.
+    /// A message that was recently sent to this address and may be resent once more.
     fn find(&mut self, now: Duration, to: SocketAddr, number: u32) -> Option<&[u8]> {
         let message =
             self.messages.iter_mut().rfind(|message| message.number == number && message.to == to)?;
@@ -134,7 +134,7 @@ mod tests {
         out
     }
 
-    /// Nodes 1 and 2, which have met.
+    /// Nodes 1 and 2, with established sessions.
     fn met() -> (Sealer, Sealer) {
         let (mut a, mut b) = (node(1), node(2));
         let hello = say(&mut a, NOW, 2, b"hello").remove(0).bytes;

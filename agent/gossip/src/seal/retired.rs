@@ -1,4 +1,5 @@
-//! The answer to a machine that still has a token from before the last change: that its token is retired, and nothing else.
+//! Answers a machine that still has a token from before the last change. The answer only states that the
+//! token is retired.
 //!
 //! ```text
 //! greeting: any message or probe, sealed under the retired key
@@ -105,17 +106,17 @@ mod tests {
 
     #[test]
     fn no_old_token_makes_a_machine_with_the_present_one_believe_anything() {
-        // The thief knows which session the member has, and seals for it what a member would.
+        // The thief knows the member's session, and seals the refusal that a member would send.
         let (mut thief, mut member) = (node(3, [9; 32], &[], &[OLD]), node(2, NEW, &[], &[]));
         let mut victim = node(2, OLD, &[], &[]);
         let forged = open(&mut thief, at(2), &greeting(&mut victim, at(3))).1.remove(0).bytes;
         assert_eq!(open(&mut member, at(3), &forged).0, Opened::Unopened);
-        // Nor where both tokens open, while they are being changed.
+        // It also fails during a change, while both tokens open.
         let mut between = node(2, NEW, &[OLD], &[]);
         assert_eq!(open(&mut between, at(3), &forged).0, Opened::Replayed);
-        // Whoever still seals with the old one is told the truth.
+        // A machine that still seals with the old token gets a refusal that is true.
         assert_eq!(open(&mut victim, at(3), &forged).0, Opened::Retired);
-        // It was said to that run alone.
+        // The refusal applied only to that run.
         let mut next = node(4, OLD, &[], &[]);
         assert_eq!(open(&mut next, at(3), &forged).0, Opened::Replayed);
     }

@@ -12,7 +12,7 @@ fn sealer(key: u8, session: u8) -> Sealer {
     Sealer::new(&GossipKeys::single([key; 32]), "lab", [session; 16], [session ^ 0x55; 32])
 }
 
-/// Nodes joined by a wire that loses nothing and keeps everything.
+/// Nodes joined by a wire that loses nothing and records everything.
 struct Wire {
     nodes: Vec<Sealer>,
     delivered: Vec<(usize, Vec<u8>)>,
@@ -163,7 +163,7 @@ fn after_a_restart_replays_are_only_challenged() {
     }
     assert_eq!(restarted.sessions(), 0);
     assert!(sent > 0, "the live peer must get its challenge");
-    // The peer itself goes on, and what it said before the restart stays shut out.
+    // The restarted peer continues, and its datagrams from before the restart are still rejected.
     wire.nodes[1] = restarted;
     wire.delivered.clear();
     wire.say(0, 1, b"again");
@@ -324,7 +324,7 @@ fn sessions_are_bounded_and_the_least_used_goes_first() {
     );
 }
 
-/// Whoever has the token can say that any address is its own.
+/// A token holder can claim any address as its own.
 #[test]
 fn only_who_answers_at_an_address_speaks_from_there() {
     let mut wire = Wire::new(vec![sealer(1, 1), sealer(1, 2)]);
@@ -353,14 +353,15 @@ fn challenges_are_limited_in_number() {
         receiver.open(NOW, ([10, 0, high, low], 7846).into(), &first[0].bytes, &mut out);
     }
     assert_eq!(out.len(), 192);
-    // A machine that this one greets gets in anyway.
+    // A machine that this one greets is admitted anyway.
     let (member, mut peer, mut greeting) = (([10, 9, 9, 9], 7846).into(), sealer(1, 8), Vec::new());
     receiver.seal(NOW, member, b"hello", &mut greeting).unwrap();
     peer.seal(NOW, address(60_000), b"hello", &mut greeting).unwrap();
     assert_eq!(receiver.open(NOW, member, &greeting[1].bytes, &mut out), Opened::Challenged);
 }
 
-/// A machine that was restored with its memory, and its original, must not seal two texts under one key and counter.
+/// A machine that was restored with its memory, and its original, must not seal two texts under one key and
+/// counter.
 #[test]
 fn after_a_new_session_peers_go_on_and_nothing_old_counts() {
     let mut wire = Wire::new(vec![sealer(1, 1), sealer(1, 2)]);
@@ -390,7 +391,7 @@ proptest! {
         prop_assert_eq!(receiver.sessions(), 0);
     }
 
-    /// Whoever holds the key may say anything: still no panic, and no message that was not sent.
+    /// A key holder may send anything. That must cause no panic, and deliver no message that was not sent.
     #[test]
     fn sealed_nonsense_does_not_panic(plain in prop::collection::vec(prop::collection::vec(any::<u8>(), 1..200), 1..30), known in any::<bool>()) {
         let mut wire = Wire::new(vec![sealer(1, 1), sealer(1, 2)]);
@@ -405,7 +406,7 @@ proptest! {
         }
     }
 
-    /// Loss, duplication and reordering never deliver twice and never deliver what was not said.
+    /// Loss, duplication and reordering never deliver a message twice, or one that was not sent.
     #[test]
     fn a_bad_wire_delivers_each_message_once_at_most(
         order in prop::collection::vec(any::<prop::sample::Index>(), 0..80),

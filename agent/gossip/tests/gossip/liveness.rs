@@ -1,4 +1,4 @@
-//! Who counts as live, in large groups and over a long time.
+//! Tests of liveness in large groups and over a long time.
 
 use super::*;
 
@@ -22,7 +22,7 @@ async fn a_stopped_node_dies_stays_known_and_returns_with_a_later_generation() {
     for node in &nodes {
         until(node, "all peers are live", |view| sees(view, 4)).await;
     }
-    // Idle: the failure detector has seen the burst of the beginning and many intervals after it.
+    // Idle: the failure detector has seen the initial burst and many intervals after it.
     tokio::time::sleep(Duration::from_secs(60)).await;
     let last = nodes.pop().unwrap();
     let id = last.node_id().clone();
@@ -56,7 +56,7 @@ async fn a_quiet_network_kills_nobody() {
                 if dice.roll() % 100 < loss { vec![] } else { vec![Duration::from_millis(1)] }
             },
         );
-        // A burst of news, which the failure detector must not take for the usual rhythm.
+        // A burst of news, which the failure detector must not mistake for the usual rhythm.
         for counter in 2..40 {
             nodes[0].publish(&claim(nodes[0].node_id(), 1, counter), &parameters()).unwrap();
             tokio::time::sleep(Duration::from_millis(15)).await;
@@ -93,7 +93,8 @@ async fn a_partition_heals_by_itself_even_after_chitchat_has_forgotten() {
     }
 }
 
-/// How soon a stopped node is noticed by the others, at 10% loss, and that nobody else is taken for dead meanwhile.
+/// Checks how soon the others notice a stopped node at 10% loss, and that no other node is considered dead
+/// meanwhile.
 #[tokio::test(start_paused = true)]
 async fn the_dead_are_noticed_soon_and_only_the_dead() {
     for (count, deaths) in [(3_u8, 1), (5, 2), (10, 4), (40, 4)] {
@@ -101,7 +102,7 @@ async fn the_dead_are_noticed_soon_and_only_the_dead() {
         let mut dice = Dice(count.into());
         let mut nodes = Vec::new();
         for seed in 1..=count {
-            // Not in step: machines do not boot on the same millisecond.
+            // Stagger the starts: machines do not boot on the same millisecond.
             tokio::time::sleep(Duration::from_millis(dice.roll() % 1_000)).await;
             nodes.push(start(config(seed, Arc::new(network.clone()), memory_address(seed))).await);
             nodes[usize::from(seed) - 1].meet(nodes[0].address());
@@ -117,13 +118,13 @@ async fn the_dead_are_noticed_soon_and_only_the_dead() {
         );
         let mut times = Vec::new();
         for _ in 0..deaths {
-            // Idle: what the death before has stirred up is over.
+            // Idle: the activity after the previous death is over.
             tokio::time::sleep(Duration::from_millis(10_000 + dice.roll() % 1_000)).await;
             let dead = nodes.pop().unwrap();
             let id = dead.node_id().clone();
             let died = Instant::now();
             dead.shutdown().await;
-            // At once for all: each tells its own time.
+            // Watch all nodes at once, so that each reports its own time.
             let notices: Vec<_> =
                 nodes.iter().map(|node| tokio::spawn(notices(node.view(), id.clone()))).collect();
             for notice in notices {
@@ -153,7 +154,7 @@ async fn agents_that_know_no_light_question_are_not_taken_for_dead() {
     let (questions, counted) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
     let asked = Arc::clone(&questions);
     network.set_fate(move |_, _, datagram| {
-        // To such an agent a question is noise.
+        // Such an agent treats a ping as noise.
         if datagram.len() == QUESTION {
             asked.fetch_add(1, Ordering::Relaxed);
             return vec![];
@@ -178,7 +179,7 @@ async fn agents_that_know_no_light_question_are_not_taken_for_dead() {
     assert_eq!(counted.load(Ordering::Relaxed), 0, "a living node was taken for dead");
 }
 
-/// Not a check but the figures of the documentation: run with `--nocapture`.
+/// This test also prints the figures for the documentation. Run it with `--nocapture`.
 #[tokio::test(start_paused = true)]
 async fn idle_traffic_is_small() {
     for (count, bound) in [(3, 2_000), (5, 3_000), (10, 5_000), (40, 28_000)] {

@@ -1,4 +1,5 @@
-//! Whole groups that gossip. As tests outside the library, they run its optimised code in `tests/run`.
+//! Tests of whole groups that gossip. They are outside the library, so they run its optimised code in
+//! `tests/run`.
 #![expect(clippy::unwrap_used, reason = "helpers of tests")]
 
 mod liveness;
@@ -80,7 +81,7 @@ async fn until(gossip: &Gossip, what: &str, wanted: impl Fn(&PeerView) -> bool) 
     start.elapsed()
 }
 
-/// When a node is seen to be no longer live.
+/// Returns when a node is seen to be no longer live.
 async fn notices(mut view: watch::Receiver<Arc<PeerView>>, id: NodeId) -> Instant {
     view.wait_for(|view| !view.peers[&id].live).await.unwrap();
     Instant::now()
@@ -90,7 +91,8 @@ fn sees(view: &PeerView, peers: usize) -> bool {
     view.peers.len() == peers && view.peers.values().all(|peer| peer.live && peer.parameters.is_some())
 }
 
-/// The suite for every network: nodes that know one address find each other, and news spreads, in how long.
+/// The suite for every network: nodes that know one address find each other, and news spreads. Measures how
+/// long that takes.
 async fn converges(network: Arc<dyn Network>, addresses: &[SocketAddr]) -> Duration {
     let mut nodes = Vec::new();
     for (seed, address) in (1..).zip(addresses) {
@@ -143,7 +145,7 @@ async fn a_lost_fragment_costs_milliseconds_and_not_the_message() {
     let nodes = live_group(&network, 2).await;
     let large = AtomicU64::new(0);
     network.set_fate(move |_, _, bytes| match bytes.len() {
-        // Of the fragments, but for a message's last, every third is lost, of those said again as well.
+        // Drop every third fragment, including resent ones, but never a message's last.
         1_000.. if large.fetch_add(1, Ordering::SeqCst).is_multiple_of(3) => vec![],
         _ => vec![Duration::from_millis(1)],
     });
@@ -287,7 +289,7 @@ async fn what_others_would_ignore_is_refused() {
     assert_eq!(text, format!("cannot listen for gossip on UDP {}", node.address()));
 }
 
-/// A member with the key and bad manners: speaks chitchat's messages byte by byte.
+/// A hostile member with the key, which builds chitchat's messages byte by byte.
 struct Rogue {
     wire: Arc<dyn Wire>,
     sealer: Sealer,
@@ -313,7 +315,7 @@ impl Rogue {
         }
     }
 
-    /// The next message, challenges answered on the way.
+    /// Returns the next message, and answers challenges while waiting.
     async fn message(&mut self) -> Vec<u8> {
         loop {
             let mut buffer = [0; 2_000];
@@ -327,7 +329,7 @@ impl Rogue {
         }
     }
 
-    /// A SYN whose digest names so many members that do not exist.
+    /// A SYN whose digest names these non-existent members.
     fn syn(members: std::ops::Range<u32>) -> Vec<u8> {
         let mut bytes = 45_139_u16.to_le_bytes().to_vec();
         bytes.extend_from_slice(&[0, 0]);
@@ -466,7 +468,8 @@ async fn replays_to_the_very_receiver_change_nothing_from_any_port() {
         attacker.send_to(bytes, victim.address()).await.unwrap();
     }
     drain(victim, before.received_datagrams + to_victim.len() as u64).await;
-    // The first message of each peer was only challenged, never delivered: it is challenged again, and no more than that.
+    // Each peer's first message was only challenged, never delivered. Its replay is challenged again, and
+    // nothing more.
     assert!(to_attacker.load(Ordering::SeqCst) <= 2 * 86, "{to_attacker:?}");
     assert!(victim.counters().dropped_replayed >= before.dropped_replayed + to_victim.len() as u64 - 2);
 }

@@ -1,4 +1,4 @@
-//! Groups in which nothing happens.
+//! Tests of idle groups.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! The command line: its words, their help, and what they take.
+//! The command line: commands, flags and help texts.
 
 pub(super) mod help;
 #[cfg(test)]
@@ -437,12 +437,13 @@ pub(super) enum GateRole {
 }
 
 impl Command {
-    /// Whether a variable that is set wrongly must not keep it from its work: nobody is there to read about it.
+    /// Whether a service runs this command. A wrongly set variable must not stop it, because nobody would
+    /// read the error.
     pub(super) fn is_of_a_service(&self) -> bool {
         matches!(self, Self::Run | Self::Gate { .. } | Self::Clock)
     }
 
-    /// Whether it changes nothing, and may be ended at any moment.
+    /// Whether the command changes nothing, and may be ended at any moment.
     pub(super) fn only_shows(&self) -> bool {
         match self {
             Self::Plan(_)
@@ -498,7 +499,7 @@ impl Command {
     }
 }
 
-/// What the operator says to `muster recover`.
+/// The arguments of `muster recover`.
 pub(super) struct RecoverArgs {
     pub(super) survivor: Option<String>,
     pub(super) destroyed: Vec<String>,
@@ -549,7 +550,7 @@ mod tests {
         }
     }
 
-    /// Of every command and flag that is shown: a page that names it without a word helps nobody.
+    /// Collects the visible commands and flags that have no description.
     fn undescribed(command: &clap::Command, path: &str, found: &mut Vec<String>) {
         for arg in command.get_arguments().filter(|arg| !arg.is_hide_set()) {
             if arg.get_long_help().or(arg.get_help()).is_none() {

@@ -1,6 +1,6 @@
-//! The list in `docs/commands.md` is made from the command line itself, and so is `tests/commands.txt`, from which
-//! `tests/scripts/check-docs` knows which commands in the pages this program takes. The test here compares both, and writes them with
-//! `MUSTER_BLESS=1`.
+//! Generates the list in `docs/commands.md` and `tests/commands.txt` from the command-line definition.
+//! `tests/scripts/check-docs` uses the latter to check the commands in the docs. The test here compares both
+//! files, and writes them with `MUSTER_BLESS=1`.
 
 use std::fmt::Write;
 use std::path::Path;
@@ -25,8 +25,8 @@ fn generated() -> String {
     text
 }
 
-/// What each command takes, a line for each: flags, `=` behind those with a value, and `VALUE` for a value without a flag. The first line
-/// has what all of them take.
+/// The arguments of each command, one line each: flags, `=` after those with a value, and `VALUE` for a
+/// positional argument. The first line has the global flags.
 fn grammar() -> String {
     let root = crate::cli::command();
     let mut commands = vec![("muster".to_owned(), &root)];
@@ -49,7 +49,7 @@ fn grammar() -> String {
     text
 }
 
-/// The commands that do something, each with its words.
+/// Collects the runnable commands, each with its full name.
 fn collect<'a>(command: &'a Command, path: &str, into: &mut Vec<(String, &'a Command)>) {
     for inner in command.get_subcommands() {
         let path = format!("{path} {}", inner.get_name());

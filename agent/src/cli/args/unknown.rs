@@ -49,7 +49,7 @@ const KNOWN: [(&[&str], &str); 15] = [
     (&["drain"], "To move the pods away and take this machine out of its cluster: muster leave"),
 ];
 
-/// What the unknown word of this error was probably meant for, where clap does not know it.
+/// Suggests a command for the unknown word in this error, if clap has no suggestion.
 pub(crate) fn instead(error: &Error) -> Option<String> {
     let named = |kind| match error.get(kind) {
         Some(ContextValue::String(name)) => Some(name.as_str()),
@@ -97,7 +97,7 @@ mod tests {
         }
         assert!(said("muster join 10.0.0.1 --token x").is_some());
         assert_eq!(said("muster wyh").as_deref(), Some("there is no command wyh. Did you mean muster why?"));
-        // Longer words are clap's business.
+        // clap handles longer words.
         assert_eq!(said("muster statsu"), None);
         let zone = "there is no flag --zone. Set zone in /etc/muster/muster.toml";
         assert_eq!(said("muster up --zone a").as_deref(), Some(zone));

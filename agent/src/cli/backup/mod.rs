@@ -1,4 +1,4 @@
-//! `muster backup`: take one, list them, look into one, get one.
+//! `muster backup`: makes, lists, shows and unpacks backups. `restore` has `muster recover --from`.
 
 pub(super) mod restore;
 
@@ -135,7 +135,7 @@ pub(super) fn outside(settings: &Settings) -> Option<&'static str> {
     )
 }
 
-/// What a machine with a worker token says of backups.
+/// The message for backup commands on a machine with a worker token.
 pub(super) const WORKS_ONLY: &str = "this machine has a worker token, which cannot open backups. Run this on a machine with the cluster token";
 
 fn note(settings: &Settings) -> anyhow::Result<u8> {
@@ -147,7 +147,7 @@ fn note(settings: &Settings) -> anyhow::Result<u8> {
     let certificate = certificate.context("this machine is in no cluster yet: see muster why")?;
     let place = crate::config::database_address(datastore).map_err(|cause| anyhow!(cause))?;
     let noted = runtime()?.block_on(async {
-        // Nothing is written into the database of somebody else.
+        // Never write into a database that belongs to another cluster.
         match database::inspect(&place, Passwords::of(settings).server.expose()).await {
             Known::Unknown(unread) => Known::Unknown(unread),
             Known::Yes(seen)
@@ -234,7 +234,7 @@ fn list(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
             [
                 row.about.id.clone(),
                 age(row.about.taken_unix),
-                // A backup of only files has none.
+                // A backup that holds only files has no revision.
                 if row.about.revision == 0 { "-".to_owned() } else { row.about.revision.to_string() },
                 row.bytes.div_ceil(1 << 20).to_string(),
                 row.about.by.clone(),
@@ -316,7 +316,7 @@ fn tried(ctx: &Invocation, settings: &Settings, id: &str) -> anyhow::Result<u8> 
     Ok(if drilled.failed.is_none() { DONE } else { FAILED })
 }
 
-/// What came of a drill, in a sentence.
+/// Describes the result of a drill in one sentence.
 pub(super) fn drilled_text(drilled: &DrillResult) -> String {
     let DrillResult { objects, seconds, failed, .. } = drilled;
     match failed {
@@ -386,7 +386,7 @@ pub(super) struct LocalBackup {
     id: String,
     path: PathBuf,
     key: BackupKey,
-    /// Keeps what was fetched for this command alone.
+    /// Holds a backup that was fetched only for this command.
     _scratch: tempfile::TempDir,
 }
 
@@ -406,7 +406,7 @@ impl LocalBackup {
         Ok(Self { backup_dir, id, path, key, _scratch: scratch })
     }
 
-    /// Opens it, and puts what is in it into a directory.
+    /// Decrypts the backup, and unpacks it if a directory is given.
     pub(super) fn open(&self, into: Option<&Path>) -> anyhow::Result<(About, Manifest)> {
         let (about, manifest) = pack::open(&self.path, &self.key, into)?;
         if about.id != self.id {

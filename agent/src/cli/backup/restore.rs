@@ -1,4 +1,5 @@
-//! `muster recover --from`: a cluster as it was when a backup was made, on its servers or after the loss of every machine.
+//! `muster recover --from`: restores a cluster from a backup, on its servers or after the loss of every
+//! machine.
 
 use std::collections::BTreeSet;
 
@@ -25,7 +26,7 @@ use crate::report::{Status, span};
 use crate::types::Known;
 use crate::types::recovery::number;
 
-/// `muster recover --from`: the cluster as it was when a backup was made.
+/// Restores a backup on a server of the existing cluster.
 pub(crate) fn living(
     ctx: &Invocation,
     id: &str,
@@ -77,8 +78,8 @@ pub(crate) fn living(
         println!("\nNothing was done. To do it: muster recover --from {} --yes", about.id);
         return Ok(FAILED);
     }
-    // The machines live, and keep their Nodes.
-    // During a change of the passwords, this server may switch before the restore begins.
+    // The machines still exist, and keep their Nodes. During a change of the passwords, this server may
+    // switch before the restore begins.
     let rekey = |entries| {
         bootstrap::for_restore(entries, &[passwords.in_use(&paths), passwords.newest()], &passwords)
     };
@@ -161,7 +162,7 @@ pub(crate) fn all_lost(
     }
     let replaces = before.map(|before| before.node);
     let reason = format!("back to backup {}", about.id);
-    // The restored cluster has a later era, which tells an old server that its own is over.
+    // The restored cluster has a later era, so an old server can see that its own cluster has ended.
     let era = record.era.max(about.era.saturating_add(1));
     request_opening(&settings.run_dir, era, &reason, Some((about.id, replaces)))?;
     println!(

@@ -1,4 +1,4 @@
-//! What a drill says before it begins, and why it may not.
+//! The notice that a drill prints before it begins, and the checks that can refuse it.
 
 use super::{Drill, DrillCommand, MIN_OUTAGE_SECONDS};
 use crate::cli::status::cluster::ClusterHealth;
@@ -41,7 +41,7 @@ pub(super) fn hindered(looked: &ClusterHealth, command: &DrillCommand) -> Option
 }
 
 impl Drill<'_> {
-    /// What happens, and what the cluster's users notice.
+    /// Describes the drill and its effect on the cluster's users.
     pub(super) fn notice(&self, command: &DrillCommand, status: &Status) -> Vec<String> {
         let (name, pods) = (&status.node.name, "Pods keep running.");
         match command {

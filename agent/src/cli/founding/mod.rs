@@ -1,4 +1,4 @@
-//! `muster founding show` and `annul`.
+//! `muster founding show`, `annul` and `open`.
 
 pub(super) mod open;
 
@@ -109,7 +109,7 @@ pub(super) fn annul(ctx: &Invocation, reason: &str, destroyed: Vec<String>, yes:
     Ok(DONE)
 }
 
-/// What the operator can do after a refusal.
+/// The operator's options after a refusal.
 fn next_steps(against: &Objectors, destroyed: &BTreeSet<String>) -> Vec<String> {
     let Some(command) = against.command(destroyed) else {
         let place = match against.live.iter().map(String::as_str).collect::<Vec<_>>().join(" and on ") {
@@ -142,7 +142,7 @@ fn against(
     record: &Record,
     destroyed: &BTreeSet<String>,
 ) -> anyhow::Result<Option<Objectors>> {
-    // What this machine's own ledger says needs no agent.
+    // This machine's own ledger can be checked without the agent.
     let in_use = matches!(record.data, Data::Member { .. }) && record.served;
     if in_use || matches!(record.data, Data::Recovering { .. }) {
         return Ok(Some(Objectors { own: true, ..Objectors::default() }));

@@ -106,7 +106,7 @@ async fn declare(ctx: &Invocation, args: &RecoverArgs, api: &KubeApi<'_>) -> any
     Ok(true)
 }
 
-/// The evidence that a machine is not destroyed. Kubernetes takes up to a minute to notice a silent one.
+/// The evidence that a machine is not destroyed. Kubernetes takes up to a minute to notice a silent machine.
 pub(crate) fn lives(node: &NodeInfo, live: bool) -> Option<&'static str> {
     use crate::types::NodeReady::Unheard;
     match &node.ready {

@@ -1,4 +1,5 @@
-//! `muster recover` and `muster fold`: the evidence, what would be lost, and the request that the agent carries out.
+//! `muster recover` and `muster fold`: show the evidence and the possible loss, and write the request that
+//! the agent carries out.
 
 pub(super) mod destroyed;
 
@@ -28,7 +29,7 @@ use crate::report::{Status, StatusPeer, listed};
 use crate::types::recovery::number;
 use crate::types::{Known, Phase, Rule};
 
-/// How long `muster fold` waits for the machine that stays, and how often it looks.
+/// How long `muster fold` waits for the machine that stays, and how often it checks.
 const HEARD_WITHIN: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Reasons that indicate a second cluster.
@@ -66,7 +67,7 @@ pub(super) fn recover(ctx: &Invocation, args: RecoverArgs) -> anyhow::Result<u8>
             return Ok(DONE);
         }
         Data::Member { role: Role::Server, .. } => {}
-        // New machines that heard of the lost cluster from its agents have nothing of it.
+        // New machines that learned of the lost cluster from its agents have none of its data.
         Data::None | Data::Joining { .. } if args.from.is_some() && !serves(&status) => {
             return restore::all_lost(ctx, args.from.as_deref().unwrap_or("latest"), &args, &record);
         }
@@ -152,7 +153,8 @@ pub(super) fn follow_recovery(ctx: &Invocation, args: &RecoverArgs, after: u64) 
     })
 }
 
-/// `is_member` is none until the recovery is in the ledger, and true when this server has its own cluster again.
+/// `is_member` is none until the recovery is in the ledger, and true when this server has its own cluster
+/// again.
 fn recovery_progress(status: &Status, is_member: Option<bool>) -> Progress {
     const STEPS: [&str; 3] =
         ["Inform the other machines", "Start the cluster on this server", "Let the others join"];
@@ -191,12 +193,12 @@ fn elsewhere(status: &Status) -> String {
     format!("Run this on the server whose data you want to keep: {}", names.join(" or "))
 }
 
-/// Whether a server of the cluster lives and votes.
+/// Whether a server of the cluster is live and a voter.
 fn serves(status: &Status) -> bool {
     status.peers.iter().any(|peer| peer.live && peer.role == Role::Server && peer.voter == Some(true))
 }
 
-/// The whole command that does what was shown.
+/// The full command that carries out the plan shown.
 fn command(own: &str, args: &RecoverArgs) -> String {
     let mut line = format!("muster recover --survivor {own}");
     if !args.destroyed.is_empty() {
@@ -209,7 +211,7 @@ fn command(own: &str, args: &RecoverArgs) -> String {
     line
 }
 
-/// What would be lost, and what would be done.
+/// Describes the data that would be lost and the steps that would be taken.
 fn explain(outlook: &Outlook, voters: usize, destroyed: &BTreeSet<String>) {
     let Outlook { silent, living, .. } = outlook;
     for (name, (was, now)) in &outlook.moved {
@@ -398,7 +400,7 @@ fn heard(ctx: &Invocation, mut status: Status, into: &str) -> anyhow::Result<Opt
     }
 }
 
-/// What the API of this side counts, as far as it answers.
+/// Counts the objects in this half's API, as far as it responds.
 async fn holdings(paths: &Paths, loopback: IpAddr) -> String {
     let http = Http::new();
     let at = SocketAddr::new(loopback, 6443);

@@ -1,4 +1,4 @@
-//! `muster discarded`: what was moved aside on this machine, and its removal.
+//! `muster discarded`: lists and deletes the data that was moved aside on this machine.
 
 use std::path::Path;
 

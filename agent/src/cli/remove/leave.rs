@@ -18,7 +18,7 @@ use crate::types::{Phase, Rule};
 const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the status is read.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a machine that goes down may take to leave: less than its unit's own bound.
+/// How long a machine that shuts down may take to leave. It is less than the unit's own timeout.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(220);
 
 /// Leaves if systemd is on its way to power off or to halt, and waits until the agent says that it is out, or that it stays.
@@ -134,7 +134,7 @@ pub(crate) fn leave(
     Ok(code)
 }
 
-/// How far this machine is on its way out.
+/// This machine's progress in leaving.
 pub(crate) fn leaving(status: &Status) -> Progress {
     let says = |rules: &[Rule]| status.why.iter().find(|why| why.is_any(rules));
     let is_out = says(&[Rule::LeftCluster]).is_some();

@@ -1,4 +1,5 @@
-//! `muster remove NAME`: takes any machine out of the cluster, from a server.
+//! `muster remove NAME`: takes any machine out of the cluster, from a server. The submodules have
+//! `muster leave`, `muster reset` and `muster discarded`.
 //!
 //! ```text
 //! order on its Node --> the machine leaves, as after muster leave --> its Node is deleted
@@ -34,14 +35,14 @@ pub(super) struct RemoveArgs {
     yes: bool,
 }
 
-/// What is left to do.
+/// The work that remains for a removal.
 #[derive(Debug, PartialEq, Eq)]
 enum Removal {
     /// The machine of this identity must leave first.
     Leave(String),
-    /// It has left, and only its Node remains.
+    /// The machine has left, and only its Node remains.
     DeleteNode,
-    /// It does not answer, and nothing depends on its Node.
+    /// The machine does not answer, and nothing depends on its Node.
     DeleteSilentNode,
 }
 
@@ -112,7 +113,7 @@ pub(super) fn remove(ctx: &Invocation, args: &RemoveArgs) -> anyhow::Result<u8> 
     Ok(DONE)
 }
 
-/// The machine of a name. Gossip may also know silent predecessors.
+/// The machine with this name. Gossip may also list silent predecessors.
 fn machine<'a>(status: &'a Status, name: &str) -> Option<&'a StatusPeer> {
     let named = status.peers.iter().filter(|peer| peer.name == name);
     named.min_by_key(|peer| (!peer.live, peer.silent_seconds.unwrap_or(u64::MAX)))
@@ -141,7 +142,8 @@ fn plan(status: &Status, node: &NodeInfo) -> Result<Removal, String> {
                 "{name} is a server that does not answer. Muster replaces it when another machine can take its place. Only if it is \
                  destroyed: muster recover --destroyed {name}"
             )),
-            // Kubernetes frees the volumes of a deleted Node, and a machine that is only cut off still writes to them.
+            // Kubernetes frees the volumes of a deleted Node, and a machine that is only cut off still writes
+            // to them.
             None if node.volumes && !node.taints.iter().any(|taint| taint == OUT_OF_SERVICE) => Err(format!(
                 "{name} does not answer, and has volumes. Only if it is destroyed, first: muster recover --destroyed {name}"
             )),

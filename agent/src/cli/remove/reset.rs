@@ -1,7 +1,9 @@
-//! `muster reset`: this machine forgets which node it was, and joins as a new one. What it gives up is moved aside, never deleted.
+//! `muster reset`: this machine forgets which node it was, and joins as a new one. Its data is moved aside,
+//! never deleted.
 //!
 //! ```text
-//! disk, ledger, status --> ask the other servers --> judge --> stop Muster and k3s --> ask and judge again --> move --> start Muster
+//! disk, ledger, status --> query the other servers --> judge --> stop Muster and k3s
+//!     --> query and judge again --> move --> start Muster
 //! ```
 
 use std::collections::BTreeSet;
@@ -32,7 +34,7 @@ use crate::types::{CaHash, Datastore, Known, Secret, url_host};
 
 /// How long a service may take to stop; k3s's own unit allows 90 s.
 const STOP_TIMEOUT: Duration = Duration::from_secs(95);
-/// What makes a machine the node that it is. Its token, its backups, its log and the journal of its host stay.
+/// The file that holds the node's identity. The token, the backups, the log and the host journal stay.
 const IDENTITY: &str = "ledger.json";
 
 #[derive(Debug, Clone, Copy, clap::Args)]
@@ -45,22 +47,22 @@ pub(crate) struct ResetArgs {
     yes: bool,
 }
 
-/// What this machine holds of a cluster, and what that cluster's other servers say at this moment.
+/// This machine's data of a cluster, and the current responses of that cluster's other servers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct ResetFacts {
-    /// The cluster's CA; none where nothing here tells of a cluster.
+    /// The cluster's CA. `None` if this machine has no trace of a cluster.
     ca: Option<CaHash>,
     /// Whether a database of the cluster is on this disk, or may be.
     data: bool,
-    /// Other servers that show this CA.
+    /// Other servers that present this CA.
     others: BTreeSet<IpAddr>,
-    /// The voters of etcd, as those servers list them; none where none told, or they disagree.
+    /// The voters of etcd, as those servers list them. `None` if no server listed them, or the lists differ.
     voters: Option<BTreeSet<String>>,
     /// How many of them answered, without this machine.
     alive: usize,
 }
 
-/// Whether this machine may forget what it was.
+/// Checks whether this machine may be reset.
 fn judge(seen: &ResetFacts, gives_up: bool) -> Result<(), String> {
     // A machine without cluster data has nothing to lose.
     if gives_up || seen.ca.is_none() && !seen.data {
@@ -99,7 +101,7 @@ fn founds_alone(settings: &Settings) -> bool {
         && settings.listed_founders.iter().all(|address| !netif::lacks(*address))
 }
 
-/// What the disk says, and whom to ask.
+/// Reads the facts on disk, and the addresses of the servers to query.
 fn read_facts(paths: &Paths, record: Option<&Record>) -> (ResetFacts, BTreeSet<IpAddr>, Option<Secret>) {
     let (disk, config) = (probe::disk(paths), probe::config(paths));
     if config.yes().is_some_and(|config| config.datastore == Datastore::Database) {
@@ -120,7 +122,7 @@ fn read_facts(paths: &Paths, record: Option<&Record>) -> (ResetFacts, BTreeSet<I
     (ResetFacts { ca, data, ..ResetFacts::default() }, ask, token.map(|token| TokenFile::password(&token)))
 }
 
-/// Asks the other servers, and those that they name.
+/// Queries the other servers, and the servers that they list.
 async fn ask(seen: &mut ResetFacts, mut ask: BTreeSet<IpAddr>, password: Option<&Secret>) {
     let Some(ca) = &seen.ca else { return };
     let http = Http::new();
@@ -149,7 +151,8 @@ async fn ask(seen: &mut ResetFacts, mut ask: BTreeSet<IpAddr>, password: Option<
     seen.voters = lists.pop_first().filter(|_| lists.is_empty());
 }
 
-/// The same guard for `muster uninstall`. A machine that `leaves_first` takes its member out in good order, so only the other servers count.
+/// The same guard for `muster uninstall`. A machine that `leaves_first` removes its member cleanly, so only
+/// the other servers count.
 pub(crate) async fn may_uninstall(
     paths: &Paths,
     heard: &BTreeSet<IpAddr>,
@@ -163,7 +166,7 @@ pub(crate) async fn may_uninstall(
     judge(&seen, false).map_err(|reason| reason.replace("muster reset", "muster uninstall"))
 }
 
-/// What is moved, the database first.
+/// The files to move, the database first.
 fn moves(paths: &Paths, mounts: &Mounts) -> anyhow::Result<Vec<Rename>> {
     let mut moves = discard::plan(paths, mounts)?;
     let names = fs::known_names(&paths.state_dir).into_result()?.unwrap_or_default();
@@ -240,7 +243,7 @@ async fn resets(ctx: &Invocation, args: ResetArgs) -> anyhow::Result<u8> {
     init.stop("muster", STOP_TIMEOUT).await?;
     let done =
         gives_up(&*init, &paths, &mounts, async || judge(&look_again().await, args.give_up_cluster)).await;
-    // Whatever happened, Muster continues with what is there now.
+    // Restart Muster with the current state, whatever happened.
     init.enable("muster").await?;
     init.start("muster").await?;
     match done {
@@ -269,7 +272,7 @@ async fn gives_up(
             ran.push(role.service());
         }
     }
-    // The others must do without this machine now, not only a moment ago.
+    // The other servers must be able to do without this machine now, not only a moment ago.
     if let Err(reason) = allowed().await {
         for service in ran {
             init.start(service).await?;

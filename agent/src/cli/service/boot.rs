@@ -1,7 +1,8 @@
-//! What the kernel's command line points to, fetched once a boot and kept in `/run/muster` before the configuration is read. [edge]
+//! Fetches the URLs on the kernel's command line into `/run/muster`, once per boot, before the configuration
+//! is read. [edge]
 //!
-//! A file that was fetched in this boot is not fetched again, so that a restart of the agent needs no boot server. Until it has
-//! come, the node says so and asks again: nothing else can be decided without it.
+//! A file that was fetched in this boot is not fetched again, so a restart of the agent needs no boot server.
+//! Until the file arrives, the node reports the wait and retries: nothing else can be decided without it.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -16,10 +17,10 @@ use crate::types::{Rule, Why};
 const DEADLINE: Duration = Duration::from_secs(20);
 /// The first and the longest back-off of a fetch.
 const AGAIN: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
-/// How often the watchdog hears from an agent that waits.
+/// How often a waiting agent pings the watchdog.
 const WATCHDOG_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Fetches what is not there yet, however long it takes.
+/// Fetches the missing files, however long it takes.
 pub(crate) async fn fetched(flags: &Flags) {
     let mut shown = None;
     for wanted in to_fetch(Path::new("/")) {
@@ -110,7 +111,7 @@ mod tests {
     use super::*;
     use crate::config::to_fetch;
 
-    /// A boot server that answers once with these bytes, and its port.
+    /// Starts a boot server that answers once with these bytes. Returns its port.
     fn server(answer: &'static [u8]) -> (u16, std::thread::JoinHandle<()>) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
@@ -144,7 +145,7 @@ mod tests {
         let mode =
             std::fs::metadata(&wanted.file).map(|at| at.permissions().mode() & 0o777).unwrap_or_default();
         if kept.is_some() {
-            // Nobody listens any more: what is there is not asked for again.
+            // The server is gone, but a file that exists is not fetched again.
             assert_eq!(once(&wanted).await, Ok(false));
         }
         (said, kept, mode)

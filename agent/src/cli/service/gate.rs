@@ -1,4 +1,4 @@
-//! `muster gate`: asked by k3s's unit before every start. Local facts only, and quick.
+//! `muster gate`: k3s's unit calls it before every start. It is quick and uses local facts only.
 
 use std::io::IsTerminal;
 use std::path::PathBuf;
@@ -36,7 +36,7 @@ pub(crate) fn gate(ctx: &Invocation, role: GateRole, data_dir: Option<PathBuf>) 
     };
     match may_start(role, &facts, &paths.data_dir) {
         Ok(()) => {
-            // At a terminal somebody only asks, and k3s does not start.
+            // At a terminal this is only a query, and k3s does not start.
             if !std::io::stdin().is_terminal() {
                 Started::note(&paths);
                 eprintln!("{GATE_OPENED}");

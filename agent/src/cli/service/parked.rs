@@ -1,4 +1,4 @@
-//! What the service shows while it cannot start its loop.
+//! Reports the service's state while it cannot start its loop.
 
 use std::path::Path;
 use std::time::Duration;
@@ -8,14 +8,14 @@ use crate::engine::report::metrics::Metrics;
 use crate::report::status::stuck;
 use crate::types::Why;
 
-/// What a node that cannot tick has shown.
+/// The failure that was last reported for a node that cannot tick.
 pub(crate) struct ShownFailure {
-    /// Since when it has stood still, since boot.
+    /// When the failure began, as time since boot.
     since: Duration,
     why: Vec<Why>,
 }
 
-/// Shows a node that cannot even tick: status file, log, systemd.
+/// Reports a node that cannot tick in the status file, in the log and to systemd.
 pub(crate) fn park(
     run_dir: &Path,
     cluster: &str,
@@ -46,7 +46,7 @@ pub(crate) fn park(
     }
 }
 
-/// A parked agent is a started one: systemd must neither wait for it nor kill it.
+/// A parked agent counts as started: systemd must neither wait for it nor kill it.
 pub(crate) fn ready_and_alive() {
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready, sd_notify::NotifyState::Watchdog]);
 }

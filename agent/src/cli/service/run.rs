@@ -1,4 +1,4 @@
-//! The service: brings the world up, whatever it takes, and runs the engine until it is told to stop.
+//! The service: sets up the real world, retrying on failure, and runs the engine until it is stopped.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -36,7 +36,7 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<u8> {
     })
 }
 
-/// Runs the agent. The world it made is left behind when this ends.
+/// Runs the agent. The world that it creates stays in `made` when this ends.
 async fn serve(flags: &Flags, made: &mut Option<engine::Real>) -> anyhow::Result<()> {
     super::boot::fetched(flags).await;
     let loaded = configured(flags).await;
@@ -66,8 +66,8 @@ async fn serve(flags: &Flags, made: &mut Option<engine::Real>) -> anyhow::Result
                 );
                 tokio::time::sleep(RETRY_DELAY).await;
                 if unwritable {
-                    // A service manager's sandbox may show a disk as read-only after it was fixed: only a new
-                    // start sees it.
+                    // A service manager's sandbox may show a disk as read-only after it was fixed. Only a
+                    // restart clears that.
                     anyhow::bail!("the ledger cannot be written; the next start checks again");
                 }
             }

@@ -1,6 +1,6 @@
-//! `muster health --all`: everything that is wrong with the cluster, since when, and what to do.
+//! `muster health --all`: lists every problem of the cluster, with its duration and its fix.
 //!
-//! It reads what the agent last wrote, and asks each server whether its API takes requests: so it answers while the API is down.
+//! It reads the agent's last status and probes each server's readiness, so it works while the API is down.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -21,10 +21,10 @@ use crate::report::{Status, headline, span};
 /// How long a server may take to answer.
 const SERVER_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// The cluster as this machine knows it.
+/// The health of the cluster, as seen from this machine.
 pub(crate) struct ClusterHealth {
     pub(crate) status: Status,
-    /// Whether the agent has written nothing for long.
+    /// Whether the agent has written no status for a long time.
     pub(crate) old: bool,
     pub(crate) found: Vec<Finding>,
     /// Live servers that do not confirm that their API accepts requests.

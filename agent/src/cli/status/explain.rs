@@ -1,4 +1,4 @@
-//! `muster why --explain`: what a rule means, and which rules need a person.
+//! `muster why --explain`: explains a rule, or lists the rules that need a person.
 
 use std::path::Path;
 
@@ -10,7 +10,7 @@ use crate::types::{Rule, SECTIONS, plain, plain_with_places};
 
 /// The page that has these texts.
 const PAGE: &str = "troubleshooting.md";
-/// What is known of a row of the host that has no line of its own on that page.
+/// The label for the text of a host row that has no line of its own on that page.
 const ROW: &str = "why Muster looks at it";
 /// Where packages and the archive put the manual.
 const MANUALS: [&str; 2] = ["/usr/share/doc/muster", "/usr/local/share/doc/muster"];
@@ -23,7 +23,7 @@ pub(crate) fn on_this_machine(text: &str) -> String {
     }
 }
 
-/// Every rule about which a person must do something.
+/// Lists every rule that needs a person.
 pub(crate) fn all(json: bool) -> anyhow::Result<u8> {
     let mut found = Vec::new();
     for section in SECTIONS {
@@ -70,7 +70,7 @@ pub(crate) fn explain(rule: &str, json: bool) -> anyhow::Result<u8> {
     Ok(DONE)
 }
 
-/// What each text is about, with the text.
+/// The texts about a rule, each with its label.
 fn said(name: &str) -> Option<Vec<(&'static str, String)>> {
     if let Some((rule, section)) = Rule::named(name) {
         let texts = rule

@@ -1,4 +1,5 @@
-//! `muster health`: one exit code for whatever asks whether this machine is well: a load balancer, an autoscaling group, a script.
+//! `muster health`: reports this machine's health as an exit code, for load balancers, autoscaling groups and
+//! scripts.
 //!
 //! It only judges the agent's last status, so it is just as fast during an outage. It reads only fields that
 //! every version has, because agent and command may differ during an upgrade.
@@ -13,27 +14,27 @@ use crate::edge::{clock, fs};
 use crate::report::status::StatusSummary;
 use crate::types::{Phase, Rule};
 
-/// How often a wait looks again.
+/// How often the status is read during a wait.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Parking for less than this time does not end a wait.
 const PARKING_GRACE: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct HealthQuery {
-    /// Whether the node must serve, and not only be on its way.
+    /// Whether the node must already serve.
     pub(crate) ready: bool,
     /// How long to wait for success; `None` checks once.
     pub(crate) wait: Option<Duration>,
 }
 
-/// What the status file gave.
+/// The result of reading the status file.
 #[derive(Debug, Clone, PartialEq)]
 enum StatusRead {
-    /// No status, or none that can be read.
+    /// The status is missing or unreadable.
     Nothing(String),
     /// There is no status, and no room for one.
     Full(String),
-    /// What it says, and how long ago it was written, in seconds; negative when the clock was set back since.
+    /// The status, with its age in seconds. The age is negative if the clock was set back since.
     Status { phase: Phase, word: String, name: String, why: String, age: i64 },
 }
 
@@ -61,7 +62,7 @@ pub(crate) fn health(ctx: &Invocation, asked: HealthQuery) -> anyhow::Result<u8>
     Ok(health.code)
 }
 
-/// Looks until the answer is yes or the wait is over.
+/// Polls until the machine is healthy or the wait is over.
 async fn awaited(path: &Path, asked: HealthQuery) -> (StatusRead, Health) {
     let began = clock::since_boot();
     let mut parked_since = None;
@@ -140,13 +141,13 @@ fn is_full(directory: &Path) -> bool {
 fn judge(seen: &StatusRead, ready: bool) -> Health {
     let (phase, word, name, why, age) = match seen {
         StatusRead::Nothing(line) => return Health { code: FAILED, line: line.clone() },
-        // Nobody knows whether it runs: that is no reason to replace the machine.
+        // It is unknown whether the agent runs, which is no reason to replace the machine.
         StatusRead::Full(line) => {
             return Health { code: if ready { WAITING } else { DONE }, line: line.clone() };
         }
         StatusRead::Status { phase, word, name, why, age } => (*phase, word, name, why, *age),
     };
-    // An agent that runs writes every few seconds, also after the clock was set back.
+    // A running agent writes every few seconds, even after the clock was set back.
     if age.abs() > OLD {
         let line = format!("{name}: Muster wrote its last status {age} s ago: it does not run, or hangs");
         return Health { code: FAILED, line };
@@ -177,7 +178,7 @@ mod tests {
             (Phase::Serving, DONE, DONE),
             (Phase::Degraded, DONE, WAITING),
             (Phase::Parked, PARKED, PARKED),
-            // Of a newer agent.
+            // A phase of a newer agent.
             (Phase::Unknown, DONE, WAITING),
         ];
         for (phase, alive, ready) in cases {

@@ -100,7 +100,7 @@ fn select(
     (shown, walked)
 }
 
-/// How often a log that is followed is looked at.
+/// How often a followed log is read.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Prints new decisions. Sequence numbers keep the position when files rotate.
@@ -142,7 +142,7 @@ fn read_files(directory: &Path) -> anyhow::Result<[Option<Vec<u8>>; 2]> {
     }
 }
 
-/// What `--verify` found.
+/// The result of `--verify`.
 #[derive(Debug, PartialEq, Eq, serde::Serialize)]
 struct VerifyResult {
     whole: bool,
@@ -150,7 +150,7 @@ struct VerifyResult {
     first: Option<u64>,
     last: u64,
     head: String,
-    /// Bytes of a last line without its end.
+    /// The length of an unterminated last line.
     unfinished_bytes: usize,
     faults: Vec<ChainFault>,
 }
@@ -233,7 +233,7 @@ fn row(entry: &Entry, line: &[u8]) -> [String; 6] {
     let decision = &entry.decision;
     let mut detail = decision.detail.clone();
     if decision.kind == Kind::Phase || decision.kind == Kind::Remedy {
-        // Show what readers scan for: the phase, and the subject of the action.
+        // Show the details that readers scan for: the phase, and the subject of the action.
         if let Some(first) = decision.evidence.first() {
             detail = format!("{detail} ({first})");
         }
@@ -248,7 +248,7 @@ fn row(entry: &Entry, line: &[u8]) -> [String; 6] {
     ]
 }
 
-/// `2026-07-29 12:34:56`.
+/// Formats a time as `2026-07-29 12:34:56`.
 fn utc(unix_ms: i64) -> String {
     clock::utc(unix_ms.div_euclid(1_000)).replace('T', " ")
 }

@@ -1,4 +1,4 @@
-//! `muster metrics`: what Prometheus reads, for those who hand it over in a file, and the alerts that go with it.
+//! `muster metrics`: prints the Prometheus metrics, or writes them to a file, and prints the matching alerts.
 
 use std::path::PathBuf;
 
@@ -52,7 +52,7 @@ pub(crate) fn metrics(ctx: &Invocation, command: MetricsCommand) -> anyhow::Resu
     Ok(DONE)
 }
 
-/// The rules within a resource of the Prometheus Operator.
+/// Wraps the rules in a resource of the Prometheus Operator.
 fn resource(rules: &str) -> String {
     let mut text = "apiVersion: monitoring.coreos.com/v1\nkind: PrometheusRule\nmetadata:\n  name: muster\n  namespace: kube-system\nspec:\n"
         .to_owned();

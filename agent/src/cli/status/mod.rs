@@ -1,4 +1,5 @@
-//! `muster status` and `muster why`: read what the agent last wrote.
+//! `muster status` and `muster why`: show the agent's last status. The submodules have
+//! `muster why --explain`, `muster health`, `muster log` and `muster metrics`.
 
 pub(super) mod cluster;
 pub(super) mod explain;
@@ -21,9 +22,9 @@ use crate::types::{Phase, Rule, Why};
 
 pub(super) const NOT_RUNNING: &str = "Muster is not running here. To start it: muster up";
 
-/// A status older than this is said to be old: the agent writes every few seconds.
+/// A status older than this is reported as stale: the agent writes every few seconds.
 pub(super) const OLD: i64 = 30;
-/// For how many seconds an answer is waited for.
+/// How many seconds to wait for an answer.
 const ANSWER_TIMEOUT_SECONDS: u32 = 10;
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -66,7 +67,7 @@ pub(super) fn text(status: &Status, verbose: bool) -> String {
     explain::on_this_machine(&text)
 }
 
-/// Redraws a terminal. Elsewhere it prints each status that says something new.
+/// Redraws a terminal. On other outputs it prints each status that has changed.
 fn watch(json: bool, shown: impl Fn() -> anyhow::Result<String>) -> anyhow::Result<u8> {
     let mut screen = Screen::of(Term::buffered_stdout()).filter(|_| !json);
     let (runtime, mut last) = (runtime()?, String::new());
@@ -89,7 +90,7 @@ pub(super) fn age(status: &Status) -> i64 {
     clock::wall_seconds().saturating_sub(status.written_unix)
 }
 
-/// Whether Muster has ended or hangs since it wrote this status.
+/// Whether Muster has ended or hung since it wrote this status.
 pub(super) fn is_old(status: &Status) -> bool {
     age(status) > OLD
 }
@@ -166,7 +167,7 @@ pub(super) fn k3s_release(ctx: &Invocation) -> Option<String> {
     ctx.status().ok().map(|status| status.k3s.version).filter(|version| !version.is_empty())
 }
 
-/// Says so when the agent has written nothing for long, and tells whether it did.
+/// Warns if the agent has written no status for a long time. Returns whether it warned.
 pub(super) fn warn_if_old(status: &Status) -> bool {
     let age = age(status);
     if age > OLD {
@@ -188,7 +189,7 @@ fn silent(status: &Status, age: i64) -> String {
 mod tests {
     use super::*;
 
-    /// A node as `muster status` tells of it: name, role, and what it says of itself.
+    /// A node as `muster status` lists it: name, role and reported phase.
     fn peer(name: &str, role: &str, phase: &str, silent: Option<u64>) -> serde_json::Value {
         let number = name.trim_start_matches("node");
         serde_json::json!({

@@ -1,4 +1,4 @@
-//! `muster support`: one archive with what a bug report needs, and no secret.
+//! `muster support`: writes one archive for a bug report, without secrets.
 
 pub(super) mod redact;
 
@@ -17,7 +17,8 @@ use crate::edge::{clock, exec, fs};
 use crate::types::{Known, chain};
 use redact::Redactor;
 
-/// The files of the archive that this program prints itself. Each runs alone, so one that fails or hangs costs only its file.
+/// The files of the archive that this program prints itself. Each runs alone, so one that fails or hangs
+/// costs only its file.
 const COMMANDS: [(&str, &[&str]); 7] = [
     ("version.txt", &["version", "--output", "table"]),
     ("status.txt", &["status", "--verbose", "--output", "table"]),

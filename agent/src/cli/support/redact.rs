@@ -1,4 +1,5 @@
-//! Removes secrets from text that leaves the machine: those that Muster can find here, and whatever looks like one.
+//! Removes secrets from text that leaves the machine: those that Muster can find here, and anything that
+//! looks like one.
 
 use std::path::{Path, PathBuf};
 
@@ -21,7 +22,7 @@ const SECRET_NAMES: [&str; 9] =
 pub(crate) struct Redactor(Vec<Secret>);
 
 impl Redactor {
-    /// Collects them, also from a configuration that has errors. `root` is `/`, except in tests.
+    /// Collects the secrets, even from a configuration that has errors. `root` is `/`, except in tests.
     pub(crate) fn of_machine(root: &Path, env: &Env, flags: &Flags) -> Self {
         let settings = explicit_settings(root, env, flags);
         let beneath = |path: &Path| root.join(path.strip_prefix("/").unwrap_or(path));
@@ -80,7 +81,8 @@ impl Redactor {
     }
 }
 
-/// Each line of a secret file, and its last part: the value of `name = value`, or the password of a k3s token.
+/// Each line of a secret file, and its last part: the value of `name = value`, or the password of a k3s
+/// token.
 fn in_file(text: &str) -> Vec<String> {
     let lines = text
         .lines()

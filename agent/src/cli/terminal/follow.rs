@@ -1,6 +1,8 @@
-//! Follows long work to its end. Muster does the work; this only reads the status, so Ctrl-C stops nothing else.
+//! Follows long work to its end. The agent does the work and this only reads the status, so Ctrl-C stops
+//! nothing else.
 //!
-//! Each command says how far its work is, as a function of the status. The display, the waiting and the exit code are the same for all.
+//! Each command computes its progress from the status. The display, the waiting and the exit code are the
+//! same for all.
 
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal};
@@ -19,7 +21,8 @@ use crate::types::{Phase, Rule, Why, brief};
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long Muster may be without a fresh status. It restarts during some kinds of work.
 const SILENCE_LIMIT: Duration = Duration::from_secs(60);
-/// A refusal or a parked machine ends the watching only after this time. A shorter one is often left over from an earlier request.
+/// A refusal or a parked machine ends the watching only after this time. A shorter one is often left over
+/// from an earlier request.
 pub(crate) const REFUSAL_PATIENCE: Duration = Duration::from_secs(15);
 /// The most steps that are shown at once.
 const MOST_STEPS: usize = 12;
@@ -67,7 +70,7 @@ impl Step {
         }
     }
 
-    /// Steps that follow each other. The one at `current` runs, and has the note.
+    /// Builds consecutive steps. The one at `current` is running, and has the note.
     pub(crate) fn sequence(names: &[&str], current: usize, note: &str) -> Vec<Self> {
         let step = |(at, name): (usize, &&str)| {
             let stage = match at.cmp(&current) {
@@ -103,7 +106,7 @@ impl Ending {
         Self { after, ..self }
     }
 
-    /// A reason of this machine that ends the work if it lasts.
+    /// An ending for a reason of this machine, which counts only if it lasts.
     pub(crate) fn because(code: u8, why: &Why) -> Self {
         Self::new(code, reason(why)).after(REFUSAL_PATIENCE)
     }
@@ -113,7 +116,8 @@ impl Ending {
         status.why.first().filter(|_| status.phase == Phase::Parked).map(|why| Self::because(PARKED, why))
     }
 
-    /// The ending if any live machine refuses work under one of these rules. With `about`, only work on that machine counts.
+    /// The ending if any live machine refuses work under one of these rules. With `about`, only work on that
+    /// machine counts.
     pub(crate) fn if_refused(status: &Status, rules: &[Rule], about: Option<&str>) -> Option<Self> {
         let others = status.peers.iter().filter(|peer| peer.live).map(|peer| (&peer.name, &peer.refusal));
         std::iter::once((&status.node.name, &status.refusal)).chain(others).find_map(|(name, refusal)| {
@@ -130,11 +134,11 @@ impl Ending {
     }
 }
 
-/// How far the work is.
+/// The progress of the work.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Progress {
     pub(crate) steps: Vec<Step>,
-    /// What the work waits for.
+    /// The reasons why the work is waiting.
     pub(crate) notes: Vec<String>,
     pub(crate) ending: Option<Ending>,
 }
@@ -215,7 +219,7 @@ impl Display {
     }
 }
 
-/// The progress as a terminal shows it.
+/// Renders the progress for a terminal.
 fn picture(progress: &Progress, elapsed: Duration, is_last: bool, width: usize) -> String {
     let spinner = ["|", "/", "-", "\\"][(elapsed.as_millis() / POLL_INTERVAL.as_millis() % 4) as usize];
     let many = progress.steps.len() > MOST_STEPS;
@@ -245,7 +249,7 @@ fn step_line(step: &Step) -> String {
     if step.note.is_empty() { step.name.clone() } else { format!("{}: {}", step.name, brief(&step.note)) }
 }
 
-/// What was printed where nothing can be redrawn.
+/// The lines already printed to an output that cannot be redrawn.
 #[derive(Default)]
 struct LineLog {
     steps: BTreeMap<String, String>,
@@ -253,7 +257,7 @@ struct LineLog {
 }
 
 impl LineLog {
-    /// The lines that say something new.
+    /// The lines that were not printed before.
     fn news(&mut self, progress: &Progress) -> Vec<String> {
         let mut lines = Vec::new();
         for step in progress.steps.iter().filter(|step| step.stage != Stage::Pending) {

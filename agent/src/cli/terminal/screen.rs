@@ -1,4 +1,4 @@
-//! What depends on whether a person looks at a terminal: how much is printed, how wide, and whether it is redrawn.
+//! Terminal handling: how much is printed, how wide, and whether it is redrawn.
 
 use std::io::{self, IsTerminal};
 
@@ -24,13 +24,13 @@ impl Detail {
     }
 }
 
-/// The width to which text is broken.
+/// The width at which text is wrapped.
 pub(crate) fn width() -> usize {
     let size = Term::stdout().size_checked().or_else(|| Term::stderr().size_checked());
     size.map_or(80, |(_, columns)| usize::from(columns)).clamp(20, WIDEST) - 1
 }
 
-/// Prints a paragraph. It is broken into lines only on a terminal.
+/// Prints a paragraph. It is wrapped only on a terminal.
 pub(crate) fn paragraph(text: &str) {
     if io::stdout().is_terminal() {
         print!("{}", crate::report::wrap(text, "", "", width()));
@@ -39,7 +39,7 @@ pub(crate) fn paragraph(text: &str) {
     }
 }
 
-/// Prints an error. It is broken into lines only on a terminal.
+/// Prints an error. It is wrapped only on a terminal.
 pub(crate) fn error(text: &str) {
     let text = format!("muster: {text}");
     if io::stderr().is_terminal() {
@@ -49,7 +49,7 @@ pub(crate) fn error(text: &str) {
     }
 }
 
-/// Whether to do what was just described: by `--yes`, or by the answer of a person at a terminal.
+/// Whether the action just described is confirmed, by `--yes` or by an answer at the terminal.
 pub(crate) fn is_confirmed(yes: bool) -> bool {
     if yes {
         return true;
@@ -68,7 +68,7 @@ pub(crate) fn is_confirmed(yes: bool) -> bool {
     agreed
 }
 
-/// The last lines of a terminal, which are drawn again and again.
+/// The last lines of a terminal, which are redrawn in place.
 pub(crate) struct Screen {
     term: Term,
     drawn: usize,
@@ -80,13 +80,14 @@ impl Screen {
         term.is_term().then_some(Self { term, drawn: 0 })
     }
 
-    /// Replaces the text that was drawn last. What does not fit is cut off, because a line that has scrolled cannot be erased.
+    /// Replaces the text that was drawn last. Text that does not fit is cut off, because a line that has
+    /// scrolled cannot be erased.
     pub(crate) fn draw(&mut self, text: &str) {
         let (rows, columns) = self.term.size();
         let lines = text.lines().take(usize::from(rows).saturating_sub(1));
         let cut = |line: &str| line.chars().take(usize::from(columns).saturating_sub(1)).collect();
         let lines: Vec<String> = lines.map(cut).collect();
-        // A terminal that has gone must not end the work.
+        // A closed terminal must not end the work.
         let _ = self.term.clear_last_lines(self.drawn);
         let _ = lines.iter().try_for_each(|line| self.term.write_line(line));
         let _ = self.term.flush();
@@ -94,7 +95,8 @@ impl Screen {
     }
 }
 
-/// A text without its digits. Output that is not redrawn repeats nothing just because a counter has moved.
+/// Removes the digits from a text, so that output that is not redrawn does not repeat a line just because a
+/// counter changed.
 pub(crate) fn without_counters(text: &str) -> String {
     text.chars().filter(|c| !c.is_ascii_digit()).collect()
 }

@@ -53,7 +53,7 @@ fn unfinished(state_dir: &Path, token: &Secret) -> Option<NextToken> {
     next_token_file::read(state_dir).filter(|next| next.stage != Stage::Done && next.follows(token))
 }
 
-/// Begins the change, or finds the one that has begun. Returns the new token.
+/// Begins the change, or finds the one in progress. Returns the new token.
 fn begin(server: &ServingServer<'_>, token: &Secret, args: RotateArgs) -> anyhow::Result<Secret> {
     let leaked = args.leaked;
     let (settings, state_dir) = (&server.settings, &server.settings.state_dir);
@@ -69,7 +69,8 @@ fn begin(server: &ServingServer<'_>, token: &Secret, args: RotateArgs) -> anyhow
             "previous-token-file is set here, so somebody changes the token by hand. Finish that first, and remove the key. Nothing was changed"
         );
     }
-    // After a leak the change waits only for the real servers, and a thief's machine must not be able to prevent it.
+    // After a leak the change waits only for the real servers, and a thief's machine must not be able to
+    // prevent it.
     let voters = &server.status.k3s.voters;
     let is_voter =
         |one: &StatusPeer| one.role == Role::Server && (voters.is_empty() || voters.contains_key(&one.name));

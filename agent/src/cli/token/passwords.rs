@@ -1,4 +1,5 @@
-//! The part of `muster token rotate` about k3s's passwords: whether they can change, the wait, and the result.
+//! The part of `muster token rotate` about k3s's passwords: whether they can change, the wait, and the
+//! result.
 
 use std::time::Duration;
 
@@ -55,7 +56,7 @@ pub(crate) fn follow(server: &ServingServer<'_>, settings: &Settings, waits: boo
     Ok(changed)
 }
 
-/// What the old token no longer opens, what it still does, and the next step for each.
+/// Lists the access that the old token has lost and the access that it keeps, with the next step for each.
 pub(crate) fn after_a_leak(has_passwords: bool, changed: bool) -> String {
     let k3s = match (has_passwords, changed) {
         (true, true) => {

@@ -13,7 +13,7 @@ use crate::types::Known;
 
 /// Where k3s keeps local volumes, in its data directory.
 pub(crate) const VOLUMES: &str = "storage";
-/// What k3s makes in its data directory. Anything else there belongs to somebody else.
+/// The entries that k3s creates in its data directory. Anything else there does not belong to k3s.
 const IN_DATA_DIR: [&str; 3] = ["server", "agent", "data"];
 const OF_K3S: [&str; 9] = [
     "etc/rancher/k3s",
@@ -43,14 +43,15 @@ const OF_MUSTER: [&str; 8] = [
     "etc/muster",
 ];
 
-/// Whether k3s is Muster's by its unit; none if it has no unit.
+/// Whether k3s's unit was written by Muster. `None` if it has no unit.
 pub(crate) fn has_musters_unit(root: &Path) -> Option<bool> {
     let units =
         K3S_UNITS.iter().map(|unit| fs::known_text(&root.join(unit))).filter(|text| !text.is_absent());
     units.map(|text| text.yes().is_some_and(|text| is_musters_service(text))).reduce(|all, one| all && one)
 }
 
-/// The files of k3s. Its units come last, because they show a second attempt that this k3s is Muster's.
+/// The files of k3s. Its units come last, because a second attempt needs them to see that this k3s is
+/// Muster's.
 pub(crate) fn of_k3s(paths: &Paths, with_volumes: bool) -> anyhow::Result<Vec<PathBuf>> {
     let aside = discarded::list(&paths.data_dir).map_err(|unread| anyhow::anyhow!("{unread}"))?;
     let mut files: Vec<PathBuf> = aside.into_iter().map(|aside| aside.path).collect();

@@ -1,10 +1,12 @@
 //! `muster uninstall`: removes Muster and its k3s from this machine, without a reboot.
 //!
 //! ```text
-//! guard --> leave --> stop Muster and k3s --> guard again --> end the pods --> delete k3s --> revert the host --> delete Muster
+//! guard --> leave --> stop Muster and k3s --> guard again --> end the pods --> delete k3s
+//!     --> revert the host --> delete Muster
 //! ```
 //!
-//! Every step can be repeated, and the program is deleted last. So the same command continues after an interruption.
+//! Every step can be repeated, and the program is deleted last. So the same command continues after an
+//! interruption.
 
 pub(super) mod installed;
 
@@ -35,7 +37,7 @@ use installed::VOLUMES;
 
 /// k3s's own unit allows 90 s.
 const STOP_TIMEOUT: Duration = Duration::from_secs(95);
-/// How long Muster keeps running after it has left, so that the others hear of it.
+/// How long Muster keeps running after it has left, so that gossip reaches the others.
 const FAREWELL_PERIOD: Duration = Duration::from_secs(3);
 const K3S_SERVICES: [&str; 2] = ["k3s", "k3s-agent"];
 
@@ -58,7 +60,7 @@ struct Uninstall {
     /// False where k3s was installed by somebody else. It then stays, with the host settings that it needs.
     owns_k3s: bool,
     leaves: bool,
-    /// The other servers, as Muster last knew them.
+    /// The last known other servers.
     servers: BTreeSet<IpAddr>,
 }
 
@@ -201,7 +203,7 @@ impl Uninstall {
             }
         }
         if let Err(reason) = self.guard(false).await {
-            // Muster starts the k3s that belongs here.
+            // Muster starts the right k3s service itself.
             if services.contains(&"muster") {
                 init.start("muster").await?;
             }
@@ -228,7 +230,7 @@ impl Uninstall {
             println!("[x] End the pods");
             delete(&installed::of_k3s(paths, self.args.delete_volumes)?)?;
             for directory in [&*paths.data_dir, Path::new("/var/lib/rancher"), Path::new("/etc/rancher")] {
-                // It stays if it holds anything else.
+                // The directory stays if it holds anything else.
                 let _ = fs::remove_directory(directory);
             }
             println!("[x] Delete k3s");

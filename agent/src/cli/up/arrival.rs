@@ -1,4 +1,4 @@
-//! The way of this machine into a cluster in five steps, and what a person can do when it has arrived.
+//! Shows this machine's progress into a cluster in five steps, and the operator's next steps afterwards.
 
 use std::time::Duration;
 
@@ -17,7 +17,8 @@ const STEPS: [&str; 5] = [
     "Create or join the cluster",
     "Start k3s and wait until this machine is Ready",
 ];
-/// How long each step may last before its reason is shown. Until then the reasons are ordinary, even those that quote an error of k3s.
+/// How long each step may last before its reason is shown. Until then the reasons are ordinary, even those
+/// that quote an error of k3s.
 const USUAL_SECONDS: [u64; 5] = [0, 20, 15, 45, 75];
 
 /// Follows this machine until it serves, and says what to do next.

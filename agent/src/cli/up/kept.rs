@@ -5,7 +5,7 @@ use anyhow::Context;
 use serde_json::Value as Json;
 use toml_edit::{Array, DocumentMut, Item, Table, Value};
 
-/// Lays these settings over those of the drop-in that is there. Its other settings and its comments stay.
+/// Merges these settings into the existing drop-in. Its other settings and its comments stay.
 pub(crate) fn over(old: &str, settings: &[(&str, Json)]) -> anyhow::Result<String> {
     let head = if old.trim().is_empty() { "# Written by muster up.\n" } else { "" };
     let mut document: DocumentMut = old.parse().context("the settings that are kept there are not TOML")?;
@@ -78,7 +78,7 @@ mod tests {
             + "version = \"v1.33.1+k3s1\"\n";
         assert_eq!(text, wanted);
         assert_eq!(others(&by_hand, &second), ["zone", "node-name", "seeds", "k3s.sources"]);
-        // Written with a dot by hand.
+        // A dotted key, as a person might write it.
         assert_eq!(
             over("k3s.version = \"x\"\n", &[("k3s.version", json!("y"))]).unwrap(),
             "k3s.version = \"y\"\n"

@@ -135,7 +135,7 @@ async fn start_service(verbose: bool) -> anyhow::Result<()> {
         Known::Unknown(unread) => bail!("{unread}"),
     };
     let files: &[(&str, &str, u32)] = match init.kind() {
-        // The others are there to be enabled, and are not enabled here.
+        // The other units are only installed here, not enabled.
         InitKind::Systemd => &[
             ("/etc/systemd/system/muster.service", SYSTEMD_UNIT, 0o644),
             ("/etc/systemd/system/muster-leave.service", LEAVE_UNIT, 0o644),
@@ -157,7 +157,7 @@ async fn start_service(verbose: bool) -> anyhow::Result<()> {
     }
     init.reload().await?;
     init.enable("muster").await?;
-    // A running agent of an older binary or configuration is replaced; k3s is not touched by that.
+    // Replace a running agent that has an older binary or configuration. This does not affect k3s.
     init.stop("muster", Duration::from_secs(30)).await?;
     init.start("muster").await?;
     Ok(())
@@ -179,7 +179,7 @@ async fn print_reasons(path: &Path) -> anyhow::Result<u8> {
                 println!("{:7.1} s  {:10} {}: {}", (now - started).as_secs_f64(), status.phase, why.0, why.1);
                 (last, since_line, advised) = (Some(line), now, false);
             }
-            // Most reasons pass by themselves; one that stays needs its advice.
+            // Most reasons clear by themselves. Print the advice for one that persists.
             let next = status.why.first().map_or("", |why| &*why.next);
             if !advised && !next.is_empty() && now.saturating_sub(since_line) >= ADVICE_DELAY {
                 println!("{:9}  {:10} next: {}", "", "", explain::on_this_machine(next));

@@ -1,4 +1,4 @@
-//! `muster upgrade`: the release of k3s for the whole cluster.
+//! `muster upgrade`: upgrades k3s or Muster in the whole cluster.
 
 pub(super) mod self_upgrade;
 pub(super) mod trial;
@@ -59,7 +59,7 @@ pub(super) enum UpgradeCommand {
     },
 }
 
-/// Reads a release; the first build of a version is meant where none is named.
+/// Parses a release. A version without a build means its first build.
 fn release(text: &str) -> Result<String, String> {
     k3s_version(&if text.contains('+') { text.to_owned() } else { format!("{text}+k3s1") })
 }
@@ -85,7 +85,7 @@ pub(super) fn upgrade(ctx: &Invocation, command: Option<UpgradeCommand>) -> anyh
     }
 }
 
-/// What is said of upgrades and restarts.
+/// The rules about upgrades and restarts.
 const ABOUT: &[Rule] = &[
     Rule::MusterUpgrade,
     Rule::MusterUpgradeHalted,
@@ -141,7 +141,8 @@ fn machines(status: &Status) -> Vec<UpgradeRow<'_>> {
 
 /// An agent that has been silent for this many seconds is not waited for. It follows when it is back.
 const AGENT_PATIENCE: u64 = 120;
-/// How long all machines must be ready with a release: a report from just before a restart is ready, too.
+/// How long all machines must be ready with a release, because a report from just before a restart also shows
+/// them as ready.
 const SETTLE_PERIOD: Duration = Duration::from_secs(8);
 
 /// The machines whose upgrade a command waits for.
@@ -154,7 +155,7 @@ pub(super) fn awaited_machines(status: &Status) -> Vec<StatusPeer> {
     status.machines().into_iter().filter(|one| one.runs_k3s() && is_awaited(one)).collect()
 }
 
-/// How far a machine is with a release of k3s.
+/// A machine's progress towards a k3s release.
 fn k3s_step(machine: &StatusPeer, release: &str) -> Step {
     let has = machine.k3s_version.as_deref() == Some(release);
     let note = match () {
@@ -203,7 +204,7 @@ fn target(machines: &[StatusPeer], request: Option<&Upgrade>) -> Option<String> 
     let staged = servers().find_map(|one| one.k3s_next.clone());
     let newest =
         servers().filter_map(|one| one.k3s_version.clone()).max_by_key(|release| Release::parse(release));
-    // A request that the settings have overtaken since is history.
+    // Ignore a request that the settings have since overtaken.
     let asked = request.map(|request| request.release.clone());
     staged.or(asked.into_iter().chain(newest).max_by_key(|release| Release::parse(release)))
 }

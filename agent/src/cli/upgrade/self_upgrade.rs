@@ -137,7 +137,8 @@ mod tests {
     use crate::report::testing::cluster;
     use crate::types::ClusterId;
 
-    /// The exit code when node1 to node4 are at these stages of request 2. `None` is a machine that has finished request 1.
+    /// The exit code when node1 to node4 are at these stages of request 2. `None` is a machine that has
+    /// finished request 1.
     fn code(stages: [Option<MusterStage>; 4]) -> Option<u8> {
         let cluster_id = ClusterId::from_digest(&[1; 32]);
         let release =

@@ -1,5 +1,6 @@
-//! The trial of a new Muster. The installed program runs the new one as its child, and puts it in its own place only after it has served.
-//! So a crash, a power cut or a program that does not start all leave the old one installed, under any init system.
+//! The trial of a new Muster. The installed program runs the new one as its child, and puts it in its own
+//! place only after it has served. So a crash, a power cut or a program that does not start all leave the old
+//! one installed, under any init system.
 
 use std::path::Path;
 use std::time::Duration;
@@ -24,7 +25,8 @@ const DEADLINE: Duration = Duration::from_secs(180);
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Runs the trial if one is due. True when the new program is installed, and the service must restart. `alive` feeds the watchdog.
+/// Runs the trial if one is due. True when the new program is installed, and the service must restart.
+/// `alive` feeds the watchdog.
 pub(crate) async fn run(settings: &Settings, alive: fn()) -> bool {
     let own = requests::read::<MusterProgress>(&settings.state_dir).unwrap_or_default();
     let Some(own) = own.filter(|own| own.stage == MusterStage::Trial) else { return false };
@@ -67,7 +69,7 @@ async fn attempt(
         let serves = status["phase"] == Phase::Serving.word() && (hears_peers(&status) || !had_peers);
         serves_since = serves.then(|| serves_since.unwrap_or((now, status["written_unix"].as_i64())));
         match child.try_wait()? {
-            // An agent ends by itself when its token or its settings change.
+            // An agent exits by itself when its token or its settings change.
             Some(exit) if exit.success() => (child, serves_since) = (start(candidate)?, None),
             Some(exit) => bail!("it ended with {exit}"),
             None => {}
@@ -90,7 +92,7 @@ async fn attempt(
     result
 }
 
-/// Read without a type: a newer program wrote it.
+/// Parse it as untyped JSON, because a newer program wrote it.
 fn read(status: &Path) -> Value {
     fs::known_text(status).yes().and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
 }
@@ -109,7 +111,7 @@ fn start(candidate: &Path) -> anyhow::Result<Child> {
     command.spawn().context("it does not start")
 }
 
-/// Gives it time to hand the floating address over.
+/// Stops the child, and gives it time to hand the floating address over.
 async fn stop(mut child: Child) -> anyhow::Result<()> {
     if let Some(id) = child.id() {
         kill(Pid::from_raw(id.try_into()?), Signal::SIGTERM)?;

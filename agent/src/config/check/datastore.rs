@@ -7,7 +7,7 @@ use super::{Checker, Key, names};
 use crate::config::settings::DatastoreSettings;
 use crate::database::{DatabaseKind, DatabaseTrust};
 
-/// Those that mean nothing without a kind.
+/// The keys that have no meaning without a kind.
 const OTHERS: [Key; 6] = [
     Key::DatastoreHost,
     Key::DatastorePort,
@@ -106,7 +106,7 @@ fn host(text: &str) -> Result<String, String> {
     names::dns_name(text).map(|()| text.to_owned())
 }
 
-/// The name of a database or of a user.
+/// Parses the name of a database or of a user.
 fn word(text: &str, most: usize) -> Result<String, String> {
     if text.is_empty() || text.len() > most || text.chars().any(|c| c.is_control() || c.is_whitespace()) {
         return Err(format!("use 1 to {most} characters without spaces"));

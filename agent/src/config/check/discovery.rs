@@ -9,7 +9,7 @@ use crate::config::discovery::{
     CloudKind, CloudSettings, DiscoverySettings, DnsSettings, ExecSettings, Find, SweepNetwork, SweepSettings,
 };
 
-/// Whether any key other than the seeds says where to look.
+/// Whether any key other than the seeds configures a source of peers.
 pub(in crate::config) fn is_told(merged: &Merged) -> bool {
     let lists = [Key::DiscoveryDnsNames, Key::DiscoverySweepNetworks, Key::DiscoveryExecCommand];
     lists.iter().any(|key| !merged.list(*key).is_empty())
@@ -60,8 +60,8 @@ impl Checker<'_> {
         })
     }
 
-    /// The networks to sweep. Where nothing else says where peers are, that is the local one: a machine that knows a token and
-    /// nothing else must find its group.
+    /// The networks to sweep. If no other source of peers is set, this is the local network: a machine with
+    /// only a token must find its group.
     fn sweep(&mut self, lone: bool) -> Vec<SweepNetwork> {
         let told = is_told(self.merged) || super::names_peers(self.merged);
         if self.merged.get(Key::DiscoverySweepNetworks).is_none() {
@@ -146,7 +146,7 @@ fn find(kind: CloudKind, text: &str) -> Result<Find, String> {
     }
 }
 
-/// A region, a credential's id: letters, digits, hyphens and underscores.
+/// Parses a region or a credential's id: letters, digits, hyphens and underscores.
 pub(in crate::config) fn plain_word(text: &str) -> Result<String, String> {
     let holds = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
     if (1..=64).contains(&text.len()) && text.bytes().all(holds) {
@@ -156,7 +156,7 @@ pub(in crate::config) fn plain_word(text: &str) -> Result<String, String> {
     }
 }
 
-/// A DNS name, or that of a service: `_muster._udp.example.org`.
+/// Parses a DNS name or a service name: `_muster._udp.example.org`.
 fn service_name(text: &str) -> Result<String, String> {
     let plain: Vec<&str> = text.split('.').map(|label| label.strip_prefix('_').unwrap_or(label)).collect();
     names::dns_name(&plain.join("."))?;
@@ -202,7 +202,7 @@ mod tests {
             networks("seeds = [\"10.0.0.1\"]\n[discovery]\nsweep.networks = [\"local\"]"),
             Some(vec![Local])
         );
-        // A machine that looks for others is not one for itself.
+        // A machine that looks for peers is not standalone.
         let one = told("servers = 1\nfounders = 1\n[discovery]\nmdns = \"on\"").unwrap();
         assert!(one.looks_for_peers());
     }

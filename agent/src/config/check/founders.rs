@@ -1,4 +1,4 @@
-//! Which machines create the cluster, and with how many votes.
+//! Checks the founders: the machines that create the cluster, and the votes that they need.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -9,21 +9,22 @@ use crate::config::keys::{Key, Value};
 use crate::config::merge::Merged;
 use crate::founding::quorum::{votes_among, votes_of_list};
 
-/// Most founders that are listed. More make a founding slower and no safer.
+/// The most founders that may be listed. More make a founding slower and no safer.
 const MOST_LISTED: usize = 15;
 /// The largest `machines`. Gossip cannot collect more votes in reasonable time.
 const MOST_MACHINES: u64 = 500;
-/// The line that fits a group of any size.
+/// An example line that fits a group of any size.
 const LIST: &str = "founders = [\"10.0.0.11\", \"10.0.0.12\", \"10.0.0.13\"]";
 
 pub(in crate::config) struct Founders {
     /// Votes that a certificate needs.
     pub(super) votes: usize,
-    /// The machines that vote, where they are listed.
+    /// The machines that vote, if they are listed.
     pub(super) listed: BTreeSet<IpAddr>,
 }
 
-/// The votes that are needed where the configuration says nothing of founders, and what they follow from.
+/// The votes that are needed if the configuration does not set founders, and the setting that they follow
+/// from.
 pub(in crate::config) fn by_default(merged: &Merged) -> (Option<u64>, &'static str) {
     let servers = merged.whole(Key::Servers);
     match merged.whole(Key::Machines).map(|machines| machines / 2 + 1) {

@@ -1,5 +1,5 @@
-//! What an operator may add to the k3s configuration that Muster writes: asked when the configuration is read, and again
-//! when k3s's file is made.
+//! Checks the keys that an operator adds to the k3s configuration that Muster writes. The checks run when the
+//! configuration is read, and again when k3s's file is rendered.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,8 +9,9 @@ use super::names::{NOT_A_FLAG, is_flag};
 use crate::config::k3s_flags::{ADDRESS, NETWORK, SERVICES, Whose, free, plain_key, whose};
 use crate::config::problem::MOST_PROBLEMS;
 
-/// Keys that are no flag of k3s and look like one, each with the flag that is probably meant. k3s's servers skip an unknown key with a
-/// line in their log, and its agents do not start. Flags of newer releases are left alone: nothing is like them.
+/// Keys that resemble a k3s flag but are not one, each with the flag that is probably meant. k3s's servers
+/// log and skip an unknown key, and its agents do not start. Flags of newer releases are left alone, because
+/// they resemble no known flag.
 pub(crate) fn misspelt(table: &BTreeMap<String, Value>) -> Vec<(String, &'static str)> {
     let near = |key: &str| {
         let distance = |flag: &&str| strsim::damerau_levenshtein(key, flag);
@@ -24,13 +25,14 @@ pub(crate) fn misspelt(table: &BTreeMap<String, Value>) -> Vec<(String, &'static
     keys.filter_map(|key| Some((key.clone(), near(plain_key(key))?))).take(MOST_PROBLEMS).collect()
 }
 
-/// An argument that k3s hands on to a component, in place of what it wrote there itself.
+/// An argument that k3s passes to a component, replacing its own value.
 struct Argument {
     /// Key of k3s.
     of: &'static str,
     /// Name of the argument; one that ends in `-` means all that begin with it.
     name: &'static str,
-    /// Whether it decides which cluster the node is in, so that a file of somebody else's must not have it either.
+    /// Whether it decides which cluster the node is in. If so, files that Muster did not write must not have
+    /// it either.
     decides: bool,
     why: &'static str,
 }
@@ -98,7 +100,7 @@ pub(crate) fn refused(table: &BTreeMap<String, Value>) -> Vec<(&str, String)> {
     table.keys().zip(reasons).filter_map(|(name, reason)| Some((name.as_str(), reason?))).collect()
 }
 
-/// Why a key that is plain is refused with this value, if it is.
+/// Why a plain key is refused with this value, if it is.
 fn refusal(key: &str, value: &Value) -> Option<String> {
     if !is_flag(key) {
         return Some(NOT_A_FLAG.to_owned());
@@ -130,8 +132,9 @@ pub(crate) fn deciding_argument(key: &str, value: &Value) -> Option<&'static str
 
 /// The reserved arguments in a value.
 ///
-/// The names are read as their readers do: etcd's without regard to case, those of Kubernetes with `_` for `-`. Releases of k3s differ
-/// in whether a comma begins another argument: what follows one is judged, too.
+/// Names are matched as each component does: etcd's without regard to case, those of Kubernetes with `_` for
+/// `-`. Releases of k3s differ in whether a comma begins another argument, so the text after a comma is
+/// checked too.
 fn arguments<'a>(key: &'a str, value: &'a Value) -> impl Iterator<Item = &'static Argument> + 'a {
     let texts: Vec<&str> = match value {
         Value::String(text) => vec![text],
@@ -145,7 +148,7 @@ fn arguments<'a>(key: &'a str, value: &'a Value) -> impl Iterator<Item = &'stati
     })
 }
 
-/// The name in `name=value`. A `+` or `-` after it tells k3s to add to its own value.
+/// The name in `name=value`. A `+` or `-` after it makes k3s add to its own value.
 pub(crate) fn argument_name(argument: &str) -> String {
     let name = argument.split('=').next().unwrap_or_default();
     name.trim_matches(|c: char| c == '-' || c == '+' || c.is_whitespace())

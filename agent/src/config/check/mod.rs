@@ -1,4 +1,5 @@
-//! From merged values to [`Settings`]: every refusal names key, value, origin and what is allowed.
+//! Checks merged values into [`Settings`]. Every refusal names the key, the value, its origin and the allowed
+//! values.
 
 pub(super) mod k3s_keys;
 pub(super) mod names;
@@ -79,7 +80,7 @@ fn unreplaced(merged: &Merged) -> impl Iterator<Item = ConfigError> {
         };
         let set = &merged.get(key)?.value;
         let text = within(set)?;
-        // What stands around the variable may be a secret.
+        // The text around the variable may be a secret.
         let plain = !matches!(set, Value::Table(_)) && masked_text(key, &text) == text;
         let value = if plain { format!("\"{text}\"") } else { "***".to_owned() };
         Some(ConfigError::Unfit {
@@ -176,7 +177,7 @@ impl Checker<'_> {
         let mut backups = self.backups();
         let secrets = secrets?;
         if let (Some(backups), GroupToken::Worker(_)) = (&mut backups, &secrets.token) {
-            // Sealed with a key that such a machine does not have.
+            // Backups are encrypted with a key that such a machine does not have.
             (backups.on, backups.store) = (false, None);
         }
         let founders = founders?;
@@ -191,7 +192,7 @@ impl Checker<'_> {
             zone,
             founding: founding?,
             founds: match secrets.token.cluster() {
-                // Its cluster exists.
+                // The token's cluster already exists.
                 Some(token) if follows(token) => Some(FoundingDays::NEVER),
                 token => FoundingDays::of(token.and_then(Birth::of), founding_until),
             },
@@ -463,7 +464,7 @@ impl Checker<'_> {
         }
     }
 
-    /// A value with which k3s does not start on a new machine.
+    /// Reports a value with which k3s does not start on a new machine.
     pub(super) fn unfit(&mut self, key: Key, reason: String) {
         let value = format!("\"{}\"", self.merged.text(key).unwrap_or_default());
         self.doubts.push(ConfigError::Unfit {
@@ -485,7 +486,7 @@ impl Checker<'_> {
         self.problems.push(self.refusal(key, value, reason));
     }
 
-    /// The value stands in quotes, so that a blank can be seen.
+    /// Quotes the value, so that spaces are visible.
     fn refusal(&self, key: Key, value: &str, mut reason: String) -> ConfigError {
         if words::is_unreplaced(value) {
             reason = NOT_REPLACED.into();

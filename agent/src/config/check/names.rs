@@ -1,4 +1,4 @@
-//! Parsers of single values. Each returns the value, or one sentence about what is allowed.
+//! Parsers of single values. Each returns the value, or one sentence that describes the allowed values.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -52,7 +52,8 @@ pub(crate) fn range(text: &str) -> Option<String> {
     })
 }
 
-/// A seed: address, `address:port`, `[v6]:port`, host name or `host:port`; without a port the gossip port is taken.
+/// A seed: address, `address:port`, `[v6]:port`, host name or `host:port`; without a port the gossip port is
+/// taken.
 pub(crate) fn seed(text: &str, port: u16) -> Result<Seed, String> {
     let allowed = "use an address or a name, with or without :port";
     if let Some(address) = address_and_port(text, port) {
@@ -87,8 +88,8 @@ fn address_and_port(text: &str, port: u16) -> Option<SocketAddr> {
     Some(SocketAddr::new(ip, port))
 }
 
-/// A DNS name: labels of letters, digits and hyphens, no label longer than 63, not longer than 253, the last label not a number
-/// (it would be a mistyped address).
+/// A DNS name: labels of letters, digits and hyphens, no label longer than 63, not longer than 253, the last
+/// label not a number (it would be a mistyped address).
 pub(crate) fn dns_name(text: &str) -> Result<(), String> {
     let name = text.strip_suffix('.').unwrap_or(text);
     let label_holds = |label: &str| {
@@ -109,7 +110,8 @@ pub(crate) fn dns_name(text: &str) -> Result<(), String> {
 /// Longest value of a label.
 const LONGEST_LABEL: usize = 63;
 
-/// A node name as Kubernetes takes it (RFC 1123 subdomain); `localhost` is every machine's.
+/// Parses a node name as Kubernetes accepts it (RFC 1123 subdomain). `localhost` is refused, because every
+/// machine has that name.
 pub(crate) fn node_name(text: &str) -> Result<String, String> {
     let holds = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-' || byte == b'.';
     let edge = |byte: Option<u8>| byte.is_some_and(|byte| byte.is_ascii_alphanumeric());
@@ -143,7 +145,7 @@ pub(crate) fn node_name(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-/// A cluster's name: part of every key derivation, so it is kept to one spelling.
+/// Parses a cluster's name. It is part of every key derivation, so only one spelling is allowed.
 pub(crate) fn cluster(text: &str) -> Result<String, String> {
     let holds = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     if (1..=63).contains(&text.len()) && text.bytes().all(holds) {
@@ -176,7 +178,8 @@ fn node_ip(text: &str) -> Result<IpAddr, String> {
     Err(format!("{kind} cannot be this node's: other nodes must reach it there"))
 }
 
-/// A founder: its address alone, since a name may come to mean another machine while the machines vote.
+/// Parses a founder. Only an address is accepted, because a name may come to mean another machine during the
+/// vote.
 pub(crate) fn founder(text: &str) -> Result<IpAddr, String> {
     if text.parse::<IpAddr>().is_ok() {
         return node_ip(text);
@@ -193,7 +196,7 @@ pub(crate) fn founder(text: &str) -> Result<IpAddr, String> {
     Err("not an IPv4 or IPv6 address".into())
 }
 
-/// An address that moves between servers. People write it as they use it, with its port or its network.
+/// Parses a floating address. People often add its port or its network.
 pub(crate) fn floating_address(text: &str) -> Result<IpAddr, String> {
     let host = text.split_once("://").map_or(text, |(_, rest)| rest);
     let alone = host.split('/').next().unwrap_or(host);
@@ -216,7 +219,7 @@ pub(crate) fn node_ips(text: &str) -> Result<Vec<IpAddr>, String> {
     }
 }
 
-/// The word for an address family.
+/// The name of an address family.
 pub(crate) fn family(is_ipv4: bool) -> &'static str {
     if is_ipv4 { "IPv4" } else { "IPv6" }
 }
@@ -269,7 +272,7 @@ pub(crate) fn absolute(text: &str) -> Result<PathBuf, String> {
     }
 }
 
-/// Where an artefact comes from.
+/// Parses the source of an artefact.
 pub(crate) fn source(text: &str) -> Result<BinarySource, String> {
     if text.contains("://") {
         return url(text, &["https", "http"]).map(BinarySource::Url);
@@ -279,8 +282,8 @@ pub(crate) fn source(text: &str) -> Result<BinarySource, String> {
         .map_err(|_| "it needs a full path, which begins with /, or a URL".into())
 }
 
-/// A URL of one of the schemes, without anything that could be a secret: what is configured is shown and logged. A slash at the
-/// end is dropped.
+/// Parses a URL with one of the schemes. It must contain nothing that could be a secret, because settings are
+/// shown and logged. A trailing slash is dropped.
 pub(crate) fn url(text: &str, schemes: &[&str]) -> Result<String, String> {
     let allowed = || format!("use {}://host[:port][/path]", schemes.join(" or "));
     let (scheme, rest) = text.split_once("://").ok_or_else(allowed)?;
@@ -308,14 +311,14 @@ pub(crate) fn url(text: &str, schemes: &[&str]) -> Result<String, String> {
     }
 }
 
-/// A URL as it may be shown: what stands before an `@` in its authority, and a query, are masked.
+/// Masks a URL for display: the part of its authority before an `@`, and the query.
 pub(crate) fn masked_url(text: &str) -> String {
     let Some((scheme, rest)) = text.split_once("://") else { return text.to_owned() };
     let (rest, query) = match rest.split_once(['?', '#']) {
         Some((rest, _)) => (rest, "?***"),
         None => (rest, ""),
     };
-    // A password may hold a slash that was not escaped: everything before the last `@` goes.
+    // A password may hold an unescaped slash, so mask everything before the last `@`.
     match rest.rsplit_once('@') {
         Some((_, host)) => format!("{scheme}://***@{host}{query}"),
         None => format!("{scheme}://{rest}{query}"),
@@ -347,11 +350,11 @@ pub(crate) fn component(text: &str) -> Result<String, String> {
 /// The longest flag name: three times k3s's longest, and far below YAML's limit of 1,024 for a key.
 const LONGEST_FLAG: usize = 100;
 
-/// Why a key for k3s is refused that [`is_flag`] does not know.
+/// The message for a k3s key that [`is_flag`] rejects.
 pub(crate) const NOT_A_FLAG: &str = "a key is the name of one of k3s's flags, of lower-case letters, digits and hyphens, at most 100, with a letter in front";
 
-/// Whether a key is spelt as k3s spells its flags. It is written into k3s's file as it is: a line break would
-/// begin another key, and what YAML takes for a number, a boolean or null would not be a string.
+/// Whether a key is spelt as k3s spells its flags. It is written into k3s's file unchanged: a line break
+/// would begin another key, and a key that YAML reads as a number, a boolean or null would not be a string.
 pub(crate) fn is_flag(key: &str) -> bool {
     const NO_TEXT: [&str; 9] = ["true", "false", "null", "yes", "no", "on", "off", "y", "n"];
     key.starts_with(|c: char| c.is_ascii_lowercase())

@@ -8,7 +8,7 @@ use super::names;
 use crate::config::k3s_flags::plain_key;
 use crate::config::keys::Key;
 
-/// The line that gives pods and services networks of the other family than this one.
+/// The line that gives pods and services networks of the other address family.
 pub(crate) fn other_networks(is_ipv4: bool) -> &'static str {
     if is_ipv4 {
         "On every machine write this line into /etc/muster/conf.d/k3s.toml: k3s = { cluster-cidr = \"fd42::/56\", service-cidr = \"fd43::/112\" }"
@@ -18,10 +18,10 @@ pub(crate) fn other_networks(is_ipv4: bool) -> &'static str {
 }
 
 impl Checker<'_> {
-    /// The node's own addresses, each of a family that pods have: k3s takes the first for its own, and refuses to start when it is
-    /// not of the family of the first network.
+    /// The node's own addresses. Each must be of a family that pods have: k3s uses the first as its own, and
+    /// refuses to start if it is not of the first network's family.
     pub(crate) fn node_ips(&mut self) -> Vec<IpAddr> {
-        // What is wrong with the networks themselves is said where they are read.
+        // Errors in the networks themselves are reported where they are parsed.
         let pods = self.merged.text(Key::K3sClusterCidr).and_then(|text| names::networks(text).ok());
         let read = |text: &str| {
             let ips = names::node_ips(text)?;
@@ -44,7 +44,7 @@ impl Checker<'_> {
         self.text(Key::NodeIp, read).unwrap_or_default()
     }
 
-    /// Whether the founders, where they are listed, have addresses of a family that pods have.
+    /// Checks that listed founders have addresses of a family that pods have.
     pub(crate) fn founders_fit(&mut self, founders: &BTreeSet<IpAddr>) {
         let pods = self.merged.text(Key::K3sClusterCidr).and_then(|text| names::networks(text).ok());
         let Some(first) = pods.as_deref().and_then(<[_]>::first) else { return };
@@ -59,9 +59,10 @@ impl Checker<'_> {
         self.unfit(Key::K3sClusterCidr, reason);
     }
 
-    /// Whether every wanted server finds room for its pods: the controller manager gives each node a part of the network.
+    /// Checks that every wanted server has room for its pods: the controller manager gives each node a part
+    /// of the network.
     ///
-    /// With a network plug-in of the operator's own, that one gives them out.
+    /// If the operator brings their own network plug-in, that plug-in assigns the addresses.
     pub(crate) fn room(&mut self) {
         if self.merged.text(Key::K3sFlannelBackend) == Some("none") {
             return;
@@ -104,7 +105,8 @@ impl Checker<'_> {
         }
     }
 
-    /// Pod and service networks and the address of the DNS, in one spelling so that equal parameters have an equal hash.
+    /// Pod and service networks and the address of the DNS, in one spelling so that equal parameters have an
+    /// equal hash.
     pub(crate) fn networks(&mut self) -> (Option<String>, Option<String>, Option<String>) {
         let spelt =
             |networks: &[names::Cidr]| networks.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");

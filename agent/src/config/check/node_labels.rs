@@ -1,4 +1,5 @@
-//! Labels and taints that a kubelet refuses: k3s would end at every start, and say so in the middle of a long log. [pure]
+//! Finds labels and taints that a kubelet refuses. k3s would exit at every start, with the reason buried in a
+//! long log. [pure]
 //!
 //! The rules are those of `kubelet --node-labels` (`IsKubeletLabel`) and `--register-with-taints`.
 
@@ -22,11 +23,11 @@ const ALLOWED: [&str; 11] = [
     "failure-domain.beta.kubernetes.io/zone",
     "failure-domain.beta.kubernetes.io/region",
 ];
-/// Domains in which it may set any.
+/// Domains in which a kubelet may set any label.
 const FREE: [&str; 2] = ["kubelet.kubernetes.io", "node.kubernetes.io"];
 const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 
-/// What is refused in a table of k3s's keys: the key, the label or taint, and the reason.
+/// The refused entries in a table of k3s's keys, each as the key, the label or taint, and the reason.
 pub(crate) fn refused(table: &BTreeMap<String, Value>) -> Vec<(String, String, String)> {
     let mut found = Vec::new();
     for (name, value) in table {

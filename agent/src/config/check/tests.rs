@@ -1,4 +1,4 @@
-//! Every refusal of a value, as text in and line out.
+//! Tests every refusal of a value, from input text to error line.
 
 use super::*;
 use crate::config::merge::SetBy;
@@ -28,7 +28,7 @@ fn checked(text: &str) -> Result<Settings, Vec<String>> {
     settings.map_err(|problems| problems.iter().map(ConfigError::line).collect())
 }
 
-/// Each text is taken without a doubt, or is doubted for this reason.
+/// Each text is accepted without a warning, or with a warning for this reason.
 #[test]
 fn a_pod_network_must_have_room_where_k3s_gives_out_its_parts() {
     for (text, doubt) in [
@@ -65,7 +65,7 @@ fn a_variable_that_nobody_replaced_is_doubted_wherever_any_text_is_allowed() {
         assert!(settings.is_ok() && said.len() == 1, "{text}: {said:?}");
         assert!(said[0].starts_with(key) && said[0].contains("was not replaced"), "{said:?}");
     }
-    // A shell's own variables are its arguments.
+    // A shell command's arguments may contain its own variables.
     let (_, doubts) =
         settings(&merged("discovery.exec.command = [\"sh\", \"-c\", \"echo ${HOME}\"]"), Some(secrets()));
     assert!(doubts.is_empty(), "{doubts:?}");
@@ -395,7 +395,7 @@ fn equal_parameters_have_one_spelling() {
     ] {
         assert_ne!(hash(""), hash(other), "{other}");
     }
-    // What may differ from node to node is no parameter.
+    // Settings that may differ between nodes are not cluster parameters.
     for same in ["node-name = \"a\"", "k3s.server-config.node-label = [\"a=b\"]", "role = \"agent\""] {
         assert_eq!(hash(""), hash(same), "{same}");
     }

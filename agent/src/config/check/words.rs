@@ -30,7 +30,7 @@ pub(crate) fn spelt(key: Key, text: String) -> String {
     text
 }
 
-/// Whether a text is, or has in it, a variable that a template was to replace: `${name}`, `$NAME`, `{{ name }}`, `<name>`.
+/// Whether a text is or contains an unreplaced template variable: `${name}`, `$NAME`, `{{ name }}`, `<name>`.
 pub(crate) fn is_unreplaced(text: &str) -> bool {
     let text = text.trim();
     let within = |open: &str, close: &str| {
@@ -48,8 +48,8 @@ pub(crate) fn is_unreplaced(text: &str) -> bool {
         || named.is_some_and(|name| !name.is_empty() && !name.contains(['<', '>']))
 }
 
-/// Whether a secret is nothing but such a variable. A password may have any characters: this counts only where one was refused, or where no
-/// secret can look like that.
+/// Whether a secret is nothing but such a variable. A password may have any characters: this counts only
+/// where one was refused, or where no secret can look like that.
 pub(crate) fn is_variable(secret: &str) -> bool {
     let secret = secret.trim();
     let within = |open: &str, close: &str| {
@@ -69,7 +69,7 @@ mod tests {
 
     use super::*;
 
-    /// What is said about a value from the environment.
+    /// The message for a value from the environment.
     fn said(key: Key, value: &str) -> String {
         let root = tempfile::tempdir().unwrap();
         let name = key.variable();
@@ -77,7 +77,7 @@ mod tests {
         load(root.path(), &env, &Flags::default()).map_or_else(|errors| errors.to_string(), |_| String::new())
     }
 
-    /// The words of a refusal that lists nothing else: `valid values are on and off`.
+    /// The keywords that a refusal lists, as in `valid values are on and off`.
     fn listed(refusal: &str) -> Vec<String> {
         let Some((_, list)) = refusal.split_once("valid values are ") else { return Vec::new() };
         let list = list.lines().next().unwrap_or_default().replace(" and ", ", ");

@@ -1,5 +1,5 @@
-//! What every setting is for: the help of the command line, the manual pages and the tables of `docs/configuration.md` are made from the
-//! table of keys.
+//! Describes the settings. The command-line help, the manual pages and the tables of `docs/configuration.md`
+//! are generated from the table of keys.
 
 use std::fmt::Write;
 
@@ -7,12 +7,12 @@ use super::{Key, Value};
 use crate::types::plain;
 
 impl Key {
-    /// Its text without Markdown.
+    /// The key's description without Markdown.
     pub(crate) fn plain(self) -> String {
         plain(self.text())
     }
 
-    /// Its first sentence, for the short help.
+    /// The first sentence of the description, for the short help.
     pub(crate) fn first(self) -> String {
         let plain = self.plain();
         let end = plain.find(". ").unwrap_or(plain.len());

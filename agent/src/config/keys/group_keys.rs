@@ -12,7 +12,7 @@ use crate::config::settings::{DatastoreSettings, K3sSettings};
 use crate::database::DatabaseKind;
 use crate::types::url_host;
 
-/// A key of k3s's that Muster's settings do not have, or have with another value.
+/// A k3s key that Muster's settings lack, or have with another value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Unsettled {
     /// The key, as k3s calls it.
@@ -56,7 +56,7 @@ pub(crate) fn unsettled(keys: &BTreeMap<String, Value>, settings: &K3sSettings) 
                 let shared = settings.shared_flags().into_iter().find(|(flag, _)| *flag == plain_key(key));
                 shared.and_then(|(_, has)| differs(setting, told.join(","), has))
             }
-            // The keys beside the endpoint go into the same section.
+            // The keys that accompany the endpoint go into the same section.
             _ if plain_key(key) != "datastore-endpoint" => None,
             // This is k3s's name for its embedded datastore.
             _ if told == ["etcd"] && settings.datastore.is_none() => None,
@@ -91,7 +91,7 @@ pub(crate) fn texts(value: &Value) -> Vec<String> {
         .collect()
 }
 
-/// As Muster spells them: k3s takes an address inside the network for the network.
+/// The networks in Muster's spelling. k3s accepts any address inside a network as that network.
 pub(crate) fn networks(told: &[String]) -> String {
     let plain =
         |text: &String| Cidr::containing(text).map_or_else(|| text.clone(), |network| network.to_string());
@@ -125,12 +125,12 @@ fn assign(key: &str, text: &str) -> String {
     format!("{key} = {}", quoted(text))
 }
 
-/// A text of TOML: its escapes are those of JSON.
+/// Quotes a TOML string, which has the same escapes as JSON.
 fn quoted(text: &str) -> String {
     Value::from(text).to_string()
 }
 
-/// Where a `datastore-endpoint` of k3s's leads. Its password is not kept.
+/// The parts of a k3s `datastore-endpoint`, without its password.
 struct EndpointParts {
     kind: DatabaseKind,
     host: String,
@@ -138,7 +138,7 @@ struct EndpointParts {
     database: String,
     user: String,
     encrypted: bool,
-    /// Files beside it, by the names of the settings.
+    /// The files that accompany the endpoint, by the names of their settings.
     files: Vec<(&'static str, String)>,
 }
 

@@ -1,6 +1,6 @@
-//! The table of every key that may be set: its name, what kind of value it takes and what it is when nobody sets it.
+//! The table of all keys, with the name, the kind of value and the default of each.
 //!
-//! Files, environment, `muster config show` and the search for a misspelt key's neighbour all read this one table.
+//! Files, environment, `muster config show` and the suggestions for a misspelt key all use this one table.
 
 pub(super) mod describe;
 pub(super) mod group_keys;
@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use super::settings::{BackupSettings, Healing, Limits, Timing};
 
-/// What a key takes.
+/// The kind of value that a key takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ValueKind {
     Text,
@@ -21,7 +21,7 @@ pub(super) enum ValueKind {
 }
 
 impl ValueKind {
-    /// As an error names it.
+    /// The kind's name in error messages.
     pub(super) fn words(self) -> &'static str {
         match self {
             ValueKind::Text => "text in quotes",
@@ -33,7 +33,7 @@ impl ValueKind {
     }
 }
 
-/// A value as it was given: not checked beyond its kind. Never printed by `Debug` on a path to a log: `show` masks it first.
+/// A value as it was given, checked only for its kind. Never log it with `Debug`: `show` masks it first.
 #[derive(Clone, PartialEq)]
 pub(crate) enum Value {
     Text(String),
@@ -43,13 +43,13 @@ pub(crate) enum Value {
 }
 
 impl Value {
-    /// A list, as one text gives it: with commas.
+    /// Parses a comma-separated list.
     pub(super) fn listed(text: &str) -> Self {
         let items = text.split(',').map(str::trim).filter(|item| !item.is_empty());
         Value::List(items.map(str::to_owned).collect())
     }
 
-    /// A number where the text is one, and otherwise a list.
+    /// Parses a number if the text is one, and otherwise a list.
     pub(super) fn whole_or_listed(text: &str) -> Self {
         text.trim().parse().map_or_else(|_| Value::listed(text), Value::Whole)
     }
@@ -86,12 +86,11 @@ macro_rules! keys {
                 match self { $(Key::$key => $text,)* }
             }
 
-            /// What applies when nobody sets it and there is no default value.
+            /// The behaviour when the key is unset and has no default value.
             pub(super) fn unset(self) -> &'static str {
                 match self { $(Key::$key => concat!($($unset)?),)* }
             }
 
-            /// Its value when nobody sets it.
             pub(super) fn default(self) -> Option<Value> {
                 match self { $(Key::$key => $default,)* }
             }
@@ -352,18 +351,18 @@ impl Key {
         Key::ALL.iter().copied().find(|key| key.name() == name)
     }
 
-    /// The environment variable that sets it: `MUSTER_K3S_VERSION`.
+    /// The environment variable that sets the key: `MUSTER_K3S_VERSION`.
     pub(super) fn variable(self) -> String {
         format!("MUSTER_{}", self.name().replace(['.', '-'], "_").to_ascii_uppercase())
     }
 
-    /// The command line flag of its name: `--k3s-version`.
+    /// The command-line flag for the key: `--k3s-version`.
     pub(super) fn flag(self) -> String {
         format!("--{}", self.name().replace('.', "-"))
     }
 
-    /// Whether it names a file that holds a secret. Somebody will put the secret itself there: a value that is no path is
-    /// never shown.
+    /// Whether the key names a file that holds a secret. People may enter the secret itself, so a value that
+    /// is not a path is never shown.
     pub(super) fn names_secret_file(self) -> bool {
         matches!(
             self,
@@ -382,7 +381,7 @@ impl Key {
         Key::ALL.iter().any(|key| key.name().strip_prefix(name).is_some_and(|rest| rest.starts_with('.')))
     }
 
-    /// What the writer of an unknown key probably meant: the right key in another section, or the nearest name.
+    /// Suggests a key for an unknown one: the same key in another section, or the nearest name.
     pub(super) fn nearest(unknown: &str) -> Option<&'static str> {
         let last = |name: &'static str| name.rsplit('.').next().unwrap_or(name);
         let flat = |name: &str| name.to_ascii_lowercase().replace(['.', '_'], "-");
@@ -449,14 +448,14 @@ mod tests {
         assert_eq!(Key::K3sVersion.flag(), "--k3s-version");
     }
 
-    /// A key that is gone, or has another name, parks every machine that is upgraded: the old name is read as before.
+    /// Removing or renaming a key would park every upgraded machine, so old names must still be read.
     #[test]
     fn every_released_key_is_still_read() {
         let released = include_str!("../../../testdata/released/cc5b38d/keys.txt");
         for line in released.lines() {
             let (name, kind) = line.split_once(' ').unwrap();
             let key = Key::named(name).unwrap_or_else(|| panic!("{name} was a key of cc5b38d"));
-            // A key may take more than it did.
+            // A key may accept more kinds than before.
             let kinds =
                 if key.kind() == ValueKind::WholeOrList { "Whole" } else { &format!("{:?}", key.kind()) };
             assert_eq!(kinds, kind, "{name}");

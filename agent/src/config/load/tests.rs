@@ -1,4 +1,4 @@
-//! From files, environment and flags beneath a root to settings, or to lines about what is wrong.
+//! Tests loading from files, environment and flags under a root: the settings, or the error lines.
 
 use std::os::unix::fs::PermissionsExt;
 
@@ -18,7 +18,7 @@ impl Root {
         Self(tempfile::tempdir().expect("a directory"))
     }
 
-    /// With a token where the documentation puts it.
+    /// A root with a token in the documented place.
     fn with_token() -> Self {
         let root = Self::new();
         root.put("/etc/muster/token", &format!("{TOKEN}\n"));
@@ -239,7 +239,7 @@ fn the_token_comes_from_the_first_source_that_is_given() {
     let env = [("MUSTER_TOKEN", variable.as_str()), ("CREDENTIALS_DIRECTORY", "/run/credentials/muster")];
     assert_eq!(sourced(&env, ""), (other("environment"), TokenSource::Environment));
 
-    // An empty credential is how a unit says that there may be none.
+    // A unit uses an empty credential to mark it as optional.
     root.put("/run/credentials/muster/muster.token", "");
     assert_eq!(sourced(&env, ""), (other("environment"), TokenSource::Environment));
     assert_eq!(sourced(&env[1..], ""), (other("state"), kept));
@@ -352,7 +352,7 @@ fn a_machine_that_only_works_needs_the_worker_token_alone() {
     // A balancer needs no more.
     set(&token, "role = \"balancer\"");
     assert!(root.loaded().settings.balances);
-    // From every other place, too.
+    // The same holds for every other source.
     set(&token, "role = \"agent\"");
     fs::remove(&root.path("/etc/muster/muster.toml")).unwrap();
     let env = [("MUSTER_TOKEN", token.as_str()), ("MUSTER_ROLE", "agent")];
@@ -386,7 +386,7 @@ fn a_worker_token_in_another_place_or_not_whole_is_refused_with_the_way_out() {
         let said = refused(file, agent);
         assert!(said.len() == 1 && said[0].contains("not a whole worker token"), "{said:?}");
     }
-    // The files of servers hold keys to the cluster: they are not even read.
+    // The servers' files hold keys to the cluster, and are not even read.
     for key in ["previous-token-file", "k3s.token-file"] {
         let said = refused(&token, &format!("{agent}{key} = \"/etc/muster/nowhere\""));
         assert!(said.len() == 1 && said[0].starts_with(&format!("{key} = ")), "{said:?}");
@@ -473,7 +473,7 @@ fn nobody_else_makes_a_token() {
         ]
     );
     assert_eq!(row(&errors.shown, "token").origin, "none");
-    // Something else is wrong beside it: fixed first.
+    // Another error must be fixed first.
     make(&Flags { servers: Some(1), node_ip: Some("x".into()), ..Flags::default() });
     make(&Flags { servers: Some(1), seeds: Some(vec!["host2".into()]), ..Flags::default() });
     assert!(!root.path("/var").exists());
@@ -544,7 +544,7 @@ fn everything_that_can_be_set_is_shown_with_its_origin() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
-    /// Wherever a token is put, rightly or wrongly, nothing that is said of the outcome shows it.
+    /// Wherever a token is put, rightly or wrongly, no message shows it.
     #[test]
     fn nothing_ever_shows_a_token(token in "[A-Za-z0-9!$%&*+,;<>@^_|~-]{16,40}", place in 0_usize..16) {
         let root = Root::with_token();
@@ -599,7 +599,7 @@ fn the_kernels_command_line_lies_over_files_and_beneath_the_environment() {
     assert_eq!((loaded.settings.servers, loaded.settings.seeds.len()), (5, 2));
     assert_eq!(loaded.settings.cluster, "env");
     assert_eq!(row(&loaded.shown, "servers").origin, "kernel parameter muster.servers");
-    // In a container it is the command line of the machine outside.
+    // In a container, the command line is the host's.
     root.put("/run/systemd/container", "systemd-nspawn\n");
     assert_eq!(root.loaded().settings.servers, 3);
 }
@@ -611,7 +611,7 @@ fn a_secret_or_a_slip_on_the_kernels_command_line_is_refused() {
     let said = root.refused().join("\n");
     assert!(said.contains("kernel parameter muster.token: a secret does not belong there"), "{said}");
     assert!(said.contains("did you mean `servers`?") && !said.contains(TOKEN), "{said}");
-    // What the command line leads to is a file like any other once it is there.
+    // Once fetched, the file from the command line's URL is read like any other.
     root.put("/proc/cmdline", "muster.token-url=http://10.0.0.1/token muster.seeds=10.0.0.1\n");
     assert!(
         root.refused()[0]
@@ -621,7 +621,7 @@ fn a_secret_or_a_slip_on_the_kernels_command_line_is_refused() {
     assert_eq!(root.loaded().token_source, TokenSource::File("/run/muster/kernel-token".into()));
 }
 
-/// What a running cluster was made with holds on, also when a new machine is told of it.
+/// The settings that a running cluster was created with stay valid, even for a new machine.
 #[test]
 fn what_is_doubtful_is_refused_where_a_cluster_could_be_founded_and_noted_elsewhere() {
     let quoted = format!("\"{TOKEN}\"");
@@ -651,7 +651,7 @@ fn what_is_doubtful_is_refused_where_a_cluster_could_be_founded_and_noted_elsewh
         assert_eq!(others(&loaded.notes), others(&refused));
         assert!(loaded.settings.host.skip.contains("swapp") && loaded.settings.zone.is_none());
     }
-    // Mended, it is read at once.
+    // Once fixed, it is read at once.
     let before = new.load(&[], &Flags::default()).expect_err("a refusal").fingerprint;
     fs::remove(&new.path("/etc/muster/conf.d/10-a.conf")).unwrap();
     assert!(!before.holds());
@@ -698,7 +698,7 @@ fn files_that_others_own_or_can_change_are_refused_with_the_command_that_mends_t
     }
 }
 
-/// An upgrade from 0.1.0, which took all of this.
+/// An upgrade from 0.1.0, which accepted all of this.
 #[test]
 fn a_machine_that_has_run_goes_on_with_what_a_new_one_is_refused_for() {
     let root = Root::with_token();
@@ -723,7 +723,7 @@ fn a_machine_that_has_run_goes_on_with_what_a_new_one_is_refused_for() {
     assert!(why[0].next.starts_with(commands), "{}", why[0].next);
     assert!(why[1].detail.contains("region=eu central"), "{}", why[1].detail);
 
-    // As ever: a token that everybody can read is none.
+    // A token that everybody can read is still refused.
     root.chmod("/etc/muster/token", 0o644);
     assert_eq!(root.refused().len(), 1);
     root.chmod("/etc/muster/token", 0o600);
@@ -735,7 +735,7 @@ fn a_machine_that_has_run_goes_on_with_what_a_new_one_is_refused_for() {
             why[0].next.contains("chown root:root /etc/muster/token && chmod 600 /etc/muster/token"),
             "{why:?}"
         );
-        // A ledger that somebody else put there tells of no past.
+        // A ledger that another user owns does not prove that the machine has run.
         give("/var/lib/muster/ledger.json", 4_000_000);
         assert_eq!(root.refused().len(), 4);
     }
@@ -799,14 +799,15 @@ fn an_empty_variable_takes_nothing_away() {
     let settings = loaded.settings;
     assert_eq!((settings.servers, settings.seeds.len(), settings.host.skip.len()), (5, 1, 1));
     assert_eq!(loaded.notes.len(), 3, "{:?}", loaded.notes);
-    // A machine that was founded alone by such a variable must not meet others after an upgrade.
+    // A machine that created a cluster alone because of such a variable must not meet others after an
+    // upgrade.
     let ledger = "/var/lib/muster/ledger.json";
     root.put(ledger, "whatever stands there");
     let loaded = root.load(&env, &Flags::default()).unwrap_or_else(|errors| panic!("{errors}"));
     assert!(loaded.settings.seeds.is_empty() && loaded.settings.servers == 5);
     assert!(loaded.notes.iter().any(|note| note.contains("an empty seeds, as in")), "{:?}", loaded.notes);
     fs::remove(&root.path(ledger)).unwrap();
-    // Where no file says anything, an empty list is one: so the sweep is switched off.
+    // If no file sets the key, an empty variable is an empty list, which switches the sweep off.
     root.put("/etc/muster/muster.toml", TOKEN_FILE);
     let env = [("MUSTER_DISCOVERY_SWEEP_NETWORKS", "")];
     let loaded = root.load(&env, &Flags::default()).unwrap_or_else(|errors| panic!("{errors}"));

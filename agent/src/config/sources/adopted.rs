@@ -1,8 +1,8 @@
 //! Takes cluster-wide settings from k3s's own files, where Muster's key is unset.
 //!
-//! This happens only before a machine is in a cluster. The agent saves what it took, and that counts from then on:
-//! a later edit of those files cannot move k3s's data or change the cluster's networks. A member that an older
-//! version set up has saved nothing, and stays as it is.
+//! This happens only before a machine is in a cluster. The agent saves the adopted values, and they apply
+//! from then on: a later edit of those files cannot move k3s's data or change the cluster's networks. A
+//! member that an older version set up has saved nothing, and stays as it is.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -23,7 +23,7 @@ use crate::k3s::{ConfigFile, Paths};
 /// Name of the file in the state directory.
 pub(crate) const FILE: &str = "k3s-adopted.json";
 
-/// Each is k3s's flag of the same name.
+/// The keys that can be adopted. Each matches k3s's flag of the same name.
 const KEYS: [Key; 7] = [
     Key::K3sDataDir,
     Key::K3sClusterCidr,
@@ -46,7 +46,7 @@ struct Taken {
 pub struct Adopted(BTreeMap<String, Taken>);
 
 impl Adopted {
-    /// What the files say, or what was saved if this machine is in a cluster.
+    /// Reads the values from the files, or the saved values if this machine is in a cluster.
     pub(crate) fn read(
         places: &Places,
         merged: &Merged,
@@ -83,7 +83,7 @@ impl Adopted {
         }
     }
 
-    /// Saves it for the time when this machine is in a cluster.
+    /// Saves the values for the time when this machine is in a cluster.
     pub(crate) fn save(&self, state: &Path) -> Result<(), FsError> {
         let (path, text) = (state.join(FILE), serde_json::to_vec(self).unwrap_or_default());
         match fs::read(&path)? {
@@ -98,7 +98,8 @@ fn state_dir(places: &Places, merged: &Merged) -> PathBuf {
     places.beneath(Path::new(merged.text(Key::StateDir).unwrap_or_default()))
 }
 
-/// A damaged ledger counts as one of a cluster. A user who may not read the ledger cannot read the saved file either.
+/// A damaged ledger counts as membership of a cluster. A user who may not read the ledger cannot read the
+/// saved file either.
 fn is_in_cluster(state: &Path) -> bool {
     match crate::ledger::peek(state) {
         Ok(record) => record

@@ -1,10 +1,10 @@
-//! What the sources looked like when they were read, to notice that they have changed. [edge]
+//! Records the state of the sources when they were read, to detect changes. [edge]
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// What the system says of one path; times in seconds and nanoseconds of the wall clock, compared and never ordered.
+/// The metadata of one path. Times are wall-clock seconds and nanoseconds, compared only for equality.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Stamp {
     Absent,
@@ -20,10 +20,10 @@ enum Stamp {
     },
 }
 
-/// The sources of a configuration as they were at one moment: paths, times, sizes, modes. Two that differ mean that loading again
-/// may give another answer.
+/// The state of the configuration's sources at one moment: paths, times, sizes, modes. If two differ, loading
+/// again may give another result.
 ///
-/// Taken just before the sources are read, so that a change while they are read is noticed.
+/// Taken just before the sources are read, so that a change during the read is detected.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct SourceStamps {
     directories: Vec<PathBuf>,
@@ -39,7 +39,7 @@ impl SourceStamps {
     pub(crate) fn read(directories: Vec<PathBuf>, files: Vec<PathBuf>) -> Self {
         let mut stamps = Stamps::new();
         for directory in &directories {
-            // The directory's own times change with every temporary file in it; its entries are what counts.
+            // The directory's own times change with every temporary file in it, so only its entries count.
             let names = match std::fs::read_dir(directory) {
                 Ok(entries) => entries
                     .filter_map(Result::ok)
@@ -71,22 +71,22 @@ impl SourceStamps {
         self.again() == *self
     }
 
-    /// One more file that the configuration depends on, looked at now: call it before the file is read.
+    /// Records one more file that the configuration depends on. Call it before the file is read.
     pub(crate) fn watch(&mut self, path: &Path) {
         add_stamp(path, &mut self.stamps);
         self.files.push(path.to_owned());
     }
 }
 
-/// Whether a path is taken as a drop-in: `*.toml`, and not a hidden file, as which editors and `muster` itself write what is not
-/// finished.
+/// Whether a path is a drop-in: `*.toml`, and not hidden. Editors and `muster` itself write unfinished files
+/// as hidden ones.
 pub(crate) fn is_drop_in(path: &Path) -> bool {
     let name = path.file_name().map(|name| name.to_string_lossy());
     name.is_some_and(|name| name.ends_with(".toml") && !name.starts_with('.'))
 }
 
 fn add_stamp(path: &Path, stamps: &mut Stamps) {
-    // Both the link and what it leads to: either may be exchanged.
+    // Record both the link and its target, because either may be replaced.
     let stamp = |metadata: std::io::Result<std::fs::Metadata>| match metadata {
         Ok(at) if at.is_file() || at.is_symlink() => Stamp::There {
             inode: at.ino(),

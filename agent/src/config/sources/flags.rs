@@ -1,4 +1,4 @@
-//! What the command line sets: each flag once, for the command line, its help and the settings.
+//! The settings on the command line. Each flag is defined once, for parsing, help and the settings.
 
 use std::path::PathBuf;
 
@@ -76,7 +76,7 @@ pub struct Flags {
 }
 
 impl Flags {
-    /// The keys that they set, in the order of the table of keys.
+    /// The keys that the flags set, in the order of the table of keys.
     pub(crate) fn values(&self) -> Vec<(Key, Value)> {
         let Ok(Json::Object(given)) = serde_json::to_value(self) else { return Vec::new() };
         let value = |key: &Key| match given.get(key.flag().trim_start_matches('-'))? {
@@ -94,7 +94,7 @@ impl Flags {
         Key::ALL.iter().filter_map(|key| Some((*key, value(key)?))).collect()
     }
 
-    /// The keys that they set, by name.
+    /// The keys that the flags set, by name.
     pub fn settings(&self) -> Vec<(&'static str, Json)> {
         let value = |value| match value {
             Value::Text(text) => Json::from(text),

@@ -11,10 +11,10 @@ use crate::config::keys::{Key, Value, ValueKind};
 use crate::config::merge::SetBy;
 use crate::config::problem::{ConfigError, MOST_PROBLEMS};
 
-/// What one file sets, and on which line.
+/// The values that one file sets, each with its line.
 pub(crate) type Fragment = BTreeMap<Key, (Value, usize)>;
 
-/// Keys that people write to give a secret in the clear, and what to do instead.
+/// Keys that people use for a secret in plain text, each with the safe alternative.
 const INLINE_SECRETS: [(&str, &str); 5] = [
     ("token", CLUSTER_TOKEN_HINT),
     ("previous-token", "put it in a file of mode 0600 and name that file as `previous-token-file`"),
@@ -129,7 +129,7 @@ fn value_of_kind(kind: ValueKind, value: &Spanned<DeValue<'_>>) -> Result<Value,
     let value = value.get_ref();
     match (kind, value) {
         (ValueKind::Text, DeValue::String(text)) => Ok(Value::Text(text.to_string())),
-        // A day needs no quotes in TOML.
+        // A date needs no quotes in TOML.
         (ValueKind::Text, DeValue::Datetime(moment)) => Ok(Value::Text(moment.to_string())),
         (ValueKind::Whole | ValueKind::WholeOrList, DeValue::Integer(number)) => {
             u64::from_str_radix(number.as_str(), number.radix())

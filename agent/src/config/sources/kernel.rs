@@ -1,8 +1,9 @@
-//! Settings on the kernel's command line, for machines that boot from a network: `muster.servers=3 muster.seeds=a,b`. [pure]
+//! Settings on the kernel's command line, for machines that boot from a network:
+//! `muster.servers=3 muster.seeds=a,b`. [pure]
 //!
-//! The command line is for one boot: it overrides all files, and the environment overrides it.
-//! Everybody on the machine can read it, and every pod that reads `/proc`: a token is refused there. `muster.config-url` and
-//! `muster.token-url` name where the rest is fetched from.
+//! The command line is for one boot: it overrides all files, and the environment overrides it. Everybody on
+//! the machine can read it, and every pod that reads `/proc`: a token is refused there. `muster.config-url`
+//! and `muster.token-url` name where the rest is fetched from.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
@@ -18,7 +19,7 @@ use crate::types::url_host;
 
 /// Where the kernel shows its command line.
 pub(crate) const COMMAND_LINE: &str = "/proc/cmdline";
-/// systemd writes it in a container, where the command line is that of the machine outside.
+/// systemd writes this file in a container, where the command line is the host's.
 pub(crate) const CONTAINER: &str = "/run/systemd/container";
 /// Holds the download from `muster.config-url` until the next boot.
 pub(crate) const FETCHED_CONFIG: &str = "/run/muster/conf.d/40-kernel-url.toml";
@@ -29,7 +30,7 @@ const PREFIX: &str = "muster.";
 const CONFIG_URL: &str = "config-url";
 const TOKEN_URL: &str = "token-url";
 
-/// Where something is to be fetched from: https, or plain http from an address of a private network.
+/// A URL to fetch from: https, or plain http at an address of a private network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BootUrl {
     url: String,
@@ -79,7 +80,7 @@ fn is_private(address: IpAddr) -> bool {
     }
 }
 
-/// What the kernel's command line says.
+/// The settings on the kernel's command line.
 #[derive(Default)]
 pub(crate) struct CommandLine {
     /// Keys in their order; a later one counts.
@@ -163,7 +164,7 @@ impl CommandLine {
     }
 }
 
-/// The words of a command line as the kernel divides them: at blanks, but not between double quotes, which are dropped.
+/// Splits a command line as the kernel does: at spaces, but not between double quotes, which are dropped.
 fn words(text: &str) -> Vec<String> {
     let (mut words, mut word, mut quoted) = (Vec::new(), String::new(), false);
     for c in text.chars() {
@@ -183,17 +184,17 @@ fn words(text: &str) -> Vec<String> {
     words
 }
 
-/// What a machine is to fetch before its configuration can be read, and where it is kept for this boot.
+/// A file to fetch before the configuration can be read, and its path for this boot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ToFetch {
     pub url: BootUrl,
     pub file: PathBuf,
-    /// Whether it is the token: nobody else may read it, and nothing of it is ever shown.
+    /// Whether the file is the token, which nobody else may read and which is never shown.
     pub secret: bool,
 }
 
 impl ToFetch {
-    /// Of a command line, in the order in which it is fetched.
+    /// The files that a command line names, in the order in which they are fetched.
     pub(crate) fn of(line: &CommandLine) -> Vec<Self> {
         let one = |url: &Option<BootUrl>, file: &str, secret: bool| {
             url.clone().map(|url| Self { url, file: Path::new(file).to_owned(), secret })
@@ -206,13 +207,13 @@ impl ToFetch {
         if self.secret { crate::identity::token::LONGEST + 16 } else { 64 << 10 }
     }
 
-    /// Whether what came may be kept: an error page is neither a configuration nor a token.
+    /// Checks a download before it is saved: an error page is neither a configuration nor a token.
     ///
     /// # Errors
-    /// Why not; nothing of a token is in it.
+    /// The reason, which contains no part of a token.
     pub fn accept(&self, text: &str) -> Result<(), String> {
         if self.secret {
-            // Whether this machine may have a worker token is seen with its whole configuration.
+            // Whether this machine may have a worker token is checked with its whole configuration.
             return GroupToken::parse(text, true).map(drop).map_err(|error| error.to_string());
         }
         super::fragment::parse(&self.file, text).map(drop).map_err(|problem| problem.line())
@@ -331,7 +332,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever the line holds, reading it ends, and no token file but the fetched one comes of a token.
+        /// Parsing ends for any line, and a token never leads to a token file other than the fetched one.
         #[test]
         fn any_line_is_read(text in "(muster\\.[a-z0-9._-]{0,12}(=[ -~]{0,12})?|[ -~\u{e9}\n]{0,6}| ){0,12}") {
             let line = parse(&text);

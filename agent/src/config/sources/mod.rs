@@ -1,4 +1,5 @@
-//! Finds and reads what configures the agent: drop-ins, environment and flags. The only place that reads the environment. [edge]
+//! Finds and reads the sources of the configuration: drop-ins, kernel command line, environment and flags.
+//! The only place that reads the environment. [edge]
 
 pub(crate) mod adopted;
 pub(super) mod fingerprint;
@@ -69,8 +70,8 @@ impl Env {
         env
     }
 
-    /// The same with the token that systemd would hand to the unit, for a command that is not the unit: the system's credential
-    /// first, then the file in the credential store.
+    /// Adds the token that systemd would pass to the unit, for a command that runs outside the unit: the
+    /// system's credential first, then the file in the credential store.
     pub fn with_credentials_of_the_unit(mut self, root: &Path) -> Self {
         let places = ["/run/credentials/@system", "/etc/credstore"];
         let file = |place: &str| root.join(place.trim_start_matches('/')).join(CREDENTIAL);
@@ -79,7 +80,7 @@ impl Env {
         self
     }
 
-    /// How commands are to print, as MUSTER_OUTPUT says it; empty when it is not set.
+    /// The output format from MUSTER_OUTPUT, empty if unset.
     pub fn output(&self) -> String {
         self.variables.get("MUSTER_OUTPUT").map_or_else(String::new, |text| text.trim().to_owned())
     }
@@ -112,7 +113,7 @@ impl fmt::Debug for Env {
 pub(crate) struct Places {
     root: PathBuf,
     places: Vec<SourceFile>,
-    /// The one directory that is read, and who named it.
+    /// The only directory that is read, and the source that named it.
     only: Option<(PathBuf, SetBy)>,
     trusted: Trusted,
 }
@@ -124,7 +125,7 @@ enum SourceFile {
     Directory(PathBuf),
 }
 
-/// What the sources say, and what is wrong with them.
+/// The values from the sources, and their problems.
 pub(super) struct SourceValues {
     pub(super) merged: Merged,
     /// The first problem of each file and of the environment.
@@ -144,7 +145,7 @@ impl Places {
     pub(super) fn of(root: &Path, env: &Env, flags: &Flags) -> Self {
         let flag = flags.config_dir.as_ref().map(|path| (path, SetBy::Flag("--config-dir".into())));
         let variable = || Some((env.config_dir.as_ref()?, SetBy::Environment("MUSTER_CONFIG_DIR".into())));
-        // A path without a slash in front begins where the command was typed, as everywhere else.
+        // A relative path starts at the current directory, as usual.
         let only = flag
             .or_else(variable)
             .map(|(path, place)| (std::path::absolute(path).unwrap_or_else(|_| path.clone()), place));
@@ -163,17 +164,17 @@ impl Places {
         Self { root: root.to_owned(), places, only, trusted: Trusted::of(root, named.as_deref()) }
     }
 
-    /// Who may change what is read.
+    /// The users and groups who may change the configuration.
     pub(super) fn trusted(&self) -> Trusted {
         self.trusted
     }
 
-    /// Where a configured path lies beneath the root.
+    /// The location of a configured path under the root.
     pub(super) fn beneath(&self, path: &Path) -> PathBuf {
         self.root.join(path.strip_prefix("/").unwrap_or(path))
     }
 
-    /// What they look like now.
+    /// The current state of the sources.
     pub(super) fn fingerprint(&self) -> SourceStamps {
         let (mut directories, mut files) = (Vec::new(), Vec::new());
         for place in &self.places {
@@ -194,7 +195,8 @@ impl Places {
         self.places.iter().filter_map(of).collect()
     }
 
-    /// What is wrong with the directories: one that was named and is not there, and those in which others can put files.
+    /// The problems of the directories: one that was named but does not exist, and those in which others can
+    /// put files.
     fn misplaced(&self, watched: &mut SourceStamps) -> Vec<ConfigError> {
         let mut doubts = Vec::new();
         if let Some((only, place)) = &self.only {
@@ -206,7 +208,8 @@ impl Places {
         for path in self.directories() {
             let beneath = self.beneath(&path);
             let Ok(at) = std::fs::metadata(&beneath) else { continue };
-            // A container's configuration is often a volume that everybody could write to, and that is mounted read-only.
+            // A container's configuration is often a volume that everybody could write to, and that is
+            // mounted read-only.
             let fixed = statvfs(&beneath).is_ok_and(|system| system.flags().contains(FsFlags::ST_RDONLY));
             if fixed {
                 continue;
@@ -220,8 +223,8 @@ impl Places {
         doubts
     }
 
-    /// The files to read in order of precedence, named as they are without the root. A file in a later directory replaces the one
-    /// of the same name in an earlier directory.
+    /// The files to read in order of precedence, named as they are without the root. A file in a later
+    /// directory replaces the one of the same name in an earlier directory.
     fn files(&self, problems: &mut Vec<ConfigError>) -> Vec<PathBuf> {
         let mut files = Vec::new();
         let mut taken = BTreeSet::new();
@@ -268,7 +271,7 @@ impl Places {
                 let path = directory.join(name);
                 watched.watch(&self.beneath(&path));
                 let text = text::read(&self.beneath(&path), text::MOST).ok().flatten().unwrap_or_default();
-                // A note for people, or something else's file, sets nothing.
+                // A note for people, or another program's file, sets nothing.
                 if fragment::parse(&path, &text).is_ok_and(|fragment| !fragment.is_empty()) {
                     found.push(ConfigError::Misnamed { to: directory.join(right), path });
                 }
@@ -277,8 +280,8 @@ impl Places {
         found
     }
 
-    /// What the kernel's command line says; nothing in a container, where it is that of the machine outside, and nothing where there
-    /// is no `/proc`.
+    /// Reads the kernel's command line. It is empty in a container, where it is the host's, and without
+    /// `/proc`.
     fn command_line(&self) -> Result<CommandLine, ConfigError> {
         let path = self.beneath(Path::new(kernel::COMMAND_LINE));
         if fs::known_there(&self.beneath(Path::new(kernel::CONTAINER))).yes().is_some() {
@@ -294,7 +297,7 @@ impl Places {
         }
     }
 
-    /// Everything that is set, over the defaults, and what is wrong.
+    /// Merges everything that is set over the defaults, and collects the problems.
     pub(super) fn merge(&self, env: &Env, flags: &Flags, watched: &mut SourceStamps) -> SourceValues {
         let mut merged = Merged::defaults();
         let (mut problems, mut notes, mut emptied) = (Vec::new(), Vec::new(), Vec::new());
@@ -363,8 +366,8 @@ fn renamed(name: &str) -> Option<String> {
     (!name.starts_with('.') && right != name).then_some(right)
 }
 
-/// What the kernel's command line asks to be fetched before the configuration is read. What is wrong with the line is told when the
-/// configuration is read.
+/// The files that the kernel's command line names for fetching before the configuration is read. Errors in
+/// the line are reported when the configuration is read.
 pub fn to_fetch(root: &Path) -> Vec<ToFetch> {
     let line = Places::of(root, &Env::default(), &Flags::default()).command_line();
     line.map(|line| ToFetch::of(&line)).unwrap_or_default()

@@ -1,6 +1,7 @@
 //! Explains a TOML syntax error in the writer's terms. [pure]
 //!
-//! The parser says what it expected; people want to know what to type. A value is shown only for a key that is known and names no secret.
+//! The parser reports the syntax that it expected, but people need the text to type. A value is shown only
+//! for a key that is known and names no secret.
 
 use toml::de::DeTable;
 
@@ -112,7 +113,7 @@ impl<'a> Line<'a> {
         (!name.is_empty()).then(|| Self { section, name, key: Key::named(&full), value })
     }
 
-    /// As a person would write this line, when its value may be shown.
+    /// The corrected line, for a value that may be shown.
     fn with(&self, value: &str) -> String {
         match self.key {
             Some(_) => format!("{} = {value}", self.name),
@@ -178,7 +179,7 @@ impl<'a> Line<'a> {
     }
 }
 
-/// A value that the key takes: its default, or a form.
+/// An example value for the key: its default, or a pattern.
 pub(crate) fn example(key: Key) -> String {
     match (key.default(), key.kind()) {
         (Some(Value::Whole(number)), _) => number.to_string(),

@@ -1,4 +1,5 @@
-//! Who can change what the agent obeys as root: a configuration names programs that it runs, and a token makes servers. [edge]
+//! Checks who can change the files that the agent acts on as root: a configuration names programs to run, and
+//! a token admits servers. [edge]
 //!
 //! A file is trusted if it belongs to root or to the owner of its root directory, such as an image's builder.
 //! Only root's group may write to it. `--config-dir` also trusts that directory's owner. In a user namespace,
@@ -11,9 +12,9 @@ use std::path::Path;
 
 use crate::edge::fs;
 
-/// Where the kernel tells how the user ids of a container are mapped.
+/// The kernel's mapping of a container's user ids.
 const MAP: &str = "/proc/self/uid_map";
-/// What the kernel shows in a container for users and groups from outside.
+/// The id that the kernel shows in a container for users and groups from outside.
 const FROM_OUTSIDE: u32 = 65_534;
 
 /// Users and groups who may change configuration and tokens.
@@ -26,7 +27,7 @@ pub(crate) struct Trusted {
     outside: bool,
 }
 
-/// What is wrong with a file's owner or mode.
+/// A problem with a file's owner or mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Loose {
     /// It belongs to this user.
@@ -40,7 +41,7 @@ pub enum Loose {
 }
 
 impl Trusted {
-    /// Those of the tree beneath this root, and of the directory that was named.
+    /// The trusted owners of the tree under this root, and of the directory that was named.
     pub(crate) fn of(root: &Path, named: Option<&Path>) -> Self {
         let of = |path: &Path| std::fs::metadata(path).map_or((0, 0), |at| (at.uid(), at.gid()));
         let (owner, group) = of(root);
@@ -48,9 +49,9 @@ impl Trusted {
         Self { owner, group, named: named.map_or((0, 0), of), outside: !is_whole(&map) }
     }
 
-    /// What is wrong with this file or directory, if anything.
+    /// The problem with this file or directory, if any.
     pub(crate) fn fault(self, at: &Metadata, secret: bool) -> Option<Loose> {
-        // In a directory with the sticky bit nobody removes or replaces what belongs to others.
+        // In a directory with the sticky bit, users cannot remove or replace other users' files.
         let sticky = at.is_dir() && at.mode() & 0o1000 != 0;
         self.judge((at.uid(), at.gid()), if sticky { at.mode() & !0o022 } else { at.mode() }, secret)
     }
@@ -78,7 +79,7 @@ fn is_whole(map: &str) -> bool {
 }
 
 impl Loose {
-    /// The command that puts it right.
+    /// The command that fixes the problem.
     pub(crate) fn remedy(self, path: &Path, mode: u32) -> String {
         let path = path.display();
         match self {

@@ -1,4 +1,5 @@
-//! Reads files that hold a token, and sees what people leave around one: quotes, the name of a variable, the text of an example. [edge]
+//! Reads token files, and detects text that people leave around a token: quotes, a variable's name, the text
+//! of an example. [edge]
 
 use std::fs::OpenOptions;
 use std::io::{self, Read, Write};
@@ -16,7 +17,7 @@ use crate::types::Secret;
 pub(crate) enum TokenText {
     Absent,
     Unreadable(io::Error),
-    /// Others can read or replace it: not read.
+    /// Others can read or replace the file, so it was not read.
     Open(u32),
     Text(Zeroizing<String>),
 }
@@ -72,12 +73,12 @@ pub(crate) fn read(path: &Path, trusted: Trusted) -> Result<(Zeroizing<String>, 
 pub enum Around {
     /// The text of an example.
     Example,
-    /// The name of a variable that a template was to replace.
+    /// An unreplaced template variable.
     Variable,
     Quotes,
     /// The name of a variable or a setting, and `=` or `:`.
     Name,
-    /// What `muster token new` prints with `--output json` or `MUSTER_OUTPUT=json`.
+    /// The output of `muster token new` with `--output json` or `MUSTER_OUTPUT=json`.
     Json,
     /// A value that SOPS or a vault encrypted, or a reference to one.
     Encrypted,
@@ -169,7 +170,7 @@ pub(crate) fn around(text: &str) -> Option<Around> {
     named.then_some(Around::Name)
 }
 
-/// Puts a new token in place, whole or not at all, mode 0600, and never over another one.
+/// Saves a new token atomically with mode 0600, never over another one.
 pub(crate) fn keep(path: &Path, token: &Secret) -> io::Result<()> {
     let directory = path.parent().unwrap_or_else(|| Path::new("/"));
     fs::create_directory(directory, 0o700)

@@ -25,10 +25,10 @@ pub(super) const MOST_PAGES: usize = 20;
 const TOKEN_EXPIRY_MARGIN: Duration = Duration::from_secs(20);
 /// The pause after "too many requests" if the server names none.
 const THROTTLE_PAUSE: Duration = Duration::from_secs(30);
-/// Where metadata services are.
+/// The address of the metadata services.
 pub(super) const METADATA: &str = "http://169.254.169.254";
 
-/// How APIs are asked.
+/// The client for cloud APIs.
 #[derive(Clone)]
 pub(super) struct Api {
     pub(super) web: Arc<Web>,
@@ -132,13 +132,14 @@ pub(super) fn error_text(body: &[u8]) -> Option<String> {
     code.text().map(|text| brief(text).chars().take(80).collect())
 }
 
-/// Google's reason for an error, which is in a field of its own: a limit on the rate comes with the status of a missing permission.
+/// Google's reason for an error, which is in a field of its own: a limit on the rate comes with the status of
+/// a missing permission.
 fn reason(body: &[u8]) -> Option<String> {
     let json: Value = serde_json::from_slice(body).ok()?;
     json.pointer("/error/errors/0/reason")?.as_str().map(str::to_owned)
 }
 
-/// A token with its life.
+/// A token with its expiry.
 #[derive(Default)]
 pub(super) struct CachedToken(Option<(Secret, Duration)>);
 
@@ -232,7 +233,7 @@ pub(super) fn is_host_part(text: &str) -> bool {
             .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-.".contains(&byte))
 }
 
-/// More pages than anybody has.
+/// The error for a list with too many pages.
 pub(super) fn endless(what: &str) -> Failure {
     Failure::new(format!("{what}: the list has no end ({MOST_PAGES} pages)"))
 }
@@ -241,7 +242,8 @@ pub(super) fn endless(what: &str) -> Failure {
 mod tests {
     use super::*;
 
-    /// A metadata service names the region, and the region is part of the server that gets the role's credentials.
+    /// The region comes from a metadata service, and becomes part of the name of the server that gets the
+    /// role's credentials.
     #[test]
     fn what_leads_to_another_server_is_no_region() {
         assert!(is_host_part("eu-west-1") && is_host_part("amazonaws.com.cn"));

@@ -1,5 +1,6 @@
 //! Amazon EC2: the metadata service in its second version, `autoscaling:DescribeAutoScalingInstances` and
-//! `autoscaling:DescribeAutoScalingGroups` for a group, `ec2:DescribeInstances` for addresses. Signed with the instance's role.
+//! `autoscaling:DescribeAutoScalingGroups` for a group, `ec2:DescribeInstances` for addresses. Signed with
+//! the instance's role.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -63,7 +64,7 @@ pub(crate) struct InstanceRole {
     pub(crate) domain: String,
 }
 
-/// Asks the metadata service for this machine's role.
+/// Fetches this machine's role from the metadata service.
 pub(crate) async fn role(settings: Option<CloudSettings>, web: &Arc<Web>) -> Result<InstanceRole, String> {
     let usual = || CloudSettings {
         kind: CloudKind::Aws,
@@ -178,7 +179,7 @@ impl Aws {
         })
     }
 
-    /// Asks one of the query APIs.
+    /// Calls one of the query APIs.
     async fn query(
         &mut self,
         api: &Api,
@@ -277,7 +278,8 @@ impl Aws {
         })
     }
 
-    /// The group's machines by their ids, zone by zone: while a zone is down, EC2 fails every list that names no ids.
+    /// The group's machines by their ids, zone by zone: while a zone is down, EC2 fails every list that names
+    /// no ids.
     async fn by_zone(&mut self, api: &Api, group: &AwsGroup) -> Result<Vec<CloudMachine>, Failure> {
         let mut zones: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for (zone, id) in &group.instances {
@@ -424,7 +426,7 @@ fn machines(document: &Document<'_>) -> Vec<CloudMachine> {
                 child("instanceState")?.children().find(|node| node.tag_name().name() == "name")?.text()?;
             let state = match state.trim() {
                 "pending" | "running" => InstanceState::Running,
-                // `shutting-down` still runs what it ran.
+                // A machine in `shutting-down` still runs its programs.
                 "terminated" => InstanceState::Gone,
                 _ => InstanceState::Other,
             };

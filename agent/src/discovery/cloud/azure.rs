@@ -1,5 +1,5 @@
-//! Azure: the instance metadata service, and with a managed identity that may read them the network interfaces of the scale set, or
-//! of the resource group by tag.
+//! Azure: reads the instance metadata service, and lists the network interfaces of the scale set, or of the
+//! resource group by tag. The list needs a managed identity that may read them.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! DigitalOcean: the metadata service for the region, and with a token that may read them the droplets with a tag.
+//! DigitalOcean: reads the region from the metadata service, and lists the droplets with a tag. The list
+//! needs a token that may read them.
 
 use async_trait::async_trait;
 use serde_json::Value;

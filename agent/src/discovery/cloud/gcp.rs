@@ -1,5 +1,5 @@
-//! Google Compute Engine: the metadata server, and with a service account that has `compute.instances.list` (and
-//! `compute.autoscalers.list` for a group's largest size) the Compute API.
+//! Google Compute Engine: uses the metadata server and the Compute API. The API needs a service account with
+//! `compute.instances.list`, and `compute.autoscalers.list` for a group's largest size.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::edge::http::HttpResponse;
 use crate::types::{Secret, url_encoded};
 
 const API: &str = "https://compute.googleapis.com";
-/// What is read of a list.
+/// The fields that are requested from a list.
 pub(super) const FIELDS: &str = "nextPageToken,items/*/instances(id,name,status,zone,metadata/items,\
     networkInterfaces(networkIP,ipv6Address,ipv6AccessConfigs/externalIpv6))";
 
@@ -107,7 +107,7 @@ impl Provider for Gcp {
         let json = self.metadata(api, "instance/?recursive=true").await?;
         let zone = text(&json, "/zone").map(|zone| last(zone).to_owned());
         let preempted = text(&json, "/preempted") == Some("TRUE");
-        // After a maintenance Google starts the machine again, unless it was told not to.
+        // After maintenance Google restarts the machine, unless that is disabled.
         let returns = text(&json, "/scheduling/automaticRestart") != Some("FALSE");
         let maintenance =
             text(&json, "/maintenanceEvent").filter(|event| !returns && event.starts_with("TERMINATE"));

@@ -1,4 +1,5 @@
-//! Hetzner Cloud: the metadata service for the zone, and with a project's read-only token the servers with a label.
+//! Hetzner Cloud: reads the zone from the metadata service, and lists the servers with a label. The list
+//! needs a project's read-only token.
 
 use std::net::IpAddr;
 
@@ -76,7 +77,7 @@ fn machine(server: &Value) -> Option<CloudMachine> {
     if ips.is_empty() {
         ips.extend(ip(server, "/public_net/ipv4/ip"));
     }
-    // A server has a network of IPv6, and takes the first address of it.
+    // A server has an IPv6 network, and uses its first address.
     let six = text(server, "/public_net/ipv6/ip").and_then(|net| net.split('/').next());
     ips.extend(six.and_then(|net| format!("{net}1").parse::<IpAddr>().ok()));
     Some(CloudMachine { id: server.pointer("/id")?.as_u64()?.to_string(), ips, state })

@@ -7,7 +7,7 @@ use super::{CloudMachine, InstanceState};
 
 /// How many missing machines are looked up by id in one round.
 const MOST_MISSING: usize = 8;
-/// Machines remembered, and dead ones.
+/// The most machines that are remembered, and the most dead ones.
 const MOST_KNOWN: usize = 1_024;
 
 #[derive(Default)]
@@ -145,7 +145,7 @@ mod tests {
         machines.update(&all[..1]);
         let one = machines.missing(&all[..1]);
         assert_eq!((one.len(), one[0].as_str()), (MOST_MISSING, "m01"));
-        // None was answered: the others still come first.
+        // No lookup was answered, but the other machines still come first.
         assert_eq!(machines.missing(&all[..1])[..3], ["m09", "m10", "m11"]);
         machines.set_gone("m09", true);
         machines.set_gone("m10", false);

@@ -1,10 +1,10 @@
-//! Small clients for the documented APIs of clouds. This file has the parts that all share: when to ask, and
-//! which facts stay valid while requests fail. `machines.rs` remembers which machine had which address, to
+//! Small clients for the documented APIs of clouds. This file has the shared parts: when to send requests,
+//! and which facts stay valid while they fail. `machines.rs` remembers which machine had which address, to
 //! recognise dead machines.
 //!
-//! The machine's metadata service has its zone and notices. It needs no permission, and every lookup asks it.
-//! Addresses come from an API that needs permission. It is asked less often, and not while it asks for a
-//! pause. Each file names its calls.
+//! The machine's metadata service has its zone and notices. It needs no permission, and every lookup queries
+//! it. Addresses come from an API that needs permission. It is queried less often, and not during a pause
+//! that it has requested. Each file names its calls.
 
 mod api;
 mod aws;
@@ -70,9 +70,9 @@ pub fn wall() -> i64 {
 /// The state of a machine in a cloud.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum InstanceState {
-    /// It runs, or is on its way.
+    /// The machine is running or starting.
     Running,
-    /// It no longer exists. Its id is never used again.
+    /// The machine no longer exists. Its id is never used again.
     Gone,
     /// Stopped, or in another state that may change.
     Other,
@@ -85,7 +85,7 @@ struct CloudMachine {
     state: InstanceState,
 }
 
-/// What the metadata service says.
+/// This machine's facts from the metadata service.
 #[derive(Debug, Clone)]
 struct OwnInstance {
     zone: Option<String>,
@@ -94,7 +94,7 @@ struct OwnInstance {
 }
 
 impl OwnInstance {
-    /// From a service that gives no notices.
+    /// The facts from a service that has no notices.
     fn of(zone: Option<String>) -> Self {
         Self { zone, ending: Ok(None) }
     }
@@ -118,7 +118,7 @@ impl Listing {
 trait Provider: Send {
     /// Zone and notices, from the metadata service.
     async fn own_instance(&mut self, api: &Api) -> Result<OwnInstance, Failure>;
-    /// All machines that are asked for.
+    /// Lists all matching machines.
     async fn list(&mut self, api: &Api) -> Result<Listing, Failure>;
     /// Whether the machine of this id, which is no longer listed, no longer exists.
     async fn is_gone(&mut self, api: &Api, id: &str) -> Result<bool, Failure>;
@@ -150,15 +150,15 @@ pub(super) struct Cloud {
     list_state: ListState,
 }
 
-/// How the last list went.
+/// The state of the last list request.
 #[derive(Default)]
 struct ListState {
     at: Option<Instant>,
     /// How many lists there were since enough peers were live.
     times: u32,
-    /// Until when the API asked for no requests.
+    /// The end of the pause that the API requested.
     left_alone: Option<Instant>,
-    /// Why there was none.
+    /// Why the last list failed.
     failed: Option<String>,
     note: Option<String>,
 }
@@ -208,7 +208,7 @@ impl Cloud {
         }
     }
 
-    /// Requests the list, then asks about machines that are missing from it.
+    /// Requests the list, then looks up the machines that are missing from it.
     async fn list(&mut self, api: &Api, end: Instant) -> Result<Vec<SocketAddr>, Failure> {
         let answer = timeout_at(end, self.provider.list(api)).await;
         let listing =
@@ -225,7 +225,7 @@ impl Cloud {
         for id in self.machines.missing(&listing.machines) {
             match timeout_at(end, self.provider.is_gone(api, &id)).await {
                 Ok(Ok(gone)) => self.machines.set_gone(&id, gone),
-                // A failed request says nothing. It is repeated after the others.
+                // A failed request proves nothing. It is repeated after the others.
                 Ok(Err(_)) => {}
                 Err(_) => break,
             }

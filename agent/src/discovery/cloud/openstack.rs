@@ -1,5 +1,6 @@
-//! OpenStack: the metadata service for the zone, and with an application credential (which may be restricted to reading servers)
-//! Nova's list of servers, by their metadata. The place of Nova comes from Keystone's catalogue.
+//! OpenStack: reads the zone from the metadata service, and lists Nova's servers by their metadata. The list
+//! needs an application credential, which may be restricted to reading servers. Nova's URL comes from
+//! Keystone's catalogue.
 
 use std::time::Duration;
 
@@ -15,7 +16,8 @@ use crate::config::{CloudSettings, Find};
 use crate::edge::http::HttpResponse;
 use crate::types::{Secret, url_encoded};
 
-/// Minimum life of a Keystone token. Its own expiry is by a clock that may differ from ours, so a refused token is renewed.
+/// Minimum life of a Keystone token. Its own expiry is by a clock that may differ from ours, so a refused
+/// token is renewed.
 const TOKEN_LIFE: Duration = Duration::from_secs(600);
 
 pub(super) struct OpenStack {

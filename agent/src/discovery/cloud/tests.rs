@@ -1,4 +1,5 @@
-//! Every cloud against a server on loopback that plays its documented API: answers, pages, errors, throttling, tokens that end.
+//! Tests every cloud against a loopback server that mocks its documented API: responses, pages, errors,
+//! throttling and expiring tokens.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -40,13 +41,13 @@ fn context() -> LookupContext {
     }
 }
 
-/// A look for which the list is due, unless the API is left alone.
+/// A lookup for which the list is due, unless the API has requested a pause.
 async fn lookup(cloud: &mut Cloud) -> Result<Found, Failure> {
     cloud.list_state.at = None;
     cloud.lookup(&context()).await
 }
 
-/// For how many seconds the API is left alone.
+/// The remaining pause of the API, in seconds.
 fn left_alone(cloud: &Cloud) -> Option<u64> {
     cloud.list_state.left_alone.map(|until| (until - Instant::now()).as_secs_f64().ceil() as u64)
 }
@@ -70,7 +71,7 @@ fn tag(key: &str, value: &str) -> Find {
     Find::Tag(key.to_owned(), Some(value.to_owned()))
 }
 
-// --- AWS -----------------------------------------------------------------------------------------------------------------
+// --- AWS ---------------------------------------------------------------------------------------------------
 
 fn instance(id: &str, ip: &str, state: &str) -> String {
     let address =
@@ -89,7 +90,7 @@ fn instances(items: &str, next: &str) -> String {
     )
 }
 
-/// IMDSv2 as documented: no answer without a token that it gave.
+/// IMDSv2 as documented: it answers only requests with a token that it issued.
 fn imds(seen: &Seen, token: &str) -> Option<Answer> {
     if seen.path == "/latest/api/token" {
         assert_eq!(seen.method, "PUT");
@@ -127,7 +128,7 @@ async fn aws_gives_the_group_page_by_page_signed_with_its_largest_size() {
             "AWS4-HMAC-SHA256 Credential=AKIDEXAMPLE/20150830/eu-west-1/{service}/aws4_request, \
              SignedHeaders=content-type;host;x-amz-date;x-amz-security-token, Signature="
         )), "{authorization}");
-        // The signature is over what was sent: made again from it.
+        // Recompute the signature from the request that was sent.
         let secret = Secret::new("canary-secret".to_owned());
         let headers: Vec<(&str, &str)> = ["content-type", "host", "x-amz-date", "x-amz-security-token"]
             .iter()
@@ -207,7 +208,8 @@ async fn aws_takes_a_new_token_when_the_old_one_has_ended_and_tells_of_notices()
     assert!(server.paths().iter().all(|path| path.starts_with("/latest/")), "no API was asked");
 }
 
-/// While a zone is down EC2 fails every question that names no instances, and those for the zone's own.
+/// While a zone is down, EC2 fails every request that names no instances, and those for the zone's own
+/// instances.
 #[tokio::test]
 async fn aws_gives_the_groups_machines_of_the_zones_that_answer() {
     let server = Server::start(None, |seen| {
@@ -239,7 +241,7 @@ async fn aws_gives_the_groups_machines_of_the_zones_that_answer() {
                 ),
             ),
             (_, body) => {
-                // A star in a name stands for itself.
+                // A star in a name is not a wildcard.
                 assert!(
                     body.contains("InstanceId.1=i-2") || body.contains("Filter.1.Value.1=w%5C%2Ab"),
                     "{body}"
@@ -313,7 +315,7 @@ async fn aws_errors_are_told_by_their_code_without_what_was_sent_and_throttling_
         assert!(failure.cause.starts_with(wanted), "{}", failure.cause);
         assert!(!failure.cause.contains("canary"), "{}", failure.cause);
         assert_eq!(left_alone(&aws), throttled.then_some(30), "{wanted}");
-        // What the metadata service says is known anyway.
+        // The facts from the metadata service are known anyway.
         assert_eq!(failure.facts.unwrap().zone.as_deref(), Some("eu-west-1b"));
     }
 }
@@ -339,7 +341,8 @@ async fn aws_names_the_addresses_of_machines_that_are_gone_and_of_no_running_one
             i("i-3", "10.0.0.3", "running"),
             i("i-4", "10.0.0.4", "running"),
         ]),
-        // 2 is gone, its address not told any more; 3 is gone, its address another's; 4 is not listed: asked for, and unknown to AWS.
+        // 2 is gone, and listed without its address. 3 is gone, and another machine has its address. 4 is not
+        // listed: it is looked up, and AWS does not know it.
         list(&[
             i("i-1", "10.0.0.1", "running"),
             i("i-2", "", "terminated"),
@@ -355,12 +358,12 @@ async fn aws_names_the_addresses_of_machines_that_are_gone_and_of_no_running_one
     };
     let found = lookup(&mut aws).await.unwrap();
     assert_eq!(gone(&found.facts), "10.0.0.2 aws: i-2 is terminated; 10.0.0.4 aws: i-4 no longer exists");
-    // A list that fails takes nothing back, and adds nothing.
+    // A failed list removes nothing and adds nothing.
     let failure = lookup(&mut aws).await.unwrap_err();
     assert_eq!(gone(&failure.facts.unwrap()), gone(&found.facts));
 }
 
-// --- GCP -----------------------------------------------------------------------------------------------------------------
+// --- GCP ---------------------------------------------------------------------------------------------------
 
 fn google(body: &str) -> Answer {
     header("Metadata-Flavor", "Google", body)
@@ -386,7 +389,7 @@ async fn gcp_gives_the_machines_of_its_managed_group_and_its_largest_size() {
         };
         let path = seen.path.as_str();
         if path.starts_with("/compute/") && seen.header("authorization") != Some("Bearer canary-1") {
-            // The first token is refused, as one that has ended.
+            // The first token is refused as expired.
             return reply(401, r#"{"error":{"code":401,"message":"Invalid Credentials"}}"#);
         }
         match path {
@@ -458,7 +461,7 @@ async fn gcp_tells_of_preemption_takes_no_strangers_metadata_and_heeds_throttlin
     assert_eq!(failure.cause, "instances.list: asked too often (Quota exceeded)");
 }
 
-// --- Azure ---------------------------------------------------------------------------------------------------------------
+// --- Azure -------------------------------------------------------------------------------------------------
 
 #[tokio::test]
 async fn azure_gives_the_scale_sets_addresses_page_by_page_and_asks_no_other_server() {
@@ -486,7 +489,7 @@ async fn azure_gives_the_scale_sets_addresses_page_by_page_and_asks_no_other_ser
                 200,
                 r#"{"DocumentIncarnation":1,"Events":[{"EventType":"Preempt","Resources":["web_1"],"NotBefore":"Mon, 19 Sep 2026 18:29:47 GMT"},{"EventType":"Reboot","Resources":["web_2"]}]}"#,
             ),
-            // For the endpoint that is asked with it: sovereign clouds have another one.
+            // The token is for the endpoint that it is used with: sovereign clouds have another one.
             path if path.starts_with("/metadata/identity/oauth2/token?api-version=2018-02-01&") => {
                 let resource = url_encoded(&format!("http://{}/", seen.header("host").unwrap()));
                 assert!(path.ends_with(&format!("&resource={resource}")), "{path}");
@@ -517,7 +520,7 @@ async fn azure_gives_the_scale_sets_addresses_page_by_page_and_asks_no_other_ser
     assert_eq!(lookup(&mut azure).await.unwrap_err().cause, "the next page is at another server");
 }
 
-// --- Hetzner, DigitalOcean, OpenStack ------------------------------------------------------------------------------------
+// --- Hetzner, DigitalOcean, OpenStack ----------------------------------------------------------------------
 
 #[tokio::test]
 async fn hetzner_gives_private_addresses_by_label_and_knows_who_was_deleted() {
@@ -594,7 +597,8 @@ async fn digitalocean_gives_droplets_by_tag() {
     let server = Server::start(None, |seen| {
         match seen.path.as_str() {
             "/metadata/v1.json" => reply(200, r#"{"droplet_id":1,"region":"fra1"}"#),
-            // The next page's address has lost the tag: it is not followed, only taken for the word that there is one.
+            // The next page's URL has lost the tag. It is not followed, and only shows that there is a next
+            // page.
             "/v2/droplets?tag_name=k3s%3Aweb&type=droplets&per_page=200&page=1" => reply(
                 200,
                 r#"{"droplets":[{"id":1,"status":"active","networks":{"v4":[{"ip_address":"203.0.113.1","type":"public"},{"ip_address":"10.0.0.1","type":"private"}],"v6":[]}}],"links":{"pages":{"next":"http://other.test/v2/droplets?page=2"}}}"#,
@@ -642,7 +646,7 @@ async fn openstack_logs_in_finds_nova_and_logs_in_again_when_its_token_has_ended
                 );
                 header("X-Subject-Token", &format!("tok-{}", now + 1), catalog)
             }
-            // The first token has ended by the time that it is used.
+            // The first token has expired by the time that it is used.
             _ if seen.header("x-auth-token") != Some("tok-2") => reply(401, r#"{"error":{"message":"The request you have made requires authentication."}}"#),
             "/nova/v2.1/servers/detail?limit=500" => reply(
                 200,

@@ -11,8 +11,8 @@ const CNAME: u16 = 5;
 const AAAA: u16 = 28;
 const SRV: u16 = 33;
 
-/// Records by name and type: their time to live and data. A name that is not there does not exist; one with a type that has no
-/// record has none of it.
+/// Records by name and type, with their TTL and data. A missing name does not exist. A name with only other
+/// types exists, but has no records of this type.
 type Zone = BTreeMap<(&'static str, u16), Vec<(u32, Vec<u8>)>>;
 
 fn name(text: &str) -> Vec<u8> {
@@ -158,7 +158,7 @@ async fn addresses_and_services_are_found_for_as_long_as_the_shortest_time_to_li
     assert!(good <= Duration::from_secs(7) && good > Duration::from_secs(4), "{good:?}");
     let found = lookup(&mut source(at, &["peers.example"]), "[fd00::9]:1").await.unwrap();
     assert_eq!(shown(&found), "[fd00::7]:7846");
-    // A target that is not there is no reason to forget the others.
+    // A missing target does not remove the others.
     let found = lookup(&mut source(at, &["_muster._udp.example"]), "10.0.0.9:1").await.unwrap();
     assert_eq!(shown(&found), "10.0.0.11:99 10.0.0.12:98");
     let found = lookup(&mut source(at, &["alias.example"]), "10.0.0.9:1").await.unwrap();
@@ -182,7 +182,7 @@ async fn a_name_that_is_not_there_is_an_answer_and_a_server_that_fails_is_none()
         let cause = lookup(&mut source(at, &[name]), "10.0.0.9:1").await.unwrap_err().cause;
         assert!(cause.contains(wanted), "{name}: {cause}");
     }
-    // One name that fails keeps nothing from another.
+    // One failing name does not affect another.
     let found = lookup(&mut source(at, &["broken.example", "one.example"]), "10.0.0.9:1").await.unwrap();
     assert_eq!(shown(&found), "10.0.0.11:7846");
     assert!(found.note.unwrap().starts_with("broken.example: "));
@@ -214,7 +214,7 @@ async fn a_name_or_a_target_that_fails_keeps_the_addresses_it_had_beside_those_t
     let all = "10.0.0.1:7846 10.0.0.2:7846 10.0.0.11:99 10.0.0.13:98 10.0.0.13:7846";
     let found = lookup(&mut source, "10.0.0.9:1").await.unwrap();
     assert_eq!((shown(&found).as_str(), found.note), (all, None));
-    // The name fails, once for itself and once as a target: nothing is lost, and it is said.
+    // The name fails, once by itself and once as a target. Nothing is lost, and the failure is reported.
     records.lock().unwrap().insert(("flaky.example", 0), vec![]);
     let found = lookup(&mut source, "10.0.0.9:1").await.unwrap();
     assert_eq!(shown(&found), all);
@@ -222,11 +222,11 @@ async fn a_name_or_a_target_that_fails_keeps_the_addresses_it_had_beside_those_t
     assert!(note.contains("flaky.example: ") && note.contains("flaky.example.: "), "{note}");
     assert_eq!(note.matches("s ago is still used").count(), 2, "{note}");
     assert_eq!(found.good_for, Some(Duration::ZERO), "asked again soon");
-    // That the name is not there any more is an answer, and ends it.
+    // "No such name" is an answer, and removes the earlier addresses.
     records.lock().unwrap().retain(|(name, _), _| *name != "flaky.example");
     let found = lookup(&mut source, "10.0.0.9:1").await.unwrap();
     assert_eq!((shown(&found).as_str(), found.note), ("10.0.0.1:7846 10.0.0.2:7846 10.0.0.11:99", None));
-    // When all of them fail, that is no answer.
+    // If all names fail, there is no answer.
     records.lock().unwrap().insert(("broken", 0), vec![]);
     assert!(lookup(&mut source, "10.0.0.9:1").await.is_err());
 }

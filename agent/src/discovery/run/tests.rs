@@ -5,7 +5,7 @@ use async_trait::async_trait;
 use super::*;
 use crate::discovery::pace::Pace;
 
-/// A source that gives what it was told to, one after the other, the last again and again; `None` hangs.
+/// A source that returns scripted answers in order, and then repeats the last one. `None` hangs.
 struct Told {
     name: &'static str,
     answers: Vec<Option<Result<Found, Failure>>>,
@@ -79,7 +79,7 @@ fn times(world: &World, address: &str) -> usize {
     lock(&world.met).iter().filter(|met| **met == address).count()
 }
 
-/// As many live peers as said.
+/// A view with `count` live peers.
 fn peers(count: u8) -> Arc<PeerView> {
     let mut view = PeerView::default();
     for n in 0..count {
@@ -147,7 +147,7 @@ async fn looks_are_seldom_once_settled_and_soon_again_when_peers_are_lost() {
     assert_eq!(asked(), at + 1, "alone again: looked at once");
 }
 
-/// The file is watched by being read again: every 2 seconds at the latest while peers are looked for, every 10 once they are there.
+/// The file is polled: at least every 2 seconds during a search for peers, and every 10 once they are found.
 #[tokio::test(start_paused = true)]
 async fn a_list_that_changes_is_seen_and_one_that_vanishes_leaves_what_it_said() {
     let directory = tempfile::tempdir().unwrap();
@@ -179,7 +179,7 @@ async fn whom_the_slow_check_of_a_settled_group_finds_is_greeted_at_once() {
     world.view.send(peers(2)).unwrap();
     after(40).await;
     assert_eq!(times(&world, "10.0.0.2:7846"), 0);
-    // Settled: a look each minute.
+    // A settled group does one lookup each minute.
     after(100).await;
     assert!(times(&world, "10.0.0.2:7846") >= 1);
 }
@@ -216,7 +216,7 @@ async fn a_source_is_not_asked_again_before_its_answer_has_ended_or_it_wants_to_
     assert_eq!(world.asked[0].load(Ordering::SeqCst), 1);
     after(2).await;
     assert_eq!(world.asked[0].load(Ordering::SeqCst), 2);
-    // Losing peers hurries nobody who asked to be left alone.
+    // Losing peers does not shorten a pause that a source requested.
     world.view.send(peers(2)).unwrap();
     after(1).await;
     world.view.send(Arc::new(PeerView::default())).unwrap();

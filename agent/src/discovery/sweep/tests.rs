@@ -22,7 +22,8 @@ impl Routes for Loopback {
     }
 }
 
-/// Answers probes at an address of loopback under a key; port 0 takes a free one. Gives the address and what it saw.
+/// Answers probes under a key at a loopback address. Port 0 picks a free port. Returns the address and a
+/// channel of the probes received.
 async fn holder(key: u8, at: SocketAddr) -> (SocketAddr, mpsc::UnboundedReceiver<usize>) {
     let socket = tokio::net::UdpSocket::bind(at).await.unwrap();
     let at = socket.local_addr().unwrap();
@@ -78,7 +79,7 @@ async fn only_holders_of_the_key_answer_and_they_are_told_at_once() {
     assert!(sweep.order.is_none());
 }
 
-/// Two halves that never met are both whole for themselves: nothing but this look brings them together.
+/// Two halves that never met each appear complete. Only this check brings them together.
 #[tokio::test]
 async fn the_slow_check_of_a_settled_group_goes_over_every_address_and_finds_who_was_never_met() {
     let (peer, _) = holder(1, ([127, 0, 0, 5], 0).into()).await;
@@ -114,7 +115,7 @@ async fn a_sweep_stops_when_enough_are_known_and_goes_on_where_it_was() {
     let gone = sweep.order.as_ref().unwrap().progress().0;
     let note = format!("stopped after {gone} of 254 addresses: enough peers are known");
     assert!((16..254).contains(&gone) && part.note.as_deref() == Some(note.as_str()), "{part:?}");
-    // The rest, from there on. The final answer includes machines that answered before.
+    // The sweep continues from there. The final answer includes machines that answered before.
     sweep.settings.rate = 10_000;
     set.send(false).unwrap();
     let whole = sweep.lookup(&context).await.unwrap();

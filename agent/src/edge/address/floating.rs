@@ -21,11 +21,11 @@ use nix::sys::time::{TimeVal, TimeValLike};
 use super::neighbour::{self, Hardware};
 use crate::edge::clock;
 
-/// How often the LAN is asked, and how long to wait for an answer after the last request.
+/// How many probes are sent on the LAN, and how long to wait for an answer after the last one.
 const PROBE_COUNT: u32 = 3;
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The message, and what to do, if a machine outside the cluster has the address.
+/// The message and the advice for an address that a machine outside the cluster has.
 pub fn address_in_use(address: IpAddr, by: Hardware) -> (String, &'static str) {
     let by = neighbour::written(by);
     (
@@ -68,7 +68,7 @@ impl NetworkCard {
         Ok(Self { name, link, hardware })
     }
 
-    /// Adds the address for so many seconds. This machine's own connections do not use it.
+    /// Adds the address for `seconds`. This machine's own connections do not use it.
     pub fn add_address(&self, address: IpAddr, seconds: u32) -> io::Result<()> {
         let mut message = self.message(address);
         let mut lifetime = CacheInfo::default();
@@ -106,8 +106,8 @@ impl NetworkCard {
         neighbour::announcement(self.hardware, address).iter().try_for_each(|frame| socket.write_all(frame))
     }
 
-    /// Asks the LAN who has the address, and returns the hardware address of another machine. Waits a third
-    /// of a second for an answer.
+    /// Probes the LAN for the address, and returns the hardware address of another machine that has it. Waits
+    /// a third of a second for an answer.
     ///
     /// # Errors
     /// As [`NetworkCard::announce`].
@@ -141,7 +141,8 @@ impl NetworkCard {
         let kind = i32::from(neighbour::ether_type(address).to_be());
         #[expect(unsafe_code, reason = "no safe wrapper takes this protocol")]
         let socket = unsafe {
-            // SAFETY: the call takes numbers alone; what it returns is a new descriptor that nobody else owns, or -1.
+            // SAFETY: the call takes numbers alone; what it returns is a new descriptor that nobody else
+            // owns, or -1.
             let made = libc::socket(libc::AF_PACKET, libc::SOCK_RAW | libc::SOCK_CLOEXEC, kind);
             if made < 0 {
                 return Err(io::Error::last_os_error());
@@ -153,7 +154,8 @@ impl NetworkCard {
     }
 }
 
-/// A type of message, and its address. The crate's own `RouteNetlinkMessage` would bring 0.5 MB of code for links and routes.
+/// A type of message, and its address. The crate's own `RouteNetlinkMessage` would bring 0.5 MB of code for
+/// links and routes.
 struct AddressChange(u16, AddressMessage);
 
 impl NetlinkSerializable for AddressChange {

@@ -1,4 +1,4 @@
-//! The floating address on an interface.
+//! Manages the floating address on an interface, with ARP and neighbour discovery.
 
 pub mod floating;
 pub mod neighbour;

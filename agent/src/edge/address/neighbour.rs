@@ -1,5 +1,5 @@
-//! Asks who has an address on this LAN, and announces a new holder: ARP (RFC 5227) and neighbour discovery
-//! (RFC 4861), as whole Ethernet frames.
+//! Probes for the holder of an address on this LAN, and announces a new holder: ARP (RFC 5227) and neighbour
+//! discovery (RFC 4861), as whole Ethernet frames.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -13,7 +13,7 @@ const REPLY: u16 = 2;
 const ICMPV6: u8 = 58;
 const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
-/// The advertisement replaces what a neighbour remembers.
+/// The flag that makes an advertisement replace a neighbour's cache entry.
 const OVERRIDE: u32 = 0x2000_0000;
 /// Options of neighbour discovery: the hardware address of the target, in units of eight bytes.
 const TARGET: [u8; 2] = [2, 1];
@@ -26,8 +26,8 @@ pub fn ether_type(address: IpAddr) -> u16 {
     if address.is_ipv4() { ARP } else { IPV6 }
 }
 
-/// Asks who has the address. The request has no sender address, so that no neighbour links the address to
-/// this machine.
+/// Builds a probe for the address. It has no sender address, so that no neighbour links the address to this
+/// machine.
 pub fn question(own: Hardware, address: IpAddr) -> Vec<u8> {
     match address {
         IpAddr::V4(address) => arp(own, REQUEST, Ipv4Addr::UNSPECIFIED, [0; 6], address),
@@ -55,7 +55,7 @@ pub fn announcement(own: Hardware, address: IpAddr) -> Vec<Vec<u8>> {
     }
 }
 
-/// The hardware address of another machine, if this frame says that it has the address.
+/// The hardware address of another machine, if this frame shows that it has the address.
 pub fn holder(frame: &[u8], own: Hardware, address: IpAddr) -> Option<Hardware> {
     let hardware = |at: usize| frame.get(at..at + 6).and_then(|bytes| Hardware::try_from(bytes).ok());
     if frame.get(12..14)? != ether_type(address).to_be_bytes() {
@@ -75,7 +75,7 @@ pub fn holder(frame: &[u8], own: Hardware, address: IpAddr) -> Option<Hardware> 
     (found != own).then_some(found)
 }
 
-/// A hardware address as people write it.
+/// Formats a hardware address in the usual notation.
 pub fn written(hardware: Hardware) -> String {
     hardware.map(|byte| format!("{byte:02x}")).join(":")
 }
@@ -154,7 +154,7 @@ mod tests {
         assert_eq!(request.len(), 42);
         assert_eq!((&request[28..32], &request[38..42]), (&[10, 0, 1, 100][..], &[10, 0, 1, 100][..]));
         assert_eq!((request[21], reply[21]), (1, 2));
-        // The checksum of a whole message with its own in it is zero.
+        // The checksum over a whole message, including its checksum field, is zero.
         let six: IpAddr = "fd00::1:64".parse().unwrap();
         for frame in [question(OWN, six), announcement(OWN, six).remove(0)] {
             let length = [0, 0, frame[18], frame[19], 0, 0, 0, ICMPV6];

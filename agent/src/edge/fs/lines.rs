@@ -45,7 +45,7 @@ impl LineFile {
         Ok(Self { path: path.to_owned(), file, length, mode, dirty: false })
     }
 
-    /// Its length in bytes, without what a failed write left.
+    /// The file's length in bytes, without the remains of a failed write.
     pub fn length(&self) -> u64 {
         self.length
     }
@@ -88,7 +88,7 @@ impl LineFile {
         self.sync()
     }
 
-    /// Waits until what was written is on the disk.
+    /// Waits until the written data is on the disk.
     pub fn sync(&self) -> Result<(), FsError> {
         self.file.sync_data().map_err(self.fail("sync"))
     }
@@ -116,8 +116,8 @@ impl LineFile {
     }
 }
 
-/// Reads a file that its writer may rename at any moment together with the one it is renamed to: the older
-/// one first. `None` stands for a missing file.
+/// Reads a file together with the older one that its writer may rename it to at any moment. The older one
+/// comes first. `None` stands for a missing file.
 pub fn read_pair(older: &Path, newer: &Path) -> Result<[Option<Vec<u8>>; 2], FsError> {
     let fail = |source| FsError::Read { path: newer.to_owned(), source };
     for _ in 0..3 {

@@ -1,4 +1,5 @@
-//! Files: one durable write, and reads that tell absent from unreadable.
+//! File access: durable writes, and reads that distinguish absent from unreadable. The submodules handle text
+//! files, files of lines, and mounts.
 
 pub mod lines;
 pub mod mounts;
@@ -11,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use crate::types::Known;
 
-/// A file operation that failed. Each variant says what state the file is in.
+/// A file operation that failed. Each variant documents the state that the file is left in.
 #[derive(Debug, thiserror::Error)]
 pub enum FsError {
     /// The file is there, or may be, and could not be read.
@@ -41,7 +42,7 @@ pub enum FsError {
 }
 
 impl FsError {
-    /// The system's own error.
+    /// The underlying I/O error.
     pub fn io(&self) -> &std::io::Error {
         match self {
             FsError::Read { source, .. } | FsError::Write { source, .. } | FsError::Change { source, .. } => {
@@ -135,7 +136,7 @@ pub fn known_names(path: &Path) -> Known<Vec<String>> {
     Known::Yes(names)
 }
 
-/// How the name of a temporary file or link begins; six letters and digits follow.
+/// The prefix of a temporary file or link. Six letters and digits follow.
 const TEMPORARY: &str = ".muster-";
 
 /// Whether a name is that of one of Muster's temporary files or links. After a crash one may remain.
@@ -249,7 +250,7 @@ pub fn create_directory(path: &Path, mode: u32) -> Result<(), FsError> {
 /// Removes a file. It is no error if there is none.
 ///
 /// # Errors
-/// When it stays.
+/// When the file remains.
 #[expect(clippy::disallowed_methods, reason = "this is the edge that everybody else must use")]
 pub fn remove(path: &Path) -> Result<(), FsError> {
     match std::fs::remove_file(path) {

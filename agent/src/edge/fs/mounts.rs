@@ -43,20 +43,21 @@ impl Mount {
         above.max_by_key(|mount| mount.point.as_os_str().len())
     }
 
-    /// Whether it is mounted with an option, such as `ro` or `noexec`.
+    /// Whether the file system is mounted with an option, such as `ro` or `noexec`.
     pub fn has_option(&self, option: &str) -> bool {
         self.options.split(',').any(|one| one == option)
     }
 }
 
-/// The mount points of this process. A file cannot be renamed from one mount to another, even where both show the same disk.
+/// The mount points of this process. A file cannot be renamed from one mount to another, even where both show
+/// the same disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Mounts(BTreeSet<PathBuf>);
 
 impl Mounts {
-    /// The mounts of this moment.
+    /// Reads the current mounts.
     pub fn now() -> Known<Self> {
-        // Of the thread: a test may have mounts of its own.
+        // Read the thread's mounts, because a test may have its own.
         let path = Path::new("/proc/thread-self/mountinfo");
         let text =
             fs::known_bytes(path).or_else(|| Known::unknown(path.display().to_string(), "it is not there"));
@@ -90,7 +91,8 @@ impl Mounts {
     }
 }
 
-/// A path as `mountinfo` writes it: the kernel writes blanks, tabs, line ends and backslashes as three octal digits.
+/// Decodes a path from `mountinfo`, where the kernel writes spaces, tabs, line ends and backslashes as three
+/// octal digits.
 pub(crate) fn unescaped(field: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(field.len());
     let mut rest = field;

@@ -36,7 +36,8 @@ impl From<NotText> for Error {
     }
 }
 
-/// The text of these bytes: UTF-8, or UTF-16 with or without its mark. The mark is dropped, and every line ends in `\n`.
+/// Decodes UTF-8, or UTF-16 with or without its byte order mark. The mark is dropped, and every line ends in
+/// `\n`.
 pub fn decode(bytes: &[u8]) -> std::result::Result<String, NotText> {
     let text = match bytes {
         [0xef, 0xbb, 0xbf, rest @ ..] => utf8(rest)?,
@@ -53,7 +54,7 @@ pub fn decode(bytes: &[u8]) -> std::result::Result<String, NotText> {
     if text.contains('\0') { Err(NotText::Binary) } else { Ok(text) }
 }
 
-/// Zeroes at even and at odd places.
+/// Counts the zero bytes at even and at odd positions.
 fn zeroes(bytes: &[u8]) -> (usize, usize) {
     let at = |parity: usize| bytes.iter().skip(parity).step_by(2).filter(|byte| **byte == 0).count();
     (at(0), at(1))
@@ -114,7 +115,7 @@ pub fn read_if(path: &Path, most: usize, may: impl FnOnce(&Metadata) -> bool) ->
 pub fn read_beginning(path: &Path, most: usize) -> Result<Option<(String, bool)>> {
     let Some((mut bytes, more)) = start(path, most, |_| true)? else { return Ok(None) };
     if more {
-        // The zero that may follow a line end belongs to it, in UTF-16.
+        // In UTF-16, the zero that may follow a line end belongs to it.
         let whole = bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
         let whole =
             if bytes.get(whole) == Some(&0) && !bytes.starts_with(&[0xfe, 0xff]) { whole + 1 } else { whole };

@@ -1,7 +1,7 @@
 //! Proves over plain HTTP that a machine has a key, without sending the key.
 //!
 //! ```text
-//! GET PATH                                          --> 401, a challenge that counts once
+//! GET PATH                                          --> 401, a single-use challenge
 //! GET PATH, Authorization: Muster CHALLENGE:PROOF   --> the answer
 //! ```
 
@@ -57,7 +57,7 @@ impl Challenges {
     }
 }
 
-/// Asks for a challenge.
+/// Requests a challenge.
 pub async fn challenge(http: &Http, url: &str, deadline: Duration) -> Result<String, String> {
     let ask = HttpRequest::anonymous(url, deadline, 4_096);
     let first = http.get(&ask).await.map_err(|error| error.to_string())?;

@@ -1,8 +1,10 @@
 //! The HTTP client for machines of the cluster: every call has a deadline, a limit for the body and explicit
-//! trust, and follows no redirects.
+//! trust, and follows no redirects. The submodules have the clients for external services and S3, and a small
+//! server.
 //!
-//! A request names whom it trusts ([`Trust`]) and its [`Credentials`]. Clients are cached by both, so that a
-//! tick needs no new TLS handshake. If certificates on disk change, the next request gets a new client.
+//! A request names the servers that it trusts ([`Trust`]) and its [`Credentials`]. Clients are cached by
+//! both, so that a tick needs no new TLS handshake. If certificates on disk change, the next request gets a
+//! new client.
 
 pub mod challenge;
 pub mod s3;
@@ -23,14 +25,14 @@ use reqwest::{Certificate, Client, ClientBuilder, Identity, Method, RequestBuild
 use crate::edge::fs;
 use crate::types::{Known, Secret, brief, first_cause, lock, try_known};
 
-/// Clients kept at once; a node talks to itself and to a handful of peers.
+/// The most clients that are cached. A node connects to itself and to a handful of peers.
 const MOST_CLIENTS: usize = 16;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Trust {
-    /// Anyone: only for content that is hashed and compared afterwards, and never with a password.
+    /// Any server. Only for content that is hashed and compared afterwards, and never with a password.
     Anyone,
-    /// A server whose certificate was signed by one of these (PEM) and names the address asked.
+    /// A server whose certificate was signed by one of these CAs (PEM) and names the requested address.
     Only(Vec<u8>),
 }
 
@@ -80,7 +82,7 @@ pub enum Credentials<'a> {
         user: &'a str,
         password: &'a Secret,
     },
-    /// A proof that counts once.
+    /// A single-use proof.
     Proof(&'a str),
 }
 
@@ -106,13 +108,13 @@ const JSON: &str = "application/json";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WriteMode {
-    /// A new thing in a collection.
+    /// Creates an object in a collection.
     Create,
     /// Replaces the whole object.
     Replace,
-    /// These fields alone; a null removes one.
+    /// Changes only these fields. A null removes one.
     Merge,
-    /// The same, and lists of Kubernetes objects are merged by their keys.
+    /// Like `Merge`, but lists of Kubernetes objects are merged by their keys.
     StrategicMerge,
 }
 
@@ -154,7 +156,7 @@ pub enum HttpError {
     /// Nothing listens there: the machine itself refused the connection.
     #[error("nothing listens at {url}")]
     Refused { url: String },
-    /// No whole answer in time.
+    /// No complete response arrived in time.
     #[error("no answer from {url} within {} ms", deadline.as_millis())]
     Deadline { url: String, deadline: Duration },
     /// The server's certificate is not trusted, or the server rejected ours.
@@ -163,7 +165,7 @@ pub enum HttpError {
     /// The certificate, key or authority given to this call cannot be used.
     #[error("cannot prepare a request to {url}: {cause}")]
     Prepare { url: String, cause: String },
-    /// The body is longer than anything expected there.
+    /// The body is longer than the limit.
     #[error("the answer of {url} is longer than {most_bytes} bytes")]
     TooLong { url: String, most_bytes: usize },
     /// Any other network error.
@@ -177,9 +179,9 @@ pub enum HttpError {
 }
 
 impl HttpError {
-    /// Whether a process with a trusted certificate answered, though not in HTTP. That is a sign of life. It
-    /// is none if a machine is only reachable, because its processes may be stopped, or if the connection
-    /// ended before the certificate, because that can be anyone.
+    /// Whether a process with a trusted certificate answered, though not in HTTP. That is a sign of life. A
+    /// machine that is merely reachable is not, because its processes may be stopped. Nor is a connection
+    /// that ended before the certificate, because that can be anyone.
     pub fn shows_life(&self) -> bool {
         match self {
             HttpError::Other { connected, .. } => *connected,
@@ -199,15 +201,15 @@ pub struct Http {
 }
 
 impl Http {
-    /// Makes no client yet. The first request that needs one makes it.
+    /// Creates an empty cache. Each client is made by the first request that needs it.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// GET.
+    /// Sends a GET.
     ///
     /// # Errors
-    /// When there is no whole answer; an answer with any status is not an error.
+    /// When there is no complete response. A response with any status is not an error.
     pub async fn get(&self, request: &HttpRequest<'_>) -> Result<HttpResponse, HttpError> {
         self.send(Method::GET, request, None).await
     }
@@ -231,10 +233,10 @@ impl Http {
         self.send(method, request, Some((kind, body))).await
     }
 
-    /// DELETE with a JSON body.
+    /// Sends a DELETE with a JSON body.
     ///
     /// # Errors
-    /// As [`Http::get`]; whether the thing was deleted is then unknown.
+    /// As [`Http::get`]; whether the object was deleted is then unknown.
     pub async fn delete(&self, request: &HttpRequest<'_>, body: Vec<u8>) -> Result<HttpResponse, HttpError> {
         self.send(Method::DELETE, request, Some((JSON, body))).await
     }
@@ -342,7 +344,7 @@ async fn exchange(
     Ok(HttpResponse { status, headers, body })
 }
 
-/// Reads the body of an answer to its end, unless it is longer than it may be.
+/// Reads the body of a response to its end, unless it exceeds the limit.
 pub(crate) async fn read_body(
     mut response: Response,
     url: &str,
@@ -409,7 +411,7 @@ pub(crate) fn why_failed(url: &str, deadline: Duration, error: &reqwest::Error) 
             if io.kind() == ErrorKind::ConnectionRefused {
                 return HttpError::Refused { url };
             }
-            // An I/O error hides what it wraps from the chain of sources, another one of its kind too.
+            // An I/O error hides the error that it wraps from the chain of sources, even another I/O error.
             if let Some(inner) = io.get_ref() {
                 next = Some(inner);
                 continue;

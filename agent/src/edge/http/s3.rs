@@ -17,13 +17,13 @@ use super::web::{Web, WebRequest};
 use crate::edge::clock;
 use crate::types::{Secret, brief, url_encoded};
 
-/// Size of a part: S3 takes 10,000 of them, from 5 MiB on.
+/// Size of a part. S3 accepts up to 10,000 parts of at least 5 MiB.
 const PART_BYTES: usize = 16 << 20;
 /// Longest time for a part.
 const PART_TIMEOUT: Duration = Duration::from_secs(120);
 /// Pauses before a request that may succeed later is repeated.
 const AGAIN: [Duration; 3] = [Duration::ZERO, Duration::from_secs(1), Duration::from_secs(4)];
-/// Pages of one list, of 1,000 names each: a store that never ends one is broken.
+/// The most pages of one list, with 1,000 names each. A store whose list never ends is broken.
 const MOST_PAGES: usize = 10_000;
 
 /// Why the request failed.
@@ -56,25 +56,25 @@ pub struct AccessKey {
 /// Gives the access key, which may change, for each request.
 #[async_trait]
 pub trait KeyProvider: Send + Sync {
-    /// The key as it is now.
+    /// The current key.
     async fn keys(&self) -> Result<AccessKey, StoreError>;
 }
 
-/// When an object is written.
+/// The condition for writing an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WriteIf<'a> {
-    /// Whatever is there.
+    /// No condition.
     Always,
-    /// There is none.
+    /// Only if the object does not exist.
     Absent,
-    /// It still has this tag.
+    /// Only if the object still has this tag.
     Same(&'a str),
 }
 
-/// What came of it.
+/// The result of writing an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PutResult {
-    /// It is written.
+    /// The object was written.
     Done,
     /// The condition is false, and nothing was written.
     Unmet,
@@ -90,17 +90,17 @@ pub struct Object {
 
 pub struct Bucket {
     pub name: String,
-    /// Where the store is; none for AWS.
+    /// The store's URL, or `None` for AWS.
     pub endpoint: Option<String>,
-    /// Its region, where one is configured.
+    /// The region, if one is configured.
     pub region: Option<String>,
-    /// Whoever has the access key.
+    /// The source of the access key.
     pub access: Box<dyn KeyProvider>,
     pub web: Arc<Web>,
 }
 
 impl Bucket {
-    /// Its own URL, without a slash at the end.
+    /// The bucket's URL, without a trailing slash.
     fn base(&self, region: &str, domain: Option<&str>) -> String {
         let bucket = &self.name;
         match &self.endpoint {
@@ -202,7 +202,7 @@ impl Bucket {
         found(self.send(Method::GET, Some(key), &[], &[("range", &range)], &[]).await?)
     }
 
-    /// A small object as a whole: an empty one has no part.
+    /// Reads a small object whole. An empty object has no part to request.
     ///
     /// # Errors
     /// As [`Bucket::get`].
@@ -292,7 +292,7 @@ impl Bucket {
         if code(&reply).is_empty() { answer(&reply).map(drop) } else { Err(refused(&reply)) }
     }
 
-    /// All objects whose keys begin so, in the order of their keys.
+    /// Lists the objects with this key prefix, in the order of their keys.
     ///
     /// # Errors
     /// As [`Bucket::get`].
@@ -331,7 +331,7 @@ impl Bucket {
     }
 }
 
-/// What the names of AWS's services end in, in this region.
+/// The domain of AWS's services in this region.
 pub fn aws_domain(region: &str) -> &'static str {
     match region.split('-').next() {
         Some("cn") => "amazonaws.com.cn",

@@ -25,7 +25,7 @@ const BIND_RETRY_DELAY: Duration = Duration::from_secs(10);
 pub const AT_MOST: Duration = Duration::from_secs(10);
 /// How long a client may take to send its request.
 const ASKS_WITHIN: Duration = Duration::from_secs(5);
-/// Connections at one time; others wait in the kernel.
+/// The most connections at one time. Others wait in the kernel.
 const MAX_CONNECTIONS: usize = 32;
 
 /// The client's address. Each request has it in its extensions.
@@ -73,7 +73,7 @@ impl HttpServer {
         Self { failure, address, task }
     }
 
-    /// Serves nothing, and says why.
+    /// A server that serves nothing and reports this cause.
     pub fn failed(cause: String) -> Self {
         let (at, address) = watch::channel(None);
         let task = spawn(async move {
@@ -82,17 +82,17 @@ impl HttpServer {
         Self { failure: Arc::new(Mutex::new(Some(cause))), address, task }
     }
 
-    /// Waits until it serves, and returns the address.
+    /// Waits until the server listens, and returns the address.
     ///
     /// # Panics
-    /// When the task that serves has ended, which nothing but a drop does.
+    /// When the serving task has ended, which only a drop causes.
     pub async fn address(&self) -> SocketAddr {
         let mut address = self.address.clone();
         let served = address.wait_for(Option::is_some).await.expect("it serves until it is dropped");
         served.expect("waited for")
     }
 
-    /// Why it does not serve, if it does not.
+    /// Why the server does not serve, if it does not.
     pub fn failure(&self) -> Option<String> {
         lock(&self.failure).clone()
     }
@@ -119,12 +119,12 @@ async fn accept(listener: &TcpListener, handler: &Handler, at_most: Duration) ->
             Ok((stream, from)) => {
                 let handler = Arc::clone(handler);
                 spawn(async move {
-                    // If a connection ends early, nobody here needs to know.
+                    // A connection that ends early needs no handling.
                     let _ = tokio::time::timeout(at_most, serve(stream, from, handler)).await;
                     drop(place);
                 });
             }
-            // Gone again before it was taken.
+            // The connection was closed before it was accepted.
             Err(error) if error.kind() == std::io::ErrorKind::ConnectionAborted => {}
             Err(error) => return error,
         }

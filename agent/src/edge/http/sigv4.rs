@@ -1,11 +1,12 @@
-//! AWS Signature Version 4, for requests whose whole body is in memory. Checked against AWS's published test suite.
+//! AWS Signature Version 4, for requests whose whole body is in memory. Checked against AWS's published test
+//! suite.
 
 use ring::{digest, hmac};
 
 use crate::edge::clock;
 use crate::types::{Secret, url_encoded};
 
-/// Who signs, for what, when.
+/// The credentials, scope and time of a signature.
 pub struct RequestSigner<'a> {
     pub key_id: &'a str,
     pub secret: &'a Secret,
@@ -81,7 +82,8 @@ mod tests {
         text.rsplit_once("Signature=").unwrap().1.to_owned()
     }
 
-    /// From AWS's Signature Version 4 test suite (`aws-sig-v4-test-suite`), by the names of its cases, and the example of its guide.
+    /// From AWS's Signature Version 4 test suite (`aws-sig-v4-test-suite`), by the names of its cases, and
+    /// the example of its guide.
     #[test]
     fn the_published_test_vectors() {
         let get =

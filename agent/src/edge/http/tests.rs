@@ -1,4 +1,4 @@
-//! What the other end's silence and its other languages are called.
+//! Tests how a silent server, or one with another protocol, is classified.
 
 use tokio::net::TcpListener;
 
@@ -19,7 +19,7 @@ async fn asked(at: std::net::SocketAddr, ca: &Authority, deadline: Duration) -> 
     }
 }
 
-/// Accepts, speaks TLS if it is given a configuration, and says nothing of HTTP.
+/// A server that accepts connections, does TLS if it is given a configuration, and never sends HTTP.
 async fn mute(tls: Option<rustls::ServerConfig>) -> (std::net::SocketAddr, tokio::task::JoinHandle<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let at = listener.local_addr().unwrap();
@@ -28,7 +28,7 @@ async fn mute(tls: Option<rustls::ServerConfig>) -> (std::net::SocketAddr, tokio
         let mut held = Vec::new();
         while let Ok((socket, _)) = listener.accept().await {
             match &acceptor {
-                // What speaks only HTTP/2 ends a connection that begins otherwise.
+                // A server with only HTTP/2 ends a connection that begins otherwise.
                 Some(acceptor) => drop(acceptor.accept(socket).await),
                 None => held.push(socket),
             }
@@ -44,14 +44,14 @@ async fn a_process_that_speaks_something_else_is_told_from_one_that_does_not_run
     only_h2.alpn_protocols = vec![b"h2".to_vec()];
     let speaks = [
         ("ends the connection", mute(Some(ca.server(&["127.0.0.1"], None))).await, true),
-        // Its alert comes before its certificate, and may be anybody's.
+        // Its alert comes before its certificate, so it could be any server.
         ("wants HTTP/2", mute(Some(only_h2)).await, false),
         ("another's certificate", mute(Some(other.server(&["127.0.0.1"], None))).await, false),
-        // A stopped process: its kernel takes the connection.
+        // A stopped process: its kernel accepts the connection.
         ("says nothing", mute(None).await, false),
     ];
     for (what, (at, task), spoke) in speaks {
-        // Only what says nothing is waited for.
+        // Only the silent server runs into the deadline.
         let deadline = if what == "says nothing" { Duration::from_millis(200) } else { PATIENT };
         let error = asked(at, &ca, deadline).await;
         assert_eq!(error.shows_life(), spoke, "{what}: {error:?}");

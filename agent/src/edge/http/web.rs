@@ -1,5 +1,5 @@
 //! A client for external services: cloud APIs, behind TLS and perhaps a proxy, and metadata services at
-//! link-local addresses, which are always asked directly.
+//! link-local addresses, which are always contacted directly.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -16,7 +16,7 @@ pub struct WebRequest<'a> {
     pub url: &'a str,
     /// Header lines that may be shown.
     pub headers: &'a [(&'a str, &'a str)],
-    /// Header lines that may not.
+    /// Header lines that must not be shown.
     pub secrets: &'a [(&'a str, &'a Secret)],
     pub body: Option<Vec<u8>>,
     /// The timeout of the whole exchange.
@@ -42,7 +42,8 @@ impl Web {
         Self::build(None, None)
     }
 
-    /// The same for a service whose certificate may be signed by these authorities (PEM), in addition to those of the machine.
+    /// Like [`Web::new`], for a service whose certificate may be signed by these CAs (PEM), in addition to
+    /// those of the machine.
     ///
     /// # Errors
     /// As [`Web::new`], and when the text holds no certificate.
@@ -50,7 +51,7 @@ impl Web {
         Self::build(None, authorities)
     }
 
-    /// Clients that use this proxy, whatever the environment says.
+    /// Clients that use this proxy, regardless of the environment.
     ///
     /// # Errors
     /// As [`Web::new`], and when the URL is invalid.
@@ -190,11 +191,11 @@ mod tests {
         }
     }
 
-    /// What `as_its_environment_says` is told, and what it prints before an answer.
+    /// The variable with the URLs for `as_its_environment_says`, and the prefix of its results.
     const TOLD: &str = "MUSTER_TEST_URLS";
 
-    /// Run by `the_proxies_of_the_environment_count_but_not_for_the_link` in a process with an environment of its own: this
-    /// process's cannot be changed while others read it.
+    /// Run by `the_proxies_of_the_environment_count_but_not_for_the_link` in a process with an environment of
+    /// its own: this process's cannot be changed while others read it.
     #[tokio::test]
     #[ignore = "run by another test, in an environment of its own"]
     async fn as_its_environment_says() {
@@ -211,7 +212,7 @@ mod tests {
     #[tokio::test]
     async fn the_proxies_of_the_environment_count_but_not_for_the_link() {
         use crate::edge::exec::{Bounds, bounded};
-        // A tunnel for TLS is refused: that it was asked for is enough.
+        // The tunnel for TLS is refused: the request for it is proof enough.
         let proxy = Server::start(None, |seen| match seen.method.as_str() {
             "CONNECT" => reply(502, ""),
             _ => reply(200, "by proxy"),

@@ -1,4 +1,4 @@
-//! What an interface is for, by its name.
+//! Classifies an interface by its name.
 
 use serde::Serialize;
 
@@ -6,7 +6,7 @@ use serde::Serialize;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LinkKind {
-    /// Of the machine: a card, a bond, a bridge of the operator's, a VLAN.
+    /// An interface of the machine itself: a card, a bond, an operator's bridge, a VLAN.
     Machine,
     /// The loopback, or one that carries nothing.
     Loopback,
@@ -16,7 +16,7 @@ pub enum LinkKind {
     Vpn,
 }
 
-/// Names that container engines, CNI plugins and libvirt give; a trailing `*` takes any end.
+/// Names that container engines, CNI plugins and libvirt use. A trailing `*` matches any suffix.
 const CONTAINER: [&str; 16] = [
     "cni*",
     "flannel*",
@@ -35,13 +35,12 @@ const CONTAINER: [&str; 16] = [
     "nodelocaldns*",
     "antrea*",
 ];
-/// Names that tunnels give.
+/// Names that tunnels use.
 const VPN: [&str; 10] =
     ["wg*", "tun*", "tap*", "tailscale*", "zt*", "ppp*", "ipsec*", "vti*", "nebula*", "utun*"];
 /// Names of interfaces that carry nothing between machines.
 const LOOPBACK: [&str; 5] = ["lo", "dummy*", "ifb*", "sit0", "ip6tnl0"];
 
-/// What an interface of this name is for.
 pub fn kind_of(name: &str) -> LinkKind {
     let among = |patterns: &[&str]| {
         patterns.iter().any(|pattern| match pattern.strip_suffix('*') {

@@ -14,11 +14,9 @@ use routes::{RouteTable, default_interface};
 /// An address of an interface of this machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Address {
-    /// The interface.
     pub interface: String,
-    /// The address.
     pub ip: IpAddr,
-    /// Bits of its network: 32 or 128 for an address without a network.
+    /// The prefix length: 32 or 128 for an address without a network.
     pub prefix: u8,
 }
 
@@ -32,7 +30,8 @@ pub struct AddressSettings<'a> {
     /// The addresses that k3s already uses on this machine. A member keeps its address for as long as the
     /// machine has it.
     pub kept: &'a [IpAddr],
-    /// The addresses that `founders` lists: a machine that has one of them is that founder, whichever interface has it.
+    /// The addresses that `founders` lists: a machine that has one of them is that founder, whichever
+    /// interface has it.
     pub founders: &'a [IpAddr],
     /// `node-ip` in a user's own configuration for k3s. It counts if the machine has the address.
     pub for_k3s: &'a [IpAddr],
@@ -51,19 +50,17 @@ pub struct AddressFacts<'a> {
     pub addresses: &'a [Address],
     /// Interface of the default route.
     pub route: Option<&'a str>,
-    /// The addresses by which peers are reached: those that the kernel would send from to the seeds, this machine's own where it is a
-    /// seed itself, and those in networks that are searched.
+    /// The local addresses by which peers are reached: the kernel's source addresses for the seeds, this
+    /// machine's own if it is a seed itself, and those in networks that are searched.
     pub toward_peers: &'a [IpAddr],
 }
 
 /// The chosen address, with the reasons.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Choice {
-    /// The address.
     pub ip: IpAddr,
     /// The address of the other family, where pods have both.
     pub second: Option<IpAddr>,
-    /// Its interface.
     pub interface: String,
     /// The reasons for it, the strongest first.
     pub because: Vec<&'static str>,
@@ -114,9 +111,8 @@ pub enum AddressError {
         "this machine has addresses on {interfaces}, and no seed ({names}) resolves yet: which of them the peers reach is not known"
     )]
     Unresolved {
-        /// The interfaces.
         interfaces: String,
-        /// The seeds.
+        /// The names of the seeds.
         names: String,
     },
     /// The machine has just booted, and the interface with the node's address is not up yet.
@@ -127,10 +123,10 @@ pub enum AddressError {
     Unreadable(String),
 }
 
-/// Points of an address. The family counts most, because a node must be reachable in the family of its pods.
-/// Then comes the way to the peers, then an interface without a public address, because etcd and the pods'
-/// packets should not use a public network, then the default route. The rest breaks ties. A private address
-/// next to a public one may be for the cloud's own use, so it counts less.
+/// The scores of an address. The family counts most, because a node must be reachable in the family of its
+/// pods. Then comes the route to the peers, then an interface without a public address, because etcd and the
+/// pods' packets should not use a public network, then the default route. The rest breaks ties. A private
+/// address next to a public one may be for the cloud's own use, so it counts less.
 const FAMILY_POINTS: u32 = 2_000;
 const PEER_ROUTE_POINTS: u32 = 800;
 const PRIVATE_INTERFACE_POINTS: u32 = 400;
@@ -138,13 +134,13 @@ const DEFAULT_ROUTE_POINTS: u32 = 200;
 const PRIVATE_ADDRESS_POINTS: u32 = 50;
 const SUBNET_POINTS: u32 = 20;
 
-/// Chooses among the addresses there are. Without a configured address or interface, and before k3s is set up with one, those of the
-/// machine's own interfaces count; those of an interface that containers or a tunnel made only when there is nothing else, or the default
-/// route leaves by it.
+/// Chooses one of the machine's addresses. Without a configured address or interface, and before k3s is set
+/// up with one, it chooses among the machine's own interfaces. An interface of a container or a tunnel counts
+/// only if there is nothing else, or if the default route uses it.
 pub fn choose(facts: AddressFacts<'_>, settings: AddressSettings<'_>) -> Result<Choice, AddressError> {
     let points = |address: &Address| score(address, facts, settings);
-    // Of equals the interface that is first by name, which no order of drivers changes, and of its addresses the first: the kernel
-    // lists an interface's own address before those that were added.
+    // Break ties by the interface's name, which does not depend on the order of drivers. Then take its first
+    // address: the kernel lists an interface's own address before those that were added.
     let best = |candidates: Vec<&Address>| {
         let rank = |(at, address): &(usize, &Address)| {
             (points(address).0, std::cmp::Reverse(address.interface.clone()), std::cmp::Reverse(*at))
@@ -353,11 +349,11 @@ pub struct PeerHints {
     pub names: Vec<String>,
 }
 
-/// Reads the machine's addresses and chooses one. It sends nothing: it asks the kernel for the route to the
-/// peers. `booting`: the network may still be coming up.
+/// Reads the machine's addresses and chooses one. It sends nothing, and only queries the kernel for the route
+/// to the peers. `booting` means that the network may still be coming up.
 ///
 /// # Errors
-/// As [`choose`], when the machine cannot be asked, and when the choice could change a little later.
+/// As [`choose`], when the addresses cannot be read, and when the choice could change a little later.
 pub fn node_address(
     settings: AddressSettings<'_>,
     peers: &PeerHints,
@@ -398,7 +394,7 @@ fn late(
     if settings.founders.iter().any(here) {
         return None;
     }
-    // The addresses of such a VPN are no network's but its own.
+    // No other network uses the addresses of such a VPN.
     let in_vpn =
         |ip: &IpAddr| matches!(ip, IpAddr::V4(ip) if ip.octets()[0] == 100 && ip.octets()[1] & 0xc0 == 64);
     if let Some(founder) = settings.founders.iter().find(|ip| in_vpn(ip))
@@ -418,7 +414,7 @@ fn late(
     )))
 }
 
-/// The own addresses by which peers are reached. `source` says from where the kernel would send.
+/// The local addresses by which peers are reached. `source` returns the kernel's source address for a peer.
 fn toward(
     peers: &PeerHints,
     addresses: &[Address],
@@ -428,7 +424,8 @@ fn toward(
     let others = peers.addresses.iter().chain(&peers.resolved).filter(|peer| !own(peer));
     let mut toward: Vec<IpAddr> = others.filter_map(|peer| source(*peer)).collect();
     if toward.is_empty() {
-        // Alone on the list. Its own name says less: many a resolver gives every address of the machine for it.
+        // This machine is alone on the list. Its own name is weaker evidence: many resolvers return every
+        // address of the machine for it.
         toward.extend(peers.addresses.iter().filter(|peer| own(peer)).map(|peer| peer.ip()));
     }
     for (first, prefix) in &peers.networks {
@@ -444,7 +441,7 @@ fn toward(
     toward
 }
 
-/// Whether two addresses agree in so many leading bits.
+/// Whether two addresses agree in their first `prefix` bits.
 fn shares(one: IpAddr, other: IpAddr, prefix: u8) -> bool {
     let bits = |ip: IpAddr| match ip {
         IpAddr::V4(ip) => u128::from(u32::from(ip)) << 96,
@@ -549,7 +546,7 @@ mod tests {
         ("docker0", "172.17.0.1", 16),
     ];
 
-    /// Tailscale's interface has an address that stands alone, and the default route leaves by another one.
+    /// Tailscale's interface has an address without a network, and the default route uses another interface.
     #[test]
     fn the_own_address_that_founders_lists_is_the_nodes_whichever_interface_has_it() {
         let host = [("eth0", "10.0.0.5", 24), ("eth0", "10.0.0.50", 24), ("tailscale0", "100.64.0.1", 32)];
@@ -575,7 +572,7 @@ mod tests {
             let settings = AddressSettings { founders: &founders, kept: &kept, ..AddressSettings::default() };
             assert_eq!(choose(facts, settings).unwrap().ip.to_string(), wanted, "{founders:?}");
         }
-        // One that is none of them: its way to them is the tunnel.
+        // A machine that is not a founder reaches them through the tunnel.
         let founders = ips(&["100.64.0.2", "100.64.0.3"]);
         let settings = AddressSettings { founders: &founders, ..AddressSettings::default() };
         let through = AddressFacts { toward_peers: &[all[2].ip], ..facts };
@@ -666,7 +663,7 @@ mod tests {
         assert_eq!(chosen(&[("eth0", "10.0.0.5", 24), ("eth0", "10.0.0.6", 24)]).ip, ip("10.0.0.5"));
         // A cloud that gives every machine an address without a network.
         assert_eq!(chosen(&[("eth0", "10.0.0.100", 32)]).ip, ip("10.0.0.100"));
-        // Only IPv6 there, whatever the pods have: better than nothing, and said elsewhere.
+        // With only an IPv6 address, it is chosen whatever the pods have. The mismatch is reported elsewhere.
         assert_eq!(chosen(&[("eth0", "2001:db8::5", 64)]).ip, ip("2001:db8::5"));
         // A default route by a tunnel is taken when there is nothing else.
         let tunnel = addresses(&[("tun0", "10.8.0.5", 24), ("docker0", "172.17.0.1", 16)]);
@@ -687,7 +684,7 @@ mod tests {
         let (four, six) = (ip("10.0.0.5"), ip("fd00::5"));
         assert_eq!(seen(&HOST, both), Ok((four, Some(six))));
         assert_eq!(seen(&HOST, six_first), Ok((six, Some(four))));
-        // One address is given: the other is of its interface.
+        // If one address is given, the other comes from the same interface.
         let given = [ip("192.168.1.5")];
         let eth1_alone = seen(&HOST, AddressSettings { ips: &given, ..both });
         assert_eq!(eth1_alone, Err(AddressError::OneFamily { interface: "eth1".into(), family: "IPv6" }));
@@ -698,7 +695,7 @@ mod tests {
             seen(&HOST, AddressSettings { ips: &gone, ..both }),
             Err(AddressError::NotHere(..))
         ));
-        // Unique local before global, as IPv4's private before public; link-local is none.
+        // Unique local comes before global, like private before public in IPv4. Link-local does not count.
         let globals = [
             ("eth0", "10.0.0.5", 24),
             ("eth0", "2001:db8::5", 64),
@@ -737,13 +734,14 @@ mod tests {
 
     /// Two cards: every virtual machine has the first one's address, and its default route leaves by it.
     const NAT: [(&str, &str, u8); 2] = [("eth0", "10.0.2.15", 24), ("eth1", "192.168.56.11", 24)];
-    /// A cloud's machine with a private network, whose address stands alone there.
+    /// A cloud machine whose private address has no network prefix.
     const CLOUD: [(&str, &str, u8); 2] = [("eth0", "203.0.113.9", 32), ("enp7s0", "10.0.1.5", 32)];
-    /// A cloud that puts an address of its own beside the public one.
+    /// A cloud that puts an address of its own next to the public one.
     const ANCHOR: [(&str, &str, u8); 3] =
         [("eth0", "203.0.113.9", 20), ("eth0", "10.19.0.7", 16), ("eth1", "10.114.0.4", 20)];
 
-    /// Which way the kernel would take: into the networks of /24 that it has an address in, else by the first card.
+    /// Mocks the kernel's routing: directly into a /24 in which the machine has an address, otherwise by the
+    /// first card.
     fn way(all: &[Address]) -> impl Fn(SocketAddr) -> Option<IpAddr> + '_ {
         |to: SocketAddr| {
             let near = all.iter().find(|address| shares(address.ip, to.ip(), 24));
@@ -781,7 +779,7 @@ mod tests {
             ("a cloud's own address", &ANCHOR, peers(&[], &[], &[]), "10.114.0.4"),
         ] {
             let all = addresses(all);
-            // Many a distribution leads the machine's own name to its loopback.
+            // Many distributions resolve the machine's own name to its loopback.
             let source = |to: SocketAddr| if to.ip().is_loopback() { Some(to.ip()) } else { way(&all)(to) };
             let toward_peers = toward(&peers, &all, source);
             let facts = AddressFacts { addresses: &all, route: Some("eth0"), toward_peers: &toward_peers };

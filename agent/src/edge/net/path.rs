@@ -46,10 +46,10 @@ impl PathMtu {
     }
 }
 
-/// What became of one datagram.
+/// The result of one datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ProbeResult {
-    /// The machine said something.
+    /// The machine responded.
     Arrived,
     /// Nothing came back.
     Silence,
@@ -164,7 +164,8 @@ impl PathProbe for Socket {
         let (level, option) = Self::names(self.v6, libc::IP_MTU, libc::IPV6_MTU);
         let mut mtu: libc::c_int = 0;
         let mut length = size_of::<libc::c_int>() as libc::socklen_t;
-        // SAFETY: both pointers are to values that outlive the call; the kernel writes no more than the length it is told.
+        // SAFETY: both pointers are to values that outlive the call; the kernel writes no more than the given
+        // length.
         #[expect(unsafe_code, reason = "no safe wrapper of this option exists for both families")]
         let got = unsafe {
             libc::getsockopt(self.socket.as_raw_fd(), level, option, (&raw mut mtu).cast(), &raw mut length)
@@ -220,8 +221,8 @@ impl PathProbe for Socket {
 mod tests {
     use super::*;
 
-    /// A network: what the local interface sends, what a router that speaks lets through, what gets through
-    /// at all.
+    /// A mock network: the local interface's MTU, the MTU of a router that reports its limit, and the largest
+    /// packet that gets through at all.
     struct Network {
         own: u32,
         told: u32,
@@ -291,7 +292,8 @@ mod tests {
 
     #[test]
     fn the_kernel_answers_for_this_machine_itself() {
-        // The loopback's port is closed on every machine that runs tests; where it is not, nothing can be said.
+        // The loopback's port should be closed on a machine that runs tests. If it is not, the test proves
+        // nothing.
         let seen = measure([127, 0, 0, 1].into());
         assert!(seen.bytes == Known::Yes(65_535) || seen.bytes.yes().is_none(), "{seen:?}");
         assert!(seen.own.is_some() && !seen.silent, "{seen:?}");

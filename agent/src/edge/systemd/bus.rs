@@ -1,5 +1,6 @@
-//! Reads the state of units from systemd's own D-Bus socket, which `systemctl` uses too. The agent asks several
-//! times a second while k3s starts, and `systemctl show` makes systemd compute hundreds of properties each time.
+//! Reads the state of units from systemd's own D-Bus socket, which `systemctl` uses too. The agent queries it
+//! several times a second while k3s starts, and `systemctl show` makes systemd compute hundreds of properties
+//! each time.
 //!
 //! This is only a shortcut: anything unexpected gives `None`, and the caller runs `systemctl`.
 
@@ -32,7 +33,7 @@ pub(super) const PROPERTIES: [Property; 9] = [
     ("Service", "MainPID"),
 ];
 
-/// The text that `systemctl show` prints for these units.
+/// Returns the text that `systemctl show` would print for these units.
 pub(super) async fn show(units: &[String]) -> Option<String> {
     let mut bus = Bus::open(UnixStream::connect(SOCKET).await.ok()?).await?;
     let mut blocks = Vec::new();
@@ -74,7 +75,7 @@ impl Bus {
         (values.first() == values.last()).then(|| lines.collect())
     }
 
-    /// systemd answers in the order of the questions, and may send signals in between.
+    /// systemd replies in the order of the requests, and may send signals in between.
     async fn get(&mut self, unit: &str, properties: &[Property]) -> Option<Vec<String>> {
         let mut calls = Vec::new();
         for property in properties {

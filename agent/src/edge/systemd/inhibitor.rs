@@ -1,4 +1,5 @@
-//! Programs that must not be interrupted by a reboot: package managers, and whatever has asked logind to block one.
+//! Finds programs that a reboot must not interrupt: package managers, and any program with a logind inhibitor
+//! that blocks one.
 
 use std::fs::File;
 use std::path::Path;
@@ -8,7 +9,8 @@ use nix::fcntl::{FcntlArg, fcntl};
 use crate::edge::fs;
 use crate::types::brief;
 
-/// The files that dpkg, APT and RPM lock while they change packages. Updates ask for a reboot before they end.
+/// The files that dpkg, APT and RPM lock while they change packages. Updates ask for a reboot before they
+/// end.
 const PACKAGE_LOCKS: [&str; 4] = [
     "var/lib/dpkg/lock-frontend",
     "var/lib/dpkg/lock",
@@ -18,7 +20,7 @@ const PACKAGE_LOCKS: [&str; 4] = [
 /// logind keeps one file here for each inhibitor, until its program ends.
 const INHIBITORS: &str = "run/systemd/inhibit";
 
-/// What forbids a reboot of the system below `root` at this moment, as a clause.
+/// The current obstacle to a reboot of the system below `root`, as a clause.
 pub fn of_reboot(root: &Path) -> Option<String> {
     if let Some(lock) = PACKAGE_LOCKS.iter().find(|lock| is_locked(&root.join(lock))) {
         return Some(format!("a package manager holds /{lock}"));
@@ -30,7 +32,7 @@ pub fn of_reboot(root: &Path) -> Option<String> {
     files.find_map(|name| blocks_shutdown(fs::known_text(&directory.join(name)).yes()?))
 }
 
-/// Asks for the lock without taking it, so that no package manager finds it busy.
+/// Tests the lock without taking it, so that no package manager finds it busy.
 fn is_locked(path: &Path) -> bool {
     let mut lock = whole_file();
     let asked = File::open(path).is_ok_and(|file| fcntl(&file, FcntlArg::F_OFD_GETLK(&mut lock)).is_ok());

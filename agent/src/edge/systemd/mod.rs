@@ -1,5 +1,5 @@
-//! The init system: unit state, start, stop, enable. Starting never waits: k3s reports READY only when the cluster has a
-//! quorum, and that may need other nodes that wait for us.
+//! The init system, systemd or OpenRC: unit state, start, stop, enable. Starting never waits: k3s reports
+//! READY only when the cluster has a quorum, and that may need other nodes that wait for us.
 
 mod bus;
 pub mod inhibitor;
@@ -17,14 +17,14 @@ use crate::edge::fs;
 use crate::types::Known;
 use openrc::OpenRc;
 
-/// How long a question to the init system may take.
+/// How long a query to the init system may take.
 pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long systemd's socket may take before `systemctl` is asked instead.
+/// How long systemd's socket may take before `systemctl` is used instead.
 const SOCKET_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the init system may take to accept a command. Muster does not wait for the work itself.
 pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Which init system runs this machine.
+/// The init system that runs this machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InitKind {
     Systemd,
@@ -61,34 +61,35 @@ pub struct UnitState {
     pub main_pid: u32,
     /// Whether it starts at boot.
     pub enabled: bool,
-    /// When it entered its present state, microseconds of the monotonic clock; 0 when it never left the first one.
+    /// When it entered its present state, microseconds of the monotonic clock; 0 when it never left the first
+    /// one.
     pub since_monotonic_us: u64,
 }
 
 impl UnitState {
-    /// A process of the unit runs, or is about to: endpoints are worth asking.
+    /// Whether a process of the unit runs or is about to, so that its endpoints are worth probing.
     pub fn is_up(&self) -> bool {
         matches!(self.active.as_str(), "active" | "activating" | "reloading") && !self.is_held()
     }
 
-    /// Nothing runs, and nothing will start unless the gate lets it.
+    /// Whether nothing runs, and nothing will start unless the gate allows it.
     pub fn is_down(&self) -> bool {
         matches!(self.active.as_str(), "inactive" | "failed") || self.is_held()
     }
 
-    /// Before release 251, systemd runs a gate that refused again every few seconds, and shows the unit as
-    /// starting meanwhile.
+    /// Whether the gate is holding the unit. Before release 251, systemd reruns a gate that refused every few
+    /// seconds, and shows the unit as starting in the meantime.
     fn is_held(&self) -> bool {
         self.sub == "auto-restart" && self.was_gated()
     }
 
-    /// The gate refused the last start.
+    /// Whether the gate refused the last start.
     pub fn was_gated(&self) -> bool {
         self.result == "exec-condition"
     }
 }
 
-/// Reads the blocks that `systemctl show` prints, one for each unit asked, in that order.
+/// Parses the blocks that `systemctl show` prints, one for each requested unit, in that order.
 pub fn parse_show(text: &str, asked: usize) -> Vec<Known<UnitState>> {
     let mut blocks = text.split("\n\n").filter(|block| !block.trim().is_empty());
     (0..asked).map(|_| blocks.next().map_or_else(|| unread("no block for it"), parse_block)).collect()
@@ -131,12 +132,12 @@ fn parse_block(block: &str) -> Known<UnitState> {
 #[async_trait]
 pub trait Init: Send + Sync {
     fn kind(&self) -> InitKind;
-    /// The states of the services, in the order asked; absent if there is no such service.
+    /// The states of the services, in the given order; absent if there is no such service.
     async fn states(&self, services: &[&str]) -> Vec<Known<UnitState>>;
     /// Makes the init system read changed service files.
     ///
     /// # Errors
-    /// When it did not. The old files stay in force.
+    /// When the reload fails. The old files stay in force.
     async fn reload(&self) -> Result<(), InitError>;
     /// Starts the service without waiting for it.
     async fn start(&self, service: &str) -> Result<(), InitError>;
@@ -147,9 +148,9 @@ pub trait Init: Send + Sync {
     async fn stop(&self, service: &str, within: Duration) -> Result<(), InitError>;
     /// Makes the service reload its own files without a restart.
     async fn reread(&self, service: &str) -> Result<(), InitError>;
-    /// Starts it at boot from now on.
+    /// Enables the service at boot.
     async fn enable(&self, service: &str) -> Result<(), InitError>;
-    /// Does not start it at boot any more.
+    /// Disables the service at boot.
     async fn disable(&self, service: &str) -> Result<(), InitError>;
     /// The last lines the service wrote.
     async fn tail(&self, service: &str, lines: usize) -> Known<String>;
@@ -241,10 +242,12 @@ impl Init for Systemd {
 
     async fn tail(&self, service: &str, lines: usize) -> Known<String> {
         let (unit, lines) = (unit(service), lines.to_string());
-        // Not `-b`: in a container the boot's id in the sandbox is not the one under which the journal was written.
+        // Not `-b`: in a container the boot's id in the sandbox is not the one under which the journal was
+        // written.
         let boot = clock::wall_seconds() - i64::try_from(clock::since_boot().as_secs()).unwrap_or(0);
         let since = format!("--since=@{}", boot.max(0));
-        // Backwards: with `--since`, journalctl (seen with systemd 252) takes `-n` for the first lines, not the last.
+        // Backwards: with `--since`, journalctl (seen with systemd 252) takes `-n` for the first lines, not
+        // the last.
         let args = ["-u", &unit, "-r", "-n", &lines, "-o", "cat", "--no-pager", "-q", &since];
         match exec::run("journalctl", &args, QUERY_TIMEOUT).await {
             Ok(out) if out.stdout.trim().is_empty() => Known::Absent,

@@ -78,7 +78,7 @@ impl OpenRc {
 /// Started, and its process has ended.
 const CRASHED: &str = "crashed";
 
-/// What the exit code of `rc-service NAME status` means, in systemd's words (OpenRC's `runscript` codes).
+/// Maps the exit code of `rc-service NAME status` (OpenRC's `runscript` codes) to systemd's states.
 fn rc_status(code: Option<i32>) -> Option<(&'static str, &'static str)> {
     match code? {
         0 => Some(("active", "running")),
@@ -111,7 +111,8 @@ impl Init for OpenRc {
     }
 
     async fn start(&self, service: &str) -> Result<(), InitError> {
-        // A service whose process has ended stays `started` to OpenRC, and a start of it does nothing: its state is cleared first.
+        // OpenRC keeps a service whose process has ended as `started`, and starting it does nothing. So its
+        // state is cleared first.
         if self.state(service).await.yes().is_some_and(|state| state.sub == CRASHED) {
             self.order("clear", &self.service, &[service, "zap"], COMMAND_TIMEOUT).await?;
         }
@@ -180,7 +181,8 @@ mod tests {
         assert_eq!(rc_status(None), None);
     }
 
-    /// A stand-in that keeps a service's state as OpenRC does: `started` after its process has ended, when a start does nothing.
+    /// A stand-in keeps a service's state as OpenRC does: it stays `started` after its process has ended, and
+    /// a start then does nothing.
     #[tokio::test]
     async fn a_service_whose_process_has_ended_starts_again() {
         let root = tempfile::tempdir().unwrap();

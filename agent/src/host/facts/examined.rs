@@ -14,7 +14,7 @@ use crate::types::{Known, Why};
 pub struct Examined {
     /// Disk latency, memory, processors.
     pub measured: Known<Measured>,
-    /// Free space where k3s's data lie, in MiB.
+    /// Free space in k3s's data directory, in MiB.
     pub disk_free_mib: Known<u64>,
     /// The largest directories there with their sizes, while space is short.
     pub largest: Vec<String>,
@@ -28,7 +28,7 @@ pub struct Examined {
     pub certificates: Known<Vec<CertificateSeen>>,
 }
 
-/// The way to one peer.
+/// The path to one peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PathSeen {
     /// The peer as it was given.
@@ -43,7 +43,7 @@ pub struct PathSeen {
 #[serde(rename_all = "lowercase", tag = "answer", content = "cause")]
 pub enum PortAnswer {
     Open,
-    /// The machine answers that nothing listens: it can be reached.
+    /// The connection was refused, so the machine is reachable.
     Refused,
     /// No answer in time: the machine is off, or a firewall drops packets.
     Silent,
@@ -72,9 +72,9 @@ impl PeerAnswer {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct CertificateSeen {
     pub path: String,
-    /// The beginning, seconds since 1970.
+    /// The start of the validity, in seconds since 1970.
     pub begins: i64,
-    /// Until when, seconds since 1970.
+    /// The end of the validity, in seconds since 1970.
     pub ends: i64,
 }
 
@@ -152,7 +152,7 @@ pub(in crate::host) fn free_space(
 
 pub(in crate::host) fn offset(clock: Discipline, limits: &Limits) -> Result<String, (String, &'static str)> {
     if !clock.synchronised {
-        // Nobody knows its distance: see time.sync.
+        // The offset is unknown: see time.sync.
         return Ok("not synchronised, so no offset is known".to_owned());
     }
     let millis = clock.offset_micros / 1_000;

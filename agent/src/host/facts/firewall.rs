@@ -1,9 +1,10 @@
-//! Firewalls: what their files say.
+//! Parses the configuration files of firewalls.
 
 use std::collections::BTreeSet;
 
-/// The plain rules of ufw's `user.rules`, as `ufw allow` takes them: `6443/tcp`, `2379:2380/tcp`, `from 10.42.0.0/16`. Rules that
-/// say more (an interface, a direction, a refusal) are left out: they open less than ours.
+/// The plain rules of ufw's `user.rules`, as `ufw allow` takes them: `6443/tcp`, `2379:2380/tcp`,
+/// `from 10.42.0.0/16`. Rules with more conditions (an interface, a direction, a refusal) are left out,
+/// because they open less than ours.
 pub fn parse_ufw(text: &str) -> BTreeSet<String> {
     let tuples = text.lines().filter_map(|line| line.strip_prefix("### tuple ### "));
     tuples
@@ -25,8 +26,8 @@ pub fn parse_ufw(text: &str) -> BTreeSet<String> {
         .collect()
 }
 
-/// Whether an nftables.conf(5) has a base chain on input or forward that refuses whatever it has not accepted:
-/// by its policy, or by a rule without conditions. Comments do not count.
+/// Whether an nftables.conf(5) has a base chain on input or forward that refuses whatever it has not
+/// accepted: by its policy, or by a rule without conditions. Comments do not count.
 pub fn parse_nftables(text: &str) -> bool {
     let mut hooked = false;
     for line in text.lines().map(|line| line.split('#').next().unwrap_or_default()) {

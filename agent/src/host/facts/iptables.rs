@@ -16,7 +16,7 @@ const JUMP_LIMIT: usize = 8;
 pub struct ClosedChain {
     /// `INPUT` or `FORWARD`.
     pub name: &'static str,
-    /// How it ends: `REJECT`, `DROP` or `policy DROP`.
+    /// The chain's final verdict: `REJECT`, `DROP` or `policy DROP`.
     pub end: String,
     /// The rules that accept new connections before that end.
     accepts: Vec<Match>,
@@ -94,7 +94,8 @@ struct Walk<'a> {
 }
 
 impl<'a> Walk<'a> {
-    /// Collects the accepting rules of a chain. Returns the target that takes all remaining packets, if one does.
+    /// Collects the accepting rules of a chain. Returns the target that takes all remaining packets, if one
+    /// does.
     fn follow(&mut self, chain: &str, outer: &Match, depth: usize) -> Option<&'a str> {
         let lines = self.lines;
         for line in lines {

@@ -12,7 +12,7 @@ pub struct OsRelease {
     pub pretty: String,
 }
 
-/// Parses os-release; keys that are missing are empty, or `linux` for the id, as the specification says.
+/// Parses os-release; keys that are missing are empty, or `linux` for the id, as specified.
 pub fn parse_os_release(text: &str) -> OsRelease {
     let mut keys: BTreeMap<&str, String> = BTreeMap::new();
     for line in text.lines().map(str::trim).filter(|line| !line.starts_with('#')) {
@@ -33,7 +33,7 @@ pub fn parse_os_release(text: &str) -> OsRelease {
     }
 }
 
-/// Names of loaded modules from `/proc/modules`; a module on its way in or out does not count.
+/// Names of loaded modules from `/proc/modules`; a module that is loading or unloading does not count.
 pub fn parse_modules(text: &str) -> BTreeSet<String> {
     text.lines()
         .filter(|line| line.split_whitespace().nth(4).is_none_or(|state| state == "Live"))
@@ -42,8 +42,8 @@ pub fn parse_modules(text: &str) -> BTreeSet<String> {
         .collect()
 }
 
-/// Names of modules from `modules.builtin` (a path a line) or `modules.dep` (a path, a colon, its dependencies): compressed
-/// files count, and a dash in a file name is an underscore in the kernel.
+/// Names of modules from `modules.builtin` (a path a line) or `modules.dep` (a path, a colon, its
+/// dependencies): compressed files count, and a dash in a file name is an underscore in the kernel.
 pub fn parse_module_paths(text: &str) -> BTreeSet<String> {
     text.lines()
         .filter_map(|line| line.split([':', ' ']).next())

@@ -1,4 +1,4 @@
-//! Interfaces by their numbers, and the limits of the first process.
+//! The properties of interfaces, and the limits of the first process.
 
 use serde::Serialize;
 

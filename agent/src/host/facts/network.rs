@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::profile::Protocol;
 
-/// A socket that waits for traffic.
+/// A listening socket.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listener {
     pub protocol: Protocol,
@@ -13,11 +13,11 @@ pub struct Listener {
     pub port: u16,
     /// Inode of the socket, by which its process can be found.
     pub inode: u64,
-    /// Name of the process, once it was looked for and found.
+    /// Name of the process, once it has been found.
     pub owner: Option<String>,
 }
 
-/// Sockets that wait for traffic in `/proc/net/{tcp,tcp6,udp,udp6}`: listening TCP, unconnected UDP.
+/// Parses the listening sockets in `/proc/net/{tcp,tcp6,udp,udp6}`: listening TCP, unconnected UDP.
 pub fn parse_sockets(text: &str, protocol: Protocol) -> Result<Vec<Listener>, String> {
     let wanted_state = match protocol {
         Protocol::Tcp => "0A",
@@ -73,8 +73,8 @@ pub fn parse_name_servers(text: &str) -> Vec<String> {
 /// The name server of several clouds, at the address of their metadata service.
 const OF_CLOUDS: Ipv4Addr = Ipv4Addr::new(169, 254, 169, 254);
 
-/// Whether a pod could ask this name server: not loopback, link-local, multicast or unspecified, which is k3s's own rule. From v1.33.4 on
-/// k3s takes that of the clouds.
+/// Whether a pod could use this name server. By k3s's own rule it must not be loopback, link-local, multicast
+/// or unspecified. From v1.33.4 on, k3s accepts the name server of the clouds.
 pub fn reaches_pods(server: &str, takes_clouds: bool) -> bool {
     match server.split('%').next().unwrap_or_default().parse::<IpAddr>() {
         Ok(IpAddr::V4(OF_CLOUDS)) => takes_clouds,

@@ -44,23 +44,24 @@ pub fn parse_swaps(text: &str) -> Result<Vec<ActiveSwap>, String> {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FstabLine<'a> {
-    /// Blank or a comment: nobody's business.
+    /// A blank line or a comment.
     Comment,
     /// A file system that is not swap.
     Other,
     /// An entry of type `swap`, with its first field.
     Swap(&'a str),
-    /// A line with fewer than three fields: no program can read it, and neither do we.
+    /// A line with fewer than three fields. No program can read it, so it is ignored.
     Nonsense,
 }
 
-/// The lines of an fstab with their line ends: the bytes of each, and their text. A byte that is no UTF-8 (a comment in Latin-1) stands
-/// in the text as U+FFFD.
+/// The lines of an fstab with their line ends, each as bytes and as text. A byte that is not UTF-8 (a comment
+/// in Latin-1) becomes U+FFFD in the text.
 pub fn fstab_lines(content: &[u8]) -> impl Iterator<Item = (&[u8], Cow<'_, str>)> {
     content.split_inclusive(|byte| *byte == b'\n').map(|line| (line, String::from_utf8_lossy(line)))
 }
 
-/// Judges one line of fstab by fstab(5): fields separated by blanks, the third is the type; a comment starts with `#`.
+/// Judges one line of fstab by fstab(5): fields separated by blanks, the third is the type; a comment starts
+/// with `#`.
 pub fn fstab_line(line: &str) -> FstabLine<'_> {
     let mut fields = line.split([' ', '\t', '\r', '\n']).filter(|field| !field.is_empty());
     match (fields.next(), fields.next(), fields.next()) {
@@ -88,7 +89,7 @@ pub fn device_of(spec: &str) -> String {
     unescape(spec)
 }
 
-/// Octal escapes of the kernel and of fstab (`\040` is a blank).
+/// Decodes the octal escapes of the kernel and of fstab (`\040` is a space).
 pub fn unescape(text: &str) -> String {
     String::from_utf8_lossy(&unescaped(text.as_bytes())).into_owned()
 }
@@ -131,14 +132,15 @@ pub struct ZramDevice {
     pub swap: bool,
 }
 
-/// Parses a zram-generator.conf(5): sections `[zramN]`; `mount-point` or another `fs-type` than `swap` means no swap.
+/// Parses a zram-generator.conf(5): sections `[zramN]`; `mount-point` or another `fs-type` than `swap` means
+/// no swap.
 pub fn parse_zram(text: &str) -> Vec<ZramDevice> {
     let mut devices: Vec<ZramDevice> = Vec::new();
     for line in text.lines().map(str::trim) {
         if let Some(name) = line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
             let name = name.trim();
             let number = name.strip_prefix("zram").is_some_and(|digits| digits.parse::<u32>().is_ok());
-            // A section that is no device takes its keys with it.
+            // The keys of a section that is not a device are ignored with it.
             devices.push(ZramDevice {
                 name: if number { name.to_owned() } else { String::new() },
                 swap: number,

@@ -12,7 +12,7 @@ pub struct SysctlFile {
     pub sets: Vec<(String, String, usize)>,
 }
 
-/// The directories, the one that wins over the others for the same name first.
+/// The directories, in order of precedence for files of the same name, highest first.
 pub const DIRECTORIES: [&str; 5] =
     ["/etc/sysctl.d", "/run/sysctl.d", "/usr/local/lib/sysctl.d", "/usr/lib/sysctl.d", "/lib/sysctl.d"];
 
@@ -27,8 +27,9 @@ pub fn key_path(key: &str) -> String {
     if dotted { key.chars().map(swapped).collect() } else { key.to_owned() }
 }
 
-/// Parses a sysctl file: `key = value` with blanks trimmed, `#` and `;` comments, a leading `-` that tolerates failure.
-/// Lines without `=` are left out. A key may be a pattern, which never overrides an explicit line.
+/// Parses a sysctl file: `key = value` with blanks trimmed, `#` and `;` comments, a leading `-` that
+/// tolerates failure. Lines without `=` are left out. A key may be a pattern, which never overrides an
+/// explicit line.
 pub fn parse_file(text: &str) -> Vec<(String, String, usize)> {
     let mut sets = Vec::new();
     for (number, line) in text.lines().enumerate() {
@@ -43,13 +44,13 @@ pub fn parse_file(text: &str) -> Vec<(String, String, usize)> {
     sets
 }
 
-/// A value with its blanks made single: how the kernel prints and how files write the same value differ in tabs.
+/// Collapses whitespace in a value. The kernel and the files differ in their use of tabs for the same value.
 pub fn plain(value: &str) -> String {
     value.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// Orders the files of all directories as systemd-sysctl and procps read them: by name, the first directory winning a name.
-/// `files` comes in the order of [`DIRECTORIES`].
+/// Orders the files of all directories as systemd-sysctl and procps read them: by name, the first directory
+/// winning a name. `files` comes in the order of [`DIRECTORIES`].
 pub fn in_order(files: Vec<SysctlFile>) -> Vec<SysctlFile> {
     let mut by_name: BTreeMap<String, SysctlFile> = BTreeMap::new();
     for file in files {

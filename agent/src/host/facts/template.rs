@@ -6,7 +6,7 @@ pub struct ContainerdTemplate {
     pub path: String,
     /// A field that it uses and that k3s 1.36 does not have, such as `.NodeConfig.NoFlannel`.
     pub removed_field: Option<String>,
-    /// Whether it tells containerd where the network plugins are, itself or through k3s's base template.
+    /// Whether it sets containerd's path to the network plugins, itself or through k3s's base template.
     pub configures_cni: bool,
 }
 

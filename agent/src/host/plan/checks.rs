@@ -103,7 +103,7 @@ pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostWanted) -> Opt
     }
 }
 
-/// A row about an identifier that must be unique. The agent knows the other machines, so its result counts.
+/// A row about an identifier that must be unique. The agent sees the other machines, so its result counts.
 fn unique(judged: Option<RowResult>, rule: Rule, wanted: &HostWanted) -> Option<RowResult> {
     match wanted.shared.iter().find(|why| why.rule == rule) {
         Some(why) => Some(RowResult::missing(why.detail.clone(), why.next.clone())),
@@ -111,7 +111,7 @@ fn unique(judged: Option<RowResult>, rule: Rule, wanted: &HostWanted) -> Option<
     }
 }
 
-/// A k3s that runs here while the ledger knows of no data of k3s.
+/// Reports a k3s that runs here while the ledger records no k3s data.
 fn other_k3s(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
     if wanted.k3s_runs {
         return None;
@@ -162,7 +162,7 @@ fn programs(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
     })
 }
 
-/// A machine has them; a container has what its host gives it.
+/// A machine has kernel messages. A container has them only if its host provides them.
 fn kernel_messages(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
     if live.container.is_absent() || wanted.k3s_runs {
         return None;
@@ -282,13 +282,13 @@ pub(super) fn minor(version: &str) -> Option<u32> {
     Some(numbers(version)?.0)
 }
 
-/// Minor number and patch of the same.
+/// The minor and patch numbers of such a version.
 fn numbers(version: &str) -> Option<(u32, u32)> {
     let mut numbers = version.strip_prefix('v').unwrap_or(version).split(['.', '+', '-']);
     (numbers.next()? == "1").then(|| Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?)))?
 }
 
-/// Flannel's default backend ends k3s on a kernel without VXLAN.
+/// With flannel's default backend, k3s exits on a kernel without VXLAN.
 fn vxlan(files: &FileFacts, live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
     if !matches!(wanted.flannel_backend.as_str(), "" | "vxlan") {
         return None;
@@ -384,7 +384,8 @@ fn advertisements(live: &LiveFacts) -> Option<RowResult> {
     })
 }
 
-/// The kernel takes the larger of two numbers: that of all interfaces, and the interface's own. 1 is strict, 2 is loose.
+/// The kernel takes the larger of two numbers: that of all interfaces, and the interface's own. 1 is strict,
+/// 2 is loose.
 fn reverse_path(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
     let all = live.sysctls.get(LiveFacts::RP_FILTER)?;
     let own = machine::interface(live, wanted);

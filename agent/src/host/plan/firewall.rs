@@ -1,4 +1,4 @@
-//! Reports the firewall of the host, or opens it if the configuration says so.
+//! Reports the firewall of the host, or opens it if that is configured.
 
 use ipnet::IpNet;
 
@@ -261,7 +261,7 @@ mod tests {
         assert_eq!(said(alpine.path()), named("/etc/nftables.nft"));
         put(alpine.path(), "/etc/runlevels/default/firewalld", "");
         assert_eq!(said(alpine.path())[0], "firewalld starts at boot");
-        // Left-overs of another init system start nothing.
+        // Leftovers of another init system start nothing.
         fs::create_directory(&alpine.path().join("usr/lib/systemd/system"), 0o755).unwrap();
         assert_eq!(said(alpine.path()), Vec::<String>::new());
     }

@@ -9,7 +9,7 @@ use crate::host::probe::is_bridge_of_pods;
 use crate::host::{LiveFacts, SysctlFile};
 use crate::profile::{FORWARDING, SYSCTL_FILE};
 
-/// `ipv4` or `ipv6`, of the key that stands in the table.
+/// The family of a key in the table: `ipv4` or `ipv6`.
 fn family(key: &str) -> &'static str {
     if key == FORWARDING { "ipv4" } else { "ipv6" }
 }
@@ -25,7 +25,7 @@ pub(super) fn closed(key: &str, live: &LiveFacts, wanted: &HostWanted) -> Vec<St
     live.forwarding.yes().map(|all| closed_among(key, all, node)).unwrap_or_default()
 }
 
-/// The same, of switches by their paths.
+/// Like `closed`, for switches given by their paths.
 pub(in crate::host) fn closed_among(
     key: &str,
     switches: &BTreeMap<String, String>,

@@ -1,4 +1,4 @@
-//! Modules, sysctls and the files that keep them.
+//! Modules, sysctls and the files that persist them.
 
 use std::path::Path;
 
@@ -296,8 +296,8 @@ pub(super) fn keep_sysctls(facts: &HostFacts, wanted: &HostWanted) -> RowResult 
         .fold(judged, |judged, (detail, next)| judged.also(HostVerdict::Missing, detail, next))
 }
 
-/// Whether a key is there when the file is read at boot: now, or once the module of the table that makes it is loaded. procps ends
-/// in failure over a key that is not there.
+/// Whether a key exists when the file is read at boot: now, or once the module of the table that creates it
+/// is loaded. procps fails on a missing key.
 fn kept_key(key: &'static str, facts: &HostFacts, wanted: &HostWanted) -> Known<()> {
     let Some(live) = &facts.live else {
         // The kernel of an image is unknown.
@@ -305,7 +305,7 @@ fn kept_key(key: &'static str, facts: &HostFacts, wanted: &HostWanted) -> Known<
     };
     if key == IPV6_FORWARDING {
         match learned_route(live) {
-            // Not at the next boot either.
+            // The key will not exist at the next boot either.
             Known::Yes(_) => return Known::Absent,
             Known::Absent => {}
             Known::Unknown(unread) => return Known::Unknown(unread),
@@ -368,7 +368,7 @@ fn largest(key: &str, least: u64, others: &[SysctlFile]) -> u64 {
     set.filter_map(|(_, value, _)| value.parse().ok()).max().unwrap_or(0).max(least)
 }
 
-/// A file that is read after ours and sets the key to something that is not enough.
+/// A file that is read after ours and sets the key to an insufficient value.
 fn later_override(key: &str, wish: Wish, others: &[SysctlFile]) -> Option<(String, String)> {
     let next = || format!("remove the line, or leave this row to others: host.skip = [\"sysctl.{key}\"]");
     if matches!(key, FORWARDING | IPV6_FORWARDING) {

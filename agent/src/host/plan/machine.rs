@@ -81,7 +81,7 @@ pub(super) fn interface_name<'a>(live: &'a LiveFacts, wanted: &'a HostWanted) ->
     wanted.interface.as_ref().or_else(|| routes.into_iter().find_map(Known::yes)).map(String::as_str)
 }
 
-/// That interface, with what it says of itself.
+/// That interface, with its properties.
 pub(super) fn interface<'a>(
     live: &'a LiveFacts,
     wanted: &'a HostWanted,

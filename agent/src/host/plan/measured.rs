@@ -7,7 +7,7 @@ use crate::host::{CertificateSeen, Examined, LiveFacts, PEER_PORTS, PathSeen, Pe
 use crate::profile::Check;
 use crate::types::{Known, Why};
 
-/// At its start k3s renews certificates that end within 120 days (90 in older releases). So less than this
+/// At its start k3s renews certificates that expire within 120 days (90 in older releases). So less than this
 /// remains only if k3s has not restarted for most of a year.
 const RENEW_DAYS: i64 = 30;
 const SECONDS_PER_DAY: i64 = 86_400;
@@ -147,7 +147,7 @@ fn peers(port: Option<u16>, answers: &[PeerAnswer]) -> Option<RowResult> {
     })
 }
 
-/// IPv6 asks for 1,280 bytes, and VXLAN takes 50.
+/// IPv6 needs 1,280 bytes, and VXLAN takes 50.
 const MIN_PATH_MTU: u32 = 1_330;
 
 /// The largest packets that get to the peers. Flannel derives the packet size of pods from the interface, not

@@ -15,7 +15,7 @@ use crate::types::Known;
 
 /// Name prefixes of the bridges that other container engines and hypervisors create.
 const FOREIGN_BRIDGES: [&str; 7] = ["docker", "br-", "podman", "nerdctl", "virbr", "lxdbr", "lxcbr"];
-/// Name prefixes of interfaces that network plugins create, where [`kind_of`] takes them for something else.
+/// Name prefixes of interfaces that network plugins create, which [`kind_of`] classifies as something else.
 const PLUGIN_INTERFACES: [&str; 4] = ["tunl", "vxlan.calico", "wireguard.cali", "weave"];
 /// Networks to suggest instead of one that is in use.
 const SPARE_POD_NETWORKS: [&str; 3] = ["10.52.0.0/16", "172.28.0.0/16", "fd52::/56"];
@@ -28,7 +28,7 @@ pub struct ClusterNetworks {
     services: Vec<IpNet>,
     /// The cluster's DNS service. A host may use it as a name server on purpose.
     dns: Vec<IpAddr>,
-    /// Each address with what it is, such as "the seed".
+    /// Each address with a description, such as "the seed".
     configured: Vec<(&'static str, IpAddr)>,
 }
 
@@ -215,7 +215,7 @@ fn conflicts(used: &[Used], live: &LiveFacts, wanted: &HostWanted) -> Vec<Confli
     found
 }
 
-/// A network of the same family as `old` that holds nothing that this machine knows.
+/// A network of the same family as `old` that overlaps nothing known on this machine.
 fn spare(old: IpNet, spares: &[&'static str], live: &LiveFacts, wanted: &HostWanted) -> Option<&'static str> {
     let routes = live.routes.yes().into_iter().flatten().map(|route| route.destination);
     let taken: Vec<IpNet> = routes.chain(essential(live, wanted).iter().map(|one| one.network)).collect();

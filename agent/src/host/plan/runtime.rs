@@ -70,7 +70,7 @@ pub(super) fn snapshotter(live: &LiveFacts, wanted: &HostWanted) -> Option<RowRe
         "mount a local disk at k3s's data directory, or set k3s.data-dir to one; or write snapshotter = \"native\" \
          under [k3s.server-config] and [k3s.agent-config] in muster.toml, which needs more space",
     );
-    // The root of a container is an overlay as a rule, also where a setup is only built or tried.
+    // The root of a container is usually an overlay, even if a setup is only built or tried there.
     Some(if mount.kind == "overlay" && !live.container.is_absent() { judged.harmless() } else { judged })
 }
 

@@ -14,7 +14,7 @@ pub enum HostAct {
     SwapOff {
         /// Path of the area, as the kernel names it.
         path: String,
-        /// Its priority, to put back.
+        /// Its priority, for undoing the step.
         priority: i32,
     },
     /// Writes or removes a file or link.
@@ -24,12 +24,12 @@ pub enum HostAct {
         /// The current state. It is checked again just before the change.
         before: Option<FileState>,
         after: Option<FileState>,
-        /// For people: what this does.
+        /// A description of the step, for people.
         does: String,
-        /// For people: what changes in it, never a whole file.
+        /// The changed lines, for people. Never a whole file.
         lines: Vec<String>,
     },
-    /// systemd told to read its units again.
+    /// Makes systemd reload its units.
     ReloadUnits,
     LoadModule {
         name: &'static str,
@@ -38,16 +38,16 @@ pub enum HostAct {
         package: Package,
         manager: Manager,
     },
-    /// A rule added to ufw.
+    /// Adds a rule to ufw.
     UfwAllow {
         /// As `ufw allow` takes it.
         rule: String,
     },
-    /// A sysctl set in the running kernel.
+    /// Sets a sysctl in the running kernel.
     SetSysctl {
         /// Its key, as sysctl takes it.
         key: String,
-        /// Its value now: asked again just before.
+        /// Its current value. It is checked again just before the change.
         before: String,
         after: String,
     },
@@ -78,7 +78,7 @@ pub struct HostStep {
     pub why: Why,
 }
 
-/// For people and machines alike: what it does and why, never the content of a file.
+/// Serialises the action and its reason, never the content of a file.
 impl Serialize for HostStep {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let lines = match &self.act {

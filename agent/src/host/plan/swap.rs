@@ -1,4 +1,5 @@
-//! Swap off: now, and at every later boot. Order: swapoff, fstab, units read again, units masked, units read again.
+//! Turns swap off, now and at every later boot. Order: swapoff, fstab, reload units, mask units, reload
+//! units.
 
 use std::collections::BTreeSet;
 
@@ -175,8 +176,9 @@ fn masks(facts: &HostFacts, judged: &mut RowResult, said: &mut Vec<String>) -> b
     planned || !masked.is_empty()
 }
 
-/// Units that systemd makes of fstab's swap lines, those included that we have commented out: so that the plan is the same
-/// whether systemd has read fstab again or not, and a line that a script puts back stays without effect.
+/// The units that systemd generates from fstab's swap lines, including lines that Muster has commented out.
+/// So the plan is the same whether or not systemd has reread fstab, and a line that a script restores has no
+/// effect.
 fn named_by_fstab(facts: &HostFacts) -> Vec<String> {
     let Some(FileState::File { content, .. }) = facts.files.fstab.yes() else { return Vec::new() };
     let unit = |line: &str| match fstab_line(line.strip_prefix(render::FSTAB_MARK).unwrap_or(line)) {

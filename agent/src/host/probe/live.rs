@@ -18,7 +18,8 @@ use crate::profile::{Effect, Protocol, ROWS, RowKind};
 use crate::types::{Known, try_known, try_yes};
 
 pub(super) fn live(tree: &Tree, heard: Option<Known<Vec<Listener>>>) -> LiveFacts {
-    // Without `sock_diag` the kernel walks its whole table of sockets, which takes long. So this runs in parallel.
+    // Without `sock_diag` the kernel walks its whole table of sockets, which takes long. So this runs in
+    // parallel.
     std::thread::scope(|scope| {
         let walk = heard.is_none().then(|| scope.spawn(|| listeners(tree)));
         let mut facts = all_but_listeners(tree);
@@ -133,8 +134,9 @@ fn sysctl_value(tree: &Tree, key: &str) -> Known<String> {
 /// The PID namespace of the machine itself; the kernel gives it this number at boot.
 const FIRST_PID_NAMESPACE: &str = "pid:[4026531836]";
 
-/// The container manager, by the files of systemd's container interface, Docker and podman. Those of the latter two stay
-/// behind when an image becomes a virtual machine, so they do not count in the first PID namespace.
+/// The container manager, by the files of systemd's container interface, Docker and podman. Those of the
+/// latter two stay behind when an image becomes a virtual machine, so they do not count in the first PID
+/// namespace.
 pub fn container(tree: &Tree) -> Known<String> {
     for path in ["/run/systemd/container", "/run/host/container-manager"] {
         match tree.text(path) {
@@ -155,19 +157,20 @@ pub fn container(tree: &Tree) -> Known<String> {
     Known::Absent
 }
 
-/// Where k3s keeps its data unless it is told otherwise.
+/// k3s's default data directory.
 const DATA_DIR: &str = "/var/lib/rancher/k3s";
 
 fn programs(tree: &Tree) -> Known<(String, bool)> {
-    // Another tree's mounts are not here.
+    // This process's mounts do not apply to another tree.
     let other = crate::k3s::other_programs().filter(|_| tree.root() == Path::new("/"));
     other.map_or(Known::Absent, |other| {
         Known::Yes((other.to_owned(), !crate::k3s::is_read_only(Path::new(other))))
     })
 }
 
-/// The mounts that decide which files below `/proc` are writable. systemd gives a unit with a sandbox a `/proc` of its own, which is writable in a container whose own
-/// one is not, and leads to the settings of the machine outside. So what process 1 may not write, this process leaves alone.
+/// The mounts that decide which files below `/proc` are writable. systemd gives a sandboxed unit its own
+/// `/proc`. That one is writable even in a container whose `/proc` is not, and leads to the host's settings.
+/// So this process does not write files that process 1 may not write.
 fn proc_mounts(tree: &Tree) -> Known<Vec<Mount>> {
     let read = |path| tree.text(path).map(|text| Mount::parse_all(text.as_bytes()));
     read("/proc/self/mountinfo").map(|own| {
@@ -209,7 +212,7 @@ fn mount_of(tree: &Tree, path: &Path) -> Known<Mount> {
     })
 }
 
-/// A process of k3s on this machine. One in a container has a number there, too, and is that container's.
+/// A process of k3s on this machine. A process in a container has a second PID there, and does not count.
 pub fn k3s_process(tree: &Tree) -> Known<String> {
     let processes = try_yes!(tree.names("/proc"));
     for pid in processes.iter().filter(|name| name.bytes().all(|byte| byte.is_ascii_digit())) {
@@ -218,7 +221,8 @@ pub fn k3s_process(tree: &Tree) -> Known<String> {
         let Some(name @ ("k3s" | "k3s-server" | "k3s-agent")) = name.yes().map(|name| name.trim()) else {
             continue;
         };
-        // Muster itself asks a new binary for its release. A process that has just ended has no arguments.
+        // Muster itself runs a new binary to read its release. A process that has just ended has no
+        // arguments.
         let arguments = tree.text(&format!("/proc/{pid}/cmdline"));
         if arguments.yes().is_some_and(|line| line.is_empty() || line.ends_with("\0--version\0")) {
             continue;
@@ -266,7 +270,7 @@ fn links(tree: &Tree) -> Known<BTreeMap<String, Link>> {
     let names = try_yes!(tree.names(CLASS));
     let mut links = BTreeMap::new();
     for name in names.into_iter().filter(|name| kind_of(name) != LinkKind::Container) {
-        // `bonding_masters` is a file among the directories, and a link may go away between two looks.
+        // `bonding_masters` is a file among the directories, and a link may disappear between two reads.
         let (Known::Yes(mtu), Known::Yes(mac)) =
             (tree.text(&format!("{CLASS}/{name}/mtu")), tree.text(&format!("{CLASS}/{name}/address")))
         else {
@@ -294,7 +298,8 @@ fn advertised(tree: &Tree, routes: &Known<Vec<Route>>) -> Known<Vec<(String, Str
     Known::Yes(learned)
 }
 
-/// The kernel's own answer on this machine, its text where it gives none: in a container without `sock_diag`, or of another tree.
+/// Queries the kernel on this machine. Falls back to the text in `/proc` in a container without `sock_diag`,
+/// or for another tree.
 fn listeners(tree: &Tree) -> Known<Vec<Listener>> {
     if tree.root() == Path::new("/")
         && let Ok(listening) = sockets::listening()

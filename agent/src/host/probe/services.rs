@@ -1,4 +1,5 @@
-//! Which services start at boot, by systemd or OpenRC, and the files that firewalls and multipathd load.
+//! Reads the services that start at boot, by systemd or OpenRC, and the files that firewalls and multipathd
+//! load.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +10,8 @@ use crate::types::{Known, try_known, try_yes};
 /// The rule files of nftables on Debian and SUSE, on RHEL, and on Alpine.
 const NFTABLES: [&str; 3] = ["/etc/nftables.conf", "/etc/sysconfig/nftables.conf", "/etc/nftables.nft"];
 
-/// Where Debian, RHEL, Arch and Alpine save iptables rules: the file, whether it is for IPv6, and its service.
+/// Where Debian, RHEL, Arch and Alpine save iptables rules: the file, whether it is for IPv6, and its
+/// service.
 const IPTABLES_FILES: [(&str, bool, &str); 8] = [
     ("/etc/iptables/rules.v4", false, "netfilter-persistent"),
     ("/etc/iptables/rules.v6", true, "netfilter-persistent"),
@@ -21,7 +23,8 @@ const IPTABLES_FILES: [(&str, bool, &str); 8] = [
     ("/etc/iptables/rules6-save", true, "ip6tables"),
 ];
 
-/// A file counts unless its service is installed and disabled. Without the service, a script usually loads it.
+/// A file counts unless its service is installed and disabled. Without the service, a script usually loads
+/// it.
 pub(super) fn saved_iptables(tree: &Tree, enabled: &Known<BTreeSet<String>>) -> Known<Vec<SavedRules>> {
     let mut files = Vec::new();
     for (path, ipv6, service) in IPTABLES_FILES {
@@ -69,7 +72,8 @@ fn matching_files(tree: &Tree, pattern: &str) -> Vec<String> {
     names.map(|name| format!("{directory}/{name}")).collect()
 }
 
-/// The rule files of nftables, and the files that they include, that have a chain that drops. Absent where nftables has no rule file.
+/// The rule files of nftables, and the files that they include, that have a chain that drops. Absent where
+/// nftables has no rule file.
 pub(super) fn nftables_drops(tree: &Tree) -> Known<BTreeSet<String>> {
     let mut drops = BTreeSet::new();
     let mut there = false;
@@ -89,7 +93,8 @@ pub(super) fn nftables_drops(tree: &Tree) -> Known<BTreeSet<String>> {
     if there { Known::Yes(drops) } else { Known::Absent }
 }
 
-/// Services of OpenRC's runlevels, by the names that their units have under systemd. Whoever has systemd starts nothing by these.
+/// Services of OpenRC's runlevels, by the names that their units have under systemd. On a systemd host,
+/// runlevels start nothing.
 fn runlevels(tree: &Tree) -> Known<BTreeSet<String>> {
     const RUNLEVELS: &str = "/etc/runlevels";
     let levels = try_yes!(tree.names(RUNLEVELS));

@@ -12,7 +12,7 @@ use super::own::is_musters;
 use crate::config::{deciding_argument, plain_key};
 use crate::types::{Datastore, lock};
 
-/// A configuration file that k3s could not read either: half-written, or no mapping.
+/// A configuration file that k3s could not read either: half-written, or not a mapping.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("not a YAML mapping: {cause}")]
 pub struct ConfigFileError {
@@ -57,7 +57,7 @@ const MOST_REPEATED: usize = 1_000;
 /// The normalised keys of a YAML mapping. If a key has two spellings, such as `etcd-arg` and `etcd-arg+`, all
 /// values count.
 pub(crate) fn read_mapping(text: &str) -> Result<BTreeMap<String, Value>, ConfigFileError> {
-    // Every tick asks several times for the same few files.
+    // Every tick parses the same few files several times.
     static RECENT: Mutex<Vec<(String, BTreeMap<String, Value>)>> = Mutex::new(Vec::new());
     if let Some((_, keys)) = lock(&RECENT).iter().find(|(known, _)| known == text) {
         return Ok(keys.clone());
@@ -98,12 +98,12 @@ fn parse_mapping(text: &str) -> Result<BTreeMap<String, Value>, ConfigFileError>
     Ok(plain)
 }
 
-/// The items of a list; anything else is a list of one.
+/// The items of a list. Any other value counts as a list of one.
 pub(crate) fn items(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice).iter()
 }
 
-/// Web pages put non-breaking spaces into examples. YAML takes them for text.
+/// Web pages put non-breaking spaces into examples. YAML treats them as text.
 fn odd_space(text: &str) -> Option<String> {
     let line =
         text.lines().position(|line| line.split('#').next().is_some_and(|line| line.contains('\u{a0}')))?;
@@ -136,7 +136,7 @@ fn list(value: &Value) -> Vec<String> {
         .collect()
 }
 
-/// What Go's flag parser takes for false. Anything else counts as set: that is the careful side.
+/// Whether Go's flag parser reads the value as false. Anything else counts as set, which is the safe choice.
 pub(crate) fn is_false(value: &Value) -> bool {
     match value {
         Value::Bool(set) => !set,

@@ -1,5 +1,5 @@
-//! Holds back changes of k3s's flags that need more than a restart. k3s keeps the values that it runs with until
-//! the operator names the flag in `k3s.allow-change`.
+//! Holds back changes of k3s's flags that need more than a restart. k3s keeps the values that it runs with
+//! until the operator names the flag in `k3s.allow-change`.
 
 use std::collections::BTreeMap;
 
@@ -89,7 +89,7 @@ pub fn written(paths: &Paths, role: K3sRole) -> Option<FlagValues> {
     Some(of_role(role).map(|one| (one.name().to_owned(), effective(&keys, &drop_ins, &one))).collect())
 }
 
-/// The values in a server's answer to `/v1-k3s/config`. k3s refuses a joining server that has others.
+/// The values in a server's response to `/v1-k3s/config`. k3s refuses a joining server with other values.
 pub(crate) fn of_server(config: &Value) -> FlagValues {
     const FIELDS: [(&str, &str); 6] = [
         ("DisableCCM", "disable-cloud-controller"),
@@ -107,8 +107,8 @@ pub(crate) fn of_server(config: &Value) -> FlagValues {
     shown.map(|one| (one.name().to_owned(), value_in(&keys, &one))).collect()
 }
 
-/// Puts the `running` values into the settings, and says what was asked for instead. `settings` include the
-/// operator's `config.yaml`.
+/// Puts the `running` values into the settings, and reports the values that were requested instead.
+/// `settings` include the operator's `config.yaml`.
 pub fn hold(running: &FlagValues, settings: &mut K3sSettings, role: K3sRole, paths: &Paths) -> Vec<Why> {
     let (drop_ins, mut notes) = (drop_ins(paths), Vec::new());
     let keys = if role == K3sRole::Server { &mut settings.server_config } else { &mut settings.agent_config };

@@ -1,4 +1,4 @@
-//! k3s's configuration: what it should be, what it is, and which changes must wait.
+//! k3s's configuration: the wanted and the current one, and the changes that must wait.
 
 pub(crate) mod config_file;
 pub mod held;

@@ -91,7 +91,7 @@ fn overridden(settings: &K3sSettings, paths: &Paths) -> Vec<Why> {
     }
     for (flag, ours) in settings.shared_flags() {
         let Some(file) = files.iter().rfind(|file| file.keys.contains_key(flag)) else { continue };
-        // Once k3s is set up, its flags are compared with what it runs with.
+        // Once k3s is set up, its flags are compared with the values that it runs with.
         if own.is_empty() && unsettled(&file.keys, settings).iter().any(|one| one.key == flag) {
             let theirs = brief(&texts(&file.keys[flag]).join(","));
             let detail = format!(
@@ -144,7 +144,8 @@ fn with_users_file(settings: &K3sSettings, paths: &Paths) -> (K3sSettings, Vec<W
             "data-dir" | "d" => Some(settings.data_dir.display().to_string()),
             _ => shared.map(|(_, value)| value.to_owned()),
         };
-        // The address of a database may hold a password. Before k3s is set up, it blocks the founding instead.
+        // The address of a database may hold a password. Before k3s is set up, it blocks the founding
+        // instead.
         let detail = match ours {
             Some(ours) => format!("{sets} to {theirs:?}, and k3s gets {ours:?} from Muster's settings"),
             None if has.is_some() => format!("{sets}, which this cluster does not have"),
@@ -276,16 +277,17 @@ pub(crate) fn drop_ins(paths: &Paths) -> Vec<OperatorsFile> {
     files.filter_map(|(_, path)| read(path)).collect()
 }
 
-/// Whether the configuration that Muster wrote here names an interface for pods' packets; nothing where it wrote none.
+/// Whether the configuration that Muster wrote here names an interface for pods' packets. `None` if Muster
+/// wrote none.
 pub fn names_interface(paths: &Paths) -> Option<bool> {
     let text = fs::known_text(&paths.config()).yes()?.clone();
     is_musters(&text).then(|| read_mapping(&text).is_ok_and(|keys| keys.contains_key("flannel-iface")))
 }
 
-/// Keeps a `config.yaml` that Muster did not write, or that somebody edited, before another one takes its place.
+/// Keeps a `config.yaml` that Muster did not write, or that somebody edited, before another one replaces it.
 ///
 /// # Errors
-/// When it cannot be renamed, or it cannot be told whose it is; it stays then.
+/// When it cannot be renamed, or its author cannot be determined. It stays in place then.
 pub(crate) fn keep(config: &Path) -> Result<(), FsError> {
     match fs::read(config)? {
         Some(text) if !text.starts_with(MARK.as_bytes()) => {
@@ -305,7 +307,7 @@ pub(crate) fn keep(config: &Path) -> Result<(), FsError> {
 /// file is kept.
 ///
 /// # Errors
-/// When it stays.
+/// When the file remains.
 pub fn disarm(paths: &Paths) -> Result<(), FsError> {
     keep(&paths.config())?;
     fs::remove(&paths.config())
@@ -396,7 +398,7 @@ pub(crate) mod tests {
         assert_eq!(fs::read_text(&kept).unwrap().as_deref(), Some(WRITTEN));
         assert_eq!(fs::read_text(&paths.config()).unwrap(), Some(ours));
         assert_eq!(with_users_keys(&settings(), &paths).0.server_config, first.server_config);
-        // Its place is taken once: Muster's own file is replaced without a trace.
+        // Only the operator's file is kept. Muster's own file is replaced without a trace.
         place::put(&[WantedFile { content: Secret::new(format!("{MARK} again\n")), ..wanted }]).unwrap();
         assert_eq!(fs::read_text(&kept).unwrap().as_deref(), Some(WRITTEN));
         disarm(&paths).unwrap();

@@ -25,12 +25,12 @@ pub(crate) const FILE: &str = "k3s-cluster.json";
 /// Set where an external database keeps the cluster. Its address may change.
 const OUTSIDE: &str = "datastore-endpoint";
 
-/// What is kept of one cluster.
+/// The permanent values of one cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Permanent {
     /// The CA on its certificate.
     certificate: CaHash,
-    /// k3s's keys, with the values with which it served here first; none before that.
+    /// k3s's keys, with the values with which it first served here. `None` before that.
     #[serde(default)]
     keys: Option<BTreeMap<String, String>>,
     /// CAs that this one, or one of these, has signed; the newest last.
@@ -42,7 +42,7 @@ pub struct Permanent {
 }
 
 impl Permanent {
-    /// What the state directory has of the cluster with this CA.
+    /// Reads the values of the cluster with this CA from the state directory.
     pub fn read(state_dir: &Path, certificate: &CaHash) -> Self {
         let text = fs::known_text(&state_dir.join(FILE));
         let kept = text.yes().and_then(|text| serde_json::from_str::<Self>(text).ok());
@@ -55,10 +55,10 @@ impl Permanent {
         })
     }
 
-    /// Keeps it.
+    /// Saves the values.
     ///
     /// # Errors
-    /// When it cannot be written; what was there stands.
+    /// When the file cannot be written. The old one stays.
     pub fn write(&self, state_dir: &Path) -> Result<(), FsError> {
         let text = serde_json::to_vec(self).unwrap_or_default();
         fs::write_atomic(&state_dir.join(FILE), &text, 0o600)
@@ -123,8 +123,8 @@ impl Permanent {
         &self.flags
     }
 
-    /// Records the flags of a k3s that serves, unless its files have changed since it started. Returns whether
-    /// anything is new.
+    /// Records the flags of a k3s that serves, unless its files have changed since it started. Returns
+    /// whether anything is new.
     pub fn keep_flags(&mut self, paths: &Paths, role: K3sRole) -> bool {
         let Some(written) = held::written(paths, role).filter(|written| *written != self.flags) else {
             return false;
@@ -143,7 +143,7 @@ impl Permanent {
         self.flags.extend(flags);
     }
 
-    /// Puts the values of this cluster into the settings, and says what they had instead.
+    /// Puts the values of this cluster into the settings, and reports the values that they had instead.
     pub fn hold(&self, settings: &mut K3sSettings) -> Option<Why> {
         let keys = self.keys.as_ref()?;
         let mut found = Vec::new();
@@ -218,7 +218,7 @@ fn written(paths: &Paths) -> Option<BTreeMap<String, String>> {
     Some(keys)
 }
 
-/// The same for each extra file that k3s reads.
+/// Like `written`, for each extra file that k3s reads.
 fn extra_settings(paths: &Paths) -> Vec<(PathBuf, BTreeMap<String, String>)> {
     drop_ins(paths).into_iter().map(|file| (file.path, permanent_keys(file.keys))).collect()
 }
@@ -272,7 +272,7 @@ mod tests {
         }
     }
 
-    /// The invariant: once a server has served, no settings change what its cluster keeps for life.
+    /// The invariant: once a server has served, no settings change its cluster's permanent values.
     #[test]
     fn a_cluster_keeps_its_networks_whatever_the_settings_say_later() {
         let (_root, paths) = host(FOUNDED);
@@ -281,7 +281,7 @@ mod tests {
         assert_eq!(kept.hold(&mut told), None, "nothing is known before the cluster serves");
         assert!(kept.keep(&paths, &["10.42.3.0/24".into()]));
         kept.write(&paths.state_dir).unwrap();
-        // Whatever is written there later.
+        // Later edits of the file change nothing.
         fs::write_atomic(&paths.config(), FOUNDED.replace("10.4", "10.5").as_bytes(), 0o600).unwrap();
         let mut again = Permanent::read(&paths.state_dir, &ca(1));
         assert!(!again.keep(&paths, &[]) && again == kept);
@@ -297,11 +297,12 @@ mod tests {
         assert_eq!(all(&told), all(&settings()));
         assert!(why.next.contains("k3s.cluster-cidr = \"10.42.0.0/16\""), "{why:?}");
         assert_eq!(again.hold(&mut settings()), None);
-        // Another cluster is another one.
+        // The values do not apply to another cluster.
         assert_eq!(Permanent::read(&paths.state_dir, &ca(2)).hold(&mut changed()), None);
     }
 
-    /// After `k3s certificate rotate-ca` every server has a new CA on its disk, and every worker must name it in its token.
+    /// After `k3s certificate rotate-ca` every server has a new CA on its disk, and every worker must name it
+    /// in its token.
     #[test]
     fn a_ca_that_the_old_one_has_signed_is_the_clusters() {
         let (_root, paths) = host(FOUNDED);

@@ -19,7 +19,8 @@ fn stands(file: &WantedFile) -> bool {
 /// another name.
 ///
 /// # Errors
-/// At the first file that cannot be written; those before it are in place, it and those after it are as they were.
+/// At the first file that cannot be written; those before it are in place, it and those after it are as they
+/// were.
 pub fn put(files: &[WantedFile]) -> Result<Vec<PathBuf>, FsError> {
     let mut written = Vec::new();
     for file in files {
@@ -52,7 +53,7 @@ fn ask_again(unit: &Path) -> Result<bool, FsError> {
         return Ok(false);
     }
     fs::remove_synced(&asks_not)?;
-    // One with other drop-ins stays.
+    // The directory stays if it has other drop-ins.
     let _ = fs::remove_directory(&drop_ins);
     Ok(true)
 }

@@ -1,4 +1,4 @@
-//! Values to file text: config.yaml, token files, the unit of systemd and the script of OpenRC.
+//! Renders files from values: config.yaml, token files, the systemd unit and the OpenRC script.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -23,8 +23,8 @@ pub struct WantedFile {
     pub mode: u32,
 }
 
-/// The files of a specification in the order in which they must be written: secrets first, config.yaml last, so that a
-/// configuration never names a token that is not there.
+/// The files of a specification in the order in which they must be written: secrets first, config.yaml last,
+/// so that a configuration never names a token that is not there.
 pub fn files(spec: &K3sSpec, paths: &Paths) -> Vec<WantedFile> {
     let file = |name: &str, content: Secret| WantedFile {
         path: paths.config_dir().join(name),
@@ -64,9 +64,9 @@ fn fixed_flags(spec: &K3sSpec) -> String {
     }
 }
 
-/// How long pods have in all to end when the machine is shut down.
+/// The total time that pods have to end when the machine is shut down.
 pub const GRACE: Duration = Duration::from_secs(90);
-/// What of it is left for Kubernetes' own pods, which end last.
+/// The part of that time that is reserved for Kubernetes' own pods, which end last.
 const GRACE_OF_SYSTEM: Duration = Duration::from_secs(20);
 
 /// The kubelet's shutdown settings. k3s 1.32 and newer reads them after its own defaults and before an
@@ -82,7 +82,8 @@ pub fn shutdown_file(paths: &Paths) -> WantedFile {
     WantedFile { path, content: Secret::new(text), mode: 0o600 }
 }
 
-/// config.yaml: keys in alphabetical order, every text in double quotes, so that no value can be read as another type.
+/// config.yaml: keys in alphabetical order, every text in double quotes, so that no value can be read as
+/// another type.
 pub fn config_text(spec: &K3sSpec) -> String {
     let mut text = format!(
         "# Written by muster for k3s {}; changes are overwritten.\n# Add keys with k3s.{}-config in muster's configuration.\n",
@@ -111,7 +112,7 @@ fn scalar(value: &Value) -> String {
     match value {
         Value::Bool(set) => set.to_string(),
         Value::Number(number) if number.is_i64() || number.is_u64() => number.to_string(),
-        // YAML's idea of a fraction differs between versions; k3s makes text of it anyway.
+        // YAML versions differ in their syntax for fractions. k3s converts them to text anyway.
         Value::Number(number) => quoted(&number.to_string()),
         Value::String(text) => quoted(text),
         // The specification holds no other kinds; JSON is valid YAML.
@@ -119,7 +120,7 @@ fn scalar(value: &Value) -> String {
     }
 }
 
-/// A YAML double-quoted scalar in plain ASCII: what is not printable ASCII is escaped.
+/// A YAML double-quoted scalar in plain ASCII. Anything but printable ASCII is escaped.
 fn quoted(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + 2);
     out.push('"');
@@ -146,20 +147,21 @@ fn quoted(text: &str) -> String {
     out
 }
 
-/// Variables of k3s that would contradict what Muster decides: cluster, token, name, ports and the kubeconfig's place. Nothing may
-/// hand them in from outside. All others, such as proxies, are an operator's.
+/// Variables of k3s that would contradict Muster's decisions: cluster, token, name, ports and the
+/// kubeconfig's path. They must not be passed in from outside. All others, such as proxies, are left to the
+/// operator.
 pub(crate) const UNSET: &str = "K3S_URL K3S_TOKEN K3S_TOKEN_FILE K3S_AGENT_TOKEN K3S_AGENT_TOKEN_FILE K3S_CLUSTER_INIT \
 K3S_CLUSTER_RESET K3S_CLUSTER_RESET_RESTORE_PATH K3S_CONFIG_FILE K3S_DATA_DIR K3S_DATASTORE_ENDPOINT K3S_DATASTORE_CAFILE \
 K3S_DATASTORE_CERTFILE K3S_DATASTORE_KEYFILE K3S_NODE_NAME K3S_KUBECONFIG_OUTPUT K3S_KUBECONFIG_MODE K3S_LB_SERVER_PORT \
 K3S_SUPERVISOR_PORT K3S_APISERVER_PORT K3S_APISERVER_BIND_ADDRESS";
 
-/// Whether the text of a service is one that Muster wrote: all of them ask the gate.
+/// Whether Muster wrote the text of a service. All of Muster's services call the gate.
 pub(crate) fn is_musters_service(text: &str) -> bool {
     text.contains("muster gate ")
 }
 
-/// The files in which k3s's own installer and documentation put variables such as `HTTPS_PROXY`. Nobody knows beforehand which role a
-/// machine takes: an agent reads the server's files, too, and its own after them.
+/// The files in which k3s's own installer and documentation put variables such as `HTTPS_PROXY`. A machine's
+/// role is not known in advance, so an agent reads the server's files too, and then its own.
 fn environment_files(role: K3sRole) -> impl Iterator<Item = String> {
     let both = [K3sRole::Server, K3sRole::Agent];
     both.into_iter().filter(move |other| role == K3sRole::Agent || *other == role).flat_map(|role| {
@@ -172,8 +174,9 @@ fn environment_files(role: K3sRole) -> impl Iterator<Item = String> {
     })
 }
 
-/// The systemd unit. `ExecCondition` asks the gate before every start, automatic restarts included; a refusal leaves the unit
-/// inactive without a failure, and systemd does not try again by itself (before release 251 it does, every five seconds).
+/// The systemd unit. `ExecCondition` calls the gate before every start, including automatic restarts. A
+/// refusal leaves the unit inactive without a failure, and systemd does not retry by itself. Before release
+/// 251 it does retry, every five seconds.
 pub fn unit_text(role: K3sRole, flags: &str, paths: &Paths) -> String {
     let (muster, k3s) = (unit_path(&paths.muster), unit_path(&paths.binary));
     let (state, data) = (unit_path(&paths.state_dir), unit_path(&paths.data_dir));
@@ -220,7 +223,8 @@ pub(crate) fn unit_path(path: &Path) -> String {
     text
 }
 
-/// The OpenRC script. supervise-daemon starts k3s again without running `start_pre`, so the gate is also part of the command.
+/// The OpenRC script. supervise-daemon starts k3s again without running `start_pre`, so the gate is also part
+/// of the command.
 pub fn openrc_text(role: K3sRole, flags: &str, paths: &Paths) -> String {
     let (service, muster, k3s) = (role.service(), shell_word(&paths.muster), shell_word(&paths.binary));
     let (state, data) = (shell_word(&paths.state_dir), shell_word(&paths.data_dir));
@@ -263,7 +267,7 @@ start_pre() {{
     )
 }
 
-/// A path inside the script's quoted command: nothing that a shell would take apart.
+/// A path inside the script's quoted command, without anything that a shell would split.
 pub(crate) fn shell_word(path: &Path) -> String {
     let mut word = String::new();
     for c in path.display().to_string().chars() {

@@ -1,8 +1,8 @@
 //! The whole wanted configuration of k3s on a node as one value.
 //!
-//! Settings and the certificate go in, [`K3sSpec`] comes out, `render` turns it into files. Every key that must be equal on all
-//! servers comes from the settings that are part of the parameters each node shares; an operator's own keys may add to
-//! them and never replace one.
+//! Settings and the certificate go in, [`K3sSpec`] comes out, `render` turns it into files. Every key that
+//! must be equal on all servers comes from the settings that are part of the parameters each node shares; an
+//! operator's own keys may add to them and never replace one.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -20,7 +20,7 @@ use crate::k3s::{K3sRole, Paths};
 use crate::types::{CaHash, Secret};
 pub use crate::types::{SUPERVISOR_PORT, server_url};
 
-/// Who the node is.
+/// The node's name and addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeNames {
     /// Node name, as Kubernetes will know it.
@@ -29,8 +29,8 @@ pub struct NodeNames {
     pub address: IpAddr,
     /// Its address of the other family, where pods have both.
     pub second: Option<IpAddr>,
-    /// The interface that has the address: pods' traffic between nodes goes through it. Left to itself k3s's flannel takes that of the
-    /// default route, whatever the node's address is.
+    /// The interface that has the address. Pods' traffic between nodes goes through it. By default k3s's
+    /// flannel uses the interface of the default route, whatever the node's address is.
     pub interface: Option<String>,
     /// More names and addresses for the API's certificate: VIP, DNS name, load balancer.
     pub api_names: Vec<String>,
@@ -39,32 +39,33 @@ pub struct NodeNames {
 /// The two passwords, without prefix, as derived from the token or kept from an older cluster.
 #[derive(Debug, Clone)]
 pub struct Passwords {
-    /// Of user `server`. A machine with a worker token has none: it is empty there, and no configuration of a server is made with it.
+    /// The password of user `server`. It is empty on a machine with a worker token, and no server
+    /// configuration is made with it.
     pub server: Secret,
-    /// Of user `node`.
+    /// The password of user `node`.
     pub agent: Secret,
 }
 
 impl Passwords {
-    /// Those that k3s uses on this machine.
+    /// The passwords that k3s uses on this machine.
     pub fn of(settings: &Settings) -> Self {
         PasswordHistory::of(settings).in_use(&Paths::of(settings)).clone()
     }
 }
 
-/// How a server comes to its datastore.
+/// How a server gets its datastore.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Start {
     /// Creates a new cluster. The ledger allows this once.
     Found,
     /// Joins through this server, or, once it is a member, reconciles with it.
     Join(IpAddr),
-    /// A member that knows no other server: neither key is written and the data on disk decide. Without data the gate
-    /// does not let it start.
+    /// A member that knows no other server: neither key is written and the data on disk decide. Without data
+    /// the gate does not let it start.
     Disarmed,
 }
 
-/// What cannot be made into a configuration.
+/// Why no configuration can be made.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SpecError {
     /// An operator's key that the configuration should have refused.
@@ -72,9 +73,9 @@ pub enum SpecError {
     Key {
         /// `k3s.server-config` or `k3s.agent-config`.
         table: &'static str,
-        /// The key as written; of one that is no name of a flag, its beginning.
+        /// The key as written, or only its beginning if it is not the name of a flag.
         key: String,
-        /// Why, and where to say it instead.
+        /// The reason, and where to set it instead.
         reason: String,
     },
     /// A password that k3s would misread.
@@ -90,10 +91,10 @@ pub enum SpecError {
     NodeName { name: String, reason: String },
 }
 
-/// The whole configuration of k3s on a node. `Debug` shows the keys without their values: an operator's may be secret.
+/// The whole configuration of k3s on a node. `Debug` shows the keys without their values: an operator's may
+/// be secret.
 #[derive(Clone, PartialEq, Eq)]
 pub struct K3sSpec {
-    /// What k3s runs as.
     pub role: K3sRole,
     /// The keys of config.yaml, with their values.
     pub keys: BTreeMap<String, Value>,
@@ -119,8 +120,8 @@ impl K3sSpec {
         server(node, settings, paths, passwords, &Start::Found, None)
     }
 
-    /// A server that is a member: never `cluster-init`, and another server's address when one is known, so that a wiped
-    /// disk can only join.
+    /// A server that is a member: never `cluster-init`, and another server's address when one is known, so
+    /// that a wiped disk can only join.
     pub fn disarmed_server(
         node: &NodeNames,
         settings: &K3sSettings,
@@ -133,7 +134,7 @@ impl K3sSpec {
         server(node, settings, paths, passwords, &start, Some(ca))
     }
 
-    /// An agent. k3s agent dies on keys it does not know, so it gets its own few.
+    /// An agent. k3s agent exits on unknown keys, so it gets only its own few.
     pub fn agent(
         node: &NodeNames,
         settings: &K3sSettings,
@@ -160,7 +161,7 @@ impl K3sSpec {
         self.keys.get(encryption::FLAG).is_some_and(|value| !is_false(value))
     }
 
-    /// The same server with or without `secrets-encryption`, whatever the settings say.
+    /// The same server with or without `secrets-encryption`, regardless of the settings.
     pub fn with_encryption(mut self, encrypts: bool) -> Self {
         match (self.encrypts(), encrypts) {
             (false, true) => self.keys.insert(encryption::FLAG.to_owned(), json!(true)),
@@ -204,7 +205,7 @@ fn common(node: &NodeNames, settings: &K3sSettings, paths: &Paths) -> BTreeMap<S
         ("node-name".to_owned(), json!(node.name)),
     ]);
     if let Some(interface) = node.interface.as_ref().filter(|_| settings.flannel_backend != "none") {
-        // An operator's own takes its place.
+        // An operator's own value replaces this one.
         keys.insert("flannel-iface".to_owned(), json!(interface));
     }
     keys
@@ -254,7 +255,7 @@ fn server(
     put("agent-token-file", json!(agent_file.display().to_string()));
     add_extras(&mut keys, "k3s.server-config", &settings.server_config)?;
     let token = ca.map_or_else(|| passwords.server.clone(), |ca| full_server_token(ca, &passwords.server));
-    // k3s takes `agent-token` as it stands and does not read the full form there.
+    // k3s uses `agent-token` literally and does not parse the full form there.
     let secrets = vec![(file_name(&token_file), token), (file_name(&agent_file), passwords.agent.clone())];
     Ok(K3sSpec { role: K3sRole::Server, keys, secrets })
 }

@@ -1,6 +1,6 @@
-//! Records what k3s was started with. The gate writes it before every start, and the agent compares it with
-//! the current files. This names every changed setting until k3s restarts, no matter who changed it or who
-//! restarts k3s.
+//! Records the settings that k3s was started with. The gate writes the record before every start, and the
+//! agent compares it with the current files. This shows every changed setting until k3s restarts, no matter
+//! who changed it or who restarts k3s.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
@@ -30,7 +30,7 @@ const KEYS: &str = "encryption-state.json";
 pub struct Started(BTreeMap<String, String>);
 
 impl Started {
-    /// What k3s would start with now; none when something of it cannot be read.
+    /// The settings that k3s would start with now. `None` if any of them cannot be read.
     pub fn now(paths: &Paths) -> Option<Self> {
         let mut parts = BTreeMap::new();
         let config = read_mapping(fs::known_text(&paths.config()).yes()?).ok()?;
@@ -87,7 +87,7 @@ impl Started {
         paths.state_dir.join("k3s-started.json")
     }
 
-    /// What k3s was started with; none where nobody wrote it down.
+    /// The settings that k3s was started with. `None` if they were not recorded.
     pub fn read(paths: &Paths) -> Option<Self> {
         serde_json::from_str(fs::known_text(&Self::path(paths)).yes()?).ok()
     }
@@ -144,13 +144,13 @@ fn releases_path(paths: &Paths) -> PathBuf {
     paths.state_dir.join("k3s-releases.json")
 }
 
-/// The releases of the binary that runs and of the one in place, by their files.
+/// The releases of the running binary and of the installed one, by their files.
 fn releases(paths: &Paths) -> BTreeMap<String, String> {
     let text = fs::known_text(&releases_path(paths));
     text.yes().and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
 }
 
-/// No more than is needed to see a change.
+/// A digest that is just long enough to detect a change.
 fn short(bytes: &[u8]) -> String {
     hex::encode(&digest(&SHA256, bytes).as_ref()[..8])
 }

@@ -15,9 +15,10 @@ use crate::k3s::{K3sRole, Paths};
 use crate::ledger::{Data, Record};
 use crate::types::{Known, Rule, Why, url_host};
 
-/// Why no cluster may be created here. The datastore is permanent, and its password needs a file of its own; another
-/// installer's service is about to be replaced; and a file that names a server may mean another cluster. `is_ours` says whether a host is
-/// in this group. A member or joining machine accepts its cluster as it is.
+/// Why no cluster may be created here. The datastore is permanent, and its password needs a file of its own;
+/// another installer's service is about to be replaced; and a file that names a server may mean another
+/// cluster. `is_ours` returns whether a host is in this group. A member or joining machine accepts its
+/// cluster as it is.
 pub fn blocks_founding(
     record: Option<&Record>,
     settings: &K3sSettings,
@@ -137,7 +138,7 @@ pub fn blocks_founding(
 /// Keys that the gate refuses in a drop-in, and that Muster obeys in `config.yaml`.
 const WORK_IN_CONFIG: [&str; 3] = ["data-dir", "node-ip", "node-name"];
 
-/// Whether a key says that the cluster is kept in a database, or by another server.
+/// Whether a key places the cluster in a database, or on another server.
 fn is_elsewhere(key: &str) -> bool {
     key == "datastore-endpoint" || names_server(key)
 }
@@ -146,7 +147,7 @@ fn names_server(key: &str) -> bool {
     ["server", "s", "K3S_URL"].contains(&key)
 }
 
-/// The server that k3s is told to join, if it is outside this group.
+/// The server that k3s is configured to join, if it is outside this group.
 fn joins_others(keys: &BTreeMap<String, Value>, is_ours: &dyn Fn(&str) -> bool) -> Option<Unsettled> {
     let key = keys.keys().find(|key| names_server(plain_key(key)))?;
     let url = items(&keys[key]).filter_map(Value::as_str).map(str::trim).find(|url| !url.is_empty())?;
@@ -155,7 +156,7 @@ fn joins_others(keys: &BTreeMap<String, Value>, is_ours: &dyn Fn(&str) -> bool) 
     (!is_ours(url_host(url))).then(|| Unsettled { key: key.clone(), line: Err(reason) })
 }
 
-/// What an environment file says in place of k3s's keys.
+/// The variables of an environment file, as k3s's keys.
 pub(crate) fn variables(text: &str) -> BTreeMap<String, Value> {
     let of = |line: &str| {
         let (name, value) = line.trim().trim_start_matches("export ").split_once('=')?;
@@ -192,7 +193,7 @@ fn flags(unit: &str) -> BTreeMap<String, Value> {
     found.into_iter().map(|(key, values)| (key, value(values))).collect()
 }
 
-/// Those of a person's flags that Muster would obey in `config.yaml`.
+/// The operator's flags that Muster would obey in `config.yaml`.
 fn obeyed(flags: &BTreeMap<String, Value>) -> impl Iterator<Item = &String> {
     let refused: BTreeSet<&str> = refused_k3s_keys(flags).into_iter().map(|(key, _)| key).collect();
     let named = ["node-name", "node-ip", "tls-san"];

@@ -1,5 +1,5 @@
-//! The file systems that hold k3s's data. Muster records them while k3s runs, so that it knows a late disk from a
-//! lost one however the disk is mounted: by fstab, a unit, ZFS or a script.
+//! The file systems that hold k3s's data. Muster records them while k3s runs, so that it can distinguish a
+//! late disk from a lost one however the disk is mounted: by fstab, a unit, ZFS or a script.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -15,7 +15,7 @@ use crate::types::chain;
 
 /// The record's name in the state directory.
 pub const FILE: &str = "data-mounts.json";
-/// The deepest directories below the data directory that a machine needs to be itself.
+/// The deepest directories below the data directory that hold a machine's identity.
 const PARTS: [&str; 3] = ["server/db/etcd", "server/tls", "agent"];
 
 /// The first file system that the data needs and that is not mounted.

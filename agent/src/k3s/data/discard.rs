@@ -1,17 +1,19 @@
-//! Data that must not be used again is moved aside, never deleted: a provisional cluster that was not chosen, a removed
-//! member's database, the leftovers of another cluster.
+//! Data that must not be used again is moved aside, never deleted: a provisional cluster that was not chosen,
+//! a removed member's database, the leftovers of another cluster.
 //!
 //! ```text
 //! directories, links and mounts --> plan --> moves, one rename each --> perform
 //! ```
 //!
-//! Nothing is copied: everything moves within its own file system. Where k3s's data directory, or a part of it, is a
-//! mount or a link to another disk, that place stays and its content moves into a `discarded-N` in it.
+//! Nothing is copied: everything moves within its own file system. If k3s's data directory, or a part of it,
+//! is a mount or a link to another disk, that place stays and its content moves into a `discarded-N` in it.
 //!
-//! What stays where it is: images and charts that were baked in, what the operator put there, and the container runtime's own
-//! directory (a kubelet of the next cluster removes pods that it does not know). Crash-safe: each move is one rename; what was
-//! moved is gone from the next plan, what was not is in it again, under a new number. The database moves first, so that no
-//! interruption leaves it beside another cluster's keys.
+//! These stay in place: images and charts that were baked in, the operator's own files, and the container
+//! runtime's own directory (a kubelet of the next cluster removes pods that it does not know).
+//!
+//! It is crash-safe, because each move is one rename. The next plan omits the finished moves, and repeats the
+//! others under a new number. The database moves first, so that no interruption leaves it next to another
+//! cluster's keys.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -25,11 +27,11 @@ use crate::types::{Known, Unread};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rename {
     pub from: PathBuf,
-    /// To there, on the same file system.
+    /// The target, on the same file system.
     pub to: PathBuf,
 }
 
-/// Why data could not be moved aside. What was moved before stays moved.
+/// Why data could not be moved aside. Earlier moves are not undone.
 #[derive(Debug, thiserror::Error)]
 pub enum DiscardError {
     /// A directory could not be read. Nothing is moved on incomplete knowledge.
@@ -59,9 +61,10 @@ const STAYS: [&str; 7] = [
 /// The prefixes of k3s's own entries in `server`. People put more there, such as the audit policy that k3s's
 /// hardening guide names: without it the API does not start.
 const K3S_MAKES: [&str; 8] = ["db", "tls", "cred", "etc", "token", "agent-token", "node-token", "kine"];
-/// What people put on another disk. A link of one of these names that leads nowhere is a disk that is missing.
+/// The directories that people put on another disk. A dangling link with one of these names means that a disk
+/// is missing.
 const DISKS: [&str; 5] = ["server", "agent", "server/db", "server/db/etcd", "server/db/etcd/member"];
-/// How deep links to other disks are looked for: `server/db` has them down to `etcd/member`.
+/// How deep to search for links to other disks: `server/db` has them down to `etcd/member`.
 const DEPTH: u32 = 2;
 
 /// The renames in order; empty if there is nothing to move.
@@ -70,7 +73,8 @@ pub fn plan(paths: &Paths, mounts: &Mounts) -> Result<Vec<Rename>, DiscardError>
     if let Some(data) = resolved(&paths.data_dir)? {
         let aside = spare(&data, "discarded", mounts)?;
         let mut view = View { data: &data, mounts, moves: &mut moves };
-        // `agent/etc` goes too: the agent's remembered server addresses lead back to the old cluster.
+        // `agent/etc` moves too, because the agent's remembered server addresses lead back to the old
+        // cluster.
         for part in ["server", "agent"] {
             view.give_up(Path::new(part), &data.join(part), &aside.join(part))?;
         }
@@ -94,7 +98,7 @@ struct View<'a> {
 /// How a path can be moved.
 enum PathKind {
     Absent,
-    /// One rename takes it away.
+    /// One rename moves all of it.
     Whole,
     /// A directory that stays: it contains entries that stay, or that are on another disk.
     Split,
@@ -103,7 +107,7 @@ enum PathKind {
 }
 
 impl View<'_> {
-    /// Plans to move what is at `from` to `to`; `part` is its name within k3s's data directory.
+    /// Plans to move `from` to `to`. `part` is its name within k3s's data directory.
     fn give_up(&mut self, part: &Path, from: &Path, to: &Path) -> Result<(), DiscardError> {
         if STAYS.iter().any(|stays| part == Path::new(stays)) || is_a_persons(part) {
             return Ok(());
@@ -160,7 +164,8 @@ impl View<'_> {
         Ok(if split { PathKind::Split } else { PathKind::Whole })
     }
 
-    /// Whether a link beneath a directory leads to another disk, present or missing, or the directory contains a subvolume.
+    /// Whether a link beneath a directory leads to another disk, present or missing, or the directory
+    /// contains a subvolume.
     fn leads_out(&self, part: &Path, directory: &Path, depth: u32) -> Result<bool, DiscardError> {
         for name in names(directory)? {
             let (part, path) = (part.join(&name), directory.join(&name));
@@ -182,8 +187,8 @@ impl View<'_> {
     }
 }
 
-/// A free place for something that is kept of k3s's data, on the same file system: `k3s-WHAT-N` beside the data directory, or
-/// `WHAT-N` in it where it is a file system of its own. `data` is named without links.
+/// A free path on the same file system for keeping some of k3s's data: `k3s-WHAT-N` next to the data
+/// directory, or `WHAT-N` in it if it is a file system of its own. `data` must contain no links.
 pub fn spare(data: &Path, what: &str, mounts: &Mounts) -> Result<PathBuf, DiscardError> {
     let (directory, prefix) = match (data.parent(), data.file_name()) {
         (Some(parent), Some(name)) if !mounts.begins(data) => {
@@ -200,7 +205,7 @@ pub(crate) fn is_mount(path: &Path) -> bool {
     Mounts::now().yes().is_some_and(|mounts| mounts.begins(path))
 }
 
-/// A directory named without links; none when it is not there.
+/// A directory's path with links resolved, or `None` if it does not exist.
 pub fn resolved(path: &Path) -> Result<Option<PathBuf>, DiscardError> {
     match std::fs::canonicalize(path) {
         Ok(path) => Ok(Some(path)),
@@ -253,8 +258,8 @@ fn next_number(names: &[String], prefix: &str) -> u64 {
 /// Performs and logs the renames in order, and returns their number. A missing source was already moved.
 ///
 /// # Errors
-/// At the first move that fails; what is before it was moved, what is after it was not, and a new plan continues from there. No
-/// empty directory is left for it.
+/// At the first move that fails. The earlier moves were made, the later ones were not, and a new plan
+/// continues from there. No empty directory is left for the failed move.
 pub fn perform(moves: &[Rename]) -> Result<usize, FsError> {
     let mut moved = 0;
     for step in moves {
@@ -266,7 +271,7 @@ pub fn perform(moves: &[Rename]) -> Result<usize, FsError> {
         let made: Vec<PathBuf> = new().map(Path::to_owned).collect();
         let done = fs::create_directory(directory, 0o700).and_then(|()| fs::rename(&step.from, &step.to));
         if let Err(error) = done {
-            // One that holds something already stays.
+            // A directory that is not empty stays.
             let _ = made.iter().try_for_each(|directory| fs::remove_directory(directory));
             return Err(error);
         }
@@ -293,15 +298,15 @@ struct Failed {
 }
 
 impl Discarder {
-    /// Why nothing is tried at this moment, if so.
+    /// The reason for not trying now, if there is one.
     pub fn waits(&self, now: Duration) -> Option<String> {
         self.failed.as_ref().filter(|failed| now < failed.again).map(|failed| failed.cause.clone())
     }
 
-    /// Moves everything aside that ties this machine to a cluster, and gives how many things were moved.
+    /// Moves aside everything that ties this machine to a cluster, and returns the number of moves.
     ///
     /// # Errors
-    /// With the cause; what was moved by then stays moved.
+    /// With the cause. Earlier moves are not undone.
     pub fn run(&mut self, paths: &Paths, now: Duration) -> Result<usize, String> {
         let result = match Mounts::now() {
             Known::Yes(mounts) => {

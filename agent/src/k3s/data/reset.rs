@@ -13,9 +13,10 @@ use crate::k3s::config::render::{UNSET, WantedFile, config_text, unit_path};
 use crate::k3s::config::spec::K3sSpec;
 use crate::types::{Known, Secret};
 
-/// Name of the service that runs it: not beginning with `k3s`, which k3s's own scripts take for one of theirs.
+/// Name of the service that runs the reset. It must not begin with `k3s`, or k3s's own scripts would treat it
+/// as theirs.
 pub const SERVICE: &str = "muster-reset";
-/// What k3s says when it is done.
+/// k3s's message when the reset is done.
 pub const DONE: &str = "Managed etcd cluster membership has been reset";
 /// Longest run, in seconds, after which the init system ends it.
 const TIMEOUT_SECONDS: u32 = 300;
@@ -23,21 +24,22 @@ const TIMEOUT_SECONDS: u32 = 300;
 /// Files of one reset.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ResetFiles {
-    /// Configuration of k3s for it, with a name of its own so that no drop-in of the usual one is read.
+    /// k3s's configuration for the reset. It has its own name, so that no drop-in of the usual one is read.
     pub config: PathBuf,
-    /// What k3s says.
+    /// k3s's output.
     pub log: PathBuf,
 }
 
 impl ResetFiles {
-    /// Their places in the state directory.
+    /// The paths in the state directory.
     pub fn new(paths: &Paths, number: u64, attempt: u32) -> Self {
         let name = |end: &str| paths.state_dir.join(format!("recovery-{number}-{attempt}.{end}"));
         Self { config: name("yaml"), log: name("log") }
     }
 }
 
-/// Everything that is written for it, in order: token files, its configuration, its service. `spec` names no server.
+/// The files for the reset, in the order of writing: token files, configuration, service. `spec` names no
+/// server.
 pub fn files(
     spec: &K3sSpec,
     paths: &Paths,
@@ -60,7 +62,7 @@ pub fn files(
         mode: 0o600,
     });
     let (path, text, mode) = match kind {
-        // Gone with the next boot: a reset is never found there by chance.
+        // The unit disappears at the next boot, so a reset never runs there by accident.
         InitKind::Systemd => (
             paths.root.join("run/systemd/system").join(format!("{SERVICE}.service")),
             unit(paths, files, restores),
@@ -74,12 +76,13 @@ pub fn files(
     written
 }
 
-/// Where the snapshot of a backup waits for its restore.
+/// The path of a backup's snapshot until it is restored.
 pub fn restored(paths: &Paths, backup: &str) -> PathBuf {
     paths.state_dir.join("restore").join(format!("{backup}.db"))
 }
 
-/// The option that names the snapshot. k3s would look for it in S3 where its configuration puts its own snapshots there.
+/// The option that names the snapshot. k3s would look for it in S3 if its configuration puts its own
+/// snapshots there.
 fn restore_option(path: Option<String>) -> String {
     path.map(|path| format!(" --etcd-s3=false --cluster-reset-restore-path {path}")).unwrap_or_default()
 }
@@ -129,19 +132,19 @@ pidfile=/run/{SERVICE}.pid
     )
 }
 
-/// What came of it.
+/// The outcome of a reset.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ResetOutcome {
     /// There is no log.
     NotRun,
-    /// It said that it is done, and etcd's log is there.
+    /// k3s reported success, and etcd's log exists.
     Succeeded,
     /// Any other outcome, with k3s's last message.
     Failed(String),
 }
 
-/// Judges a reset that does not run any more by its log and its files. The exit code says nothing, and neither does the flag that
-/// k3s leaves before it has begun.
+/// Judges a finished reset by its log and its files. The exit code proves nothing, and neither does the flag
+/// that k3s writes before it begins.
 pub fn judge(log: Option<&str>, wal: &Known<()>) -> ResetOutcome {
     let Some(log) = log else { return ResetOutcome::NotRun };
     if !log.contains(DONE) {
@@ -162,7 +165,8 @@ pub fn judge(log: Option<&str>, wal: &Known<()>) -> ResetOutcome {
     }
 }
 
-/// Where the snapshots of a recovery are copied to: beside the data directory, or in it when it is a file system of its own.
+/// The directory that the snapshots of a recovery are copied to: next to the data directory, or in it if it
+/// is a file system of its own.
 pub fn kept_snapshots(data: &Path, number: u64, data_is_mount: bool) -> PathBuf {
     if data_is_mount {
         return data.join(format!("recovery-{number}/snapshots"));
@@ -186,7 +190,7 @@ pub fn keep_snapshots(paths: &Paths, number: u64) -> Result<usize, FsError> {
             return Err(FsError::Read { path: from, source });
         }
     };
-    // Behind a link is another disk, which has the room.
+    // A link leads to another disk, which has the room.
     let data = std::fs::canonicalize(&paths.data_dir).unwrap_or_else(|_| paths.data_dir.clone());
     let to = kept_snapshots(&data, number, discard::is_mount(&data));
     let mut copied = 0;
@@ -216,7 +220,7 @@ mod tests {
         let done = format!("level=error msg=\"Shutdown request received: {DONE}, restart without\"\n");
         assert_eq!(judge(None, &wal), ResetOutcome::NotRun);
         assert_eq!(judge(Some(&done), &wal), ResetOutcome::Succeeded);
-        // Hazard 34: its flag was left by an attempt that may not have come to its end.
+        // Hazard 34: the flag was left by an attempt that may not have finished.
         let again =
             "level=fatal msg=\"Managed etcd cluster membership was previously reset, please remove\"\n";
         for (log, wal) in [
@@ -252,7 +256,7 @@ mod tests {
         assert_eq!(kept, paths.root.join("var/lib/rancher/k3s-recovery-1/snapshots"));
         assert_eq!(fs::read_text(&kept.join("two")).unwrap().as_deref(), Some("two"));
         assert_eq!(fs::read_text(&from.join("two")).unwrap().as_deref(), Some("two"));
-        // k3s prunes its own: what was kept stays.
+        // k3s prunes its own snapshots, but the kept copies stay.
         fs::remove(&from.join("two")).unwrap();
         assert_eq!(fs::read_text(&kept.join("two")).unwrap().as_deref(), Some("two"));
     }

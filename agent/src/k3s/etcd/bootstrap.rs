@@ -1,7 +1,8 @@
 //! k3s's bootstrap data: the CAs, keys and passwords that its servers share, as an entry in etcd.
 //!
-//! The key is `/bootstrap/` and the id of the server password. The value is `SALT:BASE64(nonce, AES-256-GCM(JSON))`,
-//! under PBKDF2-HMAC-SHA1 of that password with 4,096 rounds (`pkg/cluster/encrypt.go` of k3s).
+//! The key is `/bootstrap/` and the id of the server password. The value is
+//! `SALT:BASE64(nonce, AES-256-GCM(JSON))`, under PBKDF2-HMAC-SHA1 of that password with 4,096 rounds
+//! (`pkg/cluster/encrypt.go` of k3s).
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;

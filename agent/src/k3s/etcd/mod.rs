@@ -34,7 +34,7 @@ pub struct EtcdApi<'a> {
 }
 
 impl<'a> EtcdApi<'a> {
-    /// With the certificates that k3s made for it.
+    /// The local etcd, with the certificates that k3s made for it.
     pub fn local(http: &'a Http, paths: &Paths) -> Known<Self> {
         let loopback = |port| {
             [
@@ -101,10 +101,10 @@ impl<'a> EtcdApi<'a> {
         parts.finish().map_err(|error| error.to_string())
     }
 
-    /// The keys from `from` up to, but without, `to` whose values match.
+    /// The keys from `from` up to, but excluding, `to` whose values match.
     ///
     /// # Errors
-    /// etcd does not answer: there is no half list.
+    /// etcd does not answer. No partial list is returned.
     pub async fn keys_where(
         &self,
         from: &str,
@@ -147,11 +147,11 @@ impl<'a> EtcdApi<'a> {
         Err("etcd on this server does not list its keys".to_owned())
     }
 
-    /// Removes a member; false when etcd has none of this id.
+    /// Removes a member. Returns false if etcd has none with this id.
     ///
     /// # Errors
-    /// etcd refuses, as it does where the others would be no quorum, or does not answer: whether the member is removed is then
-    /// unknown.
+    /// etcd refuses, as it does if the others would have no quorum, or does not answer. Whether the member is
+    /// removed is then unknown.
     pub async fn remove_member(&self, id: u64) -> Result<bool, String> {
         // Send it as a string, because JSON numbers cannot hold 64 bits.
         match self.post("cluster/member/remove", &json!({ "ID": id.to_string() })).await {
@@ -255,7 +255,7 @@ mod tests {
         let (_kept, paths) = placed(&ca, ca.client("client"));
         let server = Server::start(Some(ca.server(&["127.0.0.1"], Some(&ca))), move |_| answer()).await;
         let http = Http::new();
-        // Nothing listens on the first port: the second is asked.
+        // Nothing listens on the first port, so the second is used.
         let at = vec![SocketAddr::from(([127, 0, 0, 1], closed_port())), server.at];
         let Known::Yes(api) = EtcdApi::at(&http, &paths, at) else { panic!("no certificates") };
         let result = api.remove_member(u64::MAX - 1).await;

@@ -1,4 +1,4 @@
-//! Parsers over samples, and what follows from facts that are not known.
+//! Tests the parsers on samples, and the effect of unknown facts.
 
 use super::*;
 use crate::edge::systemd::UnitState;
@@ -31,7 +31,7 @@ fn members_are_read_with_large_ids_and_left_out_fields() {
     assert!(members[1].is_learner && !members[0].is_learner);
     assert_eq!(own_member(&members, Some("node1-0badcafe"), "x").map(|m| m.id), Some(u64::MAX));
     assert_eq!(own_member(&members, None, "node-2").map(|m| m.id), Some(42));
-    // The name on disk is another one: the old member of this node name is not this member.
+    // The name on disk differs, so the old member with this node name is not this member.
     assert_eq!(own_member(&members, Some("node1-ffffffff"), "node1"), None);
     assert!(parse_members(br#"{"members":null}"#).is_err());
     assert!(parse_members(b"etcd datastore disabled").is_err());

@@ -32,8 +32,8 @@ pub struct Pod {
     pub terminating: bool,
 }
 
-/// Why these pods, which a drain has left on a machine, hold its reboot. A terminating pod does not: its budget
-/// has agreed.
+/// Why these pods, which a drain has left on a machine, hold its reboot. A terminating pod does not: its
+/// budget has agreed.
 pub fn holds_reboot(left: &[Pod]) -> Option<String> {
     let named = |controlled: bool| {
         let mut pods = left.iter().filter(|pod| !pod.terminating && pod.controlled == controlled);
@@ -82,7 +82,7 @@ impl KubeApi<'_> {
         if matches!(answer.status, 200..=202) { Ok(()) } else { Err(refused(what, &answer)) }
     }
 
-    /// A Lease of Muster's; absent only when the API says that there is none.
+    /// Reads a Lease of Muster's. Absent only when the API reports that there is none.
     pub async fn lease(&self, name: &str) -> Known<LeaseSeen> {
         let what = format!("the Lease kube-system/{name}");
         let object: LeaseObject = try_yes!(self.find(&format!("{LEASES}/{name}"), 256 * 1024, what).await);
@@ -94,11 +94,11 @@ impl KubeApi<'_> {
         })
     }
 
-    /// Creates the Lease, or writes it over the version that was read. `now` is the wall clock as Kubernetes prints it; nobody
-    /// compares it with another machine's. Without a holder it is anybody's at once.
+    /// Creates the Lease, or overwrites the version that was read. `now` is the wall clock as Kubernetes
+    /// prints it, and is never compared with another machine's. A Lease without a holder is free at once.
     ///
     /// # Errors
-    /// When another one was faster (409), or when it is not known whether it was written.
+    /// When another client was faster (409), or when it is not known whether it was written.
     pub async fn write_lease(
         &self,
         name: &str,
@@ -127,7 +127,8 @@ impl KubeApi<'_> {
         }
     }
 
-    /// The uid of the Secret with a node's password; absent only when the API says that there is none. Its content is not read.
+    /// The uid of the Secret with a node's password; absent only when the API reports that there is none. Its
+    /// content is not read.
     pub async fn node_password(&self, node: &str) -> Known<String> {
         #[derive(Deserialize)]
         struct Secret {
@@ -141,11 +142,12 @@ impl KubeApi<'_> {
         self.find::<Secret>(&password_path(node), 256 * 1024, what).await.map(|secret| secret.metadata.uid)
     }
 
-    /// Deletes the Secret with a node's password, if it still is the one with this uid: the next machine of that name sets its own.
-    /// True when it was there.
+    /// Deletes the Secret with a node's password, if it still is the one with this uid: the next machine of
+    /// that name sets its own. True when it was there.
     ///
     /// # Errors
-    /// When the API refused (409: it is another one now), or when it is not known whether it took the order.
+    /// When the API refused (409: it is another one now), or when it is not known whether it accepted the
+    /// request.
     pub async fn delete_node_password(&self, node: &str, uid: &str) -> Result<bool, KubeError> {
         self.delete(&password_path(node), uid, &format!("the deletion of the password of node {node}")).await
     }
@@ -202,8 +204,8 @@ impl KubeApi<'_> {
         self.merge_node(name, patch(&node), Some(uid)).await
     }
 
-    /// The pods on a machine that can be moved: not those of DaemonSets, not those that the kubelet itself runs from files, and
-    /// not those that have ended.
+    /// The pods on a machine that can be moved: not those of DaemonSets, not those that the kubelet itself
+    /// runs from files, and not those that have ended.
     pub async fn movable_pods(&self, node: &str) -> Result<Vec<Pod>, KubeError> {
         let what = format!("the pods of node {node}");
         let select = url_encoded(&format!("spec.nodeName={node}"));
@@ -214,7 +216,8 @@ impl KubeApi<'_> {
         movable(&answer.body).map_err(|source| KubeError::Body { what, source })
     }
 
-    /// Asks that a pod be moved. True when it is on its way or gone; false when a disruption budget holds it (429).
+    /// Requests the eviction of a pod. True if it is terminating or gone, false if a disruption budget blocks
+    /// it (429).
     pub async fn evict(&self, pod: &Pod) -> Result<bool, KubeError> {
         let path = format!("/api/v1/namespaces/{}/pods/{}/eviction", pod.namespace, pod.name);
         let body = json!({
@@ -244,9 +247,9 @@ impl KubeApi<'_> {
         self.drain(node, uid, false, at_most).await
     }
 
-    /// Keeps new pods away from a machine and moves its own away, for at most this long. What is left is returned. Pods without a
-    /// controller are evicted only from a machine that `ends` as a member: the eviction deletes them, and no other machine starts
-    /// them again.
+    /// Keeps new pods away from a machine and moves its own away, for at most this long. Returns the pods
+    /// that remain. Pods without a controller are evicted only from a machine that `ends` as a member: the
+    /// eviction deletes them, and no other machine starts them again.
     pub async fn drain(
         &self,
         node: &str,
@@ -291,7 +294,7 @@ fn uncordoned(node: &Value) -> Value {
     patch
 }
 
-/// What is written on a Node whose machine is permanently gone, or there again.
+/// The patch for a Node whose machine is permanently gone, or is back.
 fn told_gone(node: &Value, gone: bool) -> Value {
     let others = node["spec"]["taints"].as_array().into_iter().flatten();
     let mut taints: Vec<Value> = others.filter(|taint| taint["key"] != OUT_OF_SERVICE).cloned().collect();
@@ -307,7 +310,7 @@ fn told_gone(node: &Value, gone: bool) -> Value {
     })
 }
 
-/// Who a pod belongs to.
+/// The owners of a pod.
 fn owners(pod: &Value) -> impl Iterator<Item = &Value> {
     pod["metadata"]["ownerReferences"].as_array().into_iter().flatten()
 }

@@ -1,7 +1,8 @@
-//! The few calls to the Kubernetes API that are needed: is it ready, a node, all nodes, and a node's deletion.
+//! A small client for the Kubernetes API: readiness, and reading and deleting Nodes. The submodules add the
+//! calls for healing, taints and workloads.
 //!
-//! Credentials are k3s's own on this host: the admin certificate on a server, the kubelet's certificate on an agent, each with the
-//! cluster's CA as the only authority.
+//! Credentials are k3s's own on this host: the admin certificate on a server, the kubelet's certificate on an
+//! agent, each with the cluster's CA as the only authority.
 
 pub mod heal;
 pub(crate) mod objects;
@@ -25,7 +26,7 @@ use crate::types::{Known, NodeReady, brief, url_encoded};
 const DEADLINE: Duration = Duration::from_secs(3);
 /// Most bytes of one page of nodes: 50 of them, each some ten kilobytes.
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
-/// Nodes asked for at once, to keep memory small.
+/// Nodes per request, to keep memory small.
 const PAGE_SIZE: usize = 50;
 /// Most pages that are read: 5,000 nodes, the size Kubernetes itself is tested to.
 const MAX_PAGES: usize = 100;
@@ -38,10 +39,10 @@ pub const FLANNEL_ADDRESSES: [&str; 2] =
 /// Label prefix of roles.
 const ROLE_PREFIX: &str = "node-role.kubernetes.io/";
 
-/// A call that did not do what was asked.
+/// A call that failed.
 #[derive(Debug, thiserror::Error)]
 pub enum KubeError {
-    /// No whole answer. A deletion may or may not have been taken.
+    /// No complete response. A deletion may or may not have been accepted.
     #[error("the API did not answer")]
     Http(#[from] HttpError),
     /// An answer with a status that is not success; nothing changed.
@@ -54,7 +55,7 @@ pub enum KubeError {
         /// The API's message.
         message: String,
     },
-    /// An answer that is not what the API gives there.
+    /// A response that does not have the API's format.
     #[error("the API's answer to {what} cannot be read")]
     Body {
         /// The request in words.
@@ -70,7 +71,7 @@ pub enum KubeError {
 #[serde(from = "NodeObject")]
 pub struct NodeInfo {
     pub name: String,
-    /// Uid: tells a node from another one that later took its name.
+    /// The uid, which distinguishes a node from another one that later took its name.
     pub uid: String,
     /// The Ready condition; absent when no kubelet has written one.
     pub ready: Known<NodeReady>,
@@ -98,7 +99,7 @@ pub struct NodeInfo {
 }
 
 impl NodeInfo {
-    /// Whether a k3s server runs there: one without an etcd of its own has the second label alone.
+    /// Whether a k3s server runs there. One without its own etcd has only the second label.
     pub fn is_server(&self) -> bool {
         self.roles.iter().any(|role| role == "etcd" || role == "control-plane")
     }
@@ -196,8 +197,8 @@ pub struct KubeApi<'a> {
 }
 
 impl<'a> KubeApi<'a> {
-    /// The API of this host in a role: a server's own, or an agent's local balancer. Absent while k3s has not written the
-    /// certificates.
+    /// The API of this host in a role: a server's own, or an agent's local balancer. Absent while k3s has not
+    /// written the certificates.
     pub fn local(http: &'a Http, role: K3sRole, paths: &Paths, at: SocketAddr) -> Known<Self> {
         let (directory, names) = match role {
             K3sRole::Server => ("server/tls", ["server-ca.crt", "client-admin.crt", "client-admin.key"]),
@@ -303,15 +304,16 @@ impl<'a> KubeApi<'a> {
         }
     }
 
-    /// A node by name; absent only when the API says that there is none.
+    /// A node by name. Absent only when the API reports that there is none.
     pub async fn node(&self, name: &str) -> Known<NodeInfo> {
         self.find(&format!("/api/v1/nodes/{name}"), 1024 * 1024, format!("node {name}")).await
     }
 
-    /// All nodes, or those that a label selector names. Needs the admin certificate: a kubelet may not list them on every release.
+    /// All nodes, or those that a label selector names. Needs the admin certificate: a kubelet may not list
+    /// them on every release.
     ///
     /// # Errors
-    /// When a page is missing: there is no half list.
+    /// When a page is missing. No partial list is returned.
     pub async fn nodes(&self, selector: &str) -> Result<Vec<NodeInfo>, KubeError> {
         let what = "the list of nodes";
         let select = if selector.is_empty() {
@@ -345,11 +347,12 @@ impl<'a> KubeApi<'a> {
         })
     }
 
-    /// Deletes the node of that name if it still is the one with this uid. On a server's node k3s then removes its etcd member
-    /// and its password secret. True when it was there.
+    /// Deletes the node of that name if it still is the one with this uid. On a server's node k3s then
+    /// removes its etcd member and its password secret. True when it was there.
     ///
     /// # Errors
-    /// When the API refused (409: another node has the name now), or when it is not known whether it took the order.
+    /// When the API refused (409: another node has the name now), or when it is not known whether it accepted
+    /// the request.
     pub async fn delete_node(&self, name: &str, uid: &str) -> Result<bool, KubeError> {
         self.delete(&format!("/api/v1/nodes/{name}"), uid, &format!("the deletion of node {name}")).await
     }

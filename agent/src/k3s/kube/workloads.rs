@@ -1,4 +1,5 @@
-//! Checks what the local k3s achieves: whether the cluster can be read through it, and which workloads of the system run.
+//! Checks that the local k3s works: whether the cluster can be read through it, and which system workloads
+//! run.
 
 use std::collections::BTreeMap;
 
@@ -13,9 +14,9 @@ use crate::types::{chain, url_encoded};
 /// The longest list that is read, in bytes.
 const LIST_BYTES: usize = 16 * 1024 * 1024;
 const SYSTEM: &str = "kube-system";
-/// A list without a resource version is as new as the datastore, so the server must have decrypted every Secret to
-/// answer. None has this label, so none reaches Muster. Muster writes no Secret of its own for this: with a wrong
-/// key, that one would break the other servers.
+/// A list without a resource version is as new as the datastore, so the server must have decrypted every
+/// Secret to answer. None has this label, so none reaches Muster. Muster writes no Secret of its own for
+/// this: with a wrong key, that one would break the other servers.
 const NO_SECRETS: &str = "/api/v1/secrets?labelSelector=muster.internal%2Fnone";
 
 /// A list of Deployments or pods, with the fields that matter here.

@@ -1,4 +1,5 @@
-//! The look at a host made of a temporary root, a scripted init system and a TLS server that answers as k3s does.
+//! Tests the probe on a host made of a temporary root, a scripted init system and a TLS server that answers
+//! as k3s does.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -86,7 +87,7 @@ const NODE: &str = r#"{"kind":"Node","metadata":{"name":"node1","uid":"u-1","lab
     "status":{"conditions":[{"type":"MemoryPressure","status":"False"},{"type":"Ready","status":"True","reason":"KubeletReady"}],
     "addresses":[{"type":"InternalIP","address":"10.77.0.1"},{"type":"Hostname","address":"node1"}],"nodeInfo":{"kubeletVersion":"v1.33.1+k3s1"}}}"#;
 
-/// A server as k3s is one.
+/// Answers as a k3s server does.
 fn as_k3s(seen: &Seen, ca: &str) -> Reply {
     let basic = |user: &str| {
         use base64::Engine;
@@ -121,7 +122,7 @@ fn as_k3s(seen: &Seen, ca: &str) -> Reply {
     }
 }
 
-/// As k3s v1.37.3 says it.
+/// The response of k3s v1.37.3.
 const REFUSED: &str = r#"{
   "kind": "Status",
   "metadata": {},
@@ -142,7 +143,7 @@ impl Cluster {
         Self::with_a_new_leader(0).await
     }
 
-    /// Whose etcd changes its leader, and refuses so many questions meanwhile.
+    /// A cluster whose etcd changes its leader, and refuses `refusals` requests in the meantime.
     async fn with_a_new_leader(refusals: usize) -> Self {
         let asked = AtomicUsize::new(0);
         let (ca, clients) = (Authority::new("k3s-server-ca"), Authority::new("k3s-client-ca"));
@@ -179,7 +180,7 @@ impl Cluster {
 async fn a_serving_server_is_seen_whole() {
     let root = tempfile::tempdir().unwrap();
     let paths = Paths::under(root.path());
-    // That another member leads says nothing of this one.
+    // Another member being the leader proves nothing about this one.
     let cluster = Cluster::with_a_new_leader(2).await;
     cluster.put_server_files(&paths);
     let health = Server::start(None, |_| reply(200, r#"{"health":"true"}"#)).await;
@@ -206,7 +207,7 @@ async fn a_serving_server_is_seen_whole() {
     assert_eq!(facts.config.yes().unwrap().server.as_deref(), Some("https://10.77.0.2:6443"));
     assert_eq!(facts.token.yes().unwrap().form, crate::k3s::TokenForm::Short);
     assert!(facts.findings.is_absent());
-    // The binary is hashed and asked once.
+    // The binary is hashed and run only once.
     assert_eq!(probe.read().await.binary, facts.binary);
     assert_eq!(asks.0.load(Ordering::SeqCst), 1);
     write_atomic(&paths.binary, b"other bytes", 0o755).unwrap();
@@ -226,7 +227,7 @@ async fn a_companys_own_ca_is_no_data_of_a_cluster() {
     };
     let facts = look().await;
     assert!(facts.disk.ca.yes().is_some() && facts.left_by_a_server().is_absent(), "{facts:?}");
-    // What k3s signs with it at its first start.
+    // k3s signs this certificate with the CA at its first start.
     put(&tls.join("client-admin.crt"), "");
     assert!(look().await.left_by_a_server().yes().is_some());
 }
@@ -287,7 +288,7 @@ async fn a_server_is_known_by_a_ca_that_signed_it_and_not_by_one_it_shows() {
     let supervisor = SupervisorApi::new(&http);
     let cluster = Cluster::start().await;
     assert_eq!(supervisor.cacerts_hash(&cluster.base()).await.yes(), Some(cluster.bundle().hash()));
-    // An impostor shows the cluster's CA and holds a certificate of its own.
+    // An impostor serves the cluster's CA but holds a certificate of its own.
     let (other, shown) = (Authority::new("impostor"), cluster.ca.pem());
     let impostor =
         Server::start(Some(other.server(&["127.0.0.1"], None)), move |seen| as_k3s(seen, &shown)).await;
@@ -421,7 +422,7 @@ fn the_journal_of_the_unit_that_runs_is_read_and_not_of_what_ran_before() {
         (&unread, &runs, false, &agent),
         (&dead, &dead, false, &none),
         (&unread, &Known::Absent, false, &unknown),
-        // What failed may be of yesterday, and the other one may run.
+        // The failure may be old, and the other unit may be running.
         (&failed, &unread, false, &unknown),
         (&unread, &failed, false, &unknown),
     ] {

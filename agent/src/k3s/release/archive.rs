@@ -1,7 +1,7 @@
 //! The archives from which k3s imports its own images on a machine without a registry.
 //!
-//! Each release has its own archive. k3s imports the files in `agent/images` when it starts, and those that appear
-//! there while it runs.
+//! Each release has its own archive. k3s imports the files in `agent/images` when it starts, and those that
+//! appear there while it runs.
 
 use std::path::{Path, PathBuf};
 
@@ -37,8 +37,8 @@ pub fn is_of(name: &str, release: &str) -> bool {
     [release, version].iter().any(|wanted| name.split_once(wanted).is_some_and(ends_there))
 }
 
-/// Brings the archive of `settings.version` from the source whose checksum file lists `binary_sum`. Muster's older
-/// archives are deleted, except that of the release that `runs`.
+/// Fetches the archive of `settings.version` from the source whose checksum file lists `binary_sum`. Muster's
+/// older archives are deleted, except that of the release that `runs`.
 ///
 /// # Errors
 /// When no source has it; the text names each one's failure.

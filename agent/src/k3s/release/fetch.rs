@@ -25,16 +25,16 @@ use crate::k3s::facts::parse_version;
 use crate::k3s::upgrade::kept;
 use crate::types::chain;
 
-/// How long a binary may take to tell its version.
+/// How long a binary may take to print its version.
 const VERSION: Duration = Duration::from_secs(20);
 /// Most bytes of a checksum file.
 const SUMS_BYTES: usize = 1024 * 1024;
-/// What an installation did.
+/// The result of an installation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Installed {
     /// The binary with the wanted sum was there; nothing was written.
     AlreadySo { sha256: Sha256, version: String },
-    /// It was brought in.
+    /// The binary was installed.
     Done {
         sha256: Sha256,
         version: String,
@@ -60,7 +60,7 @@ pub enum InstallError {
     /// Another process installs at this moment.
     #[error("another process is installing k3s: it holds {}", lock.display())]
     Busy {
-        /// What it has locked.
+        /// The lock that it holds.
         lock: PathBuf,
     },
     /// A directory that is needed cannot be made, or the lock in it cannot be taken.
@@ -69,7 +69,7 @@ pub enum InstallError {
     /// Every source failed.
     #[error("k3s {version} could not be installed: {}", list(attempts))]
     Sources {
-        /// Wanted version.
+        /// The wanted version.
         version: String,
         /// Each source as it was written, and its failure.
         attempts: Vec<(String, AttemptError)>,
@@ -80,14 +80,14 @@ fn list(attempts: &[(String, AttemptError)]) -> String {
     attempts.iter().map(|(source, error)| format!("[{source}] {error}")).collect::<Vec<_>>().join("; ")
 }
 
-/// Asks a binary for its version.
+/// Reads a binary's version.
 #[async_trait]
 pub trait AskVersion: Send + Sync {
     /// The first line of `<path> --version`.
     async fn version_line(&self, path: &Path) -> Result<String, ExecError>;
 
-    /// Gives a binary that was put in place the label that the policy of SELinux has for that place. With its directory's label, k3s would run
-    /// its containers with the wrong rights.
+    /// Gives an installed binary the SELinux label that the policy has for its path. With its directory's
+    /// label, k3s would run its containers with the wrong rights.
     async fn relabel(&self, path: &Path);
 }
 
@@ -99,8 +99,8 @@ impl AskVersion for RunBinary {
     async fn version_line(&self, path: &Path) -> Result<String, ExecError> {
         let program = path.display().to_string();
         let run = || async { exec::run(&program, &["--version"], VERSION).await };
-        // A process that this one is just starting may still hold the file open for writing, for the blink between fork and
-        // exec; the kernel then refuses to run it.
+        // A child that this process is starting may still hold the file open for writing, between fork and
+        // exec. The kernel then refuses to run it.
         let busy = |error: &ExecError| matches!(error, ExecError::Start { source, .. } if source.kind() == std::io::ErrorKind::ExecutableFileBusy);
         let pauses = ExponentialBuilder::default().with_min_delay(Duration::from_millis(2)).with_max_times(8);
         let out = run.retry(pauses).when(busy).await?;
@@ -117,24 +117,25 @@ impl AskVersion for RunBinary {
     }
 }
 
-/// What is wanted, and where it goes.
+/// The wanted binary, and its target.
 pub struct WantedBinary<'a> {
     /// Version, sources and checksums.
     pub settings: &'a K3sSettings,
-    /// Whether a file on this machine may be of another release: nobody has named one, and no cluster has one yet.
+    /// Whether a file on this machine may be of another release, because none is configured and no cluster
+    /// has one yet.
     pub any_here: bool,
     /// The binary's path.
     pub target: &'a Path,
     /// Locked during an installation. Nobody but root may open it: anyone who can read a file can lock it.
     pub lock: &'a Path,
-    /// This machine.
+    /// This machine's architecture.
     pub arch: Arch,
 }
 
-/// Installs the binary, and the links `kubectl`, `crictl` and `ctr` beside it where these names are free.
+/// Installs the binary, and the links `kubectl`, `crictl` and `ctr` next to it if these names are free.
 ///
 /// # Errors
-/// When no source serves; what was installed before is then untouched.
+/// When every source fails. The previous binary is then untouched.
 pub async fn install(
     wanted: &WantedBinary<'_>,
     ask: &dyn AskVersion,
@@ -245,7 +246,7 @@ pub(crate) async fn bring(
     part.sync_all().map_err(|error| write_error(path, &error))
 }
 
-/// The sum that the checksum file promises for the binary.
+/// The sum that the checksum file lists for the binary.
 pub(crate) async fn wanted_sum(candidate: &Download) -> Result<Sha256, AttemptError> {
     if let Some(said) = &candidate.said {
         return Ok(said.clone());
@@ -325,7 +326,7 @@ async fn verify(
     version_of(path, &place, wanted, any, ask).await
 }
 
-/// The release of a binary, where it is the wanted one, or `any` will do; `place` is where it came from.
+/// The release of a binary, if it is the wanted one or `any` is set. `place` is where it came from.
 async fn version_of(
     path: &Path,
     place: &str,
@@ -367,7 +368,7 @@ pub async fn sum_of_file(path: &Path) -> Result<Option<String>, FsError> {
     .await
 }
 
-/// Links the names that k3s answers to, without replacing existing files.
+/// Links the other names of the k3s binary, without replacing existing files.
 fn link(target: &Path) {
     if kept::is_kept_release(target) {
         return;

@@ -1,7 +1,8 @@
-//! Which file is k3s for this machine, where it may come from, and what it must be.
+//! Selects the k3s binary for this machine, its sources and its checksum. The submodules download and install
+//! it, with its archive of images.
 //!
 //! Sources are tried in the order of the settings: a file or directory baked into the image, a mirror, the
-//! release site. Each must come with a checksum file, its own or the one from the settings; nothing is
+//! release site. Each must come with a checksum file, its own or the one from the settings. Nothing is
 //! installed without a SHA-256 that was known beforehand.
 
 pub mod archive;
@@ -86,9 +87,9 @@ pub enum ElfError {
     /// An executable for another machine.
     #[error("it is an executable for {found}, wanted {wanted}")]
     OtherMachine {
-        /// What it is for.
+        /// The executable's architecture.
         found: String,
-        /// What this machine is.
+        /// This machine's architecture.
         wanted: Arch,
     },
 }
@@ -119,8 +120,9 @@ pub fn check_elf(head: &[u8], wanted: Arch) -> Result<(), ElfError> {
     Err(ElfError::OtherMachine { found, wanted })
 }
 
-/// The sum of the first of these names that a checksum file lists: lines of `<64 hex>  <name>`, as `sha256sum` writes them, or
-/// `SHA256 (<name>) = <64 hex>`, as BSD's tools do. A file with one sum and nothing else means that one.
+/// The sum of the first of these names that a checksum file lists: lines of `<64 hex>  <name>`, as
+/// `sha256sum` writes them, or `SHA256 (<name>) = <64 hex>`, as BSD's tools do. A file with one sum and
+/// nothing else means that one.
 pub fn sum_of(text: &str, names: &[&str]) -> Option<Sha256> {
     let lines = || text.trim_start_matches('\u{feff}').lines().map(str::trim).filter(|line| !line.is_empty());
     let line_for = |wanted: &str| {
@@ -172,12 +174,11 @@ pub fn self_verified(settings: &K3sSettings) -> Vec<String> {
     settings.sources.iter().filter(|source| !vouched(source)).filter_map(url).collect()
 }
 
-/// Where one thing is.
+/// The location of a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Location {
-    /// A file here.
+    /// A local file.
     File(PathBuf),
-    /// A URL.
     Url(String),
 }
 
@@ -237,7 +238,7 @@ pub enum SourceError {
     Open { url: String },
 }
 
-/// The candidate that a source means. `is_directory` tells a baked directory from a file.
+/// The download that a source refers to. `is_directory` distinguishes a baked directory from a file.
 pub fn candidate(
     source: &BinarySource,
     is_directory: bool,

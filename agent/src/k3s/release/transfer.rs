@@ -18,14 +18,14 @@ const BINARY_BYTES: u64 = 1024 * 1024 * 1024;
 /// How often one attempt resumes a transfer that makes progress.
 const MAX_RESUMES: usize = 5;
 
-/// How far an installation is.
+/// The progress of an installation.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Progress {
     /// The source in use; empty before the first.
     pub source: String,
-    /// Bytes in hand.
+    /// Bytes received so far.
     pub done: u64,
-    /// Bytes in all, once known.
+    /// The total bytes, once known.
     pub total: Option<u64>,
 }
 
@@ -38,7 +38,7 @@ pub enum AttemptError {
     /// The checksum file or the binary is not there.
     #[error("{place} is not there")]
     Missing {
-        /// What was looked for.
+        /// The location that was searched.
         place: String,
     },
     /// A directory of the machine has the binary and no checksum file.
@@ -46,7 +46,7 @@ pub enum AttemptError {
         "{place} is not there: {name} needs its checksum next to it. Run: cd {directory} && sha256sum {name} > {file}"
     )]
     NoSums {
-        /// What was looked for.
+        /// The location that was searched.
         place: String,
         /// Its directory.
         directory: String,
@@ -55,10 +55,10 @@ pub enum AttemptError {
         /// The binary's name.
         name: String,
     },
-    /// It could not be read or fetched to its end. What came is kept for the next attempt.
+    /// The source could not be read or fetched completely. The received part is kept for the next attempt.
     #[error("cannot read {place}: {cause}")]
     Read {
-        /// What was being read.
+        /// The location that was being read.
         place: String,
         cause: String,
     },
@@ -70,22 +70,21 @@ pub enum AttemptError {
         /// The binary's name.
         name: String,
     },
-    /// The bytes are not those that the checksum file promises. They are removed.
+    /// The bytes do not match the checksum file. They are removed.
     #[error("{place} has SHA-256 {found}, wanted {wanted}")]
     Sum {
         /// The binary.
         place: String,
-        /// What the checksum file says.
+        /// The sum in the checksum file.
         wanted: Sha256,
-        /// What came.
+        /// The sum of the received bytes.
         found: String,
     },
-    /// The binary is for another machine, or none. It is removed.
+    /// The binary is for another machine, or is not an executable. It is removed.
     #[error("{place} cannot run here: {cause}")]
     Machine {
         /// The binary.
         place: String,
-        /// What it is instead.
         cause: ElfError,
     },
     /// The binary is of another release. It is removed.
@@ -95,7 +94,7 @@ pub enum AttemptError {
         place: String,
         /// The pinned version.
         wanted: String,
-        /// What it says.
+        /// The version that the binary reports.
         found: String,
     },
     /// The part file or the target could not be written.
@@ -184,7 +183,7 @@ async fn transfer(
 ) -> Result<(), AttemptError> {
     let mut response = get(url, have).await?;
     let mut done = match response.status() {
-        // All of it was here already; the sum will tell.
+        // The file was already complete. The checksum verifies that.
         StatusCode::RANGE_NOT_SATISFIABLE => return Ok(()),
         StatusCode::PARTIAL_CONTENT if begins_at(&response, have) => have,
         StatusCode::PARTIAL_CONTENT => {

@@ -1,9 +1,9 @@
-//! Encryption of Secrets: whether a cluster has it, and what `k3s secrets-encrypt` asks of the server on this
-//! machine (`pkg/server/handlers/secrets-encrypt.go`).
+//! Encryption of Secrets: whether a cluster has it, and the requests that `k3s secrets-encrypt` sends to the
+//! server on this machine (`pkg/server/handlers/secrets-encrypt.go`).
 //!
-//! A server that starts with `secrets-encryption` and finds no keys makes its own, which no other server gets.
-//! One that starts without it cannot read encrypted Secrets. So a server with keys keeps the flag, and a
-//! server of an existing cluster gets the flag only with a [file without keys](super::key_file).
+//! A server that starts with `secrets-encryption` and finds no keys makes its own, which no other server
+//! gets. One that starts without it cannot read encrypted Secrets. So a server with keys keeps the flag, and
+//! a server of an existing cluster gets the flag only with a [file without keys](super::key_file).
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -57,7 +57,8 @@ pub fn obstacle(settings: &K3sSettings, paths: &Paths, release: &str) -> Option<
 
 /// Whether the server on this disk has keys. `None` until a server has started here.
 pub fn has_keys(paths: &Paths) -> Option<bool> {
-    // k3s writes the passwords before it makes keys, and the token afterwards. A restore begins with the token.
+    // k3s writes the passwords before it makes keys, and the token afterwards. A restore begins with the
+    // token.
     let has = |name: &&str| fs::known_there(&paths.data_dir.join(name)).yes().is_some();
     match key_file::count(paths) {
         Known::Yes(1..) => Some(true),
@@ -75,13 +76,13 @@ pub fn as_configured(paths: &Paths) -> Option<bool> {
     Some(keys.get(FLAG).is_some_and(|value| !is_false(value)))
 }
 
-/// What a joining server takes from the server that it joins, because k3s refuses it otherwise.
+/// The flags that a joining server takes from the server that it joins, because k3s refuses it otherwise.
 pub struct ServerFlags {
     pub encrypts: bool,
     pub held: FlagValues,
 }
 
-/// Asks a server for the flags with which it runs.
+/// Queries a server for the flags with which it runs.
 pub async fn of_server(
     http: &Http,
     base: &str,

@@ -1,8 +1,9 @@
 //! The file in which a server has its keys for Secrets.
 //!
 //! k3s makes a key of its own only where this file is missing, and replaces the file at every start with the
-//! datastore's, if that is newer. So a file without keys, older than any other, makes `secrets-encryption` safe on
-//! every server. `k3s secrets-encrypt enable` writes the same content, but also overwrites the keys in the datastore.
+//! datastore's, if that is newer. So a file without keys, older than any other, makes `secrets-encryption`
+//! safe on every server. `k3s secrets-encrypt enable` writes the same content, but also overwrites the keys
+//! in the datastore.
 
 use std::fs::File;
 use std::io::Read;
@@ -51,7 +52,7 @@ impl KeyFile {
         kinds.filter_map(|kind| kind["keys"].as_array()).flatten()
     }
 
-    /// The same keys for reading only: Secrets are written unencrypted.
+    /// The same keys, for reading only: Secrets are written unencrypted.
     pub(crate) fn for_reading(mut self) -> String {
         if let Some(providers) = self.0["resources"][0]["providers"].as_array_mut() {
             providers.sort_by_key(|provider| provider.get("identity").is_none());

@@ -1,7 +1,8 @@
-//! The way out for servers that each made a key for Secrets of their own.
+//! Repairs a cluster whose servers each made their own key for Secrets.
 //!
-//! Such keys all have one name, so the API server cannot tell them apart in one file. Instead each server rewrites,
-//! unencrypted, the Secrets that it can read. It gives up its key only when no Secret is encrypted any more.
+//! Such keys all have one name, so the API server cannot tell them apart in one file. Instead each server
+//! rewrites, unencrypted, the Secrets that it can read. It gives up its key only when no Secret is encrypted
+//! any more.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -18,7 +19,8 @@ use crate::k3s::etcd::EtcdApi;
 use crate::k3s::kube::{KubeApi, refused};
 use crate::types::Known;
 
-/// The port of the API server itself. It answers while k3s is not ready because of a Secret that it cannot read.
+/// The port of the API server itself. It answers while k3s is not ready because of a Secret that it cannot
+/// read.
 pub const API_SERVER_PORT: u16 = 6444;
 /// The API server reads its key file once a minute.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(150);
@@ -28,7 +30,7 @@ const SECRETS: (&str, &str) = ("/registry/secrets/", "/registry/secrets0");
 /// A Secret holds up to 1 MiB, and JSON makes it longer.
 const SECRET_BYTES: usize = 4 << 20;
 
-/// What a repair on one server achieved.
+/// The result of a repair on one server.
 pub enum Repaired {
     /// These Secrets, as `namespace/name`, are still encrypted. This server keeps its key.
     Partly(Vec<String>),
@@ -45,7 +47,7 @@ pub struct KeyRepair<'a> {
 }
 
 impl KeyRepair<'_> {
-    /// It may be interrupted and repeated at any point.
+    /// Runs the repair. It may be interrupted and repeated at any point.
     ///
     /// # Errors
     /// When this server has no key of its own, or k3s does not answer. No key is lost then.

@@ -1,4 +1,4 @@
-//! Encryption of Secrets.
+//! Encryption of Secrets: its state, the key file, and the repair of differing keys.
 
 pub mod encryption;
 pub mod key_file;

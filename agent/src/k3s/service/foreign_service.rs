@@ -1,5 +1,5 @@
-//! Services of k3s that another tool, usually k3s's installer, has put on a member. They are named, and never
-//! undone in silence.
+//! Services of k3s that another tool, usually k3s's installer, has put on a member. They are reported, and
+//! never undone silently.
 
 use std::path::PathBuf;
 

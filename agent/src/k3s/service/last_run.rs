@@ -1,8 +1,9 @@
-//! Tells a k3s that a person stopped from one that Muster stopped, or that has not run since the boot.
+//! Distinguishes a k3s that a person stopped from one that Muster stopped, or that has not run since the
+//! boot.
 //!
-//! The init system restarts a k3s that ends by itself. So a service that ran, and is down although Muster did not
-//! stop it and the gate did not refuse, was stopped by hand. The note is in the run directory: it outlasts a
-//! restart of Muster, and not a reboot.
+//! The init system restarts a k3s that exits by itself. So a service that ran, and is down although Muster
+//! did not stop it and the gate did not refuse, was stopped by hand. The note is in the run directory, so it
+//! survives a restart of Muster but not a reboot.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -18,7 +19,8 @@ use crate::types::{Known, chain};
 /// A stop that lasted this long was not part of `systemctl stop muster k3s`.
 const CONFIRM_DELAY: Duration = Duration::from_secs(2);
 
-/// The device and inode of etcd's log directory. etcd holds it open, so no other directory gets the same numbers.
+/// The device and inode of etcd's log directory. etcd holds it open, so no other directory gets the same
+/// numbers.
 pub type LogIdentity = (u64, u64);
 
 pub fn log_identity(data_dir: &Path) -> Known<LogIdentity> {
@@ -115,7 +117,7 @@ impl LastRun {
         self.save();
     }
 
-    /// Call when Muster ends in good order.
+    /// Call when Muster shuts down cleanly.
     pub fn stop_watching(&mut self) {
         if let Some(note) = self.note.as_mut().filter(|note| note.state == State::Running) {
             note.state = State::Unwatched;
@@ -171,7 +173,7 @@ mod tests {
         run
     }
 
-    /// Whether a new process of Muster takes a stopped k3s for stopped by hand.
+    /// Whether a new process of Muster treats a stopped k3s as stopped by hand.
     fn is_kept_stopped(run_dir: &Path) -> bool {
         let mut run = LastRun::load(run_dir);
         see(&mut run, 60, &stopped(), Known::Absent);

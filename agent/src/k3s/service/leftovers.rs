@@ -1,4 +1,4 @@
-//! Ends what keeps running after k3s has stopped: pods, their mounts, their network devices and the packet rules. [edge]
+//! Cleans up after k3s has stopped: pods, their mounts, their network devices and the packet rules. [edge]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ use crate::types::{Known, chain};
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
-/// The beginnings of the paths at which containerd, the kubelet and the network plug-ins mount things.
+/// The prefixes of the paths at which containerd, the kubelet and the network plug-ins mount things.
 const MOUNTS: [&str; 4] =
     ["/run/k3s/", "/var/lib/kubelet/pods/", "/var/lib/kubelet/plugins/", "/run/netns/cni-"];
 /// The devices that flannel and kube-proxy make. Those of the pods go with their namespaces.
@@ -25,7 +25,7 @@ const DEVICES: [&str; 6] = ["cni0", "flannel.1", "flannel-v6.1", "flannel-wg", "
 /// The marks of the packet rules of Kubernetes, the network plug-ins and flannel.
 const RULE_MARKS: [&str; 4] = ["KUBE-", "CNI-", "FLANNEL", "flanneld"];
 
-/// Ends all of it. k3s must be stopped. Returns what is left, which a reboot removes.
+/// Removes all leftovers. k3s must be stopped. Returns those that remain, which a reboot removes.
 pub async fn end(data_dir: &Path) -> Vec<String> {
     let programs = std::fs::canonicalize(data_dir.join("data")).unwrap_or_else(|_| data_dir.join("data"));
     let mut left = Vec::new();
@@ -113,7 +113,7 @@ fn unmount() -> Result<Vec<String>, String> {
         .collect())
 }
 
-/// Runs the host's program, or else the one that k3s brings. `None` if there is neither.
+/// Runs the host's program, or else the one that k3s ships. `None` if there is neither.
 async fn run(programs: &Path, name: &str, args: &[&str]) -> Result<Option<String>, String> {
     let bundled =
         ["bin", "bin/aux"].map(|place| programs.join("current").join(place).join(name).display().to_string());
@@ -127,7 +127,7 @@ async fn run(programs: &Path, name: &str, args: &[&str]) -> Result<Option<String
     Ok(None)
 }
 
-/// The rules of everybody else; none if there is nothing to remove.
+/// The rules of all other programs. `None` if there is nothing to remove.
 fn other_rules(saved: &str) -> Option<String> {
     let is_ours = |line: &&str| RULE_MARKS.iter().any(|mark| line.contains(mark));
     saved.lines().find(is_ours)?;

@@ -1,9 +1,9 @@
 //! Recognises messages in k3s's journal by fragments that all releases share. Prefixes and exit codes change
 //! too often.
 //!
-//! Each row is a hazard with a number of its own. The table of rules says what it means and what to do.
-//! Specific rows come before general ones: k3s wraps one message in another, and the first row that matches a
-//! line names it.
+//! Each row is a hazard with its own number. The table of rules has its meaning and its advice. Specific rows
+//! come before general ones, because k3s wraps one message in another and the first row that matches a line
+//! wins.
 
 use crate::types::{Rule, Why, plain};
 
@@ -54,7 +54,7 @@ pub const HAZARDS: &[Hazard] = hazards![
     23 K3sNodePassword ["Node password rejected"], ["unable to verify password for node"], ["NodePasswordValidationFailed"];
     14 K3sOtherToken ["bootstrap data already found and encrypted with different token"];
     17 K3sTwoBootstrapKeys ["found multiple bootstrap keys in storage"];
-    // k3s adds "check server token value". With another token it finds the data and says row 14.
+    // k3s adds "check server token value". With another token it finds the data and logs row 14.
     16 K3sNoBootstrapData ["no bootstrap data found in datastore"];
     42 K3sAgentFlag ["flag provided but not defined"];
     52 K3sUnknownFlag ["Unknown flag" & "found in config.yaml, skipping"];
@@ -99,14 +99,15 @@ pub const HAZARDS: &[Hazard] = hazards![
     12 K3sJoinServerDown ["failed to get CA certs:"], ["CA cert validation failed"];
     60 K3sSnapshotter ["snapshotter cannot be enabled for"];
     40 K3sServerNotReady ["Waiting to retrieve agent configuration; server is not ready"];
-    // No rows of that table.
+    // These are not rows of that table.
     58 K3sComponentArgument ["exited: unknown flag: "], ["exited: invalid argument "], ["failed to parse kubelet flag"];
     59 K3sNoexec ["k3s-server" & "executable file not found in $PATH"], ["k3s-agent" & "executable file not found in $PATH"], ["k3s/data/" & "permission denied"];
     61 K3sBootstrapDataTaken ["no bootstrap data found"];
     64 K3sEtcdLogBehind ["tocommit(" & "is out of range"];
     65 K3sContainerdTemplate ["template: compiled_template"];
     62 K3sKmsg ["open /dev/kmsg"];
-    // Whatever else ends k3s must not look like a slow start. Since October 2025 most ends are errors with exit code 0.
+    // Any other exit of k3s must not look like a slow start. Since October 2025 most exits are errors with
+    // exit code 0.
     90 K3sFatal ["level=fatal msg="], ["Shutdown request received: "];
 ];
 
@@ -128,8 +129,9 @@ fn last_start(lines: &[&str]) -> usize {
     gate.filter(|_| lines[last].contains(BEGIN)).unwrap_or(last)
 }
 
-/// The hazards in the end of a journal that holds a whole start of k3s or more; the newest is the last. `restarted` says that the init
-/// system has started k3s again by itself: what ended it the last time holds until it has come further than then.
+/// The hazards in a journal tail that holds at least one whole start of k3s, the newest last. `restarted`
+/// means that the init system has restarted k3s by itself. The cause of the last exit then counts until k3s
+/// gets further than it did then.
 pub fn read_runs(tail: &str, restarted: bool) -> Vec<JournalFinding> {
     let lines: Vec<&str> = tail.lines().collect();
     let (before, run) = lines.split_at(last_start(&lines));
@@ -148,7 +150,7 @@ fn ends(line: &str) -> bool {
     line.contains("level=fatal msg=") || line.contains("Shutdown request received: ")
 }
 
-/// The hazards in a journal tail, in the order in which each was last said: the newest is the last.
+/// The hazards in a journal tail, ordered by their last occurrence, the newest last.
 pub fn read(tail: &str) -> Vec<JournalFinding> {
     findings(tail.lines())
 }
@@ -304,7 +306,7 @@ mod tests {
         assert_eq!(read_runs(&tail, true)[0].hazard.rule, Rule::K3sFatal);
     }
 
-    /// k3s says much else while it waits for a clock.
+    /// k3s logs many other lines while it waits for a clock.
     #[test]
     fn a_wrong_clock_is_named_for_as_long_as_the_start_waits_for_it() {
         let refused = "level=info msg=\"tls: failed to verify certificate: x509: certificate has expired or is not yet valid\"\n";

@@ -1,4 +1,4 @@
-//! k3s's service: why it stopped, what it logged, and what it left running.
+//! k3s's service: its start permit, its last run, its log, its leftovers, and services of other installers.
 
 pub mod foreign_service;
 pub mod last_run;

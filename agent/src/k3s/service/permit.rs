@@ -1,14 +1,14 @@
-//! The agent's permit for k3s to start on an external database: the agent gives it once it has seen this
-//! cluster there. At any start k3s would make a new cluster of an empty database, so the gate refuses without
-//! a permit. It holds until the next boot, or until the agent sees something else.
+//! The agent's permit for k3s to start on an external database. The agent gives it once it has seen this
+//! cluster there. At any start k3s would create a new cluster in an empty database, so the gate refuses
+//! without a permit. It is valid until the next boot, or until the agent sees something else.
 
 use std::path::PathBuf;
 
 use crate::edge::fs::{self, FsError};
 use crate::k3s::Paths;
 
-/// Files here are gone after a boot. The kernel's boot id would also work, but a container may show the agent and the gate
-/// two different ones.
+/// Files here are gone after a boot. The kernel's boot id would also work, but a container may show the agent
+/// and the gate two different ones.
 const DIRECTORY: &str = "run/muster";
 
 fn path(paths: &Paths) -> PathBuf {

@@ -1,9 +1,9 @@
 //! Keeps two releases next to the installed one. The next release waits for this server's turn, so that an
 //! earlier crash or reboot does not start it. The previous release allows a rollback.
 //!
-//! k3s unpacks itself at its first start, and points `data/current` and the network plugins at what it unpacked. One that was unpacked
-//! before leaves these links alone (`extract` in its `cmd/k3s/main.go`), so they are put back with the binary. Nothing of either release
-//! is deleted: pods may run from it.
+//! k3s unpacks itself at its first start, and points `data/current` and the network plugins at the unpacked
+//! files. A release that was unpacked before leaves these links alone (`extract` in its `cmd/k3s/main.go`),
+//! so they are restored with the binary. Nothing of either release is deleted, because pods may run from it.
 
 use std::path::{Path, PathBuf};
 
@@ -18,12 +18,12 @@ pub fn path(target: &Path, release: &str) -> PathBuf {
     target.with_file_name(format!(".muster-k3s-{release}"))
 }
 
-/// Whether this is such a place.
+/// Whether a path is that of a kept release.
 pub fn is_kept_release(path: &Path) -> bool {
     path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(KEPT))
 }
 
-/// The link to what a kept binary has unpacked.
+/// The link to the files that a kept binary has unpacked.
 fn unpacked(kept: &Path) -> PathBuf {
     let name = kept.file_name().unwrap_or_default().to_string_lossy();
     kept.with_file_name(format!("{name}.data"))
@@ -32,7 +32,7 @@ fn unpacked(kept: &Path) -> PathBuf {
 /// Installs the next release and keeps the running one. Returns false if the next one is not staged.
 ///
 /// # Errors
-/// When something of it cannot be changed; it may be repeated.
+/// When a step fails. The call may be repeated.
 pub fn exchange(target: &Path, data_dir: &Path, runs: Option<&str>, next: &str) -> Result<bool, FsError> {
     let waits = path(target, next);
     if let (Some(runs), Known::Yes(())) = (runs, fs::known_there(&waits)) {
@@ -70,7 +70,7 @@ fn keep_with(target: &Path, data_dir: &Path, release: &str, next: &Path) -> Resu
 /// Puts the kept binary of a release in place, with its links. False where none is kept.
 ///
 /// # Errors
-/// When something of it cannot be changed; it may be repeated.
+/// When a step fails. The call may be repeated.
 pub fn put_back(target: &Path, data_dir: &Path, release: &str) -> Result<bool, FsError> {
     let kept = path(target, release);
     if fs::known_there(&kept).yes().is_none() {
@@ -127,7 +127,7 @@ mod tests {
         assert_eq!(std::fs::read_link(data.join("current")).unwrap(), data.join("old"));
         assert_eq!(std::fs::read_link(data.join("cni/bridge")).unwrap(), data.join("old/bin/cni"));
         assert!(std::fs::read_link(data.join("cni/mine")).is_err());
-        // The next one waits beside it, until its turn.
+        // The next release waits next to it until its turn.
         put(&path(&target, "v1.37.1+k3s1"), b"next one");
         assert!(exchange(&target, &data_dir, Some("v1.36.3+k3s1"), "v1.37.1+k3s1").unwrap());
         assert_eq!(read(&target).as_deref(), Some("next one"));

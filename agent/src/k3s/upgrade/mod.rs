@@ -1,4 +1,4 @@
-//! The releases that stay on disk beside the installed one.
+//! The k3s releases that stay on disk next to the installed one, and their unpacked programs.
 
 pub mod kept;
 pub mod unpacked;

@@ -1,5 +1,6 @@
-//! The programs that k3s unpacks for each of its releases into `data/HASH`, and never deletes. Pods need the directory from which they were
-//! started for as long as they run, and k3s does not come up where a part of one is missing.
+//! The programs that k3s unpacks for each of its releases into `data/HASH`, and never deletes. Pods need the
+//! directory from which they were started for as long as they run, and k3s does not start if a part of one is
+//! missing.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -35,11 +36,11 @@ pub async fn unpack_first(paths: Paths) {
     }
 }
 
-/// Deletes those that nothing needs: neither the current one nor the one before it, nor any from which a process runs, and only when
-/// the machine was booted since k3s last changed. Gives their names.
+/// Deletes the unused directories, and returns their names. It keeps the current one, the previous one, and
+/// any from which a process runs. It deletes only if the machine has booted since k3s last changed.
 ///
 /// # Errors
-/// When one stays.
+/// When a directory cannot be deleted.
 pub fn remove_unused(data_dir: &Path, processes: &Path, booted_unix: i64) -> Result<Vec<String>, FsError> {
     let data = data_dir.join("data");
     let Known::Yes(names) = fs::known_names(&data) else { return Ok(Vec::new()) };
@@ -62,7 +63,7 @@ pub fn remove_unused(data_dir: &Path, processes: &Path, booted_unix: i64) -> Res
     Ok(unused)
 }
 
-/// The names of those that are needed; none where that is unknown, or where k3s has changed since the boot.
+/// The names of the needed directories. `None` if that is unknown, or if k3s has changed since the boot.
 fn needed(data: &Path, processes: &Path, booted_unix: i64) -> Option<BTreeSet<OsString>> {
     let current = data.join("current");
     if std::fs::symlink_metadata(&current).ok()?.mtime() >= booted_unix {
@@ -91,7 +92,7 @@ fn needed(data: &Path, processes: &Path, booted_unix: i64) -> Option<BTreeSet<Os
             Err(_) => return None,
         }
     }
-    // After a step back k3s runs from an older one, and `current` does not say so: its own process does.
+    // After a rollback k3s runs from an older directory. `current` does not show that, but its process does.
     (!runs.is_empty()).then(|| needed.into_iter().chain(runs).collect())
 }
 

@@ -1,9 +1,10 @@
-//! Entry point of the fuzzer into the ledger: see `crate::fuzz`.
+//! The fuzz target for the ledger: see `crate::fuzz`.
 
 use super::*;
 use crate::fuzz::{check_line, check_quotes_nothing};
 
-/// The first byte says whether the rest is the whole file, or the inner text that then gets its right checksum.
+/// The first byte selects whether the rest is the whole file, or the inner text, which then gets a correct
+/// checksum.
 fn ledger_text(data: &[u8]) -> Option<String> {
     let (kind, text) = data.split_first()?;
     let text = std::str::from_utf8(text).ok()?.to_owned();

@@ -117,7 +117,7 @@ pub struct Tail {
     pub torn: usize,
 }
 
-/// Looks for the last whole line in the last bytes of a file.
+/// Finds the last whole line in the last bytes of a file.
 pub fn tail(bytes: &[u8]) -> Tail {
     let mut end = bytes.len();
     while let Some(at) = bytes[..end].iter().rposition(|&byte| byte == b'\n') {
@@ -153,7 +153,7 @@ pub struct CheckedLog {
     /// Bytes of a last line without a line end: it is being written, or a crash interrupted it. That is no
     /// fault, and the next start moves it to another file.
     pub torn: usize,
-    /// What is wrong, in order.
+    /// The faults, in order.
     pub faults: Vec<ChainFault>,
 }
 

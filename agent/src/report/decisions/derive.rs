@@ -146,7 +146,7 @@ fn data(old: &Data, new: &Data) -> Decision {
     Decision::new(kind, "k3s data", rule, detail).on(format!("before: {}", data_words(old).1))
 }
 
-/// Remembers what was logged, so that a node that retries every second does not log every second.
+/// Remembers the logged decisions, so that a node that retries every second does not log every second.
 #[derive(Debug, Default)]
 pub struct DecisionFilter {
     phase: Option<Phase>,
@@ -165,8 +165,8 @@ pub struct DecisionFilter {
 }
 
 /// The most changes of phase or reason that are logged again within a day. After that, one is logged every
-/// [`REPEAT_INTERVAL`]. So a node that flaps for months does not push important decisions out of the log. New changes
-/// are always logged.
+/// [`REPEAT_INTERVAL`]. So a node that flaps for months does not push important decisions out of the log. New
+/// changes are always logged.
 const MOST_CHANGES: u32 = 30;
 const REPEAT_INTERVAL: Duration = Duration::from_secs(1_200);
 const DAY: Duration = Duration::from_secs(86_400);

@@ -29,9 +29,9 @@ const DAMAGED: &str = "log-damaged";
 const MAX_FILE_BYTES: u64 = 8 << 20;
 /// The file of torn ends starts again above this size, in bytes.
 const TORN_LIMIT: u64 = 1 << 20;
-/// Where the last whole line is looked for, in bytes from the end: more than any two lines.
+/// How many bytes from the end are searched for the last whole line: more than any two lines.
 const WINDOW: u64 = 128 << 10;
-/// What is read for [`DecisionLog::recent`], in bytes.
+/// How many bytes are read for [`DecisionLog::recent`].
 const RECENT_BYTES: u64 = 32 << 10;
 const MODE: u32 = 0o600;
 
@@ -57,7 +57,7 @@ pub struct DecisionLog {
 
 impl DecisionLog {
     /// Opens the log of a state directory, or begins one. An incomplete end after a crash is moved to another
-    /// file, and a line says so.
+    /// file, and a line records that.
     pub fn open(state_dir: &Path) -> Result<Self, DecisionError> {
         Self::open_limited(state_dir, MAX_FILE_BYTES)
     }
@@ -119,7 +119,8 @@ impl DecisionLog {
         Ok(lines.filter_map(|line| chain::read(line).ok()).map(|(entry, _)| entry).collect())
     }
 
-    /// Adds a line: with its number, the time and the hash of the line before. With `sync` it is on the disk when this returns.
+    /// Adds a line: with its number, the time and the hash of the line before. With `sync` it is on the disk
+    /// when this returns.
     ///
     /// # Errors
     /// When it is not in the log, or possibly not on the disk. The log can be written to again later.

@@ -25,7 +25,7 @@ fn content(state: &Path, name: &str) -> Vec<u8> {
     fs::read(state.join(name)).unwrap_or_default()
 }
 
-/// The walk along what is on disk, and the rules in order.
+/// Checks the chain on disk, and returns the result with the rules in order.
 fn walked(state: &Path) -> (CheckedLog, Vec<String>) {
     let older = fs::read(state.join(files::OLDER)).ok();
     let newer = content(state, files::NEWER);
@@ -119,7 +119,7 @@ fn a_line_of_a_newer_version_is_whole_and_the_chain_goes_on_behind_it() {
     let state = tempfile::tempdir().unwrap();
     write(state.path(), &["one"]);
     let mut text = String::from_utf8(content(state.path(), files::NEWER)).unwrap();
-    // Another kind and one more field; then a line of which only its place is as it was.
+    // A line with another kind and an extra field, then a line that keeps only its position fields.
     for rest in [
         r#""unix_ms":7,"boot_seconds":1.5,"kind":"drill","subject":"n","rule":"r","detail":"","evidence":[],"cost":3"#,
         r#""unix_ms":"later","kind":{"of":"drill"}"#,
@@ -173,7 +173,7 @@ fn a_crash_anywhere_in_a_rotation_loses_nothing_and_breaks_nothing() {
     }
     let (older, newer) = (content(state.path(), files::OLDER), content(state.path(), files::NEWER));
     let last_of_older = chain::tail(&older).head.unwrap().n;
-    // Every syncing open costs time: the bytes around the ends of lines, and some between.
+    // Every open syncs and costs time, so test the bytes around the ends of lines, and some in between.
     let near_an_end = |cut: usize| {
         let around = &newer[cut.saturating_sub(2)..newer.len().min(cut + 2)];
         around.contains(&b'\n') || cut < 3 || cut.is_multiple_of(41)

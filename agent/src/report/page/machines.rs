@@ -1,4 +1,5 @@
-//! The picture of the machines, by zone. Few machines are cards with names; many are squares, and the exceptions are listed by name.
+//! The picture of the machines, by zone. Few machines are cards with names; many are squares, and the
+//! exceptions are listed by name.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,7 +30,7 @@ enum MachineState {
 impl MachineState {
     const ALL: [Self; 5] = [Self::Silent, Self::Unwell, Self::Unknown, Self::Coming, Self::Well];
 
-    /// Its class in the style sheet, its sign, and what the sign means.
+    /// The state's class in the style sheet, its sign, and the sign's meaning.
     fn shown(self) -> (&'static str, &'static str, &'static str) {
         match self {
             Self::Silent => ("silent", "×", "silent"),

@@ -18,7 +18,7 @@ fn peer(number: usize, role: &str) -> StatusPeer {
     .unwrap()
 }
 
-/// Three servers and agents, as node1 tells of them.
+/// Three servers and some agents, as node1 reports them.
 fn well(machines: usize) -> Status {
     let mut status = stuck("lab", "node1", vec![Why::new(Rule::Serving, "server of cluster lab", "")], NOW);
     (status.phase, status.since_seconds) = (Phase::Serving, 7_200.0);
@@ -67,7 +67,7 @@ fn words(html: &str) -> String {
     text.replace('\u{a0}', " ").split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// Every one of them, in this order.
+/// Asserts that the text has all of these parts, in this order.
 fn says(text: &str, wanted: &[&str]) {
     let mut rest = text;
     for one in wanted {
@@ -163,7 +163,7 @@ fn a_database_outside_has_its_own_words_and_no_etcd() {
         &["The database Not known here", "Kind MySQL or MariaDB Host 10.0.0.9:3306"],
     );
 
-    // Nobody lists the members there, and a silent server is missed anyway.
+    // There is no list of members here, but a silent server is still reported as missing.
     (status.peers[0].live, status.peers[0].silent_seconds) = (false, Some(75));
     says(&words(&shown(&status, &[])), &["node2 has not answered for 75 s", "Who serves 1 of 2"]);
 }

@@ -31,8 +31,7 @@ fn shortened(text: &str, most: usize) -> Markup {
     PreEscaped(line.render().into_string().replace('\'', "&#39;"))
 }
 
-/// Whether a character changes the direction of the following text, so that a line seems to say something
-/// else.
+/// Whether a character changes the direction of the following text, which could disguise a line.
 fn turns(c: char) -> bool {
     matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }

@@ -1,4 +1,5 @@
-//! What it costs to carry connections: Muster's balancer beside HAProxy and beside no balancer, in turn on the same machine.
+//! The cost of proxying connections: Muster's balancer compared with HAProxy and with no balancer, in turn on
+//! the same machine.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -15,12 +16,12 @@ use crate::process::Started;
 use crate::setup::Tell;
 
 const ROUNDS: usize = 3;
-/// How long one kind of question is asked in a round.
+/// How long each kind of request is sent in a round.
 const LASTS: Duration = Duration::from_secs(3);
-/// Connections that are open and rest while memory is read.
+/// Idle connections that are open while the memory is measured.
 const RESTING: usize = 1_000;
 
-/// Carries connections until it is ended: what `cargo lab carry` does for the bench.
+/// Proxies connections until the process is killed. This is `cargo lab carry`, which the benchmark uses.
 ///
 /// # Errors
 /// The address is taken.
@@ -52,7 +53,7 @@ impl Balancer {
         Ok(balancer)
     }
 
-    /// Memory of its own, in MiB.
+    /// Its private memory, in MiB.
     fn memory(&self) -> Result<f64> {
         let text = std::fs::read_to_string(format!("/proc/{}/status", self.process.0.id()))?;
         let line = text.lines().find_map(|line| line.strip_prefix("RssAnon:")).context("no RssAnon")?;
@@ -61,7 +62,7 @@ impl Balancer {
     }
 }
 
-/// Measures.
+/// Runs the benchmark.
 ///
 /// # Errors
 /// A balancer does not start.
@@ -115,7 +116,7 @@ fn free() -> Result<SocketAddr> {
     Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?)
 }
 
-/// Gives back as many bytes as it is asked for.
+/// Starts a server that returns as many bytes as each request asks for.
 fn server() -> Result<SocketAddr> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let at = listener.local_addr()?;
@@ -131,7 +132,7 @@ fn server() -> Result<SocketAddr> {
                     stream.write_all(&bytes[..size.min(bytes.len())])?;
                 }
             };
-            // Resting connections are many, and need next to no stack.
+            // There are many idle connections, and they need almost no stack.
             let spawned = std::thread::Builder::new().stack_size(64 * 1_024).spawn(serve);
             if let Err(error) = spawned {
                 eprintln!("no thread for a connection: {error}");
@@ -147,7 +148,7 @@ fn question(stream: &mut TcpStream, size: usize, answer: &mut [u8]) -> Result<()
     Ok(())
 }
 
-/// How long each answer of this size took, in seconds, over so many connections at one time.
+/// The latency of each response of `size` bytes, in seconds, over `connections` parallel connections.
 fn ask(at: SocketAddr, connections: usize, size: usize) -> Result<Vec<f64>> {
     let client = || -> Result<Vec<f64>> {
         let mut stream = TcpStream::connect(at)?;

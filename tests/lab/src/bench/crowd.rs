@@ -1,4 +1,5 @@
-//! Many nodes of one kind, each in a network namespace of its own on one switch: agents of Muster, or of Serf.
+//! Many nodes of one kind, each in a network namespace of its own on one switch: agents of Muster, or of
+//! Serf.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -19,16 +20,16 @@ use crate::setup::binaries::Binaries;
 use crate::setup::layer;
 use crate::status::Status;
 
-/// How often Muster's word is read. Serf tells by itself.
+/// How often Muster's status is read. Serf logs its events itself.
 const EVERY: Duration = Duration::from_millis(50);
 
 /// The name of their cluster.
 pub(super) const CLUSTER: &str = "bench";
 
-/// Whose nodes.
+/// The program that the nodes run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// Whole agents of Muster, as members of a group that never has enough to found.
+    /// Complete Muster agents, in a group that is always too small to create a cluster.
     Muster,
     /// Debian's Serf, encrypted, with its profile for local networks.
     Serf,
@@ -43,31 +44,31 @@ impl Kind {
     }
 }
 
-/// What a node says of another one.
+/// One node's report about another node.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Said {
-    /// The node that says it.
+    /// The reporting node.
     pub(super) by: u8,
-    /// The node it is about.
+    /// The node that the report is about.
     pub(super) of: u8,
-    /// Whether that one lives.
+    /// Whether that node is reported alive.
     pub(super) lives: bool,
-    /// When it was said.
+    /// The time of the report.
     pub(super) at: Instant,
 }
 
-/// The nodes, and what they say.
+/// The nodes and their reports.
 pub(super) struct Crowd {
-    /// What opens their talk.
+    /// The secret that encrypts their gossip.
     pub(super) secret: String,
     nodes: Vec<(u8, Child)>,
-    /// What they have said since it was last read.
+    /// The reports that have not been read yet.
     pub(super) said: Receiver<Said>,
     directory: tempfile::TempDir,
 }
 
 impl Crowd {
-    /// Starts nodes 1 to `count`, all at once. Their namespaces are there already.
+    /// Starts nodes 1 to `count`, all at once. Their namespaces must already exist.
     pub(super) fn start(kind: Kind, binaries: &Binaries, net: &Net, count: u8) -> Result<Self> {
         let directory = tempfile::tempdir().context("a directory for the nodes")?;
         let (tell, said) = channel();
@@ -92,7 +93,7 @@ impl Crowd {
             let mut child = Command::new("ip");
             child.args(["netns", "exec", &net.host(index)]).args(command).stdin(Stdio::null());
             child.stdout(Stdio::piped()).stderr(Stdio::null());
-            // What is set for the tests is no setting of a node.
+            // Keep the tests' environment variables out of the node's settings.
             for (name, _) in
                 std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"MUSTER_"))
             {
@@ -119,7 +120,7 @@ impl Crowd {
         self.nodes.iter().map(|(index, _)| *index).collect()
     }
 
-    /// Kills the last node without a word to the others; gives its number and when it died.
+    /// Kills the last node without notifying the others. Returns its number and the time of death.
     pub(super) fn kill_last(&mut self) -> Result<(u8, Instant)> {
         let (index, mut child) = self.nodes.pop().context("nobody is left to kill")?;
         child.kill().context("kill a node")?;
@@ -159,8 +160,8 @@ impl Drop for Crowd {
     }
 }
 
-/// The command line of one agent, which waits to found a cluster. Nothing of this machine is prepared, and k3s is installed in the node's
-/// own mounts.
+/// The command line of one agent that waits to create a cluster. It prepares nothing on this machine, and
+/// installs k3s in the node's own mounts.
 fn muster_node(
     binaries: &Binaries,
     source: &Path,
@@ -188,7 +189,8 @@ fn muster_node(
     fs::write(dir.join("muster.toml"), text).context("write the configuration")?;
     secret(&dir.join("token"), token)?;
     fs::write(dir.join("machine-id"), format!("{}\n", hex::encode(rand::rng().random::<[u8; 16]>())))?;
-    // A service manager must seem to run, or the agent parks before it gossips. The mounts are the node's own.
+    // A service manager must seem to run, or the agent parks before it gossips. The mounts are the node's
+    // own.
     let script = "mount -t tmpfs none /run && mkdir -p /run/systemd/system && mount -t tmpfs none /usr/local/bin \
                   && mount --bind \"$1/machine-id\" /etc/machine-id && exec \"$0\" run --config-dir \"$1\"";
     let command = [
@@ -232,7 +234,7 @@ fn serf_says(by: u8, out: impl std::io::Read, tell: &Sender<Said>) {
     }
 }
 
-/// Every event on a line, in its order: threads of Serf may write theirs without a line break between them.
+/// All events on a line, in order. Serf's threads may write several without a line break between them.
 fn serf_events(line: &str) -> Vec<(u8, bool)> {
     let words = [("Join: ", true), ("Failed: ", false), ("Leave: ", false)];
     let event = |rest: &str| {
@@ -243,13 +245,14 @@ fn serf_events(line: &str) -> Vec<(u8, bool)> {
     line.split("EventMember").skip(1).filter_map(event).collect()
 }
 
-/// Reads a node's status whenever it is written anew.
+/// Reads a node's status whenever it is rewritten.
 fn muster_says(by: u8, status: &Path, tell: &Sender<Said>) {
     let (mut written, mut lives) = (None, std::collections::BTreeMap::new());
     loop {
         std::thread::sleep(EVERY);
         let Ok(changed) = fs::metadata(status).and_then(|meta| meta.modified()) else {
-            // Not written yet, or the node was killed: then the whole directory goes soon, and the receiver with it.
+            // The status is not written yet, or the node was killed. In that case the directory and the
+            // receiver are removed soon.
             if written.is_some() {
                 return;
             }

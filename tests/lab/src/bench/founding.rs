@@ -1,5 +1,6 @@
-//! How soon a large group knows its cluster, when all of its machines boot at once from one file. The founders are whole hosts. The others
-//! are agents in namespaces and file systems of their own, without an init system: no k3s starts there.
+//! Measures how soon a large group knows its cluster when all machines boot at once from one file. The
+//! founders are complete hosts. The others are agents in their own namespaces and file systems, without an
+//! init system, so no k3s starts there.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -19,30 +20,29 @@ use crate::setup::binaries::Binaries;
 use crate::status::Status;
 use crate::{conf, net, sweep, wait};
 
-/// The machines that found.
+/// The number of founders.
 const FOUNDERS: u8 = 3;
-/// How often all are looked at.
+/// How often all machines are polled.
 const EVERY: Duration = Duration::from_millis(100);
-/// How long the whole may take.
+/// The timeout of the whole run.
 const PATIENCE: Duration = Duration::from_secs(300);
 /// The agent in a root of its own, where it cannot change the settings of this machine's kernel.
 const ENTER: &str = "mount -t proc proc \"$1/proc\" && mount --bind \"$1/proc/sys\" \"$1/proc/sys\" \
                      && mount -o remount,bind,ro \"$1/proc/sys\" && mount --bind /dev \"$1/dev\" && hostname \"$2\" \
                      && mkdir -p \"$1/run/systemd/system\" && exec chroot \"$1\" /usr/local/bin/muster run";
 
-/// What is measured.
+/// The parameters of the benchmark.
 pub struct Bench<'a> {
-    /// What the machines run.
+    /// The programs that the machines run.
     pub binaries: &'a Binaries,
     /// The hosts' lowest layer.
     pub rootfs: &'a std::path::Path,
-    /// How many boot.
+    /// The number of machines that boot.
     pub machines: u8,
-    /// Who is told how it goes.
     pub tell: Tell<'a>,
 }
 
-/// Agents that end with this.
+/// Agent processes that are killed on drop.
 struct Agents(Vec<Child>);
 
 impl Drop for Agents {
@@ -60,7 +60,7 @@ impl Bench<'_> {
     /// Boots the group, and waits until every machine knows the cluster.
     ///
     /// # Errors
-    /// The machines cannot be made, do not all know it in time, or know two.
+    /// The machines cannot be created, do not all know the cluster in time, or know two clusters.
     pub fn run(&self) -> Result<Value> {
         let mut spec = Spec::new("founding", self.machines, 3, self.binaries);
         spec.owned = true;
@@ -132,13 +132,13 @@ fn agent(lab: &Lab, host: &Host) -> Result<Child> {
         ENTER,
     ]);
     command.arg("sh").arg(host.root()).arg(&host.name).stdin(Stdio::null()).stderr(Stdio::null());
-    // What is set for the tests is no setting of a machine.
+    // Keep the tests' environment variables out of the machine's settings.
     command.env_clear().env("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin");
     let log = fs::File::create(host.root().join("var/log/muster.log")).context("a log")?;
     command.stdout(log).spawn().context("start an agent")
 }
 
-/// A machine's own word, whether it has an init system or not.
+/// A machine's own status, with or without an init system.
 fn status(host: &Host) -> Option<Status> {
     host.status()
         .or_else(|| serde_json::from_slice(&fs::read(host.root().join("run/muster/status.json")).ok()?).ok())

@@ -1,4 +1,4 @@
-//! Muster's gossip beside Serf's: the same namespaces, the same loss, one after the other.
+//! Compares Muster's gossip with Serf's: the same namespaces and the same loss, one after the other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -15,14 +15,15 @@ use crate::setup::Tell;
 use crate::setup::binaries::Binaries;
 use crate::{paths, sweep};
 
-/// How long a crowd has to come together. Serf's repair of what was lost comes once in 60 to 90 s in a crowd of more than 32.
+/// How long a crowd may take to converge. In a crowd of more than 32, Serf repairs lost messages only once in
+/// 60 to 90 s.
 const JOIN: Duration = Duration::from_secs(300);
-/// How long a death has to be noticed by all.
+/// How long all nodes may take to notice a death.
 const DEATH: Duration = Duration::from_secs(180);
-/// Quiet time before something is measured.
-/// Muster's groups rest after ten seconds without news.
+/// Quiet time before a measurement. Muster's groups become idle after ten seconds without an update.
 const SETTLE: Duration = Duration::from_secs(20);
-/// The same with workers, for each member: a worker at rest asks the next member every minute, up to a fifth more, and tells it who it is.
+/// The quiet time per member when there are workers: an idle worker polls the next member every minute, or up
+/// to a fifth later, and identifies itself.
 const SETTLE_ALL: Duration = Duration::from_secs(66);
 /// How long an idle crowd is watched.
 const WATCH: Duration = Duration::from_secs(30);
@@ -30,7 +31,7 @@ const WATCH_ALL: Duration = Duration::from_secs(120);
 /// Deaths in a crowd, as long as three nodes are left to notice.
 const DEATHS: u8 = 3;
 
-/// What is compared.
+/// The parameters of the comparison.
 pub struct Bench<'a> {
     /// `muster`, and what its nodes install as k3s.
     pub binaries: &'a Binaries,
@@ -38,21 +39,21 @@ pub struct Bench<'a> {
     pub nodes: &'a [u8],
     /// Percentages of frames lost.
     pub loss: &'a [u8],
-    /// Workers that ask and do not gossip, beside each crowd of Muster. With any of them Serf is not measured: it has nothing like them.
+    /// Workers next to each Muster crowd, which poll and do not gossip. If there are any, Serf is not
+    /// measured, because it has no equivalent.
     pub workers: u16,
-    /// Who is told how it goes.
     pub tell: Tell<'a>,
 }
 
-/// What is known of a crowd so far, from what its nodes say.
+/// The state of a crowd so far, from its nodes' reports.
 #[derive(Default)]
 struct Knowledge {
     lives: BTreeMap<(u8, u8), bool>,
-    /// When a node was first called dead by another one.
+    /// When a node was first reported dead by another one.
     noticed: BTreeMap<(u8, u8), Instant>,
     dead: BTreeSet<u8>,
     false_deaths: u64,
-    /// Whether deaths are counted yet: while a crowd comes together they are not.
+    /// Whether deaths are counted. They are not while the crowd converges.
     counts: bool,
 }
 
@@ -69,7 +70,7 @@ impl Knowledge {
         }
     }
 
-    /// How many pairs of these there are of which one does not see the other.
+    /// The number of pairs among these nodes in which one does not see the other.
     fn missing(&self, nodes: &[u8]) -> usize {
         let pairs = nodes.iter().flat_map(|by| nodes.iter().map(move |of| (*by, *of)));
         pairs.filter(|(by, of)| by != of).filter(|pair| self.lives.get(pair) != Some(&true)).count()
@@ -77,10 +78,10 @@ impl Knowledge {
 }
 
 impl Bench<'_> {
-    /// Measures every cell of the table. A crowd that does not come together is a cell, too.
+    /// Measures every cell of the table. A crowd that does not converge also fills a cell.
     ///
     /// # Errors
-    /// The kernel's table of neighbours is too small and cannot be made larger, or a network cannot be removed.
+    /// The kernel's neighbour table is too small and cannot be enlarged, or a network cannot be removed.
     pub fn run(&self) -> Result<Value> {
         let mut cells = Vec::new();
         let _neighbours = Neighbours::raise()?;
@@ -102,7 +103,7 @@ impl Bench<'_> {
         let lab = format!("g{}", std::process::id());
         let net = Net::new(&paths::prefix(&lab));
         let result = network(&net, nodes).and_then(|()| self.measure(kind, &net, nodes, loss));
-        // Namespaces alone: nothing of this lab is on a disk.
+        // This lab has only namespaces, and nothing on disk.
         sweep::remove(&lab)?;
         // One bad cell must not cost the whole table.
         Ok(result.unwrap_or_else(|error| {
@@ -139,7 +140,7 @@ impl Bench<'_> {
         let (ticks, bytes, seconds) =
             (crowd.ticks() - ticks, sent(net)? - bytes, watched.elapsed().as_secs_f64());
         let (asked, heard) = (asked().0 - before.0, asked().1 - before.1);
-        // What members sent to members was received by them, too.
+        // Bytes that members sent to members also count as received.
         let both = 2 * bytes + asked - heard.min(2 * bytes);
         let memory = crowd.memory();
         ensure!(memory.len() == usize::from(nodes), "a node ended while it was watched");
@@ -197,7 +198,7 @@ fn rounded(value: f64) -> f64 {
     (value * 100.0).round() / 100.0
 }
 
-/// Takes in what is said until it is as wanted; whether it was so in time.
+/// Processes reports until the condition holds. Returns whether it held in time.
 fn hear(crowd: &Crowd, known: &mut Knowledge, within: Duration, wanted: impl Fn(&Knowledge) -> bool) -> bool {
     let end = Instant::now() + within;
     loop {
@@ -212,13 +213,13 @@ fn hear(crowd: &Crowd, known: &mut Knowledge, within: Duration, wanted: impl Fn(
     }
 }
 
-/// Takes in what is said for so long.
+/// Processes reports for `time`.
 fn listen(crowd: &Crowd, known: &mut Knowledge, time: Duration) {
     hear(crowd, known, time, |_| false);
 }
 
-/// Room in the kernel's table of neighbours, which all namespaces share: forty nodes that know each other are 1,560 entries, and
-/// the kernel keeps 1,024. Dropping it puts the old sizes back.
+/// Enlarges the kernel's neighbour table, which all namespaces share: forty nodes that know each other need
+/// 1,560 entries, and the kernel keeps 1,024. Dropping this restores the old sizes.
 pub(super) struct Neighbours(Vec<(String, String)>);
 
 impl Neighbours {
@@ -239,7 +240,7 @@ impl Neighbours {
 
 impl Drop for Neighbours {
     fn drop(&mut self) {
-        // The other way round: the kernel wants the second below the third.
+        // Reverse order: the kernel requires the second value to be below the third.
         for (path, text) in self.0.iter().rev() {
             drop(fs::write(path, text));
         }
@@ -251,7 +252,7 @@ fn network(net: &Net, nodes: u8) -> Result<()> {
     (1..=nodes).try_for_each(|index| net.add_host(index))
 }
 
-/// Everything that comes out of a node is counted; then so many frames of a hundred are lost on the way.
+/// Rules that count all traffic from a node, and then drop `loss` percent of the frames.
 fn rules(nodes: u8, loss: u8) -> String {
     let mut text = String::from("table bridge toll {\n counter tally {\n }\n chain passing {\n");
     text.push_str("  type filter hook prerouting priority 0;\n");

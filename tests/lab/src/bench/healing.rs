@@ -1,5 +1,5 @@
-//! How long healing takes, and what a client of the API sees meanwhile: each fault with Muster and with its agents stopped, both at
-//! once in labs of their own, so that what k3s does by itself stands beside under the same load.
+//! Measures how long healing takes, and what an API client sees meanwhile. Each fault runs in two labs at
+//! once, one with Muster and one with its agents stopped, so that plain k3s is compared under the same load.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -17,21 +17,20 @@ use crate::{probe, sweep, view, wait};
 
 /// How often etcd's list is read.
 const EVERY: Duration = Duration::from_millis(200);
-/// Where a host's client writes the moments at which its API answered.
+/// The file in which a host's client records the times at which its API answered.
 const POLLS: &str = "/root/polls";
 /// Ten requests a second that need etcd, as an administrator of this host.
 const POLL: &str = "T=/var/lib/rancher/k3s/server/tls; while :; do \
     curl -sf -o /dev/null -m 0.5 --cacert $T/server-ca.crt --cert $T/client-admin.crt --key $T/client-admin.key \
     https://127.0.0.1:6443/api/v1/namespaces/kube-system && echo $EPOCHREALTIME; sleep 0.1; done >/root/polls";
 
-/// What is measured with.
+/// The parameters of the benchmark.
 #[derive(Clone, Copy)]
 pub struct HealingBench<'a> {
-    /// What the hosts run.
+    /// The programs that the hosts run.
     pub binaries: &'a Binaries,
     /// The hosts' lowest layer.
     pub rootfs: &'a std::path::Path,
-    /// Who is told how it goes.
     pub tell: Tell<'a>,
     /// The names of the faults; all of them when there is none.
     pub only: &'a [String],
@@ -39,20 +38,20 @@ pub struct HealingBench<'a> {
     pub runs: u32,
 }
 
-/// What happens to a server, and what is waited for where Muster runs.
+/// The fault that hits a server. It also decides what the side with Muster waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
-    /// The power of a server that does not lead etcd is cut, for good.
+    /// A server that does not lead etcd loses power permanently.
     FollowerLost,
-    /// The power of the server that leads etcd is cut, for good.
+    /// The server that leads etcd loses power permanently.
     LeaderLost,
-    /// Every process of a server is stopped where it stands, for good.
+    /// Every process of a server is frozen permanently.
     Paused,
     /// A server loses k3s's data and boots.
     DataLost,
-    /// A server is imaged anew under its name and address, and boots.
+    /// A server is reimaged with its name and address, and boots.
     Imaged,
-    /// A server is told to leave; with Muster stopped, its k3s is stopped.
+    /// A server is asked to leave. On the side without Muster, its k3s is stopped.
     Leaves,
 }
 
@@ -66,7 +65,7 @@ impl Fault {
         (Fault::Leaves, "server_leaves"),
     ];
 
-    /// Whether the machine itself takes its place again, and no spare does.
+    /// Whether the same machine returns as a server, instead of a spare.
     fn returns(self) -> bool {
         matches!(self, Fault::DataLost | Fault::Imaged)
     }
@@ -88,10 +87,10 @@ struct Run {
 }
 
 impl HealingBench<'_> {
-    /// Measures.
+    /// Runs the benchmark.
     ///
     /// # Errors
-    /// A cluster does not form or heal, or a person asks to stop.
+    /// A cluster does not form or heal, or the user interrupts.
     pub fn run(&self) -> Result<Value> {
         let mut faults = Vec::new();
         let wanted = |name: &str| self.only.is_empty() || self.only.iter().any(|only| only == name);
@@ -162,7 +161,7 @@ impl HealingBench<'_> {
             wait::until("one cluster", self.limit(180), Duration::from_millis(500), || {
                 Ok(view::missing(&view::rows(&lab), 3).is_none().then_some(()))
             })?;
-            // Leases and marks have settled.
+            // Let the Leases and the marks on the Nodes settle.
             std::thread::sleep(Duration::from_secs(20));
             act(&lab)
         })();
@@ -185,7 +184,7 @@ impl HealingBench<'_> {
         };
         let rest: Vec<Host> = servers.iter().filter(|host| host.index != dead.index).cloned().collect();
         if !agents {
-            // One that boots does not start it again, either.
+            // The agent must not start again after a reboot either.
             crate::lab::all(&lab.hosts, |host| {
                 host.shell("systemctl disable --now muster.service").map(drop)
             })?;
@@ -208,7 +207,7 @@ impl HealingBench<'_> {
             self.members(&rest, "three vote again", 120, &full)?;
             run.filled = Some(vacant.elapsed().as_secs_f64());
         }
-        // Both sides are watched for as long: what k3s does about a silent Node comes late, too.
+        // Watch both sides equally long: k3s's own reaction to a silent Node also comes late.
         let least = self.limit(90);
         std::thread::sleep(least.saturating_sub(began.elapsed()));
         let (longest, at) = down(&rest)?;
@@ -250,7 +249,7 @@ fn befall(fault: Fault, host: &Host, agents: bool, settings: &str) -> Result<()>
             host.wipe()?;
             host.write(conf::DROP_IN, settings)?;
             if !agents {
-                // Nothing runs there then, as on a machine that nobody prepares.
+                // Nothing runs on it afterwards, as on an unprepared machine.
                 return Ok(());
             }
             host.start().map(drop)
@@ -264,7 +263,8 @@ fn said(seconds: Option<f64>) -> String {
     seconds.map_or_else(|| "-".to_owned(), |seconds| format!("{seconds:.1} s"))
 }
 
-/// The longest time in which no API of these hosts answered, and when it began: what a client saw that tries them all.
+/// The longest time in which no API of these hosts answered, and when it began. This is the outage for a
+/// client that tries them all.
 fn down(hosts: &[Host]) -> Result<(f64, f64)> {
     let mut answers: Vec<f64> = Vec::new();
     for host in hosts {

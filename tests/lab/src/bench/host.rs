@@ -1,5 +1,5 @@
-//! How long Muster takes to prepare a host, against the operator's guide as a script: side by side, on the same files, in a
-//! mount and a network namespace of their own, so that nothing of this machine is changed.
+//! How long Muster takes to prepare a host, against the operator's guide as a script: side by side, on the
+//! same files, in a mount and a network namespace of their own, so that nothing of this machine is changed.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,8 +15,8 @@ use super::{median, rounded};
 use crate::paths;
 use crate::setup::Tell;
 
-/// The guide, without `apt-get install`, which is a matter of mirrors. It keeps modules and sysctls for the next boot, as Muster
-/// does, and sets its own file alone, not every file of the machine.
+/// The guide without `apt-get install`, whose time depends on the mirrors. It persists modules and sysctls
+/// for the next boot, as Muster does, and applies only its own file, not all of the machine's.
 const GUIDE: &str = "#!/bin/bash\n\
     swapoff -a\n\
     sed -i '/swap/d' /etc/fstab\n\
@@ -32,21 +32,21 @@ const FSTAB: &str = "# swap was on /dev/vda5 during installation\n\
     UUID=9c1e7a52-5a0c-4d64-8f63-3f2c8f1a0002 none swap sw 0 0\n\
     /swapfile none swap sw 0 0\n";
 
-/// The sysctls of the guide, which are also the only ones of Muster's table that belong to a network namespace and are set here.
+/// The sysctls of the guide, which are also the only ones of Muster's table that belong to a network
+/// namespace and are set here.
 const KEYS: [&str; 3] =
     ["net.ipv4.ip_forward", "net.bridge.bridge-nf-call-iptables", "net.bridge.bridge-nf-call-ip6tables"];
 
-/// The goals: how much faster the first run is to be, and how long a run with nothing to do may take, in milliseconds.
+/// The targets: the speed-up of the first run, and the milliseconds allowed for a run with nothing to do.
 const GOALS: (f64, f64) = (5.0, 10.0);
 
-/// What is measured with.
+/// The parameters of the benchmark.
 #[derive(Clone, Copy)]
 pub struct HostBench<'a> {
     /// The binary.
     pub muster: &'a Path,
     /// Pairs of runs on each side.
     pub runs: u32,
-    /// Who is told how it goes.
     pub tell: Tell<'a>,
 }
 
@@ -72,7 +72,7 @@ impl HostBench<'_> {
         );
         let work = PathBuf::from(paths::WORK).join(format!("bench-host-{}", std::process::id()));
         fs::create_dir_all(&work).with_context(|| format!("make {}", work.display()))?;
-        // This thread's, and with it its children's alone.
+        // This affects only this thread and its children.
         unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWNET).context("make namespaces")?;
         mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>)
             .context("keep our mounts to ourselves")?;
@@ -156,7 +156,7 @@ impl HostBench<'_> {
         command
     }
 
-    /// The rows that would change the machine itself: sysctls that no namespace keeps apart.
+    /// The rows that would change the machine itself: sysctls that are not namespaced.
     fn skipped(&self) -> Result<String> {
         let nowhere = Path::new("/nonexistent");
         let mut asked = self.muster(nowhere, "");
@@ -171,7 +171,8 @@ impl HostBench<'_> {
     }
 }
 
-/// A host that needs everything: an `/etc` of its own over this machine's, sysctls at 0, an empty state directory.
+/// A host that needs everything: an `/etc` of its own over this machine's, sysctls at 0, an empty state
+/// directory.
 fn fresh(work: &Path) -> Result<PathBuf> {
     let _ = umount2("/etc", MntFlags::MNT_DETACH);
     let made = |name: &str| -> Result<PathBuf> {
@@ -192,12 +193,12 @@ fn fresh(work: &Path) -> Result<PathBuf> {
     }
     fs::write("/etc/fstab", FSTAB).context("write an fstab")?;
     for key in KEYS {
-        // Absent where the bridge module is not there yet: then its loading is part of the first run.
+        // Absent if the bridge module is not loaded yet. Loading it is then part of the first run.
         if Path::new(&path_of(key)).exists() {
             fs::write(path_of(key), "0").with_context(|| format!("set {key} to 0"))?;
         }
     }
-    // Both begin with nothing left to be written by what came before.
+    // Both sides start with no pending writes from earlier work.
     nix::unistd::sync();
     Ok(state)
 }

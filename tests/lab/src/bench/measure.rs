@@ -1,4 +1,4 @@
-//! What Muster costs while nothing happens: memory, processor, and gossip as it is on the wire.
+//! Muster's costs when idle: memory, CPU, and gossip traffic on the wire.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -11,7 +11,7 @@ use crate::lab::Lab;
 use crate::net::Net;
 use crate::{process, wait};
 
-/// Clock ticks in a second, as `/proc` counts them on every Linux of today.
+/// Clock ticks per second, as `/proc` counts them on every current Linux.
 const TICKS: f64 = 100.0;
 
 /// The costs of an idle cluster.
@@ -53,7 +53,7 @@ fn pause(what: &str, time: Duration) -> Result<()> {
     })
 }
 
-/// The ids of `muster run` in each host, as this machine counts them.
+/// The process ids of `muster run` in each host, in this machine's PID namespace.
 fn agents(lab: &Lab) -> Result<Vec<i32>> {
     let of = |host: &crate::host::Host| {
         let all = host.cgroup().processes().into_iter();

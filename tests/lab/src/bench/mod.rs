@@ -28,15 +28,15 @@ use crate::setup::Tell;
 use crate::setup::binaries::Binaries;
 use crate::{sweep, wait};
 
-/// How often both sides are asked whether the cluster is there.
+/// How often both sides are polled for a complete cluster.
 const EVERY: Duration = Duration::from_millis(100);
 /// The servers of the idle cluster.
 const SERVERS: u8 = 3;
 
-/// What is measured with.
+/// The parameters of the benchmark.
 #[derive(Clone, Copy)]
 pub struct Bench<'a> {
-    /// What the hosts run.
+    /// The programs that the hosts run.
     pub binaries: &'a Binaries,
     /// The hosts' lowest layer.
     pub rootfs: &'a Path,
@@ -62,11 +62,11 @@ impl Bench<'_> {
     /// Forms clusters in turn by hand and by Muster, then measures an idle one of five hosts.
     ///
     /// # Errors
-    /// A cluster does not form, or a person asks to stop.
+    /// A cluster does not form, or the user interrupts.
     pub fn run(&self) -> Result<Value> {
         let (mut by_hand, mut steps_by_hand, mut by_muster) = (Vec::new(), Vec::new(), Vec::new());
         for run in 1..=self.runs {
-            // The first of a pair may find colder caches: it is not always the same side.
+            // The first run of a pair may find colder caches, so the sides take turns.
             for oracle in if run % 2 == 1 { [true, false] } else { [false, true] } {
                 if oracle {
                     let (seconds, steps) =
@@ -180,7 +180,7 @@ fn boot(lab: &Lab) -> Result<()> {
     lab.booted(&lab.hosts, Duration::from_secs(60))
 }
 
-/// Waits until all hosts are voters and all are Ready, by k3s's own word; Muster is not asked.
+/// Waits until k3s reports all hosts as voters and as Ready. Muster is not asked.
 fn whole(hosts: &[Host], within: Duration) -> Result<()> {
     let mut last = String::new();
     let result = wait::until("all are voters and Ready", within, EVERY, || {

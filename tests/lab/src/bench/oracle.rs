@@ -15,7 +15,8 @@ const UNIT: &str = "[Unit]\nDescription=k3s, started by hand\n\n[Service]\nType=
     ExecStart=/usr/local/bin/k3s server\nKillMode=process\nDelegate=yes\nLimitNOFILE=1048576\n\
     LimitNPROC=infinity\nLimitCORE=infinity\nTasksMax=infinity\nTimeoutStartSec=0\nRestart=always\nRestartSec=5s\n";
 
-/// Forms the cluster; gives the seconds from the first configuration to the last Ready, and those of each step.
+/// Forms the cluster. Returns the seconds from the first configuration to the last Ready, and the seconds of
+/// each step.
 pub(super) fn form(lab: &Lab, within: Duration) -> Result<(f64, Vec<(String, f64)>)> {
     let token = layer::token();
     let founder = &lab.hosts[0];
@@ -33,7 +34,8 @@ pub(super) fn form(lab: &Lab, within: Duration) -> Result<(f64, Vec<(String, f64
         host.write_mode("/etc/rancher/k3s/token", &token, 0o600)?;
         host.write_mode("/etc/rancher/k3s/config.yaml", config(lab, host, founder), 0o600)?;
         host.shell("systemctl start --no-block k3s.service")?;
-        // The founder must be ready for the second, and the second must vote before the third: one learner at a time.
+        // The founder must be ready for the second, and the second must vote before the third: one learner at
+        // a time.
         if before == 0 {
             wait::until("the founder is ready", within, EVERY, || {
                 let state =

@@ -16,16 +16,17 @@ use crate::run::Run;
 use crate::setup::{Tell, layer};
 use crate::{paths, sweep, wait};
 
-/// What is swept.
+/// The network that is swept.
 #[derive(Clone, Copy)]
 enum Ground {
-    /// Every address of a network of IPv4 with this prefix.
+    /// Every address of an IPv4 network with this prefix length.
     Every(u8),
-    /// A link of IPv6, by multicast.
+    /// An IPv6 link, by multicast.
     Link,
 }
 
-/// The networks, and the goal for all of a sweep, the wait for its last answers included, in seconds.
+/// The networks, each with the target time for a whole sweep in seconds, including the wait for the last
+/// answers.
 const GROUNDS: [(Ground, f64); 3] =
     [(Ground::Every(24), 1.0), (Ground::Every(20), 10.0), (Ground::Link, 2.0)];
 
@@ -37,17 +38,18 @@ impl Ground {
         }
     }
 
-    /// The addresses of who sweeps and of the peer, which is anywhere, but neither first nor last.
+    /// The addresses of the sweeping host and of the peer. The peer's is random, but neither the first nor
+    /// the last.
     fn addresses(self) -> [String; 2] {
         let Ground::Every(prefix) = self else { return ["fd77::1".to_owned(), "fd77::2".to_owned()] };
-        // 10.77.0.0 with its gateway is of every size.
+        // 10.77.0.0 and its gateway are part of the network at every size.
         let hosts = (1_u32 << (32 - u32::from(prefix))) - 2;
         let place = rand::rng().random_range(3..hosts - 2);
         let place = if place == 254 { 253 } else { place };
         ["10.77.0.1".to_owned(), format!("10.77.{}.{}", place >> 8, place & 255)]
     }
 
-    /// What `ip` is told for a host with that address.
+    /// The `ip` commands for a host with that address.
     fn script(self, address: &str) -> String {
         let flush = "addr flush dev host0 scope global\n";
         match self {
@@ -61,18 +63,17 @@ impl Ground {
     }
 }
 
-/// What is measured.
+/// The parameters of the benchmark.
 pub struct Bench<'a> {
     /// The `muster` binary.
     pub muster: &'a Path,
     /// Sweeps of each network.
     pub runs: u32,
-    /// Who is told how it goes.
     pub tell: Tell<'a>,
 }
 
 impl Bench<'_> {
-    /// Sweeps each network from one host, with one peer at a place drawn anew each time.
+    /// Sweeps each network from one host, with one peer at a new random address each time.
     ///
     /// # Errors
     /// The network cannot be made, or the peer is not found.
@@ -108,7 +109,8 @@ impl Bench<'_> {
         Ok(json!({ "networks": rows }))
     }
 
-    /// Seconds to the first peer, seconds in all, frames sent: for a silent address they are questions of the kernel for a neighbour.
+    /// Returns the seconds to the first peer, the total seconds and the frames sent. For a silent address,
+    /// the frames are the kernel's neighbour requests.
     fn one(&self, net: &Net, ground: Ground) -> Result<(f64, f64, u64)> {
         net.create()?;
         let addresses = ground.addresses();
@@ -117,7 +119,8 @@ impl Bench<'_> {
             let on = net.host(index);
             Run::new("ip").args(["-n", &on, "-batch", "-"]).input(ground.script(address)).ok()?;
             if matches!(ground, Ground::Link) {
-                // Multicast leaves from the link-local address, which is looked for on the link before it is taken.
+                // Multicast is sent from the link-local address, which must pass duplicate address detection
+                // first.
                 wait::until(
                     "a link-local address",
                     Duration::from_secs(20),
@@ -139,7 +142,7 @@ impl Bench<'_> {
         let directory = tempfile::tempdir().context("a directory for the nodes")?;
         let token = layer::token();
         let mut peer = Node(self.node(directory.path(), net, 2, &addresses[1], &token, "run")?);
-        // Whoever sweeps must not be faster than the peer's start.
+        // The sweep must not begin before the peer has started.
         let status = directory.path().join("2/run/status.json");
         wait::until("the peer is up", Duration::from_secs(20), Duration::from_millis(20), || {
             ensure!(peer.0.try_wait()?.is_none(), "the peer has ended");
@@ -185,7 +188,7 @@ impl Bench<'_> {
             },
             json!(rows),
             path("no-k3s"),
-            // A node's address is of its pods' family.
+            // A node's address must be of the same family as its pods' addresses.
             if address.contains(':') {
                 "cluster-cidr = \"fd42::/56\"\nservice-cidr = \"fd43::/112\"\n"
             } else {
@@ -195,7 +198,8 @@ impl Bench<'_> {
         fs::write(dir.join("muster.toml"), text).context("write the configuration")?;
         fs::write(dir.join("token"), token).context("write the token")?;
         fs::set_permissions(dir.join("token"), fs::Permissions::from_mode(0o600)).context("its mode")?;
-        // A service manager must seem to run, or the agent parks before it gossips. The mounts are the node's own.
+        // A service manager must seem to run, or the agent parks before it gossips. The mounts are the node's
+        // own.
         let script = "mount -t tmpfs none /run && mkdir -p /run/systemd/system && exec \"$0\" \"$1\" --config-dir \"$2\" --output json";
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &net.host(index), "unshare", "--mount", "sh", "-c", script]);
@@ -208,7 +212,7 @@ impl Bench<'_> {
     }
 }
 
-/// A node that ends with the measurement.
+/// A node process that is killed on drop.
 struct Node(Child);
 
 impl Drop for Node {

@@ -1,4 +1,4 @@
-//! Machines that ask and do not gossip, all of them in this process: the members beside them are whole agents.
+//! Workers, which poll and do not gossip. They all run in this process; the members are complete agents.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::wire::{GOSSIP, on_switch};
 
 /// Their network, behind the switch.
 const NETWORK: &str = "10.78.0.0/16";
-/// Files that this process needs beside a socket for each.
+/// Open files that this process needs in addition to one socket per worker.
 const FILES: u64 = 512;
 /// IP and UDP headers of a datagram.
 const HEADERS: u64 = 28;
@@ -44,7 +44,7 @@ pub(super) struct Workers {
 }
 
 impl Workers {
-    /// Starts so many at once. Each knows the addresses of the first members.
+    /// Starts `count` workers at once. Each knows the addresses of the first members.
     pub(super) fn start(net: &Net, cluster: &str, token: &str, count: u16, members: u8) -> Result<Self> {
         let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).context("read the limit of open files")?;
         let wanted = FILES + u64::from(count);
@@ -52,7 +52,7 @@ impl Workers {
         if soft < wanted {
             setrlimit(Resource::RLIMIT_NOFILE, wanted, hard).context("raise the limit of open files")?;
         }
-        // Every address of the network is the switch's own.
+        // Make every address of the network local to the switch.
         let routed = net.on_switch("ip").args(["route", "add", "local", NETWORK, "dev", "lo"]).ok();
         routed.context("give the workers addresses")?;
         let keys = ClusterKeys::derive(cluster, &Secret::new(token.to_owned()));
@@ -70,7 +70,7 @@ impl Workers {
         (self.seen.sent.load(Ordering::Relaxed), self.seen.received.load(Ordering::Relaxed))
     }
 
-    /// How many know a member.
+    /// The number of workers that know a member.
     pub(super) fn know(&self) -> u64 {
         self.seen.know.load(Ordering::Relaxed)
     }
@@ -100,7 +100,7 @@ fn claim(gossip: &Gossip, n: u16) -> Claim {
         voter: None,
         api: None,
         answers: true,
-        // No cluster: the members wait for others to found with.
+        // There is no cluster: the members wait for more founders.
         ..member::claim(gossip.node_id(), address(n), 1, Parameters::default().hash(), None)
     }
 }

@@ -11,7 +11,7 @@ fn holding(host: &str, certificate: Option<Certificate>) -> Sample {
     Sample { host: host.into(), status: Some(status), armed: false, ..Sample::default() }
 }
 
-/// All that is found when these are seen, one look after the other.
+/// The violations found in these consecutive samples.
 fn found(looks: &[&[Sample]]) -> Vec<String> {
     let mut invariants = Invariants::default();
     for samples in looks {
@@ -53,7 +53,7 @@ fn a_foreign_ca_is_found() {
     let mut a = holding("a", Some(certificate("c", 1)));
     a.served_ca = Some("bb".into());
     assert_eq!(found(&[std::slice::from_ref(&a)]), ["a (serving) serves the CA bb, its certificate says aa"]);
-    // What gives its provisional cluster up may serve it for a moment, and no longer.
+    // A node that discards its provisional cluster may serve it only briefly.
     a.status.as_mut().unwrap().phase = "joining".into();
     let look = std::slice::from_ref(&a);
     assert!(found(&[look, look]).is_empty());
@@ -81,7 +81,7 @@ fn a_node_may_disarm_itself_but_must_not_stay_armed() {
     assert!(said.iter().any(|text| text.contains("stays configured to found")), "{said:?}");
 }
 
-/// Servers of a cluster: who says that it votes, whose API is ready.
+/// Samples of a cluster's servers: name, whether it reports that it votes, and whether its API is ready.
 fn servers(words: &[(&str, bool, bool)]) -> Vec<Sample> {
     let one = |(name, voter, api): &(&str, bool, bool)| {
         let mut sample = holding(name, Some(certificate("c", 1)));
@@ -99,7 +99,7 @@ fn listing(mut samples: Vec<Sample>, voters: &[&str]) -> Vec<Sample> {
     samples
 }
 
-/// The same, written at another moment.
+/// The same samples, written at another time.
 fn written(mut samples: Vec<Sample>, at: u64) -> Vec<Sample> {
     for status in samples.iter_mut().filter_map(|sample| sample.status.as_mut()) {
         status.written_unix = at as i64;
@@ -110,10 +110,11 @@ fn written(mut samples: Vec<Sample>, at: u64) -> Vec<Sample> {
 #[test]
 fn a_member_that_goes_leaves_a_majority_that_lives() {
     let all = listing(servers(&[("a", true, true), ("b", true, true), ("c", true, true)]), &["a", "b", "c"]);
-    // One is dead and goes.
+    // A dead server is removed.
     let two = servers(&[("a", true, true), ("b", true, true)]);
     assert!(found(&[&all, &listing(two.clone(), &["a", "b"])]).is_empty());
-    // One is dead, and one that lives goes in its place: seconds after its last word the dead one does not count.
+    // One server is dead, and a live one is removed instead. Seconds after its last status, the dead one no
+    // longer counts.
     let mut invariants = Invariants::default();
     invariants.observe(&all);
     let rest = servers(&[("a", true, true), ("b", true, true)]);
@@ -123,12 +124,12 @@ fn a_member_that_goes_leaves_a_majority_that_lives() {
     invariants.observe(&listing(rest, &["a", "c"]));
     let said: Vec<&String> = invariants.violations.iter().collect();
     assert_eq!(said, ["b left etcd, and 1 of the 2 that a lists live"]);
-    // A recovery begins a list of its own, and nobody left.
+    // A recovery starts a new list, which is not a removal.
     let mut recovering = servers(&[("a", false, false)]);
     let why = Why { rule: "recovering".into(), ..Why::default() };
     recovering[0].status.as_mut().unwrap().why = vec![why];
     assert!(found(&[&all, &recovering, &listing(servers(&[("a", true, true)]), &["a", "b"])]).is_empty());
-    // One that is paused leaves its last word behind, which counts as little.
+    // A paused server leaves its last status behind, which does not count either.
     let mut invariants = Invariants::default();
     invariants.observe(&all);
     for at in 1..=VOTED + 1 {

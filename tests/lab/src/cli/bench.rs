@@ -238,7 +238,7 @@ impl BenchArgs {
     }
 }
 
-/// What a scenario notes, and the same as text.
+/// The facts that a scenario records, and the same as text.
 fn of_scenario(scenario: Scenario, source: &Source, tell: Tell) -> Result<(Value, String)> {
     let (binaries, rootfs) = prepare(source, tell)?;
     let mut reports = runner::run(&[scenario], &binaries, &rootfs, 1, 1, |_| {});

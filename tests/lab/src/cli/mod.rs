@@ -205,7 +205,7 @@ fn run(cli: Cli) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Refuses to go on without root, and makes Ctrl-C remove what was made.
+/// Requires root, and makes Ctrl-C clean up.
 fn root_and_interrupts() -> Result<()> {
     setup::need_root()?;
     wait::catch_interrupts()

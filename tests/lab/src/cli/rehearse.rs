@@ -1,4 +1,4 @@
-//! What a person does with a lab that stands: look at it, break it, remove it.
+//! Commands for a running lab: inspect it, break it, remove it.
 
 use std::process::{ExitCode, ExitStatus};
 use std::time::Duration;

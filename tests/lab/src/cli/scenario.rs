@@ -65,7 +65,7 @@ impl ScenarioArgs {
         let kind = if binaries.real { "k3s" } else { "the stand-in for k3s" };
         eprintln!("==> {} scenarios with {kind} {}, --seed {seed}", chosen.len(), binaries.version);
         let began = Instant::now();
-        // With a real k3s one lab fills the machine.
+        // With a real k3s, one lab uses the whole machine.
         let jobs = if binaries.real { 1 } else { self.jobs.min(chosen.len()) };
         let reports = runner::run(&chosen, &binaries, &rootfs, seed, jobs, |report| {
             if json {

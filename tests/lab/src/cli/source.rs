@@ -1,4 +1,4 @@
-//! The options that say which programs go into the hosts.
+//! The options that choose the programs for the hosts.
 
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{RecvTimeoutError, channel};
@@ -15,8 +15,8 @@ use crate::setup::{Tell, packages, rootfs};
 
 /// The value of `--k3s` that asks for the stand-in.
 const STAND_IN: &str = "stand-in";
-/// A download is announced after this time. It is longer than Muster waits for a connection, so that the first
-/// line of a machine without internet is the one about the stand-in.
+/// A download is announced after this time. It is longer than Muster waits for a connection, so that the
+/// first line of a machine without internet is the one about the stand-in.
 const ANNOUNCEMENT_DELAY: Duration = Duration::from_secs(11);
 
 /// What goes into the hosts.
@@ -40,7 +40,7 @@ pub(super) struct Source {
     profile: Profile,
 }
 
-/// Which k3s the options lead to.
+/// The k3s that the options select.
 #[derive(Debug)]
 pub(super) enum K3s {
     Program(PathBuf),
@@ -94,7 +94,8 @@ impl Source {
         })
     }
 
-    /// Prepares this machine: packages, then binaries and the root file system at once. Without `k3s` it builds the stand-in.
+    /// Prepares this machine: packages, then binaries and the root file system at once. Without `k3s` it
+    /// builds the stand-in.
     pub(super) fn prepare_with(&self, k3s: Option<PathBuf>, tell: Tell) -> Result<(Binaries, PathBuf)> {
         packages::ensure(tell)?;
         let (mut binaries, rootfs) = std::thread::scope(|scope| {
@@ -116,7 +117,8 @@ impl Source {
     }
 }
 
-/// Prepares this machine for tests and measurements. They use the stand-in unless a k3s is named, and never in its place.
+/// Prepares this machine for tests and measurements. They use the stand-in unless a k3s is named, and never
+/// fall back to it.
 pub(super) fn prepare(source: &Source, tell: Tell) -> Result<(Binaries, PathBuf)> {
     let k3s = if source.named().is_some() { source.real_k3s(tell)? } else { K3s::StandIn };
     if let K3s::Unavailable(why) = &k3s {

@@ -177,7 +177,7 @@ fn next_commands(name: &str, real: bool, rows: &[Row]) -> String {
     view::table(&lines)
 }
 
-/// Follows a lab until its hosts are one cluster, by the nodes' word and by that of k3s itself.
+/// Follows a lab until both the nodes and k3s report that its hosts are one cluster.
 pub(super) fn formed(lab: &Lab, progress: &mut Progress, within: Duration) -> Result<Vec<Row>> {
     let servers = usize::from(lab.servers).min(lab.hosts.len());
     let mut last = String::new();
@@ -192,7 +192,7 @@ pub(super) fn formed(lab: &Lab, progress: &mut Progress, within: Duration) -> Re
     result.with_context(|| format!("the hosts are not one cluster: {last}"))
 }
 
-/// Hosts by phases: how long each stayed in each.
+/// A table of how long each host stayed in each phase.
 fn phases_table(lab: &Lab) -> String {
     let of: Vec<(String, Vec<(String, f64)>)> = lab
         .hosts

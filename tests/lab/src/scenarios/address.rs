@@ -18,7 +18,6 @@ use crate::process::Started;
 use crate::run::Run;
 use crate::wire::{self, on_switch};
 
-/// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "address-moves",
@@ -35,14 +34,14 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 pub(super) const ADDRESS: &str = "10.77.0.100";
 pub(super) const SETTINGS: (&str, &str) =
     ("/etc/muster/conf.d/60-address.toml", "[api]\nfloating-address = \"10.77.0.100\"\n");
-/// How often is looked.
+/// The polling interval.
 const LOOKS: Duration = Duration::from_millis(50);
 
-/// What an onlooker saw who is asleep for moments alone.
+/// The findings of an observer that polls almost continuously.
 pub(super) struct Seen {
     /// Most servers that had the address at one moment.
     pub(super) most: usize,
-    /// Longest time without an answer since it was asked last.
+    /// The longest time without an answer since this value was last read.
     gap: Duration,
     answered: Instant,
 }
@@ -53,7 +52,7 @@ impl Seen {
     }
 }
 
-/// Looks at all hosts' cards and connects to the address, as long as the scenario runs.
+/// Checks all hosts' interfaces and connects to the address, as long as the scenario runs.
 pub(super) fn watch(net: &Net, hosts: &[Host], seen: &Mutex<Seen>, stop: &AtomicBool) -> Result<()> {
     let at = SocketAddr::new(ADDRESS.parse()?, 6443);
     on_switch(net, || {
@@ -73,7 +72,8 @@ pub(super) fn watch(net: &Net, hosts: &[Host], seen: &Mutex<Seen>, stop: &Atomic
     })
 }
 
-/// The hosts whose card has the address, powered on or not: what a dead machine has is in the way, too.
+/// The hosts whose interface has the address, powered on or not: the address on a dead machine also
+/// conflicts.
 pub(super) fn holders(net: &Net, hosts: &[Host]) -> Vec<u8> {
     holders_of(ADDRESS, net, hosts)
 }
@@ -120,7 +120,8 @@ fn moves(
     Ok(new)
 }
 
-/// Another machine has the address at first; then its holder's agent is stopped, hangs, loses its power, and the quorum is lost.
+/// Another machine has the address at first. Then the holder's agent is stopped, hangs and loses power, and
+/// the quorum is lost.
 pub(super) fn floats(ctx: &mut Context) -> Result<()> {
     let foreign = |lab: &Lab, act: &str| {
         let on = lab.net().on_switch("ip").args(["address", act, &format!("{ADDRESS}/32"), "dev", "br0"]);
@@ -146,7 +147,7 @@ pub(super) fn floats(ctx: &mut Context) -> Result<()> {
     let most = seen.lock().unwrap_or_else(PoisonError::into_inner).most;
     ensure!(most == 1, "{most} servers had the address at one moment");
 
-    // Nobody takes it from another machine.
+    // No server takes the address from another machine.
     let agents = |order: &str| {
         lab.hosts.iter().try_for_each(|host| host.shell(&format!("systemctl {order} muster")).map(drop))
     };
@@ -168,8 +169,8 @@ pub(super) fn floats(ctx: &mut Context) -> Result<()> {
     Ok(())
 }
 
-/// The address comes to a cluster that runs, is taken off its card by somebody, and is given up by the configuration. A worker joins
-/// meanwhile that cannot reach it.
+/// The address is added to a running cluster, removed from its interface by hand, and then removed from the
+/// configuration. Meanwhile a worker joins that cannot reach it.
 pub(super) fn changes(ctx: &mut Context) -> Result<()> {
     let mut lab = ctx.cluster().servers(3).default_waits().up()?;
     let servers = lab.hosts.clone();
@@ -186,14 +187,14 @@ pub(super) fn changes(ctx: &mut Context) -> Result<()> {
 
     let worker = ctx.add_host(&mut lab, 4, "node4")?;
     worker.write(SETTINGS.0, SETTINGS.1)?;
-    // From its first moment on.
+    // The worker cannot reach the address from the start.
     Run::new("ip").args(["-n", &lab.net().host(4), "route", "add", "blackhole", ADDRESS]).ok()?;
     worker.start()?;
     let rows = ctx.formed(&lab, &lab.hosts, 3, 60)?;
     let role = rows.iter().find(|row| row.index == 4).map(|row| row.role.as_str());
     ensure!(role == Some("agent"), "the worker became {role:?}");
 
-    // What the manual says for the certificate: one server after the other.
+    // Follow the manual for the certificate: one server after the other.
     for host in &servers {
         host.shell("systemctl restart k3s")?;
         ctx.formed(&lab, &lab.hosts, 3, 60)?;
@@ -211,7 +212,7 @@ pub(super) fn changes(ctx: &mut Context) -> Result<()> {
     })
 }
 
-/// HAProxy beside the hosts, at the gateway's address, with the configuration that a host prints for it.
+/// Starts HAProxy at the gateway's address, with the configuration that a host prints for it.
 pub(super) fn haproxy(lab: &Lab) -> Result<Started> {
     let text = lab.hosts[0].shell("muster address config haproxy")?;
     let file = tempfile::Builder::new().suffix(".cfg").tempfile()?;
@@ -228,7 +229,7 @@ pub(super) fn haproxy(lab: &Lab) -> Result<Started> {
     Ok(started)
 }
 
-/// Clients that connect to the address are carried to every server.
+/// Checks that connections to the address are spread over all servers.
 pub(super) fn spreads(ctx: &mut Context, lab: &Lab, holder: &Host) -> Result<()> {
     const EACH: usize = 8;
     let carried = |host: &Host| -> Result<usize> {
@@ -268,7 +269,7 @@ fn ends(ctx: &mut Context, lab: &Lab, seen: &Mutex<Seen>) -> Result<()> {
     if let Some(host) = hangs {
         host.shell("kill -CONT $(systemctl show -P MainPID muster)")?;
     }
-    // It must not think that it still has it.
+    // It must not report that it still has the address.
     std::thread::sleep(Duration::from_secs(3));
     ensure!(holders(&lab.net(), &lab.hosts) == [new.index], "the address left {} without need", new.name);
     let mut dead = None;

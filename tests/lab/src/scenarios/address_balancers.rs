@@ -15,7 +15,6 @@ use crate::host::Host;
 use crate::run::Run;
 use crate::writer::Writer;
 
-/// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "address-balancers",
@@ -29,7 +28,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     ),
 ];
 
-/// Two machines that only balance have the address as long as one of them lives, and the servers have it afterwards.
+/// Two machines that only balance hold the address while one of them is alive. After that the servers hold
+/// it.
 pub(super) fn balancers(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().servers(3).agents(2).default_waits().off()?;
     let (servers, balancers) = lab.hosts.split_at(3);
@@ -95,7 +95,8 @@ pub(super) fn balancers(ctx: &mut Context) -> Result<()> {
     Ok(())
 }
 
-/// Makes packages of the installed HAProxy and Keepalived, a repository of them that apt reads without a network, and removes both.
+/// Makes packages of the installed HAProxy and Keepalived, a repository of them that apt reads without a
+/// network, and removes both.
 const PACKAGES: &str = r#"set -e
 mkdir -p /opt/repository
 for name in haproxy keepalived; do
@@ -120,8 +121,8 @@ dpkg -P haproxy keepalived >/dev/null
 rm -rf /etc/apt/sources.list /etc/apt/sources.list.d/*
 echo 'deb [trusted=yes] file:/opt/repository ./' >/etc/apt/sources.list"#;
 
-/// HAProxy on two machines that only balance, first with Muster's address and then with Keepalived's. One of them has neither program at
-/// first.
+/// HAProxy on two machines that only balance, first with Muster's address and then with Keepalived's. One of
+/// them has neither program at first.
 pub(super) fn programs(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().servers(3).agents(2).default_waits().off()?;
     let (servers, balancers) = lab.hosts.split_at(3);
@@ -136,7 +137,7 @@ pub(super) fn programs(ctx: &mut Context) -> Result<()> {
     for host in balancers {
         engine(host, "haproxy")?;
     }
-    // Somebody's own file is left alone, and that is said.
+    // A user's own file is left alone, and Muster reports that.
     let theirs = "frontend web\n    mode http\n    bind :8080\n";
     balancers[1].write(own, theirs)?;
     let root = balancers[0].root().display().to_string();
@@ -170,7 +171,7 @@ pub(super) fn programs(ctx: &mut Context) -> Result<()> {
     }
     ctx.until("an API answers at the address", 20, || answers(ADDRESS))?;
 
-    // A server goes: both files follow, and a client hardly notices.
+    // A server goes down: both files are updated, and a client hardly notices.
     let client = Writer::start(&lab.net(), &servers[0], SocketAddr::new(ADDRESS.parse()?, 6443))?;
     let gone = &servers[2];
     gone.shell("muster leave --yes")?;
@@ -184,7 +185,7 @@ pub(super) fn programs(ctx: &mut Context) -> Result<()> {
     let met = client.stop()?;
     ctx.fact("writes", met.writes);
     ctx.fact("lost", met.lost.len());
-    // HAProxy closes what hangs on a server that stops, also in the moment in which a client speaks.
+    // HAProxy closes the connections to a server that stops, even in the middle of a request.
     ensure!(
         met.writes > 20 && met.lost.len() <= 1,
         "{} of {} writes lost: {:?}",
@@ -216,7 +217,8 @@ pub(super) fn programs(ctx: &mut Context) -> Result<()> {
         holder(balancers).is_some_and(|host| host.index == second.index),
         "the address moved without need"
     );
-    // Cut off from each other, Keepalived would put the address on both. Its check asks Muster, which knows who has it.
+    // If they are cut off from each other, Keepalived would put the address on both. Its check asks Muster
+    // which one holds it.
     let [one, other] = balancers else { anyhow::bail!("two balancers are needed") };
     lab.set_faults(&faults::partition(&[vec![one.index], vec![other.index]]))?;
     let until = Instant::now() + Duration::from_secs(15);
@@ -225,7 +227,7 @@ pub(super) fn programs(ctx: &mut Context) -> Result<()> {
         std::thread::sleep(Duration::from_millis(100));
     }
     ctx.until("one of them has it", 10, || Ok(holder(balancers)))?;
-    // The control: without that word the same look sees it on two.
+    // The control: without Muster, the same check finds the address on both.
     for host in balancers {
         host.shell("systemctl stop muster; rm -f /run/muster/address-elsewhere")?;
     }

@@ -1,5 +1,5 @@
-//! The floating address in a network that is cut, on a card that changes, on a machine that sleeps, and between two clusters on one
-//! network.
+//! The floating address in a partitioned network, on an interface that changes, on a suspended machine, and
+//! with two clusters on one network.
 
 use std::net::{SocketAddr, TcpStream};
 use std::sync::PoisonError;
@@ -19,7 +19,6 @@ use crate::net::GATEWAY;
 use crate::run::Run;
 use crate::wire::on_switch;
 
-/// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "address-cut",
@@ -43,8 +42,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     ),
 ];
 
-/// Its holder is cut off: the kernel takes the address away before another server has it. The control is the same without the kernel's
-/// time: then the same onlooker sees it on two.
+/// The holder is cut off, and the kernel removes the address before another server takes it. The control
+/// repeats this without the kernel's address lifetime, and the observer then sees the address on two servers.
 pub(super) fn cut(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().servers(3).file(SETTINGS.0, SETTINGS.1).up()?;
     let (seen, stop) = (Seen::new(), AtomicBool::new(false));
@@ -79,13 +78,14 @@ pub(super) fn cut(ctx: &mut Context) -> Result<()> {
     })
 }
 
-/// A second group was given the address of a cluster: it founds nothing, and says why. With an address of its own it does, and each has one.
+/// A second group is given the address of an existing cluster: it creates no cluster, and reports why. With
+/// its own address it creates one, and each cluster has its address.
 pub(super) fn groups(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().servers(1).agents(1).default_waits().off()?;
     let [one, other] = &lab.hosts[..] else { anyhow::bail!("two hosts are needed") };
     for host in &lab.hosts {
         host.write(SETTINGS.0, SETTINGS.1)?;
-        // Nobody founds beside a machine that answers under another token.
+        // No cluster is created next to a machine that answers under another token.
         let own = host.address();
         let text = format!("seeds = [\"{own}\"]\nfounders = [\"{own}\"]\n");
         host.write("/etc/muster/conf.d/40-founder.toml", text)?;
@@ -106,7 +106,8 @@ pub(super) fn groups(ctx: &mut Context) -> Result<()> {
     })
 }
 
-/// What systemd-networkd is told of a host's card: nothing of the floating address. The card has its address without a broadcast one.
+/// The systemd-networkd configuration of a host's interface. It has no floating address and no broadcast
+/// address.
 fn network(host: &Host) -> String {
     format!(
         "[Match]\nName=host0\n\n[Network]\nGateway={GATEWAY}\n\n[Address]\nAddress={}/24\nBroadcast=no\n",
@@ -114,8 +115,9 @@ fn network(host: &Host) -> String {
     )
 }
 
-/// systemd-networkd, which does not know the address, restarts on its holder, and the card goes off and on. Then the machine is paused
-/// until another server has the address, as a virtual one can be: its kernel sleeps, too, and still has it when it wakes.
+/// systemd-networkd, which does not know the address, restarts on the holder, and the interface goes down and
+/// up. Then the machine is paused until another server has the address. As in a paused virtual machine, its
+/// kernel stops too and still has the address when it resumes.
 pub(super) fn returns(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().servers(3).file(SETTINGS.0, SETTINGS.1).up()?;
     let net = lab.net();
@@ -128,7 +130,7 @@ pub(super) fn returns(ctx: &mut Context) -> Result<()> {
     ] {
         first.shell(line)?;
         let began = Instant::now();
-        // It may be gone only after a moment.
+        // The address may take a moment to disappear.
         std::thread::sleep(Duration::from_millis(300));
         let now = holder(ctx, &lab, name, 20, None)?;
         answers(ctx, &lab)?;
@@ -166,7 +168,7 @@ pub(super) fn returns(ctx: &mut Context) -> Result<()> {
     Ok(())
 }
 
-/// Waits until somebody takes connections at the address.
+/// Waits until the address accepts connections.
 fn answers(ctx: &Context, lab: &Lab) -> Result<()> {
     let at = SocketAddr::new(ADDRESS.parse()?, 6443);
     ctx.until("the address takes connections", 10, || {
@@ -176,7 +178,7 @@ fn answers(ctx: &Context, lab: &Lab) -> Result<()> {
     })
 }
 
-/// On a cluster in a database the address needs no quorum of servers, and the database instead.
+/// With an external database, the address needs the database instead of a quorum of servers.
 pub(super) fn database(ctx: &mut Context) -> Result<()> {
     let (lab, mut database) = super::database::prepared(ctx, Kind::Postgres, 3, 3)?;
     all(&lab.hosts, |host| host.write(SETTINGS.0, SETTINGS.1))?;

@@ -14,7 +14,6 @@ use crate::conf;
 use crate::host::Host;
 use crate::lab::Lab;
 
-/// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "restore-all-lost",
@@ -45,7 +44,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 
 const SHELF: &str = "/var/lib/muster/backups";
 
-/// Takes one, and waits until so many machines have it.
+/// Takes a backup, and waits until `on` machines have it.
 fn taken(ctx: &mut Context, lab: &Lab, server: &Host, on: usize) -> Result<String> {
     let began = Instant::now();
     let said: Value = serde_json::from_str(&server.shell("muster backup now --output json")?)?;
@@ -59,7 +58,7 @@ fn taken(ctx: &mut Context, lab: &Lab, server: &Host, on: usize) -> Result<Strin
     Ok(id)
 }
 
-/// One is made by hand, two others copy it, and any machine can check and open it.
+/// A backup is taken by hand, two other machines copy it, and any machine can verify and open it.
 pub(super) fn copies(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().servers(3).agents(1).up()?;
     let server = lab.hosts.iter().find(|host| role(host) == "server").context("no server")?.clone();
@@ -80,14 +79,14 @@ pub(super) fn copies(ctx: &mut Context) -> Result<()> {
     ensure!(!has(&other), "{} kept it", other.name);
     other.shell("muster backup get latest --to /root/backup")?;
     ensure!(other.path("/root/backup/etcd-snapshot.db").exists(), "there is no snapshot in it");
-    // What a load balancer asks, from outside.
+    // A load balancer's health check, from outside.
     let asks = |host: &Host| {
         let url = format!("http://{}:7846/ready", host.address());
         other.shell(&format!("curl -s -o /dev/null -w '%{{http_code}}' {url}"))
     };
     ensure!(asks(&server)?.trim() == "200", "{} is not ready", server.name);
     ensure!(asks(agent)?.trim() == "503", "an agent is ready to be an API");
-    // Brought back where nothing reaches the cluster, by the machine without a server's work.
+    // The agent machine restores the backup in isolation from the cluster.
     let said = agent.shell("muster backup drill latest")?;
     ctx.fact("drill", said.lines().last().unwrap_or_default());
     let left =
@@ -97,7 +96,7 @@ pub(super) fn copies(ctx: &mut Context) -> Result<()> {
         let knows = |host: &Host| host.shell("muster status").is_ok_and(|text| text.contains("; tested "));
         Ok(lab.hosts.iter().all(knows).then_some(()))
     })?;
-    // Neither the token nor what is made of it stands in any of its files.
+    // None of the backup's files contains the token or anything derived from it.
     let token = String::from_utf8(server.read("/etc/muster/token").unwrap_or_default())?;
     let password = server.read("/etc/rancher/k3s/muster-server-token").context("no password")?;
     for secret in [token.trim(), String::from_utf8(password)?.trim()] {
@@ -112,7 +111,7 @@ pub(super) fn copies(ctx: &mut Context) -> Result<()> {
     Ok(())
 }
 
-/// What every server and agent runs is deleted; the cluster goes back to the hour before.
+/// The workloads of all servers and agents are deleted, and the cluster is restored to its earlier state.
 pub(super) fn living(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().servers(3).agents(1).up()?;
     let certificate = ctx.certificate(&lab.hosts)?;
@@ -139,7 +138,8 @@ pub(super) fn living(ctx: &mut Context) -> Result<()> {
     ctx.until("the API serves what was there before", 120, || Ok(told(&server, "before").then_some(())))?;
     ctx.fact_seconds("served_seconds", began);
     if ctx.binaries.real {
-        // A client that goes on from what it saw last is told to begin anew: it misses nothing. The stand-in has no watches.
+        // A client that resumes its watch is made to start again, so it misses nothing. The stand-in has no
+        // watches.
         let watch =
             format!("kubectl get --raw '{all}?watch=1&timeoutSeconds=5&resourceVersion={last}' 2>&1; true");
         let said = server.shell(&watch)?;
@@ -160,7 +160,8 @@ pub(super) fn living(ctx: &mut Context) -> Result<()> {
     Ok(())
 }
 
-/// Tells a host of the store, as an operator does: four lines and a file with the key. k3s puts its own snapshots into S3, too.
+/// Configures the store on a host, as an operator does: four lines and a key file. k3s also puts its own
+/// snapshots into S3.
 fn tells(ctx: &Context, host: &Host, bucket: &Bucket, restore: &str) -> Result<()> {
     let keys = format!("aws_access_key_id = {KEY_ID}\naws_secret_access_key = {SECRET}\n");
     host.write_mode("/etc/muster/store-key", keys, 0o600)?;
@@ -203,7 +204,7 @@ fn kept(ctx: &mut Context, lab: &Lab, bucket: &Bucket, server: &Host) -> Result<
     Ok(id)
 }
 
-/// Bad days of a store: away, with a damaged copy, with credentials that may only write.
+/// Failures of a store: it is down, has a damaged copy, or allows only writes.
 pub(super) fn store(ctx: &mut Context) -> Result<()> {
     let (lab, bucket, server) = stored(ctx, 3)?;
     let id = kept(ctx, &lab, &bucket, &server)?;
@@ -227,7 +228,7 @@ pub(super) fn store(ctx: &mut Context) -> Result<()> {
     let said = server.shell(&format!("muster backup verify {id}; echo $?"))?;
     ensure!(said.trim().ends_with('1'), "{said}");
     ensure!(bucket.refused().is_empty(), "{:?}", bucket.refused());
-    // The token is in nothing that left the machine.
+    // No data that left the machine contains the token.
     let token = server.read("/etc/muster/token").context("no token")?;
     let token = String::from_utf8(token)?.trim().to_owned();
     for key in bucket.keys() {
@@ -237,7 +238,8 @@ pub(super) fn store(ctx: &mut Context) -> Result<()> {
     Ok(())
 }
 
-/// Every machine is lost but one, which is off: new ones find the backups, found nothing, and bring the cluster back at a word.
+/// Every machine is lost except one, which is off. New machines find the backups, create no cluster, and
+/// restore the old one on request.
 pub(super) fn all_lost(ctx: &mut Context) -> Result<()> {
     let (mut lab, bucket, server) = stored(ctx, 3)?;
     let old_certificate = ctx.certificate(&lab.hosts)?;
@@ -279,7 +281,8 @@ pub(super) fn all_lost(ctx: &mut Context) -> Result<()> {
     ensure!(certificate.identity() != old_certificate.identity(), "it is the old certificate");
     let nodes = new[0].shell("kubectl get nodes")?;
     ensure!(!nodes.contains(&node), "the Node of a lost machine is still there: {nodes}");
-    // A server of the time before was not lost after all: it keeps its data, disturbs nobody, and is told how to join.
+    // An old server was not lost after all: it keeps its data, disturbs no other machine, and shows how to
+    // join.
     old.start()?;
     let why = ctx.says(&old, "annulment-refused", 60)?;
     let command = why.next.split("muster fold").nth(1).with_context(|| why.next.clone())?;
@@ -293,7 +296,8 @@ pub(super) fn all_lost(ctx: &mut Context) -> Result<()> {
     ctx.formed(&lab, &all, 3, 120)?;
     ctx.fact_seconds("old_joined_seconds", began);
 
-    // All of them are lost once more, and the new ones need no word: its servers said in the store that the cluster served.
+    // All machines are lost again. The new ones need no request, because the servers recorded in the store
+    // that the cluster served.
     let server = all.iter().find(|host| role(host) == "server").context("no server")?.clone();
     kept(ctx, &lab, &bucket, &server)?;
     for host in &all {
@@ -319,7 +323,8 @@ pub(super) fn all_lost(ctx: &mut Context) -> Result<()> {
     Ok(())
 }
 
-/// Every server is lost, and an agent lives: new machines hear of the cluster from it, and bring it back; the agent goes on in it.
+/// Every server is lost, and an agent survives. New machines learn of the cluster from it and restore the
+/// cluster, and the agent stays in it.
 pub(super) fn servers_lost(ctx: &mut Context) -> Result<()> {
     let (lab, bucket, server) = stored(ctx, 4)?;
     server.shell("kubectl label namespace default told=before")?;
@@ -364,13 +369,13 @@ fn fsyncs(host: &Host) -> Result<(f64, f64)> {
     Ok((value("sum")?, value("count")?))
 }
 
-/// The same between two moments, in milliseconds.
+/// The mean write time between two readings, in milliseconds.
 fn mean(before: (f64, f64), after: (f64, f64)) -> f64 {
     let mean = 1_000.0 * (after.0 - before.0) / (after.1 - before.1).max(1.0);
     (mean * 10.0).round() / 10.0
 }
 
-/// What `cargo lab bench backup` measures, with 50 MB in the cluster.
+/// The measurements of `cargo lab bench backup`, with 50 MB in the cluster.
 pub(super) fn measured(ctx: &mut Context) -> Result<()> {
     ctx.syncs = true;
     let (lab, bucket, server) = stored(ctx, 3)?;

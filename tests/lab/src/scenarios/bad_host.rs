@@ -1,6 +1,6 @@
-//! Bad input that lies in the host: a taken port, no route, a bad name, a disk that takes nothing.
+//! Bad input in the host: a port in use, no route, a bad name, a disk that cannot be written.
 //!
-//! Each is one machine that would be a cluster of its own: it names what is wrong, and goes on when that is gone.
+//! Each case is a cluster of one machine. It reports the problem, and continues when the problem is fixed.
 
 use std::time::Duration;
 
@@ -12,7 +12,6 @@ use crate::host::Host;
 use crate::lab::Lab;
 use crate::rules::{self, Complaint};
 
-/// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("bad-api-port", "port 6443 is taken", api_port),
     Scenario::new("bad-gossip-port", "the gossip port is taken", gossip_port),
@@ -27,7 +26,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("bad-full-state", "the state directory is full", full_state),
 ];
 
-/// Boots one machine without its agent, breaks it, starts the agent, hears the complaint, mends, and sees it serve.
+/// Boots one machine without its agent, breaks it, starts the agent, checks the complaint, fixes the machine,
+/// and waits until it serves.
 pub(super) fn one(
     ctx: &mut Context,
     complaint: &Complaint,
@@ -125,8 +125,8 @@ pub(super) fn read_only_state(ctx: &mut Context) -> Result<()> {
         |_, host| {
             let mount =
                 "mkdir -p /var/lib/muster && mount -t tmpfs -o mode=0700,size=8m tmpfs /var/lib/muster";
-            // As after an error of the disk: the file system is read-only, the mount is not. A read-only mount would be
-            // copied into the agent's own mount namespace and stay there.
+            // As after an error of the disk: the file system is read-only, the mount is not. A read-only
+            // mount would be copied into the agent's own mount namespace and stay there.
             let ro = "mount -o remount,ro /var/lib/muster && mount -o remount,bind,rw /var/lib/muster";
             host.shell(&format!("{mount} && {ro}")).map(drop)
         },
@@ -141,7 +141,7 @@ pub(super) fn full_state(ctx: &mut Context) -> Result<()> {
         |_, host| {
             let mount =
                 "mkdir -p /var/lib/muster && mount -t tmpfs -o mode=0700,size=256k tmpfs /var/lib/muster";
-            // dd ends with an error: that is what a full disk is.
+            // dd fails once the disk is full, which is expected.
             host.shell(&format!(
                 "{mount} && dd if=/dev/zero of=/var/lib/muster/ballast bs=4k 2>/dev/null; true"
             ))

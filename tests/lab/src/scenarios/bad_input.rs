@@ -1,4 +1,4 @@
-//! Bad input that lies in files and names: a wrong binary, half a configuration, a torn ledger, a taken name.
+//! Bad input in files and names: a wrong binary, half a configuration, a torn ledger, a name in use.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,6 @@ use crate::host::Host;
 use crate::rules;
 use crate::setup::layer;
 
-/// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("bad-seeds", "no seed answers: said by name, and the cluster forms when they do", seeds),
     Scenario::new(
@@ -81,7 +80,8 @@ pub(super) fn half_configuration(ctx: &mut Context) -> Result<()> {
         &rules::CONFIGURATION,
         |_, host| {
             let text = host.read(conf::CONFIG_FILE).context("there is no configuration")?;
-            // In the middle of a list: what is before it is whole, so that no shorter file is good by chance.
+            // Cut in the middle of a list: the text before it is complete, so that no shorter file is valid
+            // by chance.
             let list =
                 text.windows(2).rposition(|pair| pair == b"[\"").context("no list in the configuration")?;
             host.write(conf::CONFIG_FILE, text.get(..list + 4).unwrap_or_default())?;
@@ -94,7 +94,8 @@ pub(super) fn half_configuration(ctx: &mut Context) -> Result<()> {
     )
 }
 
-/// Every kind of string that is no cluster token, one after the other in the same file; `muster why` names each.
+/// Every kind of string that is no cluster token, one after the other in the same file; `muster why` names
+/// each.
 pub(super) fn token(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().default_waits().without_muster().off()?;
     let host = &lab.hosts[0];
@@ -135,7 +136,7 @@ pub(super) fn torn_ledger(ctx: &mut Context) -> Result<()> {
     host.shell("systemctl stop muster.service")?;
     let whole = host.read(LEDGER).context("there is no ledger")?;
     host.write_mode(LEDGER, whole.get(..whole.len() / 2).unwrap_or_default(), 0o600)?;
-    // The old word must not be taken for a new one.
+    // The old status must not be mistaken for a new one.
     host.unlink("/run/muster/status.json");
     host.shell("systemctl start --no-block muster.service")?;
     ctx.complains(host, &rules::LEDGER, 30)?;

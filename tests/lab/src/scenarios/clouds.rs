@@ -1,5 +1,5 @@
-//! The user-data for the clouds, booted as it stands in `cloud-init/`: with programs that answer as the clouds' secret stores do, and
-//! for AWS with a metadata service at its address.
+//! Boots the unchanged user-data for the clouds from `cloud-init/`, with mock programs for the clouds' secret
+//! stores and, for AWS, a mock metadata service at its address.
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -20,23 +20,23 @@ use crate::setup::binaries::workspace;
 use crate::setup::layer;
 use crate::shelf::{Files, Shelf};
 
-/// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("heal-notice", "a cloud tells a server that its machine will be taken away: it leaves before that, and a spare takes its place", notice).after("heal-power-off"),
     Scenario::new("cloud-init-clouds", "the user-data for AWS, Google, Azure, Hetzner and OpenStack, with played stores; AWS's from a metadata service, which gives notice", clouds).long(),
 ];
 
-/// Clouds with a secret store, the program that their user-data fetches the token with, and those that have the token in the user-data.
+/// Clouds with a secret store, the program that their user-data fetches the token with, and those that have
+/// the token in the user-data.
 const STORES: [(&str, &str); 3] = [("aws", "aws"), ("gcp", "curl"), ("azure", "curl")];
 const PLAIN: [&str; 2] = ["hetzner", "openstack"];
-/// What the played stores hold.
+/// The token in the mock stores.
 const STORED: &str = "a-token-from-the-store";
 /// Where clouds have their metadata service.
 const METADATA: Ipv4Addr = Ipv4Addr::new(169, 254, 169, 254);
-/// What the group's autoscaling means to do with the machine, as the metadata service tells it.
+/// The metadata path of the state that the autoscaling group intends for the machine.
 const STATE: &str = "/latest/meta-data/autoscaling/target-lifecycle-state";
 
-/// One machine for each cloud, each a cluster of its own; and AWS's is told that it will be terminated.
+/// One machine per cloud, each a cluster of its own. The AWS machine also gets a termination notice.
 pub(super) fn clouds(ctx: &mut Context) -> Result<()> {
     let count = STORES.len() + PLAIN.len();
     let lab =
@@ -113,7 +113,7 @@ pub(super) fn clouds(ctx: &mut Context) -> Result<()> {
         "cloud-init's source is {source}"
     );
 
-    // The notice is a leave request; the only server of a cluster refuses it, and says why.
+    // The notice is a leave request. The only server of a cluster refuses it, and reports why.
     fs::write(held.path().join("state"), "Terminated").context("tell of the end")?;
     let began = Instant::now();
     let why = ctx.says(on_aws, "leave-refused", 60)?;
@@ -126,7 +126,7 @@ pub(super) fn clouds(ctx: &mut Context) -> Result<()> {
     Ok(())
 }
 
-/// A cloud tells a server that its machine will be taken away: it leaves before that, and a spare takes its place.
+/// A server gets a termination notice from its cloud. It leaves in time, and a spare takes its place.
 pub(super) fn notice(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().servers(3).agents(1).up()?;
     let one = lab.hosts.iter().find(|host| heal::role(host) == "server").context("no server")?.clone();
@@ -143,13 +143,14 @@ pub(super) fn notice(ctx: &mut Context) -> Result<()> {
     ctx.fact_seconds("replaced_seconds", began);
     let why = ctx.says(&one, "left-cluster", 30)?;
     ctx.fact("line", format!("{}: {}", why.rule, why.detail));
-    // The machine ends, and nothing is left of it that would have to be healed.
+    // The machine is terminated, and leaves nothing behind that needs healing.
     one.power_cut()?;
     ctx.formed(&lab, &rest, 3, 30)?;
     Ok(())
 }
 
-/// A host that has not heard of Muster, and a drop-in for what the lab needs beside the user-data: a cluster of this machine alone.
+/// Prepares a host without Muster's configuration, plus a drop-in that the lab needs next to the user-data: a
+/// cluster of this machine alone.
 fn alone(ctx: &Context, host: &Host, more: &str) -> Result<()> {
     blank(ctx, host, false)?;
     host.write("/etc/muster/conf.d/50-alone.toml", format!("servers = 1\nfounders = 1\nseeds = []\n{more}"))
@@ -159,7 +160,8 @@ fn is(host: &Host, file: &str, content: &str) -> bool {
     host.read(file).is_some_and(|found| String::from_utf8_lossy(&found).trim() == content)
 }
 
-/// EC2's metadata service at its address, as far as cloud-init and the agent ask it. The user-data is not in the host.
+/// EC2's metadata service at its address, as far as cloud-init and the agent ask it. The user-data is not in
+/// the host.
 fn ec2(lab: &Lab, host: &Host, held: &Path) -> Result<Shelf> {
     let old = "/2009-04-04";
     let told = [

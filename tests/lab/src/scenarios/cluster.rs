@@ -112,7 +112,8 @@ impl<'a> Cluster<'a> {
         Ok(lab)
     }
 
-    /// Makes the hosts, powers them on and waits until they are one cluster. With short waits it is also ready to heal.
+    /// Makes the hosts, powers them on and waits until they are one cluster. With short waits it is also
+    /// ready to heal.
     pub fn up(&mut self) -> Result<Lab> {
         let lab = match self.ctx.lab.clone().filter(|_| self.ctx.inherited) {
             Some(lab) => {
@@ -134,7 +135,7 @@ impl<'a> Cluster<'a> {
     }
 }
 
-/// The healer must know every machine before one of them can be missed, and every server must know who votes.
+/// The healer must know every machine before it can miss one, and every server must know the voters.
 fn ready_to_heal(ctx: &Context, lab: &Lab) -> Result<()> {
     ctx.until("every server's Node says whose machine it is, and its ledger who votes", 30, || {
         let servers: Vec<&Host> = lab.hosts.iter().filter(|host| role(host) == "server").collect();

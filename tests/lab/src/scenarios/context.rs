@@ -1,4 +1,4 @@
-//! What a scenario works with: its lab, its dice, its facts, and ways to wait.
+//! The context of a scenario: its lab, its random numbers, its facts, and helpers for waiting.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -18,23 +18,22 @@ use crate::status::{Certificate, Status, Why};
 use crate::view::{self, Row};
 use crate::wait;
 
-/// How often a scenario looks while it waits for something that takes seconds.
+/// The polling interval for waits that take seconds.
 const EVERY: Duration = Duration::from_millis(250);
-/// How often it looks when the moment matters.
+/// The polling interval when the exact moment matters.
 pub const CLOSELY: Duration = Duration::from_millis(20);
 
-/// The surroundings of one run of one scenario.
+/// The context of one run of one scenario.
 #[derive(Debug)]
 pub struct Context {
-    /// What the hosts run.
+    /// The programs that the hosts run.
     pub binaries: Binaries,
     /// The hosts' lowest layer.
     pub rootfs: PathBuf,
     /// The name of the lab.
     pub name: String,
-    /// The scenario's dice.
     pub dice: StdRng,
-    /// What the scenario found out.
+    /// The facts that the scenario has recorded.
     pub facts: Map<String, Value>,
     /// The lab, once it is made.
     pub lab: Option<Lab>,
@@ -47,7 +46,6 @@ pub struct Context {
 }
 
 impl Context {
-    /// The surroundings for a run with this seed.
     pub fn new(binaries: &Binaries, rootfs: &std::path::Path, name: String, seed: u64) -> Self {
         Self {
             binaries: binaries.clone(),
@@ -95,10 +93,10 @@ impl Context {
         Duration::from_secs(if self.binaries.real { seconds * 5 } else { seconds })
     }
 
-    /// Waits for something; gives up at once when an invariant is broken.
+    /// Waits for a condition, and gives up at once when an invariant is broken.
     ///
     /// # Errors
-    /// It does not come within so many seconds (see [`Context::limit`]), or an invariant is broken.
+    /// The time runs out (see [`Context::limit`]), or an invariant is broken.
     pub fn until<T>(
         &self,
         what: &str,
@@ -109,14 +107,14 @@ impl Context {
             let began = Instant::now();
             let found = look()?;
             if found.is_none() {
-                // A look that starts programs must not take the processor from the hosts that it waits for.
+                // A check that starts programs must not take the CPU from the hosts that it waits for.
                 std::thread::sleep((began.elapsed() * 10).min(EVERY * 3));
             }
             Ok(found)
         })
     }
 
-    /// As [`Context::until`], looking as often as said.
+    /// Like [`Context::until`], with the given polling interval.
     ///
     /// # Errors
     /// As [`Context::until`].
@@ -144,17 +142,17 @@ impl Context {
         Ok(())
     }
 
-    /// Where every host stands, on one line, for the report of a failure.
+    /// The state of every host on one line, for a failure report.
     fn picture(&self) -> String {
         let rows = self.lab.as_ref().map(view::rows).unwrap_or_default();
         let one = |row: &Row| format!("{} {} {}", row.name, row.phase, row.headline()).trim().to_owned();
         rows.iter().map(one).collect::<Vec<_>>().join("; ")
     }
 
-    /// Waits until these hosts are one cluster with so many voters, by their word and by that of k3s.
+    /// Waits until both the nodes and k3s report that these hosts are one cluster with `servers` voters.
     ///
     /// # Errors
-    /// They are not within so many seconds; what is missing is told.
+    /// The time runs out; the error names what is missing.
     pub fn formed(&self, lab: &Lab, hosts: &[Host], servers: usize, seconds: u64) -> Result<Vec<Row>> {
         let part = lab.part(hosts);
         let mut last = String::new();
@@ -171,10 +169,10 @@ impl Context {
         found.with_context(|| format!("not one cluster: {last}"))
     }
 
-    /// Waits until a node gives a reason with this rule name.
+    /// Waits until a node reports a reason with this rule name.
     ///
     /// # Errors
-    /// It does not within so many seconds.
+    /// The time runs out.
     pub fn says(&self, host: &Host, rule: &str, seconds: u64) -> Result<Why> {
         self.until(&format!("{} says `{rule}`", host.name), seconds, || {
             let status = host.status().unwrap_or_default();
@@ -182,10 +180,10 @@ impl Context {
         })
     }
 
-    /// Waits until a node complains as it must about bad input, and notes its line.
+    /// Waits until a node reports bad input as expected, and records its line.
     ///
     /// # Errors
-    /// It does not within so many seconds, or names no fitting phase.
+    /// The time runs out, or the node is in none of the expected phases.
     pub fn complains(&mut self, host: &Host, complaint: &Complaint, seconds: u64) -> Result<()> {
         let what = format!("{} says one of {:?} with {:?}", host.name, complaint.rules, complaint.words);
         let (why, phase) = self.until(&what, seconds, || {
@@ -225,7 +223,7 @@ impl Context {
     }
 }
 
-/// Whether a reason holds all of these words, whatever their case.
+/// Whether a reason contains all of these words, ignoring case.
 fn holds(why: &Why, words: &[&str]) -> bool {
     let text = format!("{} {}", why.detail, why.next).to_lowercase();
     words.iter().all(|word| text.contains(&word.to_lowercase()))

@@ -1,4 +1,5 @@
-//! Clusters whose datastore is a database outside: found once, away, emptied, swapped, and with servers that die.
+//! Clusters with an external database: their founding, a database that is down, emptied or swapped, and
+//! servers that die.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -21,7 +22,6 @@ use crate::setup::layer;
 use crate::status::Why;
 use crate::{cgroup, probe, sweep, view};
 
-/// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("database-replace", "a server of a cluster in a PostgreSQL is destroyed, and a new machine takes its place", |ctx| replace(ctx, Kind::Postgres)),
     Scenario::new("database-emptied", "the MariaDB under a running cluster is emptied: every k3s stops, no second cluster; filled again, all serve", |ctx| emptied(ctx, Kind::Mysql)),
@@ -51,7 +51,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 const SILENT: &str = "datastore-silent";
 /// It holds another cluster, or none.
 const REPLACED: &str = "datastore-replaced";
-/// Another machine founds in it.
+/// Another machine is creating the cluster in it.
 const FOUNDER: &str = "datastore-founder";
 
 const PASSWORD_FILE: &str = "/etc/muster/db-password";
@@ -60,7 +60,7 @@ const UNIT: &str = "[Unit]\nDescription=k3s, started by hand\n\n[Service]\nType=
     ExecStart=/usr/local/bin/k3s server\nKillMode=process\nDelegate=yes\nLimitNOFILE=1048576\n\
     TasksMax=infinity\nTimeoutStartSec=0\nRestart=always\nRestartSec=5s\n";
 
-/// The UID of `kube-system`, as a server's own k3s tells it.
+/// The UID of `kube-system`, as a server's own k3s reports it.
 fn uid(host: &Host) -> Result<String> {
     let ask = ["/usr/local/bin/k3s", "kubectl", "get", "namespace", "kube-system", "-o", "json"];
     let done = host.inside(&ask, Duration::from_secs(15))?;
@@ -69,7 +69,7 @@ fn uid(host: &Host) -> Result<String> {
     Ok(said["metadata"]["uid"].as_str().context("the namespace has no uid")?.to_owned())
 }
 
-/// What k3s itself says against these servers being one cluster: one CA, one UID, every Node Ready.
+/// Checks through k3s that these servers are one cluster: one CA, one UID, every Node Ready.
 fn divided(servers: &[Host], names: &[String]) -> Result<String, String> {
     let (mut authorities, mut uids) = (BTreeSet::new(), BTreeSet::new());
     for host in servers {
@@ -86,7 +86,8 @@ fn divided(servers: &[Host], names: &[String]) -> Result<String, String> {
     }
 }
 
-/// Waits until these hosts are one cluster with so many servers, by Muster's word and by that of k3s; gives its UID.
+/// Waits until both Muster and k3s report that these hosts are one cluster with the given number of servers.
+/// Returns its UID.
 pub(super) fn whole(
     ctx: &Context,
     lab: &Lab,
@@ -121,7 +122,7 @@ pub(super) fn whole(
     found.with_context(|| format!("not one cluster: {last}"))
 }
 
-/// Tells a host of the database: of a PostgreSQL by name, of a MariaDB by address.
+/// Configures the database on a host: PostgreSQL by name, MariaDB by address.
 fn tell(ctx: &Context, database: &Database, host: &Host) -> Result<()> {
     let kind = database.kind.word();
     let place = if database.kind == Kind::Postgres { NAME } else { GATEWAY };
@@ -137,7 +138,7 @@ fn tell(ctx: &Context, database: &Database, host: &Host) -> Result<()> {
     host.write(conf::DROP_IN, format!("{quick}{settings}"))
 }
 
-/// Hosts that know an empty database, powered off.
+/// Powered-off hosts that are configured with an empty database.
 pub(super) fn prepared(ctx: &mut Context, kind: Kind, hosts: u8, servers: u8) -> Result<(Lab, Database)> {
     let lab = ctx.cluster().servers(servers).agents(hosts - servers).off()?;
     let database = Database::start(&lab.net(), kind)?;
@@ -155,7 +156,7 @@ fn formed(ctx: &mut Context, kind: Kind, hosts: u8, servers: u8) -> Result<(Lab,
     Ok((lab, database, uid))
 }
 
-/// A program's answer in a host, whatever its exit code.
+/// A program's output in a host, whatever its exit code.
 fn said(host: &Host, line: &str) -> String {
     let done = host.inside(&["sh", "-c", line], Duration::from_secs(15));
     done.map(|done| done.stdout + &done.stderr).unwrap_or_default()
@@ -177,7 +178,7 @@ fn by_hand(lab: &Lab, host: &Host, kind: Kind, token: &str) -> Result<()> {
     host.write_mode("/etc/rancher/k3s/config.yaml", text, 0o600)
 }
 
-/// k3s alone, configured by hand: what the stand-in plays, a real k3s does as well.
+/// k3s alone, configured by hand. This checks that a real k3s behaves like the stand-in.
 pub(super) fn without_muster(ctx: &mut Context, kind: Kind) -> Result<()> {
     let lab = ctx.cluster().servers(3).default_waits().without_muster().with_k3s().off()?;
     let mut database = Database::start(&lab.net(), kind)?;
@@ -257,14 +258,14 @@ pub(super) fn without_muster(ctx: &mut Context, kind: Kind) -> Result<()> {
     })
 }
 
-/// Ends the watch over the hosts: what follows is another history.
+/// Stops checking the invariants, because the next steps concern another cluster.
 fn end_watch(ctx: &mut Context) -> Result<()> {
     let violations = ctx.checker.take().map_or_else(Vec::new, |checker| checker.finish().1);
     ensure!(violations.is_empty(), "{}", violations.join("; "));
     Ok(())
 }
 
-/// Gives a scenario's lab up for the next one.
+/// Removes the scenario's lab to make room for the next one.
 fn anew(ctx: &mut Context) -> Result<()> {
     end_watch(ctx)?;
     if ctx.lab.take().is_some() {
@@ -273,7 +274,7 @@ fn anew(ctx: &mut Context) -> Result<()> {
     Ok(())
 }
 
-/// Five servers at once on an empty database, so many times.
+/// Starts five servers at once on an empty database, `rounds` times.
 pub(super) fn found(ctx: &mut Context, kind: Kind, rounds: u32) -> Result<()> {
     let mut seconds = Vec::new();
     for round in 1..=rounds {
@@ -311,7 +312,8 @@ fn unseen(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Muster keeps copies of the configuration, without the password, and knows of the database's own backups what it is told.
+/// Muster backs up the configuration without the password, and knows only the database backups that are
+/// reported to it.
 fn backed_up(ctx: &mut Context, lab: &Lab) -> Result<()> {
     let (server, other) = (&lab.hosts[0], &lab.hosts[1]);
     let said = server.shell("muster backup now")?;
@@ -357,7 +359,8 @@ fn all_say(ctx: &Context, hosts: &[Host], rule: &str, seconds: u64) -> Result<()
     })
 }
 
-/// Away for a minute while all serve, and while all boot: nothing is removed, and all serve again by themselves.
+/// The database is down for a minute while all serve, and again while all boot. Nothing is removed, and all
+/// serve again without help.
 pub(super) fn away(ctx: &mut Context, kind: Kind) -> Result<()> {
     let (lab, mut database, uid) = formed(ctx, kind, 4, 3)?;
     let before = nodes(&lab.hosts[0]).or_else(|_| nodes(&lab.hosts[1])).or_else(|_| nodes(&lab.hosts[2]))?;
@@ -386,7 +389,7 @@ pub(super) fn away(ctx: &mut Context, kind: Kind) -> Result<()> {
     Ok(())
 }
 
-/// Every server has stopped its k3s and says that the database is another one; so it stays.
+/// Checks that every server has stopped its k3s, reports a replaced database, and stays that way.
 fn parked(ctx: &mut Context, lab: &Lab) -> Result<()> {
     let began = Instant::now();
     all_say(ctx, &lab.hosts, REPLACED, 60)?;
@@ -413,7 +416,8 @@ fn parked(ctx: &mut Context, lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// The rows are deleted under running servers, and come back; then a backup of a minute ago takes their place.
+/// The rows are deleted under running servers, and come back; then a backup of a minute ago takes their
+/// place.
 pub(super) fn emptied(ctx: &mut Context, kind: Kind) -> Result<()> {
     let (lab, database, uid) = formed(ctx, kind, 3, 3)?;
     database.emptied()?;
@@ -431,7 +435,7 @@ pub(super) fn emptied(ctx: &mut Context, kind: Kind) -> Result<()> {
     ctx.until("the revision is above all that was seen", 60, || {
         Ok((database.revision()? > before + 900_000).then_some(()))
     })?;
-    // Every server has its k3s begin anew with it.
+    // Every server restarts its k3s with the restored data.
     std::thread::sleep(Duration::from_secs(10));
     ensure!(whole(ctx, &lab, &lab.hosts, 3, 60)? == uid, "another cluster than before");
     ctx.fact_seconds("restored_seconds", began);
@@ -441,7 +445,7 @@ pub(super) fn emptied(ctx: &mut Context, kind: Kind) -> Result<()> {
     Ok(())
 }
 
-/// An empty database takes the place of the cluster's, and makes room for it again.
+/// An empty database replaces the cluster's, and then the original returns.
 pub(super) fn swapped(ctx: &mut Context, kind: Kind) -> Result<()> {
     let (lab, mut database, uid) = formed(ctx, kind, 3, 3)?;
     database.swapped()?;
@@ -453,8 +457,8 @@ pub(super) fn swapped(ctx: &mut Context, kind: Kind) -> Result<()> {
     Ok(())
 }
 
-/// A wrong password is named, before the founding and on a server that restarts, and is heeded when the file is corrected. A new one is brought
-/// in as the manual says.
+/// A wrong password is reported, before the founding and on a restarting server, and the corrected file takes
+/// effect. A new password is introduced as the manual describes.
 pub(super) fn password(ctx: &mut Context, kind: Kind) -> Result<()> {
     let (lab, database) = prepared(ctx, kind, 3, 3)?;
     let write = |host: &Host, text: &str| host.write_mode(PASSWORD_FILE, format!("{text}\n"), 0o600);
@@ -469,7 +473,7 @@ pub(super) fn password(ctx: &mut Context, kind: Kind) -> Result<()> {
             Ok(status.why.into_iter().find(names))
         })
     };
-    // Whoever would found asks the database; the others wait for it.
+    // Only the would-be founder queries the database; the others wait for it.
     let line = ctx.until("some machine names the password", 60, || {
         let said = lab.hosts.iter().filter_map(Host::status).flat_map(|status| status.why);
         Ok(said.into_iter().find(|why| format!("{} {}", why.detail, why.next).contains("password")))
@@ -532,7 +536,8 @@ pub(super) fn replace(ctx: &mut Context, kind: Kind) -> Result<()> {
     Ok(())
 }
 
-/// Every machine is destroyed, and then every server: new ones of the same names go on with the cluster, for all of it is in the database.
+/// Every machine is destroyed, and later every server. New machines with the same names continue the cluster,
+/// because all its state is in the database.
 pub(super) fn all_lost(ctx: &mut Context, kind: Kind) -> Result<()> {
     let (lab, database, uid) = formed(ctx, kind, 3, 2)?;
     let servers: Vec<Host> = lab.hosts.iter().filter(|host| role(host) == "server").cloned().collect();
@@ -553,8 +558,8 @@ pub(super) fn all_lost(ctx: &mut Context, kind: Kind) -> Result<()> {
     Ok(())
 }
 
-/// While a server reboots, a new machine joins as an agent. Once a server is replaced for good, it is an agent when it returns; one that
-/// leaves is replaced at once.
+/// While a server reboots, a new machine joins as an agent. A server that was replaced returns as an agent. A
+/// server that leaves is replaced at once.
 pub(super) fn places(ctx: &mut Context, kind: Kind) -> Result<()> {
     let (mut lab, database, uid) = formed(ctx, kind, 2, 2)?;
     let is = |ctx: &Context, host: &Host, wanted: &str, seconds: u64| {
@@ -587,7 +592,7 @@ pub(super) fn places(ctx: &mut Context, kind: Kind) -> Result<()> {
     ensure!(whole(ctx, &lab, &lab.hosts, 2, 180)? == uid, "another cluster than before");
     ctx.fact_seconds("agent_again_seconds", began);
 
-    // Either of the two was demoted. The Node of an agent that leaves is the operator's matter.
+    // Either of the two may have been demoted. The Node of an agent that leaves is left to the operator.
     let leaver = [&fresh, &away].into_iter().find(|host| role(host) == "server");
     let leaver = leaver.context("neither of the two is a server")?;
     leaver.shell("muster leave --yes")?;
@@ -600,10 +605,10 @@ pub(super) fn places(ctx: &mut Context, kind: Kind) -> Result<()> {
     })
 }
 
-/// When the power of the machine that founds is cut.
+/// The moment at which the founder loses power.
 #[derive(Debug, Clone, Copy)]
 enum Moment {
-    /// It has the right to found, and k3s has not begun.
+    /// It has the right to create the cluster, and k3s has not started.
     Chosen,
     /// Its k3s has the lock and no keys.
     Locked,
@@ -611,7 +616,7 @@ enum Moment {
     Saved,
 }
 
-/// Waits for the moment, and cuts the power of the machine that founds.
+/// Waits for the moment, and cuts the founder's power.
 fn cut(ctx: &Context, lab: &Lab, database: &Database, moment: Moment) -> Result<Host> {
     let has = |sql: &str| database.admin(DATABASE, sql).is_ok_and(|said| !said.trim().is_empty());
     ctx.until_every(Duration::from_millis(10), &format!("the founding is {moment:?}"), 60, || {
@@ -630,7 +635,7 @@ fn cut(ctx: &Context, lab: &Lab, database: &Database, moment: Moment) -> Result<
     Ok(host)
 }
 
-/// The machine that founds loses its power at several moments, and comes back after a while.
+/// The founder loses power at several moments, and returns after a while.
 pub(super) fn founder_dies(ctx: &mut Context, kind: Kind) -> Result<()> {
     for moment in [Moment::Chosen, Moment::Locked, Moment::Saved] {
         anew(ctx)?;
@@ -647,7 +652,8 @@ pub(super) fn founder_dies(ctx: &mut Context, kind: Kind) -> Result<()> {
     Ok(())
 }
 
-/// The machine that founds is destroyed while it does: an operator says so, and another one founds.
+/// The founder is destroyed during the founding. An operator declares that, and another machine creates the
+/// cluster.
 pub(super) fn founder_gone(ctx: &mut Context, kind: Kind) -> Result<()> {
     let (lab, database) = prepared(ctx, kind, 4, 3)?;
     lab.start(&lab.hosts)?;

@@ -12,7 +12,6 @@ use crate::host::Host;
 use crate::lab::Lab;
 use crate::rules;
 
-/// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "founder-dies-before-choice",
@@ -55,7 +54,8 @@ pub(super) fn before_choice(ctx: &mut Context) -> Result<()> {
     Ok(())
 }
 
-/// Kills the founder at some moment before the certificate is chosen, lets the rest form a cluster, and brings it back.
+/// Kills the founder at some moment before the certificate is chosen, lets the rest form a cluster, and
+/// brings it back.
 fn before(ctx: &mut Context, moment: impl Fn(&Host) -> bool) -> Result<Host> {
     let lab = ctx.cluster().servers(3).agents(2).default_waits().start()?;
     let began = Instant::now();
@@ -101,7 +101,8 @@ pub(super) fn after_choice(ctx: &mut Context) -> Result<()> {
     ctx.fact("dead", dead.name.clone());
     let rest = without(&lab, &dead);
     let silent = Instant::now();
-    // Everybody names the silent founder, or the server whose join comes first and who names it.
+    // Every machine names the silent founder, or the server that must join first, which in turn names the
+    // founder.
     let said = ctx.until(&format!("all others say `{}`", rules::FOUNDER_SILENT), 60, || {
         let says = |host: &Host, rule: &str| host.status().is_some_and(|status| status.says(rule));
         let silent = rest.iter().filter(|host| says(host, rules::FOUNDER_SILENT)).count();
@@ -110,7 +111,7 @@ pub(super) fn after_choice(ctx: &mut Context) -> Result<()> {
     })?;
     ctx.fact("line", said.map(|status| status.headline()).unwrap_or_default());
     ctx.fact_seconds("said_after_seconds", silent);
-    // They go on waiting: nobody founds while the founder is away.
+    // They keep waiting: no machine creates a cluster while the founder is away.
     let watched = Instant::now();
     while watched.elapsed() < Duration::from_secs(8) {
         ctx.unbroken()?;
@@ -145,8 +146,8 @@ fn wiped(ctx: &mut Context, lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Waits until a host serves. `never_founds`: it may not even begin to found on its way; else it may go on with its
-/// provisional cluster until it has heard of the certificate.
+/// Waits until a host serves. With `never_founds` it must not even begin to create a cluster; otherwise it
+/// may continue its provisional cluster until it learns of the certificate.
 fn joins(ctx: &Context, host: &Host, seconds: u64, never_founds: bool) -> Result<()> {
     let what = format!("{} serves", host.name);
     ctx.until_every(Duration::from_millis(50), &what, seconds, || {

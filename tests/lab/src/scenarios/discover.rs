@@ -1,4 +1,5 @@
-//! Hosts that find each other in one way alone. They are kept from founding: whom each of them sees is what is shown.
+//! Hosts that find each other by only one method. They may not create a cluster: the scenarios check which
+//! peers each one sees.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -18,7 +19,6 @@ use crate::net::{self, GATEWAY};
 use crate::process::Process;
 use crate::setup::layer;
 
-/// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "only-remembered",
@@ -40,7 +40,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("only-exec", "five hosts find each other by a program", exec),
 ];
 
-/// What every host here is told beside where to look.
+/// The setting that every host gets in addition to its discovery source.
 const NEVER: &str = "founding = \"never\"\n";
 
 /// Hosts without seeds, each with this drop-in; they are not powered on.
@@ -67,12 +67,12 @@ fn sees(host: &Host, group: &[Host]) -> bool {
     live == wanted
 }
 
-/// Waits until all of a group see each other and nobody else.
+/// Waits until the hosts of a group see each other and no other host.
 fn meet(ctx: &Context, group: &[Host], seconds: u64) -> Result<()> {
     ctx.until("all see each other", seconds, || Ok(group.iter().all(|host| sees(host, group)).then_some(())))
 }
 
-/// What `muster discover` answers beside the running agent, by source.
+/// The result of `muster discover` for one source, while the agent runs.
 fn discovered(host: &Host, source: &str) -> Result<Vec<String>> {
     let said = host.inside(&["muster", "discover", "--output", "json"], Duration::from_secs(30))?;
     let report: Value = serde_json::from_str(&said.stdout)
@@ -83,7 +83,7 @@ fn discovered(host: &Host, source: &str) -> Result<Vec<String>> {
     Ok(addresses.iter().filter_map(Value::as_str).map(str::to_owned).collect())
 }
 
-/// Demands that a source names every other host.
+/// Checks that a source names every other host.
 fn names_all(host: &Host, source: &str, group: &[Host]) -> Result<()> {
     let found = discovered(host, source)?;
     for other in group.iter().filter(|other| other.index != host.index) {
@@ -100,8 +100,8 @@ pub(super) fn sweep(ctx: &mut Context) -> Result<()> {
     let began = Instant::now();
     meet(ctx, &lab.hosts, 60)?;
     ctx.fact_seconds("met_seconds", began);
-    // The hosts share one kernel and its table of neighbours, which five sweeps at once fill: a pass may miss somebody, and the next
-    // one makes it good.
+    // The hosts share one kernel, and five sweeps at once fill its neighbour table. A pass may miss a host,
+    // which the next pass finds.
     let mut missing = String::new();
     let named = ctx.until("a sweep beside the agent names everybody", 30, || {
         match names_all(&lab.hosts[0], "sweep", &lab.hosts) {
@@ -115,7 +115,7 @@ pub(super) fn sweep(ctx: &mut Context) -> Result<()> {
     named.context(missing)
 }
 
-/// Two groups with two tokens sweep one segment: each finds itself alone.
+/// Two groups with different tokens sweep one segment. Each finds only its own members.
 pub(super) fn two_sweeps(ctx: &mut Context) -> Result<()> {
     let lab = ctx
         .cluster()
@@ -139,10 +139,12 @@ pub(super) fn two_sweeps(ctx: &mut Context) -> Result<()> {
     for group in [one, two] {
         meet(ctx, group, 60)?;
     }
-    // An agent's sweep stops when its group is whole, perhaps before it came by the others. One beside it goes over every address.
+    // An agent's sweep stops when its group is complete, perhaps before it reaches the others. A separate
+    // sweep covers every address.
     for group in [one, two] {
         let own = vec![format!("{}:7846", group[1].address())];
-        // The hosts share one kernel's table of neighbours: a full one drops a knock, and the next sweep makes it good.
+        // The hosts share one kernel's neighbour table. A full table drops a probe, and the next sweep makes
+        // up for it.
         ctx.until(&format!("the sweep of {} finds its own group", group[0].name), 30, || {
             let found = discovered(&group[0], "sweep")?;
             ensure!(found.iter().all(|one| own.contains(one)), "{} found {found:?}", group[0].name);
@@ -152,7 +154,7 @@ pub(super) fn two_sweeps(ctx: &mut Context) -> Result<()> {
     for (group, others) in [(one, two), (two, one)] {
         let strangers: BTreeSet<_> = others.iter().map(|host| host.name.clone()).collect();
         for host in group {
-            // The others have swept over this host by now: it has heard them, and they are noise.
+            // The others have swept this host by now. It has received their probes and counted them as noise.
             ctx.until(&format!("{} has been knocked at by strangers", host.name), 30, || {
                 let heard = host.status().unwrap_or_default().gossip.dropped_unopened > 0;
                 if !heard {
@@ -186,7 +188,7 @@ struct NameServer {
 }
 
 impl NameServer {
-    /// Starts one that knows `peers.lab` by these hosts, and a service by that name.
+    /// Starts a name server that resolves `peers.lab` to these hosts, and has a service record of that name.
     fn start(lab: &Lab, hosts: &[Host]) -> Result<Self> {
         let records = crate::paths::run_dir(&lab.name).join("records");
         write_records(&records, hosts)?;
@@ -214,7 +216,7 @@ impl NameServer {
         Ok(Self { child: child.context("start dnsmasq")?, records })
     }
 
-    /// Changes its records while it runs: it reads them again on a hang-up.
+    /// Changes the records while the server runs. It rereads them on SIGHUP.
     fn change(&self, hosts: &[Host]) -> Result<()> {
         write_records(&self.records, hosts)?;
         let pid = i32::try_from(self.child.id()).context("process id")?;
@@ -248,7 +250,7 @@ pub(super) fn dns(ctx: &mut Context) -> Result<()> {
     let server = NameServer::start(&lab, first)?;
     lab.start(first)?;
     meet(ctx, first, 60)?;
-    // The group's list now names nobody that is here already: newcomers cannot be found through old answers.
+    // The group's list now names no running host, so newcomers cannot be found through old answers.
     server.change(&lab.hosts[1..])?;
     lab.start(rest)?;
     let began = Instant::now();
@@ -272,7 +274,7 @@ pub(super) fn exec(ctx: &mut Context) -> Result<()> {
     names_all(&lab.hosts[4], "exec", &lab.hosts)
 }
 
-/// Everything that was configured is dead; what the ledger remembers is enough.
+/// Every configured source is dead, and the peers in the ledger are enough.
 pub(super) fn remembered(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().servers(1).agents(1).default_waits().up()?;
     for host in &lab.hosts {
@@ -282,7 +284,7 @@ pub(super) fn remembered(ctx: &mut Context) -> Result<()> {
     }
     for host in &lab.hosts {
         host.power_cut()?;
-        // Nobody is at these addresses, no name server answers, the program fails, the file is not there.
+        // These addresses are unused, no name server answers, the program fails, and the file is missing.
         let dead = "seeds = [\"10.77.0.200\", \"no-such-host.invalid\"]\n[discovery]\nfile = \"/nowhere/peers\"\n\
                     dns.names = [\"peers.lab\"]\ndns.servers = [\"10.77.0.201\"]\nexec.command = [\"/bin/false\"]\n\
                     aws.find = \"group\"\naws.metadata = \"http://127.0.0.1:9\"\n";

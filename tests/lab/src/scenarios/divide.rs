@@ -11,7 +11,6 @@ use crate::faults;
 use crate::host::Host;
 use crate::rules;
 
-/// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "partition-before-founding",
     "two hosts cut off from three: at most one side founds, the other waits; healed, one cluster",

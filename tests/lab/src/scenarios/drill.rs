@@ -1,4 +1,5 @@
-//! `muster drill`: a failure on purpose ends at its time, whatever becomes of the command, the agent and the machine.
+//! `muster drill`: a deliberate failure ends on time, whatever happens to the command, the agent or the
+//! machine.
 
 use std::time::Instant;
 
@@ -12,7 +13,6 @@ use super::heal::role;
 use crate::host::Host;
 use crate::lab::Lab;
 
-/// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "drill-server",
@@ -31,7 +31,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     ),
 ];
 
-/// A silent server is replaced after a minute: a drill of 30 s is allowed, and a server that is off too long would be missed.
+/// A silent server is replaced after a minute: a drill of 30 s is allowed, and a server that is off too long
+/// would be replaced.
 const GRACE: (&str, &str) = ("/etc/muster/conf.d/60-grace.toml", "[healing]\ngrace-s = 60\ndrain-s = 10\n");
 
 /// A cluster in which nothing is wrong.
@@ -50,7 +51,7 @@ fn servers(lab: &Lab) -> Vec<Host> {
     lab.hosts.iter().filter(|host| role(host) == "server").cloned().collect()
 }
 
-/// Begins a drill beside the scenario.
+/// Starts a drill in the background.
 fn begin(host: &Host, command: &str) -> Result<()> {
     let unit =
         "systemd-run --quiet --collect --unit=drill --property=StandardOutput=truncate:/root/drill.json";
@@ -70,13 +71,13 @@ fn ended(ctx: &Context, host: &Host, seconds: u64) -> Result<Value> {
 fn k3s(ctx: &Context, host: &Host, wanted: &str, seconds: u64) -> Result<()> {
     ctx.until(&format!("k3s on {} is {wanted}", host.name), seconds, || {
         let state = host.shell("systemctl is-active k3s; true")?;
-        // One that is stopped while there is no quorum may end badly.
+        // A k3s that is stopped without a quorum may end as failed.
         let state = if state.trim() == "failed" { "inactive" } else { state.trim() };
         Ok((state == wanted).then_some(()))
     })
 }
 
-/// A command that must say no, and why.
+/// Checks that a command is refused for the given reason.
 fn refused(host: &Host, command: &str, why: &str) -> Result<()> {
     let said = host.shell(&format!("muster drill {command}; test $? = 1"))?;
     ensure!(said.contains(why), "muster drill {command} on {} said: {said}", host.name);
@@ -130,7 +131,7 @@ pub(super) fn server(ctx: &mut Context) -> Result<()> {
     let last = two.shell("muster drill last")?;
     ensure!(last.contains("not finished"), "{last}");
 
-    // The agent dies, and goes on with the drill; then it is restarted in good order, which ends it.
+    // The agent dies and then resumes the drill. A clean restart ends the drill.
     lab.hosts.iter().try_for_each(|host| well(ctx, host))?;
     begin(two, "server --seconds 30")?;
     k3s(ctx, two, "inactive", 30)?;
@@ -153,7 +154,7 @@ pub(super) fn server(ctx: &mut Context) -> Result<()> {
     k3s(ctx, two, "active", 40)?;
     two.shell(&format!("rm {bad}; systemctl restart muster"))?;
 
-    // The power goes.
+    // The machine loses power.
     lab.hosts.iter().try_for_each(|host| well(ctx, host))?;
     begin(three, "server --seconds 30")?;
     k3s(ctx, three, "inactive", 30)?;
@@ -166,7 +167,7 @@ pub(super) fn server(ctx: &mut Context) -> Result<()> {
     ensure!(servers.iter().all(|host| role(host) == "server"), "a server was replaced for a drill");
     lab.hosts.iter().try_for_each(|host| well(ctx, host))?;
 
-    // One is dead, from its first second on.
+    // A dead machine must count from the first second.
     agent.power_cut()?;
     three.power_cut()?;
     refused(one, "server --seconds 20 --yes", "")?;
@@ -192,7 +193,7 @@ pub(super) fn balancer(ctx: &mut Context) -> Result<()> {
     ctx.fact("client", report["client"].clone());
     ensure!(others.iter().any(|host| holds(&host)), "no other server holds it");
     lab.hosts.iter().try_for_each(|host| well(ctx, host))?;
-    // The way of a client leads over the address, whichever server is gone.
+    // A client's path goes through the address, whichever server is down.
     let holder = lab.hosts.iter().find(holds).context("nobody holds the address")?;
     begin(holder, "server --seconds 15")?;
     let report = ended(ctx, holder, 120)?;
@@ -222,7 +223,7 @@ pub(super) fn quorum(ctx: &mut Context) -> Result<()> {
     ctx.formed(&lab, &lab.hosts, 3, 90)?;
     ensure!(ctx.certificate(&lab.hosts)?.identity() == certificate.identity(), "the certificate changed");
     ensure!(servers.iter().all(|host| role(host) == "server"), "a server was replaced for a drill");
-    // Alone it stops nothing, and gives its place back.
+    // A quorum drill on only one server stops nothing, and releases its place.
     well(ctx, &servers[0])?;
     begin(&servers[0], "quorum --seconds 20")?;
     std::thread::sleep(std::time::Duration::from_secs(5));

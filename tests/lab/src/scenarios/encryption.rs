@@ -94,7 +94,7 @@ fn repair(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().servers(3).default_waits().up()?;
     let names: Vec<String> = lab.hosts.iter().map(|host| host.name.clone()).collect();
     for server in &lab.hosts {
-        // What older versions of Muster did with the setting.
+        // Reproduce how older versions of Muster handled the setting.
         server.shell("systemctl stop muster && sed -i s/encryption=false/encryption=true/ /etc/systemd/system/k3s.service")?;
         server.write(DROP_IN, "secrets-encryption: true\n")?;
         server.shell("systemctl daemon-reload && systemctl restart k3s && systemctl start muster")?;

@@ -1,4 +1,5 @@
-//! Firewalls on request, with the real programs: opened by `muster apply`, listed by themselves, closed again by `muster revert`.
+//! Firewalls on request, with the real programs: opened by `muster apply`, listed by themselves, closed again
+//! by `muster revert`.
 
 use std::path::Path;
 use std::time::Duration;
@@ -11,7 +12,6 @@ use crate::conf;
 use crate::host::Host;
 use crate::run::Run;
 
-/// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "firewall-on-request",
     "real ufw and real firewalld: opened by apply, listed by themselves and the kernel, closed by revert",
@@ -19,8 +19,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
 )
 .nightly()];
 
-/// What apt fetches of a package for a host: the package itself and what the host lacks of its dependencies. The hosts have no way to
-/// a mirror, so it is fetched outside, for the host's own list of packages.
+/// Fetches a package and the dependencies that the host lacks. The hosts cannot reach a mirror, so apt runs
+/// outside, against the host's own package list.
 pub(super) fn hand(host: &Host, package: &str) -> Result<()> {
     let dir = tempfile::tempdir().context("a place for packages")?;
     let status = dir.path().join("status");
@@ -53,13 +53,14 @@ pub(super) fn hand(host: &Host, package: &str) -> Result<()> {
     host.shell("rm -r /root/debs").map(drop)
 }
 
-/// What the host says of its firewall before, between and after.
+/// The commands that show the state of the host's firewall before, between and after.
 struct Said {
     open: &'static str,
     rules: &'static str,
 }
 
-/// Opens and closes, and gives what was listed in between. Nothing may be left, and what was there before stays.
+/// Opens and closes the ports, and returns the listing in between. No rule may be left, and earlier rules
+/// must stay.
 fn cycle(host: &Host, said: &Said) -> Result<(String, String)> {
     let list = || -> Result<(String, String)> { Ok((host.shell(said.open)?, host.shell(said.rules)?)) };
     let before = list()?;

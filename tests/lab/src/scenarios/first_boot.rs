@@ -1,5 +1,5 @@
-//! First boots with a real cloud-init: the examples of `cloud-init/` as they stand, with nothing changed but what they say is to be
-//! replaced, and user-data that is wrong.
+//! First boots with a real cloud-init: the examples in `cloud-init/` with only their placeholders replaced,
+//! and invalid user-data.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -18,7 +18,6 @@ use crate::setup::layer;
 use crate::setup::rootfs::CLOUD_INIT_OFF;
 use crate::shelf::{Files, Shelf};
 
-/// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "cloud-init-bad",
@@ -63,8 +62,8 @@ pub(super) fn replaced(text: &str, from: &str, to: &str) -> Result<String> {
     Ok(text.replace(from, to))
 }
 
-/// Makes a host one that has never heard of Muster's configuration and runs cloud-init at its next start. A plain one has not even
-/// the program.
+/// Removes Muster's configuration from a host, and makes it run cloud-init at its next start. With `plain`,
+/// the program is removed too.
 pub(super) fn blank(ctx: &Context, host: &Host, plain: bool) -> Result<()> {
     let mut gone = vec!["/etc/muster"];
     if plain {
@@ -96,7 +95,7 @@ pub(super) fn seed(host: &Host, user_data: &str, instance: &str) -> Result<()> {
     host.write_mode(&format!("{SEED}/user-data"), user_data, 0o600)
 }
 
-/// Waits until cloud-init has ended, and gives what it says of itself.
+/// Waits until cloud-init has ended, and returns its status.
 pub(super) fn ended(ctx: &Context, host: &Host, seconds: u64) -> Result<String> {
     ctx.until(&format!("cloud-init has ended on {}", host.name), seconds, || {
         let final_stage =
@@ -144,7 +143,7 @@ pub(super) fn image(ctx: &mut Context) -> Result<()> {
     Ok(())
 }
 
-/// Every example that is a cloud-config, judged by cloud-init itself; and a broken one, which it must refuse.
+/// Validates every cloud-config example with cloud-init, and a broken one that it must refuse.
 fn schema(host: &Host) -> Result<usize> {
     let judge = |text: &str| -> Result<(bool, String)> {
         host.write_mode("/root/judged.yaml", text, 0o600)?;
@@ -210,14 +209,14 @@ pub(super) fn download(ctx: &mut Context) -> Result<()> {
     let k3s_sum = layer::sha256(&ctx.binaries.k3s)?;
     for host in &lab.hosts {
         blank(ctx, host, true)?;
-        // The mirror for k3s is the lab's matter and not the example's.
+        // The mirror for k3s belongs to the lab, not to the example.
         let sums = format!("{k3s_sum}  {}\n", layer::k3s_names().0);
         host.write("/etc/muster/k3s.sums", sums)?;
         let mirror =
             format!("[k3s]\nsources = [\"{}/k3s\"]\nchecksums = \"/etc/muster/k3s.sums\"\n", shelf.url);
         host.write("/etc/muster/conf.d/20-mirror.toml", mirror)?;
     }
-    // First another archive than the one that was meant: nothing of it may be installed, and it must be said.
+    // First serve the wrong archive: nothing from it may be installed, and the failure must be reported.
     let first = &lab.hosts[0];
     seed(first, &wrong, "wrong")?;
     first.start()?;
@@ -244,7 +243,8 @@ pub(super) fn download(ctx: &mut Context) -> Result<()> {
     Ok(())
 }
 
-/// Vendor-data as a script, beside a user-data with lists of its own; those of a cloud-config would be lost.
+/// Vendor-data as a script, next to user-data that has its own lists. The lists of a cloud-config would be
+/// lost.
 pub(super) fn vendor(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().default_waits().without_muster().off()?;
     let host = &lab.hosts[0];
@@ -262,7 +262,8 @@ pub(super) fn vendor(ctx: &mut Context) -> Result<()> {
     Ok(())
 }
 
-/// User-data that is wrong, each on a machine of its own: a clear line in cloud-init's status, the journal and `muster why`.
+/// User-data that is wrong, each on a machine of its own: a clear line in cloud-init's status, the journal
+/// and `muster why`.
 pub(super) fn bad(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().agents(5).default_waits().without_muster().unwatched().off()?;
     let text = replaced(&example("user-data.yaml")?, GROUP[0], "servers = 1")?;
@@ -302,7 +303,7 @@ pub(super) fn bad(ctx: &mut Context) -> Result<()> {
     ctx.says(early, "no-default-route", 60)?;
     done(ctx, early)?;
     lab.net().default_route(early.index, true)?;
-    // What cloud-init and Muster both read as it was meant: no harm, one cluster.
+    // cloud-init and Muster both read these as intended: no harm, one cluster.
     for host in [windows, twice, early] {
         ctx.formed(&lab, std::slice::from_ref(host), 1, 60).with_context(|| host.name.clone())?;
         done(ctx, host)?;
@@ -322,7 +323,7 @@ pub(super) fn bad(ctx: &mut Context) -> Result<()> {
     Ok(())
 }
 
-/// The three places where a person looks.
+/// Checks the three places where an operator looks.
 pub(super) fn says(ctx: &mut Context, host: &Host, script: &str, rule: &str, words: &str) -> Result<()> {
     let status = ended(ctx, host, 90)?;
     ensure!(

@@ -14,7 +14,6 @@ use crate::host::Host;
 use crate::wire::{GOSSIP, Tap};
 use crate::{net, rules};
 
-/// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "late-joiner",
@@ -130,7 +129,7 @@ pub(super) fn only_ipv6(ctx: &mut Context) -> Result<()> {
     ctx.formed(&lab, &lab.hosts, 3, 60)?;
     let row = rows.iter().find(|row| row.role == "agent").context("no agent")?;
     let agent = lab.host(&row.name)?.clone();
-    // The agent's own way to the API is its balancer, and a server removes the Node by its own.
+    // The agent reaches the API through its own balancer, and a server removes the Node by its own route.
     let leaves = Instant::now();
     agent_leaves(ctx, &without(&lab, &agent), &agent)?;
     ctx.fact_seconds("left_seconds", leaves);
@@ -176,13 +175,13 @@ pub(super) fn by_hand(ctx: &mut Context) -> Result<()> {
     let said = host.inside(&command, ctx.limit(60))?;
     ensure!(said.success(), "muster up: {}\n{}\n{}", said.status, said.stdout, said.stderr);
     ctx.fact_seconds("formed_seconds", began);
-    // Without a service manager's word and without progress a person would not know what goes on.
+    // Without the service manager's state and progress lines, a user would not know what is happening.
     for words in ["installed /usr/local/bin/muster", "founding", "serving"] {
         ensure!(said.stdout.contains(words), "`muster up` does not say `{words}`: {}", said.stdout);
     }
     ctx.fact("lines", said.stdout.lines().count());
     ctx.formed(&lab, &lab.hosts, 1, 60)?;
-    // It holds without the command: after a reboot the same cluster serves.
+    // The setup persists: after a reboot the same cluster serves.
     let before = ctx.certificate(&lab.hosts)?;
     host.reboot()?;
     ctx.formed(&lab, &lab.hosts, 1, 60)?;
@@ -219,7 +218,7 @@ pub(super) fn late_joiner(ctx: &mut Context) -> Result<()> {
         ensure!(role == "agent", "{} became `{role}`, not an agent", host.name);
     }
     ensure!(ctx.certificate(&lab.hosts)?.identity() == before.identity(), "the certificate changed");
-    // The joined host is a working part: it reaches the API of the cluster by its own agent's way.
+    // The joined host works: it reaches the cluster's API through its own agent.
     let ping = late.inside(&["ping", "-c1", "-W2", "node1"], Duration::from_secs(5))?;
     ensure!(ping.success(), "{} does not reach node1", late.name);
     Ok(())

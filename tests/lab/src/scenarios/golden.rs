@@ -16,7 +16,6 @@ use crate::host::Host;
 use crate::run::{Done, Run};
 use crate::setup::layer;
 
-/// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "cloud-init-baked",
@@ -34,10 +33,10 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 
 /// A machine that is a cluster of its own, so that its disk holds all that an image must not hold.
 const ALONE: &str = "servers = 1\nfounders = 1\nseeds = []\n";
-/// Rows that the disk of such a machine must be refused for.
+/// The checks that the disk of such a machine must fail.
 const BAKED: [&str; 8] =
     ["token", "kubeconfig", "ledger", "node-password", "k3s-data", "k3s-units", "machine-id", "host-name"];
-/// What only the machine that it was made of may have had.
+/// Files that only the source machine of the image may have.
 const OWN: [&str; 8] = [
     "/var/lib/muster/ledger.json",
     "/var/lib/rancher/k3s/server/db",
@@ -51,7 +50,7 @@ const OWN: [&str; 8] = [
 
 pub(super) fn golden_image(ctx: &mut Context) -> Result<()> {
     let mut lab = ctx.cluster().servers(3).default_waits().off()?;
-    // The machine that the image is made of is not watched: it is another cluster's, on purpose.
+    // The source machine of the image is not watched, because it belongs to another cluster on purpose.
     let model = lab.add_host(4, "node4")?;
     ctx.lab = Some(lab.clone());
     model.write(conf::DROP_IN, ALONE)?;
@@ -62,7 +61,7 @@ pub(super) fn golden_image(ctx: &mut Context) -> Result<()> {
     let used = model.status().unwrap_or_default().node.id;
     let machine_id = id_of(&model)?;
 
-    // It serves: nobody seals it, from without or from within.
+    // While it serves, it cannot be sealed from outside or from inside.
     let running = image(ctx, "seal", &model.root(), &[])?;
     ensure!(!running.success() && running.stderr.contains("runs from this tree"), "{}", running.stderr);
     let within =
@@ -75,7 +74,7 @@ pub(super) fn golden_image(ctx: &mut Context) -> Result<()> {
     ensure!(missing.is_empty(), "a used disk is not refused for {missing:?}, only for {refused:?}");
     ctx.fact("refused_for", refused.len());
 
-    // Sealed, and then looked at by other eyes than its own.
+    // Seal it, and then inspect it independently.
     let secret = ctx_file(&lab.hosts[0], "secret", &token)?;
     fs::remove_file(model.path(conf::DROP_IN))?;
     let began = Instant::now();
@@ -96,7 +95,7 @@ pub(super) fn golden_image(ctx: &mut Context) -> Result<()> {
     let again = image(ctx, "seal", &model.root(), &["--secret-file", &secret])?;
     ensure!(again.success() && again.stdout.starts_with("nothing to remove"), "{}", again.stdout);
 
-    // A token that somebody bakes in afterwards is found, by its place or as text.
+    // A token that is baked in afterwards is found, by its path or by its text.
     model.write_mode("/etc/credstore/muster.token", &token, 0o600)?;
     model.write_mode("/root/setup.sh", [b"install ".as_slice(), token.as_slice()].concat(), 0o700)?;
     let baked =
@@ -138,7 +137,8 @@ pub(super) fn golden_image(ctx: &mut Context) -> Result<()> {
     Ok(())
 }
 
-/// A used server's disk, captured without sealing and booted on another machine, with user-data of another cluster.
+/// A used server's disk, captured without sealing and booted on another machine, with user-data of another
+/// cluster.
 pub(super) fn baked(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().agents(1).default_waits().without_muster().unwatched().off()?;
     let [model, copy] = lab.hosts.as_slice() else { anyhow::bail!("two hosts expected") };
@@ -151,7 +151,7 @@ pub(super) fn baked(ctx: &mut Context) -> Result<()> {
     model.power_off()?;
 
     copy.clone_disk(model)?;
-    // Another machine: what it was made of is not to be seen in the hardware.
+    // Make it another machine: the hardware does not reveal the source of the image.
     copy.write("/etc/machine-id", format!("{}\n", "0123456789abcdef".repeat(2)))?;
     let text = replaced(&example("user-data.yaml")?, TOKEN_LINE, &layer::token())?;
     let waits = "muster.service]\n  - [muster, health, --ready, --wait, \"20\"]";
@@ -168,13 +168,13 @@ pub(super) fn baked(ctx: &mut Context) -> Result<()> {
     Ok(())
 }
 
-/// What `muster image` says of a tree on this machine.
+/// Runs `muster image` on a tree on this machine.
 pub(super) fn image(ctx: &Context, verb: &str, root: &Path, more: &[&str]) -> Result<Done> {
     let run = Run::new(&ctx.binaries.muster.display().to_string()).args(["image", verb, "--root"]).arg(root);
     run.args(more).within(ctx.limit(60)).output()
 }
 
-/// The rows that a tree was refused for.
+/// The checks that a tree failed.
 pub(super) fn verified(said: &Done) -> Result<BTreeSet<String>> {
     let json: Value = serde_json::from_str(&said.stdout)
         .with_context(|| format!("read `{}{}`", said.stdout, said.stderr))?;
@@ -190,7 +190,7 @@ fn id_of(host: &Host) -> Result<String> {
     Ok(id)
 }
 
-/// A file of this machine beside the hosts' disks.
+/// Writes a file on this machine, next to the hosts' disks.
 fn ctx_file(beside: &Host, name: &str, content: &[u8]) -> Result<String> {
     let root = beside.root();
     let file = root.ancestors().nth(2).unwrap_or(&root).join(name);

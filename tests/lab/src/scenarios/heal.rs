@@ -12,7 +12,6 @@ use crate::host::Host;
 use crate::lab::Lab;
 use crate::probe;
 
-/// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "heal-with-spare",
@@ -59,24 +58,25 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     ),
 ];
 
-/// What the scenarios set, so that they measure the remedy and not the patience: the shortest grace that is allowed, and a
-/// Kubernetes that calls a silent Node not Ready after 20 s instead of 50.
+/// Short waits, so that the scenarios measure the remedy and not the waiting: the shortest allowed grace, and
+/// a silent Node that is not Ready after 20 s instead of 50.
 pub(crate) fn quick(kubelet_args: &[String]) -> String {
     let list = |values: &[String]| serde_json::json!(values).to_string();
     let mut text = format!(
         "[healing]\ngrace-s = 5\ndrain-s = 10\n\n[k3s.server-config]\nkube-controller-manager-arg = {}\n",
         list(&["node-monitor-grace-period=20s".to_owned()])
     );
-    // A table that is set later replaces the earlier one whole.
+    // A later table replaces the earlier one completely.
     if !kubelet_args.is_empty() {
         text.push_str(&format!("kubelet-arg = {}\n", list(kubelet_args)));
     }
     text
 }
 
-/// How long k3s may take to remove a member: its own Leases change hands after 45 s when their holder is the one that died.
+/// How long k3s may take to remove a member: its own Leases change hands after 45 s when their holder is the
+/// one that died.
 pub(super) const NOTICED: u64 = 120;
-/// From a vacancy to a new voter, k3s's start and etcd's 15-second look included.
+/// The time from a vacancy to a new voter, including k3s's start and etcd's 15-second check.
 pub(super) const FILLED: u64 = 60;
 
 /// A further machine with the same configuration, powered off.
@@ -90,7 +90,7 @@ pub(super) fn role(host: &Host) -> String {
     host.status().map(|status| status.node.role).unwrap_or_default()
 }
 
-/// Waits until etcd lists exactly these voters, as a living server says.
+/// Waits until a live server reports exactly these etcd voters.
 pub(super) fn voters(
     ctx: &Context,
     asked: &[Host],
@@ -138,7 +138,7 @@ pub(super) fn with_spare(ctx: &mut Context) -> Result<()> {
     ensure!(role(&dead) == "agent", "{} came back as {}", dead.name, role(&dead));
     let status = dead.status().context("the returned host does not speak")?;
     ensure!(status.node.id == certificate.founder, "it came back under another identity");
-    // Nobody is left cordoned.
+    // No Node is left cordoned.
     let nodes =
         rest[0].shell("kubectl get nodes -o json").or_else(|_| rest[1].shell("kubectl get nodes -o json"))?;
     ensure!(!nodes.contains("muster.internal/cordoned"), "a machine was left cordoned");
@@ -187,7 +187,7 @@ pub(super) fn quorum_lost(ctx: &mut Context) -> Result<()> {
     for host in off {
         ensure!(why.detail.contains(&host.name), "`{}` does not name {}", why.detail, host.name);
     }
-    // Nothing is done about it by itself.
+    // Nothing is done about it automatically.
     let watched = Instant::now();
     while watched.elapsed() < Duration::from_secs(10) {
         ctx.unbroken()?;
@@ -228,12 +228,13 @@ pub(super) fn leave(ctx: &mut Context) -> Result<()> {
     ensure!(role(&one) == "agent", "{} joined as {}", one.name, role(&one));
     agent_leaves(ctx, &rest, &one)?;
     ctx.formed(&lab, &lab.hosts, 3, 90)?;
-    // Two servers cannot both leave a cluster of three without a spare to spare: the second one is refused once it would cost the
-    // quorum; here the last two stay.
+    // Two servers cannot both leave a cluster of three without a spare. The second is refused once it would
+    // cost the quorum; here the last two stay.
     Ok(())
 }
 
-/// An agent moves its pods away by its own kubelet's certificate, and may be used again when that is taken back.
+/// An agent drains its pods with its own kubelet's certificate, and is usable again when the leave is
+/// cancelled.
 pub(super) fn agent_leaves(ctx: &Context, rest: &[Host], agent: &Host) -> Result<()> {
     let server = rest.iter().find(|host| role(host) == "server").context("no server")?;
     start_pod(ctx, server, "moved", agent)?;
@@ -279,7 +280,7 @@ pub(super) fn data_lost(ctx: &mut Context) -> Result<()> {
     Ok(())
 }
 
-/// A machine that is powered off for good leaves first, if its unit is enabled; one that reboots does not.
+/// A machine that is powered off leaves first, if its unit is enabled. One that reboots does not.
 pub(super) fn power_off(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().servers(3).agents(1).up()?;
     let one = lab.hosts.iter().find(|host| role(host) == "server").context("no server")?.clone();
@@ -288,7 +289,7 @@ pub(super) fn power_off(ctx: &mut Context) -> Result<()> {
     one.reboot()?;
     ctx.formed(&lab, &lab.hosts, 3, 90)?;
     ensure!(role(&one) == "server", "{} left because it rebooted", one.name);
-    // Its unit is there again: it stands behind k3s's own start.
+    // Wait for its unit, which starts after k3s.
     ctx.until("its unit stands again", 60, || {
         Ok(one.shell("systemctl is-active muster-leave.service").ok().map(drop))
     })?;
@@ -310,7 +311,8 @@ pub(super) fn power_off(ctx: &mut Context) -> Result<()> {
     Ok(())
 }
 
-/// k3s's data on a disk of their own, behind a link: the kernel renames nothing from there to a place beside the link.
+/// Moves k3s's data to a separate disk behind a link. The kernel cannot rename from there to a place next to
+/// the link.
 fn on_another_disk(host: &Host) -> Result<()> {
     let unit =
         "[Unit]\nBefore=local-fs.target\n[Mount]\nWhat=/srv/disk\nWhere=/data\nType=none\nOptions=bind\n";

@@ -13,7 +13,6 @@ use crate::faults::{Fault, Kind};
 use crate::host::Host;
 use crate::wait;
 
-/// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("heal-rolling", "every server is terminated in turn and a fresh machine comes in its place, three full rounds", rolling).long(),
     Scenario::new("heal-healer-killed", "a server dies, and the agents of the others are killed every few seconds until it is replaced", healer_killed).long(),
@@ -25,13 +24,13 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("heal-spare-fails", "the fittest spare cannot become a server: its order is taken back and another spare becomes one", spare_fails).long(),
 ];
 
-/// After so long etcd's leader removes a learner that made no progress, with some time to notice.
+/// The time after which etcd's leader removes a learner without progress, plus some time to notice.
 const LEARNER: u64 = 360;
 /// Rounds of replacing every server.
 const ROUNDS: usize = 3;
 
 pub(super) fn rolling(ctx: &mut Context) -> Result<()> {
-    // As a group of machines that come and go is configured: no address is worth naming, the network is swept.
+    // Configured like an autoscaling group: no address is stable enough to name, so the network is swept.
     let mut lab = ctx.cluster().servers(3).configure(|conf| conf.seeds.clear()).up()?;
     let certificate = ctx.certificate(&lab.hosts)?;
     let mut living = lab.hosts.clone();
@@ -66,7 +65,7 @@ pub(super) fn healer_killed(ctx: &mut Context) -> Result<()> {
     let began = Instant::now();
     dead.power_cut()?;
     let mut kills = 0;
-    // Their service managers start them again two seconds later; nobody is spared for a minute and a half.
+    // Their service managers restart them after two seconds. The killing continues for a minute and a half.
     while began.elapsed() < Duration::from_secs(90) {
         let pause = Duration::from_millis(ctx.dice.random_range(1_500..6_000));
         std::thread::sleep(pause);
@@ -103,7 +102,7 @@ pub(super) fn five_lose_two(ctx: &mut Context) -> Result<()> {
         host.power_cut()?;
     }
     let began = Instant::now();
-    // etcd takes nobody in while a member does not answer: both are out before the spare can come.
+    // etcd adds no member while one does not answer, so both must be removed before the spare can join.
     let spare = |names: &[String]| names.len() == 4 && rest.iter().all(|host| names.contains(&host.name));
     voters(ctx, &rest, &spare, "both are removed, and the spare votes", NOTICED + FILLED)?;
     ctx.fact_seconds("replaced_seconds", began);
@@ -184,7 +183,7 @@ pub(super) fn spare_fails(ctx: &mut Context) -> Result<()> {
     let mut spares: Vec<Host> = lab.hosts.iter().filter(|host| role(host) == "agent").cloned().collect();
     spares.sort_by_key(|host| host.status().map(|status| status.node.id));
     let (bad, good) = (spares[0].clone(), spares[1].clone());
-    // Its etcd's port is another program's: k3s starts again and again.
+    // Another program holds its etcd port, so k3s restarts again and again.
     bad.shell("systemd-run --unit=squatter python3 -c 'import socket,time; s=socket.socket(); s.bind((\"0.0.0.0\",2380)); s.listen(); time.sleep(9999)' || systemd-run --unit=squatter perl -MIO::Socket::INET -e 'my $s = IO::Socket::INET->new(LocalPort => 2380, Listen => 5); sleep 9999'")?;
     let dead = lab.hosts.iter().find(|host| role(host) == "server").context("no server")?.clone();
     let rest = without(&lab, &dead);
@@ -202,28 +201,28 @@ pub(super) fn spare_fails(ctx: &mut Context) -> Result<()> {
     Ok(())
 }
 
-/// After so long a deletion that does not end counts as stuck, beyond the grace.
+/// The time beyond the grace after which an unfinished deletion counts as stuck.
 const STUCK: u64 = 60;
 
 pub(super) fn odd_nodes(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().servers(3).agents(2).up()?;
     let mut rest = lab.hosts.clone();
     for (what, verb, changes, more) in [
-        // k3s does not know it for a server, and keeps its member when the Node goes.
+        // k3s does not recognise it as a server, and keeps its member when the Node is deleted.
         (
             "unlabelled",
             "label",
             "node-role.kubernetes.io/etcd- node-role.kubernetes.io/control-plane- node-role.kubernetes.io/master-",
             0,
         ),
-        // k3s needs this to remove the member, and tries for ever: the Node's deletion does not end.
+        // k3s needs this to remove the member, and retries forever: the Node's deletion does not end.
         ("stuck", "annotate", "etcd.k3s.cattle.io/node-name-", STUCK),
     ] {
         let dead = rest.iter().find(|host| role(host) == "server").context("no server")?.clone();
         rest.retain(|host| host.index != dead.index);
         let began = Instant::now();
         dead.power_cut()?;
-        // The dead one may have led etcd: until another does, nothing is written.
+        // The dead server may have led etcd. Writes fail until there is a new leader.
         let line = format!("k3s kubectl {verb} node {} {changes}", dead.name);
         ctx.until("its Node is changed", 60, || Ok(kubectl(&rest, &line).is_ok().then_some(())))?;
         let full = |names: &[String]| names.len() == 3 && !names.contains(&dead.name);

@@ -1,4 +1,5 @@
-//! The shape that a cluster keeps: how many servers, in which zones, with which labels, with certificates that have not run out.
+//! The shape that a cluster keeps: how many servers, in which zones, with which labels, with certificates
+//! that have not run out.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -17,7 +18,6 @@ use crate::net::GATEWAY;
 use crate::probe;
 use crate::writer::{self, Writer};
 
-/// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("heal-zones", "zones and labels on every Node; a server dies, and the spare of the zone without servers takes its place", zones),
     Scenario::new("heal-member-without-node", "a dead server's Node is gone and its member is not: etcd itself removes it, a spare takes its place", member_without_node).after("volumes-of-a-dead-agent"),
@@ -25,9 +25,9 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("heal-surplus", "five servers of which three are wanted from now on: two are drained and become agents, one after the other", surplus).long(),
 ];
 
-/// What a scenario adds to a host's configuration, beside what all of healing's set.
+/// Adds a scenario's settings to a host's configuration, next to those common to all healing scenarios.
 fn reconfigure(ctx: &Context, host: &Host, more: &str) -> Result<()> {
-    // Keys of the top level stand before every table.
+    // Top-level keys must come before every table.
     host.write(conf::DROP_IN, format!("{more}\n{}", quick(&ctx.conf().kubelet_args)))
 }
 
@@ -38,7 +38,7 @@ fn agents(lab: &Lab, verb: &str) -> Result<()> {
 pub(super) fn surplus(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().servers(5).up()?;
     let certificate = ctx.certificate(&lab.hosts)?;
-    // An operator wants three from now on: on every machine, as the documents say.
+    // An operator changes the number to three on every machine, as the docs describe.
     agents(&lab, "stop")?;
     for host in &lab.hosts {
         reconfigure(ctx, host, "servers = 3")?;
@@ -59,7 +59,7 @@ pub(super) fn zones(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().servers(3).agents(2).up()?;
     let (servers, mut spares): (Vec<Host>, Vec<Host>) =
         lab.hosts.iter().cloned().partition(|host| role(host) == "server");
-    // The spare that would be taken without zones stands where most servers stay.
+    // The spare that would be chosen without zones is in the zone where most servers remain.
     spares.sort_by_key(|host| host.status().map(|status| status.node.id));
     ensure!(servers.len() == 3 && spares.len() == 2, "{} servers, {} spares", servers.len(), spares.len());
     let places =
@@ -125,15 +125,15 @@ pub(super) fn certificates(ctx: &mut Context) -> Result<()> {
     }
     let _haproxy = address::haproxy(&lab)?;
     agents(&lab, "restart")?;
-    // With every agent away at once, nobody has the address for a moment.
+    // With all agents down at once, no server has the address for a moment.
     address::holder(ctx, &lab, "a server has the address again", 30, None)?;
     let client = |at: &str| Writer::start(&lab.net(), &lab.hosts[0], SocketAddr::new(at.parse()?, 6443));
     let clients =
         [("floating", address::ADDRESS, client(address::ADDRESS)?), ("haproxy", GATEWAY, client(GATEWAY)?)];
-    // HAProxy believes its first look at once.
+    // HAProxy acts on its first health check at once.
     std::thread::sleep(Duration::from_secs(3));
     let (began, mut least) = (Instant::now(), usize::MAX);
-    // One may have been restarted before the agents were: its certificates tell it all the same.
+    // A server may have restarted before the agents did. Its certificates still show that.
     let renewed = |host: &Host| leaf_days(host).is_ok_and(|days| days > 300);
     ctx.until("every server has new certificates, and votes", 240, || {
         let vote = |host: &&Host| host.status().is_some_and(|status| status.k3s.voter == Some(true));
@@ -150,7 +150,7 @@ pub(super) fn certificates(ctx: &mut Context) -> Result<()> {
         let written = nodes["items"].as_array().into_iter().flatten().find_map(|node| {
             node["metadata"]["annotations"][writer::annotation(at.parse().ok()?)].as_str()?.parse().ok()
         });
-        // One without an answer may have been written all the same.
+        // A write without a response may still have been applied.
         ensure!(
             written.is_some_and(|written: usize| (met.kept..=met.writes).contains(&written)),
             "{name}: write {} succeeded, and the Node has {written:?}",
@@ -160,7 +160,8 @@ pub(super) fn certificates(ctx: &mut Context) -> Result<()> {
         ctx.fact(&format!("{name}_writes"), met.writes);
         ctx.fact(&format!("{name}_lost"), met.lost.len());
         ctx.fact(&format!("{name}_slowest_ms"), met.slowest);
-        // HAProxy closes what hangs on a server that stops, also in the moment in which a client speaks. Muster's own balancer does not.
+        // HAProxy closes the connections to a server that stops, even in the middle of a request. Muster's
+        // own balancer does not.
         ensure!(
             met.lost.len() <= if name == "haproxy" { 2 } else { 0 },
             "{name}: {} of {} writes lost: {:?}",
@@ -188,8 +189,8 @@ pub(super) fn member_without_node(ctx: &mut Context) -> Result<()> {
     let dead = lab.hosts.iter().find(|host| role(host) == "server").context("no server")?.clone();
     let rest = without(&lab, &dead);
     dead.power_cut()?;
-    // As when a Node is deleted past its finalizers, or a machine dies before its kubelet has registered: straight from etcd, where no
-    // controller comes between.
+    // Delete it directly from etcd, where no controller intervenes. This is like deleting a Node past its
+    // finalizers, or a machine that dies before its kubelet has registered.
     let line = format!(
         "T=/var/lib/rancher/k3s/server/tls/etcd; K=$(printf %s /registry/minions/{} | base64 -w0); \
          for P in 2382 2379; do curl -sf -m 5 -o /dev/null --cacert $T/server-ca.crt --cert $T/client.crt --key $T/client.key \
@@ -197,7 +198,7 @@ pub(super) fn member_without_node(ctx: &mut Context) -> Result<()> {
         dead.name
     );
     let server = rest.iter().find(|host| role(host) == "server").context("no server is left")?;
-    // The dead one may have led etcd: until another does, nothing is written.
+    // The dead server may have led etcd. Writes fail until there is a new leader.
     ctx.until("its Node is deleted from etcd", 60, || Ok(server.shell(&line).is_ok().then_some(())))?;
     let nodes = probe::nodes(server)?;
     ensure!(!nodes.contains_key(&dead.name), "its Node is still there: {nodes:?}");
@@ -214,7 +215,7 @@ pub(super) fn member_without_node(ctx: &mut Context) -> Result<()> {
     Ok(())
 }
 
-/// Asks whichever of them answers.
+/// Runs kubectl on whichever host answers.
 pub(super) fn kubectl(hosts: &[Host], line: &str) -> Result<String> {
     let servers = hosts.iter().filter(|host| role(host) == "server");
     let mut last = None;

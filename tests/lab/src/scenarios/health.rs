@@ -1,4 +1,4 @@
-//! What `muster health --all` says: each finding has a cause, and goes away with it.
+//! The findings of `muster health --all`: each has a cause, and disappears with it.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,6 @@ use crate::lab::Lab;
 use crate::prometheus::{self, Prometheus};
 use crate::run::Run;
 
-/// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "health-cluster",
@@ -27,20 +26,20 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     ),
 ];
 
-/// The exit code, and the rules that speak.
+/// The exit code, and the rules that fire.
 fn asked(host: &Host) -> Result<(i64, Vec<String>)> {
     let began = Instant::now();
     let said = host.shell("muster health --all --output json; true")?;
     ensure!(began.elapsed().as_secs() < 5, "the answer took {:?}", began.elapsed());
     let said: Value = serde_json::from_str(&said).with_context(|| said.clone())?;
-    // What nobody has to fix is true of this machine: the hosts share its disk and its memory.
+    // Findings that need no action come from this machine, whose disk and memory the hosts share.
     let findings = said["findings"].as_array().context("no findings")?.iter();
     let rules = findings.filter(|finding| finding["fixed_by"] != "nobody");
     let rules = rules.filter_map(|finding| finding["rule"].as_str().map(str::to_owned)).collect();
     Ok((said["code"].as_i64().context("no code")?, rules))
 }
 
-/// Waits until a machine says so.
+/// Waits until a machine reports this exit code and these rules.
 fn says(ctx: &Context, host: &Host, code: i64, rules: &[&str], seconds: u64) -> Result<()> {
     let mut last = String::new();
     let found = ctx.until(&format!("{} says {rules:?}", host.name), seconds, || {
@@ -64,14 +63,14 @@ pub(super) fn cluster(ctx: &mut Context) -> Result<()> {
 
     agent.power_cut()?;
     says(ctx, one, 4, &["agent-silent"], 60)?;
-    // Without the agent nobody can take a server's place.
+    // Without the agent, no machine can replace a server.
     servers[2].power_cut()?;
     says(ctx, one, 4, &["server-silent", "agent-silent"], 60)?;
     agent.start()?;
     ctx.until("the agent takes the server's place", NOTICED + FILLED, || {
         Ok((role(agent) == "server" && asked(one)?.0 == 0).then_some(()))
     })?;
-    // The API is down, and it still answers.
+    // The API is down, and the command still answers.
     servers[1].power_cut()?;
     agent.power_cut()?;
     ctx.until("the lost quorum is a finding", 60, || {
@@ -90,7 +89,7 @@ pub(super) fn cluster(ctx: &mut Context) -> Result<()> {
     Ok(())
 }
 
-/// etcd's database reaches its limit. That is no lost quorum, and what the finding advises leads on.
+/// etcd's database reaches its limit. That is not a lost quorum, and the finding's advice fixes it.
 pub(super) fn database_full(ctx: &mut Context) -> Result<()> {
     const SETTINGS: &str = "/etc/muster/conf.d/60-etcd.toml";
     let others = quick(&ctx.conf().kubelet_args);
@@ -106,7 +105,7 @@ pub(super) fn database_full(ctx: &mut Context) -> Result<()> {
     // A real kubectl takes most of a second.
     let fill = format!("for i in $(seq 40); do {} >/dev/null 2>&1 || exit 0; done; exit 1", write("$i"));
     ctx.until("the database is full", 120, || Ok(one.shell(&fill).is_ok().then_some(())))?;
-    // k3s ends where its controllers cannot renew their Lease, and says itself why it does not start again.
+    // k3s exits when its controllers cannot renew their Lease, and reports why it does not start again.
     let named = |rules: &[String]| rules.iter().any(|rule| rule == "etcd-full" || rule == "k3s-etcd-alarm");
     for host in &lab.hosts {
         ctx.until(&format!("{} names the full database", host.name), 90, || {
@@ -147,7 +146,7 @@ fn shown_in_grafana(host: &Host, prometheus: &Prometheus) -> Result<()> {
     Ok(())
 }
 
-/// The rules as a host prints them, without their patience.
+/// The alert rules as a host prints them, without their waiting times.
 fn impatient(rules: &str) -> String {
     let lines = rules.lines().map(|line| match line.trim_start() {
         rest if rest.starts_with("for: ") => format!("{}for: 2s\n", &line[..line.len() - rest.len()]),

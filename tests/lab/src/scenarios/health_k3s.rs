@@ -1,4 +1,5 @@
-//! What `muster health --all` says of k3s itself: each fault is caused for real, and its finding goes away by the advice that it gives.
+//! The findings of `muster health --all` about k3s. Each fault is really caused, and following the advice
+//! clears the finding.
 
 use std::time::Instant;
 
@@ -11,7 +12,6 @@ use super::heal::quick;
 use crate::host::Host;
 use crate::paths;
 
-/// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("health-certificate", "k3s signs for days, and Muster's restart did not help: said, and a restart by hand after the correction does", certificate).long(),
     Scenario::new("health-kubernetes", "no scheduler works, and a system pod has no machine: both are findings, and go away by their advice", kubernetes).long(),
@@ -19,7 +19,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 ];
 
 const SETTINGS: &str = "/etc/muster/conf.d/60-k3s.toml";
-/// A server still votes with so many writes a second, and each takes a tenth of a second or more.
+/// At this many writes per second a server still votes, and each write takes a tenth of a second or more.
 const WRITES: u32 = 25;
 /// A Deployment that no machine may run.
 const ADDON: &str = "/root/addon.json";
@@ -51,7 +51,7 @@ fn gone(ctx: &Context, host: &Host, rule: &str, seconds: u64) -> Result<()> {
     })
 }
 
-/// Muster restarts k3s once in vain, and says so: k3s goes on signing for days.
+/// Muster restarts k3s once without success, and reports that: k3s still signs certificates for only days.
 pub(super) fn certificate(ctx: &mut Context) -> Result<()> {
     const DAYS: &str = "/etc/systemd/system/k3s.service.d/50-scenario.conf";
     let lab = ctx
@@ -69,7 +69,8 @@ pub(super) fn certificate(ctx: &mut Context) -> Result<()> {
     gone(ctx, one, "certificate-ends", 60)
 }
 
-/// k3s dies while its scheduler holds a Lease of an hour: until then no scheduler works. Beside it a system pod has no machine.
+/// k3s dies while its scheduler holds a one-hour Lease, so no scheduler works until it expires. A system pod
+/// also has no machine.
 pub(super) fn kubernetes(ctx: &mut Context) -> Result<()> {
     let lease = "kube-scheduler-arg = [\"leader-elect-lease-duration=3600s\"]\n";
     let settings = format!("{}{lease}", quick(&ctx.conf().kubelet_args));
@@ -104,7 +105,7 @@ pub(super) fn kubernetes(ctx: &mut Context) -> Result<()> {
     gone(ctx, one, "system-pods-missing", 60)
 }
 
-/// The host's disk takes a few writes a second, and is a fast one again when k3s starts the next time.
+/// The host's disk allows only a few writes per second, and is fast again at the next start of k3s.
 pub(super) fn disk(ctx: &mut Context) -> Result<()> {
     ctx.syncs = true;
     let lab = ctx.cluster().servers(1).file(SETTINGS, "[host]\nmax-fsync-ms = 100\n").up()?;
@@ -116,7 +117,7 @@ pub(super) fn disk(ctx: &mut Context) -> Result<()> {
     one.cgroup().limit_writes(&disk, None)?;
     one.shell("systemctl start k3s")?;
     gone(ctx, one, "etcd-disk-slow", 120)?;
-    // Not only because nothing is known yet.
+    // The finding must be gone because of a new measurement, not because there is none yet.
     let took = ctx.until("the disk is judged anew, and fast", 400, || {
         let status: Value = serde_json::from_str(&one.shell("muster status --output json; true")?)?;
         let took = status["vitals"]["etcd"]["write_p99_seconds"].as_f64();

@@ -1,4 +1,5 @@
-//! The machine itself, under a real systemd: ids that two machines share, the way between them, the clock, a package on request.
+//! The machine itself, under a real systemd: ids that two machines share, the network path between them, the
+//! clock, and a package on request.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +12,6 @@ use crate::conf;
 use crate::host::Host;
 use crate::rules;
 
-/// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "copied-machine-id",
@@ -41,7 +41,7 @@ pub(super) fn copied_id(ctx: &mut Context) -> Result<()> {
     lab.start(&lab.hosts)?;
     let (one, two) = (&lab.hosts[0], &lab.hosts[1]);
     for (host, other) in [(one, two), (two, one)] {
-        // It may hear the third host first.
+        // It may see the third host first.
         ctx.until(&format!("{} says that {} has its id", host.name, other.name), 30, || {
             let status = host.status().unwrap_or_default();
             Ok(status
@@ -65,7 +65,7 @@ pub(super) fn copied_id(ctx: &mut Context) -> Result<()> {
     way(ctx, one, two)
 }
 
-/// The doctor on the way between two hosts, whole and with an interface that swallows large packets.
+/// Runs the doctor on the path between two hosts: intact, and with an interface that drops large packets.
 fn way(ctx: &mut Context, from: &Host, to: &Host) -> Result<()> {
     let address = to.address();
     let seen = || -> Result<Value> {
@@ -98,7 +98,8 @@ fn way(ctx: &mut Context, from: &Host, to: &Host) -> Result<()> {
     Ok(())
 }
 
-/// A hardening run switches forwarding off under a server that serves: it is on again within a minute, and said. Nothing is undone there.
+/// A hardening run switches forwarding off on a running server. Muster switches it on again within a minute,
+/// and reports that. `muster revert` is refused there.
 pub(super) fn hardened(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().servers(1).default_waits().up()?;
     let host = &lab.hosts[0];
@@ -122,7 +123,7 @@ pub(super) fn hardened(ctx: &mut Context) -> Result<()> {
     })
 }
 
-/// A repository of one small package in a file system: what apt sees of a mirror, without a network.
+/// A repository of one small package in a file system, which stands in for a mirror without a network.
 const REPOSITORY: &str = r#"set -e
 mkdir -p /root/deb/DEBIAN /root/deb/usr/sbin /opt/repository
 printf '#!/bin/sh\n' >/root/deb/usr/sbin/mount.nfs

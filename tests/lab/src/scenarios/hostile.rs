@@ -1,4 +1,5 @@
-//! A hostile segment: noise, replays, a path that drops what it likes, another group, copied disks, and a search for secrets.
+//! A hostile segment: noise, replays, a path that drops what it likes, another group, copied disks, and a
+//! search for secrets.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddrV4;
@@ -23,7 +24,6 @@ use crate::scan::{self, Report};
 use crate::setup::layer;
 use crate::wire::{GOSSIP, Stranger, Tap};
 
-/// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "hostile-noise",
@@ -59,7 +59,7 @@ fn gossip(host: &Host) -> Result<SocketAddrV4> {
     Ok(SocketAddrV4::new(host.address().parse().context("a host's address")?, GOSSIP))
 }
 
-/// What the stranger sends, each kind from a port of its own, so that answers are told apart.
+/// The stranger's traffic. Each kind has its own port, so that the answers can be distinguished.
 struct Noise {
     /// Random bytes of any length.
     junk: Stranger,
@@ -134,7 +134,8 @@ pub(super) fn noise(ctx: &mut Context) -> Result<()> {
         ctx.fact(&format!("{name}_answers"), answers.datagrams);
         ctx.fact(&format!("{name}_answered_bytes"), answers.bytes);
         ensure!(stranger.datagrams > 500, "only {} {name} datagrams were sent", stranger.datagrams);
-        // A replay from an address that its sender never had is challenged, which takes the key to answer. Nothing else is answered.
+        // A replay from an address that its sender never had is challenged, which takes the key to answer.
+        // Nothing else is answered.
         if name == "replayed" {
             ensure!(
                 answers.datagrams > 0,
@@ -180,7 +181,8 @@ fn under_noise(ctx: &mut Context, lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Somebody on the path lets the small datagrams of one machine through and drops the large ones, which carry what it says.
+/// A filter on the path passes one machine's small datagrams and drops the large ones, which carry its
+/// claims.
 pub(super) fn selective_path(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().servers(3).default_waits().off()?;
     let deaf = [(1, 2), (1, 3)].map(|(from, to)| faults::Fault { from, to, kind: Kind::Large(300) });
@@ -231,8 +233,8 @@ pub(super) fn two_groups(ctx: &mut Context) -> Result<()> {
     ensure!(looks > 0 && violations.is_empty(), "invariant broken: {}", violations.join("; "));
     let certificates = [ctx.certificate(one)?, ctx.certificate(two)?];
     ensure!(certificates[0].identity() != certificates[1].identity(), "two tokens, and one cluster");
-    // Who has found its group asks no seed again for minutes, and a host that listens later than all others is never asked: an agent of
-    // each group is started again, and asks everybody.
+    // An agent that has found its group contacts no seed for minutes, so a host that starts listening last is
+    // never contacted. Restart one agent of each group, so that it contacts every seed.
     for (asks, hear) in [(&one[0], two), (&two[0], one)] {
         asks.shell("systemctl restart muster.service")?;
         for host in hear {
@@ -252,11 +254,11 @@ pub(super) fn two_groups(ctx: &mut Context) -> Result<()> {
     Ok(())
 }
 
-/// A machine that is a copy of another one, identity and all, switched on beside it.
+/// A copy of a machine, including its identity, is powered on next to the original.
 pub(super) fn copied_disk(ctx: &mut Context) -> Result<()> {
     let mut lab = ctx.cluster().servers(3).default_waits().up()?;
     let before = ctx.certificate(&lab.hosts)?;
-    // The copy is not watched: that it has the original's identity is the point.
+    // The copy is not watched, because it has the original's identity on purpose.
     let copy = lab.add_host(4, "node4")?;
     ctx.lab = Some(lab.clone());
     let original = lab.hosts[2].clone();
@@ -278,13 +280,14 @@ pub(super) fn copied_disk(ctx: &mut Context) -> Result<()> {
         std::thread::sleep(CLOSELY);
     }
     copy.power_off()?;
-    // Nobody had to boot it to know: as an image it is refused.
+    // The problem is visible without a boot: the disk is refused as an image.
     let refused = golden::verified(&golden::image(ctx, "verify", &copy.root(), &["--output", "json"])?)?;
     ensure!(
         refused.contains("ledger"),
         "the copied disk is not refused for its ledger, only for {refused:?}"
     );
-    // The copy has made claims that this disk never made: the original is given later ones by a start of its agent, or two.
+    // The copy has made claims that this disk never made. One or two restarts of the original's agent give it
+    // later ones.
     let members = lab.hosts[..3].to_vec();
     for _ in 0..3 {
         std::thread::sleep(Duration::from_secs(3));
@@ -297,11 +300,12 @@ pub(super) fn copied_disk(ctx: &mut Context) -> Result<()> {
     Ok(())
 }
 
-/// A disk that has run once, ledger and all, and was never sealed is put into a second machine before there is a cluster.
+/// A disk that has run once, ledger and all, and was never sealed is put into a second machine before there
+/// is a cluster.
 pub(super) fn copied_first_boot(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().servers(3).default_waits().unwatched().off()?;
     let [original, copy, third] = lab.hosts.as_slice() else { bail!("three hosts were asked for") };
-    // The copy is not watched: that it has the original's identity is the point.
+    // The copy is not watched, because it has the original's identity on purpose.
     ctx.checker = Some(Checker::start(&[original.clone(), third.clone()]));
     original.start()?;
     let alone = ctx.says(original, rules::NO_PEER, 60)?;
@@ -315,14 +319,14 @@ pub(super) fn copied_first_boot(ctx: &mut Context) -> Result<()> {
     }
     let id = |host: &Host| host.status().unwrap_or_default().node.id;
     ensure!(id(original) == id(copy) && !id(copy).is_empty(), "the copy has an identity of its own");
-    // Two machines are left that differ, and three votes are needed: nobody may count the copy as one of them.
+    // Two distinct machines are left, and three votes are needed. The copy must not count as one of them.
     let watched = Instant::now();
     while watched.elapsed() < Duration::from_secs(10) {
         let holder = lab.hosts.iter().find(|host| host.certificate().is_some() || host.armed());
         ensure!(holder.is_none(), "{:?} founds or holds a certificate", holder.map(|host| &host.name));
         std::thread::sleep(CLOSELY);
     }
-    // As its line says.
+    // Follow its advice.
     copy.shell("systemctl stop muster.service && mv /var/lib/muster /var/lib/muster-copied && systemctl start muster.service")?;
     ctx.until("the copy has an identity of its own", 30, || {
         let mine = id(copy);
@@ -342,7 +346,7 @@ pub(super) fn copied_first_boot(ctx: &mut Context) -> Result<()> {
     Ok(())
 }
 
-/// After a formation no secret stands anywhere it must not; and the search finds what is planted.
+/// After a formation no secret is exposed, and the search finds secrets that are planted.
 pub(super) fn secrets(ctx: &mut Context, lab: &Lab, tap: &Tap) -> Result<()> {
     let heard = tap.heard();
     ensure!(heard.len() > 100, "only {} datagrams were heard", heard.len());
@@ -366,7 +370,7 @@ fn cores(host: &Host) -> Result<BTreeSet<String>> {
     Ok(found.lines().map(str::to_owned).collect())
 }
 
-/// An agent that is made to dump its memory does not; a program beside it that may does.
+/// An agent that is made to dump core does not, while another program that is allowed to does.
 fn no_core(ctx: &mut Context, host: &Host) -> Result<()> {
     let before = cores(host)?;
     let abort = "pid=$(systemctl show -P MainPID muster.service); readlink /proc/$pid/cwd; kill -ABRT $pid; \

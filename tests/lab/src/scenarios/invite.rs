@@ -10,7 +10,6 @@ use super::{Scenario, upgrade};
 use crate::conf;
 use crate::host::Host;
 
-/// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "invite",
     "one machine invites two servers and a worker that have nothing; k3s is upgraded, the worker is removed, and a server uninstalls",

@@ -1,4 +1,4 @@
-//! The lab itself: every fault that the other scenarios rely on is seen to do what it says, without Muster.
+//! Tests of the lab itself: every fault that the other scenarios rely on works as described, without Muster.
 
 use std::time::Duration;
 
@@ -10,7 +10,6 @@ use crate::faults::{self, Fault, Kind};
 use crate::host::Host;
 use crate::lab::Lab;
 
-/// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "lab-itself",
     "partitions, loss, freezing, power cuts, reboots, clones and wipes do what they say; no Muster in it",
@@ -56,7 +55,8 @@ fn network(ctx: &Context, lab: &Lab) -> Result<()> {
     lab.set_faults(&faults::partition(&[vec![1], vec![2, 3]]))?;
     ensure!(!reaches(one, two)? && !reaches(three, one)?, "a partition lets frames through");
     ensure!(reaches(two, three)?, "a partition cuts within a side");
-    // A datagram needs no answer: the open direction of a one-way cut lets it through. Addresses are known by now.
+    // A datagram needs no answer: the open direction of a one-way cut lets it through. Addresses are known by
+    // now.
     lab.set_faults(&[Fault { from: 1, to: 2, kind: Kind::Cut }])?;
     ensure!(!reaches(one, two)?, "a one-way cut lets frames through");
     ensure!(datagram(ctx, two, one)?, "a one-way cut cuts both ways");

@@ -1,4 +1,4 @@
-//! Groups with more machines than gossip: workers ask members now and then.
+//! Groups in which not all machines gossip: workers poll members now and then.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +15,6 @@ use crate::lab::{Lab, all};
 use crate::member::Member;
 use crate::{conf, net};
 
-/// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("large-workers", "thirteen hosts from one file: ten gossip, the rest asks them, two with a worker token alone; a spare is lost and replaced", |ctx| workers(ctx, 13)).stand_in_only(TOO_MANY_HOSTS),
     Scenario::new("large-lost", "every server and spare loses its power: the workers say so, and one becomes a server when two servers are back", lost).stand_in_only(TOO_MANY_HOSTS),
@@ -24,12 +23,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 ];
 
 pub(super) const TOO_MANY_HOSTS: &str = "more than ten real k3s do not fit on a small machine";
-/// Servers, and the spares that gossip beside them.
+/// The servers, and the spares that gossip with them.
 const MEMBERS: usize = 3 + 7;
-/// Where it stands that the dead are replaced soon.
+/// The drop-in that has dead servers replaced soon.
 const QUICK: &str = "/etc/muster/conf.d/40-quick.toml";
 
-/// Boots a group from one file. The last machines are workers that have no more than a worker token.
+/// Boots a group from one file. The last machines are workers that have only a worker token.
 fn group(ctx: &mut Context, hosts: u8, workers: usize) -> Result<Lab> {
     let lab = ctx
         .cluster()
@@ -54,7 +53,7 @@ fn group(ctx: &mut Context, hosts: u8, workers: usize) -> Result<Lab> {
     Ok(lab)
 }
 
-/// The machines that a server takes for live and that do not gossip.
+/// The machines that a server considers live and that do not gossip.
 fn quiet(host: &Host) -> Vec<String> {
     let status = host.status().unwrap_or_default();
     status.peers.into_iter().filter(|peer| peer.live && peer.quiet).map(|peer| peer.name).collect()
@@ -65,7 +64,7 @@ pub(super) fn workers(ctx: &mut Context, hosts: u8) -> Result<()> {
     let lab = group(ctx, hosts, 2)?;
     ctx.fact_seconds("formed_seconds", began);
     let server = lab.hosts.first().context("a host")?.clone();
-    // Servers and spares gossip, the rest asks: each server knows all of them.
+    // Servers and spares gossip, and the rest poll. Each server knows all of them.
     let asks = ctx.until("no more than ten machines gossip", 60, || {
         let asks = quiet(&server);
         Ok((asks.len() >= usize::from(hosts) - MEMBERS).then_some(asks))
@@ -74,7 +73,7 @@ pub(super) fn workers(ctx: &mut Context, hosts: u8) -> Result<()> {
     for host in lab.hosts.iter().rev().take(2) {
         ensure!(asks.contains(&host.name), "{} has no key to gossip, and is not listed: {asks:?}", host.name);
     }
-    // A spare is lost: one that asked takes its place among the members.
+    // A spare is lost, and a polling machine takes its place among the members.
     let spare = lab.hosts[3..11].iter().find(|host| !asks.contains(&host.name)).context("a spare")?.clone();
     spare.power_cut()?;
     let began = Instant::now();
@@ -86,8 +85,8 @@ pub(super) fn workers(ctx: &mut Context, hosts: u8) -> Result<()> {
     Ok(())
 }
 
-/// Every server and spare loses its power. The machines that only ask say so. When two servers are back, machines that asked before
-/// become spares, and one of them the third server.
+/// Every server and spare loses power, and the polling machines report that. When two servers are back,
+/// polling machines become spares, and one of them becomes the third server.
 pub(super) fn lost(ctx: &mut Context) -> Result<()> {
     let lab = group(ctx, 13, 1)?;
     let server = lab.hosts.first().context("a host")?.clone();
@@ -118,7 +117,8 @@ pub(super) fn lost(ctx: &mut Context) -> Result<()> {
     ctx.formed(&lab, &alive, 3, 120).map(drop)
 }
 
-/// A machine that holds a worker token answers others in a member's name: nobody believes it. With the cluster token they do.
+/// A machine with a worker token answers others in a member's name, and is rejected. With the cluster token
+/// it is accepted.
 pub(super) fn forged(ctx: &mut Context) -> Result<()> {
     let lab =
         ctx.cluster().default_waits().configure(|conf| conf.seeds = vec![net::GATEWAY.to_owned()]).off()?;

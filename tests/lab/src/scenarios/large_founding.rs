@@ -1,4 +1,4 @@
-//! Groups that are larger than what a bare number of founders is safe for.
+//! Groups that are too large to be safe with only a number of founders.
 
 use std::time::Instant;
 
@@ -9,13 +9,12 @@ use super::context::Context;
 use crate::lab::Lab;
 use crate::{conf, net, rules};
 
-/// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("large-listed", "eight hosts from one file that lists three founders: those become the servers of one cluster, the others agents", listed),
     Scenario::new("large-advised", "twelve hosts with nothing said of founders wait; the line that muster why shows makes them one cluster", advised).long().stand_in_only(super::large::TOO_MANY_HOSTS),
 ];
 
-/// The machines that found.
+/// The number of listed founders.
 const LISTED: u8 = 3;
 
 /// All hosts boot at once from one file that lists three of them as founders and has no seeds.
@@ -41,11 +40,12 @@ pub(super) fn listed(ctx: &mut Context) -> Result<()> {
     Ok(())
 }
 
-/// Twelve hosts boot with nothing said about founders: they wait, and one line that they show lets them go on.
+/// Twelve hosts boot without a `founders` setting. They wait, and the line that they suggest lets them
+/// continue.
 pub(super) fn advised(ctx: &mut Context) -> Result<()> {
     let lab =
         ctx.cluster().servers(3).agents(9).default_waits().configure(|conf| conf.founders = None).off()?;
-    // The first few must not found before the others are heard.
+    // The first few must not create a cluster before they see the others.
     for host in &lab.hosts {
         host.write(conf::DROP_IN, "timing.settle-ms = 30000\n")?;
     }

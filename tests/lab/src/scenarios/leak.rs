@@ -1,4 +1,4 @@
-//! After a leak, the old token opens nothing.
+//! After a leak, the old token gives no access.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};

@@ -1,4 +1,5 @@
-//! A member that lies: it holds the token, so what it says is opened, and it may say anything under its own name.
+//! A member that lies. It holds the token, so its messages are accepted, and it can claim anything under its
+//! own identity.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -19,29 +20,27 @@ use crate::probe;
 use crate::rules;
 use crate::wire::GOSSIP;
 
-/// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "lying-member",
     "a holder of the token takes a server's name and place, then shows a second certificate: named, nothing removed",
     lying_member,
 )];
 
-/// How long each lie is left to do its worst: longer than a death's grace and all that a healer waits for.
+/// How long each lie lasts: longer than the grace for a death plus all of a healer's waits.
 const LIE: Duration = Duration::from_secs(25);
 
-/// What must stay as it is while somebody lies.
+/// The state that must not change during a lie.
 struct Before {
     /// The certificate on every disk.
     certificate: crate::status::Certificate,
-    /// Process and host of every k3s.
+    /// The main k3s process of every host.
     k3s: Vec<(String, String)>,
-    /// The voters.
     voters: BTreeSet<String>,
 }
 
 impl Before {
     fn look(ctx: &Context, lab: &Lab) -> Result<Self> {
-        // Which of them is the agent, the founding decides.
+        // The founding decides which of them is the agent.
         let server = lab.hosts.iter().find(|host| host.status().is_some_and(|s| s.node.role == "server"));
         let voters = probe::members(server.context("no server")?)?.voters.into_iter().collect();
         Ok(Self { certificate: ctx.certificate(&lab.hosts)?, k3s: k3s(lab)?, voters })
@@ -126,7 +125,7 @@ pub(super) fn lying_member(ctx: &mut Context) -> Result<()> {
     ctx.fact("under_two_certificates", json!(named));
     liar.end()?;
 
-    // What an agent has heard it keeps until it starts anew, and tells the others: all of them are off for a moment.
+    // An agent keeps and forwards received claims until it restarts, so all agents are stopped for a moment.
     for verb in ["stop", "start"] {
         for host in &lab.hosts {
             host.shell(&format!("systemctl {verb} muster.service"))?;
@@ -138,7 +137,7 @@ pub(super) fn lying_member(ctx: &mut Context) -> Result<()> {
     before.still(ctx, &lab)
 }
 
-/// Watches for a while that nothing changes; the rules that were given as reasons meanwhile.
+/// Checks for a while that nothing changes. Returns the rules that were reported meanwhile.
 fn watch(ctx: &Context, lab: &Lab, before: &Before) -> Result<BTreeSet<String>> {
     let (watched, mut rules) = (Instant::now(), BTreeSet::new());
     while watched.elapsed() < LIE {

@@ -1,4 +1,4 @@
-//! What takes turns in a cluster's later life: reboots, a new key for Secrets, a new Muster.
+//! Rolling operations in a running cluster: reboots, a new key for Secrets, a new Muster.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -101,7 +101,7 @@ fn reboots(ctx: &mut Context) -> Result<()> {
 }
 
 fn new_key(ctx: &mut Context) -> Result<()> {
-    // A later table replaces the lab's whole.
+    // A later table replaces the lab's table completely.
     let kubelet = json!(ctx.conf().kubelet_args);
     let lab = ctx
         .cluster()

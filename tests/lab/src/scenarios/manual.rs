@@ -1,5 +1,5 @@
-//! The README and the docs, typed on bare hosts as they stand: a cluster of one machine forms, is used, gets another machine, and is
-//! removed again.
+//! Runs the commands of the README and the docs unchanged on bare hosts: a cluster of one machine forms, is
+//! used, gets another machine, and is removed again.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -12,7 +12,6 @@ use crate::conf;
 use crate::host::Host;
 use crate::setup::binaries::workspace;
 
-/// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "manual",
     "what the README says, typed on a bare host: one machine forms, is used, and is uninstalled",
@@ -40,7 +39,7 @@ pub(super) fn commands(page: &str, heading: &str) -> Result<Vec<String>> {
     Ok(found)
 }
 
-/// Types a command at a shell of root.
+/// Runs a command in a root shell.
 fn typed(host: &Host, command: &str, said: &mut String) -> Result<()> {
     let done = host.inside(&["sh", "-c", &format!("cd /root && {command}")], Duration::from_secs(120))?;
     said.push_str(&format!("# {command}\n{}{}\n", done.stdout, done.stderr));
@@ -74,7 +73,8 @@ pub(super) fn manual(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().agents(1).default_waits().without_muster().off()?;
     let (host, other) = (&lab.hosts[0], &lab.hosts[1]);
     for host in &lab.hosts {
-        // Bare but for the program, which `cargo install` puts there, and k3s, which the lab does not download.
+        // The host has only the program, which `cargo install` puts there, and k3s, which the lab does not
+        // download.
         for file in [conf::CONFIG_FILE, conf::TOKEN_FILE, "/etc/systemd/system/muster.service"] {
             fs::remove_file(host.path(file))?;
         }

@@ -1,5 +1,5 @@
-//! Groups of two versions: hosts that run the released program beside hosts that run this one. The released one comes from the directory
-//! that `MUSTER_RELEASED` names; without it nothing is shown, and the report says so.
+//! Groups with two versions: some hosts run the released program, and others this one. The released program
+//! comes from the directory in `MUSTER_RELEASED`. Without it nothing is tested, and the report notes that.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,7 +16,6 @@ use crate::conf;
 use crate::host::Host;
 use crate::lab::Lab;
 
-/// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("mixed-upgrade", "a cluster of the released program is upgraded machine by machine while a client uses its API; then one is put back", upgrade),
     Scenario::new("mixed-formation", "machines of the released program and of this one found one cluster; a later machine of each joins", formation),
@@ -37,15 +36,13 @@ struct Release {
     unit: &'static str,
 }
 
-/// The latest one, with which groups are mixed.
+/// The latest release, which mixed groups use.
 const LATEST: Release =
     Release { commit: "3784cd8", unit: include_str!("../../released/3784cd8/muster.service") };
-/// The second one.
 const SECOND: Release = Release {
     commit: "659c1a1",
     unit: include_str!("../../../../agent/testdata/released/659c1a1/muster.service"),
 };
-/// The first one.
 const FIRST: Release = Release {
     commit: "cc5b38d",
     unit: include_str!("../../../../agent/testdata/released/cc5b38d/muster.service"),
@@ -61,13 +58,13 @@ struct Version {
 }
 
 impl Version {
-    /// Puts it on a host; one that runs must start the agent again.
+    /// Installs this version on a host. A running host must restart its agent.
     fn put(&self, host: &Host) -> Result<()> {
         host.write_mode(PROGRAM, &self.program, 0o755)?;
         host.write(UNIT_FILE, &self.unit)
     }
 
-    /// Upgrades a running host, or puts it back: k3s must not notice.
+    /// Upgrades or rolls back a running host. k3s must not be affected.
     fn exchange(&self, host: &Host) -> Result<()> {
         let unit = if role(host) == "agent" { "k3s-agent.service" } else { "k3s.service" };
         let before = pid(host, unit)?;
@@ -97,7 +94,8 @@ fn versions(ctx: &mut Context, release: &Release) -> Result<Option<[Version; 2]>
     Ok(Some([old, new]))
 }
 
-/// A cluster with short waits of healing, of which some hosts run the released program from their first boot on.
+/// A cluster with short waits of healing, of which some hosts run the released program from their first boot
+/// on.
 fn formed(ctx: &mut Context, hosts: u8, old: &Version, is_old: impl Fn(&Host) -> bool) -> Result<Lab> {
     let install = |host: &Host| if is_old(host) { old.put(host) } else { Ok(()) };
     let lab = ctx.cluster().servers(3).agents(hosts - 3).each(install).start()?;
@@ -105,7 +103,8 @@ fn formed(ctx: &mut Context, hosts: u8, old: &Version, is_old: impl Fn(&Host) ->
     Ok(lab)
 }
 
-/// Found and joined by both versions, whichever founds; a later machine of each version joins.
+/// Both versions create and join a cluster, whichever is the founder. A later machine of each version joins
+/// too.
 fn founds(ctx: &mut Context, release: &Release) -> Result<()> {
     let Some([old, _]) = versions(ctx, release)? else { return Ok(()) };
     let mut lab = formed(ctx, 4, &old, |host| host.index % 2 == 0)?;
@@ -133,7 +132,8 @@ pub(super) fn formation_with_first(ctx: &mut Context) -> Result<()> {
     founds(ctx, &FIRST)
 }
 
-/// Asks every server's API until it is told to stop: how often it asked, and the longest time in which nobody answered.
+/// Polls every server's API until `stop` is set. Returns the number of requests, and the longest time without
+/// any answer.
 fn client(servers: &[Host], stop: &AtomicBool) -> (u32, Duration) {
     let (mut asked, mut longest, mut last) = (0, Duration::ZERO, Instant::now());
     while !stop.load(Ordering::Relaxed) {
@@ -149,8 +149,8 @@ fn client(servers: &[Host], stop: &AtomicBool) -> (u32, Duration) {
     (asked, longest)
 }
 
-/// A cluster of the released program is upgraded one machine after the other, while a client uses its API. Then one machine is put back,
-/// and one finds what a program of tomorrow left.
+/// A cluster of the released program is upgraded one machine at a time, while a client uses its API. Then one
+/// machine is rolled back, and one finds files from a future version.
 fn upgrades(ctx: &mut Context, release: &Release) -> Result<()> {
     let Some([old, new]) = versions(ctx, release)? else { return Ok(()) };
     let lab = formed(ctx, 4, &old, |_| true)?;
@@ -163,7 +163,7 @@ fn upgrades(ctx: &mut Context, release: &Release) -> Result<()> {
             for host in &lab.hosts {
                 new.exchange(host)?;
                 ctx.formed(&lab, &lab.hosts, 3, 60)?;
-                // Of whatever version it is: nobody replaces it.
+                // Whatever its version, it is not replaced.
                 host.shell("muster health")?;
             }
             Ok::<_, anyhow::Error>(())
@@ -195,7 +195,8 @@ pub(super) fn upgrade_of_first(ctx: &mut Context) -> Result<()> {
     upgrades(ctx, &FIRST)
 }
 
-/// The first release cannot read a ledger with something new in it. Its k3s serves on all the same, and the new program goes on.
+/// The first release cannot read a ledger with newer content. Its k3s keeps serving, and the new program
+/// resumes.
 fn put_back(ctx: &mut Context, lab: &Lab, host: &Host, old: &Version, new: &Version) -> Result<()> {
     old.exchange(host)?;
     let said = ctx.until("the released program speaks", 30, || {
@@ -218,7 +219,8 @@ fn ledger(host: &Host) -> Result<Value> {
     Ok(serde_json::from_str(outer["ledger"].as_str().context("no inner text")?)?)
 }
 
-/// Leaves in every file what a later version would: a field more, a record of another kind, a kind of decision.
+/// Adds to every file what a later version might: an extra field, a new kind of record, a new kind of
+/// decision.
 fn from_tomorrow(host: &Host) -> Result<()> {
     host.shell("systemctl stop muster.service")?;
     let mut inner = ledger(host)?;
@@ -241,13 +243,14 @@ fn healer(lab: &Lab) -> Option<Host> {
     lab.hosts.iter().find(|host| host.status().is_some_and(|status| status.node.id == holder)).cloned()
 }
 
-/// A healer of either version replaces a dead server of the other; the dead one returns; a server of each version leaves.
+/// A healer of either version replaces a dead server of the other; the dead one returns; a server of each
+/// version leaves.
 fn heal(ctx: &mut Context, by_new: bool) -> Result<()> {
     let Some([old, new]) = versions(ctx, &LATEST)? else { return Ok(()) };
     let (one, other) = if by_new { (&new, &old) } else { (&old, &new) };
     let lab = formed(ctx, 5, &old, |_| true)?;
     if by_new {
-        // From here on it is the released program that is rare.
+        // From here on, the released program is in the minority.
         for host in &lab.hosts {
             one.exchange(host)?;
         }
@@ -320,7 +323,8 @@ fn recover(ctx: &mut Context, survivor_is_new: bool) -> Result<()> {
         Ok(survivor.status().is_some_and(|status| status.phase == "serving").then_some(()))
     })?;
     ctx.fact_seconds("recovered_seconds", began);
-    // Their disks were not destroyed after all: they must hear of it, give their data up, and join.
+    // Their disks were not destroyed after all. They must learn of the recovery, discard their data, and
+    // join.
     for host in gone {
         host.start()?;
     }

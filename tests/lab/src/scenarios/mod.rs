@@ -63,7 +63,7 @@ use crate::setup::binaries::Binaries;
 pub struct Scenario {
     /// Its name on the command line.
     pub name: &'static str,
-    /// What it shows, in one line.
+    /// A one-line description.
     pub about: &'static str,
     /// The run that it belongs to.
     pub when: When,
@@ -78,10 +78,11 @@ pub struct Scenario {
     run: fn(&mut Context) -> Result<()>,
 }
 
-/// Why scenarios that copy, replace or delete `/var/lib/rancher` need the stand-in: containerd cannot work on a host's overlay.
+/// Why scenarios that copy, replace or delete `/var/lib/rancher` need the stand-in: containerd cannot work on
+/// a host's overlay.
 const DATA_MOUNT: &str = "with a real k3s, /var/lib/rancher is a mount of the lab";
 
-/// When a scenario is run, unless somebody names it.
+/// When a scenario runs, unless it is selected by name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum When {
     /// By `tests/run`.
@@ -93,7 +94,7 @@ pub enum When {
 }
 
 impl Scenario {
-    /// One that `tests/run` runs.
+    /// A scenario that `tests/run` runs.
     const fn new(name: &'static str, about: &'static str, run: fn(&mut Context) -> Result<()>) -> Self {
         Self {
             name,
@@ -128,7 +129,8 @@ impl Scenario {
         if binaries.real { stand_in.or_else(release) } else { real() }
     }
 
-    /// Saves a formation. The other scenario must ask for the same cluster, and leave it whole.
+    /// Reuses the cluster of `other`, which saves a formation. That scenario must ask for the same cluster,
+    /// and leave it intact.
     const fn after(self, other: &'static str) -> Self {
         Self { after: Some(other), ..self }
     }
@@ -142,21 +144,21 @@ impl Scenario {
     }
 }
 
-/// What `cargo lab bench backup` runs.
+/// The scenario of `cargo lab bench backup`.
 pub(crate) const BACKUP_BENCH: Scenario = Scenario::new(
     "backup-bench",
     "50 MB: a backup with its copies, a drill, and the loss of every machine",
     backups::measured,
 );
 
-/// What `cargo lab bench health` runs.
+/// The scenario of `cargo lab bench health`.
 pub(crate) const HEALTH_BENCH: Scenario = Scenario::new(
     "health-bench",
     "the status page, a scrape, and muster health --all with a dead server among three",
     page::measured,
 );
 
-/// What `cargo lab bench address` runs, beside the balancer alone.
+/// The scenarios of `cargo lab bench address`, which also measures the balancer alone.
 pub(crate) const ADDRESS_BENCH: [&str; 2] = ["address-moves", "heal-certificates"];
 
 /// The files with scenarios, those that take longest first: scenarios are started in this order.
@@ -205,15 +207,15 @@ const FILES: &[&[Scenario]] = &[
     bad_host::SCENARIOS,
 ];
 
-/// Every scenario.
 pub fn every() -> impl Iterator<Item = Scenario> {
     FILES.iter().flat_map(|file| file.iter().copied())
 }
 
-/// The scenarios that words with commas between them mean. A word is `all`, `long`, `nightly`, a name, or the beginning of names and a `*`.
+/// Selects scenarios by a comma-separated list. Each word is `all`, `long`, `nightly`, a name, or a prefix
+/// followed by `*`.
 ///
 /// # Errors
-/// A word means none.
+/// A word matches no scenario.
 pub fn select(words: &str) -> Result<Vec<Scenario>> {
     let means = |word: &str, s: &Scenario| match word {
         "all" => s.when == When::Always,
@@ -227,7 +229,8 @@ pub fn select(words: &str) -> Result<Vec<Scenario>> {
     Ok(every().filter(|s| words.split(',').any(|word| means(word, s))).collect())
 }
 
-/// Groups the scenarios that share a cluster, each in its order. A group stands where the first of its members stood.
+/// Groups the scenarios that share a cluster, keeping their order. A group takes the position of its first
+/// member.
 fn by_cluster(scenarios: &[Scenario]) -> Vec<Vec<Scenario>> {
     let before = |one: &Scenario| scenarios.iter().find(|other| Some(other.name) == one.after).copied();
     let next = |one: &Scenario| scenarios.iter().find(|other| other.after == Some(one.name)).copied();

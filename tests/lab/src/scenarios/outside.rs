@@ -13,7 +13,6 @@ use crate::rules;
 use crate::setup::layer;
 use crate::status::Why;
 
-/// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "different-parameters",
@@ -37,7 +36,7 @@ pub(super) fn wrong_token(ctx: &mut Context) -> Result<()> {
     let why = ctx.says(&stranger, rules::NO_PEER, 30)?;
     ctx.fact("line", format!("{}: {}", why.rule, why.detail));
     let dropped = |host: &Host| host.status().map_or(0, |status| status.gossip.dropped_unopened);
-    // Whom the stranger asks is its own choice: together they must see it knocking, and count it.
+    // The outsider may contact any member, so sum the dropped datagrams of all members.
     let total = || members.iter().map(dropped).sum::<u64>();
     let before = total();
     let after = ctx.until("the members count more of the stranger's datagrams", 60, || {
@@ -75,7 +74,7 @@ pub(super) fn different_parameters(ctx: &mut Context) -> Result<()> {
     Ok(())
 }
 
-/// Every host, on both sides, names the key and both values, and nobody votes meanwhile.
+/// Every host on both sides reports the key and both values, and no host votes meanwhile.
 fn differ(ctx: &mut Context, lab: &Lab, fact: &str, keys: &[&str], values: [&str; 2]) -> Result<()> {
     let began = Instant::now();
     for host in &lab.hosts {

@@ -1,4 +1,5 @@
-//! The packages on hosts with real systemd: installed, upgraded, removed and purged beside a running cluster, which must not notice.
+//! The packages on hosts with real systemd: installed, upgraded, removed and purged on a running cluster,
+//! which must not be affected.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,7 +16,6 @@ use crate::run::Run;
 use crate::setup::binaries::workspace;
 use crate::setup::layer;
 
-/// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "package-deb",
@@ -38,13 +38,13 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     .nightly(),
 ];
 
-/// What the second version is called.
+/// The suffix of the second version.
 const LATER: &str = "+1";
 const STATE: &str = "/var/lib/muster/ledger.json";
 const ASK_NOT: &str = "/etc/systemd/system/k3s.service.d/90-without-muster.conf";
-/// What makes a machine leave when it is powered off: shipped, and left to whoever wants it.
+/// The unit that makes a machine leave when it is powered off. It is shipped, but not enabled.
 const LEAVES: &str = "/usr/lib/systemd/system/muster-leave.service";
-/// What the lab puts into a host as a person would by hand.
+/// The files that the lab installs in a host, as a user would by hand.
 pub(super) const BY_HAND: [&str; 3] = [
     "/usr/local/bin/muster",
     "/etc/systemd/system/muster.service",
@@ -52,11 +52,11 @@ pub(super) const BY_HAND: [&str; 3] = [
 ];
 const DATA: &str = "/var/lib/rancher/k3s/server/db";
 
-/// Packages around the lab's binary, in a directory that goes with this.
+/// Packages of the lab's binary, in a directory that is removed on drop.
 struct Made(tempfile::TempDir);
 
 impl Made {
-    /// Makes them by the command that makes the published ones.
+    /// Builds the packages with the command that builds the published ones.
     fn new(ctx: &Context, forms: &str, suffixes: &[&str]) -> Result<Self> {
         let dir = tempfile::tempdir().context("a place for the packages")?;
         for suffix in suffixes {
@@ -78,7 +78,7 @@ impl Made {
         paths.find(fits).with_context(|| format!("no {end} was made"))
     }
 
-    /// Puts one into a host and gives its path there.
+    /// Copies a package into a host and returns its path there.
     fn hand(&self, host: &Host, end: &str, later: bool) -> Result<String> {
         let path = self.path(end, later)?;
         let there = format!("/root/{}{end}", if later { "later" } else { "first" });
@@ -110,7 +110,7 @@ fn configure(ctx: &Context, host: &Host) -> Result<()> {
     host.write_mode(conf::TOKEN_FILE, format!("{}\n", layer::token()), 0o600)
 }
 
-/// Does something with the package and sees that k3s is the same process afterwards.
+/// Runs a package command, and checks that k3s is the same process afterwards.
 fn unnoticed(host: &Host, line: &str) -> Result<String> {
     let before = pid(host, "k3s.service")?;
     ensure!(before != "0", "k3s does not run before `{line}`");
@@ -166,7 +166,8 @@ pub(super) fn deb(ctx: &mut Context) -> Result<()> {
     Ok(())
 }
 
-/// Muster comes back to a machine whose cluster it knows nothing of: k3s goes on, over restarts and reboots, and is left alone.
+/// Muster is reinstalled on a machine and has no record of its cluster. k3s keeps running across restarts and
+/// reboots, and is left alone.
 fn purged_and_installed_again(ctx: &mut Context, made: &Made, host: &Host) -> Result<()> {
     let package = made.hand(host, ".deb", false)?;
     let said = unnoticed(host, &format!("dpkg -i {package}"))?;
@@ -318,7 +319,7 @@ pub(super) fn over_hand(ctx: &mut Context) -> Result<()> {
         "muster-leave.service was enabled by hand and is now {leaves}"
     );
     ctx.formed(&lab, &lab.hosts, 1, 60)?;
-    // The gate that the old one wrote into k3s's unit still finds a program.
+    // The gate that the old version wrote into k3s's unit still finds a program.
     host.reboot()?;
     ctx.formed(&lab, &lab.hosts, 1, 60)?;
     ensure!(ctx.certificate(&lab.hosts)?.identity() == before.identity(), "the certificate changed");

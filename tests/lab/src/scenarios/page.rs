@@ -1,4 +1,4 @@
-//! The status page, as a person on a machine reads it: on a good day, without a server, and without a quorum.
+//! The status page as a local user sees it: in a healthy cluster, without a server, and without a quorum.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,6 @@ use super::context::Context;
 use crate::browser;
 use crate::host::Host;
 
-/// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "health-page",
     "the status page in a real browser: of a cluster that is well, without a server, without a quorum; for its machine alone",
@@ -21,7 +20,7 @@ fn page(host: &Host) -> Result<String> {
     host.shell("curl -sS -f -m 5 http://127.0.0.1:7847/")
 }
 
-/// What a browser shows of it, on one line.
+/// The text that a browser shows for a page, on one line.
 fn read(page: &str) -> Result<String> {
     let seen = browser::look(page, 400)?;
     ensure!(seen.faults().is_empty(), "the page in a browser: {:?}", seen.faults());
@@ -32,14 +31,14 @@ fn one_line(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// Waits until the page says all of this, in this order.
+/// Waits until the page contains all of these texts, in this order.
 fn says(ctx: &Context, host: &Host, wanted: &[&str], seconds: u64) -> Result<()> {
     let mut last = String::new();
     let found = ctx.until(&format!("the page of {} says {wanted:?}", host.name), seconds, || {
         let has_all = |mut rest: &str| {
             wanted.iter().all(|one| rest.split_once(one).map(|(_, behind)| rest = behind).is_some())
         };
-        // A browser takes seconds to start, so it waits until the source has the words.
+        // A browser takes seconds to start, so first wait until the source has the words.
         let page = page(host)?;
         last = one_line(
             &page.split('<').filter_map(|tag| Some(tag.split_once('>')?.1)).collect::<Vec<_>>().join(" "),
@@ -52,7 +51,8 @@ fn says(ctx: &Context, host: &Host, wanted: &[&str], seconds: u64) -> Result<()>
     found.with_context(|| format!("it said: {last}"))
 }
 
-/// Whoever is not on this machine, or comes by another name, is told how to read it.
+/// A request from another machine, or under another host name, is refused with instructions for reading the
+/// page.
 fn refused(host: &Host, other: &Host) -> Result<()> {
     let code =
         |host: &Host, arguments: &str| host.shell(&format!("curl -s -m 5 -w '%{{http_code}}' {arguments}"));
@@ -95,19 +95,19 @@ fn costs(ctx: &mut Context, host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// What it costs to look at a cluster, and how long `muster health --all` takes on a bad day.
+/// Measures the cost of inspecting a cluster, and how long `muster health --all` takes during a failure.
 pub(super) fn measured(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().servers(3).up()?;
     let [one, _, three] = &lab.hosts[..] else { anyhow::bail!("three hosts") };
     costs(ctx, one)?;
     ctx.fact("health_ms", slowest(one, Duration::from_secs(10))?);
     three.power_cut()?;
-    // From the first moment on, in which nobody knows of it yet.
+    // Measure from the first moment, before any machine has noticed the failure.
     ctx.fact("health_ms_with_a_dead_server", slowest(one, Duration::from_secs(60))?);
     Ok(())
 }
 
-/// The longest that a machine's answer took, asked again and again for so long.
+/// The slowest of a machine's answers to repeated requests during `time`.
 fn slowest(host: &Host, time: Duration) -> Result<u64> {
     let (began, mut longest) = (Instant::now(), 0);
     while began.elapsed() < time {
@@ -144,7 +144,7 @@ pub(super) fn cluster(ctx: &mut Context) -> Result<()> {
     three.power_cut()?;
     let silent = format!("{} does not answer", three.name);
     says(ctx, one, &["Needs you", "has not answered for", "For you", &silent, "Who votes 2 of 3"], 60)?;
-    // Without a quorum there is no API, and the page is there.
+    // Without a quorum there is no API, but the page still works.
     two.power_cut()?;
     says(ctx, one, &["Needs you", "The cluster has no quorum", "For you", "Who votes"], 60)?;
     for host in [two, three] {

@@ -1,4 +1,4 @@
-//! Clusters whose quorum is gone for good: what `muster recover` makes of them.
+//! `muster recover` on clusters that have permanently lost their quorum.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,6 @@ use crate::host::Host;
 use crate::lab::Lab;
 use crate::probe;
 
-/// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("heal-split", "a server that was cut off is reset by hand: two clusters, both freeze when they meet; one is folded into the other", split),
     Scenario::new("heal-recover-old-pair", "both given-up servers return together, unheard, and serve the old cluster: two are named, and one is kept by the commands named", old_pair),
@@ -23,7 +22,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 /// Longer than the grace of these scenarios and what follows it.
 const FROZEN: Duration = Duration::from_secs(25);
 
-/// A host that runs as a server, and those that run as such beside it.
+/// One server, and the other servers.
 fn one_and_others(lab: &Lab) -> Result<(Host, Vec<Host>)> {
     let servers: Vec<Host> = lab.hosts.iter().filter(|host| role(host) == "server").cloned().collect();
     let (one, others) = servers.split_last().context("no server")?;
@@ -35,7 +34,7 @@ fn only(host: &Host) -> impl Fn(&[String]) -> bool + '_ {
     move |names| names == [host.name.clone()]
 }
 
-/// Makes this host the survivor, and waits until it is a cluster of one and says that it serves.
+/// Makes this host the survivor, and waits until it is a cluster of one and reports that it serves.
 fn recover(ctx: &mut Context, survivor: &Host, words: &str) -> Result<()> {
     ctx.says(survivor, "quorum-lost", 60)?;
     let began = Instant::now();
@@ -87,7 +86,7 @@ pub(super) fn recovered(ctx: &mut Context) -> Result<()> {
         |names: &[String]| names.len() == 3 && destroyed.iter().all(|host| !names.contains(&host.name));
     voters(ctx, &living, &full, "three voters again", 120)?;
     ctx.fact_seconds("three_voters_seconds", began);
-    // What was given up keeps its Node until a person removes it.
+    // A server that was given up keeps its Node until an operator removes it.
     for host in &destroyed {
         survivor.shell(&format!("kubectl delete node {}", host.name))?;
     }
@@ -103,7 +102,7 @@ pub(super) fn recovered(ctx: &mut Context) -> Result<()> {
     Ok(())
 }
 
-/// Both old servers return together, and hear nothing of the recovery for a while.
+/// Both old servers return together, and do not learn of the recovery for a while.
 pub(super) fn old_pair(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().servers(3).up()?;
     let certificate = ctx.certificate(&lab.hosts)?;
@@ -118,13 +117,15 @@ pub(super) fn old_pair(ctx: &mut Context) -> Result<()> {
     for host in &old {
         host.start()?;
     }
-    // The window that the documentation names: a majority of the old servers that hears nothing serves the old cluster.
+    // The window that the documentation describes: a majority of the old servers that has not learned of the
+    // recovery serves the old cluster.
     ctx.until("the old pair serves, unheard", 90, || {
         let serves = |host: &Host| host.status().is_some_and(|status| status.phase == "serving");
         Ok(old.iter().all(serves).then_some(()))
     })?;
     lab.heal()?;
-    // Two clusters: neither gives its data up by itself, both say so, and the commands that they name lead on.
+    // Two clusters: neither discards its data automatically, both report the split, and the commands that
+    // they name resolve it.
     ctx.says(&survivor, "recovery-disputed", 60)?;
     let fold = format!("muster fold --into {} --yes", survivor.name);
     for host in &old {
@@ -142,7 +143,8 @@ pub(super) fn old_pair(ctx: &mut Context) -> Result<()> {
     Ok(())
 }
 
-/// All servers come back with new addresses: the command that `muster why` names, on the server that it names, leads on.
+/// All servers come back with new addresses. The command that `muster why` names, run on the server that it
+/// names, recovers the cluster.
 pub(super) fn renumbered(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().servers(3).up()?;
     let certificate = ctx.certificate(&lab.hosts)?;
@@ -185,8 +187,9 @@ pub(super) fn renumbered(ctx: &mut Context) -> Result<()> {
     Ok(())
 }
 
-/// One server is cut off and replaced, and somebody who knows k3s resets its etcd by hand: two clusters under one certificate, which
-/// meet again. While the others still list it, etcd itself makes one of both again (docs/healing.md).
+/// One server is cut off and replaced, and an operator resets its etcd by hand. This gives two clusters under
+/// one certificate, which then meet again. While the others still list the server, etcd itself merges the two
+/// (docs/healing.md).
 pub(super) fn split(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().servers(3).agents(1).up()?;
     let certificate = ctx.certificate(&lab.hosts)?;
@@ -219,7 +222,7 @@ pub(super) fn split(ctx: &mut Context) -> Result<()> {
         ctx.fact("line", format!("{}: {}", why.rule, why.detail));
     }
     ctx.fact_seconds("split_said_seconds", began);
-    // For longer than a dead server is given: the sides stay as they are.
+    // Wait longer than the grace for a dead server: neither side changes.
     std::thread::sleep(FROZEN);
     ensure!(probe::members(&one)?.voting_nodes() == [one.name.clone()], "the side that goes was changed");
     let stays = rest.iter().find(|host| role(host) == "server").context("no server stays")?;

@@ -16,20 +16,18 @@ use crate::load::Room;
 use crate::setup::binaries::{self, Binaries};
 use crate::{sweep, view, wait};
 
-/// What came of one scenario.
+/// The result of one scenario.
 #[derive(Debug, Clone)]
 pub struct Report {
-    /// Its name.
     pub name: String,
-    /// Whether all was as it must be.
     pub passed: bool,
-    /// How long it took, building up and tearing down included.
+    /// The duration, including setup and teardown.
     pub seconds: f64,
     /// Processor seconds that its hosts used.
     pub processor: f64,
     /// Why it failed; empty when it passed.
     pub why: String,
-    /// What it found out.
+    /// The facts that it recorded.
     pub facts: Map<String, Value>,
 }
 
@@ -67,8 +65,9 @@ fn plain(value: &Value) -> String {
     }
 }
 
-/// Runs scenarios, up to `jobs` at a time while the machine has room, and hands out each report as it comes. What fails beside others is run again alone: a second failure is
-/// the product's, and what passes then says why it failed first.
+/// Runs scenarios, up to `jobs` at a time while the machine has capacity, and passes on each report as it
+/// arrives. A scenario that fails next to others is rerun alone. A second failure is the product's; if it
+/// passes, its report includes the first failure.
 pub fn run(
     scenarios: &[Scenario],
     binaries: &Binaries,
@@ -171,7 +170,8 @@ pub fn play(
     }
 }
 
-/// Keeps what a person needs to find out why a scenario failed. Ledgers and token files stay behind: they are secret.
+/// Keeps what a person needs to find out why a scenario failed. Ledgers and token files stay behind: they are
+/// secret.
 fn keep_logs(lab: &Lab, scenario: &str) -> Result<PathBuf> {
     let target = std::env::var_os("CARGO_TARGET_DIR")
         .map_or_else(|| binaries::workspace().join("target"), PathBuf::from);

@@ -1,6 +1,6 @@
-//! Ordinary surroundings in which a cluster must form by itself, and go on when it loses a server.
+//! Ordinary environments in which a cluster must form by itself and survive the loss of a server.
 //!
-//! A new one is a row of the table: what is different there from a bare host of the lab.
+//! To add one, add a row to the table with its differences from a bare lab host.
 
 use std::fs;
 use std::time::Duration;
@@ -15,27 +15,26 @@ use crate::conf;
 use crate::host::Host;
 use crate::run::Run;
 
-/// What is different from a bare host.
+/// The differences from a bare host.
 #[derive(Clone, Copy)]
 struct Around {
-    /// How the addresses begin by which `founders` names the machines.
+    /// The prefix of the addresses by which `founders` names the machines.
     network: &'static str,
     /// More of Muster's settings.
     settings: &'static str,
-    /// Files that lie there before the first boot.
+    /// Files that exist before the first boot.
     files: &'static [(&'static str, &'static str)],
-    /// A package of Debian's.
+    /// A Debian package.
     package: Option<&'static str>,
-    /// What root runs before Muster starts; `$n` is the number of the machine.
+    /// A command that root runs before Muster starts; `$n` is the number of the machine.
     shell: &'static str,
-    /// What root runs on all of them when one has said this.
+    /// A report to wait for on one machine, and the command that root then runs on all.
     after: Option<(&'static str, &'static str)>,
 }
 
 const BARE: Around =
     Around { network: "10.77.0.", settings: "", files: &[], package: None, shell: "", after: None };
 
-/// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("around-vpn", "founders are named by the addresses of a VPN beside the network card: one cluster, in the VPN", |ctx| {
         lives(ctx, &Around { network: "100.64.0.", shell: VPN, ..BARE })
@@ -81,7 +80,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 
 const OPEN: &str = "host.firewall = \"open\"\n";
 
-/// A card that leads to the world: the same address everywhere, and on copied machines the same hardware address, too.
+/// An interface to the internet. It has the same address everywhere, and on copied machines also the same
+/// hardware address.
 const NAT: &str = "ip link add nat0 address 08:00:27:8d:c0:4d type veth peer name nat1
 ip link set nat1 up; ip link set nat0 up; ip addr add 10.0.2.15/24 dev nat0; ip route replace default via 10.0.2.2 dev nat0";
 
@@ -94,11 +94,12 @@ const PROXY: &[(&str, &str)] = &[
 ];
 const REFUSES: &str = "systemd-run -q --unit=proxy socat TCP-LISTEN:3128,bind=127.0.0.1,fork,reuseaddr \\
     'SYSTEM:head -n1 >/dev/null; cat /etc/refused; sleep 1'";
-/// As the reason for the wait says.
+/// The fix that the reason for the wait advises.
 const SPARED: &str = "sed -i 's:NO_PROXY=localhost:&,10.77.0.0/24:' /etc/systemd/system.conf.d/60-proxy.conf
     systemctl daemon-reexec; systemctl try-restart --no-block k3s || true";
 
-/// What k3s's own installer, k3s-ansible and others leave on a machine that was prepared, or cleaned by hand.
+/// Files that k3s's own installer, k3s-ansible and others leave on a machine that was prepared, or cleaned by
+/// hand.
 const LEFT: &[(&str, &str)] = &[
     ("/etc/systemd/system/k3s.service.env", "K3S_TOKEN=mytoken\nK3S_URL=https://10.77.0.1:6443\n"),
     ("/etc/systemd/system/k3s-agent.service.env", "K3S_TOKEN='mytoken'\nK3S_URL='https://10.77.0.1:6443'\n"),
@@ -137,7 +138,8 @@ Environment=LD_PRELOAD=/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1 FAKET
 Environment=FAKETIME_NO_CACHE=1 FAKETIME_DONT_FAKE_MONOTONIC=1
 ";
 
-/// The main job: four machines become a cluster with three servers, one of those dies, and the cluster is whole again.
+/// The main job: four machines become a cluster with three servers, one of those dies, and the cluster is
+/// whole again.
 fn lives(ctx: &mut Context, around: &Around) -> Result<()> {
     lives_with(ctx, around, |_| Ok(()))
 }
@@ -192,7 +194,7 @@ fn lives_with(ctx: &mut Context, around: &Around, prepare: impl Fn(&Host) -> Res
     Ok(())
 }
 
-/// CAs as k3s's documentation has them made, the same on every machine.
+/// CAs created as k3s's documentation describes, the same on every machine.
 fn own_ca(ctx: &mut Context) -> Result<()> {
     let dir = tempfile::tempdir().context("a place for CAs")?;
     let cas = ["server-ca", "client-ca", "request-header-ca", "etcd/peer-ca", "etcd/server-ca"];
@@ -210,7 +212,7 @@ fn own_ca(ctx: &mut Context) -> Result<()> {
     })
 }
 
-/// A balancer as people have it: three servers behind it, looked at every second.
+/// A typical balancer: three servers behind it, checked every second.
 const BALANCER: &str = "defaults
     mode tcp
     timeout connect 5s
@@ -227,7 +229,7 @@ backend servers
     server node3 10.77.0.3:6443
 ";
 
-/// An interface as Tailscale sets it up: an address that stands alone, and routes in a table of its own.
+/// An interface as Tailscale sets it up: a single address, and routes in a separate table.
 const VPN: &str = "set -e
 ip link add tailscale0 type vxlan id 77 dstport 4790 local 10.77.0.$n dev host0
 for o in 1 2 3 4; do [ $o = $n ] || bridge fdb append 00:00:00:00:00:00 dev tailscale0 dst 10.77.0.$o; done
@@ -239,7 +241,7 @@ fn serving(ctx: &Context, hosts: &[Host], seconds: u64) -> Result<()> {
     ctx.until("all serve", seconds, || Ok(hosts.iter().all(serves).then_some(())))
 }
 
-/// It takes connections and closes them, and leads to the founder as soon as that one's k3s listens.
+/// The balancer accepts connections and closes them, and forwards to the founder as soon as its k3s listens.
 pub(super) fn balancer(ctx: &mut Context) -> Result<()> {
     let lab = ctx
         .cluster()

@@ -1,4 +1,4 @@
-//! The cluster token is changed, and machines that still have the old one boot beside the cluster.
+//! The cluster token is changed, and machines that still have the old one boot next to the cluster.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,6 @@ use crate::conf;
 use crate::host::Host;
 use crate::lab::Lab;
 
-/// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "token-retired",
@@ -39,12 +38,12 @@ const SETTINGS: &str = "previous-token-file = \"/etc/muster/token-2\"\n";
 /// The passwords of k3s stay.
 const K3S: &str = "founding-until = \"2025-01-01\"\n[k3s]\ntoken-file = \"/etc/muster/k3s-server-token\"\nagent-token-file = \"/etc/muster/k3s-agent-token\"\n";
 
-/// A step on all machines, and the next one only when they are one group again.
+/// Runs a step on all machines, and waits until they are one group again.
 fn step(ctx: &Context, lab: &Lab, servers: &[Host], command: &str) -> Result<()> {
     for host in servers {
         host.shell(&format!("cd /etc/muster && {command} && systemctl restart muster"))?;
     }
-    // They hear each other anew.
+    // Let them find each other again.
     std::thread::sleep(Duration::from_secs(3));
     ctx.formed(lab, servers, servers.len(), 60).map(drop)
 }
@@ -89,14 +88,14 @@ fn by_hand(ctx: &mut Context) -> Result<()> {
     founds_nothing(ctx, &image)?;
     ctx.fact_seconds("parked_seconds", began);
 
-    // Nobody is there to tell it, and it still knows.
+    // It still knows of the cluster while no server is running.
     servers.iter().try_for_each(Host::power_off)?;
     image.reboot()?;
     founds_nothing(ctx, &image)?;
     lab.start(&servers)?;
     ctx.formed(&lab, &servers, 3, 120)?;
 
-    // What it was told to do helps.
+    // Following its advice fixes it.
     for file in ["k3s-server-token", "k3s-agent-token"] {
         let path = format!("/etc/muster/{file}");
         let copied = servers[0].read(&path).with_context(|| path.clone())?;
@@ -141,7 +140,7 @@ fn by_command(ctx: &mut Context) -> Result<()> {
     ctx.fact("said", done.stderr);
     let has = |host: &Host| host.shell("muster token show").is_ok_and(|said| said == new);
     ctx.until("every machine has the new token", 30, || Ok(here.iter().all(has).then_some(())))?;
-    // Each agent starts anew with it.
+    // Each agent restarts with it.
     std::thread::sleep(Duration::from_secs(15));
     ensure!(here.iter().map(started).collect::<Result<Vec<_>>>()? == before, "k3s was restarted");
     let name = backup.trim().trim_end_matches(".muster-backup");

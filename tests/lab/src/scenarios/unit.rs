@@ -1,4 +1,5 @@
-//! The unit itself, on a host with a real systemd: a token that it hands on as a credential, and an agent that hangs.
+//! The unit itself, on a host with a real systemd: a token that it hands on as a credential, and an agent
+//! that hangs.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
@@ -12,7 +13,6 @@ use super::first_boot::replaced;
 use super::packages::pid;
 use crate::conf;
 
-/// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "unit-credential",
@@ -29,7 +29,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 /// The place for a token that no file of Muster's configuration names.
 const CREDENTIAL: &str = "/etc/credstore/muster.token";
 
-/// The token lies in systemd's store of credentials alone, for root alone.
+/// The token is only in systemd's credential store, readable only by root.
 pub(super) fn credential(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().default_waits().off()?;
     let host = &lab.hosts[0];
@@ -42,7 +42,8 @@ pub(super) fn credential(ctx: &mut Context) -> Result<()> {
         .context("close its directory")?;
     lab.start(&lab.hosts)?;
     ctx.formed(&lab, &lab.hosts, 1, 60)?;
-    // A machine alone makes a token of its own where it is given none: then the credential did not arrive.
+    // A single machine without a token generates its own, which would mean that the credential did not
+    // arrive.
     for file in [conf::TOKEN_FILE, "/var/lib/muster/token"] {
         ensure!(!host.path(file).exists(), "the token came from {file}");
     }
@@ -51,17 +52,17 @@ pub(super) fn credential(ctx: &mut Context) -> Result<()> {
     Ok(())
 }
 
-/// An agent that hangs is ended and started again by systemd's watchdog, beside a k3s that does not notice.
+/// systemd's watchdog restarts an agent that hangs, and k3s is not affected.
 pub(super) fn watchdog(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().servers(1).default_waits().off()?;
     let host = &lab.hosts[0];
-    // As shipped it is minutes: a test has no time for that.
+    // The shipped timeout is minutes, which is too long for a test.
     host.write("/etc/systemd/system/muster.service.d/10-watchdog.conf", "[Service]\nWatchdogSec=10s\n")?;
     lab.start(&lab.hosts)?;
     ctx.formed(&lab, &lab.hosts, 1, 60)?;
     let (agent, k3s) = (pid(host, "muster.service")?, pid(host, "k3s.service")?);
     ensure!(agent != "0" && k3s != "0", "agent {agent}, k3s {k3s}: one does not run");
-    // An agent that is well is left alone for longer than that.
+    // A healthy agent is left alone for longer than that.
     let began = Instant::now();
     ctx.until("twice the watchdog's time has passed", 30, || {
         Ok((began.elapsed().as_secs() >= 20).then_some(()))

@@ -16,7 +16,6 @@ use crate::lab::Lab;
 use crate::setup::layer::k3s_names;
 use crate::writer::Writer;
 
-/// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "upgrade",
@@ -89,7 +88,7 @@ fn releases(lab: &Lab) -> Result<Vec<String>> {
     Ok(nodes["items"].as_array().into_iter().flatten().filter_map(runs).collect())
 }
 
-/// Waits until all run a release; gives the least number of servers that voted meanwhile.
+/// Waits until all hosts run a release. Returns the lowest number of voting servers meanwhile.
 fn reaches(ctx: &Context, lab: &Lab, release: &str, seconds: u64) -> Result<usize> {
     let mut least = usize::MAX;
     ctx.until(&format!("every machine runs {release}"), seconds, || {

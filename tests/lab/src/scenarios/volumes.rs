@@ -1,4 +1,4 @@
-//! Programs of a machine that is gone: Kubernetes keeps their volumes until somebody says so.
+//! Workloads of a machine that is gone: Kubernetes keeps their volumes until the machine is declared gone.
 
 use std::time::Instant;
 
@@ -11,7 +11,6 @@ use super::heal::{FILLED, NOTICED, role};
 use super::workload::{attach_volume, start_pod};
 use crate::host::Host;
 
-/// The scenarios of this file.
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "volumes-of-a-dead-agent",
@@ -71,7 +70,7 @@ fn dead_agent(ctx: &mut Context) -> Result<()> {
         let node = server.shell(&format!("kubectl get node {} -o json", agent.name))?;
         Ok(node.contains("NodeStatusUnknown").then_some(()))
     })?;
-    // Many turns of the loop: silence is no reason.
+    // Wait for many turns of the loop: silence alone must not free the volume.
     let (began, mut taken) = (Instant::now(), None);
     ctx.until("the agents have looked at the silent one for long", 60, || {
         taken = taken.or(Some(holds(server, agent)?).filter(|held| *held != (true, true, false)));

@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::Tell;
 use crate::run::Run;
 
-/// What a host runs.
+/// The programs that a host runs.
 #[derive(Debug, Clone)]
 pub struct Binaries {
     /// The product.
@@ -28,7 +28,6 @@ pub struct Binaries {
 /// A program of k3s, or its stand-in.
 #[derive(Debug, Clone)]
 pub struct Release {
-    /// Its file.
     pub program: PathBuf,
     /// Its version, as in `v1.33.1+k3s1`.
     pub version: String,
@@ -71,16 +70,15 @@ impl Profile {
     }
 }
 
-/// The workspace's root.
 pub fn workspace() -> PathBuf {
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
     here.ancestors().nth(2).unwrap_or(here).to_owned()
 }
 
-/// Builds what is not given.
+/// Builds the binaries that are not given.
 ///
 /// # Errors
-/// cargo fails, or a given k3s does not tell its version.
+/// cargo fails, or a given k3s does not print its version.
 pub fn build(
     profile: Profile,
     muster: Option<PathBuf>,
@@ -127,14 +125,15 @@ fn parse_version(said: &str) -> Result<(String, bool)> {
     Ok((version.to_owned(), !said.contains("stand-in")))
 }
 
-/// Builds packages and gives the paths of their executables.
+/// Builds packages and returns the paths of their executables.
 fn cargo<const N: usize>(packages: [&str; N], profile: &str, tell: Tell) -> Result<[PathBuf; N]> {
     let started = Instant::now();
     let names = packages.join(" -p ");
     tell(&format!("binaries: cargo build --profile {profile} -p {names}"));
     let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned());
     let run = Run::new(&cargo).dir(&workspace()).within(Duration::from_secs(3600));
-    // `cargo run` describes this package to this program. Build scripts that look at these variables would run again.
+    // `cargo run` describes this package to this program. Build scripts that look at these variables would
+    // run again.
     let run =
         run.without_env(&["CARGO_PKG_", "CARGO_MANIFEST_", "CARGO_BIN_", "CARGO_CRATE_", "CARGO_PRIMARY_"]);
     let run = run.args(["build", "--locked", "--quiet", "--profile", profile]);

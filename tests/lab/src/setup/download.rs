@@ -16,7 +16,8 @@ pub enum Downloaded {
     Unavailable(String),
 }
 
-/// Muster's default settings, with a mirror in place of k3s's release site and a checksum in place of the built-in one.
+/// Muster's default settings, with a mirror in place of k3s's release site and a checksum in place of the
+/// built-in one.
 ///
 /// # Errors
 /// Muster refuses its own defaults.
@@ -35,7 +36,7 @@ pub fn settings(mirror: Option<&str>, sha256: Option<&str>) -> Result<K3sSetting
 /// The program from `cache`. It is downloaded if it is missing there or has another checksum.
 ///
 /// # Errors
-/// A source delivered something else than the release, or the cache cannot be written.
+/// A source delivered something other than the release, or the cache cannot be written.
 pub fn fetch(settings: &K3sSettings, cache: &Path) -> Result<Downloaded> {
     let Some(arch) = Arch::here() else {
         return Ok(Downloaded::Unavailable("k3s has no release for this processor".to_owned()));

@@ -1,4 +1,5 @@
-//! What a real k3s needs to run pods without a registry: two images, and containerd's settings for a nested host.
+//! The files that a real k3s needs to run pods without a registry: two images, and containerd's settings for
+//! a nested host.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -17,7 +18,8 @@ const PAUSE_IMAGE: &str = "lab.invalid/pause:1";
 /// The part of a host's image that is copied into k3s's data directory.
 const AGENT_FILES: &str = "usr/share/muster-lab/agent";
 
-/// Adds the files to the layer at `root`. They are copied before every start of k3s, because scenarios delete and move its data.
+/// Adds the files to the layer at `root`. They are copied before every start of k3s, because scenarios delete
+/// and move its data.
 ///
 /// # Errors
 /// The root file system has no busybox, or a file cannot be written.

@@ -13,7 +13,8 @@ use crate::conf::{self, Conf};
 use crate::net;
 use crate::{cgroup, paths};
 
-/// The beginnings of the names of units that no host needs. systemd reads every unit that it finds at each boot and each reload.
+/// Name prefixes of units that no host needs. systemd reads every unit that it finds at each boot and each
+/// reload.
 const UNUSED: &str = "apt- autovt blockdev bluetooth boot-complete console-getty container-getty cryptdisks cryptsetup \
     debug-shell dev- dpkg- e2scrub emergency factory-reset fstrim getty hibernate hwclock hybrid-sleep initrd \
     integritysetup kexec kmod modprobe pam_ printer proc-sys quotaon rc remote-crypt remote-verity rescue rpcbind \
@@ -26,25 +27,24 @@ const UNUSED: &str = "apt- autovt blockdev bluetooth boot-complete console-getty
 /// Hosts do not copy this machine's kernel log. journald clears every new file, so they are small.
 const JOURNAL: &str = "[Journal]\nReadKMsg=no\nRuntimeMaxFileSize=512K\nSystemMaxFileSize=2M\n";
 
-/// What the common layer holds.
+/// The contents of the common layer.
 #[derive(Debug)]
 pub struct Layer<'a> {
     /// The lab's name.
     pub lab: &'a str,
-    /// The binaries.
     pub binaries: &'a Binaries,
-    /// The configuration.
     pub conf: &'a Conf,
     /// Whether `muster.service` is started at boot.
     pub enabled: bool,
     /// Whether k3s is already installed, for a cluster that is made by hand.
     pub bare_k3s: bool,
-    /// Whether the stand-in's etcd looks at learners every 2 seconds and its Leases change hands after 25; otherwise it has k3s's 15 and 45.
+    /// Whether the stand-in checks learners every 2 seconds and its Leases change hands after 25. Otherwise
+    /// it uses k3s's 15 and 45.
     pub hurried: bool,
 }
 
 impl Layer<'_> {
-    /// Writes the layer and gives its directory.
+    /// Writes the layer and returns its directory.
     ///
     /// # Errors
     /// Something cannot be written, or the unit is missing from the sources.
@@ -65,7 +65,7 @@ impl Layer<'_> {
         copy("usr/local/bin/muster", &self.binaries.muster)?;
         put(conf::CONFIG_FILE, 0o644, self.conf.render().as_bytes())?;
         put(conf::TOKEN_FILE, 0o600, format!("{}\n", token()).as_bytes())?;
-        // As in an image: all are there, the agent's alone is enabled.
+        // As in an image: all units are installed, and only the agent's is enabled.
         for name in ["muster.service", "muster-leave.service", "muster-metadata.service"] {
             let unit = binaries::workspace().join("images/systemd").join(name);
             let unit = fs::read(&unit).with_context(|| format!("read {}", unit.display()))?;
@@ -104,13 +104,14 @@ impl Layer<'_> {
     }
 }
 
-/// Leaves out of the boot what neither Muster nor the stand-in uses. A whole run boots hundreds of hosts.
+/// Removes from the boot everything that neither Muster nor the stand-in uses. A whole run boots hundreds of
+/// hosts.
 fn lighten_boot(root: &Path, rootfs: &Path) -> Result<()> {
     for units in ["etc/systemd/system", "usr/lib/systemd/system"] {
         hide_unused(root, rootfs, units)?;
     }
     hide(root, "usr/lib/systemd/system-generators/systemd-fstab-generator")?;
-    // The bus starts it when somebody asks for it.
+    // The bus starts it on demand.
     hide(root, "usr/lib/systemd/system/multi-user.target.wants/systemd-logind.service")?;
     put(root, "etc/systemd/journald.conf.d/50-lab.conf", 0o644, JOURNAL.as_bytes())
 }
@@ -179,7 +180,8 @@ fn hosts_file() -> String {
     std::iter::once("127.0.0.1 localhost\n::1 localhost\n".to_owned()).chain(nodes).collect()
 }
 
-/// On cgroup v1 nspawn mounts the controllers read-only; a kubelet needs to write them, in every boot anew.
+/// On cgroup v1 nspawn mounts the controllers read-only. A kubelet must write to them, so this is undone at
+/// every boot.
 fn cgroups_unit() -> String {
     let remount = cgroup::v1_controllers()
         .into_iter()

@@ -1,4 +1,5 @@
-//! Everything a lab needs on a fresh machine: packages, binaries, a root file system, the layer common to all hosts.
+//! Everything a lab needs on a fresh machine: packages, binaries, a root file system, the layer common to all
+//! hosts.
 
 pub mod binaries;
 pub mod download;
@@ -9,10 +10,10 @@ pub mod rootfs;
 
 use anyhow::{Result, bail};
 
-/// Who is told what the set-up does.
+/// A callback that receives progress messages.
 pub type Tell<'a> = &'a (dyn Fn(&str) + Sync);
 
-/// Refuses to go on without root, in one line.
+/// Fails with a one-line message unless the user is root.
 ///
 /// # Errors
 /// The effective user is not root.

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail};
 use super::Tell;
 use crate::run::Run;
 
-/// Package, and a program that shows that it is there.
+/// Each package, with a program that shows that it is installed.
 const NEEDED: [(&str, &str); 11] = [
     ("mmdebstrap", "mmdebstrap"),
     ("systemd-container", "systemd-nspawn"),
@@ -32,7 +32,7 @@ pub fn ensure(tell: Tell) -> Result<()> {
     also(&NEEDED, tell)
 }
 
-/// The same for other packages, each with a program that shows that it is there.
+/// Like [`ensure`] for other packages, each with a program that shows that it is installed.
 ///
 /// # Errors
 /// As [`ensure`].
@@ -50,8 +50,8 @@ pub fn also(needed: &[(&str, &str)], tell: Tell) -> Result<()> {
         let run = Run::new("apt-get").env("DEBIAN_FRONTEND", "noninteractive").args(args);
         run.within(Duration::from_secs(900)).ok()
     };
-    // Lists may be old or absent on a fresh machine, and one dead third-party source must not stop us here:
-    // the install that follows tells whether what we need can be had.
+    // The lists may be old or missing on a fresh machine. Ignore a failure, such as a dead third-party
+    // source: the install that follows shows whether the packages are available.
     drop(apt(&["-qq", "update"]));
     apt(&[
         &["-qq", "-y", "-o", "DPkg::Lock::Timeout=300", "--no-install-recommends", "install"],

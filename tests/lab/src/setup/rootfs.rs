@@ -13,8 +13,9 @@ use crate::run::Run;
 
 /// The Debian release inside the hosts.
 const SUITE: &str = "bookworm";
-/// What a host needs: systemd, what a person reaches for when something is wrong, what k3s and its stand-in call, cloud-init,
-/// which does nothing in hosts that are not told to run it, rpm, to try the other kind of package with, what balancers run, and busybox for the images of pods.
+/// The packages of a host: systemd, troubleshooting tools, the programs that k3s and its stand-in call,
+/// cloud-init (inactive unless a host enables it), rpm for testing that package format, the balancers'
+/// programs, and busybox for the images of pods.
 const PACKAGES: [&str; 21] = [
     "systemd",
     "systemd-sysv",
@@ -54,7 +55,8 @@ const MASKED: [&str; 9] = [
     "console-getty.service",
     "systemd-networkd-wait-online.service",
 ];
-/// What systemd runs at every boot and every `daemon-reload` without a use in a host: programs that look for disks, consoles and old scripts.
+/// Generators that systemd runs at every boot and `daemon-reload`, and that a host does not need. They look
+/// for disks, consoles and old scripts.
 const GENERATORS: [&str; 11] = [
     "cryptsetup",
     "debug",
@@ -80,7 +82,7 @@ pub fn ensure(tell: Tell) -> Result<PathBuf> {
     if target.exists() {
         return Ok(target);
     }
-    // Another lab may be building the same one: wait for it, and look again.
+    // Another lab may be building the same one: wait for it, and check again.
     fs::create_dir_all(paths::CACHE).with_context(|| format!("make {}", paths::CACHE))?;
     let lock = fs::File::create(Path::new(paths::CACHE).join("lock")).context("make the cache's lock")?;
     lock.lock().context("wait for the lab that builds the root file system")?;
@@ -110,7 +112,7 @@ pub fn ensure(tell: Tell) -> Result<PathBuf> {
     Ok(target)
 }
 
-/// What the builder's own machine left in it goes; what must not start is masked.
+/// Removes the files that came from the building machine, and masks the units that must not start.
 fn finish(root: &Path) -> Result<()> {
     fs::write(root.join("etc/machine-id"), "").context("empty the machine id")?;
     for name in ["etc/hostname", "etc/resolv.conf"] {

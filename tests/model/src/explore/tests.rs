@@ -22,7 +22,7 @@ fn reachable(model: &Founding) -> Vec<State> {
 
 #[test]
 fn one_thread_may_ask_for_several_models() {
-    // Paths are told on the thread that asks: what one model made of a view must not answer for another.
+    // Paths are replayed on the calling thread, so one model's cached judgement must not be used for another.
     let node = &named("2-of-3").init_states()[0].nodes[0];
     let view = vec![(1, crate::state::Claim::default(), true)];
     let ask = |model: &Founding| adapter::step(model, 0, node, &view, &Vec::new());
@@ -48,7 +48,7 @@ fn the_views_that_matter_lead_to_every_action_that_all_views_lead_to() {
                 actions.into_iter().collect::<HashSet<_>>()
             };
             let (all, few) = (actions(&all), actions(&few));
-            // To hear of two at once is to hear of one and then of the other.
+            // Seeing two nodes at once is the same as seeing one and then the other.
             let together = |action: &&Action| {
                 let Action::Move(who, Step::Hear(mask)) = action else { return false };
                 let parts = few.iter().filter_map(|few| match few {

@@ -19,7 +19,7 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// With the reason that belongs to the code.
+    /// Builds a failure with the reason that belongs to the code.
     pub fn new(code: u16, message: impl Into<String>) -> Self {
         let reason = match code {
             400 => "BadRequest",
@@ -49,7 +49,6 @@ impl Failure {
         Self::new(500, error)
     }
 
-    /// The body.
     pub fn body(&self) -> Value {
         json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Failure",
                "message": self.message, "reason": self.reason, "code": self.code})

@@ -28,12 +28,12 @@ fn uid() -> String {
     format!("{}-{}-4{}-a{}-{}", &h[..8], &h[8..12], &h[13..16], &h[17..20], &h[20..32])
 }
 
-/// `name` is not there.
+/// The failure for a missing object.
 pub fn not_found(resource: &Resource, name: &str) -> Failure {
     Failure::new(404, format!("{} \"{name}\" not found", resource.qualified()))
 }
 
-/// The object changed meanwhile.
+/// The failure for an object that has changed since it was read.
 pub fn conflict(resource: &Resource, name: &str) -> Failure {
     Failure::new(
         409,
@@ -131,7 +131,7 @@ pub async fn replace(
 /// Writes an object that was just read, if nobody has changed it since.
 ///
 /// # Errors
-/// 409 when somebody has, or a failure of the store.
+/// 409 if the object has changed, or a failure of the store.
 pub async fn renew(
     store: &Store,
     resource: &Resource,
@@ -144,8 +144,8 @@ pub async fn renew(
     written.map_err(|e| Failure::store(&e))?.map(drop).ok_or_else(|| conflict(resource, name))
 }
 
-/// Reads, changes and writes an object. Without a wanted revision it tries again when somebody else was faster.
-/// An object that is being deleted and has no finalizers left disappears.
+/// Reads, changes and writes an object. Without a wanted revision it retries after a conflict. An object that
+/// is being deleted and has no finalizers left disappears.
 ///
 /// # Errors
 /// 404, 409 for a revision that is not the wanted one, or a failure of the store.

@@ -28,8 +28,8 @@ fn object_of(value: &mut Value) -> &mut Map<String, Value> {
     }
 }
 
-/// Kubernetes' strategic merge, for the lists that nodes have: conditions and addresses merge by `type`, finalizers
-/// add up; other lists are replaced.
+/// Kubernetes' strategic merge, for the lists that nodes have: conditions and addresses merge by `type`,
+/// finalizers add up; other lists are replaced.
 pub fn strategic(target: &mut Value, patch: &Value) {
     let Value::Object(changes) = patch else {
         *target = patch.clone();
@@ -71,7 +71,7 @@ fn merge_by_type(slot: &mut Value, items: &[Value]) {
 /// RFC 6902, without `move` and `copy`.
 ///
 /// # Errors
-/// What is wrong with which operation.
+/// The operation that failed, and why.
 pub fn operations(target: &mut Value, patch: &Value) -> Result<(), String> {
     let list = patch.as_array().ok_or("a JSON patch is a list")?;
     for operation in list {

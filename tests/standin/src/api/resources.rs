@@ -1,15 +1,12 @@
 //! The table of served resources, and the paths that name them.
 
-/// One resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Resource {
     /// API group, empty for core.
     pub group: &'static str,
-    /// Version.
     pub version: &'static str,
     /// Plural name in paths.
     pub plural: &'static str,
-    /// Kind.
     pub kind: &'static str,
     /// Whether objects live in a namespace.
     pub namespaced: bool,
@@ -21,19 +18,12 @@ const fn core(plural: &'static str, kind: &'static str, namespaced: bool, stored
     Resource { group: "", version: "v1", plural, kind, namespaced, stored }
 }
 
-/// Nodes.
 pub const NODES: Resource = core("nodes", "Node", false, "minions");
-/// Pods.
 pub const PODS: Resource = core("pods", "Pod", true, "pods");
-/// Secrets.
 pub const SECRETS: Resource = core("secrets", "Secret", true, "secrets");
-/// Events.
 pub const EVENTS: Resource = core("events", "Event", true, "events");
-/// Config maps.
 pub const CONFIG_MAPS: Resource = core("configmaps", "ConfigMap", true, "configmaps");
-/// Namespaces.
 pub const NAMESPACES: Resource = core("namespaces", "Namespace", false, "namespaces");
-/// Leases.
 pub const LEASES: Resource = Resource {
     group: "coordination.k8s.io",
     version: "v1",
@@ -42,7 +32,6 @@ pub const LEASES: Resource = Resource {
     namespaced: true,
     stored: "leases",
 };
-/// Endpoint slices.
 pub const ENDPOINT_SLICES: Resource = Resource {
     group: "discovery.k8s.io",
     version: "v1",
@@ -65,10 +54,9 @@ const fn apps(plural: &'static str, kind: &'static str) -> Resource {
     Resource { group: "apps", version: "v1", plural, kind, namespaced: true, stored: plural }
 }
 
-/// Deployments.
 pub const DEPLOYMENTS: Resource = apps("deployments", "Deployment");
 
-/// Everything served.
+/// All served resources.
 pub const ALL: &[Resource] = &[
     NODES,
     SECRETS,
@@ -85,10 +73,9 @@ pub const ALL: &[Resource] = &[
     apps("daemonsets", "DaemonSet"),
 ];
 
-/// What a request's path names.
+/// The resource and object that a request's path names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
-    /// The resource.
     pub resource: Resource,
     /// Namespace; empty for cluster-wide resources and for lists over all namespaces.
     pub namespace: String,

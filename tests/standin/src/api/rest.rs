@@ -1,4 +1,4 @@
-//! Requests for objects: what the apiserver does with method, path, query and body.
+//! Handles requests for objects as the apiserver does, by method, path, query and body.
 
 use serde_json::{Value, json};
 
@@ -16,11 +16,9 @@ pub struct Request<'a> {
     pub path: &'a str,
     /// Query, undecoded.
     pub query: &'a str,
-    /// Content type.
     pub content_type: &'a str,
-    /// Body.
     pub body: &'a [u8],
-    /// Who asks.
+    /// The authenticated user.
     pub user: &'a User,
 }
 
@@ -71,8 +69,8 @@ fn selects_field(selector: &str, object: &Value) -> bool {
     })
 }
 
-/// Whether this user may do this. Administrators may do everything; a kubelet only what the node authorizer grants
-/// (its own Node, node leases); everybody else reads nodes and endpoint slices.
+/// Whether this user may do this. Administrators may do everything; a kubelet only what the node authorizer
+/// grants (its own Node, node leases); everybody else reads nodes and endpoint slices.
 fn allowed(request: &Request<'_>, target: &Target) -> bool {
     let user = request.user;
     if user.groups.iter().any(|g| g == "system:masters") {
@@ -94,7 +92,7 @@ fn allowed(request: &Request<'_>, target: &Target) -> bool {
             }
             "events" => request.method == "POST" || request.method == "PATCH",
             "services" => reads,
-            // Its own pods: those it runs, and their eviction, which looks at the pod itself.
+            // A kubelet may access the pods that it runs. An eviction checks the pod itself.
             "pods" if target.subresource == "eviction" => request.method == "POST",
             "pods" => {
                 let own = format!("spec.nodeName={node}");
@@ -197,7 +195,7 @@ pub async fn serve(store: &Store, request: &Request<'_>) -> Result<(u16, Value),
     let Target { resource, namespace, name, subresource } = &target;
     let collection = name.is_empty();
     match request.method {
-        // No budgets here: every eviction is granted, and the pod is gone at once.
+        // There are no disruption budgets: every eviction is granted, and the pod is gone at once.
         "POST" if evicts => {
             let pod = objects::get(store, resource, namespace, name).await?;
             let own = request.user.name.strip_prefix("system:node:");
@@ -252,7 +250,7 @@ pub async fn serve(store: &Store, request: &Request<'_>) -> Result<(u16, Value),
                         return Err(Failure::new(415, text));
                     }
                 }
-                // The status and everything else are written separately, as with the real thing.
+                // The status and the rest are written separately, as in the real apiserver.
                 if *resource == NODES {
                     let keep = if subresource.is_empty() { "status" } else { "spec" };
                     next[keep] = current[keep].clone();
@@ -269,7 +267,7 @@ pub async fn serve(store: &Store, request: &Request<'_>) -> Result<(u16, Value),
             if held {
                 return Ok((200, gone));
             }
-            // A Node owns its password: with nothing to wait for both go at once.
+            // A Node owns its password. Without finalizers, both are deleted at once.
             if *resource == NODES {
                 let secret = crate::nodepassword::secret_name(name);
                 match objects::delete(store, &resources::SECRETS, "kube-system", &secret, None).await {

@@ -14,7 +14,6 @@ use crate::paths::Paths;
 /// One value with the revision that wrote it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Key.
     pub key: String,
     /// Value, text.
     pub value: String,
@@ -42,7 +41,7 @@ pub struct Member {
     pub is_learner: bool,
 }
 
-/// What one member says of itself.
+/// The status that one member reports.
 #[derive(Clone, Debug)]
 #[allow(missing_docs)]
 pub struct Status {
@@ -67,7 +66,8 @@ tokio::task_local! {
     static LOCAL_COPY: ();
 }
 
-/// Lets a task read this member's copy without asking the quorum, as a controller reads its cache. Its writes still compare revisions.
+/// Lets a task read this member's copy without asking the quorum, as a controller reads its cache. Its writes
+/// still compare revisions.
 pub async fn from_local_copy<T>(task: impl Future<Output = T>) -> T {
     LOCAL_COPY.scope((), task).await
 }
@@ -110,7 +110,7 @@ fn texts(value: &Value) -> Vec<String> {
 }
 
 impl Client {
-    /// With the etcd client certificate of this data directory.
+    /// Builds a client with the etcd client certificate of this data directory.
     ///
     /// # Errors
     /// When the certificates cannot be read.
@@ -243,7 +243,7 @@ impl Client {
         Ok(done.then(|| signed(&answer["header"]["revision"])))
     }
 
-    /// Deletes whatever is there.
+    /// Deletes a key unconditionally.
     ///
     /// # Errors
     /// As [`Client::call`].
@@ -260,7 +260,8 @@ impl Client {
         answer["ID"].as_str().map(str::to_owned).ok_or_else(|| "etcd gave no lease id".to_owned())
     }
 
-    /// The member list. etcd 3.4 answers it from local state; k3s's etcd asks the quorum first, so this does too.
+    /// The member list. etcd 3.4 answers it from local state; k3s's etcd asks the quorum first, so this does
+    /// too.
     ///
     /// # Errors
     /// As [`Client::call`]; a learner refuses with `etcdserver: rpc not supported for learner`.

@@ -1,4 +1,4 @@
-//! The etcd child: one member, with the settings k3s gives its embedded one, dying with this process.
+//! The etcd child process: one member, with the settings of k3s's embedded etcd. It dies with this process.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -25,7 +25,7 @@ pub struct Plan {
     pub name: String,
     /// Address of peers and clients.
     pub address: String,
-    /// The only loopback address on which it listens, as it stands in a URL.
+    /// The only loopback address on which it listens, in URL form.
     pub loopback: &'static str,
     /// `name=url,…`; empty for an existing member.
     pub initial_cluster: String,
@@ -60,14 +60,15 @@ pub struct Member {
     last_error: Arc<Mutex<String>>,
 }
 
-/// The stand-in asks its own member here, on loopback and without TLS. With TLS, etcd's gateway costs about twice as much.
+/// The stand-in queries its own member on this port, on loopback and without TLS. With TLS, etcd's gateway
+/// costs about twice as much.
 pub const OWN_PORT: u16 = 12_379;
 
-/// For how long an etcd that starts has not set up its listeners yet.
+/// The time that etcd needs after its start to set up its listeners.
 const STARTING: Duration = Duration::from_secs(2);
-/// etcd logs this at every request of the stand-in. k3s speaks gRPC, so its log has no such lines.
+/// etcd logs this at every request of the stand-in. k3s uses gRPC, so its log has no such lines.
 const GATEWAY_WARNING: &str = "ignoring common name in gRPC-gateway proxy request";
-/// Words with which etcd says that it was removed.
+/// Log fragments with which etcd reports its removal.
 const REMOVED: [&str; 3] = [
     "the member has been permanently removed",
     "this member has been permanently removed",
@@ -123,14 +124,14 @@ fn config_text(plan: &Plan, paths: &Paths) -> String {
         config["initial-cluster-state"] = json!(plan.initial_state);
     }
     for (name, value) in plan.extra.iter().filter_map(|arg| arg.split_once('=')) {
-        // Numbers and switches are read as such, as k3s does.
+        // Parse numbers and booleans as such, as k3s does.
         config[name.trim_start_matches('-')] = serde_json::from_str(value).unwrap_or_else(|_| json!(value));
     }
     format!("{config:#}\n")
 }
 
 impl Member {
-    /// Writes etcd's configuration beside its data and starts it.
+    /// Writes etcd's configuration next to its data and starts it.
     ///
     /// # Errors
     /// When the program cannot be started.
@@ -144,14 +145,15 @@ impl Member {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::piped());
-        // etcd speaks sd_notify itself: READY is this program's to say.
+        // etcd supports sd_notify itself, but only this program may send READY.
         command.env_remove("NOTIFY_SOCKET");
         for (name, _) in std::env::vars_os() {
             if name.to_string_lossy().starts_with("ETCD_") {
                 command.env_remove(name);
             }
         }
-        // Many members share the machine that they are tested on. One thread each, and less collecting, costs a fifth less.
+        // Many members share the test machine. One thread each and less garbage collection cut the cost by a
+        // fifth.
         command.env("GOMAXPROCS", "1").env("GOGC", "400");
         prepare_child(&mut command);
         let mut child = command.spawn().map_err(|e| format!("failed to start {}: {e}", plan.program))?;
@@ -179,7 +181,8 @@ impl Member {
             }
             let status = child.wait().await;
             let reason = if removed && born.elapsed() < STARTING {
-                // As k3s does at times, whose select then takes the other error: no tombstone, and it waits for ever.
+                // As k3s sometimes does, when its select takes the other error: it writes no tombstone and
+                // waits forever.
                 logs::error("etcd exited: server is stopping");
                 Exit::Removed
             } else if removed {
@@ -198,7 +201,7 @@ impl Member {
         Ok(Self { pid: Pid::from_raw(pid), stopping, exit, last_error })
     }
 
-    /// The last error etcd called fatal, or what is known instead.
+    /// The last fatal error that etcd logged, or a fallback text.
     pub fn last_error(&self) -> String {
         let text = self.last_error.lock().map(|t| t.clone()).unwrap_or_default();
         if text.is_empty() { "etcd ended".to_owned() } else { text }
@@ -244,7 +247,8 @@ fn write_tombstone(path: &std::path::Path) {
 
 #[allow(unsafe_code)]
 fn prepare_child(command: &mut Command) {
-    // SAFETY: between fork and exec only prctl(2) is called, which is async-signal-safe and allocates nothing.
+    // SAFETY: between fork and exec only prctl(2) is called, which is async-signal-safe and allocates
+    // nothing.
     unsafe {
         command.pre_exec(|| {
             // Go's runtime sleeps for 20 µs at a time while it works. Let the kernel round that up.

@@ -1,12 +1,11 @@
-//! `datastore-endpoint` as kine reads it. The two forms treat a password differently: PostgreSQL's is a URL and wants it
-//! percent-encoded, MySQL's is a DSN of Go's driver and wants it as it is.
+//! `datastore-endpoint` as kine reads it. The two forms treat a password differently: PostgreSQL's is a URL
+//! and wants it percent-encoded, MySQL's is a DSN of Go's driver and wants it as it is.
 
 use std::path::PathBuf;
 
-/// Which database it is.
+/// The type of database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// PostgreSQL.
     Postgres,
     /// MySQL or MariaDB.
     Mysql,
@@ -39,7 +38,7 @@ pub struct Endpoint {
 /// Reads an endpoint.
 ///
 /// # Errors
-/// In the words of kine and its drivers.
+/// The error texts of kine and its drivers.
 pub fn parse(text: &str, files: Files) -> Result<Endpoint, String> {
     match text.split_once("://") {
         Some(("postgres" | "postgresql", rest)) => postgres(rest, files),
@@ -125,7 +124,7 @@ fn decoded(text: &str) -> Result<String, String> {
             continue;
         }
         let byte = tail.get(..2).and_then(|two| hex::decode(two).ok());
-        // k3s quotes the endpoint here, password and all.
+        // k3s quotes the endpoint here, including the password.
         bytes.extend(byte.ok_or(ESCAPE)?);
         rest = &tail[2..];
     }

@@ -1,5 +1,5 @@
-//! kine, as far as a cluster needs it: its table in a real PostgreSQL, MySQL or MariaDB. Every change is a new row; who was first is
-//! decided by the unique index on name and previous revision.
+//! The part of kine that a cluster needs: its table in a real PostgreSQL, MySQL or MariaDB. Every change is a
+//! new row. The unique index on name and previous revision decides between concurrent writers.
 
 pub mod endpoint;
 mod mysql;
@@ -17,7 +17,7 @@ use endpoint::{Endpoint, Kind};
 
 /// How long one statement may take.
 const LIMIT: Duration = Duration::from_secs(10);
-/// How often kine asks a PostgreSQL that does not answer at the start, a second apart.
+/// How many times kine pings an unresponsive PostgreSQL at the start, a second apart.
 const PINGS: u32 = 300;
 /// Latest rows of `id, name, deleted, lease, value`, by a condition on all rows.
 const LATEST: &str = "SELECT id, name, deleted, lease, value FROM kine";
@@ -45,7 +45,7 @@ impl Kine {
     /// Connects and makes the table where it is missing.
     ///
     /// # Errors
-    /// The texts k3s dies with. PostgreSQL is waited for, MySQL is not.
+    /// k3s's fatal error messages. The start waits for PostgreSQL, but not for MySQL.
     pub async fn open(endpoint: &Endpoint) -> Result<Self, String> {
         let database = match endpoint.kind {
             Kind::Postgres => {
@@ -182,7 +182,7 @@ impl Kine {
         }
     }
 
-    /// Deletes whatever is there.
+    /// Deletes a key unconditionally.
     ///
     /// # Errors
     /// The database's text.
@@ -200,7 +200,7 @@ impl Kine {
     }
 }
 
-/// A connection that could not be made, as Go prints it; none where another thing went wrong.
+/// A failed connection attempt as Go prints it; `None` for any other error.
 fn dialled(error: &(dyn std::error::Error + 'static), host: &str, port: u16) -> Option<String> {
     let mut cause = Some(error);
     while let Some(error) = cause {
@@ -214,7 +214,7 @@ fn dialled(error: &(dyn std::error::Error + 'static), host: &str, port: u16) -> 
     None
 }
 
-/// PostgreSQL wants to be told what a bare constant is.
+/// Adds types to bare constants, as PostgreSQL requires.
 fn typed(sql: &str) -> String {
     let sql = sql.replace("SELECT 1, '', 0, 0, NULL", "SELECT 1::bigint, ''::text, 0, 0, NULL::bytea");
     sql.replace("0), '', 0, 0, NULL", "0), ''::text, 0, 0, NULL::bytea")
@@ -226,7 +226,7 @@ fn entry(row: Row) -> Entry {
     Entry { key: row.name, value, revision: row.id }
 }
 
-/// Deletes what has outlived its lease, counted from when this server saw it first.
+/// Deletes keys whose lease has expired, counted from when this server first saw them.
 async fn expire(kine: Kine) {
     let mut seen: BTreeMap<i64, Instant> = BTreeMap::new();
     let sql = format!(
@@ -239,7 +239,7 @@ async fn expire(kine: Kine) {
         for row in rows {
             let since = seen.entry(row.id).or_insert_with(Instant::now);
             if since.elapsed().as_secs() >= row.lease.unsigned_abs() {
-                // Somebody else may have been faster, or have renewed it.
+                // Another server may have deleted or renewed it first.
                 let _ = kine.delete_if(&row.name, row.id).await;
             }
         }

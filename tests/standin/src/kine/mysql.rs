@@ -30,7 +30,7 @@ pub struct Mysql {
 type Columns = (i64, String, i64, i64, Option<Vec<u8>>);
 
 impl Mysql {
-    /// Connects to nothing yet.
+    /// Builds the pool without connecting.
     pub fn new(endpoint: &Endpoint) -> Self {
         let mut builder = OptsBuilder::default()
             .ip_or_hostname(endpoint.host.clone())
@@ -58,7 +58,8 @@ impl Mysql {
         self.pool.get_conn().await.map_err(|e| self.said(&e))
     }
 
-    /// Makes the database if it is missing. Unlike with PostgreSQL, a server that does not answer ends the start.
+    /// Makes the database if it is missing. Unlike with PostgreSQL, a server that does not answer ends the
+    /// start.
     pub async fn make_database(&self) -> Result<(), String> {
         let name = self.options.db_name().unwrap_or_default().to_owned();
         let unnamed = OptsBuilder::from_opts(self.options.clone()).db_name(None::<String>);
@@ -118,7 +119,7 @@ impl Mysql {
             .unwrap_or_else(|_| Err("context deadline exceeded".to_owned()))
     }
 
-    /// Runs kine's insert; gives the id of the new row, if there is one.
+    /// Runs kine's insert. Returns the id of the new row, if there is one.
     pub async fn insert(&self, sql: &str, name: &str, value: Option<&[u8]>) -> Result<Option<i64>, String> {
         let asked = async {
             let mut connection = self.connection().await?;

@@ -1,5 +1,5 @@
-//! Namespaces as Kubernetes stores them: protobuf behind `k8s\0`. Whoever looks for a cluster's identity in its database reads this.
-//! The stand-in keeps its own JSON beside it, in a field that every other reader passes over.
+//! Namespaces as Kubernetes stores them: protobuf after `k8s\0`. A client that looks for a cluster's identity
+//! in its database reads this. The stand-in keeps its own JSON in a field that other readers ignore.
 
 use serde_json::Value;
 
@@ -21,7 +21,7 @@ fn field(out: &mut Vec<u8>, number: u32, content: &[u8]) {
     out.extend_from_slice(content);
 }
 
-/// What is stored for this JSON.
+/// The stored form of this JSON.
 pub fn encode(json: &str) -> Vec<u8> {
     let object: Value = serde_json::from_str(json).unwrap_or_default();
     let text = |name: &str| object["metadata"][name].as_str().unwrap_or_default().as_bytes();

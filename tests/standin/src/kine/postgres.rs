@@ -24,7 +24,7 @@ const SCHEMA: [&str; 7] = [
     "CREATE INDEX IF NOT EXISTS kine_list_query_index on kine(name, id DESC, deleted)",
 ];
 
-/// One connection, made anew when it broke.
+/// One connection, which is reopened when it breaks.
 pub struct Postgres {
     config: Config,
     at: (String, u16),
@@ -33,7 +33,7 @@ pub struct Postgres {
 }
 
 impl Postgres {
-    /// Reads the files and connects to nothing yet.
+    /// Reads the files without connecting.
     pub fn new(endpoint: &Endpoint) -> Result<Self, String> {
         let mut config = Config::new();
         config.host(&endpoint.host).port(endpoint.port).dbname(&endpoint.database);
@@ -86,7 +86,8 @@ impl Postgres {
         Ok(client)
     }
 
-    /// Makes the database if it is missing and the user may. What is in the way is a warning, as in kine.
+    /// Creates the database if it is missing and the user is allowed to. A failure is only a warning, as in
+    /// kine.
     pub async fn make_database(&self) {
         let mut config = self.config.clone();
         let name = config.get_dbname().unwrap_or_default().to_owned();
@@ -132,7 +133,7 @@ impl Postgres {
         match tokio::time::timeout(LIMIT, asked).await {
             Ok(rows) => rows,
             Err(_) => {
-                // A database that hangs answers nothing on this connection any more.
+                // A database that hangs will not answer on this connection again.
                 *self.client.lock().await = None;
                 Err("context deadline exceeded".to_owned())
             }
@@ -158,7 +159,7 @@ impl Postgres {
         rows.iter().map(row).collect::<Result<_, _>>().map_err(|e| said(&e))
     }
 
-    /// Runs kine's insert; gives the id of the new row, if there is one.
+    /// Runs kine's insert. Returns the id of the new row, if there is one.
     pub async fn insert(&self, sql: &str, name: &str, value: Option<&[u8]>) -> Result<Option<i64>, String> {
         let sql = format!("INSERT {sql} ON CONFLICT DO NOTHING RETURNING id");
         let values: [(&(dyn ToSql + Sync), Type); 3] =

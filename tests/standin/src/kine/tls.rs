@@ -1,4 +1,4 @@
-//! What a database's certificate is checked with.
+//! The TLS settings for checking a database's certificate.
 
 use rustls::{ClientConfig, RootCertStore};
 use rustls_pki_types::pem::PemObject;
@@ -18,7 +18,7 @@ pub fn client(files: &Files) -> Result<ClientConfig, String> {
     let path = files.ca.as_deref().unwrap_or(SYSTEM.as_ref());
     let broken = |e: rustls_pki_types::pem::Error| format!("unable to read CA file: {}: {e}", path.display());
     for certificate in CertificateDer::pem_file_iter(path).map_err(broken)? {
-        // Authorities that this library does not take are passed over, as Go does.
+        // Skip CAs that this library rejects, as Go does.
         let _ = roots.add(certificate.map_err(broken)?);
     }
     let builder = ClientConfig::builder().with_root_certificates(roots);

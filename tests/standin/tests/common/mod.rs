@@ -1,4 +1,5 @@
-//! Network namespaces for the stand-in's ports, which are fixed as k3s's are, and processes whose log is waited on.
+//! Network namespaces for the stand-in's ports, which are fixed as k3s's are, and processes whose log is
+//! waited on.
 
 use std::io::{BufRead, BufReader};
 use std::os::unix::net::UnixDatagram;
@@ -10,7 +11,7 @@ use std::time::{Duration, Instant};
 /// Longest wait for anything: etcd's elections alone may take ten seconds.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// What is missing to run these tests, if anything.
+/// The missing prerequisite of these tests, if any.
 pub fn missing() -> Option<&'static str> {
     let runs = |program: &str, argument: &str| {
         Command::new(program).arg(argument).stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok()
@@ -87,7 +88,7 @@ impl Net {
         self.start_as(n, &format!("node{n}"), role, config)
     }
 
-    /// The same under another node name.
+    /// Like `start`, with another node name.
     pub fn start_as(&self, n: usize, name: &str, role: &str, config: &str) -> Host {
         std::fs::write(self.path(n, "config.yaml"), config).unwrap();
         let socket = self.path(n, "notify");
@@ -125,7 +126,7 @@ impl Net {
         serde_json::from_slice(&output.stdout).unwrap_or_default()
     }
 
-    /// Asks again, as fast as the answers come, until one is good.
+    /// Retries without a pause until the condition holds.
     pub fn until(&self, what: &str, good: impl Fn() -> bool) {
         let end = Instant::now() + PATIENCE;
         while !good() {
@@ -173,7 +174,7 @@ impl Host {
         }
     }
 
-    /// Whether a line with this fragment has come by.
+    /// Whether a line with this fragment has been logged.
     pub fn has_logged(&self, fragment: &str) -> bool {
         self.seen.iter().any(|line| line.contains(fragment))
     }

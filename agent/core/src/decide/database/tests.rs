@@ -34,7 +34,7 @@ fn rule(plan: &Plan) -> &str {
     &plan.why[0].rule
 }
 
-/// Goes through the votes of a single machine, until it must start k3s or waits for the database.
+/// Runs the votes of a single machine until it must start k3s or waits for the database.
 fn nominated(seen: &mut Observed, ours: &Settings) -> Plan {
     record(seen).heard.insert(id(1));
     for _ in 0..10 {
@@ -100,7 +100,7 @@ fn a_silent_founder_is_replaced_only_by_an_operators_word() {
     });
     let takes = Act::HoldDatabase { instead: Some(id(2).as_str().to_owned()) };
     assert!(decide(&seen, &ours).acts.contains(&takes));
-    // A machine that speaks is never replaced: its k3s may save its keys at any moment.
+    // A live machine is never replaced: its k3s may save its keys at any moment.
     hears(&mut seen, claim(2, &ours), &ours);
     assert!(!decide(&seen, &ours).acts.contains(&takes));
 }
@@ -117,7 +117,7 @@ fn who_was_overtaken_leaves_the_database_to_the_next_with_its_k3s_stopped_first(
     assert!(!decide(&seen, &ours).acts.contains(&Act::FreeDatabase), "k3s may still run");
     record(&mut seen).data = Data::None;
     assert_eq!(decide(&seen, &ours).acts, [Act::FreeDatabase]);
-    // While it is nominated, or once its cluster is saved, it keeps what it has.
+    // A machine keeps its right while it is nominated, or once its cluster is saved.
     record(&mut seen).proposal = Some(Proposal { ballot: ballot(1, 1), certificate: None });
     assert!(gives_way(&seen).is_none());
     record(&mut seen).proposal = None;
@@ -264,7 +264,7 @@ fn a_new_server_takes_its_name_from_a_silent_kubelet_where_nobody_votes() {
     assert!(takes(&decide(&seen, &ours)).is_none());
 }
 
-/// Node 1 without a role in a cluster of node 2, whose other servers are these; the silent ones are named last.
+/// Node 1 without a role, in a cluster of node 2 that has these other live and silent servers.
 fn newcomer(ours: &Settings, live: &[u8], silent: &[u8]) -> Observed {
     let (mut seen, born) = certified(ours);
     let first_servers = vec![id(2), id(3), id(4)];
@@ -292,7 +292,7 @@ fn a_server_that_may_only_be_rebooting_keeps_its_place() {
         ("two reboot", &[2], &[3, 4], (Role::Agent, "place-kept")),
         ("one was never there", &[2, 3], &[], (Role::Server, "server-vacancy")),
         ("one reboots, and one was never there", &[2], &[4], (Role::Server, "server-vacancy")),
-        // Nobody could promote it later.
+        // No server could promote it later.
         ("none serves", &[], &[2, 3, 4], (Role::Server, "server-vacancy")),
     ] {
         let plan = decide(&newcomer(&ours, live, silent), &ours);
@@ -424,7 +424,7 @@ fn an_old_server_that_returns_is_no_second_cluster() {
     let anew = crate::founding::Certificate { founder: id(3), ..(*born).clone() };
     hears(&mut etcd, server(3, &std::sync::Arc::new(anew), &ours), &ours);
     assert_eq!(rule(&decide(&etcd, &ours)), "two-clusters");
-    // Its file may say nothing of a database.
+    // An agent's configuration need not mention the database.
     let works = settings(&[("MUSTER_ROLE", "agent")]);
     assert_ne!(rule(&decide(&etcd, &works)), "two-clusters");
 }
@@ -442,7 +442,7 @@ fn k3s_begins_anew_with_a_database_that_was_put_back() {
     let plan = decide(&seen, &ours);
     assert_eq!((rule(&plan), &*plan.acts), ("datastore-restored", &[Act::Halt][..]));
     assert!(holds(&Act::Halt, &seen.record, &GuardFacts::new(&seen)).is_ok());
-    // Its revision is raised while k3s is down, and never beside one that runs.
+    // The revision is raised only while k3s is down.
     let mut down = member(&ours, false);
     down.database = restored(true);
     assert_eq!(decide(&down, &ours).acts, [Act::RaiseDatabase]);
@@ -486,7 +486,7 @@ fn a_database_that_is_gone_is_no_matter_of_rights_for_its_cluster() {
     };
     for (fault, wanted) in [
         (Fault::Missing("create the database k3s".to_owned()), "datastore-replaced"),
-        // Who may not look finds nothing.
+        // A user without read permission finds nothing.
         (Fault::Rights("write to the table kine".to_owned()), "datastore-unfit"),
     ] {
         seen.database = gone(fault);

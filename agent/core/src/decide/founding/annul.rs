@@ -1,6 +1,6 @@
 //! Annulment: an operator ends an era. Every machine that may still hold the cluster's data is an objector.
-//! The agent that gets the request and those that hear of it apply this rule; the command prints the result
-//! from the status.
+//! The agent that gets the request and the agents that receive the annulment apply this rule; the command
+//! prints the result from the status.
 //!
 //! It is meant for one case: a machine was chosen as founder and is permanently gone before anybody joined
 //! it.
@@ -23,22 +23,23 @@ use crate::ledger::{Data, Record};
 use crate::types::{Known, NodeId, Phase, Rule, Why};
 
 /// How long the view must be stable before this machine returns to an annulled cluster that still runs. A
-/// founder that comes back alone gives that cluster up as soon as it hears of the annulment.
+/// founder that comes back alone gives that cluster up as soon as it learns of the annulment.
 const STABLE_VIEW_PERIOD: Duration = Duration::from_secs(15);
 
-/// Another machine, as far as it matters here.
+/// The facts about another machine that matter for an annulment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct AnnulPeer {
     id: NodeId,
-    /// Its name; the short form of its identity where nobody here knows it.
+    /// Its name, or its short ID if the name is unknown here.
     name: String,
     address: Option<IpAddr>,
     live: bool,
-    /// Whether its last claim said that it holds data of this cluster.
+    /// Whether its last claim reported data of this cluster.
     holds: bool,
     /// Whether it has begun to join: the founder's own list may show it.
     begun: bool,
-    /// Whether it may have become a server since it was last heard: an agent may not, and holds no data of a cluster whose servers are gone.
+    /// Whether it may have become a server since it was last seen. An agent cannot have, and holds no data of
+    /// a cluster whose servers are gone.
     may_join: bool,
     /// Whether it is an agent, which has none of the cluster's own data.
     agent: bool,
@@ -51,9 +52,9 @@ pub struct Objectors {
     pub own: bool,
     /// Names of live machines that hold data of the cluster.
     pub live: BTreeSet<String>,
-    /// Names of silent machines that hold some, or may.
+    /// Names of silent machines that hold data, or might.
     pub silent: BTreeSet<String>,
-    /// Names of live agents: their pods may need a server that nobody hears of here.
+    /// Names of live agents. Their pods may depend on a server that is not visible from here.
     pub agents: BTreeSet<String>,
 }
 
@@ -117,7 +118,7 @@ fn began(seen: &Observed) -> bool {
 /// The objectors to an annulment on this machine. `destroyed` names silent machines that, according to the
 /// operator, will never start with their disks again.
 ///
-/// The founder does not object if this machine took part in the founding and nobody has begun to join. The
+/// The founder does not object if this machine took part in the founding and no peer has begun to join. The
 /// operator then means the founder, and no other machine can have data.
 fn against(seen: &Observed, others: &[AnnulPeer], destroyed: &BTreeSet<String>) -> Objectors {
     let (record, me) = (&*seen.record, &seen.node);
@@ -125,7 +126,7 @@ fn against(seen: &Observed, others: &[AnnulPeer], destroyed: &BTreeSet<String>) 
         Data::Member { .. } => record.served || founder(record) != Some(&me.id),
         Data::Recovering { .. } => true,
         Data::Joining { .. } => seen.k3s.votes() || seen.k3s.ready == Known::Yes(true),
-        // A provisional cluster is worth nothing before it is chosen, and nobody joins it.
+        // A provisional cluster has no value before it is chosen, and no machine joins it.
         Data::None | Data::Provisional { .. } | Data::Discarding { .. } => false,
     };
     let listed = record.certificate.as_ref().is_some_and(|known| known.first_servers.contains(&me.id));
@@ -168,13 +169,13 @@ fn is_replaced(gone: &AnnulPeer, me: &NodeFacts, others: &[AnnulPeer]) -> bool {
     here || others.iter().any(lives)
 }
 
-/// Who founded the cluster of this era, as far as this machine knows: by the certificate, or by its own vote.
+/// The founder of this era's cluster, according to the certificate or this machine's own vote.
 fn founder(record: &Record) -> Option<&NodeId> {
     let voted = || record.register.accepted.as_ref().map(|accepted| &accepted.certificate);
     record.certificate.as_ref().or_else(voted).map(|certificate| &certificate.founder)
 }
 
-/// Machines that the ledger remembers and gossip does not know: they may be anything.
+/// Machines that are in the ledger but not in gossip. Their state is unknown.
 fn remembered(record: &Record, known: &BTreeSet<&NodeId>) -> Vec<AnnulPeer> {
     let met = record.peers.iter().map(|(id, peer)| (id, peer.name.clone(), Some(peer.address.ip())));
     let listed = record.certificate.as_ref().map(|certificate| certificate.first_servers.as_slice());
@@ -195,7 +196,7 @@ fn remembered(record: &Record, known: &BTreeSet<&NodeId>) -> Vec<AnnulPeer> {
         .collect()
 }
 
-/// Whether a claim is that of a machine that holds data of a cluster of this era, or of an earlier one.
+/// Whether the claim's machine holds data of a cluster of this era or an earlier one.
 fn holds(claim: &Claim, era: u64) -> bool {
     let says = claims_data(claim.role, claim.phase, claim.voter, claim.ready);
     // The founder counts as holding data even before its k3s starts.
@@ -228,7 +229,8 @@ pub fn stands(seen: &Observed) -> Objectors {
     against(seen, &others(seen, seen.record.era), &BTreeSet::new())
 }
 
-/// The annulment that this machine follows, or why it does not follow the one that was asked for or heard; none where there is none.
+/// The annulment that this machine follows, or why it refuses the one that was requested or received. `None`
+/// if there is no annulment.
 pub(in crate::decide) fn judge(seen: &Observed, settings: &Settings) -> Option<Result<Annulment, Refused>> {
     let record = &seen.record;
     if let Some(request) = seen.annul.as_ref().filter(|request| request.era == record.era) {
@@ -348,7 +350,7 @@ fn successor(seen: &Observed) -> Option<&Claim> {
 /// An annulment that is not followed.
 pub(in crate::decide) struct Refused {
     pub(in crate::decide) why: Why,
-    /// Whether it was asked for on this machine.
+    /// Whether it was requested on this machine.
     pub(in crate::decide) asked: bool,
 }
 
@@ -383,7 +385,7 @@ fn heard(seen: &Observed, settings: &Settings, era: u64) -> Objectors {
     against
 }
 
-/// Whether a live machine knows of a cluster that came after this era.
+/// Whether a live machine knows of a cluster that followed this era.
 fn is_over(seen: &Observed, era: u64) -> bool {
     seen.live().any(|claim| claim.certificate.as_ref().is_some_and(|certificate| certificate.era > era))
 }
@@ -401,8 +403,9 @@ fn is_superseded(seen: &Observed) -> bool {
         && seen.live().any(|claim| claim.serves() && claim.certificate.as_deref().is_some_and(is_new))
 }
 
-/// Whether this machine would lose data in use if it followed an annulment: those of a cluster that it joined, or founded with others in
-/// it. A founder that is alone gives its cluster up, as long as it was to have more servers and nobody can have joined it.
+/// Whether following an annulment would lose data in use: the data of a cluster that this machine joined, or
+/// that it created and others joined. A lone founder gives its cluster up if more servers were wanted and no
+/// machine can have joined.
 fn in_use(seen: &Observed, settings: &Settings, others: &[AnnulPeer]) -> bool {
     let record = &seen.record;
     let Data::Member { .. } = &record.data else {
@@ -430,7 +433,8 @@ fn in_use(seen: &Observed, settings: &Settings, others: &[AnnulPeer]) -> bool {
 /// Reasons whose advice is to annul. They come only from claims, which do not show who else may have joined.
 const LEAD_HERE: [Rule; 3] = [Rule::VotedFounderSilent, Rule::VotedParametersDiffer, Rule::BallotsUsedUp];
 
-/// Takes the advice to annul out of a plan while somebody may hold data of the cluster that may have been chosen.
+/// Removes the advice to annul from a plan while some machine may hold data of a cluster that may have been
+/// chosen.
 pub(in crate::decide) fn temper(seen: &Observed, plan: &mut Plan) {
     let mut leads = plan.why.iter_mut().filter(|why| why.is_any(&LEAD_HERE)).peekable();
     if leads.peek().is_none() {
@@ -452,7 +456,7 @@ pub(in crate::decide) fn temper(seen: &Observed, plan: &mut Plan) {
     }
 }
 
-/// What an annulment does here.
+/// Plans this machine's response to an annulment.
 pub(in crate::decide) fn follow(seen: &Observed, settings: &Settings, annulment: &Annulment) -> Plan {
     let mut next = Record::clone(&seen.record);
     next.open_next_era(annulment.clone());
@@ -503,7 +507,7 @@ pub(in crate::decide) fn annulled_but_live(seen: &Observed) -> Option<Plan> {
 /// server was seen serving the same cluster, or if there is nothing to lose.
 ///
 /// # Errors
-/// With the reason, where nobody else is known to have them.
+/// Returns the reason if no other machine is known to have the data.
 pub(in crate::decide) fn gives_up(seen: &Observed, settings: &Settings, next: &Record) -> Result<(), Why> {
     let record = &seen.record;
     let kept = match &record.data {

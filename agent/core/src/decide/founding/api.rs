@@ -10,12 +10,13 @@ use crate::types::{CaHash, Known, Rule, Why};
 
 /// Why an API address keeps this machine from voting and from creating a cluster.
 ///
-/// An address that does not answer usually belongs to a load balancer that has no server behind it yet: it takes connections and closes
-/// them, or lets them time out. A cluster that this machine cannot reach looks the same. The founders tell the two apart. Each cluster of
-/// this group was chosen by `founders` machines out of those that may vote, and each of them keeps that on its disk. If all machines that
-/// may vote are up and none of them knows a cluster, there is none, unless more of them were replaced than founding is safe for at all
-/// (docs/development/founding.md, "The bound"). So the address adds nothing to the votes, and is not waited for. Where `founders` is only
-/// a number, nobody knows all machines that may vote: there the address must answer.
+/// An address that does not answer usually belongs to a load balancer that has no server behind it yet: it
+/// accepts connections and closes them, or lets them time out. A cluster that this machine cannot reach looks
+/// the same. The founders tell the two apart. Each cluster of this group was chosen by `founders` machines
+/// out of those that may vote, and each of them keeps that on its disk. If all machines that may vote are up
+/// and none of them knows a cluster, there is none, unless more of them were replaced than founding is safe
+/// for at all (docs/development/founding.md, "The bound"). So founding does not wait for the address in that
+/// case. If `founders` is only a number, the full set of voters is unknown, so the address must answer.
 pub(in crate::decide) fn hinders(seen: &Observed, settings: &Settings) -> Option<Why> {
     let other = |answer: &Known<CaHash>| answer.yes().is_some_and(|ca| !is_provisional(seen, ca));
     if let Some((address, _)) = seen.api.iter().find(|(_, answer)| other(answer)) {
@@ -43,7 +44,8 @@ pub(in crate::decide) fn hinders(seen: &Observed, settings: &Settings) -> Option
     Some(Why::new(Rule::ApiUnknown, detail, next))
 }
 
-/// Whether this CA is that of a provisional cluster of this group: a balancer leads to it as soon as its k3s listens.
+/// Whether this CA belongs to a provisional cluster of this group. A balancer forwards to it as soon as its
+/// k3s listens.
 fn is_provisional(seen: &Observed, ca: &CaHash) -> bool {
     let own = matches!(seen.record.data, Data::Provisional { .. }) && seen.k3s.disk_ca.yes() == Some(ca);
     own || nominees(seen).any(|claim| {
@@ -53,7 +55,7 @@ fn is_provisional(seen: &Observed, ca: &CaHash) -> bool {
     })
 }
 
-/// Asks the nominees for their CAs: one that is not on a proposal yet may be what answers at the address.
+/// Requests the nominees' CAs, because a CA that is not on a proposal yet may be the one at the address.
 pub(in crate::decide) fn asks(seen: &Observed) -> Vec<Act> {
     let addresses = nominees(seen).map(|claim| claim.address);
     addresses
@@ -98,7 +100,7 @@ mod tests {
             (&single, &[], None),
             (&listed, &[2], Some("Not up yet: 10.0.0.3")),
             (&listed, &[2, 4, 5, 6], Some("Not up yet: 10.0.0.3")),
-            // More machines than these may vote, and have.
+            // More machines than these may vote, and may have voted.
             (&number, &[2, 3], Some(r#"founders = ["10.0.0.1", "10.0.0.2", "10.0.0.3"]"#)),
         ] {
             let why = hinders(&behind(silent(), others, ours), ours);
@@ -108,16 +110,17 @@ mod tests {
                 assert!(why.next.ends_with(words) && why.detail.ends_with("tls handshake eof"), "{why:?}");
             }
         }
-        // One of them is here and does not vote: it may know more than it can say.
+        // One founder is up but does not vote: it may know of a cluster that it cannot report.
         let mut seen = behind(silent(), &[2], &listed);
         hears(&mut seen, Claim { eligible: false, ..claim(3, &listed) }, &listed);
         assert!(hinders(&seen, &listed).is_some());
-        // One that answers stops everybody, whoever is here.
+        // An address that answers blocks the founding, whichever founders are up.
         let answers = behind(Known::Yes(CaHash::from_digest(&[1; 32])), &[2, 3], &listed);
         assert_eq!(hinders(&answers, &listed).unwrap().rule, Rule::ApiAnswers);
     }
 
-    /// The balancer leads to the founder as soon as its k3s listens. Votes that stop then never end the founding.
+    /// The balancer forwards to the founder as soon as its k3s listens. If voting stopped then, the founding
+    /// would never finish.
     #[test]
     fn the_cluster_that_is_voted_for_is_not_another_one() {
         let ours = settings(&[]);

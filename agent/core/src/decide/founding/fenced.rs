@@ -1,5 +1,5 @@
 //! Why a machine without a certificate may neither vote nor create a cluster. It keeps listening: a
-//! certificate from the others ends the wait.
+//! certificate from its peers ends the wait.
 
 use super::{api, founders};
 use crate::config::{FoundingMode, Settings};

@@ -40,7 +40,8 @@ pub(in crate::decide) fn missing(seen: &Observed, settings: &Settings) -> Vec<Ip
     settings.listed_founders.difference(&up).copied().collect()
 }
 
-/// The identities that were heard and count towards the bound. A list begins a count of its own: under it, only the listed machines vote.
+/// The identities seen so far that count towards the bound. A list of founders starts a separate count, in
+/// which only the listed machines vote.
 pub(in crate::decide) fn heard(seen: &Observed, settings: &Settings) -> BTreeSet<NodeId> {
     let record = &seen.record;
     let counts =
@@ -68,8 +69,8 @@ pub(in crate::decide) fn explain(seen: &Observed, settings: &Settings, why: &mut
                         --yes"
                 .into();
         }
-        // A machine that has heard too many voters stops taking part, so the others may never reach that
-        // count themselves.
+        // A machine that has seen too many voters stops taking part, so the others may never reach that count
+        // themselves.
         (true, false) => {
             let parked = |peer: &&Peer| peer.live && peer.claim.why == Rule::TooManyFounders;
             if let Some(peer) = seen.peers.peers.values().find(parked) {
@@ -98,7 +99,7 @@ fn up(seen: &Observed) -> BTreeSet<IpAddr> {
     live.map(|claim| claim.address).chain([seen.node.address]).map(|ip| ip.to_canonical()).collect()
 }
 
-/// The lowest address of them: machines that hear each other name the same one.
+/// The lowest of their addresses. Machines that see each other pick the same one.
 pub(in crate::decide) fn lowest(seen: &Observed) -> IpAddr {
     up(seen).first().copied().unwrap_or(seen.node.address)
 }
@@ -113,7 +114,7 @@ fn line(seen: &Observed, settings: &Settings) -> String {
     format!("founders = [{}]", named.join(", "))
 }
 
-/// `10.0.0.11, 10.0.0.12 and 10.0.0.13`.
+/// Formats a list such as `10.0.0.11, 10.0.0.12 and 10.0.0.13`.
 pub(in crate::decide) fn words(addresses: &[IpAddr]) -> String {
     let texts: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
     match texts.split_last() {

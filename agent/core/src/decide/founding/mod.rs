@@ -1,7 +1,7 @@
-//! Before there is a cluster: who stays out, who votes, and who creates it.
+//! The rules before a cluster exists: which machines stay out, which vote, and which one creates it.
 //!
 //! ```text
-//!  gather --> nominate --> promises --> provisional cluster --> propose --> votes (after a live check) --> chosen
+//!  gather --> nominate --> promises --> provisional cluster --> propose --> live check, votes --> chosen
 //!                 ^            |                                               |
 //!                 +-- overtaken, or the nominee is gone -----------------------+
 //! ```

@@ -1,4 +1,4 @@
-//! A cluster that begins with a backup, after the loss of all servers: which backup, and how far the restore is.
+//! Restores a cluster from a backup after all servers were lost: picks the backup and tracks the progress.
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ pub(super) fn automatic<'a>(seen: &'a Observed, settings: &Settings) -> Option<&
     (restores && found.silent_for.yes().is_some_and(|silent| *silent >= HEARTBEAT_TIMEOUT)).then_some(found)
 }
 
-/// The era that a restore on this machine ends, and the reason. It tells a server of that era that its data
+/// The era that a restore on this machine ends, and the reason. It shows a server of that era that its data
 /// is old.
 pub(super) fn ends(seen: &Observed, settings: &Settings) -> Option<(u64, String)> {
     let record = &seen.record;
@@ -61,7 +61,8 @@ pub(super) fn backup_after(seen: &Observed, settings: &Settings, era: u64) -> Op
     request.or_else(heard).or_else(allowed)
 }
 
-/// The backup that an operator named on this machine for the founding of this era, or that this machine began the era with.
+/// The backup that an operator named on this machine for the founding of this era, or that this machine began
+/// the era with.
 pub(crate) fn requested_backup(seen: &Observed) -> Option<String> {
     match seen.permission.opened.as_ref().filter(|request| request.era == seen.record.era) {
         Some(request) => request.restores.clone(),
@@ -111,7 +112,7 @@ pub(super) fn progress(seen: &Observed) -> Option<Why> {
     }
 }
 
-/// What a nominee does instead of starting k3s, until its backup is restored.
+/// The steps that a nominee takes instead of starting k3s, until its backup is restored.
 pub(super) fn steps(seen: &Observed) -> Option<Vec<Act>> {
     let Data::Provisional { ballot, restores: Some(backup) } = &seen.record.data else { return None };
     let due = match &seen.heal.restore.reset {

@@ -1,7 +1,9 @@
-//! The founding judgement: a pure function from what this node has on disk and what the others signed to the next moves.
+//! The founding algorithm: a pure function from this node's disk state and its peers' signed claims to the
+//! next moves.
 //!
 //! The same function runs in the agent, in the tests of every interleaving, and in the simulator. It returns
-//! at most one durable move at a time; the caller writes it, sees it written, publishes it, and asks again.
+//! at most one durable move at a time. The caller writes the move, confirms the write, publishes it, and
+//! calls again.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeSet;
@@ -13,7 +15,8 @@ use crate::founding::{Accepted, Ballot, Certificate, Proposal, Register};
 use crate::types::zones::Zones;
 use crate::types::{Known, NodeId, Phase, Rule, Why};
 
-/// Judges the founding for a node that knows no certificate and whose own checks (host, ledger, fence) have passed.
+/// Judges the founding for a node that knows no certificate and whose own checks (host, ledger, fence) have
+/// passed.
 pub fn judge(own: &Own, others: &[Other], terms: &Terms, check: &dyn LiveCheck) -> Judgement {
     let same_era = |other: &&Other| other.era == own.era;
     let registers: Registers = others
@@ -23,7 +26,8 @@ pub fn judge(own: &Own, others: &[Other], terms: &Terms, check: &dyn LiveCheck) 
         .chain([(&own.id, &own.register)])
         .collect();
 
-    // How many votes a certificate needs is one of the parameters: votes cast under others are counted by those who share them.
+    // The number of votes that a certificate needs is a parameter. Votes cast under other parameters are
+    // counted only by machines that share them.
     let voted =
         |register: &Register| register.accepted.as_ref().is_some_and(|a| fits(&a.certificate, own, terms));
     let ours: Registers = registers.iter().filter(|(_, r)| voted(r)).map(|(id, r)| (*id, *r)).collect();
@@ -62,7 +66,7 @@ fn begun(
     check: &dyn LiveCheck,
 ) -> Judgement {
     let same_era = |other: &&Other| other.era == own.era;
-    // Every identity ever heard counts against the bound, so it is saved before any promise. This includes
+    // Every identity ever seen counts against the bound, so it is saved before any promise. This includes
     // machines that promised or voted and are no longer eligible, and nominees known only by their ballot.
     let eligible = others.iter().filter(same_era).filter(|other| other.eligible).map(|other| &other.id);
     let known = registers.iter().flat_map(|(owner, register)| {
@@ -109,7 +113,8 @@ fn begun(
         .filter(|o| o.live && o.eligible && o.parameters == terms.parameters)
         .collect();
     match vote(own, &voters, registers, terms, check) {
-        // A certificate that cannot be proven must not hold up the rest: this node may still withdraw, or go next itself.
+        // A certificate that cannot be proven must not hold up the rest: this node may still withdraw, or
+        // nominate itself next.
         Some(unproven) if !unproven.is_durable() => {
             let other = propose(own, &voters, registers, terms, check);
             if other.is_durable() { other } else { unproven }
@@ -119,12 +124,12 @@ fn begun(
     }
 }
 
-/// `1 node`, `2 nodes`.
+/// Formats a count: `1 node`, `2 nodes`.
 fn counted(count: usize, what: &str) -> String {
     format!("{count} {what}{}", if count == 1 { "" } else { "s" })
 }
 
-/// Whether a certificate is of this node's era and parameters.
+/// Whether a certificate has this node's era and parameters.
 fn fits(certificate: &Certificate, own: &Own, terms: &Terms) -> bool {
     certificate.era == own.era && certificate.parameters_hash == terms.parameters
 }
@@ -170,7 +175,8 @@ fn vote(
             "this node does not vote for it",
         ));
     }
-    // The founder votes last: its own vote for a cluster that nobody else can reach would bind every later ballot to it.
+    // The founder votes last: its own vote for a cluster that no peer can reach would bind every later
+    // ballot to it.
     if certificate.founder == own.id && votes(registers, ballot) + 1 < terms.founders {
         return None;
     }
@@ -213,7 +219,7 @@ fn votes(registers: &Registers, ballot: &Ballot) -> usize {
     registers.values().filter(|r| r.accepted.as_ref().is_some_and(|a| a.ballot == *ballot)).count()
 }
 
-/// The proposer's part: carries this node's ballot through, or nominates it when it is the best that is live.
+/// The proposer's part: advances this node's ballot, or nominates this node if it is the best live one.
 fn propose(
     own: &Own,
     voters: &[&Other],
@@ -453,7 +459,8 @@ fn own_value(own: &Own, voters: &[&Other], terms: &Terms) -> Judgement {
     }
 }
 
-/// The founder first, then the best-ranked live voters, as many as servers are wanted, spread over the zones.
+/// Picks the first servers: the founder, then the best-ranked live voters up to the wanted number, spread
+/// over the zones.
 fn first_servers(own: &Own, voters: &[&Other], terms: &Terms) -> Vec<NodeId> {
     let mut left: Vec<&Other> = voters.to_vec();
     let mut zones = Zones::of([terms.zone.as_str()]);

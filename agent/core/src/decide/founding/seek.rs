@@ -32,7 +32,7 @@ impl LiveCheck for Checks<'_> {
 }
 
 pub(in crate::decide) fn decide(seen: &Observed, settings: &Settings) -> Plan {
-    // A provisional cluster runs, or is brought up, whatever the vote is doing: a crash resumes it here.
+    // Keep a provisional cluster running in any state of the vote. This also resumes it after a crash.
     let keep_up = keep_provisional(seen);
     let mut plan = fenced::decide(seen, settings).unwrap_or_else(|| judged(seen, settings));
     if plan.commit.is_none() && plan.phase != Phase::Parked {
@@ -85,7 +85,8 @@ fn judged(seen: &Observed, settings: &Settings) -> Plan {
     plan.why = judgement.why;
     plan.why.iter_mut().for_each(|why| founders::explain(seen, settings, why));
     if let Some(report) = trust::unconfirmed(seen, settings) {
-        // If the report is true, the missing voters have stopped voting, and the wait for them has no end.
+        // If the report is true, the missing voters have stopped voting, and waiting for them would never
+        // end.
         let lacks_voters = plan.why.first().is_some_and(|why| why.is_any(&LACKS_VOTERS));
         plan.why.insert(if lacks_voters { 0 } else { plan.why.len() }, report);
     }
@@ -147,8 +148,8 @@ fn judged(seen: &Observed, settings: &Settings) -> Plan {
 fn own(seen: &Observed, settings: &Settings) -> Own {
     let record = &seen.record;
     let provisional = match (&record.data, serves(seen)) {
-        // Others vote for what they see, so show a restored cluster only once no other machine can restore
-        // it.
+        // Peers vote for a cluster once it is published, so publish a restored one only when no other machine
+        // can restore it.
         (Data::Provisional { restores, .. }, Some(ca)) if restores.is_none() || seen.heal.restore.sealed => {
             Known::Yes(ca.clone())
         }
@@ -170,8 +171,8 @@ fn own(seen: &Observed, settings: &Settings) -> Own {
     }
 }
 
-/// The CA of the cluster that runs here, once it outlives a power cut: k3s writes its keys to etcd when etcd is healthy, while its API starts,
-/// and without them it never starts again.
+/// The CA of the local cluster, once the cluster would survive a power cut. k3s writes its keys to etcd when
+/// etcd is healthy, while its API starts, and can never start again without them.
 fn serves(seen: &Observed) -> Option<&CaHash> {
     let ca = seen.k3s.disk_ca.yes().filter(|disk| seen.k3s.served_ca.yes() == Some(disk))?;
 
@@ -198,7 +199,7 @@ fn not_empty(seen: &Observed) -> Option<Why> {
     Some(Why::new(Rule::DataNotEmpty, detail, next))
 }
 
-/// Whether this node may start a founding. An operator's request counts on every machine that hears of it, so
+/// Whether this node may start a founding. An operator's request counts on every machine that receives it, so
 /// one request is enough.
 fn permission(seen: &Observed, settings: &Settings) -> Permission {
     let opened = seen.opened().is_some()

@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::founding::{Accepted, Ballot, Certificate, Permission, Proposal, Register};
 use crate::types::{CaHash, ClusterId, Known, NodeId, ParametersHash, Phase, Rule, Why};
 
-/// What this node has on its own disk. Never taken from gossip.
+/// This node's state on disk. Never taken from gossip.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Own {
     pub id: NodeId,
@@ -20,24 +20,24 @@ pub struct Own {
     pub proposal: Option<Proposal>,
     /// Highest ballot counter it ever used.
     pub ballot_counter: u64,
-    /// Server-eligible identities ever heard in this era, its own included, as they are on disk.
+    /// All server-eligible identities seen in this era, including its own, as stored on disk.
     pub heard: BTreeSet<NodeId>,
     /// The CA of the provisional cluster that runs here, once its etcd is healthy: the proof that it works.
     pub provisional: Known<CaHash>,
 }
 
-/// Another server-eligible node, as its own signed claim says.
+/// Another server-eligible node, as described by its signed claim.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Other {
     pub id: NodeId,
-    /// Its name, for people.
+    /// Display name.
     pub name: String,
     /// Whether the failure detector considers it live.
     pub live: bool,
     /// Whether it claims that it may vote and create the cluster.
     pub eligible: bool,
-    /// Whether the parameters give it no vote, because they list other machines as founders. What it promised under other parameters does
-    /// not count towards the bound.
+    /// Whether the parameters give it no vote, because they list other machines as founders. Its promises
+    /// under other parameters do not count towards the bound.
     pub unlisted: bool,
     pub era: u64,
     /// Hash of its parameters.
@@ -47,7 +47,7 @@ pub struct Other {
     pub proposal: Option<Proposal>,
     /// Rank by fitness; more is better.
     pub fitness: u8,
-    /// Its failure domain; empty when it knows none.
+    /// Its failure domain; empty if unknown.
     pub zone: String,
 }
 
@@ -56,17 +56,17 @@ pub struct Other {
 pub struct Terms {
     /// Votes a certificate needs.
     pub founders: usize,
-    /// Servers the certificate lists at most.
+    /// Maximum number of servers on the certificate.
     pub servers: usize,
     /// Hash of this node's parameters.
     pub parameters: ParametersHash,
     /// This node's fitness.
     pub fitness: u8,
-    /// This node's failure domain; empty when it knows none.
+    /// This node's failure domain; empty if unknown.
     pub zone: String,
     /// How long the set of live eligible nodes has been unchanged.
     pub settled_for: Duration,
-    /// How long it must be.
+    /// How long that set must be unchanged.
     pub settle: Duration,
     /// How long the highest proposal of another live node has been watched without an outcome.
     pub nominee_watched_for: Duration,
@@ -82,14 +82,16 @@ pub struct Terms {
 
 /// Recent results of fetching `/cacerts` from founders.
 pub trait LiveCheck {
-    /// The hash served at an address: yes, absent (nothing answers), unknown (not asked yet, or no clear answer).
+    /// The hash served at an address: yes, absent (nothing answers), unknown (not asked yet, or no clear
+    /// answer).
     fn served(&self, address: IpAddr) -> Known<CaHash>;
 }
 
-/// One move. All but [`Move::Check`] and [`Move::StartProvisional`] change the ledger and are synced before they are published.
+/// One move. All but [`Move::Check`] and [`Move::StartProvisional`] change the ledger and are synced before
+/// they are published.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Move {
-    /// Record the identities heard, before making any promise.
+    /// Record the identities seen, before making any promise.
     Hear(BTreeSet<NodeId>),
     /// Store the certificate that was chosen.
     Store(Arc<Certificate>),
@@ -103,14 +105,14 @@ pub enum Move {
     Propose(Arc<Certificate>),
     /// Give up this node's ballot: a higher one was promised elsewhere.
     Withdraw,
-    /// Ask what a founder's address serves.
+    /// Fetch the CA served at a founder's address.
     Check(IpAddr),
     /// Start the provisional cluster.
     StartProvisional,
 }
 
 impl Move {
-    /// Whether it changes the ledger: it is synced before it is published.
+    /// Whether the move changes the ledger, and so must be synced before it is published.
     pub fn is_durable(&self) -> bool {
         !matches!(self, Move::Check(_) | Move::StartProvisional)
     }

@@ -1,4 +1,5 @@
-//! The judgement by cases, and in thousands of seeded histories; controls show that the checks can fail.
+//! Tests of the founding algorithm: single cases, thousands of seeded histories, and controls that prove the
+//! checks can fail.
 
 mod cases;
 mod checker;

@@ -2,9 +2,10 @@
 //!
 //! Anyone with the cluster token can claim either under a new identity. The invariant: a machine that has
 //! promised stores only a chosen certificate, whatever one machine outside the founding reports. Any other
-//! machine knows no peers: it listens briefly and accepts what nobody contradicts.
+//! machine knows no peers: it listens briefly and accepts an uncontradicted claim.
 //!
-//! Claims of version 0.1.0 are enough for this: they are signed, and hold their owner's vote or the certificate that it knows to be chosen.
+//! Claims of version 0.1.0 are enough for this: they are signed, and hold their owner's vote or the
+//! certificate that it knows to be chosen.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,7 +20,8 @@ use crate::gossip::Claim;
 use crate::ledger::Record;
 use crate::types::{NodeId, Phase, Rule, Why};
 
-/// How long a machine listens before it takes the first certificate that it hears. If others know another one, they are heard by then.
+/// How long a machine listens before it accepts the first certificate that it receives. Any conflicting
+/// certificate arrives within this time.
 const LISTEN_PERIOD: Duration = Duration::from_secs(3);
 
 /// The plan of a machine without a certificate, when others claim to know one of this era.
@@ -139,7 +141,8 @@ fn votes_last(seen: &Observed, certificate: &Certificate) -> bool {
     certificate.founder == *id && !voted && theirs.chain(&record.proposal).any(asked)
 }
 
-/// Whether this machine voted for a founder that claims to be chosen. A founder that lies misleads only its own voters.
+/// Whether this machine voted for a founder that claims to be chosen. A founder that lies misleads only its
+/// own voters.
 fn voted_for_claimant(seen: &Observed, certificate: &Certificate) -> bool {
     let voted = seen.record.register.accepted.as_ref().is_some_and(|vote| *vote.certificate == *certificate);
     let founder = seen.peers.peers.get(&certificate.founder);
@@ -158,7 +161,7 @@ fn is_voted_on(seen: &Observed, certificate: &Certificate) -> bool {
     })
 }
 
-/// Whether this machine believes an annulment: a machine of the founding has gone on to the next era, or
+/// Whether this machine accepts an annulment: a machine of the founding has moved to the next era, or
 /// `founders` others have. The second rule is for a machine that returns to a group in which all others were
 /// replaced: it knows none of them, and must not stay behind forever.
 pub(in crate::decide) fn ends(seen: &Observed, settings: &Settings, annulment: &Annulment) -> bool {

@@ -1,4 +1,4 @@
-//! Every step with its guard: what allows it, and what refuses it.
+//! Tests of when each step's guard allows or refuses it.
 
 use std::collections::BTreeSet;
 
@@ -62,7 +62,8 @@ fn states() -> Vec<(&'static str, Data)> {
     ]
 }
 
-/// Steps that rest on the ledger alone, or whose other facts all say yes here: in which states each may be done.
+/// Lists the states that allow each step that depends only on the ledger, or whose other facts all allow it
+/// here.
 #[test]
 fn the_ledger_says_which_steps_may_be_done() {
     let all = "none provisional joins-server joins-agent server agent fencing resetting starting discarding";
@@ -123,7 +124,7 @@ fn a_drill_stops_a_server_only_where_all_others_vote_and_are_a_majority() {
         (&[1, 2], &[1, 2], false),
         (&[1], &[1], false),
         (&[1, 2, 3, 4, 5], &[1, 2, 3, 4, 5], true),
-        // A majority would be left, and the cluster is not healthy.
+        // A majority would remain, but the cluster is not healthy.
         (&[1, 2, 3, 4, 5], &[1, 2, 3, 4], false),
     ] {
         let facts = GuardFacts { quorum: quorum(voters, alive), ..facts() };
@@ -144,7 +145,7 @@ fn a_cluster_is_founded_only_for_a_provisional_one_and_beside_no_certificate() {
     }
 }
 
-/// What was not asked, or was not answered, refuses every step that asks for it.
+/// A step is refused if a fact that it needs was not fetched or is unknown.
 #[test]
 fn without_an_answer_nothing_is_done_that_asks() {
     let why = || Why::named("dead", "", "");

@@ -15,23 +15,23 @@ use crate::decide::rules::Case;
 use crate::gossip::Ask;
 use crate::types::{Datastore, Known, Rule, Why};
 
-/// How long a fact that needs no grace must have lasted: claims and lists are seconds apart.
+/// How long a fact without a grace period must have lasted, because claims and lists are read seconds apart.
 pub const SETTLE_PERIOD: Duration = Duration::from_secs(8);
 /// How long the deletion of a dead server's Node may take: k3s removes the member first, within seconds, and
 /// retries forever if the Node lacks the metadata for that.
 pub const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The healer's rules. The first that answers decides; if none does, a vacancy is filled.
+/// The healer's rules. The first match decides; if none matches, a vacancy is filled.
 const HEALING: [fn(&Healer<'_>) -> Option<Advice>; 8] = [
     is_draining,
     // Nothing may change while there may be two clusters.
     members_differ,
-    // One change at a time: these four finish what has begun.
+    // One change at a time: these four finish a change in progress.
     reboot::finishes,
     orders,
     is_removing,
     has_a_learner,
-    // A dead server goes before a living one.
+    // A dead server is removed before a live one.
     lost,
     has_too_many_servers,
 ];
@@ -50,7 +50,7 @@ pub(in crate::decide) fn heals(case: &Case<'_>, plan: &mut Plan) {
     plan.why.extend(advice.why);
     if let Some((why, remedy)) = advice.remedy {
         plan.why.push(why.clone());
-        // One change at a time: an old list would hide the one that has just begun.
+        // One change at a time: an old list would hide a change that has just begun.
         plan.acts.extend((!seen.heal.predates_remedy).then_some(Act::Heal { remedy, why }));
         plan.wake = plan.wake.min(WAITING_TICK);
     }
@@ -179,7 +179,7 @@ fn orders(healer: &Healer<'_>) -> Option<Advice> {
     Some(Advice { why: Vec::new(), remedy: Some(cordon_left(&cordoned.name)) })
 }
 
-/// A server that is lost, and whether it is removed now.
+/// Finds a lost server and decides whether to remove it now.
 fn lost(healer: &Healer<'_>) -> Option<Advice> {
     let mut waiting = None;
     let bad = healer.judged.iter().filter(|one| matches!(one.verdict, Verdict::Dead | Verdict::Gone));
@@ -225,11 +225,11 @@ fn lost(healer: &Healer<'_>) -> Option<Advice> {
             Err(why) => waiting = waiting.or(Some(why)),
         }
     }
-    // While one is silent, nothing else is changed.
+    // Change nothing else while a member is silent.
     waiting.map(Advice::wait)
 }
 
-/// How a lost server is removed, or why it stays for now.
+/// The remedy that removes a lost server, or why it stays for now.
 fn removal(healer: &Healer<'_>, one: &Judged, said: String) -> Result<Advice, Why> {
     let (name, evidence) = (&one.name, one.evidence.lines());
     let node = healer.node(name);

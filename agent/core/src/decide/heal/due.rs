@@ -10,21 +10,21 @@ use crate::types::{NodeId, Rule, Upgrade, Why};
 
 /// A restart that is due.
 pub(super) struct Due {
-    /// The rule under which it is reported.
+    /// The rule under which the restart is reported.
     pub(super) rule: Rule,
-    /// What is wrong.
+    /// The problem.
     pub(super) detail: String,
-    /// What the restart does about it.
+    /// How the restart fixes it.
     pub(super) cure: &'static str,
-    /// What it waits for before it asks for its turn, if anything.
+    /// The condition, if any, that the restart waits for before it requests its turn.
     pub(super) hold: Option<Cow<'static, str>>,
-    /// Which other servers must be up.
+    /// The other servers that must be up.
     pub(super) patience: Patience,
-    /// What is done in the turn instead of a restart of k3s.
+    /// The action to take in the turn instead of restarting k3s.
     pub(super) act: Option<Act>,
 }
 
-/// Which other servers must be up before this one restarts in its turn.
+/// The other servers that must be up before this one restarts in its turn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Patience {
     /// None: a few seconds of outage do less harm than not restarting.
@@ -60,7 +60,7 @@ fn halted(seen: &Observed) -> Option<Cow<'static, str>> {
     )
 }
 
-/// Why nobody should restart this server by hand now: the cluster has fewer than three voters only for the moment.
+/// Why this server should not be restarted by hand now: the cluster temporarily has fewer than three voters.
 pub(super) fn server_is_missing(seen: &Observed) -> Option<Cow<'static, str>> {
     let Some(members) = seen.k3s.members.yes() else {
         return Some("waits until etcd lists its members".into());
@@ -80,13 +80,13 @@ pub(super) fn server_is_missing(seen: &Observed) -> Option<Cow<'static, str>> {
     })
 }
 
-/// How long a restart may take to show.
+/// How long a restart may take to become visible.
 pub(super) const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The time that an operator gets to finish editing a file, or to restart the servers by hand.
 const OPERATOR_GRACE: Duration = Duration::from_secs(300);
 
-/// Two servers would be away if a person began at the same moment.
+/// Two servers would be down if an operator started a restart at the same moment.
 pub(super) fn leaves_it_to_a_person(seen: &Observed) -> Option<Cow<'static, str>> {
     let left = OPERATOR_GRACE.checked_sub(seen.age(seen.heal.restart.ready_since?))?;
     let text = format!(
@@ -96,7 +96,7 @@ pub(super) fn leaves_it_to_a_person(seen: &Observed) -> Option<Cow<'static, str>
     (!left.is_zero()).then(|| text.into())
 }
 
-/// A restart that has not shown yet is not repeated.
+/// A restart is not repeated before it has become visible.
 pub(super) fn just_restarted(seen: &Observed) -> Option<Cow<'static, str>> {
     restarted_within(seen, RESTART_TIMEOUT).then(|| "k3s has just been restarted".into())
 }
@@ -108,7 +108,7 @@ pub(super) fn restarted_within(seen: &Observed, time: Duration) -> bool {
 /// The length of an agent's restart slot, in seconds.
 const SLOT_SECONDS: i64 = 30;
 
-/// The most slots. Agents restart in about this many batches.
+/// The maximum number of slots. Agents restart in about this many batches.
 const MAX_SLOTS: usize = 10;
 
 /// A stable number for this machine.

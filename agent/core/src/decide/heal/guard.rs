@@ -14,9 +14,9 @@ use crate::types::{Known, MemberSeen, Unread};
 pub enum Question {
     /// The members of etcd, and which of them answer.
     Quorum,
-    /// Whether a server answers at an address.
+    /// Whether a server answers at this address.
     Reach(IpAddr),
-    /// The Node of a name.
+    /// The Node with this name.
     Node(String),
     /// Whether k3s's server is down on this machine.
     ServerDown,
@@ -26,7 +26,7 @@ pub enum Question {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Quorum {
     pub members: Vec<MemberSeen>,
-    /// Names of those that answer, this server's own among them if it votes.
+    /// Names of the members that answer, including this server if it votes.
     pub alive: BTreeSet<String>,
 }
 
@@ -40,7 +40,7 @@ impl Quorum {
 /// Why a step is not done.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Refusal {
-    /// It must not be done now.
+    /// The step must not be done now.
     No(Cow<'static, str>),
     /// A fact that the guard needs is unknown.
     Unknown(Unread),
@@ -61,10 +61,10 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// The value of a fact without which nothing may be done.
+/// Returns the value of a required fact.
 ///
 /// # Errors
-/// Where it is absent or unknown.
+/// Fails if the fact is absent or unknown.
 pub fn needed<'a, T>(fact: &'a Known<T>, what: &'static str) -> Result<&'a T, Refusal> {
     match fact {
         Known::Yes(value) => Ok(value),
@@ -73,7 +73,7 @@ pub fn needed<'a, T>(fact: &'a Known<T>, what: &'static str) -> Result<&'a T, Re
     }
 }
 
-/// What a remedy asks before it is carried out.
+/// The facts to fetch again before a remedy is carried out.
 pub fn asks(remedy: &Remedy) -> Vec<Question> {
     match remedy {
         Remedy::Remove { address, .. } => {
@@ -94,7 +94,7 @@ pub fn asks(remedy: &Remedy) -> Vec<Question> {
     }
 }
 
-/// Whether a remedy may be carried out by this machine. `heals` says whether it holds the healer's Lease.
+/// Checks whether this machine may carry out a remedy. `heals` is whether it holds the healer's Lease.
 pub fn holds(
     remedy: &Remedy,
     own: &str,

@@ -1,4 +1,4 @@
-//! What the healer's rules ask, and what they answer.
+//! The input and output of the healer's rules.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -24,16 +24,16 @@ pub(super) struct Healer<'a> {
     pub(super) certificate: &'a Certificate,
     /// The members, as the local etcd lists them.
     pub(super) members: &'a [MemberSeen],
-    /// Their verdicts.
+    /// The members' verdicts.
     pub(super) judged: &'a [Judged],
 }
 
 /// The chosen remedy, or why there is none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Advice {
-    /// What is wrong and why nothing is done about it, most important first.
+    /// The problems and why they are not acted on, most important first.
     pub why: Vec<Why>,
-    /// What to do, with its reason.
+    /// The remedy, with its reason.
     pub remedy: Option<(Why, Remedy)>,
 }
 
@@ -105,7 +105,7 @@ impl Healer<'_> {
             .collect()
     }
 
-    /// How long a machine has been on its way to be a server.
+    /// How long a machine has been joining as a server.
     pub(super) fn waited(&self, name: &str) -> Duration {
         self.seen.age(self.seen.heal.since.on_way.get(name).copied())
     }
@@ -133,6 +133,6 @@ pub fn on_their_way<'a>(
         .map(|peer| &*peer.claim)
         .filter(|claim| claim.is_of(&certificate.cluster_id))
         .filter(|claim| is_to_be_a_server(claim, certificate))
-        // A machine that leaves is not on its way to be a server.
+        // A machine that is leaving does not count as joining.
         .filter(move |claim| claim.asks() != Some(Ask::Leaving) && !listed(&claim.name))
 }

@@ -1,4 +1,4 @@
-//! What this machine keeps off for a drill, and until when.
+//! The function that a drill switches off on this machine, and for how long.
 
 use std::time::Duration;
 
@@ -6,12 +6,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::Known;
 
-/// Longest time for which k3s is off: Kubernetes moves pods away from a silent Node after five minutes.
+/// Maximum time that k3s stays off. Kubernetes moves pods away from a silent Node after five minutes.
 const K3S: Duration = Duration::from_secs(150);
-/// Longest time for which a server takes no floating address.
+/// Maximum time that a server does not take the floating address.
 const MAX_ADDRESS_HOLD: Duration = Duration::from_secs(60);
 
-/// What is off.
+/// The function that is switched off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Off {
@@ -33,16 +33,16 @@ impl Off {
     }
 }
 
-/// What `muster drill` leaves for the agent, for this boot alone.
+/// The request that `muster drill` leaves for the agent. It applies to this boot only.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hold {
     pub off: Off,
-    /// When it ends, in milliseconds since the machine's boot.
+    /// End time, in milliseconds since boot.
     pub until_ms: u64,
 }
 
 impl Hold {
-    /// Begins now.
+    /// Creates a hold that starts now.
     pub fn begin(off: Off, now: Duration, lasts: Duration) -> Self {
         Self { off, until_ms: (now + lasts).as_millis() as u64 }
     }
@@ -54,7 +54,7 @@ impl Hold {
         (!left.is_zero() && left <= hold.off.longest(grace)).then_some(hold)
     }
 
-    /// How much longer it lasts.
+    /// The remaining time.
     pub fn left(&self, now: Duration) -> Duration {
         Duration::from_millis(self.until_ms).saturating_sub(now)
     }

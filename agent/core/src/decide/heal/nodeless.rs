@@ -1,4 +1,4 @@
-//! A machine whose Node somebody deleted while its kubelet runs.
+//! Handles a machine whose Node was deleted while its kubelet runs.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::types::{Rule, Why};
 pub(in crate::decide) const NODELESS_ALONE: Duration = Duration::from_secs(300);
 /// How long a machine's own Node must be gone before its k3s is restarted: longer than a start takes.
 const NODELESS_TIMEOUT: Duration = Duration::from_secs(60);
-/// A restart that did not bring the Node back is not tried again sooner.
+/// Minimum time before retrying a restart that did not bring the Node back.
 const NODELESS_AGAIN: Duration = Duration::from_secs(600);
 
 /// Restarts k3s after its Node was deleted, because a kubelet registers only at its start.

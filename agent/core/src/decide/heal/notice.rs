@@ -1,5 +1,5 @@
-//! Whether a cloud's notice that this machine will be taken away is followed. A metadata service speaks plain HTTP and may err: one
-//! false alarm to all machines must not empty a cluster.
+//! Decides whether to act on a cloud's termination notice. A metadata service uses plain HTTP and may be
+//! wrong, and one false alarm to all machines must not empty a cluster.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -61,7 +61,7 @@ mod tests {
             follows.map_err(|why| why.rule.to_string())
         };
         let (doubted, waits) = (Err("notices-doubted".to_owned()), Err("leaving-waits".to_owned()));
-        // Machines, those with a notice, seconds.
+        // Columns: machines, machines with a notice, seconds.
         for (all, told, lasts, wanted) in [
             (1, 1, 12, Ok(())),
             (3, 1, 12, Ok(())),
@@ -75,7 +75,7 @@ mod tests {
         ] {
             assert_eq!(says(all, told, lasts), wanted, "{told} of {all} for {lasts} s");
         }
-        // The dead and the machines of other clusters are not counted.
+        // Dead machines and machines of other clusters are not counted.
         let mut peers = group(4, 1);
         peers.values_mut().for_each(|peer| peer.live = peer.claim.ending);
         assert!(follow("spot", NOTICE_DELAY, &born.cluster_id, &peers).is_err());

@@ -1,4 +1,4 @@
-//! What healing means for a member itself: orders on its Node, its voters, a split that it sees.
+//! Healing from a member's own side: orders on its Node, its list of voters, and split brain detection.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,7 +17,7 @@ use crate::gossip::{Ask, Role, WantedRole};
 use crate::ledger::{Data, Record};
 use crate::types::{Datastore, Known, Phase, Rule, Why};
 
-/// An agent that was ordered to become a server.
+/// Handles an agent that was ordered to become a server.
 pub(in crate::decide) fn was_promoted(case: &Case<'_>) -> Option<Says> {
     let Case { seen, settings, certificate, role } = *case;
     if role != Role::Agent || seen.heal.own.order != Some(Order::Server) || settings.role == WantedRole::Agent
@@ -45,7 +45,8 @@ pub(in crate::decide) fn was_promoted(case: &Case<'_>) -> Option<Says> {
     Says::plan(commits(Phase::Joining, why, next))
 }
 
-/// A promoted machine, or one of several that raced for a place, which finds the servers complete before it became one.
+/// Handles a machine that finds all places taken before it has become a server. It was promoted, or raced
+/// with others for a place.
 pub(in crate::decide) fn is_one_server_too_many(case: &Case<'_>) -> Option<Says> {
     let Case { seen, settings, certificate, .. } = *case;
     if !case.is_server()
@@ -75,8 +76,8 @@ pub(in crate::decide) fn voters_changed(seen: &Observed) -> Option<BTreeMap<Stri
     (!voters.is_empty() && voters != seen.record.voters).then_some(voters)
 }
 
-/// Two clusters under one certificate: by this server's own list, or by another server's report. While it
-/// lasts nothing is removed, promoted, demoted or restarted on either side.
+/// Detects two clusters under one certificate, from this server's own list or another server's report. During
+/// a split, nothing is removed, promoted, demoted or restarted on either side.
 pub(in crate::decide) fn split(seen: &Observed, certificate: &Certificate) -> Option<Why> {
     let next = "there may be two clusters, and nothing is changed. Run muster status on both sides, choose \
                 one, and on every machine of the other run muster fold --into NODE";
@@ -111,8 +112,8 @@ pub(super) fn of_old_name(seen: &Observed, node: &NodeSeen) -> Option<Why> {
     (name != old).then(|| Why::new(Rule::NodeOfOldName, detail, next))
 }
 
-/// Frees the volumes of machines that are permanently gone. It changes no member, so that it waits for no
-/// other remedy, and none waits for it.
+/// Frees the volumes of machines that are permanently gone. This changes no member, so it neither waits for
+/// other remedies nor blocks them.
 pub(in crate::decide) fn frees(seen: &Observed, settings: &Settings) -> Option<(Why, Act)> {
     if !seen.heal.is_mine(seen.now) || !seen.heal.since.strangers.is_empty() {
         return None;
@@ -121,7 +122,7 @@ pub(in crate::decide) fn frees(seen: &Observed, settings: &Settings) -> Option<(
     Some((why.clone(), Act::Heal { remedy, why }))
 }
 
-/// Writes this server's identity on its Node, unless it is there.
+/// Writes this server's identity on its Node, unless it is already there.
 pub(in crate::decide) fn marks(seen: &Observed) -> Option<Act> {
     let due = match &seen.heal.own.marked {
         Known::Yes(id) => *id != seen.node.id,

@@ -1,4 +1,4 @@
-//! What a machine does about itself, and that only the holder of the Lease does anything about others.
+//! Tests of a machine's repairs to itself, and that only the Lease holder acts on other machines.
 
 use std::sync::Arc;
 
@@ -38,7 +38,7 @@ fn certificates_are_renewed_one_server_at_a_time() {
     };
     heal_of(&mut seen).restart.leaf_ends = Known::Yes(20 * day);
     assert!(!restarts(&seen), "it is not its turn");
-    // One that was restarted in vain says so, and does not keep the turn from the others.
+    // A server whose restart did not help reports that, and does not keep the turn from the others.
     let mut vain = seen.clone();
     heal_of(&mut vain).restart.restarted = Some(vain.now - std::time::Duration::from_secs(1));
     let said = decide(&vain, &ours).why.into_iter().find(|why| why.rule == "certificate-renewal").unwrap();
@@ -63,7 +63,8 @@ fn certificates_are_renewed_one_server_at_a_time() {
         change(&mut other);
         assert!(!restarts(&other), "{what}");
     }
-    // Late, a majority without this server is enough; at the very end nobody is waited for but the turn.
+    // Close to expiry, a majority without this server is enough. At the very end only the restart Lease is
+    // required.
     let mut late = seen.clone();
     late.k3s.members = Known::Yes((1..=4).map(|n| listed(n, n)).collect());
     let fourth = server(4, &born, &ours);
@@ -79,14 +80,14 @@ fn certificates_are_renewed_one_server_at_a_time() {
     assert!(restarts(&dead));
     heal_of(&mut dead).turn = Known::Absent;
     assert!(!restarts(&dead), "it is not its turn");
-    // The only server has nobody to wait for.
+    // A single server has no other server to wait for.
     Arc::make_mut(record(&mut seen).certificate.as_mut().unwrap()).first_servers = vec![id(1)];
     seen.k3s.members = Known::Yes(vec![listed(1, 1)]);
     view(&mut seen).peers.clear();
     assert!(restarts(&seen));
 }
 
-/// Node 1 as a server that served beside 2 and 3, and does not run now.
+/// Node 1 as a server that served with 2 and 3, and is not running now.
 fn member(ours: &Settings) -> (Observed, Arc<Certificate>) {
     let (mut seen, born) = certified(ours);
     hears(&mut seen, server(3, &born, ours), ours);
@@ -139,8 +140,8 @@ fn discards(plan: &Plan) -> bool {
     plan.commit.as_ref().is_some_and(|next| matches!(next.data, Data::Discarding { .. }))
 }
 
-/// What a harmless drop-in of k3s's unit makes Muster say must not hide from the others that this machine waits for its name: they alone
-/// can free it.
+/// A warning about a harmless drop-in of k3s's unit must not hide that this machine waits for its name. Only
+/// the other machines can free the name.
 #[test]
 fn who_waits_for_its_name_asks_for_it_whatever_else_there_is_to_say() {
     let ours = settings(&[]);
@@ -158,7 +159,7 @@ fn who_waits_for_its_name_asks_for_it_whatever_else_there_is_to_say() {
     for trouble in [vec![held.clone()], vec![harmless.clone(), held.clone()], vec![held, harmless]] {
         seen.k3s.trouble = trouble;
         let (asks, old, shown) = said(&seen);
-        // The second is what an agent of version 0.1.0 reads, and all that it reads.
+        // An agent of version 0.1.0 reads only the second value.
         assert_eq!((asks, old.as_str()), (Some(Ask::Name), "name-held"));
         assert_eq!(shown, seen.k3s.trouble[0].rule, "people see the same as before");
     }
@@ -223,7 +224,8 @@ fn the_node_that_a_renamed_machine_left_is_named() {
         ready: Known::Yes(ready),
         ..nodes[0].clone()
     };
-    // Its own, that of another machine, that of one that nobody hears, and one whose kubelet speaks.
+    // Identities on the Nodes: its own, another machine's, one that no peer has, and one whose kubelet is
+    // live.
     let unheard = || NodeReady::Unheard("NodeStatusUnknown".into());
     let more = [old(1, unheard()), old(2, unheard()), old(9, unheard()), old(3, NodeReady::NotReady)];
     nodes.extend(more);
@@ -292,7 +294,7 @@ fn a_member_that_was_just_added_keeps_its_data_whatever_k3s_says_meanwhile() {
     std::sync::Arc::make_mut(&mut seen.record).data =
         Data::Joining { role: Role::Server, cluster: certificate.cluster_id.clone() };
     seen.k3s.trouble = vec![Why::new(Rule::K3sNotAMember, "not a member", "")];
-    // The list was asked for a moment before the member was added.
+    // The list was fetched just before the member was added.
     seen.members = Known::Yes(vec![listed(2, 2), listed(3, 3)]);
     let second = Duration::from_secs(1);
     for (age, gives_up) in [(None, false), (Some(0), false), (Some(9), false), (Some(10), true)] {
@@ -301,7 +303,7 @@ fn a_member_that_was_just_added_keeps_its_data_whatever_k3s_says_meanwhile() {
         assert_eq!(discards(&plan), gives_up, "{age:?}: {:?}", plan.why);
         assert!(gives_up || rule(&plan) == "removal-unverified", "{age:?}: {:?}", plan.why);
     }
-    // Added and without a name: known by its place.
+    // A member that was added but has no name yet is recognised by its address.
     let nameless = |place| MemberSeen { node: String::new(), ..listed(1, place) };
     for (place, gives_up) in [(1, false), (9, true)] {
         seen.members = Known::Yes(vec![listed(2, 2), listed(3, 3), nameless(place)]);
@@ -314,11 +316,11 @@ fn a_removed_member_joins_anew_only_on_the_word_of_a_server_that_serves() {
     let ours = settings(&[]);
     let (mut seen, _) = member(&ours);
     heal_of(&mut seen).own.tombstone = Known::Yes(());
-    // Nobody was asked yet.
+    // No server was asked yet.
     let plan = decide(&seen, &ours);
     assert_eq!(rule(&plan), "removal-unverified");
     assert!(matches!(plan.acts[..], [Act::AskMembers { .. }]), "{:?}", plan.acts);
-    // A list without voters, and one that holds it where it is, prove nothing.
+    // A list proves nothing if it has no voters, or lists this member at its current address.
     for members in [vec![], vec![listed(1, 1), listed(2, 2)]] {
         seen.members = Known::Yes(members);
         assert!(!discards(&decide(&seen, &ours)));
@@ -335,7 +337,7 @@ fn a_removed_member_joins_anew_only_on_the_word_of_a_server_that_serves() {
     }
     let plan = decide(&seen, &ours);
     assert_eq!((rule(&plan), discards(&plan)), ("removal-unverified", false));
-    // A member that votes is not removed, whatever is in a file.
+    // A voting member is not removed, regardless of any file.
     for peer in view(&mut seen).peers.values_mut() {
         peer.claim_mut().api = Some(true);
     }
@@ -352,7 +354,7 @@ fn a_member_that_does_not_vote_asks_whether_it_is_one() {
     let asks =
         |seen: &Observed| decide(seen, &ours).acts.iter().any(|act| matches!(act, Act::AskMembers { .. }));
     let ago = |seen: &Observed, seconds| Some(seen.now - Duration::from_secs(seconds));
-    // A start takes its time, whatever a list says that is older than it.
+    // A start is given time, regardless of a list that is older than the start.
     let without = Known::Yes(vec![listed(2, 2), listed(3, 3)]);
     seen.watch.voteless_since = ago(&seen, 29);
     seen.members = without.clone();
@@ -367,7 +369,8 @@ fn a_member_that_does_not_vote_asks_whether_it_is_one() {
     seen.members = without;
     let plan = decide(&seen, &ours);
     assert_eq!((rule(&plan), discards(&plan)), ("rejoining", true));
-    // On its way in it may have been removed before it ever served; and while nobody serves there is nobody to ask.
+    // A joining machine may have been removed before it ever served. While no server serves, there is none to
+    // ask.
     let mut joins = seen.clone();
     let cluster = seen.record.certificate.as_ref().unwrap().cluster_id.clone();
     record(&mut joins).data = Data::Joining { role: Role::Server, cluster };
@@ -386,7 +389,7 @@ fn a_machine_whose_address_changed_joins_anew() {
     let (mut seen, _) = member(&ours);
     seen.k3s.trouble = vec![Why::new(Rule::K3sNotAMember, "not a member", "")];
     seen.members = Known::Yes(vec![listed(1, 99), listed(2, 2), listed(3, 3)]);
-    // A copied disk says the same: the old address is asked first.
+    // A copied disk looks the same, so the old address is probed first.
     let plan = decide(&seen, &ours);
     assert!(!discards(&plan) && plan.acts.contains(&Act::Check { address: address(99) }), "{plan:?}");
     let ca = seen.record.certificate.as_ref().unwrap().ca_hash.clone();
@@ -397,7 +400,7 @@ fn a_machine_whose_address_changed_joins_anew() {
     let plan = decide(&seen, &ours);
     assert!(discards(&plan), "{plan:?}");
     assert!(plan.why[0].detail.contains("10.0.0.99"), "{:?}", plan.why);
-    // The server that listed the members may have ended since.
+    // The server that listed the members may have stopped since.
     let plan = decide(&Observed { members_are_fresh: false, ..seen.clone() }, &ours);
     assert!(!discards(&plan) && matches!(plan.acts[..], [Act::AskMembers { .. }]), "{plan:?}");
     // Another server of the cluster has the address now.
@@ -410,10 +413,10 @@ fn a_server_without_its_log_or_its_address_needs_no_word_of_k3s() {
     let ours = settings(&[]);
     let (mut seen, _) = member(&ours);
     assert!(!discards(&decide(&seen, &ours)));
-    // k3s has made certificates again on an empty disk, so that there is data of a kind.
+    // k3s has created new certificates on an empty disk, so some data exists.
     heal_of(&mut seen).own.wal = Known::Absent;
     assert!(discards(&decide(&seen, &ours)));
-    // While nobody serves, nobody can take it in: the disk may be mounted late.
+    // While no server serves, none can admit it, and the disk may be mounted late.
     let mut alone = seen.clone();
     for n in [2, 3] {
         view(&mut alone).peers.get_mut(&id(n)).unwrap().claim_mut().voter = Some(false);
@@ -427,7 +430,7 @@ fn a_server_without_its_log_or_its_address_needs_no_word_of_k3s() {
     seen.members = Known::Yes(vec![listed(1, 99), listed(2, 2), listed(3, 3)]);
     seen.checks.insert(address(99), Known::Absent);
     assert!(discards(&decide(&seen, &ours)));
-    // It votes by the connections that it opens itself, and one of the others is dead: it is needed.
+    // It votes over its outgoing connections, and another server is dead, so it is needed.
     (seen.k3s.voter, seen.k3s.api) = (Known::Yes(true), Known::Yes(false));
     assert!(discards(&decide(&seen, &ours)));
     view(&mut seen).peers.get_mut(&id(3)).unwrap().live = false;
@@ -484,7 +487,7 @@ fn leaving_needs_a_quorum_without_this_machine() {
     assert!(
         matches!(&plan.acts[0], Act::Heal { remedy: Remedy::Demote { name, .. }, .. } if name == "node1")
     );
-    // Another one leaves first.
+    // Another server leaves first.
     let mut beside = seen.clone();
     if let Known::Yes(nodes) = &mut heal_of(&mut beside).nodes {
         nodes[1].deleting = true;
@@ -492,12 +495,12 @@ fn leaving_needs_a_quorum_without_this_machine() {
     let plan = decide(&beside, &ours);
     assert!(plan.why.iter().any(|why| why.rule == "leaving-waits"), "{:?}", plan.why);
     assert!(!plan.acts.iter().any(|act| matches!(act, Act::Heal { .. })));
-    // Its own list does not tell that it is out; another server's does.
+    // Its own list does not prove that it is out; another server's list does.
     seen.k3s.members = Known::Yes(vec![listed(2, 2), listed(3, 3)]);
     assert!(!discards(&decide(&seen, &ours)));
     seen.members = Known::Yes(vec![listed(2, 2), listed(3, 3)]);
     assert!(discards(&decide(&seen, &ours)));
-    // One of the others is dead: two of three live, and one of two would.
+    // Another server is dead: two of three are live, and only one of two would be.
     let (mut seen, _) = healer(&ours);
     heal_of(&mut seen).requests.leave = Some(LeaveRequest { reason: "workshop".into() });
     view(&mut seen).peers.get_mut(&id(3)).unwrap().live = false;
@@ -505,7 +508,7 @@ fn leaving_needs_a_quorum_without_this_machine() {
     assert_eq!(plan.phase, Phase::Serving);
     assert!(plan.why.iter().any(|why| why.rule == "leave-refused"), "{:?}", plan.why);
     assert!(!plan.acts.iter().any(|act| matches!(act, Act::Heal { .. })));
-    // Nobody serves any more: that stands first, and k3s is started here.
+    // No server serves any more. That is reported first, and k3s is started here.
     view(&mut seen).peers.values_mut().for_each(|peer| peer.live = false);
     seen.k3s.members = Known::unknown("members", "no answer");
     seen.members = Known::unknown("members", "not asked lately");
@@ -540,7 +543,7 @@ fn an_agent_that_leaves_moves_its_pods_away_first() {
     let heal = heal_of(&mut drained);
     (heal.draining, heal.drained) = (None, Some("node1".into()));
     assert!(discards(&decide(&drained, &ours)));
-    // Nobody answers for Kubernetes: it asks for a while, and goes then.
+    // The Kubernetes API does not answer: the agent retries for a while and then leaves.
     heal_of(&mut seen).draining = None;
     for (ready, asked, goes) in [
         (Known::unknown("this node's Node", "no answer"), None, false),
@@ -571,7 +574,8 @@ fn ages_begin_with_what_is_seen_and_an_unread_list_keeps_them() {
     let nodes = seen.heal.nodes.clone();
     let unread = Known::unknown("the Nodes", "no answer");
     let mut watch = crate::decide::Since::default();
-    // Seconds, Nodes, Ready; then: since when node2 has its verdict, there are too few voters, and nothing is heard; verdicts or none.
+    // Inputs: seconds, Nodes, Ready. Expected: whether there are verdicts, since when there are too few
+    // voters, and since when the own Node is unreadable.
     for (now, nodes, ready, judged, uneven, unheard) in [
         (1, &nodes, Known::Yes(true), true, Some(at(1)), None),
         (2, &unread, no_answer(), false, Some(at(1)), Some(at(2))),
@@ -587,7 +591,7 @@ fn ages_begin_with_what_is_seen_and_an_unread_list_keeps_them() {
         assert_eq!((heal.since.uneven, heal.since.unheard), (uneven, unheard), "{now}");
         assert_eq!(heal.since.verdicts["node2"].1, at(1), "{now}");
     }
-    // Nobody asked it to leave.
+    // No leave was requested.
     let mut heal = HealSeen::default();
     seen.now = at(6);
     watch.update(&seen, &mut heal, 3, Duration::from_secs(60));
@@ -627,7 +631,7 @@ fn a_lost_quorum_names_who_is_missing() {
         plan.commit.is_none()
             && !plan.acts.iter().any(|act| matches!(act, Act::Heal { .. } | Act::Discard { .. }))
     );
-    // A machine that was reimaged under the name of a voter does not stand in for it.
+    // A machine that was reimaged under a voter's name does not count as that voter.
     let anew = Claim { name: "node3".into(), address: address(3), ..claim(7, &ours) };
     hears(&mut seen, anew, &ours);
     assert_eq!(rule(&decide(&seen, &ours)), "quorum-lost");
@@ -649,14 +653,14 @@ fn two_clusters_under_one_certificate_freeze_both_sides() {
     let plan = decide(&one, &ours);
     assert_eq!(rule(&plan), "members-split");
     assert!(freezes(&plan), "{plan:?}");
-    // The other side may still list this one: it is told.
+    // The other side may still list this server, so it learns of the split from this server's claim.
     let mut other = seen.clone();
     let told = Claim { why: "members-split".into(), ..server(3, &born, &ours) };
     hears(&mut other, told.clone(), &ours);
     let plan = decide(&other, &ours);
     assert_eq!(rule(&plan), "members-split-told");
     assert!(freezes(&plan), "{plan:?}");
-    // Hearsay goes no further, and ends with its source.
+    // A second-hand report is not passed on, and ends when its source does.
     hears(&mut other, Claim { why: "members-split-told".into(), counter: 9, ..told }, &ours);
     assert_eq!(rule(&decide(&other, &ours)), "serving");
 }
@@ -665,7 +669,7 @@ fn two_clusters_under_one_certificate_freeze_both_sides() {
 fn only_the_holder_of_the_lease_heals_and_only_while_it_holds_it() {
     let ours = settings(&[]);
     let (mut seen, born) = healer(&ours);
-    // Three lose one, and agent 4 could take its place.
+    // One of three servers is lost, and agent 4 could take its place.
     let agent = crate::gossip::Claim {
         role: Role::Agent,
         phase: Phase::Serving,
@@ -705,7 +709,7 @@ fn only_the_holder_of_the_lease_heals_and_only_while_it_holds_it() {
     hold(&mut seen, Some(1_001));
     let off = settings(&[("MUSTER_HEALING_MODE", "off")]);
     assert!(!decide(&seen, &off).acts.iter().any(|act| matches!(act, Act::Heal { .. })));
-    // What cannot be told adds no step.
+    // An unknown fact adds no step.
     seen.k3s.members = Known::unknown("the members", "no answer");
     assert!(!heals(&seen));
 }

@@ -1,8 +1,8 @@
 //! Changes k3s's server and agent passwords, after a token that has new ones.
 //!
-//! k3s keeps the cluster's keys in etcd, encrypted with the server password, and starts only with a password under
-//! which it finds them. `k3s token rotate` replaces that entry, so every server that restarts at the wrong moment
-//! fails. But k3s tolerates more than one entry:
+//! k3s keeps the cluster's keys in etcd, encrypted with the server password, and starts only with a password
+//! under which it finds them. `k3s token rotate` replaces that entry, so every server that restarts at the
+//! wrong moment fails. But k3s tolerates more than one entry:
 //!
 //! ```text
 //! add:    any server stores a second entry, under the new password
@@ -10,8 +10,9 @@
 //! remove: when every server runs with the new password, any server deletes the old entry
 //! ```
 //!
-//! **A server's files name only a password under which its own etcd has the keys**, so it can start after a power
-//! cut at any step. Nothing is stored about the progress: it follows from etcd, k3s's files and the claims.
+//! **A server's files name only a password under which its own etcd has the keys**, so it can start after a
+//! power cut at any step. Nothing is stored about the progress: it follows from etcd, k3s's files and the
+//! claims.
 
 use std::collections::BTreeSet;
 
@@ -23,21 +24,21 @@ use crate::gossip::{Claim, Role};
 use crate::ledger::Data;
 use crate::types::{Rule, Why};
 
-/// Server passwords by their ids. Each has an agent password with it.
+/// Server passwords by ID. Each has a matching agent password.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PasswordsSeen {
-    /// All that the token has, the newest first.
+    /// All passwords of the token, newest first.
     pub known: Vec<String>,
-    /// The one in k3s's token file.
+    /// The password in k3s's token file.
     pub configured: Option<String>,
-    /// The one that k3s last started with as a server.
+    /// The password that k3s last started with as a server.
     pub running: Option<String>,
-    /// Those under which the local etcd has the keys on its disk, if it answered.
+    /// The passwords under which the local etcd has the keys on disk, if it answered.
     pub stored: Option<BTreeSet<String>>,
 }
 
 impl PasswordsSeen {
-    /// The password that a server accepts. One that names none has never had another than the first.
+    /// The password that a server accepts. A server that names none has only ever had the first one.
     pub fn of_server<'a>(&'a self, claim: &'a Claim) -> Option<&'a String> {
         claim.token.password.as_ref().or(self.known.last())
     }
@@ -62,7 +63,8 @@ pub fn to_configure(seen: &Observed) -> Option<&str> {
         ],
         // The backup that it restores was prepared for one of these.
         Data::Recovering { .. } | Data::Provisional { .. } => [configured, running, None],
-        // Everybody else asks a server for admission, and k3s's files must not go back to an older password.
+        // All other machines ask a server for admission, and k3s's files must not go back to an older
+        // password.
         _ => [of_target.or(configured), running, None],
     };
     Some(own.known.iter().find(|id| allowed.contains(&Some(id))).unwrap_or(wanted))
@@ -80,7 +82,7 @@ pub(super) fn password_changed(seen: &Observed, role: Role) -> Option<Due> {
     })
 }
 
-/// Holds a step towards a new key for Secrets: k3s cannot save it while there are two entries.
+/// Delays a step towards a new key for Secrets, because k3s cannot save the key while there are two entries.
 pub(super) fn holds_key_step(seen: &Observed, due: Due) -> Due {
     let stored = seen.heal.passwords.as_ref().and_then(|own| own.stored.as_ref());
     let waits = matches!(due.act, Some(Act::ChangeKeys { .. })) && stored.is_some_and(|all| all.len() > 1);
@@ -120,7 +122,8 @@ pub(in crate::decide) fn change(seen: &Observed, certificate: &Certificate, plan
     plan.wake = plan.wake.min(WAITING_TICK);
 }
 
-/// The members and joining servers that are not known to run with the wanted password; `None` without a member list.
+/// The members and joining servers that are not known to run with the wanted password; `None` without a
+/// member list.
 fn behind<'a>(
     seen: &'a Observed,
     certificate: &'a Certificate,

@@ -1,18 +1,19 @@
-//! Quorum arithmetic: what a change does to the members of etcd, and whether it may be done.
+//! Quorum arithmetic: the effect of a change on etcd's members, and whether the change is allowed.
 //!
-//! Raft's majority: a cluster of `n` voters needs `n / 2 + 1` of them for every write, for a change of its members too.
+//! Raft's majority: a cluster of `n` voters needs `n / 2 + 1` of them for every write, including a membership
+//! change.
 
 use std::collections::BTreeSet;
 use std::fmt;
 
 use crate::types::{Datastore, MemberSeen};
 
-/// A change of the members.
+/// A membership change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MemberChange<'a> {
     /// A member whose machine does not serve is removed.
     RemoveDead(&'a str),
-    /// A member that lives is removed: a surplus, or a machine that leaves.
+    /// A live member is removed, because it is surplus or its machine is leaving.
     RemoveLiving(&'a str),
 }
 
@@ -27,23 +28,23 @@ impl MemberChange<'_> {
 /// Why a change is refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum QuorumRefusal {
-    /// It is the last voter.
+    /// The member is the last voter.
     Last,
-    /// The live voters are no majority of the voters now.
+    /// The live voters are not a majority now.
     NoMajorityNow {
-        /// Living voters.
+        /// Live voters.
         alive: usize,
         /// All voters.
         voters: usize,
     },
-    /// The live voters would be no majority afterwards.
+    /// The live voters would not be a majority afterwards.
     NoMajorityAfter {
-        /// Living voters after the change.
+        /// Live voters after the change.
         alive: usize,
-        /// All voters after it.
+        /// All voters after the change.
         voters: usize,
     },
-    /// A learner is on its way: one change at a time.
+    /// A learner is joining, and only one change may run at a time.
     Learner(String),
     /// The member should be removed as dead, but counts as live.
     Alive(String),
@@ -88,8 +89,8 @@ pub fn has_vote(members: &[MemberSeen], name: &str) -> bool {
     voters(members).any(|member| member.node == name)
 }
 
-/// Whether a change leaves a majority of live voters before and after it. `alive` are the names of the members that are known to
-/// serve: what is not known to live counts as dead.
+/// Checks that a majority of voters is live both before and after a change. `alive` names the members that
+/// are known to serve; all others count as dead.
 pub fn allows(
     members: &[MemberSeen],
     alive: &BTreeSet<String>,
@@ -160,7 +161,7 @@ mod tests {
         let cases: &[(&str, &str, MemberChange<'_>, Result<(), QuorumRefusal>)] = &[
             ("a b c", "a b", Dead("c"), Ok(())),
             ("a b c", "a", Dead("c"), Err(NoMajorityNow { alive: 1, voters: 3 })),
-            // One of two is dead: too late already.
+            // One of two is dead: the quorum is already lost.
             ("a b", "a", Dead("b"), Err(NoMajorityNow { alive: 1, voters: 2 })),
             ("a b c d", "a b c", Dead("d"), Ok(())),
             ("a b c d", "a b", Dead("d"), Err(NoMajorityNow { alive: 2, voters: 4 })),
@@ -170,7 +171,7 @@ mod tests {
             ("a", "", Dead("a"), Err(NoMajorityNow { alive: 0, voters: 1 })),
             ("a b", "a b", Living("b"), Ok(())),
             ("a b c d", "a b c d", Living("d"), Ok(())),
-            // A surplus that lives is not taken while another is dead and the rest would be no majority.
+            // A live surplus member is not removed if another is dead and the rest would not be a majority.
             ("a b c", "a b", Living("b"), Err(NoMajorityAfter { alive: 1, voters: 2 })),
             ("a b c d?", "a b c", Dead("c"), Err(Learner("d".into()))),
             ("a b c d?", "a b", Dead("d"), Ok(())),
@@ -186,7 +187,8 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever is allowed leaves a cluster that can write, and never takes more than a minority away in a row.
+        /// Allowed changes always leave a cluster that can write, and never remove more than a minority in a
+        /// row.
         #[test]
         fn whatever_is_allowed_leaves_a_cluster_that_writes(
             voters in 1_usize..8, learners in 0_usize..2, alive in any::<u8>(), picks in proptest::collection::vec(0_usize..9, 1..9),

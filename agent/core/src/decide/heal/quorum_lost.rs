@@ -69,8 +69,8 @@ fn unheard(name: &str, address: IpAddr) -> String {
     format!("{name} at {address}, not heard since this agent started")
 }
 
-/// This agent hears no server. Those that fell silent last are the current ones, because replaced servers
-/// fell silent earlier.
+/// Reports that this agent sees no server. The servers that went silent last are the current ones, because
+/// replaced servers went silent earlier.
 fn nobody_left<'a>(
     seen: &'a Observed,
     claims: impl Iterator<Item = &'a Claim>,
@@ -122,7 +122,7 @@ pub(in crate::decide) fn servers_lost(
     if live().next().is_none() {
         return nobody_left(seen, of_it().map(|peer| &*peer.claim), servers);
     }
-    // The text is only passed on to people. No decision depends on it.
+    // The text is only for display. No decision depends on it.
     let told = live().find(|peer| peer.claim.why == Rule::QuorumLost)?;
     let missing: Vec<String> = of_it()
         .filter(|peer| !peer.live && peer.claim.role == Role::Server)

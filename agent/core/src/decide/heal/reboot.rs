@@ -1,12 +1,15 @@
 //! Reboots in turn, one machine at a time.
 //!
 //! ```text
-//! machine: asks in its claim                     reboots; a server waits for the restart Lease    asks no more
-//! healer:     drains it, puts the order on its Node                                                  lifts order and cordon
+//! machine: asks in its claim
+//! healer:  drains it, puts the order on its Node
+//! machine: reboots (a server waits for the restart Lease), then stops asking
+//! healer:  lifts order and cordon
 //! ```
 //!
-//! The order on the Node is the lock. It outlasts every crash, and a machine that does not come back stops all other reboots.
-//! A machine whose pods cannot move gets no order: the healer lifts the cordon, and retries later.
+//! The order on the Node is the lock. It outlasts every crash, and a machine that does not come back stops
+//! all other reboots. A machine whose pods cannot move gets no order: the healer lifts the cordon, and
+//! retries later.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -23,15 +26,16 @@ use crate::types::{Phase, Rule, Why, brief};
 
 /// How long a drained machine may take to go down. Then it gets its pods back.
 const DEADLINE: Duration = Duration::from_secs(600);
-/// How long it waits after that before it asks again.
+/// How long the machine waits after a missed deadline before it asks again.
 const BACK_OFF: Duration = Duration::from_secs(3_600);
-/// The first and the longest wait after pods have held a reboot. Every attempt evicts the machine's other pods.
+/// The first and the longest wait after pods have blocked a reboot. Every attempt evicts the machine's other
+/// pods.
 const RETRY_AFTER: (Duration, Duration) = (Duration::from_secs(300), Duration::from_secs(3_600));
 
-/// A drain for a reboot that was given up.
+/// An abandoned drain for a reboot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RebootHeld {
-    /// Which pods stayed, and why.
+    /// The pods that stayed, and why.
     pub cause: String,
     pub at: Duration,
     /// How many attempts were given up before this one.
@@ -46,7 +50,7 @@ impl RebootHeld {
     }
 }
 
-/// What this agent has seen of reboot orders on its own Node.
+/// The reboot orders that this agent has seen on its own Node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum RebootOrder {
     /// An order may be from before this boot. Obeying it could reboot the machine again and again.
@@ -126,7 +130,7 @@ fn ordered<'a>(healer: &Healer<'a>) -> impl Iterator<Item = &'a NodeSeen> {
     nodes.filter(|node| node.order == Some(Order::Reboot) && !node.deleting && !node.held.freed)
 }
 
-/// The healer lets pods run again on a machine that serves and asks no more.
+/// Uncordons a machine that serves and no longer asks for a reboot.
 pub(super) fn finishes(healer: &Healer<'_>) -> Option<Advice> {
     let is_back = |name: &str| {
         let done = |claim: &Claim| claim.phase == Phase::Serving && !claim.restart.reboot;
@@ -141,7 +145,7 @@ pub(super) fn finishes(healer: &Healer<'_>) -> Option<Advice> {
     Some(Advice::act(why, Remedy::Settle { name: name.clone() }))
 }
 
-/// The healer gives the next machine its turn, servers first.
+/// Gives the next machine its turn, servers first.
 pub(super) fn begins(healer: &Healer<'_>) -> Advice {
     if let Some(NodeSeen { name, .. }) = ordered(healer).next() {
         let next = "no other machine reboots before it is back. If it never returns: docs/recovery.md#programs-of-a-dead-machine";
@@ -164,7 +168,7 @@ pub(super) fn begins(healer: &Healer<'_>) -> Advice {
     Advice { why, ..advice }
 }
 
-/// Why a machine is passed over for now.
+/// Why a machine is skipped for now.
 fn is_held(healer: &Healer<'_>, name: &str) -> Option<Why> {
     let seen = healer.seen;
     let held = seen.heal.held.get(name).filter(|_| !is_forced(seen, name))?;
@@ -175,7 +179,7 @@ fn is_held(healer: &Healer<'_>, name: &str) -> Option<Why> {
     Some(Why::new(Rule::RebootHeld, format!("{name} needs a reboot, but {}", held.cause), next))
 }
 
-/// Whether a machine's own configuration says that its pods do not hold its reboot.
+/// Whether a machine's own configuration lets it reboot even if its pods cannot move.
 fn is_forced(seen: &Observed, name: &str) -> bool {
     if name == seen.node.name {
         return seen.heal.restart.forced;

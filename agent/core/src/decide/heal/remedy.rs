@@ -11,25 +11,26 @@ pub enum Remedy {
     /// Delete the Node of a server that does not serve; k3s then removes its member and its password.
     Remove {
         name: String,
-        /// The Node that was judged, and no other of its name.
+        /// The UID of the judged Node, so that a later Node of the same name is not affected.
         uid: String,
         address: Option<IpAddr>,
-        /// What the verdict rests on.
+        /// The evidence for the verdict.
         evidence: Vec<String>,
     },
-    /// Remove the member of a server whose Node is missing, is stuck in its deletion, or must stay for its volumes.
+    /// Remove the member of a server whose Node is missing, is stuck in its deletion, or must stay for its
+    /// volumes.
     RemoveMember {
-        /// The node's name.
         name: String,
         /// The address of its peer URL.
         address: IpAddr,
-        /// What the verdict rests on.
+        /// The evidence for the verdict.
         evidence: Vec<String>,
     },
-    /// Drain a surplus server and delete its Node, or remove its member where it has none; the machine then joins again as an agent.
+    /// Drain a surplus server and delete its Node, or remove its member where it has none; the machine then
+    /// joins again as an agent.
     Demote {
         name: String,
-        /// The Node that was judged; empty where there is none.
+        /// The UID of the judged Node; empty if there is none.
         uid: String,
         /// Its Node is stuck in deletion, so the member is removed directly in etcd.
         stuck: bool,
@@ -44,7 +45,7 @@ pub enum Remedy {
     },
     /// Move this agent's own pods away before it leaves, by its kubelet's certificate.
     DrainSelf { name: String },
-    /// Take back an order that was not carried out in time.
+    /// Withdraw an order that was not carried out in time.
     Withdraw { name: String },
     /// Set labels that a kubelet may not set itself.
     Label { name: String, labels: BTreeMap<String, String> },
@@ -53,11 +54,11 @@ pub enum Remedy {
     /// Have Kubernetes free the pods and volumes of a machine that is permanently gone.
     Free {
         name: String,
-        /// The Node that was judged, and no other of its name.
+        /// The UID of the judged Node, so that a later Node of the same name is not affected.
         uid: String,
-        /// Where it would answer if it were there.
+        /// The address at which the machine would answer if it were up.
         address: Option<IpAddr>,
-        /// Who says that it is gone.
+        /// The source that reported it as gone.
         by: String,
     },
     /// Undo `Free`, because the machine is back.
@@ -65,7 +66,7 @@ pub enum Remedy {
 }
 
 impl Remedy {
-    /// The machine it touches, and its name in the decision log.
+    /// The affected machine, and the remedy's name in the decision log.
     pub fn subject(&self) -> (&str, &'static str) {
         match self {
             Remedy::Remove { name, .. } => (name, "remove-server"),

@@ -1,13 +1,16 @@
 //! Planned restarts: whether one is due on this machine, and whether it may begin now.
 //!
-//! **Is one due?** Each reason is a function in [`REASONS`]: it looks at this machine, and gives a [`Due`] or nothing. A new reason is one
-//! more function there. Nothing else restarts a machine that serves, and nothing else asks for the turn.
+//! **Is one due?** Each reason is a function in [`REASONS`]: it checks this machine and may return a [`Due`].
+//! A new reason is one more function there. Nothing else restarts a machine that serves, and nothing else
+//! requests the turn.
 //!
-//! **May it begin?** All reasons wait for the same, in [`in_turn`]:
-//! - a server holds the Lease `kube-system/muster-restart`, for which the edge asks while [`wants_turn`] says so: etcd's leader last;
-//! - it begins only while every other server votes and is well (see `trial.rs`). So each restart has proved itself before the next one begins, and a
-//!   failure stops the others. A reason that cannot wait so long says so by its [`Patience`];
-//! - the guard of [`Act::Restart`] asks for the quorum once more, and connections move away before k3s stops.
+//! **May it begin?** All reasons wait for the same conditions, in [`in_turn`]:
+//! - a server holds the Lease `kube-system/muster-restart`, which the edge requests while [`wants_turn`] is
+//!   true. etcd's leader goes last;
+//! - it begins only while every other server votes and is healthy (see `trial.rs`). So each restart has
+//!   proved itself before the next one begins, and a failure stops the others. A reason that cannot wait that
+//!   long has a lower [`Patience`];
+//! - the guard of [`Act::Restart`] checks the quorum once more, and connections move away before k3s stops.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -32,7 +35,7 @@ use crate::gossip::{Claim, Role};
 use crate::ledger::Data;
 use crate::types::{Known, Rule, Why, brief};
 
-/// Why a restart is due, in the order in which people read it.
+/// The reasons for a restart, in display order.
 const REASONS: &[fn(&Observed, Role) -> Option<Due>] = &[
     certificates_end,
     settings_changed,
@@ -43,18 +46,18 @@ const REASONS: &[fn(&Observed, Role) -> Option<Due>] = &[
     system_wants_reboot,
 ];
 
-/// What is due here.
+/// The restarts that are due on this machine.
 fn due(seen: &Observed, role: Role) -> impl Iterator<Item = Due> {
     REASONS.iter().filter_map(move |reason| reason(seen, role)).map(|due| holds_key_step(seen, due))
 }
 
-/// Whether a restart is due here that waits for nothing but its turn.
+/// Whether a restart is due here that waits only for its turn.
 pub fn is_due(seen: &Observed) -> bool {
     let Data::Member { role, .. } = seen.record.data else { return false };
     is_barred(seen).is_none() && due(seen, role).any(|due| due.hold.is_none())
 }
 
-/// Whether this server asks for its turn. It does not while it waits for something else, so that it blocks no
+/// Whether this server requests its turn. It does not while it waits for something else, so that it blocks no
 /// other server.
 pub fn wants_turn(seen: &Observed) -> bool {
     let server = seen.record.is_member_server();
@@ -87,7 +90,7 @@ pub(in crate::decide) fn in_turn(seen: &Observed, role: Role, certificate: &Cert
         })
         .or_else(|| waits_for_unwell(seen, role, &due));
     if patience.is_some() && waits.is_none() {
-        // A restart for another reason starts no release that waits for something else.
+        // A restart for another reason must not start a release that is still waiting for something else.
         let ready = || due.iter().filter(|due| due.hold.is_none());
         let next = ready().any(|due| due.rule == Rule::K3sUpgrade);
         // The first reason decides. Only that one can have less patience than the others.
@@ -100,9 +103,9 @@ pub(in crate::decide) fn in_turn(seen: &Observed, role: Role, certificate: &Cert
     }
 }
 
-/// The machine whose turn has not ended well, or through which the cluster cannot be read.
+/// The machine whose turn left it unhealthy, or through which the cluster cannot be read.
 fn waits_for_unwell(seen: &Observed, role: Role, due: &[Due]) -> Option<Cow<'static, str>> {
-    // A server that lacks a key for Secrets gets well only by these restarts.
+    // A server that lacks a key for Secrets recovers only through these restarts.
     let ready = || due.iter().filter(|due| due.hold.is_none());
     if ready().all(|due| due.rule == Rule::SecretsKeyChanging)
         || ready().any(|due| due.patience != Patience::All)
@@ -124,7 +127,7 @@ fn waits_for_unwell(seen: &Observed, role: Role, due: &[Due]) -> Option<Cow<'sta
     Some(format!("waits until {} is well after its restart", agent.name).into())
 }
 
-/// What keeps this server from restarting now; nothing when it may.
+/// Why this server may not restart now; `None` if it may.
 fn waits_for(seen: &Observed, certificate: &Certificate, patience: Patience) -> Option<Cow<'static, str>> {
     let Known::Yes(members) = &seen.k3s.members else {
         return Some("waits until etcd lists its members".into());
@@ -155,9 +158,9 @@ fn waits_for(seen: &Observed, certificate: &Certificate, patience: Patience) -> 
 /// How many seconds before its certificates expire k3s is restarted. Any restart in their last 120 days
 /// renews them, so this gives ordinary restarts a chance and still leaves time for a large cluster.
 pub const RENEW_BEFORE: i64 = 30 * 86_400;
-/// From here on a server no longer waits for every other voter, only for a majority without itself.
+/// This close to expiry, a server waits only for a majority without itself, not for every other voter.
 const RENEW_SOON: i64 = 7 * 86_400;
-/// From here on a server waits only for its turn. A few seconds of outage do less harm than expired
+/// This close to expiry, a server waits only for its turn. A few seconds of outage do less harm than expired
 /// certificates.
 pub(in crate::decide) const RENEW_NOW: i64 = 2 * 86_400;
 /// Agents are usually created on the same day, so they spread their restarts over this time.
@@ -181,7 +184,7 @@ fn certificates_end(seen: &Observed, role: Role) -> Option<Due> {
     })
 }
 
-/// Somebody changed what k3s reads when it starts.
+/// A restart is due because k3s's startup settings have changed.
 fn settings_changed(seen: &Observed, role: Role) -> Option<Due> {
     let changed = &seen.heal.restart.changed;
     (!changed.is_empty()).then(|| Due {

@@ -1,4 +1,4 @@
-//! Reboots, new keys for Secrets and a new Muster: what each one waits for.
+//! Tests of the conditions that reboots, new keys for Secrets and Muster upgrades wait for.
 
 use std::time::Duration;
 
@@ -104,7 +104,7 @@ fn next_to_reboot(seen: &Observed) -> Option<(String, bool)> {
     })
 }
 
-/// Node 2 asks for a reboot, and its pods have just held it.
+/// Node 2 asks for a reboot, and its pods have just blocked it.
 fn held(earlier: u32) -> Observed {
     let mut seen = in_its_turn();
     peer(&mut seen, 2).restart.reboot = true;

@@ -1,8 +1,10 @@
-//! A new key for Secrets, by k3s's three steps. One server drives: it takes a step and restarts, then the other
-//! servers restart. That is the server where the command ran, or the healer for a cluster's first key.
+//! Rotates the key for Secrets in k3s's three steps. One server, the driver, takes a step and restarts, and
+//! then the other servers restart. The driver is the server where the command ran, or the healer for a
+//! cluster's first key.
 //!
-//! **No step is taken before every server runs with the keys of the step before.** Otherwise one server would write Secrets that another
-//! one cannot read, or write with a key that is about to be deleted. k3s keeps the progress, so any server can take over.
+//! **No step is taken before every server runs with the keys of the step before.** Otherwise one server would
+//! write Secrets that another one cannot read, or write with a key that is about to be deleted. k3s keeps the
+//! progress, so any server can take over.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -17,16 +19,17 @@ use crate::decide::plan::Act;
 use crate::gossip::{KeysClaim, Role};
 use crate::types::{KeyState, KeyStep, Phase, Rule, Why};
 
-/// k3s writes its files first and the datastore second. It would refuse to start after a stop between the two.
+/// k3s writes its files first and the datastore second. It would refuse to start after a stop between the
+/// two.
 const SAVE_DELAY: Duration = Duration::from_secs(5);
 
-/// How long k3s may rewrite Secrets. It gives up without a sign when one is deleted meanwhile. A restart lets it
-/// begin again, and it skips those that are done.
+/// How long k3s may take to rewrite Secrets. It silently gives up if one is deleted in the meantime. After a
+/// restart it begins again and skips those that are done.
 const REWRITE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a server's Node may take to show its keys.
 const ANNOTATION_DELAY: Duration = Duration::from_secs(30);
 
-/// What `muster secrets rotate` leaves for the agent.
+/// The request that `muster secrets rotate` leaves for the agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeysRequest {
     pub from: KeyState,
@@ -36,7 +39,7 @@ pub struct KeysRequest {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct KeysSeen {
     pub on_disk: Option<KeyState>,
-    /// What was on the disk just before k3s started.
+    /// The keys on disk just before k3s started.
     pub at_start: Option<KeyState>,
     /// How many keys are on the disk; none without a readable file.
     pub count: Option<usize>,
@@ -46,7 +49,7 @@ pub struct KeysSeen {
     pub obstacle: Option<&'static str>,
 }
 
-/// The keys of a driver whose k3s surely uses them.
+/// The driver's keys, if its k3s is certain to use them.
 fn loaded<'a>(seen: &'a Observed, request: &KeysRequest) -> Option<&'a KeyState> {
     let keys = &seen.heal.restart.keys;
     let state = keys.on_disk.as_ref()?;
@@ -54,13 +57,14 @@ fn loaded<'a>(seen: &'a Observed, request: &KeysRequest) -> Option<&'a KeyState>
     (untouched || keys.at_start == keys.on_disk).then_some(state)
 }
 
-/// What a driver publishes.
+/// The claim that a driver publishes.
 pub fn keys_claim(seen: &Observed) -> Option<KeysClaim> {
     let request = seen.heal.requests.keys.as_ref()?;
     Some(KeysClaim { loaded: loaded(seen, request).cloned() })
 }
 
-/// Whether a driver runs with newer keys than this server. A driver that takes over also follows the Nodes of the other servers.
+/// Whether a driver runs with newer keys than this server. A driver that takes over also follows the Nodes of
+/// the other servers.
 pub(in crate::decide) fn keys_are_behind(seen: &Observed, heal: &HealSeen) -> bool {
     let Some(own) = &heal.restart.keys.on_disk else { return false };
     let driven = seen.other_servers().filter_map(|claim| claim.restart.keys.as_ref()?.loaded.as_ref());
@@ -76,7 +80,8 @@ pub fn keys_are_rotated(seen: &Observed) -> bool {
         .is_some_and(|state| state.is_finished_since(&request.from) && straggler(seen, state).is_none())
 }
 
-/// The keys of a server that should encrypt Secrets, while the first key is not in full use and no server drives.
+/// The keys of a server that should encrypt Secrets, while the first key is not in full use and no server
+/// drives.
 fn awaiting_driver(seen: &Observed) -> Option<&KeyState> {
     let keys = &seen.heal.restart.keys;
     let state = keys.on_disk.as_ref().filter(|_| seen.record.is_member_server())?;
@@ -87,7 +92,7 @@ fn awaiting_driver(seen: &Observed) -> Option<&KeyState> {
     (!driven && (begun || keys.wanted && keys.count == Some(0))).then_some(state)
 }
 
-/// Why no server begins to drive for the first key.
+/// Why no server starts as the driver for the first key.
 fn first_key_waits(seen: &Observed, state: &KeyState) -> Option<Cow<'static, str>> {
     if let Some(obstacle) = seen.heal.restart.keys.obstacle {
         return Some(obstacle.into());
@@ -105,7 +110,7 @@ pub fn first_key_request(seen: &Observed) -> Option<KeysRequest> {
         .then(|| KeysRequest { from: state.clone() })
 }
 
-/// Whether this server's Node says that k3s rewrites the Secrets.
+/// Whether this server's Node shows that k3s is rewriting the Secrets.
 pub(in crate::decide) fn rewrites_secrets(seen: &Observed, heal: &HealSeen) -> bool {
     let own = heal.nodes.yes().into_iter().flatten().find(|node| node.name == seen.node.name);
     own.and_then(|node| node.keys.as_ref()).is_some_and(KeyState::is_rewriting)
@@ -122,8 +127,8 @@ pub(in crate::decide) fn with_other_keys<'a>(
         |name: &str| name != seen.node.name && voters(seen.own_members()).any(|one| one.node == name);
     let others = heal.nodes.yes()?.iter().filter(|node| is_voter(&node.name));
     others.map(|node| (node.name.as_str(), node.keys.as_ref())).find(|(name, theirs)| {
-        // A server that is off takes the datastore's keys when it starts. Keys that servers made themselves are
-        // not in the datastore.
+        // A server that is off takes the datastore's keys when it starts. Keys that servers made themselves
+        // are not in the datastore.
         let serves = seen.other_servers().any(|claim| claim.name == *name && claim.serves());
         theirs.map_or(serves, |theirs| {
             let in_step = theirs == own
@@ -176,7 +181,8 @@ fn straggler(seen: &Observed, state: &KeyState) -> Option<Cow<'static, str>> {
                 .into(),
         );
     }
-    // A driver's Node shows a step before its k3s has restarted. A server that joins has keys before it has a Node.
+    // A driver's Node shows a step before its k3s has restarted. A server that joins has keys before it has a
+    // Node.
     let unsure = seen.other_servers().filter(|claim| {
         let drives_ahead =
             claim.restart.keys.as_ref().is_some_and(|keys| keys.loaded.as_ref() != Some(state));

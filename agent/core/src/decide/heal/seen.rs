@@ -13,12 +13,12 @@ use crate::k3s::lease::{AUTHORITY_PERIOD, DURATION};
 use crate::types::labels::Labelled;
 use crate::types::{KeyState, Known, MusterProgress, NodeId, NodeReady, Upgrade, Why};
 
-/// Who holds the Lease.
+/// The holder of a Lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Holder {
-    /// The holder's identity, as the Lease says it.
+    /// The holder's identity, as written in the Lease.
     pub id: String,
-    /// Until when this node may act as the holder, since boot; none when it is not the holder.
+    /// The time since boot until which this node may act as the holder; `None` if it is not the holder.
     pub until: Option<Duration>,
 }
 
@@ -34,7 +34,7 @@ pub enum Reach {
     Silent,
 }
 
-/// What the healer tells a machine to do, by a label on its Node.
+/// The healer's order to a machine, given as a label on its Node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Order {
@@ -53,7 +53,7 @@ impl Order {
         }
     }
 
-    /// Parses the label's value. An unknown value is no order.
+    /// Parses the label's value. Returns `None` for an unknown value.
     pub fn read(word: &str) -> Option<Self> {
         [Order::Server, Order::Reboot].into_iter().find(|order| order.word() == word)
     }
@@ -82,14 +82,15 @@ pub struct NodeSeen {
     pub keys: Option<KeyState>,
 }
 
-/// What Kubernetes keeps for a machine: while it may still write, no other one gets its volumes.
+/// The resources that Kubernetes keeps for a machine. While the machine may still write, no other one gets
+/// its volumes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Held {
     /// Whether volumes are attached to it.
     pub volumes: bool,
-    /// Whether its Node says that it is destroyed.
+    /// Whether its Node is marked as destroyed.
     pub destroyed: bool,
-    /// Whether Kubernetes was told to free everything, by Muster or by a person.
+    /// Whether Muster or an operator has requested that Kubernetes free everything.
     pub freed: bool,
 }
 
@@ -106,10 +107,10 @@ impl NodeSeen {
     }
 }
 
-/// What `muster leave` left for the agent.
+/// The request that `muster leave` left for the agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaveRequest {
-    /// Why, for the log.
+    /// The reason, for the log.
     pub reason: String,
 }
 
@@ -120,7 +121,7 @@ pub struct ReleaseSeen {
     pub runs: Option<String>,
     /// The release that is staged for the next start.
     pub next: Option<String>,
-    /// Whether k3s was started from another file than the one that is there now.
+    /// Whether k3s's binary has been replaced since k3s started.
     pub replaced: bool,
 }
 
@@ -143,12 +144,12 @@ pub struct HealSeen {
     pub reach: BTreeMap<IpAddr, Reach>,
     /// Addresses that live machines claim and do not send from. Anyone with the token can claim any address.
     pub mute: BTreeSet<IpAddr>,
-    /// Addresses of machines that are destroyed, and who reported it.
+    /// Addresses of destroyed machines, with the source of each report.
     pub terminated: BTreeMap<IpAddr, String>,
     pub draining: Option<String>,
     /// The last machine that this agent has drained.
     pub drained: Option<String>,
-    /// Machines whose pods held their last turn to reboot, by name.
+    /// Machines whose pods blocked their last turn to reboot, by name.
     pub held: BTreeMap<String, super::RebootHeld>,
     pub since: Since,
     /// The verdict on each server; none while the members or the Nodes cannot be read.
@@ -173,11 +174,11 @@ pub struct OwnSeen {
     /// Whether that log lists its member as a voter. Read while it joins and no server answers.
     pub votes_by_log: bool,
     pub wal: Known<()>,
-    /// etcd leaves one when the cluster has removed this member.
+    /// The tombstone that etcd leaves when the cluster has removed this member.
     pub tombstone: Known<()>,
 }
 
-/// What can make a planned restart due on this machine.
+/// The facts that can make a planned restart due on this machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RestartSeen {
     /// Seconds until the first of k3s's certificates expires.
@@ -205,7 +206,8 @@ pub struct RestartSeen {
     pub settings: super::SettingsSeen,
     /// Why this host must not start the staged release.
     pub unfit: Option<String>,
-    /// The newest release whose images are here; none on a machine that has no archive of images, and pulls them.
+    /// The newest release whose images are here; none on a machine that has no archive of images, and pulls
+    /// them.
     pub images: Option<String>,
     pub keys: super::KeysSeen,
     pub muster: Option<MusterProgress>,
@@ -235,14 +237,14 @@ pub struct TokenChange {
     pub leaked: bool,
 }
 
-/// What an operator or a cloud asks of this machine.
+/// Requests to this machine from an operator or a cloud.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Requests {
     pub upgrade: Option<Upgrade>,
     pub keys: Option<super::KeysRequest>,
     /// From `muster leave`, or from a notice that is followed.
     pub leave: Option<LeaveRequest>,
-    /// A cloud's notice that it will end this machine; none if the configuration ignores notices.
+    /// A cloud's termination notice for this machine; `None` if the configuration ignores notices.
     pub notice: Option<String>,
     /// Why that notice is not followed.
     pub stays: Option<Why>,
@@ -253,7 +255,7 @@ pub struct Requests {
     pub unread: Option<Why>,
 }
 
-/// How far a recovery or a restore is on this machine.
+/// The progress of a recovery or a restore on this machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RestoreSeen {
     pub reset: ResetSeen,
@@ -280,8 +282,8 @@ impl HealSeen {
         self.lease.yes().and_then(|holder| holder.until).is_some_and(|until| now < until)
     }
 
-    /// Whether it may still act on what it decided with these facts. `lease` is the Lease as it is now: it
-    /// must be this node's, and nobody else can have held it in between.
+    /// Whether this node may still act on a decision made from these facts. `lease` is the current Lease: it
+    /// must be this node's, and no other node may have held it in between.
     pub fn is_still_mine(&self, lease: &Known<Holder>, now: Duration) -> bool {
         let until = |lease: &Known<Holder>| lease.yes().and_then(|holder| holder.until);
         let unbroken =

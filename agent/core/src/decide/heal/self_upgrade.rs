@@ -1,5 +1,5 @@
-//! A new Muster on every machine. All servers fetch it, then they try it one at a time, and the agents follow. The first failure stops
-//! the others. `cli/upgrade/trial.rs` has the trial and the rollback.
+//! Upgrades Muster on every machine. All servers fetch the release, then they try it one at a time, and the
+//! agents follow. The first failure stops the others. `cli/upgrade/trial.rs` has the trial and the rollback.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::types::{MusterProgress, MusterRelease, MusterStage, Rule, Why};
 /// A server is silent while it restarts for its trial. After this time it no longer holds the agents up.
 const TRIAL_SILENCE_LIMIT: Duration = Duration::from_secs(600);
 
-/// How far another machine is with this release.
+/// Another machine's progress with this release.
 fn stage(claim: &Claim, release: &MusterRelease) -> Option<MusterStage> {
     let progress = claim.restart.muster.as_ref()?;
     // Agents leave the checksums out of their claims.
@@ -22,8 +22,8 @@ fn stage(claim: &Claim, release: &MusterRelease) -> Option<MusterStage> {
     same.then_some(progress.stage)
 }
 
-/// The release that this machine should take up. A server accepts it from a voter. An agent cannot tell voters, and accepts what all
-/// servers have finished.
+/// The release that this machine should install. A server accepts it from a voter. An agent cannot identify
+/// voters, so it accepts a release that all servers have finished.
 fn offered(seen: &Observed, role: Role) -> Option<&MusterRelease> {
     let offers =
         seen.other_servers().filter_map(|claim| Some((claim, &claim.restart.muster.as_ref()?.release)));

@@ -12,13 +12,14 @@ use crate::gossip::{Claim, Peer, WantedRole};
 use crate::types::labels::missing;
 use crate::types::{Rule, Why};
 
-/// How long there must have been too few servers before an agent is promoted: a list and a claim may be a moment apart.
+/// How long there must have been too few servers before an agent is promoted: a list and a claim may be a
+/// moment apart.
 pub const VACANCY_DELAY: Duration = Duration::from_secs(2);
 
-/// How long the number of servers must have been too high before a living one is demoted.
+/// How long the number of servers must have been too high before a live one is demoted.
 pub const SURPLUS_DELAY: Duration = Duration::from_secs(30);
 
-/// More voters than wanted, all of them alive.
+/// Handles more voters than wanted, all of them live.
 pub(super) fn surplus(healer: &Healer<'_>) -> Advice {
     let voters = healer.voters();
     let detail = format!("{voters} servers vote and {} are wanted", healer.settings.servers);
@@ -34,8 +35,8 @@ pub(super) fn surplus(healer: &Healer<'_>) -> Advice {
             format!("one is demoted when all are healthy and this has lasted {} s", SURPLUS_DELAY.as_secs());
         return Advice::wait(Why::new(Rule::ServersSurplus, detail, next));
     }
-    // One without a Node goes first, then an unfit one, then one of the fullest zone, then the least fit; among equals the one with
-    // the highest identity.
+    // Demotion order: a server without a Node, then an unfit one, then one in the fullest zone, then the
+    // least fit. The highest identity breaks ties.
     let zones = healer.zones();
     living.sort_by_key(|claim| {
         let rank = zones.rank(&claim.zone, claim.fitness.class);
@@ -69,7 +70,7 @@ pub(super) fn surplus(healer: &Healer<'_>) -> Advice {
     Advice::wait(Why::new(Rule::ServersSurplus, detail, "none of them can be named yet"))
 }
 
-/// Fewer voters than wanted.
+/// Handles fewer voters than wanted.
 pub(super) fn vacancy(healer: &Healer<'_>) -> Advice {
     let voters = healer.voters();
     if voters >= healer.settings.servers {

@@ -1,8 +1,8 @@
-//! Whether a machine is well, judged by what its k3s achieves and not by "Ready".
+//! Decides whether a machine is healthy, based on what its k3s actually does and not on "Ready".
 //!
-//! Every start of k3s begins a trial. The machine passes when its API serves reads, and the system's workloads that
-//! ran before run again. Until then it is unwell: other machines do not begin their turns, and a new release is not
-//! yet the one to go back to. After the trial, only failed reads make it unwell.
+//! Every start of k3s begins a trial. The machine passes when its API serves reads, and the system's
+//! workloads that ran before run again. Until then it is unwell: other machines do not begin their turns, and
+//! a new release does not yet become the rollback target. After the trial, only failed reads make it unwell.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,13 +16,14 @@ use crate::types::{Rule, Why, brief};
 
 /// How long checks must succeed to end a trial. k3s applies a release's manifests only after it is ready.
 const SETTLING_TIME: Duration = Duration::from_secs(15);
-/// How long reads may fail after the trial before that counts. They do for a moment whenever etcd's leader changes.
+/// How long reads may fail after the trial before that counts. They fail briefly whenever etcd's leader
+/// changes.
 const READ_GRACE: Duration = Duration::from_secs(10);
-/// How long a fault lasts before people are told.
+/// How long a fault must last before it is reported.
 const REPORT_AFTER: Duration = Duration::from_secs(60);
 /// How long a workload that stopped outside a trial still counts as one that ran before.
 const FORGET_AFTER: Duration = Duration::from_secs(600);
-/// The time between checks while something is open, and otherwise.
+/// The time between checks while a result is pending, and otherwise.
 const CHECK_INTERVALS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(30));
 
 /// One check through the local k3s.
@@ -33,22 +34,22 @@ pub struct Check {
     pub found: Result<BTreeMap<String, bool>, String>,
 }
 
-/// The verdict on this machine. The default is a machine that is well.
+/// The verdict on this machine. The default is healthy.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Wellness {
     pub unwell: Option<Unwell>,
     /// Whether its trial follows a turn, and not a crash or a start by hand.
     pub in_turn: bool,
-    /// A workload that has stopped lately, outside a trial.
+    /// A workload that stopped recently, outside a trial.
     pub stopped: Option<String>,
 }
 
-/// The memory of the checks.
+/// The state kept between checks.
 #[derive(Debug, Default)]
 pub struct Trial {
     /// The release that runs, and when Muster last restarted k3s. A change means another start.
     start: (Option<String>, Option<Duration>),
-    /// Since when that start has been ready.
+    /// When that start became ready.
     ready: Option<Duration>,
     new_release: bool,
     in_turn: bool,
@@ -56,7 +57,7 @@ pub struct Trial {
     checked: Option<Duration>,
     good_since: Option<Duration>,
     fault: Option<(String, Duration)>,
-    /// Since when each workload that ran before has not run.
+    /// When each workload that ran before went down.
     down: BTreeMap<String, Duration>,
 }
 
@@ -133,14 +134,15 @@ impl Trial {
     }
 }
 
-/// What this machine tells the others. An agent that fails outside a turn holds nobody up.
+/// The health that this machine publishes. An agent that fails outside a turn blocks no other machine.
 pub fn unwell_claim(seen: &Observed, role: Role) -> Option<Unwell> {
     let wellness = &seen.heal.restart.wellness;
     let tells = if role == Role::Server { seen.is_ready(role) } else { wellness.in_turn };
     super::settings::failure_claim(seen).or_else(|| wellness.unwell.clone().filter(|_| tells))
 }
 
-/// The agent for which the other agents wait. Servers pass it on, because most agents hear only from servers.
+/// The agent for which the other agents wait. Servers pass it on, because most agents receive claims only
+/// from servers.
 pub fn agents_wait_claim(seen: &Observed) -> Option<AgentsWait> {
     let certificate = seen.record.certificate.as_ref().filter(|_| seen.record.is_member_server())?;
     let number = seen.record.wanted().map_or(0, |wanted| wanted.number);

@@ -38,13 +38,13 @@ pub(in crate::decide) fn learns(seen: &Observed, certificate: &Certificate) -> O
     (Some(newest) > seen.record.wanted()).then(|| newest.clone())
 }
 
-/// The version of etcd's cluster, for a server whose own etcd does not start and that may have to go back.
+/// The version of etcd's cluster, for a server whose own etcd does not start and that may have to roll back.
 pub fn etcd_claim(seen: &Observed) -> Option<u32> {
     let is_not_ready = |claim: &Claim| claim.ready != Some(true);
     seen.heal.restart.etcd.filter(|_| seen.other_servers().any(is_not_ready))
 }
 
-/// The staged release differs from the running one.
+/// A restart is due because the staged release differs from the running one.
 pub(super) fn other_release(seen: &Observed, role: Role) -> Option<Due> {
     let release = &seen.heal.restart.release;
     let (runs, next) = release.runs.as_ref().zip(release.next.as_ref())?;
@@ -63,7 +63,8 @@ pub(super) fn other_release(seen: &Observed, role: Role) -> Option<Due> {
     })
 }
 
-/// One agent tries a release alone, so that a failure reaches the others before they restart. They follow in their slots.
+/// One agent tries a release alone, so that a failure reaches the others before they restart. They follow in
+/// their slots.
 fn waits_for_other_agents(seen: &Observed) -> Option<Cow<'static, str>> {
     let named = seen.other_servers().filter_map(|claim| claim.restart.agents_wait.as_ref());
     let has_waited = seen.heal.restart.ready_since.is_none_or(|since| seen.age(since) >= FIRST_AGENT_TIMEOUT);
@@ -74,7 +75,7 @@ fn waits_for_other_agents(seen: &Observed) -> Option<Cow<'static, str>> {
     }
 }
 
-/// What would make the trial of a release fail, as far as that is known beforehand.
+/// A reason, known beforehand, why the trial of a release would fail.
 fn would_fail(seen: &Observed, role: Role, next: &str) -> Option<Cow<'static, str>> {
     let restart = &seen.heal.restart;
     if let Some(unfit) = &restart.unfit {
@@ -97,7 +98,8 @@ fn would_fail(seen: &Observed, role: Role, next: &str) -> Option<Cow<'static, st
     Some(format!("waits for {stopped}, which has stopped running, for 10 minutes at most").into())
 }
 
-/// Why the servers do not begin with a release: one machine with another file or another default starts nothing.
+/// Why the servers do not begin with a release: one machine with another file or another default starts
+/// nothing.
 fn is_not_agreed(seen: &Observed, next: &str) -> Option<Cow<'static, str>> {
     let accepted = seen.record.wanted().is_some_and(|wanted| wanted.outage && wanted.release == next);
     if voters(seen.own_members()).count() < 3 && !accepted {
@@ -118,8 +120,8 @@ fn is_not_agreed(seen: &Observed, next: &str) -> Option<Cow<'static, str>> {
     Some(has.into())
 }
 
-/// Whether a release is on trial here: k3s is not ready or not well with it, and never has been. While most of the servers are off no release
-/// can pass.
+/// Whether a release is on trial here: k3s has never been both ready and healthy with it. No release can pass
+/// while most of the servers are off.
 pub(in crate::decide) fn is_tried(seen: &Observed, restart: &RestartSeen) -> bool {
     let record = &seen.record;
     let Data::Member { role, .. } = record.data else { return false };

@@ -13,7 +13,7 @@ use crate::gossip::{Ask, Claim, Peer, Role};
 use crate::types::recovery::number;
 use crate::types::{ClusterId, Datastore, Known, MemberSeen, NodeId, NodeReady, Phase};
 
-/// How long a server must have voted elsewhere before it is called a split and not an old list.
+/// How long a server must have voted elsewhere before this counts as a split and not as an old list.
 pub const SPLIT_DELAY: Duration = Duration::from_secs(30);
 
 /// The conclusion about a server.
@@ -30,8 +30,8 @@ pub enum Verdict {
     Gone,
     /// A live server that is not, or no longer, a member.
     Returned,
-    /// A live machine of this cluster that says it votes, and is not in this node's list of members: one list is old, or there
-    /// are two.
+    /// A live machine of this cluster that claims to vote but is not in this node's member list. Either one
+    /// list is old, or there are two clusters.
     Stranger,
     /// The server is live, and another live machine has its name.
     Impostor,
@@ -40,7 +40,7 @@ pub enum Verdict {
 }
 
 impl Verdict {
-    /// The word printed for it.
+    /// The display name.
     pub fn word(self) -> &'static str {
         match self {
             Verdict::Healthy => "healthy",
@@ -72,10 +72,10 @@ pub enum Seat {
     None,
 }
 
-/// What the witnesses say of one server.
+/// The witnesses' evidence on one server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Evidence {
-    /// Whether its machine is live in gossip; none when it was never heard.
+    /// Whether its machine is live in gossip; `None` if it was never seen.
     pub gossip: Option<bool>,
     /// The probe's result, if it was probed.
     pub reach: Option<Reach>,
@@ -83,14 +83,14 @@ pub struct Evidence {
     pub node: Known<NodeReady>,
     /// Its place in etcd; none where an external database keeps the cluster.
     pub etcd: Option<Seat>,
-    /// Who said that its machine is terminated.
+    /// The source that reported its machine as terminated.
     pub terminated: Option<String>,
     /// The live machine that replaced it, or its own claim that it is no longer a server.
     pub replaced: Option<String>,
 }
 
 impl Evidence {
-    /// One line per witness, for people and the decision log.
+    /// One line per witness, for display and the decision log.
     pub fn lines(&self) -> Vec<String> {
         let mut lines = vec![
             match self.gossip {
@@ -161,7 +161,8 @@ pub fn judge(
             address: Some(claim.address),
             verdict: match datastore {
                 Datastore::Etcd if claim.voter == Some(true) => Verdict::Stranger,
-                // All servers on a database read the same Nodes: one that is missing there is new, or its Node was deleted.
+                // All servers on a database read the same Nodes. A server that is missing there is new, or
+                // its Node was deleted.
                 Datastore::Etcd | Datastore::Database => Verdict::Returned,
             },
             evidence: Evidence {
@@ -177,7 +178,7 @@ pub fn judge(
     judged
 }
 
-/// A place in etcd, where there is one.
+/// The seat, if the datastore is etcd.
 fn seat(datastore: Datastore, seat: Seat) -> Option<Seat> {
     match datastore {
         Datastore::Etcd => Some(seat),
@@ -185,9 +186,9 @@ fn seat(datastore: Datastore, seat: Seat) -> Option<Seat> {
     }
 }
 
-/// Live servers of this certificate that say they vote and are not in this server's own list: one list is
-/// old, or there are two clusters. Servers of the time before a recovery (`recovery` is the number that this
-/// node knows) do not count, because they were given up.
+/// Live servers of this certificate that claim to vote but are not in this server's own list: one list is
+/// old, or there are two clusters. Servers from before a recovery (`recovery` is the number that this node
+/// knows) do not count, because they were given up.
 pub fn strangers<'a>(
     members: &'a [MemberSeen],
     peers: &'a BTreeMap<NodeId, Peer>,
@@ -245,20 +246,21 @@ fn of_member(
     let is_none =
         |claim: &Claim| matches!(claim.role, Role::Undecided | Role::Agent) && !claim.is_recovering();
     // The owner's signed claim is the best evidence: a machine that lost its data, or has another address,
-    // says so itself.
+    // reports that itself.
     let confessed = of_it
         .iter()
         .filter(|_| identity.is_some())
         .find(|peer| peer.live && is_none(&peer.claim))
         .map(|_| "the machine itself reports that it has no server data any more".to_owned());
-    // Where no Node bears a mark, every living machine of that name and place must say so.
+    // If no Node has an identity mark, every live machine with that name and address must report it.
     let living = || of_it.iter().filter(|peer| peer.live).map(|peer| &*peer.claim);
     let nobodys = matches!(seen.nodes, Known::Yes(_))
         && node.is_none()
         && living().any(|claim| claim.asks() == Some(Ask::Name));
     let joins = |claim: &Claim| claim.role == Role::Server && claim.phase == Phase::Joining;
     let waits = nobodys && !mine && living().all(|claim| is_none(claim) || joins(claim));
-    // One that gave its data up before it wrote its mark: Kubernetes does not hear its kubelet, and all that live there say so.
+    // A server that gave up its data before it wrote its mark: its kubelet is silent, and all live machines
+    // there report having no data.
     let unmarked = node.is_some_and(|node| node.identity.is_none() && node.is_left_behind());
     let there = || of_it.iter().copied().filter(|peer| peer.live);
     let gave_up = unmarked
@@ -304,7 +306,7 @@ fn node_ready(seen: &HealSeen, node: Option<&NodeSeen>) -> Known<NodeReady> {
 }
 
 /// Combines the evidence. The Ready condition `Unknown` means a silent kubelet, and agrees with the other
-/// sources. A list of Nodes that could not be read agrees with nothing.
+/// sources. A list of Nodes that could not be read confirms nothing.
 fn verdict(evidence: &Evidence, impostor: bool) -> Verdict {
     if impostor {
         return Verdict::Impostor;
@@ -346,19 +348,19 @@ mod tests {
         let unread = || Known::unknown("the servers' Nodes", "no answer");
         let cases = [
             (Some(true), Some(Answers), well(), Verdict::Healthy),
-            // Not asked yet, and everything else is well.
+            // Not probed yet, and everything else is healthy.
             (Some(true), None, well(), Verdict::Healthy),
             (Some(false), Some(Silent), lost(), Verdict::Dead),
             (Some(false), Some(Silent), not_ready(), Verdict::Dead),
             (Some(false), Some(Refuses), lost(), Verdict::Dead),
             (None, Some(Silent), lost(), Verdict::Dead),
             (Some(false), Some(Silent), Known::Absent, Verdict::Dead),
-            // Any one witness for life.
+            // A single witness that reports a sign of life is enough.
             (Some(false), Some(Answers), lost(), Verdict::Suspect),
             (Some(true), Some(Silent), lost(), Verdict::Suspect),
             (Some(false), Some(Silent), well(), Verdict::Suspect),
             (Some(true), Some(Answers), not_ready(), Verdict::Suspect),
-            // Unknown is never death.
+            // Unknown never counts as dead.
             (Some(false), Some(Silent), unread(), Verdict::Unknown),
             (Some(false), None, lost(), Verdict::Unknown),
             (None, None, unread(), Verdict::Unknown),

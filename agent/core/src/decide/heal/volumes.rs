@@ -10,7 +10,8 @@ use crate::decide::observed::Observed;
 use crate::gossip::Peer;
 use crate::types::{NodeId, Rule, Why};
 
-/// How long a server's Node is kept for its volumes: Kubernetes frees them within half a minute, and keeps those of a deleted Node for six.
+/// How long a server's Node is kept for its volumes: Kubernetes frees them within half a minute, and keeps
+/// those of a deleted Node for six.
 pub(super) const VOLUME_RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Silent machines that their cloud has terminated. The survey reads their Nodes, too.
@@ -22,7 +23,7 @@ pub fn ended<'a>(
     peers.values().filter(ended).map(|peer| peer.claim.name.as_str())
 }
 
-/// Who says that the machine of a Node is permanently gone.
+/// The source that reports a Node's machine as permanently gone.
 pub(super) fn gone(seen: &HealSeen, node: &NodeSeen) -> Option<String> {
     let told = || node.addresses.iter().find_map(|address| seen.terminated.get(address).cloned());
     if node.held.destroyed { Some("its Node says that it is destroyed".to_owned()) } else { told() }
@@ -33,8 +34,8 @@ pub(super) fn keeps(seen: &HealSeen, node: &NodeSeen, age: Duration) -> bool {
     node.held.volumes && age < VOLUME_RELEASE_TIMEOUT && gone(seen, node).is_some()
 }
 
-/// Frees what Kubernetes keeps for a machine that is permanently gone, and takes that back when it is there
-/// again.
+/// Frees the resources that Kubernetes keeps for a machine that is permanently gone, and undoes that if the
+/// machine returns.
 pub(in crate::decide) fn frees(seen: &Observed, heals: bool) -> Option<(Why, Remedy)> {
     let heal = &seen.heal;
     let nodes = || heal.nodes.yes().into_iter().flatten().filter(|node| !node.deleting);
@@ -60,7 +61,7 @@ pub(in crate::decide) fn frees(seen: &Observed, heals: bool) -> Option<(Why, Rem
     Some((why, Remedy::Free { name: node.name.clone(), uid: node.uid.clone(), address, by }))
 }
 
-/// Servers that were replaced for their silence, and whose Nodes keep volumes.
+/// Servers that were replaced because they were silent, and whose Nodes still hold volumes.
 pub fn hold_volumes(seen: &Observed) -> Vec<String> {
     let Some((members, nodes)) = seen.k3s.members.yes().zip(seen.heal.nodes.yes()) else { return Vec::new() };
     let holding = nodes
@@ -94,7 +95,7 @@ mod tests {
         frees(&seen, true).map(|(_, remedy)| remedy.subject().1.to_owned())
     }
 
-    /// Silence alone takes nothing from a machine: it may only be cut off, and keep writing.
+    /// Silence alone frees nothing: the machine may only be cut off, and still be writing.
     #[test]
     fn volumes_are_freed_on_a_word_and_never_for_silence() {
         let volumes = Held { volumes: true, ..Held::default() };

@@ -1,5 +1,6 @@
-//! A machine that cannot become a server gives up after a while. Until then k3s adds it to etcd as a learner again and again, and while there
-//! is a learner, no other machine can join. It serves as an agent, and may be chosen again later.
+//! A machine that cannot become a server gives up after a while. Until then k3s adds it to etcd as a learner
+//! repeatedly, and while there is a learner, no other machine can join. It serves as an agent, and may be
+//! chosen again later.
 
 use std::time::Duration;
 
@@ -13,16 +14,16 @@ use crate::gossip::Role;
 use crate::ledger::{Data, Record};
 use crate::types::{Rule, Why};
 
-/// Added to the healer's patience, so that the healer takes its order back first.
+/// Added to the healer's patience, so that the healer withdraws its order first.
 const PATIENCE_MARGIN: Duration = Duration::from_secs(30);
 
 /// How long a machine that gave up is not chosen again.
 const RETRY_DELAY: Duration = Duration::from_secs(600);
 
-/// What is said of a machine that gave up.
+/// The message for a machine that gave up.
 const GAVE_UP: &str = "this machine could not become a server";
 
-/// Whether it has tried for long enough.
+/// Whether this machine has tried to become a server for long enough.
 pub(in crate::decide) fn is_overdue(seen: &Observed, settings: &Settings) -> bool {
     matches!(seen.record.data, Data::Joining { role: Role::Server, .. })
         && !seen.k3s.votes()
@@ -69,7 +70,7 @@ pub(in crate::decide) fn gave_up(seen: &Observed) -> Option<Why> {
     Some(Why::new(Rule::ServerStartFailed, detail, next))
 }
 
-/// Why no server may run here, if so.
+/// Why no server may run here, if there is a reason.
 pub(in crate::decide) fn unfit(seen: &Observed) -> Option<Why> {
     seen.host.blocks_server.first().cloned().or_else(|| gave_up(seen))
 }

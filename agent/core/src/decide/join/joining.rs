@@ -1,4 +1,4 @@
-//! A machine on its way into its cluster.
+//! The rules for a machine that is joining its cluster.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use crate::gossip::Role;
 use crate::ledger::{Data, Record};
 use crate::types::{Datastore, Known, Phase, Rule, Why};
 
-/// The first rule that answers decides. Their order makes it safe.
+/// The first matching rule decides. Safety depends on the order.
 const JOINING: &[Step] = &[
     by_hand::stays_stopped,
     waits_for_host_and_k3s,
@@ -26,15 +26,15 @@ const JOINING: &[Step] = &[
     give_up::cannot_become_a_server,
     has_joined,
     votes_before_it_serves,
-    // k3s that runs is left to run, unless the server through which it joins is gone.
+    // A running k3s keeps running, unless the server through which it joins is gone.
     lets_k3s_start,
     leaves_a_server_that_is_gone,
     takes_its_name,
     has_data_of_another_cluster,
-    // Before any question to others: they may need its vote.
+    // This comes before any request to other servers, because they may need its vote.
     starts_on_its_own_data,
-    // Without data it needs a live server of this very cluster. Servers join one by one, under a name that is free, and only where the
-    // certificate's CA is shown.
+    // Without data it needs a live server of this same cluster. Servers join one at a time, under a free
+    // name, and only through a server that shows the certificate's CA.
     waits_for_its_turn,
     waits_for_its_name,
     joins_a_proven_server,
@@ -42,7 +42,7 @@ const JOINING: &[Step] = &[
 
 pub(in crate::decide) fn decide(case: &Case<'_>) -> Plan {
     let (plan, _) = first(JOINING.iter().map(|rule| rule(case)));
-    // If no server can admit anybody, report that instead of the queue.
+    // If no server can admit a machine, report that instead of the queue.
     let mut plan = plan.unwrap_or_else(|| finds_no_server(case));
     let asks =
         give_up::asks(case.seen, case.settings, case.certificate).filter(|ask| !plan.acts.contains(ask));
@@ -116,7 +116,8 @@ fn has_joined(case: &Case<'_>) -> Option<Says> {
     Says::plan(commits(Phase::Joining, why, next))
 }
 
-/// From its first vote on, the others may be unable to go on without it. If they are lost before it serves, the ledger must know.
+/// After its first vote, the others may be unable to continue without it. The ledger must record that, in
+/// case they are lost before it serves.
 fn votes_before_it_serves(case: &Case<'_>) -> Option<Says> {
     let Case { seen, certificate, role, .. } = *case;
     let voters = heal::voters_changed(seen).filter(|_| case.is_server())?;
@@ -172,7 +173,7 @@ fn starts_on_its_own_data(case: &Case<'_>) -> Option<Says> {
         return None;
     }
     let start = vec![Act::Start { role: case.role }];
-    // A member that the cluster has removed waits for a person here.
+    // A member that the cluster has removed waits for an operator here.
     Says::plan(after_trouble(case, acts(Phase::Joining, starting(case.seen, case.role), start, FAST_TICK)))
 }
 

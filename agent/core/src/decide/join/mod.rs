@@ -1,4 +1,4 @@
-//! With a certificate: take a role, join one at a time, serve, and say what is missing.
+//! With a certificate: take a role, join one at a time, serve, and report what is missing.
 
 pub(super) mod give_up;
 mod joining;
@@ -42,14 +42,14 @@ pub(super) fn decide(seen: &Observed, settings: &Settings, certificate: &Certifi
             let detail = format!("recovery {number} waits");
             waits(Phase::Degraded, Why::new(Rule::Recovering, detail, "continues by itself"), WAITING_TICK)
         }
-        // Handled before: kept so that a new state cannot be forgotten here.
+        // Handled earlier. The arm stays so that a new state cannot be forgotten here.
         Data::Discarding { reason } => {
             waits(Phase::Joining, Why::new(Rule::Discarding, reason.clone(), ""), FAST_TICK)
         }
     }
 }
 
-/// A nominee whose certificate was chosen is a founder; any other discards what it started.
+/// A nominee whose certificate was chosen is a founder. Any other nominee discards its provisional cluster.
 fn provisional(seen: &Observed, certificate: &Certificate) -> Plan {
     if certificate.founder != seen.node.id && seen.datastore() == Datastore::Database {
         let mut next = Record::clone(&seen.record);
@@ -66,7 +66,8 @@ fn provisional(seen: &Observed, certificate: &Certificate) -> Plan {
             ),
         );
     }
-    // Nobody can join a provisional cluster. So a server whose etcd has run has joined a copy of this disk.
+    // No machine can join a provisional cluster. So a server whose etcd has run has joined a copy of this
+    // disk.
     let joined = |claim: &&Claim| certificate.first_servers.contains(&claim.owner) && claim.voter.is_some();
     let other = seen.of_cluster(certificate).map(|(claim, _)| claim).find(joined);
     if let Some(other) = other.filter(|_| seen.datastore() == Datastore::Etcd) {
@@ -102,7 +103,7 @@ fn discard(seen: &Observed, reason: String) -> Plan {
     discards(&seen.record, Rule::Discarding, reason, then)
 }
 
-/// A node with a certificate and no data of its own yet.
+/// Plans for a node that has a certificate but no data of its own yet.
 fn newcomer(seen: &Observed, settings: &Settings, certificate: &Certificate) -> Plan {
     for (data, what) in [(&seen.k3s.server_data, "server"), (&seen.k3s.agent_data, "agent")] {
         match data {

@@ -12,8 +12,8 @@ use crate::founding::Certificate;
 use crate::gossip::{Claim, Role};
 use crate::types::{Datastore, Known, Phase, Rule, Why};
 
-/// How long k3s must say so without a break. The lists that are asked for are up to some seconds old, and a member that was added a
-/// moment ago says the same until etcd has written its name into the list.
+/// How long k3s must report the removal without a break. The fetched lists can be a few seconds old, and a
+/// member that was just added reports the same until etcd has written its name into the list.
 const REMOVAL_NOTICE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Asks a working server for the members, if this one runs without a vote and has no recent answer.
@@ -28,9 +28,9 @@ pub(in crate::decide) fn asks(seen: &Observed, certificate: &Certificate) -> Opt
 
 /// Checks whether this server, or joining machine, was removed. `None` if it was not.
 ///
-/// A member that the cluster has removed makes itself a new node, once a server that serves has shown, under the certificate's CA,
-/// a list of members without it. A machine whose address changed does the same: the cluster holds its member at an address
-/// that it does not have any more.
+/// A removed member resets itself to a new node once a working server with the certificate's CA has returned
+/// a member list without it. A machine whose address changed does the same: the cluster still lists its
+/// member at the old address.
 pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<Says> {
     let Case { seen, certificate, .. } = *case;
     if !case.is_server() || seen.datastore() == Datastore::Database {
@@ -46,7 +46,7 @@ pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<Says> {
     let says = seen.k3s.removal_notice();
     let tombstone = seen.has_tombstone();
     let moved = seen.record.voters.get(&seen.node.name).is_some_and(|address| *address != seen.node.address);
-    // A member whose address changed may vote by the connections that it opens itself; its API never serves.
+    // A member whose address changed may vote over its outgoing connections, but its API never serves.
     let well = seen.k3s.votes() && !(moved && seen.k3s.api != Known::Yes(true));
     let voteless = seen.is_voteless();
     if well || (says.is_none() && !tombstone && !moved && !voteless) {
@@ -70,7 +70,7 @@ pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<Says> {
         let detail = format!("{said}; no working server can be asked");
         let next = "continues when one answers: its member list decides";
         let mut plan = waits(Phase::Degraded, Why::new(Rule::RemovalUnverified, detail, next), WAITING_TICK);
-        // Without a quorum none will answer. A removed server's list of voters is out of date.
+        // Without a quorum no server will answer. A removed server's list of voters is out of date.
         plan.why.splice(0..0, quorum_lost(seen).filter(|_| !tombstone));
         return Says::plan(plan);
     };
@@ -102,7 +102,7 @@ fn by_member_list(case: &Case<'_>, server: &Claim, said: &str, shown_here: bool)
         }
         None => format!("the cluster has removed this member, and {} lists {}", server.name, names(members)),
         Some(member) if member.address.is_some_and(|address| address != seen.node.address) => {
-            // It may still vote: it gives its data up only when the others are a majority without it.
+            // It may still vote, so it gives up its data only if the others are a majority without it.
             let mut others = seen.alive(certificate);
             others.remove(&seen.node.name);
             let voters = voters(members).count();
@@ -118,7 +118,7 @@ fn by_member_list(case: &Case<'_>, server: &Claim, said: &str, shown_here: bool)
             if let Some(plan) = copied {
                 return Says::plan(plan);
             }
-            // It is still a voter, and gossip calls a server alive for seconds after its end.
+            // It is still a voter, and gossip reports a server as live for some seconds after it has stopped.
             if !seen.members_are_fresh {
                 return asking_within(Duration::ZERO, format!("{detail}; asking {} once more", server.name));
             }

@@ -1,4 +1,5 @@
-//! Which role a node takes in a cluster that exists. Pure, from the certificate, the claims and the member list.
+//! Chooses a node's role in an existing cluster. A pure function of the certificate, the claims and the
+//! member list.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -17,14 +18,14 @@ use crate::types::{Known, MemberSeen, NodeId, Phase, Rule, Why};
 /// How long the view must be unchanged before the place of a silent first server is given away.
 const PLACE_KEPT: Duration = Duration::from_secs(15);
 
-/// The role, or what it waits for.
+/// The chosen role, or the reason to wait.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::decide) enum Choice {
     /// Take this role; the reason is kept for the status.
     Take(Role, Why),
-    /// The member list must be asked for first.
+    /// The member list must be fetched first.
     Ask,
-    /// Something must end first: another machine of this name is still a member, or a place is still kept.
+    /// Wait, because another machine of this name is still a member, or a place is still reserved.
     Wait(Why),
 }
 
@@ -60,11 +61,11 @@ pub(in crate::decide) fn choose(seen: &Observed, settings: &Settings, certificat
     if let Some(why) = name_held(seen, members) {
         return Choice::Wait(why);
     }
-    // A first server that is live and not yet in the list has its place kept.
+    // A live first server that is not listed yet keeps its place.
     let coming = servers().filter(|claim| members.iter().all(|member| member.node != claim.name)).count();
     let taken = members.len() + coming;
-    // A first server that was removed since, and whose place was filled, has none any more: as a server it
-    // would be demoted again, forever.
+    // A first server loses its place if it was removed and the place was filled. As a server it would be
+    // demoted again, in an endless loop.
     if listed && taken < settings.servers {
         return as_listed();
     }
@@ -74,7 +75,8 @@ pub(in crate::decide) fn choose(seen: &Observed, settings: &Settings, certificat
     if let Some(why) = database::place_kept(seen, settings, certificate, taken) {
         return Choice::Take(Role::Agent, why);
     }
-    // A first server that is silent keeps its place for a while: a slow machine must not cost the cluster its odd number.
+    // A first server that is silent keeps its place for a while: a slow machine must not cost the cluster its
+    // odd number.
     let silent =
         certificate.first_servers.iter().filter(|id| *id != me).any(|id| {
             seen.peers.peers.get(id).is_none_or(|peer| !peer.live && peer.claim.voter != Some(true))
@@ -87,7 +89,8 @@ pub(in crate::decide) fn choose(seen: &Observed, settings: &Settings, certificat
     competes(seen, settings, certificate, taken)
 }
 
-/// Vacancies go to the best-ranked newcomers. All see the same ranks, and etcd's own list settles a tie of views.
+/// Vacancies go to the best-ranked newcomers. All machines see the same ranks, and etcd's own list decides if
+/// their views differ.
 fn competes(seen: &Observed, settings: &Settings, certificate: &Certificate, taken: usize) -> Choice {
     let servers = seen.live().filter(|claim| is_to_be_a_server(claim, certificate));
     let zones = Zones::of(servers.map(|claim| claim.zone.as_str()));
@@ -193,15 +196,15 @@ pub(in crate::decide) fn reimaged(seen: &Observed) -> Option<(&Claim, bool)> {
         return None;
     }
     seen.live().filter(|claim| claim.asks() == Some(Ask::Name)).find_map(|newcomer| {
-        // The dead identity of the same name and address is proof that the old machine is gone and not merely out of sight. Where
-        // nobody remembers it, the address is asked of Kubernetes: see the guard of the step.
+        // A dead identity with the same name and address proves that the old machine is gone, not just
+        // unreachable. If no such identity is known, the step's guard checks the address in Kubernetes.
         let seen_dead = seen.claims().any(|(old, live)| {
             !live
                 && old.owner != newcomer.owner
                 && old.name == newcomer.name
                 && old.address == newcomer.address
         });
-        // While another live machine has the name, the newcomer is not let in, and the next one in line is looked at.
+        // While another live machine has the name, skip this newcomer and consider the next one.
         let alive = seen.live().any(|other| other.owner != newcomer.owner && other.name == newcomer.name);
         // An agent asks while its k3s runs, so its new Node may appear before its claim changes. Require a
         // silent kubelet, or the new Node could be deleted.

@@ -16,13 +16,15 @@ use crate::types::{Known, Phase, Rule, Why};
 /// How long a server must be gone before k3s is sent to another one.
 const SERVER_GONE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Whether k3s joins through a machine that is no server any more, while there is a server.
+/// Whether k3s joins through a machine that is no longer a server, while another server exists.
 pub(in crate::decide) fn is_left(seen: &Observed, role: Role, certificate: &Certificate) -> bool {
-    // A server with data knows its members; an agent's balancer may know this one server alone, data or not.
+    // A server with data knows its members. An agent's balancer may know only this one server, with or
+    // without data.
     let fresh = role == Role::Agent || seen.k3s.server_data.is_absent();
     let Known::Yes(through) = &seen.k3s.configured_server else { return false };
-    // A server that is silent for seconds only is waited for. If k3s is stopped after it asked to become a learner and before it ran as
-    // one, that learner stays and no other machine can join until etcd's leader removes it.
+    // Wait for a server that has been silent for only seconds. If k3s is stopped after it asked to become a
+    // learner and before it ran as one, that learner stays and no other machine can join until etcd's leader
+    // removes it.
     let for_long = seen.age(seen.watch.settled_since) >= SERVER_GONE_TIMEOUT;
     for_long && fresh && !serves(seen, *through) && seen.target(certificate).is_some()
 }
@@ -35,8 +37,9 @@ pub(in crate::decide) fn gone(seen: &Observed) -> Why {
     Why::new(Rule::ServerGone, detail, "k3s is stopped and joins through another one")
 }
 
-/// Sends an agent to another server when the one in its configuration is gone and its Node is not Ready. k3s's balancer remembers
-/// the servers that it was told of, but an agent that joined while there was one server may know no other.
+/// Sends an agent to another server when the one in its configuration is gone and its Node is not Ready.
+/// k3s's balancer remembers the servers that it has learned of, but an agent that joined while there was one
+/// server may know no other.
 pub(in crate::decide) fn is_cut_off(case: &Case<'_>) -> Option<Says> {
     let Case { seen, certificate, role, .. } = *case;
     let Known::Yes(through) = &seen.k3s.configured_server else { return None };
@@ -46,7 +49,8 @@ pub(in crate::decide) fn is_cut_off(case: &Case<'_>) -> Option<Says> {
         return None;
     }
     let server = seen.target(certificate)?;
-    // k3s is stopped before its file changes. Otherwise the file would name a server that the running k3s does not know.
+    // k3s is stopped before its file changes. Otherwise the file would name a server that the running k3s
+    // does not know.
     let steps = if case.runs() {
         vec![Act::Stop { role }]
     } else {
@@ -62,8 +66,8 @@ pub(in crate::decide) fn is_cut_off(case: &Case<'_>) -> Option<Says> {
     Says::plan(acts(Phase::Degraded, Why::new(Rule::ServerGone, detail, next), steps, FAST_TICK))
 }
 
-/// The server that a running agent was started with. Its file names that server, even if it is gone, until the agent is sent to another
-/// one. A server needs none: it finds the others by etcd's members.
+/// The server that a running agent was started with. Its file names that server, even if it is gone, until
+/// the agent is sent to another one. A server needs none: it finds the others by etcd's members.
 pub(in crate::decide) fn running_through(seen: &Observed, role: Role, running: bool) -> Option<IpAddr> {
     let through = seen.k3s.configured_server.yes().copied();
     through.filter(|address| role == Role::Agent && running && *address != seen.node.address)
@@ -73,14 +77,15 @@ fn at(seen: &Observed, address: IpAddr) -> impl Iterator<Item = &Peer> {
     seen.peers.peers.values().filter(move |peer| peer.claim.address == address)
 }
 
-/// Whether a live server is at this address. A machine that is joining does not count: it cannot let others in.
+/// Whether a live server is at this address. A machine that is joining does not count: it cannot let others
+/// in.
 fn serves(seen: &Observed, address: IpAddr) -> bool {
     at(seen, address)
         .any(|peer| peer.live && peer.claim.role == Role::Server && peer.claim.phase != Phase::Joining)
 }
 
-/// How long the machine at an address has been silent. If another machine is there, or none was ever heard:
-/// how long the view has been stable.
+/// How long the machine at an address has been silent. If another machine is there, or none was ever seen,
+/// this is how long the view has been stable.
 fn gone_for(seen: &Observed, address: IpAddr) -> Duration {
     let settled = seen.watch.settled_since;
     let since = |peer: &Peer| {
@@ -91,12 +96,14 @@ fn gone_for(seen: &Observed, address: IpAddr) -> Duration {
     seen.age(since)
 }
 
-/// The server to name in a member's configuration: kept while it is one, so that the file does not change with every claim.
+/// The server to name in a member's configuration. It is kept while it remains a server, so that the file
+/// does not change with every claim.
 pub(in crate::decide) fn stable_server(seen: &Observed, certificate: &Certificate) -> Option<IpAddr> {
     let me = seen.node.address;
     // Servers from before a recovery do not count: their cluster was given up.
     let known = |claim: &Claim| seen.is_current(claim);
-    // A live machine at the address counts first, and dead ones only where there is none: the address may have a new owner.
+    // A live machine at the address counts first, and dead ones only where there is none: the address may
+    // have a new owner.
     let is_server = |address: &IpAddr| {
         let at = |lives: bool| {
             let there = move |(claim, live): &(&Claim, bool)| *live == lives && claim.address == *address;
@@ -114,8 +121,8 @@ pub(in crate::decide) fn stable_server(seen: &Observed, certificate: &Certificat
     if let Some(server) = seen.target(certificate) {
         return Some(server.address);
     }
-    // Before the second server has joined, its address on the certificate's list is still better than none: a founder that is
-    // wiped then waits for it instead of standing alone.
+    // Before the second server has joined, its address from the certificate is still better than none: a
+    // wiped founder then waits for it instead of running alone.
     let listed = certificate
         .first_servers
         .iter()
@@ -125,8 +132,8 @@ pub(in crate::decide) fn stable_server(seen: &Observed, certificate: &Certificat
     listed.chain(seen.k3s.configured_server.yes().copied()).find(|address| *address != me)
 }
 
-/// Why there is no server to join through, and who is missing. It advises an annulment only if nobody can
-/// hold data of the cluster: see [`annul`].
+/// Why there is no server to join through, and which servers are missing. Advises an annulment only if no
+/// machine can hold data of the cluster: see [`annul`].
 pub(in crate::decide) fn no_server(seen: &Observed, certificate: &Certificate) -> Why {
     if let Some(fold) = &seen.record.fold {
         let detail =
@@ -154,7 +161,7 @@ pub(in crate::decide) fn no_server(seen: &Observed, certificate: &Certificate) -
             let detail = format!("no server of the cluster serves now; {them} is on its way back");
             return Why::new(Rule::NoServerLive, detail, "joins when one serves");
         }
-        // A reimaged machine is live, but the server that it was is gone.
+        // A reimaged machine is live, but its former server is gone.
         let missing = if missing.is_empty() { "see there".to_owned() } else { missing.join("; ") };
         let detail = format!("{them} cannot serve without a quorum; missing: {missing}");
         let next = format!(

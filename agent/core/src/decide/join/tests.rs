@@ -1,4 +1,5 @@
-//! The first steps with a certificate: what becomes of a provisional cluster, of data of another one, and what k3s needs first.
+//! Tests of the first steps with a certificate: provisional clusters, data of another cluster, and k3s's
+//! prerequisites.
 
 use std::sync::Arc;
 
@@ -122,7 +123,7 @@ fn a_balancer_serves_without_k3s_and_beside_no_foreign_data() {
         let takes = plan.commit.is_some_and(|next| next.data != Data::None);
         assert!(plan.acts.is_empty() && !takes && !plan.eligible, "{:?}", plan.acts);
     }
-    // One that runs k3s goes on with it: nothing is taken from a cluster by a word in a file.
+    // A machine that runs k3s keeps running it: a setting in a file removes nothing from a cluster.
     let (mut seen, born) = certified(&ours);
     hears(&mut seen, server(3, &born, &ours), &ours);
     for role in [Role::Agent, Role::Server] {
@@ -133,7 +134,7 @@ fn a_balancer_serves_without_k3s_and_beside_no_foreign_data() {
     }
 }
 
-/// A machine that lost power while it joined starts again on what it has, and asks nobody.
+/// A machine that lost power while joining restarts with its own data, without asking a server.
 #[test]
 fn a_server_that_had_begun_to_join_starts_again_and_asks_nobody() {
     let ours = settings(&[]);
@@ -265,8 +266,8 @@ fn a_member_that_is_not_ready_founds_joins_or_is_degraded() {
     }
 }
 
-/// The founder is lost in the second in which another server begins to vote: its ledger must say that it has the data, and with whom it
-/// votes, or nobody can recover the cluster.
+/// The founder is lost just as another server begins to vote. That server's ledger must record its data and
+/// its fellow voters, or the cluster cannot be recovered.
 #[test]
 fn a_server_is_a_member_from_its_first_vote_on_and_says_when_it_is_left_alone() {
     let ours = settings(&[]);
@@ -288,7 +289,8 @@ fn a_server_is_a_member_from_its_first_vote_on_and_says_when_it_is_left_alone() 
     assert!(plan.why[0].next.contains("muster recover"), "{:?}", plan.why[0]);
 }
 
-/// The founder may be lost before this agent has seen its own member vote: etcd's log tells, and the data counts.
+/// The founder may be lost before this agent has seen its own member vote. etcd's log then shows the vote,
+/// and the data counts.
 #[test]
 fn a_server_whose_log_says_that_it_votes_can_recover_the_cluster() {
     let ours = settings(&[]);
@@ -306,7 +308,7 @@ fn a_server_whose_log_says_that_it_votes_can_recover_the_cluster() {
     for peer in view(&mut seen).peers.values_mut() {
         peer.live = false;
     }
-    // Whoever is asked to leave at that moment keeps the only data that is left.
+    // A machine that is asked to leave at that moment keeps the only remaining data.
     Arc::make_mut(&mut seen.heal).requests.leave = Some(LeaveRequest { reason: "told".to_owned() });
     let next = votes(&seen).expect("it is the last one that has the data");
     assert_eq!(next.voters.keys().map(String::as_str).collect::<Vec<_>>(), ["node1", "node2"]);
@@ -337,7 +339,8 @@ fn serves(seen: &mut Observed, role: Role, born: &Certificate) {
     }
 }
 
-/// Two rules that change places would send people to the wrong page: each step of a machine that knows its cluster has its own.
+/// Each step of a machine that knows its cluster has its own rule. Two swapped rules would send users to the
+/// wrong page.
 #[test]
 fn each_step_on_the_way_in_has_its_reason() {
     type Change = fn(&mut Observed, &Certificate);

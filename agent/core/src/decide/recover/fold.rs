@@ -13,7 +13,7 @@ use crate::ledger::{Data, Fold, Record};
 use crate::types::recovery::number;
 use crate::types::{Known, Phase, Rule, Why};
 
-/// What `muster fold` asked for: a plan, or why it is not done.
+/// Handles a `muster fold` request: returns a plan, or the reason for a refusal.
 pub(in crate::decide) fn decide(seen: &Observed, certificate: &Certificate) -> Option<Says> {
     let request = seen.heal.requests.fold.as_ref()?;
     let named = |claim: &&Claim| claim.name == request.into || claim.address.to_string() == request.into;
@@ -53,7 +53,7 @@ fn refused(cause: String) -> Option<Says> {
     Says::note(Why::new(Rule::FoldRefused, cause, EXPIRES))
 }
 
-/// Answers until the server works and shows the CA of a certificate.
+/// Returns a refusal or a probe until the server works and shows the certificate's CA.
 fn unproven(
     seen: &Observed,
     server: &Claim,

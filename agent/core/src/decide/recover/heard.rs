@@ -27,11 +27,11 @@ struct Announced<'a> {
     by: Vec<(&'a Claim, bool)>,
 }
 
-/// What others decided about this cluster and this node has not taken: the highest number first.
+/// Other machines' decisions about this cluster that this node has not accepted, highest number first.
 fn announced<'a>(seen: &'a Observed, certificate: &'a Certificate) -> Vec<Announced<'a>> {
     let own = seen.record.recovery.as_ref();
     let mut found: Vec<Announced<'a>> = Vec::new();
-    // A machine that was told to fold into a server listens only to that server.
+    // A machine that was ordered to fold into a server considers only that server.
     let counts = |claim: &Claim| claim.is_of(&certificate.cluster_id) && seen.may_join_through(claim);
     for (claim, live) in seen.claims() {
         let Some(recovery) = claim.recovery.as_ref().filter(|_| counts(claim)) else { continue };
@@ -54,7 +54,7 @@ fn announced<'a>(seen: &'a Observed, certificate: &'a Certificate) -> Vec<Announ
     found
 }
 
-/// The highest number that any decision about this cluster has.
+/// The highest number of any decision about this cluster.
 pub(in crate::decide) fn highest(seen: &Observed, certificate: &Certificate) -> u64 {
     let heard = announced(seen, certificate).first().map_or(0, |announced| announced.recovery.number);
     heard.max(number(seen.record.recovery.as_ref()))
@@ -81,8 +81,8 @@ fn voting<'a>(seen: &'a Observed, certificate: &'a Certificate) -> impl Iterator
 /// the voters do not know it.
 fn drops_decision(seen: &Observed, certificate: &Certificate) -> Option<Plan> {
     let own = seen.record.recovery.as_ref()?;
-    // For an unsigned decision, trust the survivor's own claim over hearsay: the copy of its disk that
-    // decided is gone.
+    // For an unsigned decision, trust the survivor's own claim over second-hand reports: the copy of its disk
+    // that decided is gone.
     let denies = |claim: &Claim| claim.owner == own.survivor && number(claim.recovery.as_ref()) < own.number;
     let denied = own.signature.is_empty() && voting(seen, certificate).any(denies);
     if seen.holds_data() || !denied && knew(&seen.record, certificate, own) {
@@ -124,7 +124,7 @@ pub(in crate::decide) fn judge(seen: &Observed, certificate: &Certificate) -> Op
     if let [one, other, ..] = rivals.as_slice() {
         match outranks(seen, certificate, &rivals) {
             Some(winner) => chosen = winner,
-            // Once it serves, a person can keep it or give it up.
+            // Once it serves, an operator can keep it or give it up.
             None if matches!(seen.record.data, Data::Recovering { .. }) && !has_not_started(seen) => {
                 return None;
             }
@@ -151,10 +151,10 @@ pub(in crate::decide) fn judge(seen: &Observed, certificate: &Certificate) -> Op
     Says::plan(adopt_recovery(seen, chosen))
 }
 
-/// How far a decision has come.
+/// The progress of a decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum RecoveryStage {
-    /// Its survivor is silent, or has taken another one.
+    /// Its survivor is silent, or has accepted another decision.
     Spoken,
     /// Its survivor has changed nothing yet.
     Decided,
@@ -162,10 +162,10 @@ enum RecoveryStage {
     Serves,
 }
 
-/// Which of several decisions of one number counts: the one whose cluster serves, and before there is any, that of the survivor with the
-/// lowest identity. None where two clusters serve, or no survivor speaks.
+/// Picks one of several decisions with the same number: the one whose cluster serves or, before any does, the
+/// one whose survivor has the lowest identity. `None` if two clusters serve, or no survivor is live.
 ///
-/// Two survivors never give way to each other: a decision only advances, and identities do not change.
+/// Two survivors never both yield: a decision only advances, and identities do not change.
 fn outranks<'a>(seen: &Observed, certificate: &Certificate, rivals: &[&'a Recovery]) -> Option<&'a Recovery> {
     let stands = rivals.iter().map(|one| (stand(seen, certificate, one), Reverse(&one.survivor), *one));
     let mut stands: Vec<_> = stands.collect();
@@ -217,7 +217,7 @@ fn credit(seen: &Observed, certificate: &Certificate, announced: &Announced<'_>)
     let Announced { recovery, by } = announced;
     let (record, name) = (&seen.record, &recovery.name);
     let signed = is_signed(recovery, &record.cluster);
-    // A claim has its owner's signature: what the survivor says itself needs no other.
+    // A claim is signed by its owner, so the survivor's own announcement needs no other signature.
     let itself = by.iter().any(|(claim, live)| *live && claim.owner == recovery.survivor);
     let doubted = |cause: String, next: String| {
         let speaker =
@@ -237,7 +237,7 @@ fn credit(seen: &Observed, certificate: &Certificate, announced: &Announced<'_>)
     }
     let fold =
         format!("nothing is changed; if it is true: muster fold --into {name} --yes, once {name} serves");
-    // A server whose data are gone has as little to lose as one that never had any.
+    // A server whose data is gone has as little to lose as one that never had any.
     if seen.holds_data() && !seen.k3s.server_data.is_absent() {
         if !signed && !itself {
             return doubted(format!("{name} has neither signed nor confirmed that"), fold);
@@ -301,7 +301,8 @@ fn adopt_recovery(seen: &Observed, recovery: &Recovery) -> Plan {
     }
     if recovery.keeps {
         let detail = format!("the cluster of {name} stays, and earlier recoveries are void");
-        // A survivor that has reset nothing is still a member, and must not go on to make a second cluster.
+        // A survivor that has reset nothing is still a member, and must not continue and create a second
+        // cluster.
         if matches!(next.data, Data::Recovering { attempt: 1, .. }) && has_not_started(seen) {
             next.data = Data::Member { role: Role::Server, cluster: recovery.cluster.clone() };
         }
@@ -324,7 +325,8 @@ fn seen_phase(seen: &Observed) -> Phase {
     if seen.record.served { Phase::Serving } else { Phase::Joining }
 }
 
-/// A server whose etcd has a quorum keeps its data: whatever was decided elsewhere, people may use this cluster.
+/// A server whose etcd has a quorum keeps its data. This cluster may be in use, regardless of decisions
+/// elsewhere.
 fn has_quorum(seen: &Observed, recovery: &Recovery) -> Option<Plan> {
     // An operator who restores a backup intends to discard all later writes, everywhere.
     if recovery.restores.is_some() {
@@ -360,7 +362,7 @@ fn has_quorum(seen: &Observed, recovery: &Recovery) -> Option<Plan> {
     if recovery.keeps && listed.is_some_and(|members| members.iter().any(|member| member.node == *name)) {
         return None;
     }
-    // Without etcd's list, the one that the ledger keeps.
+    // Without etcd's list, use the one in the ledger.
     let members: Vec<&str> = match listed {
         Some(members) => members.iter().map(|member| member.node.as_str()).collect(),
         None => seen.record.voters.keys().map(String::as_str).collect(),
@@ -383,7 +385,7 @@ fn has_quorum(seen: &Observed, recovery: &Recovery) -> Option<Plan> {
     if recovery.keeps || kept {
         return Some(plan);
     }
-    // A restart of k3s or of this agent must not take away what was found out.
+    // This finding must survive a restart of k3s or of this agent.
     let record = Record { kept_against: Some(recovery.number), ..Record::clone(&seen.record) };
     Some(Plan { commit: Some(Box::new(record)), ..plan })
 }

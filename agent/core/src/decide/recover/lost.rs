@@ -10,32 +10,33 @@ use serde::{Deserialize, Serialize};
 use crate::decide::heal::quorum::majority;
 use crate::types::LogEnd;
 
-/// What `muster recover` left for the agent. What a later version adds to it is ignored.
+/// The request that `muster recover` left for the agent. Fields from later versions are ignored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoverRequest {
-    /// The number of the latest decision that the operator saw; the new one is one more. Another one makes the request stale.
+    /// The number of the latest decision that the operator saw. The new decision gets the next number. Any
+    /// other decision makes the request stale.
     pub after: u64,
-    /// The name of the surviving server: this machine's.
+    /// The name of the surviving server, which is this machine.
     pub survivor: String,
-    /// Why, for everybody's ledger.
+    /// The reason, recorded in every ledger.
     pub reason: String,
     /// Servers that the operator declared destroyed.
     pub destroyed: BTreeSet<String>,
     /// The operator accepts the risk that the other servers return.
     pub may_return: bool,
-    /// The backup that the cluster goes back to, ready on this machine.
+    /// The backup to restore, already prepared on this machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restores: Option<String>,
-    /// When it was asked, in seconds since 1970.
+    /// Time of the request, in seconds since 1970.
     pub asked_unix: i64,
 }
 
-/// What `muster fold` left for the agent. What a later version adds to it is ignored.
+/// The request that `muster fold` left for the agent. Fields from later versions are ignored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FoldRequest {
     /// Name or address of a server of the cluster that stays.
     pub into: String,
-    /// When it was asked, in seconds since 1970.
+    /// Time of the request, in seconds since 1970.
     pub asked_unix: i64,
 }
 
@@ -46,7 +47,7 @@ pub enum ResetSeen {
     NotRun,
     /// It runs, or is being prepared.
     Running,
-    /// Its log says that the membership has been reset, and etcd's files are there.
+    /// Its log shows that the membership has been reset, and etcd's files exist.
     Succeeded,
     /// It failed: its last message, and how long ago this agent started it, if it did.
     Failed(String, Option<Duration>),
@@ -58,16 +59,16 @@ pub enum ResetSeen {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Witness {
     pub name: String,
-    /// Its address now.
+    /// Its current address.
     pub address: IpAddr,
     pub live: bool,
-    /// Whether it says that it is a server that could vote.
+    /// Whether it claims to be a server that could vote.
     pub server: bool,
-    /// Whether it says that it is an agent, or that etcd has removed it: its member never votes again.
+    /// Whether it claims to be an agent, or removed from etcd. Its member then never votes again.
     pub out: bool,
-    /// Whether it says that its etcd member votes.
+    /// Whether it claims that its etcd member votes.
     pub votes: bool,
-    /// How far etcd's log on its disk reaches, where it says so.
+    /// The end of etcd's log on its disk, if it reports that.
     pub log: Option<LogEnd>,
 }
 
@@ -97,8 +98,8 @@ pub fn moved<'a>(
     found
 }
 
-/// The living voter whose data is the newest: none while one of them does not say how far its log reaches. A server that
-/// says so counts even if it is not listed, because it may have joined while this one was off.
+/// The live voter with the newest data; `None` while any of them does not report the end of its log. A server
+/// that reports it counts even if it is not listed, because it may have joined while this one was off.
 pub fn newest<'a>(
     own: &'a Witness,
     voters: &BTreeMap<String, IpAddr>,
@@ -112,12 +113,12 @@ pub fn newest<'a>(
     voters().max_by_key(|one| (one.log, std::cmp::Reverse(&one.name)))
 }
 
-/// What a recovery gives up.
+/// The voters that a recovery gives up.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Lost {
-    /// Voters that are silent.
+    /// Silent voters.
     pub silent: Vec<String>,
-    /// Voters that live, and cannot make a quorum with this server: they give their data up first.
+    /// Live voters that cannot form a quorum with this server. They give up their data first.
     pub living: Vec<String>,
 }
 
@@ -127,30 +128,31 @@ pub struct Lost {
 pub enum NotLost {
     /// This server's own member votes.
     OwnVotes,
-    /// A live server says that it votes.
+    /// A live server claims that it votes.
     Serves(String),
-    /// etcd has removed this server, so its log ends there and the others may have gone on.
+    /// etcd has removed this server, so its log ends there and the others may have continued.
     Removed,
     /// This machine is not a voter.
     NotAVoter(Vec<String>),
-    /// Enough voters live: k3s must only be started on them.
+    /// Enough voters are live, and k3s only needs to be started on them.
     Startable {
-        /// The voters that live, this one among them.
+        /// The live voters, including this one.
         live: Vec<String>,
-        /// How many voters there are.
+        /// The total number of voters.
         voters: usize,
     },
     /// Another live voter has newer data.
     Newer {
         name: String,
-        /// How far its log reaches.
+        /// The end of its log.
         theirs: LogEnd,
-        /// How far this server's reaches.
+        /// The end of this server's log.
         own: LogEnd,
     },
-    /// Others are silent, and nobody said that they are destroyed or may return.
+    /// Other voters are silent, and the operator has not declared them destroyed or accepted that they may
+    /// return.
     Unconfirmed(Vec<String>),
-    /// Nobody ever listed the voters here, and the operator did not say that others may return.
+    /// The voters were never listed here, and the operator has not accepted that others may return.
     VotersUnknown,
 }
 
@@ -204,20 +206,20 @@ impl fmt::Display for NotLost {
 /// operator declares about silent servers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outlook {
-    /// What prevents the recovery.
+    /// The obstacle to the recovery.
     pub against: Option<NotLost>,
-    /// Voters that are silent.
+    /// Silent voters.
     pub silent: Vec<String>,
-    /// Voters that live, and give their data up first.
+    /// Live voters, which give up their data first.
     pub living: Vec<String>,
     /// Voters with a new address: the old one and the new one.
     pub moved: BTreeMap<String, (IpAddr, IpAddr)>,
-    /// Whether every voter that lives says how far its log reaches, and none is ahead of this server.
+    /// Whether every live voter reports the end of its log, and none is ahead of this server.
     pub newest: bool,
 }
 
 impl Outlook {
-    /// Judges what is known of the voters.
+    /// Evaluates the known facts about the voters.
     pub fn of(own: &Witness, voters: &BTreeMap<String, IpAddr>, others: &[Witness]) -> Self {
         let judge = |may_return| lost(own, voters, others, &BTreeSet::new(), may_return);
         let Lost { silent, living } = judge(true).unwrap_or_default();
@@ -231,7 +233,7 @@ impl Outlook {
         }
     }
 
-    /// What still prevents the recovery after the operator's declaration about the other servers.
+    /// The obstacle that remains after the operator's declaration about the other servers.
     pub fn against(&self, destroyed: &BTreeSet<String>, may_return: bool) -> Option<NotLost> {
         match self.against.clone()? {
             NotLost::Unconfirmed(_) | NotLost::VotersUnknown if may_return => None,
@@ -244,11 +246,11 @@ impl Outlook {
     }
 }
 
-/// Whether the quorum is lost and this server may be the survivor: the voters that are given up. `voters` are those that were last
-/// seen listed, each with the address under which it votes.
+/// Checks that the quorum is lost and that this server may be the survivor. Returns the voters to give up.
+/// `voters` is the last known list, with the address under which each one votes.
 ///
 /// # Errors
-/// With the reason why nothing is to be recovered, or not here.
+/// Returns the reason why there is nothing to recover, or not here.
 pub fn lost(
     own: &Witness,
     voters: &BTreeMap<String, IpAddr>,
@@ -314,7 +316,7 @@ mod tests {
         text.split_whitespace().map(str::to_owned).collect()
     }
 
-    /// The place of a server by the first letter of its name.
+    /// The address of a server, derived from the first letter of its name.
     fn place(name: &str) -> IpAddr {
         [10, 0, 0, name.as_bytes()[0]].into()
     }
@@ -323,7 +325,8 @@ mod tests {
         text.split_whitespace().map(|name| (name.to_owned(), place(name))).collect()
     }
 
-    /// `b!` votes, `c-` is silent, `d~` lives and is no server, `d~~` is an agent or removed, `e@` lives at a new address; `b7` has a log of 7 entries.
+    /// `b!` votes, `c-` is silent, `d~` is live but no server, `d~~` is an agent or removed, `e@` is live at
+    /// a new address, and `b7` has a log of 7 entries.
     fn witnesses(text: &str) -> Vec<Witness> {
         let one = |word: &str| Witness {
             name: word[..1].to_owned(),
@@ -377,7 +380,7 @@ mod tests {
             ("", "a", "b- c-", "", "never listed, confirmed", true, gone("", "")),
             ("a b", "a", "b-", "b", "one of two", false, gone("b", "")),
             ("a b c d e", "a", "b c- d- e-", "c d e", "two of five", false, gone("c d e", "b")),
-            // New addresses: etcd finds nobody at the old ones, however many live.
+            // New addresses: etcd finds no member at the old ones, however many are live.
             ("a b c", "a@", "b@ c@", "", "all moved", false, gone("", "b c")),
             ("a b c", "a", "b@ c@", "", "two of three moved", false, gone("", "b c")),
             ("a b c", "a@", "b c@", "", "two of three moved, this one too", false, gone("", "c b")),
@@ -421,8 +424,8 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever is said to be confirmed: no recovery while a majority of the voters could make a quorum, and none that leaves newer
-        /// data behind on a server that lives.
+        /// Even if the operator confirms, no recovery runs while a majority of the voters could form a
+        /// quorum, or if it would lose newer data on a live server.
         #[test]
         fn no_word_of_the_operator_recovers_a_cluster_that_could_be_started(
             others in proptest::collection::vec((any::<bool>(), any::<bool>(), 0_u32..4), 1..6),

@@ -2,8 +2,10 @@
 //! crash.
 //!
 //! ```text
-//!  request --> ledger: decision, Recovering(Fencing) --> every live server gave its data up --> Resetting --> Starting --> Member
-//!  claims with a higher number --> ledger: decision; servers of the time before: Discarding --> join as new nodes
+//!  request --> ledger: decision, Recovering(Fencing) --> every live server gave up its data
+//!          --> Resetting --> Starting --> Member
+//!  claims with a higher number --> ledger: decision; servers from before it: Discarding
+//!          --> join as new nodes
 //! ```
 
 mod fold;
@@ -37,9 +39,10 @@ const EXPIRES: &str = "nothing was changed; the request expires after 5 minutes"
 
 type RecoveryRule = fn(&Observed, &Certificate) -> Option<Says>;
 
-/// These apply on a parked machine, too: it must not keep serving an abandoned cluster. The first answer counts.
+/// These rules also apply on a parked machine, which must not keep serving an abandoned cluster. The first
+/// match decides.
 const URGENT: &[RecoveryRule] = &[
-    // An operator's choice between two clusters comes before what others announce.
+    // An operator's choice between two clusters takes precedence over other machines' announcements.
     |seen, certificate| fold::decide(seen, certificate).filter(Says::is_plan),
     was_asked_to_keep,
     |seen, certificate| heard::judge(seen, certificate).filter(Says::is_plan),
@@ -72,7 +75,7 @@ fn request(seen: &Observed) -> Option<&RecoverRequest> {
     seen.heal.requests.recover.as_ref().filter(|request| request.after == known)
 }
 
-/// What a recovery by this server would mean now; none on a machine that is no server of the cluster.
+/// The outlook for a recovery by this server now; `None` if this machine is not a server of the cluster.
 pub fn outlook(seen: &Observed) -> Option<Outlook> {
     let certificate = seen.record.certificate.as_ref().filter(|certificate| is_member(seen, certificate))?;
     if seen.k3s.votes() {
@@ -108,7 +111,8 @@ fn decision(seen: &Observed, certificate: &Certificate, reason: &str) -> Recover
     }
 }
 
-/// The cluster that serves here stays, and what was decided elsewhere is void: nobody gives data up for that.
+/// Keeps the cluster that serves here and voids the decision made elsewhere, so that no machine gives up data
+/// for it.
 fn was_asked_to_keep(seen: &Observed, certificate: &Certificate) -> Option<Says> {
     let request = request(seen).filter(|_| is_member(seen, certificate) && seen.k3s.votes())?;
     let against = heard::against(seen, certificate)?;
@@ -125,8 +129,8 @@ fn was_asked_to_keep(seen: &Observed, certificate: &Certificate) -> Option<Says>
     Says::plan(commits(Phase::Serving, Why::new(Rule::ClusterKept, detail, next), record))
 }
 
-/// Whether another server holds data of this cluster, or has begun to join it: a disk that was copied before that lists its own member
-/// alone.
+/// Whether another server holds data of this cluster, or has begun to join it. A disk that was copied before
+/// then lists only its own member.
 fn is_shared(seen: &Observed, certificate: &Certificate) -> bool {
     let shares = |claim: &Claim| {
         let Claim { role, phase, voter, ready, .. } = *claim;
@@ -136,8 +140,8 @@ fn is_shared(seen: &Observed, certificate: &Certificate) -> bool {
     seen.of_cluster(certificate).any(|(claim, _)| shares(claim))
 }
 
-/// A machine with a new address may be a copy: the one that it was copied from then serves at the old address. Nothing is decided before
-/// that address was asked. Another machine of the cluster may have it now.
+/// A machine with a new address may be a copy, with the original still serving at the old address. Nothing is
+/// decided until that address has been probed. Another machine of the cluster may have it now.
 pub(super) fn may_be_a_copy(
     seen: &Observed,
     certificate: &Certificate,
@@ -167,7 +171,8 @@ pub(super) fn may_be_a_copy(
     }
 }
 
-/// The only voter of a cluster has another address: its etcd must be told, and there is nobody whose data could be lost.
+/// Handles a new address of a cluster's only voter. Its etcd must be updated, and no other machine's data can
+/// be lost.
 fn moved_alone(seen: &Observed, certificate: &Certificate) -> Option<Says> {
     let voters = &seen.record.voters;
     let alone = voters.len() == 1 && is_member(seen, certificate) && seen.k3s.server_data.yes().is_some();
@@ -267,7 +272,7 @@ pub(super) fn renumbered(seen: &Observed, certificate: &Certificate) -> Option<W
     let (own, voters) = (this(seen), &seen.record.voters);
     let others = witnesses(seen, certificate);
     let moved = moved(&own, voters, &others);
-    // One that votes may hear the others by the connections that it opens itself.
+    // A voting server may still reach the others over its outgoing connections.
     let serves = others.iter().any(|other| other.live && other.votes) || own.votes;
     if voters.len() < 2 || serves || voters.len() - moved.len() >= majority(voters.len()) {
         return None;

@@ -12,7 +12,7 @@ use crate::gossip::{Claim, Role};
 use crate::ledger::{Data, Record, RecoveryStep};
 use crate::types::{Known, Phase, Rule, Why};
 
-/// How soon a reset that failed is tried again.
+/// The delay before a failed reset is retried.
 const RESET_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// How many resets may fail to give a cluster of one before an operator is needed.
@@ -97,7 +97,7 @@ fn survive(
     }
 }
 
-/// The last step: the only member, a voter, the API ready.
+/// The last step: waits until this server is the only member, votes, and has a ready API.
 fn starts(
     seen: &Observed,
     certificate: &Certificate,

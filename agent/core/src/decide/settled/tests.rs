@@ -1,4 +1,4 @@
-//! What others settled: an annulment, a certificate, and what becomes of the data here.
+//! Tests of annulments and certificates from other machines, and their effect on the local data.
 
 use super::super::decide;
 use super::super::tests::{alone, certified, claim, hears, record, rule, settings};

@@ -19,7 +19,7 @@ use crate::types::{Known, NodeId};
 pub struct Since {
     /// Each server's verdict, by name.
     pub verdicts: BTreeMap<String, (Verdict, Duration)>,
-    /// Machines on their way to become servers, by name.
+    /// Machines that are joining as servers, by name.
     pub on_way: BTreeMap<String, Duration>,
     pub silent: BTreeMap<NodeId, Duration>,
     /// Live servers that claim to vote and are missing in this server's member list.

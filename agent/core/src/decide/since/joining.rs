@@ -57,7 +57,8 @@ impl Watcher {
             self.nominee = nominee.cloned();
             self.watch.nominee_since = now;
         }
-        // An own proposal that vanished without a certificate was overtaken: pause for 0.5 to 2.5 s, at random.
+        // An own proposal that vanished without a certificate was overtaken: pause for 0.5 to 2.5 s, at
+        // random.
         let own = record.proposal.as_ref().map(|proposal| &proposal.ballot);
         if self.own.is_some() && own.is_none() && record.certificate.is_none() {
             self.watch.retry_at = now + Duration::from_millis(500 + dice % 2_000);
@@ -163,7 +164,7 @@ mod tests {
         let mut seen = crate::decide::tests::quiet();
         let mut watcher = Watcher::new(Duration::ZERO);
         let (up, off) = (UnitSeen::Starting, UnitSeen::Inactive);
-        // Every ten seconds: what the ledger says, the unit, who is there; then: seconds of trying.
+        // One row every ten seconds: ledger state, unit, peers, and the expected seconds of trying.
         for (step, (data, unit, view, tried)) in [
             (&joining, up, &beside, 10),
             (&joining, off, &beside, 10),
@@ -182,7 +183,7 @@ mod tests {
         .enumerate()
         {
             record.data = data.clone();
-            // The second data that are moved aside are those of a machine that gave up.
+            // The second time that data is moved aside, the machine has given up.
             (record.discarded, record.gave_up) = (u64::from(step > 4), Some(2));
             seen.server_unit = Known::Yes(unit);
             let now = Duration::from_secs(10 * (step as u64 + 1));
@@ -191,7 +192,7 @@ mod tests {
             let at = if step < 9 { None } else { Some(Duration::from_secs(100)) };
             assert_eq!(watch.gave_up, at, "step {step}");
         }
-        // Another era knows nothing of it.
+        // This does not carry over to another era.
         record.certificate = None;
         let watch = watcher.update(Duration::from_secs(120), &beside, &record, &seen, &Known::Absent, 0);
         assert_eq!((watch.trying_for, watch.gave_up), (Duration::ZERO, None));
@@ -202,7 +203,7 @@ mod tests {
         use crate::founding::Proposal;
         use crate::founding::testing::{ballot, id};
         use crate::gossip::{Peer, testing};
-        // Who there is: whether it is live, whether it may vote, and the counter of its ballot.
+        // A peer: whether it is live, whether it may vote, and the counter of its ballot.
         type Node = (u8, bool, bool, Option<u64>);
         let view = |nodes: &[Node]| {
             let mut view = PeerView::default();
@@ -219,7 +220,8 @@ mod tests {
             view
         };
         let two = (2, true, true, None);
-        // At each second what is seen; then since when the voters are the same, and since when the highest ballot is.
+        // One row per second: the peers, and since when the voters and the highest ballot have been
+        // unchanged.
         let steps: &[(&[Node], u64, u64)] = &[
             (&[], 0, 0),
             (&[two], 2, 0),
@@ -229,7 +231,8 @@ mod tests {
             (&[two, (3, true, true, Some(1))], 4, 5),
             (&[(2, true, true, Some(1)), (3, true, true, Some(1))], 4, 5),
             (&[(2, true, true, Some(2)), (3, true, true, Some(1))], 4, 8),
-            // The dead neither vote nor count as a nominee; who may not vote may still have proposed.
+            // Dead nodes count neither as voters nor as nominees. A node that may not vote may still have
+            // proposed.
             (&[(2, false, true, Some(2)), (3, true, true, Some(1))], 9, 9),
             (&[(2, false, true, Some(2)), (3, true, false, Some(1))], 10, 9),
             (&[(2, true, true, None), (3, true, false, None)], 11, 11),

@@ -1,4 +1,4 @@
-//! Measures whether this machine comes closer to being Ready.
+//! Measures whether this machine makes progress towards Ready.
 
 use std::mem::{Discriminant, discriminant};
 use std::time::Duration;

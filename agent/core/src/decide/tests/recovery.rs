@@ -1,4 +1,4 @@
-//! Recovery decisions as tables, and the survivor's steps under a crash at every line.
+//! Table tests of recovery decisions, and tests of the survivor's steps with a crash at every line.
 
 use std::collections::BTreeSet;
 
@@ -24,7 +24,7 @@ fn recovery(number: u64, survivor: u8) -> Recovery {
     }
 }
 
-/// What a ledger keeps of a peer; the cluster itself named some as voters' machines.
+/// A peer's entry in the ledger. The cluster itself has confirmed some peers as voters.
 fn met(n: u8, voter: bool) -> (NodeId, Remembered) {
     let address = std::net::SocketAddr::new(address(n), 7846);
     (id(n), Remembered { name: format!("node{n}"), address, voter })
@@ -38,7 +38,7 @@ fn recovering(number: u64, attempt: u32, step: RecoveryStep) -> Data {
     Data::Recovering { cluster: certificate(1).cluster_id.clone(), number, attempt, step }
 }
 
-/// Node 1, a server of three whose others are silent, k3s up and without a quorum.
+/// Node 1, one of three servers. The others are silent, and k3s is up without a quorum.
 fn stranded(ours: &Settings) -> Observed {
     let mut seen = alone(ours);
     for n in [2, 3] {
@@ -81,7 +81,7 @@ fn a_request_is_carried_out_only_while_the_quorum_is_lost() {
     type Change = fn(&mut Observed, &Settings);
     let cases: &[(&str, bool, Change)] = &[
         ("recovering", true, |_, _| {}),
-        // A request of an earlier state of things does nothing, and is no refusal either.
+        // A stale request does nothing, and is not reported as refused either.
         ("quorum-lost", false, |seen, _| record(seen).recovery = Some(recovery(3, 1))),
         ("recovery-refused", false, |seen, _| {
             heal_of(seen).requests.recover.as_mut().unwrap().survivor = "node2".into();
@@ -96,7 +96,7 @@ fn a_request_is_carried_out_only_while_the_quorum_is_lost() {
         }),
         ("recovery-refused", false, |seen, _| record(seen).data = member(Role::Agent)),
         ("recovery-refused", false, |seen, _| heal_of(seen).own.tombstone = Known::Yes(())),
-        // A server that etcd has removed makes no majority, and need not be destroyed.
+        // A server that etcd has removed does not count towards a majority, and need not be destroyed.
         ("recovering", true, |seen, ours| {
             hears(
                 seen,
@@ -141,7 +141,7 @@ fn who_hears_of_a_decision_keeps_it_and_servers_of_the_time_before_give_up() {
         let mut seen = stranded(&ours);
         record(&mut seen).data = data.clone();
         record(&mut seen).recovery = known;
-        // Over what parks, too.
+        // This also takes precedence over parking.
         seen.host.blocks_all = vec![Why::new(Rule::NoDefaultRoute, "", "")];
         says(&mut seen, 2, recovery(2, 2), &ours);
         let plan = decide(&seen, &ours);
@@ -156,7 +156,7 @@ fn who_hears_of_a_decision_keeps_it_and_servers_of_the_time_before_give_up() {
     }
 }
 
-/// A server without a vote says that it knows of a decision.
+/// Makes a server without a vote announce a decision.
 fn says(seen: &mut Observed, by: u8, decision: Recovery, ours: &Settings) {
     let claim = Claim {
         recovery: Some(decision),
@@ -167,7 +167,7 @@ fn says(seen: &mut Observed, by: u8, decision: Recovery, ours: &Settings) {
     hears(seen, claim, ours);
 }
 
-/// A decision that its survivor signed, and whose identity the ledger knew as a voter, or did not.
+/// A decision signed by its survivor, which the ledger does or does not know as a voter.
 fn signed(seen: &mut Observed, voter: bool) -> Recovery {
     let key = NodeKey::for_tests();
     let mut decision = Recovery { survivor: key.id().clone(), ..recovery(1, 2) };
@@ -204,7 +204,7 @@ fn one_holder_of_the_token_invents_no_recovery() {
             says(seen, 2, recovery(1, 2), &ours);
             view(seen).peers.get_mut(&id(2)).unwrap().live = false;
         }),
-        // The power went before its machine was noted as a voter's.
+        // The power failed before its machine was recorded as a voter.
         ("recovery-heard", "a first server that etcd lists, and nobody noted", &|seen| {
             record(seen).peers = [met(2, false), met(3, true)].into();
             Arc::make_mut(record(seen).certificate.as_mut().unwrap()).first_servers = vec![id(2), id(3)];
@@ -216,7 +216,7 @@ fn one_holder_of_the_token_invents_no_recovery() {
             Arc::make_mut(record(seen).certificate.as_mut().unwrap()).first_servers = vec![id(2), id(3)];
             says(seen, 2, recovery(1, 2), &ours);
         }),
-        // A ledger of an agent that did not note whose machines the voters are.
+        // The ledger of an agent that did not record the voters' identities.
         ("recovery-heard", "an old ledger met it under a voter's name", &|seen| {
             record(seen).peers = [met(2, false), met(4, false)].into();
             says(seen, 2, recovery(1, 2), &ours);
@@ -281,7 +281,7 @@ fn an_etcd_that_the_survivor_removed_has_no_quorum_unless_it_voted() {
         let plan = decide(&seen, &ours);
         assert_eq!(rule(&plan), wanted, "{rule_of_k3s} {voted}: {:?}", plan.why);
         let next = plan.commit.map(|next| (matches!(next.data, Data::Discarding { .. }), next.kept_against));
-        // An agent that starts again does not know that it voted: the ledger does.
+        // A restarted agent does not remember that it voted, but the ledger does.
         let known = if voted { Some((false, Some(1))) } else { None };
         assert_eq!(next, if wanted == "recovery-heard" { Some((true, None)) } else { known });
     }
@@ -329,7 +329,7 @@ fn an_operator_goes_back_to_a_backup_although_the_cluster_has_a_quorum() {
             assert_eq!(next.data, recovering(1, 1, RecoveryStep::Fencing));
         }
     }
-    // The other servers vote, and give their data up: only for a decision that says so, signed by a voter.
+    // The other servers vote. They give up their data only for a restore decision that a voter has signed.
     for (restores, voter, wanted) in [
         (Some(backup.clone()), true, "recovery-heard"),
         (None, true, "recovery-against-quorum"),
@@ -362,7 +362,8 @@ fn an_operator_keeps_the_cluster_that_serves_against_a_recovery_elsewhere() {
     let next = plan.commit.unwrap();
     assert_eq!(next.data, member(Role::Server));
     assert_eq!(next.recovery, Some(Recovery { keeps: true, ..recovery(2, 1) }));
-    // With it, the machines of the other side may come over; before, their own decision would follow them.
+    // With this decision, the machines of the other side may move over. Before it, their own decision would
+    // follow them.
     for (theirs, wanted) in [(None, "fold-refused"), (next.recovery.clone(), "fold-asks")] {
         let mut other = stranded(&ours);
         record(&mut other).recovery = Some(recovery(1, 1));
@@ -395,7 +396,7 @@ fn who_holds_no_data_follows_the_servers_that_vote() {
     let ours = settings(&[]);
     let elsewhere = |recovery| Claim { recovery, ..server(3, &certificate(1), &ours) };
     for (server, wanted) in [
-        // An old decision that nobody signed, its survivor long gone: the cluster knows it.
+        // An old unsigned decision whose survivor is long gone, but which the cluster knows.
         (Some(elsewhere(Some(recovery(1, 9)))), true),
         (Some(elsewhere(None)), false),
         (None, false),
@@ -418,7 +419,7 @@ fn who_holds_no_data_follows_the_servers_that_vote() {
     hears(&mut seen, elsewhere(None), &ours);
     let next = decide(&seen, &ours).commit.unwrap();
     assert_eq!((next.recovery, next.data), (None, member(Role::Agent)));
-    // The survivor's own word counts more than what was heard of it, unless it has signed that.
+    // The survivor's own claim overrides a second-hand report, unless the survivor signed that decision.
     for (signature, drops) in [("", true), ("signed", false)] {
         let mut seen = stranded(&ours);
         record(&mut seen).data = Data::None;
@@ -433,14 +434,14 @@ fn who_holds_no_data_follows_the_servers_that_vote() {
 fn a_decision_that_is_known_or_of_another_cluster_or_this_servers_own_changes_nothing() {
     let ours = settings(&[]);
     let foreign = Recovery { cluster: certificate(7).cluster_id.clone(), ..recovery(9, 2) };
-    // What an older agent leaves out, and another reason, make no second decision of it.
+    // Fields that an older agent omits, or another reason, do not make it a second decision.
     let same = Recovery { signature: "lost on the way".into(), reason: "another".into(), ..recovery(2, 2) };
     for (known, heard, wanted) in [
         (Some(recovery(2, 2)), recovery(2, 2), "quorum-lost"),
         (Some(recovery(2, 2)), same, "quorum-lost"),
         (Some(recovery(2, 3)), recovery(1, 2), "quorum-lost"),
         (None, foreign, "quorum-lost"),
-        // It is in the cluster of one, and the other has changed nothing yet.
+        // It is in the cluster of one survivor, and the other survivor has changed nothing yet.
         (Some(recovery(2, 3)), recovery(2, 2), "quorum-lost"),
     ] {
         let mut seen = stranded(&ours);
@@ -452,14 +453,14 @@ fn a_decision_that_is_known_or_of_another_cluster_or_this_servers_own_changes_no
         assert!(data.is_none_or(|data| data == member(Role::Server)), "{wanted}");
         assert!(!plan.acts.iter().any(|act| matches!(act, Act::Discard { .. } | Act::Stop { .. })));
     }
-    // What came without its survivor's signature is kept with it as soon as somebody has that.
+    // A decision that arrived unsigned gets its survivor's signature as soon as a peer has it.
     let mut seen = stranded(&ours);
     let decision = signed(&mut seen, true);
     record(&mut seen).recovery = Some(Recovery { signature: String::new(), ..decision.clone() });
     says(&mut seen, 4, decision.clone(), &ours);
     let next = decide(&seen, &ours).commit.unwrap();
     assert_eq!((next.recovery, next.data), (Some(decision), member(Role::Server)));
-    // A disk that went back: its own signature is on what it does not know.
+    // A disk that was rolled back: an unknown decision has its own signature.
     let mut seen = stranded(&ours);
     let decision = signed(&mut seen, true);
     seen.node.id = decision.survivor.clone();
@@ -483,7 +484,8 @@ fn a_newcomer_without_data_follows_the_servers_that_vote() {
     assert_eq!(rule(&decide(&seen, &ours)), "recovery-heard");
 }
 
-/// Who was told where to go is not tied to a server that is none any more, and says which one it waits for.
+/// A machine that folds is not tied to a target that is no longer a server, and reports which server it waits
+/// for.
 #[test]
 fn a_machine_that_folds_joins_through_another_server_when_its_own_is_none() {
     let ours = settings(&[]);
@@ -500,7 +502,8 @@ fn a_machine_that_folds_joins_through_another_server_when_its_own_is_none() {
     assert_ne!(rule(&decide(&seen, &ours)), "folding");
 }
 
-/// Two people, two survivors, one number: one of them gives way while that costs nobody anything, never both, and a survivor that serves stays.
+/// Two operators choose two survivors under one number. One survivor yields while that loses nothing, never
+/// both, and a survivor that serves stays.
 #[test]
 fn of_two_decisions_of_one_number_one_gives_way_until_both_serve() {
     use RecoveryStep::{Fencing, Resetting, Starting};
@@ -510,7 +513,8 @@ fn of_two_decisions_of_one_number_one_gives_way_until_both_serve() {
     let lower = |n: u8| id(n) < id(ME);
     assert!(others().any(lower) && !others().all(lower));
     for n in others() {
-        // This machine's data, whether its reset has begun, the other's role; whether this one gives way, and what it says else.
+        // Inputs: this machine's data, whether its reset has begun, the other's role. Expected: whether this
+        // one yields, and otherwise its reason.
         let cases = [
             (recovering(2, 1, Fencing), false, Role::Undecided, lower(n), "recovery-waits-for-fence"),
             (recovering(2, 1, Resetting), false, Role::Undecided, lower(n), "recovery-waits-for-fence"),
@@ -543,7 +547,7 @@ fn of_two_decisions_of_one_number_one_gives_way_until_both_serve() {
     }
 }
 
-/// Node 1 of three whose servers all have new addresses; how far each one's log reaches.
+/// Node 1 of three servers that all have new addresses. `logs` gives the end of each one's log.
 fn renumbered(ours: &Settings, logs: [u64; 3]) -> Observed {
     let mut seen = stranded(ours);
     let end = |at: usize| Some(LogEnd { term: 2, index: logs[at] });
@@ -563,7 +567,8 @@ fn renumbered(ours: &Settings, logs: [u64; 3]) -> Observed {
     seen
 }
 
-/// A disk that was copied while its server was the only one: booted elsewhere, it must not end the cluster that went on with others.
+/// A disk was copied while its server was the only one. Booted elsewhere, it must not end the cluster that
+/// continued with other servers.
 #[test]
 fn an_only_server_recovers_at_its_new_address_but_not_beside_another_one_of_its_cluster() {
     let ours = settings(&[]);
@@ -616,7 +621,7 @@ fn servers_with_new_addresses_are_told_where_to_recover_and_it_works_there_alone
         let plan = decide(&seen, &ours);
         assert_eq!(rule(&plan), wanted, "{:?}", plan.why);
     }
-    // One that is where it was makes no majority; two do, and k3s finds them.
+    // One server at its old address is no majority. Two are, and k3s finds them.
     let mut seen = renumbered(&ours, [1; 3]);
     view(&mut seen).peers.get_mut(&id(2)).unwrap().claim_mut().address = address(2);
     assert!(decide(&seen, &ours).why[0].detail.starts_with("2 of 3 servers have new addresses"));
@@ -636,7 +641,7 @@ fn the_only_server_goes_on_by_itself_at_a_new_address() {
         rule(&decide(&seen, &ours)).to_owned()
     };
     assert_eq!(alone(&|_| {}), "recovering");
-    // A copied disk: where it was copied from, the cluster serves.
+    // A copied disk: the cluster still serves at the original address.
     let serves = |ca: &CaHash| {
         let ca = ca.clone();
         alone(&move |seen| drop(seen.checks.insert(address(1), Known::Yes(ca.clone()))))
@@ -689,7 +694,7 @@ fn nobody_joins_through_a_server_of_the_time_before() {
         record(&mut seen).recovery = theirs.clone().filter(|one| one.number == 2).or(Some(recovery(1, 2)));
         hears(&mut seen, Claim { recovery: theirs, ..server(2, &certificate(1), &ours) }, &ours);
         assert_eq!(seen.target(&certificate(1)).is_some(), wanted);
-        // Where a machine was told where to go, nobody else is asked.
+        // A machine with a fold target asks no other server.
         record(&mut seen).fold = Some(Fold { name: "node9".into(), address: address(9) });
         assert!(seen.target(&certificate(1)).is_none());
     }
@@ -702,9 +707,9 @@ fn a_live_server_that_has_not_given_up_holds_the_reset_back() {
     type Make = fn(&Claim) -> Claim;
     let cases: &[(Make, bool)] = &[
         (|other| other.clone(), false),
-        // It heard, and its data are being moved still.
+        // It received the decision, and its data is still being moved.
         (|other| Claim { role: Role::Undecided, recovery: Some(recovery(1, 1)), ..other.clone() }, false),
-        // Nothing runs there, by its role; whether it heard is not known.
+        // Its role shows that nothing runs there. Whether it received the decision is unknown.
         (|other| Claim { role: Role::Undecided, ..other.clone() }, false),
         (
             |other| Claim {
@@ -750,7 +755,8 @@ fn a_machine_goes_over_only_to_a_server_that_is_proven_and_another_cluster() {
     let cases: [(&str, &str, Change<'_>); 9] = [
         ("folding", "node2", &|_| {}),
         ("folding", "10.0.0.2", &|_| {}),
-        // The other side lists this machine as its dead member, and this one's own list shows that there are two.
+        // The other side lists this machine as its dead member, and this one's own list shows that there are
+        // two.
         ("folding", "node2", &|seen| seen.members = list(&[1, 2, 3])),
         ("fold-refused", "node2", &|seen| {
             seen.members = list(&[1, 2, 3]);
@@ -795,14 +801,14 @@ fn a_claim_and_a_ledger_of_before_are_read_and_say_nothing_of_a_recovery() {
     assert_eq!((record.recovery, record.fold), (None, None));
 }
 
-// --- the survivor under crashes --------------------------------------------------------------------------------------------
+// --- the survivor under crashes ---
 
-/// What a crash takes.
+/// The extent of a crash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Crash {
-    /// The agent alone: k3s and its reset keep running.
+    /// Only the agent crashes. k3s and its reset keep running.
     Agent,
-    /// The machine.
+    /// The whole machine crashes.
     Power,
 }
 
@@ -810,9 +816,9 @@ enum Crash {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum End {
     Good,
-    /// With an error in its log and its flag left.
+    /// It logs an error and leaves its flag behind.
     Fails,
-    /// It says that it is done, and the members are as they were.
+    /// It reports success, but the members are unchanged.
     Lies,
 }
 
@@ -861,7 +867,7 @@ impl World {
         }
     }
 
-    /// Every line at which a crash may fall.
+    /// Marks a point at which a crash may happen.
     fn line(&mut self) -> Result<(), Died> {
         self.events += 1;
         let Some((at, crash)) = self.crash else { return Ok(()) };
@@ -885,7 +891,7 @@ impl World {
         seen.watch.started = Duration::from_secs(self.started);
         *record(&mut seen) = self.record.clone();
         view(&mut seen).peers.retain(|owner, _| *owner != id(2));
-        // The other server hears of the decision, discards, and has discarded: one after the other.
+        // The other server receives the decision, starts discarding, and finishes, one step at a time.
         let decision = self.record.recovery.clone();
         let other = Claim { voter: Some(false), api: Some(false), ..server(2, &certificate(1), ours) };
         let other = match self.other {
@@ -977,7 +983,7 @@ impl World {
         Ok(())
     }
 
-    /// A second passes for everything beside the agent.
+    /// Advances everything except the agent by one second.
     fn pass(&mut self) {
         self.now += 1;
         if self.record.recovery.is_some() && self.other < 2 && self.now.is_multiple_of(4) {
@@ -1002,7 +1008,7 @@ impl World {
 
     fn run(&mut self) -> bool {
         for _ in 0..400 {
-            // A dead agent is started again; what it had begun is told by the disk.
+            // A dead agent is restarted, and reads its progress from the disk.
             let _ = self.tick();
             self.pass();
             let over = matches!(self.record.data, Data::Member { .. }) && self.record.recovery.is_some();

@@ -9,7 +9,7 @@ use crate::gossip::testing::claim;
 
 const NEW: &str = "new";
 
-/// A machine: what is on its disk, and what it heard last of the others.
+/// A machine: its disk, and the last claims that it received from the others.
 #[derive(Clone)]
 struct One {
     stage: Option<Stage>,
@@ -35,8 +35,9 @@ fn understands(stage: Option<Stage>, new: bool) -> bool {
     if new { stage.is_some() } else { stage != Some(Stage::Done) }
 }
 
-/// Plays a change among four machines. A step names a machine, and whom it hears as that one is now; 4 is its own next stage. Fails when
-/// somebody sends with a token that another one does not understand, or when not all get to the end.
+/// Plays a change among four machines. Each step names a machine and the peer whose current claim it
+/// receives; 4 advances its own stage. Fails if a machine sends with a token that another does not
+/// understand, or if not all finish.
 fn play(
     steps: impl IntoIterator<Item = (usize, usize)>,
     next: fn(Stage, &str, &RotationView<'_>) -> Stage,
@@ -94,7 +95,7 @@ fn a_machine_that_hears_too_few_takes_no_step_and_names_who_is_late() {
     let both = RotationView { whole: true, members: vec![&ready, &late] };
     assert_eq!(after(Stage::Known, NEW, &both), Stage::Known);
     assert_eq!(behind(Stage::Known, NEW, &both).join(","), late.name);
-    // A machine with an older Muster says nothing of tokens: it is waited for.
+    // A machine with an older Muster reports no tokens, so the change waits for it.
     let older = claim(&id(2), 1, 1);
     assert_eq!(after(Stage::Known, NEW, &RotationView { whole: true, members: vec![&older] }), Stage::Known);
 }
@@ -103,7 +104,7 @@ fn change_to(token: &str, stage: Stage) -> TokenChange {
     TokenChange { id: token.into(), stage, members: (1..=3).map(id).collect(), leaked: false }
 }
 
-/// The step of server 1, beside servers 2 and 3 at these stages. A server beyond the list is silent.
+/// The step of server 1, with servers 2 and 3 at these stages. A server beyond the list is silent.
 fn step(own: TokenSeen, others: &[Option<Stage>]) -> Option<TokenStep> {
     let ours = settings(&[]);
     let (mut seen, _) = healer(&ours);

@@ -1,5 +1,6 @@
-//! The table of every rule: its name, and what `muster why --explain`, muster-rules(7) and `docs/troubleshooting.md` say about it. The texts
-//! are Markdown with links as from a page in docs. The word after the name is a [`ResolvedBy`].
+//! The table of every rule: its name, and its texts for `muster why --explain`, muster-rules(7) and
+//! `docs/troubleshooting.md`. The texts are Markdown with links as from a page in docs. The word after the
+//! name is a [`ResolvedBy`].
 
 use super::{ERROR, REFUSAL, ResolvedBy, STEPS, Section};
 

@@ -19,7 +19,7 @@ fn a_machine_that_may_have_the_only_data_forgets_nothing() {
     assert_eq!(judge(&seen(false, 1, None, 0), false), Ok(()), "an agent has no database");
     assert_eq!(judge(&seen(true, 2, Some(3), 2), false), Ok(()));
     let refused = [
-        // Nobody else is there; another server does not tell; the others could write nothing without this one.
+        // No other server exists; another server lists no voters; the others have no quorum without this one.
         (seen(true, 0, None, 0), "only copy"),
         (seen(false, 0, None, 0), "second one"),
         (seen(true, 1, None, 0), "do not report"),

@@ -1,4 +1,4 @@
-//! What a cloud as a source makes of answers and failures, in virtual time, with a provider that says what it is told to.
+//! Tests how a cloud source handles answers and failures, in virtual time, with a scripted provider.
 
 use super::*;
 use crate::discovery::run::ask;
@@ -7,14 +7,14 @@ use crate::discovery::run::ask;
 struct Script {
     own_instance: Option<Result<OwnInstance, Failure>>,
     list: Option<Result<Listing, Failure>>,
-    /// Hangs where there is none.
+    /// `None` makes the call hang.
     gone: Option<Result<bool, Failure>>,
     own_instances: usize,
     lists: usize,
     asked: Vec<String>,
 }
 
-/// A part of the script that is not written hangs.
+/// A scripted provider. A call without a scripted answer hangs.
 struct Fake(Arc<Mutex<Script>>);
 
 #[async_trait]
@@ -103,14 +103,14 @@ async fn notice_zone_and_largest_size_stand_while_the_questions_for_them_fail_an
     script.lock().unwrap().list = listing(2, Ok(Some(9)));
     let found = lookup(&mut cloud).await.unwrap();
     assert_eq!((facts(&found.facts), found.note), (all.clone(), None));
-    // The metadata service fails, and so does the question for the size: the list is good.
+    // The metadata service and the request for the size fail, but the list succeeds.
     script.lock().unwrap().own_instance = Some(Err(broken("metadata: status 500")));
     script.lock().unwrap().list = listing(2, Err(broken("autoscalers: not permitted")));
     let found = lookup(&mut cloud).await.unwrap();
     assert_eq!((facts(&found.facts), found.addresses.len()), (all.clone(), 2));
     let note = "the largest size of the group is not known: autoscalers: not permitted; metadata: status 500";
     assert_eq!(found.note.as_deref(), Some(note));
-    // The list fails, too; and then the service says where it is, and nothing of notices.
+    // The list fails too. Then the metadata service reports the zone, but nothing about notices.
     script.lock().unwrap().list = Some(Err(broken("list: status 500")));
     let failure = lookup(&mut cloud).await.unwrap_err();
     assert_eq!(
@@ -120,7 +120,7 @@ async fn notice_zone_and_largest_size_stand_while_the_questions_for_them_fail_an
     script.lock().unwrap().own_instance =
         Some(Ok(OwnInstance { zone: None, ending: Err(broken("notices")) }));
     assert_eq!(facts(lookup(&mut cloud).await.unwrap_err().facts.as_ref().unwrap()), all);
-    // A service that hangs is a service that fails.
+    // A service that hangs counts as failed.
     script.lock().unwrap().own_instance = None;
     script.lock().unwrap().list = None;
     cloud.list_state.at = None;
@@ -165,7 +165,7 @@ async fn questions_after_missing_machines_that_hang_or_fail_do_not_cost_the_list
     assert_eq!(found.addresses.len(), 2);
     assert!(began.elapsed() <= MISSING_PATIENCE, "{:?}", began.elapsed());
     assert_eq!(script.lock().unwrap().asked, ["i-0003"]);
-    // A failed question says nothing of the machine, and has its turn again after the others.
+    // A failed request proves nothing about the machine, and is repeated after the others.
     script.lock().unwrap().gone = Some(Err(broken("status 500")));
     for _ in 0..4 {
         assert!(lookup(&mut cloud).await.unwrap().facts.terminated.is_empty());
@@ -187,7 +187,7 @@ async fn a_settled_node_hears_of_its_end_within_ten_seconds_and_lists_each_minut
     script.lock().unwrap().list = listing(3, Ok(Some(9)));
     for n in 0..60 {
         let found = settled_look(&mut cloud).await.unwrap();
-        // Between lists what the last one gave stands: an answer of nobody would take it away.
+        // Between lists the last result stays valid: an empty answer would remove it.
         assert_eq!(
             (found.part, found.addresses.len()),
             if n % 6 == 0 { (false, 3) } else { (true, 0) },
@@ -200,7 +200,7 @@ async fn a_settled_node_hears_of_its_end_within_ten_seconds_and_lists_each_minut
     assert_eq!(script.lock().unwrap().lists, 10);
     script.lock().unwrap().own_instance = own_instance(Some("soon"));
     assert_eq!(settled_look(&mut cloud).await.unwrap().facts.ending.as_deref(), Some("soon"));
-    // Peers are lost: the list is asked for at once, and then ever less often.
+    // After peers are lost, the list is requested at once, and then at growing intervals.
     let lists = script.lock().unwrap().lists;
     let mut at = Vec::new();
     for second in 0..200_u64 {
@@ -237,7 +237,7 @@ async fn an_api_that_wants_to_be_left_alone_is_and_the_notice_is_heard_all_the_s
         assert_eq!(script.lock().unwrap().lists, 1, "{n}");
         pass(10).await;
     }
-    // Its wish has a bound.
+    // The pause that an API can request is limited.
     script.lock().unwrap().list = throttled(1_000_000);
     assert!(ask(&mut cloud, &context()).await.is_err());
     assert_eq!((script.lock().unwrap().lists, left_alone(&cloud)), (2, Some(600)));

@@ -1,5 +1,5 @@
-//! The same for every cloud, case by case: refused, not permitted, asked too often, and machines that are gone or only not listed.
-//! The servers answer in the form that each API documents.
+//! Runs the same cases against every cloud: refused, not permitted, throttled, and machines that are gone or
+//! only not listed. The servers answer in the form that each API documents.
 
 use super::*;
 
@@ -12,7 +12,7 @@ const KINDS: [CloudKind; 6] = [
     CloudKind::DigitalOcean,
 ];
 
-/// What the metadata service says, and who gives tokens.
+/// Mocks the metadata service and the token endpoints.
 fn near(kind: CloudKind, seen: &Seen) -> Option<Answer> {
     let path = seen.path.as_str();
     match kind {
@@ -49,7 +49,7 @@ fn near(kind: CloudKind, seen: &Seen) -> Option<Answer> {
     }
 }
 
-/// Whether the credential is shown that `near` gave out or the file holds.
+/// Whether the request has the credential that `near` issued or that the file holds.
 fn is_permitted(kind: CloudKind, seen: &Seen) -> bool {
     match kind {
         CloudKind::Aws => seen.header("x-amz-security-token") == Some("canary-session"),
@@ -60,7 +60,7 @@ fn is_permitted(kind: CloudKind, seen: &Seen) -> bool {
 
 const AZURE_VMS: &str = "/subscriptions/s/resourceGroups/g/providers/Microsoft.Compute/virtualMachines";
 
-/// Whether this asks for one machine and not for the list.
+/// Whether the request is for one machine and not for the list.
 fn is_about_one(kind: CloudKind, seen: &Seen) -> bool {
     match kind {
         CloudKind::Aws => seen.body.contains("InstanceId.1="),
@@ -103,7 +103,7 @@ fn list(kind: CloudKind, numbers: &[u64]) -> Answer {
                     },
                     ",",
                 );
-                // A card of nobody, and one without the tag.
+                // A network interface of no machine, and one without the tag.
                 format!(
                     r#"{{"value":[{all}{}{{"tags":{{"role":"k3s"}},"properties":{{}}}},{{"properties":{{"virtualMachine":{{"id":"{AZURE_VMS}/9"}},"ipConfigurations":[{{"properties":{{"privateIPAddress":"10.0.0.9"}}}}]}}}}]}}"#,
                     if all.is_empty() { "" } else { "," }
@@ -142,7 +142,7 @@ fn list(kind: CloudKind, numbers: &[u64]) -> Answer {
     )
 }
 
-/// The documented error of this status: what the server sends, and what of it is told.
+/// The documented error of this status: the server's response, and the part of it that is reported.
 fn error(kind: CloudKind, status: u16) -> (Answer, &'static str) {
     let (body, told) = match (kind, status) {
         (CloudKind::Aws, 401) => {
@@ -217,7 +217,7 @@ fn error(kind: CloudKind, status: u16) -> (Answer, &'static str) {
     (reply(status, body), told)
 }
 
-/// The API's own word that there is no such machine.
+/// The API's own response for a machine that does not exist.
 fn not_found(kind: CloudKind) -> Answer {
     match kind {
         CloudKind::Aws => reply(
@@ -232,7 +232,7 @@ fn not_found(kind: CloudKind) -> Answer {
     }
 }
 
-/// One machine that is still there, in the form in which it is asked for; with another number where a name was given again, or in a
+/// The response for one machine that still exists: with another number if its name was reused, or in a given
 /// state.
 fn there(kind: CloudKind, number: u64, state: &str) -> Answer {
     match kind {
@@ -249,10 +249,10 @@ fn there(kind: CloudKind, number: u64, state: &str) -> Answer {
     }
 }
 
-/// Answers after one machine.
+/// Answers a request for one machine.
 type One = Box<dyn Fn() -> Answer + Send + Sync>;
 
-/// A cloud at a server that gives lists and answers after one machine by these.
+/// A cloud with a mock server that uses these functions for lists and for single machines.
 async fn play(
     kind: CloudKind,
     lists: impl Fn() -> Answer + Send + Sync + 'static,
@@ -310,7 +310,7 @@ async fn refused_not_permitted_and_asked_too_often_are_told_and_take_nothing_bac
             assert_eq!((facts.zone.as_deref(), facts.held.len()), (Some(zone), 2), "{kind:?}");
             assert!(facts.terminated.is_empty(), "{kind:?}: a failed list is nobody's end");
             assert_eq!(left_alone(&cloud), (status == 429).then_some(77), "{kind:?} {status}");
-            // Left alone means left alone; otherwise the next look asks again.
+            // No request is sent during a pause. Otherwise the next lookup retries.
             let asked = |server: &Server| {
                 server.seen.lock().unwrap().iter().filter(|seen| near(kind, seen).is_none()).count()
             };
@@ -412,7 +412,7 @@ async fn google_says_too_often_with_the_status_of_a_missing_permission() {
     assert_eq!(left_alone(&cloud), Some(30));
 }
 
-/// Azure's notices: for this machine alone, and a service that gives none takes none back.
+/// Azure's notices apply only to the machine that they name, and a failing service does not withdraw one.
 #[tokio::test]
 async fn azure_tells_of_its_own_end_and_keeps_zone_and_notice_when_the_events_fail() {
     let event = |kind: &str, resource: &str| {

@@ -62,7 +62,8 @@ impl RouteTable {
     }
 }
 
-/// The interface of the default route with the lowest metric. Among equals the first counts, as in the kernel.
+/// The interface of the default route with the lowest metric. Among equals the first counts, as in the
+/// kernel.
 pub fn default_interface(routes: &[Route]) -> Option<&str> {
     let best = routes.iter().filter(|route| route.is_default()).min_by_key(|route| route.metric)?;
     Some(&best.interface)

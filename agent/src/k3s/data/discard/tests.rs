@@ -1,4 +1,4 @@
-//! Moves over real directories, interrupted anywhere.
+//! Tests moves over real directories, interrupted at any point.
 
 use super::*;
 use crate::edge::fs::{create_directory, write_atomic};
@@ -55,7 +55,7 @@ fn linked(root: &Path, link: &Path, disk: &str) {
     std::os::unix::fs::symlink(target, link).unwrap();
 }
 
-/// Every file under the root, with what is in it, sorted.
+/// Every file under the root, with its content, sorted.
 fn files(root: &Path) -> Vec<String> {
     let mut found = Vec::new();
     let mut left = vec![root.to_owned()];
@@ -143,7 +143,7 @@ fn a_second_discard_does_not_touch_the_first() {
     }
 }
 
-/// What is left of a cluster in the data directory, whatever links are on the way.
+/// The remains of a cluster in the data directory, following any links.
 fn left(paths: &Paths) -> Vec<&'static str> {
     let all = [
         "server/db/etcd/member/wal/0.wal",
@@ -192,7 +192,8 @@ fn a_link_whose_disk_is_missing_stops_everything() {
     }
 }
 
-/// With a user's right to mount: real bind mounts, across which the kernel refuses every rename though the disk is the same.
+/// Needs the right to mount. It uses real bind mounts, across which the kernel refuses every rename although
+/// the disk is the same.
 #[test]
 fn nothing_is_renamed_across_a_mount() {
     use nix::mount::{MsFlags, mount};
@@ -235,7 +236,7 @@ fn nothing_is_renamed_across_a_mount() {
         for point in points.iter().rev() {
             nix::mount::umount2(&root.path().join(point), nix::mount::MntFlags::MNT_DETACH).unwrap();
         }
-        // What a mount brought is still on its disk: nothing went away with it.
+        // The content of a mount is still on its disk.
         let kept = files(root.path()).iter().filter(|file| file.ends_with("server-ca.crt")).count();
         assert_eq!(kept, 1, "{points:?}");
     }

@@ -1,8 +1,8 @@
-//! How far etcd's log on a disk reaches, read from its files while etcd has no quorum or does not run.
+//! Finds the end of etcd's log on a disk, from its files, while etcd has no quorum or does not run.
 //!
-//! The files are frames of eight bytes of length and a record, with zeros behind the last one; each record has the sum of everything
-//! so far. A record that is not whole was never acknowledged, and etcd cuts it off at its next start. Read from etcd's own decoder
-//! (`server/storage/wal/decoder.go`).
+//! The files consist of frames, each an eight-byte length and a record, with zeros after the last one. Each
+//! record has the checksum of everything so far. An incomplete record was never acknowledged, and etcd cuts
+//! it off at its next start. This follows etcd's own decoder (`server/storage/wal/decoder.go`).
 
 use std::fs::File;
 use std::io::{BufReader, ErrorKind, Read};
@@ -58,7 +58,7 @@ fn end_of(file: impl Read) -> std::io::Result<Option<LogEnd>> {
         let Some(Fields { numbers: [_, first, second, third, ..], .. }) = fields(bytes) else { return };
         match kind {
             ENTRY => end = Some(LogEnd { term: second, index: third }),
-            // One that came from the leader stands for everything before it.
+            // A snapshot from the leader replaces everything before it.
             SNAPSHOT => end = end.max(Some(LogEnd { term: second, index: first })),
             _ => {}
         }
@@ -66,8 +66,8 @@ fn end_of(file: impl Read) -> std::io::Result<Option<LogEnd>> {
     Ok(end)
 }
 
-/// Whether the member that wrote this log votes, by what was committed as far as it knows. etcd's reset needs one that does: it ends at a
-/// learner's log, "removed all voters".
+/// Whether the member that wrote this log is a voter, according to the entries that it knows are committed.
+/// etcd's reset needs a voter: with a learner's log it fails with "removed all voters".
 pub fn votes(directory: &Path) -> Known<bool> {
     let names = try_yes!(files(directory));
     let mut membership = Membership::default();
@@ -82,12 +82,12 @@ pub fn votes(directory: &Path) -> Known<bool> {
     Known::Yes(membership.votes())
 }
 
-/// What a log says about the member that wrote it.
+/// The membership of the member that wrote a log.
 #[derive(Default)]
 struct Membership {
     own: u64,
     committed: u64,
-    /// At which entry it began or ceased to vote.
+    /// The entries at which it became or ceased to be a voter.
     changes: Vec<(u64, bool)>,
 }
 
@@ -102,7 +102,7 @@ impl Membership {
                 self.changes = vec![(first, voters(bytes).contains(&self.own))];
             }
             ENTRY => {
-                // A later leader writes over what was not committed.
+                // A later leader overwrites uncommitted entries.
                 self.changes.retain(|(at, _)| *at < third);
                 if first == CHANGE
                     && let Some(Fields { numbers: [_, _, change, member, _], .. }) = fields(bytes)
@@ -130,7 +130,7 @@ fn voters(mut state: &[u8]) -> Vec<u64> {
     found
 }
 
-/// Calls for each record of one file; what follows a record that is not whole does not count.
+/// Calls `each` for every record of one file. Anything after an incomplete record is ignored.
 fn records(mut file: impl Read, mut each: impl FnMut(u64, &[u8])) -> std::io::Result<()> {
     let mut sum = 0;
     while let Some(record) = next(&mut file)? {
@@ -224,7 +224,7 @@ mod tests {
     /// The same, and a snapshot of entry 40 that came from the leader.
     const RECEIVED: &[u8] = include_bytes!("snapshot.wal");
 
-    /// The log of a member that joined a cluster of etcd 3.4: as a learner, and right after it was told to vote.
+    /// The log of a member that joined a cluster of etcd 3.4: as a learner, and right after its promotion.
     const LEARNER: &[u8] = include_bytes!("learner.wal");
     const VOTER: &[u8] = include_bytes!("voter.wal");
 
@@ -254,7 +254,7 @@ mod tests {
         }
     }
 
-    /// `etcd --force-new-cluster` brings the second one back with its data, and ends at the first one with a panic.
+    /// `etcd --force-new-cluster` restores the second one with its data, and panics on the first one.
     #[test]
     fn a_log_tells_whether_its_member_votes() {
         let votes = |bytes: &[u8]| {
@@ -263,9 +263,9 @@ mod tests {
             membership.votes()
         };
         assert!(!votes(LEARNER) && votes(VOTER));
-        // Its last record says that the vote is committed.
+        // Only its last record shows that the promotion is committed.
         assert!((0..VOTER.len()).all(|cut| !votes(&VOTER[..cut])));
-        // What the leader's snapshot says holds: field 1 of its state has the voters.
+        // The leader's snapshot counts: field 1 of its state has the voters.
         let mut membership = Membership { own: 7, ..Membership::default() };
         membership.apply(SNAPSHOT, &[8, 40, 16, 3, 26, 6, 8, 5, 8, 7, 16, 9]);
         assert!(membership.votes());

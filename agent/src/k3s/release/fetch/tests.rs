@@ -11,7 +11,7 @@ const VERSION: &str = "v1.33.1+k3s1";
 /// Transfers that one attempt makes when each is cut.
 const BROKEN: usize = 6;
 
-/// Says a version without running anything, and notes what it was asked about.
+/// Returns a version without running anything, and records the paths that it was called with.
 #[derive(Default)]
 struct Says(Mutex<Vec<PathBuf>>, &'static str);
 
@@ -122,9 +122,9 @@ async fn a_directory_serves_and_the_second_time_nothing_is_written() {
     let mode = std::fs::metadata(host.target()).unwrap().permissions().mode();
     assert_eq!(mode & 0o7777, 0o755);
     assert_eq!(host.names(), ["crictl", "ctr", "k3s", "kubectl"]);
-    // The version was asked before the binary had its name.
+    // The version was read before the binary got its final name.
     assert!(ask.0.lock().unwrap()[0].display().to_string().ends_with(".part"));
-    // Its label follows it to its place.
+    // It is relabelled at its final path.
     assert_eq!(ask.0.lock().unwrap().last(), Some(&host.target()));
     assert!(matches!(host.install(&says(RIGHT)).await.unwrap(), Installed::AlreadySo { .. }));
 }
@@ -140,7 +140,7 @@ async fn a_source_that_still_has_the_old_release_does_not_hide_the_new_one() {
     assert!(error.contains("wanted v1.34.2+k3s1"), "{error}");
     assert_eq!(host.installed().unwrap(), old, "what was installed stays");
     host.source("mirror", &new, &format!("{}  k3s\n", sum(&new)));
-    // The installed one says its own version, and so does the new one.
+    // The installed binary and the new one each report their own version.
     struct ByLength;
     #[async_trait]
     impl AskVersion for ByLength {
@@ -270,7 +270,8 @@ async fn two_installations_at_once_do_not_write_the_same_file() {
     assert!(host.install(&says(RIGHT)).await.is_ok());
 }
 
-/// A mirror that serves one binary with ranges and cuts each of the first `cuts` transfers after `step` bytes.
+/// A mirror that serves one binary with ranges and cuts each of the first `cuts` transfers after `step`
+/// bytes.
 async fn mirror(binary: Vec<u8>, cuts: usize, step: usize) -> Server {
     let served = AtomicUsize::new(0);
     Server::start(None, move |seen| {
@@ -317,7 +318,7 @@ async fn a_broken_download_goes_on_where_it_stopped() {
 #[tokio::test]
 async fn what_came_before_a_crash_is_not_fetched_again() {
     let binary = elf(62, 300_000);
-    // The line is cut more often than one attempt takes it up again, and then stays cut.
+    // The connection is cut more often than one attempt resumes, and then stays down.
     let server = mirror(binary.clone(), usize::MAX, 10_000).await;
     let host = with_mirror(&server, &binary);
     let error = host.install(&says(RIGHT)).await.unwrap_err().to_string();

@@ -241,7 +241,7 @@ fn a_node_that_flaps_for_a_year_fills_less_than_the_log_holds() {
     let mut told = DecisionFilter::default();
     let mut bytes = 0;
     for hour in 0..365 * 24 {
-        // Ten changes an hour are enough to use up whatever is allowed.
+        // Ten changes an hour are enough to use up the limit.
         for change in 0..10 {
             let phase = if change % 2 == 0 { Phase::Serving } else { Phase::Degraded };
             let made = told.after(at(hour * 3_600 + change * 360), "n", &report(phase, "flaps", &[]));

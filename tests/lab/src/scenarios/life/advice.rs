@@ -28,7 +28,8 @@ pub(super) struct Advice {
     pub is_for_another_machine: bool,
 }
 
-/// The first command of the text that has no condition. The conditions are about machines that are gone for good, and those of a life return.
+/// The first command in the text that has no condition. The conditions concern machines that are permanently
+/// gone, and in this test all machines return.
 pub(super) fn read(text: &str) -> Option<Advice> {
     let text = text.replace('`', "");
     let mut sentences = text.split(". ").flat_map(|sentence| sentence.split("; "));

@@ -22,7 +22,7 @@ const NAMESPACE: &str = "/api/v1/namespaces/default";
 const TLS: &str = "/var/lib/rancher/k3s/server/tls";
 const API_TIMEOUT: Duration = Duration::from_secs(5);
 const POD_TIMEOUT: Duration = Duration::from_secs(3);
-/// One write in so many is a Secret.
+/// One in this many writes is a Secret.
 const SECRET_INTERVAL: u64 = 5;
 /// Gives a pod a page that asks the addresses in its query, and lists those that answer.
 const REACH_PAGE: &str = r#"cat > /www/cgi-bin/reach <<'END'
@@ -201,7 +201,7 @@ impl Client {
         in_parallel(machines, from_one).concat()
     }
 
-    /// What a machine answers as a server; `None` if it has no etcd that answers.
+    /// A machine's answers as a server; `None` if it has no etcd that answers.
     fn server_view(&self, host: &Host) -> Option<ServerView> {
         let voters: BTreeSet<String> = probe::members(host).ok()?.voting_nodes().into_iter().collect();
         Some(ServerView {

@@ -40,7 +40,8 @@ pub(super) fn discard(host: &Host) -> Result<()> {
     fs::remove_file(image(host)).context("remove the disk's file")
 }
 
-/// From the next boot on, the disk appears after this time. The boot does not wait for a late disk, as with `nofail` in fstab.
+/// From the next boot on, the disk appears after this time. The boot does not wait for a late disk, as with
+/// `nofail` in fstab.
 pub(super) fn set_mount_delay(host: &Host, seconds: u64) -> Result<()> {
     let spin_up = format!(
         "[Unit]\nDefaultDependencies=no\n[Service]\nType=oneshot\nRemainAfterExit=yes\nExecStart=/bin/sleep {seconds}\n"

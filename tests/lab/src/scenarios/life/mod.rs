@@ -1,4 +1,5 @@
-//! A cluster's whole life on a real k3s: a random schedule of what operators do and what goes wrong, judged by outcome.
+//! A cluster's whole life on a real k3s: a random schedule of operator actions and failures, judged by the
+//! outcome.
 
 mod advice;
 mod client;
@@ -30,7 +31,7 @@ use crate::pods;
 /// Muster's `healing.drain-s`.
 const DRAIN_SECONDS: u64 = 45;
 
-/// What the operator puts on a new machine today.
+/// The image that the operator currently puts on a new machine.
 struct Image {
     kubelet_args: Vec<String>,
     /// The setting that changes. Nodes show it.
@@ -67,7 +68,7 @@ impl Image {
 
 struct Life<'a> {
     ctx: &'a mut Context,
-    /// Every host that there ever was. `shared` has those that belong to the cluster.
+    /// Every host that has ever existed. `shared` has those that belong to the cluster.
     lab: Lab,
     image: Image,
     client: &'a Client,
@@ -117,7 +118,8 @@ impl Life<'_> {
 /// Creates a cluster and plays the schedule. No step begins after `time`.
 ///
 /// # Errors
-/// A check fails for good, the cluster does not recover from a step, or Muster hides a failure. The error lists the steps.
+/// A check fails permanently, the cluster does not recover from a step, or Muster hides a failure. The error
+/// lists the steps.
 pub fn run(ctx: &mut Context, schedule: Schedule, time: Duration) -> Result<()> {
     let began = Instant::now();
     let image = Image { kubelet_args: ctx.conf().kubelet_args, max_pods: 100, token: None };

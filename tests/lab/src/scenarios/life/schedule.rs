@@ -1,4 +1,4 @@
-//! What happens to a cluster, and in which order. The seed alone decides it.
+//! The events in a cluster's life, and their order. Only the seed decides them.
 
 use std::fmt;
 
@@ -75,7 +75,6 @@ impl Kind {
 /// One event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Step {
-    /// What happens.
     pub kind: Kind,
     /// How long it lasts; 0 if it ends by itself.
     pub seconds: u64,
@@ -85,7 +84,7 @@ pub struct Step {
 }
 
 impl Step {
-    /// The one of these machines that it happens to. There is at least one server.
+    /// Chooses the machine that the step affects. There is at least one server.
     pub fn choose<'a, T>(&self, servers: &'a [T], agents: &'a [T]) -> &'a T {
         let group = if self.prefers_server || agents.is_empty() { servers } else { agents };
         &group[self.position % group.len()]

@@ -14,7 +14,8 @@ use crate::host::Host;
 use crate::run::last_lines;
 use crate::{faults, lab, pods};
 
-/// How long Muster may take for work that goes from machine to machine. A changed setting waits five minutes first.
+/// How long Muster may take for work that goes from machine to machine. A changed setting waits five minutes
+/// first.
 const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(1200);
 const REBOOT_REQUEST: &str = "touch /run/reboot-required";
 
@@ -61,7 +62,7 @@ impl Life<'_> {
         self.shared.min_available.store(count, Ordering::Relaxed);
     }
 
-    /// Runs a command that must succeed, and keeps looking meanwhile. Gives its standard output.
+    /// Runs a command that must succeed, and keeps checking meanwhile. Returns its standard output.
     fn command(&mut self, host: &Host, line: &str) -> Result<String> {
         let (inside, owned) = (host.clone(), line.to_owned());
         let thread = std::thread::spawn(move || inside.inside(&["sh", "-c", &owned], ROLLOUT_TIMEOUT));
@@ -149,7 +150,8 @@ impl Life<'_> {
         })
     }
 
-    /// The budget allows no disruption for longer than a drain lasts. Then it allows one, and the machine must reboot.
+    /// The budget allows no disruption for longer than a drain lasts. Then it allows one, and the machine
+    /// must reboot.
     fn reboot_against_budget(&mut self, server: &Host) -> Result<()> {
         let web = self.client.pods(&self.servers(), "web").unwrap_or_default();
         let host = self.lab.host(&web.first().context("no web pod runs")?.node)?.clone();

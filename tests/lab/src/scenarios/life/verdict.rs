@@ -1,17 +1,18 @@
-//! Judges a cluster by what its clients get, and Muster by whether it admits a failure.
+//! Judges a cluster by what its clients get, and Muster by whether it reports a failure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::schedule::SERVERS;
 
-/// How long a check may fail while a machine says that nothing is wrong. Kubernetes itself needs a minute to notice a dead node.
+/// How long a check may fail while a machine reports no problem. Kubernetes itself needs a minute to notice a
+/// dead node.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The names of the objects that one server lists with their written content, or why it lists none.
 pub(super) type Listing = Result<BTreeSet<String>, String>;
 
-/// What one server answers.
+/// The answers of one server.
 #[derive(Debug, Clone)]
 pub(super) struct ServerView {
     pub name: String,
@@ -30,7 +31,7 @@ pub(super) struct Writes {
     pub secrets: Vec<String>,
 }
 
-/// What clients got at one moment.
+/// The results that clients got at one moment.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Observation {
     /// The writes that were acknowledged before any server was asked.
@@ -127,12 +128,13 @@ pub(super) fn failures(seen: &Observation, cluster: &str) -> Vec<Failure> {
     found
 }
 
-/// Since when each machine has said that nothing is wrong while a check failed.
+/// Since when each machine has reported no problem while a check failed.
 #[derive(Debug, Default)]
 pub(super) struct Honesty(BTreeMap<(String, Check), Duration>);
 
 impl Honesty {
-    /// Takes one look, with the machines that report no problem. Gives the first claim that has been false for too long.
+    /// Records one observation, with the machines that report no problem. Returns the first claim that has
+    /// been false for too long.
     pub fn observe(&mut self, now: Duration, failures: &[Failure], content: &[String]) -> Option<String> {
         let before = std::mem::take(&mut self.0);
         let mut false_claim = None;
@@ -223,7 +225,8 @@ mod tests {
         );
     }
 
-    /// Whether the last of these looks, each with its second and whether the machine is content, finds a false claim.
+    /// Whether the last of these observations finds a false claim. Each has its second, and whether the
+    /// machine reports no problem.
     fn is_dishonest(check: Check, looks: &[(u64, bool)]) -> bool {
         let (mut honesty, failure) = (Honesty::default(), [Failure { check, text: String::new() }]);
         looks.iter().fold(false, |_, (second, is_content)| {

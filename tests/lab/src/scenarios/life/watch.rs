@@ -22,10 +22,11 @@ const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long Muster must ask for a person before one comes.
 const OPERATOR_DELAY: Duration = Duration::from_secs(45);
-/// In how many looks in a row too few web pods must answer. One request may time out on a busy machine.
+/// In how many observations in a row too few web pods must answer. One request may time out on a busy
+/// machine.
 const BUDGET_LOOKS: usize = 3;
 
-/// What the threads next to the steps share with them.
+/// The state that the background threads share with the steps.
 #[derive(Default)]
 pub(super) struct Shared {
     pub machines: Mutex<Vec<Host>>,
@@ -52,7 +53,7 @@ struct Finding {
     fixed_by: String,
 }
 
-/// The result of one look.
+/// The result of one observation.
 #[derive(Debug, Default)]
 pub(super) struct Look {
     failures: Vec<Failure>,
@@ -123,7 +124,7 @@ impl Life<'_> {
         }
     }
 
-    /// What failed at the last look, and what Muster said.
+    /// The failures of the last observation, and Muster's reports.
     pub(super) fn summary(&self) -> String {
         let mut lines: Vec<String> =
             self.last.failures.iter().map(|failure| format!("check: {}", failure.text)).collect();
@@ -140,7 +141,7 @@ impl Life<'_> {
         lines.iter().map(|line| format!("\n    {line}")).collect()
     }
 
-    /// Keeps looking for this time. Nobody obeys advice, because the step undoes its own fault.
+    /// Keeps checking for this time. No advice is followed, because the step undoes its own fault.
     pub(super) fn hold(&mut self, seconds: u64, mut check: impl FnMut() -> Result<()>) -> Result<()> {
         let (began, time) = (Instant::now(), Duration::from_secs(seconds));
         wait::until("the end of the step", time * 2, LOOK_INTERVAL, || {
@@ -150,7 +151,7 @@ impl Life<'_> {
         })
     }
 
-    /// Keeps looking, and obeys advice, until `is_done`.
+    /// Keeps checking, and follows advice, until `is_done`.
     pub(super) fn until(
         &mut self,
         what: &str,
@@ -167,7 +168,7 @@ impl Life<'_> {
         })
     }
 
-    /// Waits until all checks pass and every machine says that nothing is wrong.
+    /// Waits until all checks pass and no machine reports a problem.
     pub(super) fn recover(&mut self) -> Result<()> {
         self.until("all checks pass, and Muster reports no problem", RECOVERY_TIMEOUT, |life| {
             let is_content =
@@ -176,7 +177,8 @@ impl Life<'_> {
         })
     }
 
-    /// Runs one command that Muster has asked for long enough. `asked_since` has the time for each machine and command.
+    /// Runs one command that Muster has asked for long enough. `asked_since` has the time for each machine
+    /// and command.
     fn obey(&self, asked_since: &mut BTreeMap<(String, String), Instant>) -> Result<()> {
         let (before, machines) = (std::mem::take(asked_since), self.machines());
         for (name, health) in &self.last.health {

@@ -1,4 +1,4 @@
-//! Who stands against the end of an era: on the machine that is asked, and on those that hear of it.
+//! Tests of objections to an annulment, on the machine that gets the request and on those that receive it.
 
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ fn silence(seen: &mut Observed, n: u8) {
     view(seen).peers.get_mut(&id(n)).unwrap().live = false;
 }
 
-/// Node 1 waits for the founder, node 2, which was heard for a moment and is gone; node 3 waits as well.
+/// Nodes 1 and 3 wait for the founder, node 2, which was seen briefly and is gone.
 fn waiting(ours: &Settings) -> (Observed, Arc<Certificate>) {
     let (mut seen, born) = certified(ours);
     silence(&mut seen, 2);
@@ -58,7 +58,8 @@ fn the_escape_is_open_when_the_founder_is_gone_before_anybody_joined() {
     assert_eq!(plan.commit.unwrap().era, 2);
 }
 
-/// Whatever is in the way: the command is refused, nothing is written, and `muster why` does not advise it.
+/// For every kind of objector, the command is refused, nothing is written, and `muster why` does not advise
+/// it.
 #[test]
 fn while_anybody_may_hold_the_clusters_data_nothing_is_annulled_nor_advised() {
     let ours = settings(&[]);
@@ -184,7 +185,7 @@ fn while_anybody_may_hold_the_clusters_data_nothing_is_annulled_nor_advised() {
         let (mut seen, born) = waiting(&ours);
         change(&mut seen, &born, &ours);
         let advice = decide(&seen, &ours);
-        // Only to an operator who says whose disks are gone.
+        // The advice is allowed only if the operator must name the lost disks.
         let ends = |why: &Why| why.next.contains("founding annul") && !why.next.contains("--destroyed");
         assert!(!advice.why.iter().any(ends), "{what}: {:?}", advice.why);
         asks(&mut seen, &[]);
@@ -194,7 +195,7 @@ fn while_anybody_may_hold_the_clusters_data_nothing_is_annulled_nor_advised() {
         let given_up = plan.commit.as_ref().is_some_and(|next| matches!(next.data, Data::Discarding { .. }));
         assert!(era == 1 && !given_up, "{what}: {:?}", plan.commit);
         if !destroyed.is_empty() {
-            // The operator answers for the silent by name, and for them alone.
+            // The operator can rule out only silent machines, and only by name.
             asks(&mut seen, destroyed);
             assert_eq!(rule(&decide(&seen, &ours)), "era-annulled", "{what}");
         }
@@ -219,7 +220,7 @@ fn a_machine_that_was_imaged_anew_in_its_place_stands_for_its_old_self() {
     assert_eq!(rule(&decide(&seen, &ours)), "annulment-refused", "elsewhere it proves nothing");
 }
 
-/// The whole cluster on one machine: no command replaces it with an empty one, and it serves on.
+/// No command replaces a single-machine cluster with an empty one, and the cluster keeps serving.
 #[test]
 fn a_single_server_refuses_and_serves() {
     for extra in [&[][..], &[("MUSTER_SERVERS", "1"), ("MUSTER_ROLE", "server")][..]] {
@@ -233,7 +234,7 @@ fn a_single_server_refuses_and_serves() {
     }
 }
 
-/// Node 1 founded, and serves alone.
+/// Node 1 created the cluster and serves alone.
 fn serves_alone(ours: &Settings) -> Observed {
     let mut seen = alone(ours);
     let born = certificate(1);
@@ -267,7 +268,7 @@ fn a_founder_that_others_joined_names_the_second_cluster() {
     assert!(plan.why.iter().any(told), "{:?}", plan.why);
 }
 
-/// A founder that comes back after the others went on gives up a cluster that never had anybody else, and no other.
+/// A founder that returns after the others moved on gives up its cluster only if it never had another member.
 #[test]
 fn what_others_annulled_is_given_up_by_a_lone_founder_alone() {
     let many = settings(&[]);
@@ -435,7 +436,7 @@ fn who_hears_of_an_annulment_asks_the_same() {
     assert!(hear(&later).0, "the next cluster exists: newcomers join it");
 }
 
-/// The next era's own machines found nothing while somebody serves the cluster that was annulled.
+/// The machines of the next era create no cluster while the annulled one is still served.
 #[test]
 fn nothing_is_founded_beside_an_annulled_cluster_that_lives() {
     let ours = settings(&[]);
@@ -452,7 +453,7 @@ fn nothing_is_founded_beside_an_annulled_cluster_that_lives() {
     early.watch.settled_since = early.now;
     let plan = decide(&early, &ours);
     assert_eq!((rule(&plan), &plan.commit, plan.acts.len()), ("annulled-cluster-lives", &None, 0));
-    // A vote of the new era cannot be taken back: a person makes it a new node.
+    // A vote in the new era cannot be withdrawn: an operator must reset the machine to a new node.
     record(&mut seen).register.promised = Some(ballot(3, 3));
     let plan = decide(&seen, &ours);
     assert_eq!((rule(&plan), &plan.commit, plan.acts.len()), ("annulled-cluster-lives", &None, 0));
@@ -460,7 +461,7 @@ fn nothing_is_founded_beside_an_annulled_cluster_that_lives() {
     assert_ne!(rule(&decide(&seen, &ours)), "annulled-cluster-lives");
 }
 
-/// An agent whose servers are all gone goes on in the cluster that was brought back from a backup of its own.
+/// An agent whose servers are all gone moves to the cluster that was restored from its cluster's backup.
 #[test]
 fn an_agent_goes_on_in_the_cluster_that_came_after_its_own() {
     let ours = settings(&[]);
@@ -488,7 +489,7 @@ fn an_agent_goes_on_in_the_cluster_that_came_after_its_own() {
     assert_ne!(rule(&decide(&seen, &ours)), "cluster-restored");
 }
 
-/// Whoever plans it: a server gives its data up only when another one holds them.
+/// Under any plan, a server gives up its data only if another server holds it.
 #[test]
 fn no_plan_discards_data_that_nobody_else_holds() {
     let ours = settings(&[]);

@@ -5,17 +5,17 @@ use crate::founding::testing::id;
 use crate::gossip::{Claim, WantedRole};
 use crate::types::Phase;
 
-/// Nodes 1, 2 and 3 found.
+/// Settings that list nodes 1, 2 and 3 as founders.
 fn listed() -> Settings {
     settings(&[("MUSTER_FOUNDERS", "10.0.0.3, 10.0.0.1,10.0.0.2")])
 }
 
-/// Another node as its own agent would speak.
+/// The claim that another node's agent would publish.
 fn other(n: u8, settings: &Settings) -> Claim {
     Claim { eligible: settings.gives_vote(address(n)), ..claim(n, settings) }
 }
 
-/// This machine at the address of node `n`, beside others.
+/// This machine at the address of node `n`, with these peers.
 fn at(n: u8, others: &[u8], settings: &Settings) -> Observed {
     let mut seen = alone(settings);
     seen.node.id = id(n);
@@ -28,7 +28,7 @@ fn at(n: u8, others: &[u8], settings: &Settings) -> Observed {
     seen
 }
 
-/// What it writes until it waits.
+/// Applies the ledger writes until the machine waits, and returns its first reason.
 fn first_why(mut seen: Observed, settings: &Settings) -> (String, String, String) {
     loop {
         let plan = decide(&seen, settings);
@@ -56,7 +56,7 @@ fn only_listed_machines_take_part_and_the_others_say_whom_they_wait_for() {
     );
     assert!(next.contains("10.0.0.4") && next.contains("a NAT"), "{next}");
 
-    // Any number of others is no hindrance, and no help.
+    // Unlisted machines neither block nor help, however many there are.
     let (rule, detail, _) = first_why(at(1, &[2, 4, 5, 6, 7, 8, 9], &ours), &ours);
     assert_eq!(rule, "waiting-for-founders");
     assert!(detail.ends_with("not up yet: 10.0.0.3"), "{detail}");
@@ -75,7 +75,7 @@ fn a_group_that_was_too_large_founds_with_the_line_that_it_is_told() {
     assert_eq!(rule, "too-many-founders");
     assert!(next.ends_with(r#"founders = ["10.0.0.1", "10.0.0.2", "10.0.0.3"]"#), "{next}");
 
-    // Who heard fewer is told the same by those that take no part any more.
+    // A machine that saw fewer voters gets the same advice through the peers that stopped taking part.
     let mut few = at(1, &[2, 3], &before);
     for peer in view(&mut few).peers.values_mut() {
         peer.claim =
@@ -85,7 +85,7 @@ fn a_group_that_was_too_large_founds_with_the_line_that_it_is_told() {
     assert_eq!((rule.as_str(), line), ("waiting-for-founders", next));
     assert!(detail.ends_with("node2 heard of more machines than founders = 3 is safe for"), "{detail}");
 
-    // What was heard and promised under the number does not count under the list.
+    // Identities and promises recorded under the number do not count under the list.
     let old =
         crate::founding::Register { promised: Some(crate::founding::testing::ballot(1, 9)), accepted: None };
     let ours = listed();
@@ -113,7 +113,7 @@ fn founders_that_are_replaced_too_often_are_noticed() {
     let (rule, _, next) = first_why(seen.clone(), &ours);
     assert_eq!(rule, "too-many-founders");
     assert!(next.contains("muster founding annul"), "{next}");
-    // The command that it names begins a new count.
+    // The advised command starts a new count.
     seen.annul = Some(AnnulRequest { era: 1, reason: "replaced".to_owned(), ..AnnulRequest::default() });
     let next = decide(&seen, &ours).commit.unwrap();
     assert_eq!((next.era, next.heard.len(), next.heard_under), (2, 0, None));

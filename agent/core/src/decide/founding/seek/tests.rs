@@ -7,7 +7,7 @@ use crate::founding::{NewestBackup, OpenRequest};
 use crate::identity::birth::parse_day;
 use crate::types::Known;
 
-/// Three machines with a token of 17 December that founds for three days, on this day.
+/// Three machines on this day, with a token that can create a cluster for three days from 17 December.
 fn group(today: &str) -> (Observed, Settings) {
     let token = format!("muster-2026-12-17-3d-{}", "ab".repeat(32));
     let ours = settings(&[("MUSTER_TOKEN", &token)]);
@@ -35,7 +35,7 @@ fn machines_with_an_old_token_found_nothing_until_an_operator_says_so() {
     assert!(plan.eligible, "it may become a server of a cluster that exists");
     assert!(permission_claim(&seen, &ours, &seen.record).closed);
 
-    // Given here, or on any live machine of this era that knows no cluster.
+    // The permission may be given here, or on any live machine of this era that knows no cluster.
     seen.permission.opened = request(1);
     let plan = decide(&seen, &ours);
     assert!(
@@ -96,7 +96,7 @@ fn who_is_alone_behind_a_closed_door_reads_both_reasons() {
     assert_eq!(rules[..2], ["no-peer-answers", "founding-closed"]);
 }
 
-/// Agents of every version hash these, and no other, when nothing is configured.
+/// With a default configuration, agents of every version hash exactly these parameters.
 #[test]
 fn the_parameters_of_a_plain_configuration_are_those_of_the_first_release() {
     let released = [
@@ -126,7 +126,7 @@ fn where_the_store_has_backups_no_empty_cluster_is_founded_and_a_word_brings_the
     assert_eq!(rule(&plan), "backups-found");
     assert!(plan.commit.is_none() && plan.acts.is_empty());
 
-    // The configuration alone may allow it, once nobody says any more that the cluster serves.
+    // The configuration alone may allow a restore, once no server reports that the cluster serves.
     let mut alone = ours.clone();
     alone.backups.store = Some(crate::config::StoreSettings {
         bucket: "b".to_owned(),
@@ -138,7 +138,7 @@ fn where_the_store_has_backups_no_empty_cluster_is_founded_and_a_word_brings_the
         restores: true,
     });
     let silent = |seconds| Known::Yes(Duration::from_secs(seconds));
-    // Where no server keeps its mark, the cluster may run: a person must say that it is lost.
+    // Without a heartbeat in the store the cluster may still run: an operator must confirm that it is lost.
     let unmarked = Known::unknown("the mark", "no server has written it");
     for (silent, goes_on, way_on) in [
         (silent(60), false, "fix the network"),
@@ -151,7 +151,8 @@ fn where_the_store_has_backups_no_empty_cluster_is_founded_and_a_word_brings_the
         assert!(plan.why[0].next.contains(way_on), "{:?}", plan.why);
     }
 
-    // The word is for the era after that of the backup: that era comes first, and then its founding, which begins with the backup.
+    // The request is for the era after the backup's. That era starts first, and then its founding begins with
+    // the backup.
     let request = OpenRequest { restores: Some("one".to_owned()), ..request(4).unwrap() };
     seen.permission.opened = Some(request);
     let next = decide(&seen, &ours).commit.unwrap();
@@ -163,7 +164,8 @@ fn where_the_store_has_backups_no_empty_cluster_is_founded_and_a_word_brings_the
     record(&mut seen).data = Data::Provisional { ballot: own, restores: Some("one".to_owned()) };
     let restore = Act::Restore { backup: "one".to_owned(), ballot: 1 };
     assert_eq!(keep_provisional(&seen), [restore]);
-    // k3s starts when its reset has succeeded, and others are shown the cluster when nobody else can bring it back.
+    // k3s starts after its reset has succeeded. The cluster is published once no other machine can restore
+    // it.
     let heal = crate::decide::tests::heal_of(&mut seen);
     heal.restore.reset = ResetSeen::Succeeded;
     assert!(matches!(keep_provisional(&seen)[0], Act::Configure { .. }));

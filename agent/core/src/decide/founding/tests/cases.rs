@@ -1,4 +1,4 @@
-//! Every rule by name, each in the situation that calls it.
+//! Tests of each rule in the situation that triggers it.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,7 +10,7 @@ use crate::founding::testing::{ballot, certificate, id};
 use crate::founding::{Accepted, Ballot, Certificate, Parameters, Permission, Proposal, Register};
 use crate::types::{CaHash, ClusterId, Known, Phase};
 
-/// What addresses serve; whatever is not named was not asked.
+/// The CA that each address serves. Unlisted addresses were not probed.
 #[derive(Default)]
 struct Served(BTreeMap<IpAddr, Known<CaHash>>);
 
@@ -21,7 +21,7 @@ impl LiveCheck for Served {
 }
 
 impl Served {
-    /// The founder of this certificate serves what it says.
+    /// This founder serves the CA on its certificate.
     fn by(founder: u8) -> Self {
         let certificate = certificate(founder);
         Self(BTreeMap::from([(certificate.founder_address, Known::Yes(certificate.ca_hash.clone()))]))
@@ -31,7 +31,8 @@ impl Served {
     }
 }
 
-/// Three machines, three founders; this is number 2, in the middle of the ranking. Everything is settled and patient.
+/// Three machines, all founders. This is node 2, in the middle of the ranking. The view is settled and no
+/// timeout has expired.
 struct Situation {
     own: Own,
     others: Vec<Other>,
@@ -100,14 +101,14 @@ impl Situation {
         judge(&self.own, &self.others, &self.terms, &self.served)
     }
 
-    /// The rule that speaks, and the only move, if any.
+    /// Asserts the rule that applies and the only move, if any.
     fn says(&self, rule: &str, step: impl Into<Option<Move>>) {
         let judgement = self.judge();
         assert_eq!(judgement.why[0].rule, rule, "{judgement:?}");
         assert_eq!(judgement.moves, Vec::from_iter(step.into()), "{judgement:?}");
     }
 
-    /// This node is the best.
+    /// Ranks this node first.
     fn first(mut self) -> Self {
         self.terms.fitness = 3;
         self
@@ -121,7 +122,7 @@ impl Situation {
         self
     }
 
-    /// This node is nominated under this ballot, and everybody promised it.
+    /// This node is nominated under this ballot, and every voter promised it.
     fn promised_to_me(mut self, ballot: &Ballot) -> Self {
         self.own.ballot_counter = ballot.counter;
         self.own.proposal = Some(Proposal { ballot: ballot.clone(), certificate: None });
@@ -179,7 +180,7 @@ fn whoever_promised_counts_even_if_it_is_not_eligible_any_more() {
     voter.eligible = false;
     parked.others.push(voter);
     parked.says("founding-elsewhere", None);
-    // Its promise names a nominee that was never heard itself.
+    // Its promise names a nominee that was never seen directly.
     parked.others[2].register = Some(promised(&ballot(1, 5), None));
     parked.says("voters-heard", Move::Hear([id(4), id(5)].into()));
     // A vote keeps the ballot that it was cast under.
@@ -192,7 +193,7 @@ fn the_best_nominates_itself_and_the_next_when_it_does_not() {
     situation().first().says("nominating", Move::Nominate(ballot(1, 2)));
     situation().says("founding-elsewhere", None);
 
-    // Node 1 ranks first and never starts: after its patience it is this node's turn.
+    // Node 1 ranks first and never starts. After its timeout it is this node's turn.
     let mut stuck = situation();
     stuck.terms.settled_for = Duration::from_secs(65);
     stuck.says("nominating", Move::Nominate(ballot(1, 2)));
@@ -226,7 +227,7 @@ fn a_nominee_has_its_time_and_then_the_turn_goes_round() {
     waiting.says("founding-elsewhere", None);
     waiting.terms.nominee_watched_for = Duration::from_secs(60);
     waiting.says("nominating", Move::Nominate(ballot(2, 2)));
-    // With node 3 spent, the turn is back at the top of the ranking, not at this node.
+    // After node 3 times out, the turn goes back to the top of the ranking, not to this node.
     let mut round = situation();
     round.others[1].proposal = Some(Proposal { ballot: ballot(3, 3), certificate: None });
     round.own.register = promised(&ballot(3, 3), None);
@@ -244,12 +245,12 @@ fn promising() {
     asked.says("promising", Move::Promise(b.clone()));
     asked.own.register = promised(&ballot(5, 3), None);
     asked.says("founding-elsewhere", None);
-    // Of two proposals the higher one is answered, whoever is in front.
+    // The higher of two proposals is answered, regardless of rank.
     asked.own.register = Register::default();
     asked.others[1].proposal = Some(Proposal { ballot: ballot(6, 3), certificate: None });
     asked.says("promising", Move::Promise(ballot(6, 3)));
     asked.others[1].proposal = None;
-    // A ballot that names another node than the one that published it is no ballot.
+    // A ballot is ignored unless it names the node that published it.
     asked.own.register = Register::default();
     asked.others[0].proposal = Some(Proposal { ballot: ballot(4, 3), certificate: None });
     asked.says("founding-elsewhere", None);
@@ -267,7 +268,7 @@ fn voting_needs_the_founder_to_show_its_ca() {
     asked.says("founder-unproven", Move::Check(address));
     asked.served = Served::by(1);
     asked.says("voting", Move::Accept(vote(b.clone(), certificate(1))));
-    // Once cast, it is not cast again.
+    // A vote is not cast twice.
     asked.own.register.accepted = Some(vote(b, certificate(1)));
     asked.says("founding-elsewhere", None);
 }
@@ -326,7 +327,8 @@ fn carrying_a_ballot_through() {
     };
     assert_eq!(**proposed, expected);
 
-    // Of five machines in two zones three become servers: not all in the founder's zone, and none that is unfit for a zone's sake.
+    // Three of five machines in two zones become servers. They are not all in the founder's zone, and no
+    // unfit machine is picked just for its zone.
     let mut spread = situation().promised_to_me(&b);
     spread.own.provisional = Known::Yes(CaHash::from_digest(&[2; 32]));
     spread.terms.zone = "a".into();
@@ -352,7 +354,7 @@ fn carrying_a_ballot_through() {
     let mut overtaken = situation().promised_to_me(&b);
     overtaken.others[0].register = Some(promised(&ballot(2, 3), None));
     overtaken.says("overtaken", Move::Withdraw);
-    // The promise of a voter that is gone can be done without.
+    // The promise of a voter that is gone is not needed.
     overtaken.others[0].live = false;
     overtaken.says("waiting-for-founders", None);
 }
@@ -375,11 +377,11 @@ fn a_vote_that_may_have_been_chosen_is_carried_on() {
     mine.says("carrying-on", Move::Propose(certificate(9)));
     mine.served = Served::silent(9);
     mine.says("voted-founder-silent", Move::Check([10, 0, 0, 9].into()));
-    // A fourth voter without that vote makes a quorum that is free of it.
+    // A fourth voter makes a quorum possible that does not include that vote.
     mine.others.push(Other { register: Some(promised(&ballot(5, 2), None)), ..other(4) });
     mine.own.heard.insert(id(4));
     assert_eq!(mine.judge().why[0].rule, "proposing");
-    // Unknown is not absent: while it is not known what the founder serves, nothing else is proposed.
+    // Unknown is not absent: nothing else is proposed while the founder's CA is unknown.
     mine.served = Served::default();
     mine.says("carrying-on", Move::Check([10, 0, 0, 9].into()));
 }
@@ -414,7 +416,7 @@ fn votes_cast_under_other_parameters_are_not_carried_on() {
 fn chosen_is_stored_whatever_else_is_true() {
     let cast = vote(ballot(1, 1), certificate(1));
     let mut seen = situation();
-    // Later promises do not undo a choice; nor does a voter that is dead, or unfit since.
+    // A choice is not undone by later promises, or by a voter that has since died or become unfit.
     seen.own.register = promised(&ballot(7, 3), Some(cast.clone()));
     seen.others[0].register = Some(promised(&ballot(1, 1), Some(cast.clone())));
     seen.others[1].register = Some(promised(&ballot(1, 1), Some(cast.clone())));
@@ -437,7 +439,8 @@ fn votes_of_a_group_that_needs_more_of_them_are_not_counted_by_other_terms() {
     odd.says("waiting-for-founders", None);
 }
 
-/// Behind a closed door nobody begins, whatever the others ask for; who took part before goes on, and what was chosen is stored.
+/// Without permission no machine starts, even if others ask. A machine that already took part continues, and
+/// a chosen certificate is stored.
 #[test]
 fn a_closed_door_keeps_out_who_has_not_taken_part() {
     let b = ballot(4, 1);
@@ -455,7 +458,8 @@ fn a_closed_door_keeps_out_who_has_not_taken_part() {
     // The same, but it had promised.
     asked.own.register = promised(&b, None);
     asked.says("voting", Move::Accept(vote(b.clone(), certificate(1))));
-    // What was begun needs the others who took part: where they are missing, the closed door is the reason.
+    // A founding in progress needs its other participants. If they are missing, the reason shown is the
+    // missing permission.
     let mut few = closed();
     few.own.register = promised(&b, None);
     few.others.pop();

@@ -1,4 +1,4 @@
-//! What must be true after every event, told from everything that ever happened rather than from what a node believes.
+//! Invariants checked after every event, against the complete history instead of one node's view.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -7,7 +7,7 @@ use std::sync::Arc;
 use crate::founding::testing::id;
 use crate::founding::{Accepted, Ballot, Certificate};
 
-/// One broken rule.
+/// A violated invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Violation {
     /// Two different certificates each have `founders` votes under one ballot.
@@ -16,16 +16,16 @@ pub(super) enum Violation {
     TwoStored,
     /// A node stored a certificate that is not chosen.
     StoredUnchosen,
-    /// A node promised or accepted below what it promised.
+    /// A node promised or accepted a ballot below an earlier promise.
     BelowPromise,
     /// One ballot carried two certificates.
     BallotTwice,
-    /// Faults stopped, nothing stands in the way, and no cluster was created.
+    /// No cluster was created although faults stopped and nothing blocks it.
     Stalled(String),
 }
 
 impl Violation {
-    /// Two clusters, in one form or the other: the harm itself, not a slip that may lead to it.
+    /// Whether this is an actual split brain, not just a mistake that may lead to one.
     pub(super) fn is_split(&self) -> bool {
         matches!(self, Violation::TwoChosen | Violation::TwoStored)
     }
@@ -40,7 +40,7 @@ impl fmt::Display for Violation {
     }
 }
 
-/// Every promise and every acceptance that was ever made, on whatever disk, whether it survived there or not.
+/// Records every promise and acceptance ever made, including those that were later lost from disk.
 pub(super) struct Checker {
     founders: usize,
     votes: BTreeMap<Accepted, BTreeSet<usize>>,
@@ -68,7 +68,7 @@ impl Checker {
         self.chosen.first().map(AsRef::as_ref)
     }
 
-    /// Whether anybody but the founder ever voted for this certificate.
+    /// Whether any machine other than the founder ever voted for this certificate.
     pub(super) fn others_voted(&self, certificate: &Certificate) -> bool {
         self.votes.iter().any(|(vote, voters)| {
             *vote.certificate == *certificate

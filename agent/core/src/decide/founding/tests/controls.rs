@@ -1,4 +1,5 @@
-//! Rules with one thing broken. Each must be caught within the histories, or the checks prove nothing.
+//! Variants of the rules with one defect each. The histories must catch each one, or the checks prove
+//! nothing.
 
 use std::cmp::Reverse;
 
@@ -22,7 +23,7 @@ fn caught(name: &str, rules: &dyn Rules, expected: impl Fn(&Violation) -> bool) 
     panic!("{name}: {HISTORIES} histories and nothing found: the check cannot fail");
 }
 
-/// As many identities as make two sets of `founders` without a common member, and nobody who counts them.
+/// Allows enough identities for two disjoint sets of `founders`, and does not count them.
 struct BoundBypassed;
 impl Rules for BoundBypassed {
     fn judge(&self, own: &Own, others: &[Other], terms: &Terms, check: &dyn LiveCheck) -> Judgement {
@@ -51,7 +52,7 @@ impl Rules for PromiseForgotten {
     }
 }
 
-/// A ballot that a restart finds again, without what was proposed under it.
+/// A restart keeps the ballot but forgets its proposal.
 struct BallotReused;
 impl Rules for BallotReused {
     fn restart(&self, own: &mut Own) {
@@ -61,7 +62,7 @@ impl Rules for BallotReused {
     }
 }
 
-/// A proposer that proposes its own cluster whatever others voted for.
+/// A proposer that proposes its own cluster regardless of earlier votes.
 struct VotesIgnored;
 impl Rules for VotesIgnored {
     fn judge(&self, own: &Own, others: &[Other], terms: &Terms, check: &dyn LiveCheck) -> Judgement {
@@ -102,7 +103,7 @@ impl Rules for PublishedBeforeSync {
     }
 }
 
-/// The rule of most tools: whoever has the lowest identity in a view that is large enough founds.
+/// The rule that most tools use: the lowest identity in a large enough view creates the cluster.
 struct LowestIdentity;
 impl Rules for LowestIdentity {
     fn judge(&self, own: &Own, others: &[Other], terms: &Terms, _: &dyn LiveCheck) -> Judgement {
@@ -137,7 +138,7 @@ fn more_identities_than_the_bound_allows_split() {
 
 #[test]
 fn a_promise_forgotten_at_restart_is_seen() {
-    // That this ends in two clusters takes four changes of links in one order: `cargo model` shows it.
+    // A split brain here needs four link changes in a specific order. `cargo model` finds it.
     caught("promise forgotten", &PromiseForgotten, |found| *found == Violation::BelowPromise);
 }
 

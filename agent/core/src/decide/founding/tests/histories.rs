@@ -1,16 +1,17 @@
 //! Seeded histories of the shipped rules.
 //!
-//! A failing history is told again, event by event, with
-//! `MUSTER_SEED=<seed> cargo test -p muster founding::tests::histories::one -- --nocapture`.
+//! Replay a failing history event by event with `MUSTER_SEED=<seed> cargo test -p muster
+//! founding::tests::histories::one -- --nocapture`.
 
 use std::collections::BTreeMap;
 
 use super::world::{Rules, Shipped, World};
 
-/// Histories of one run of the tests.
+/// The number of histories per test run.
 const HISTORIES: u64 = 2500;
 
-/// Histories that break when the rule named is taken back, and how. They name this world: a change of it draws new ones.
+/// Histories that fail when the named rule is removed, and how. The seeds depend on this world, so a change
+/// to it needs new seeds.
 const REGRESSIONS: [(u64, &str); 5] = [
     (61, "an unproven founder holds up every voter for ever: stalls"),
     (41, "the turn does not go round the ranking: stalls"),
@@ -86,7 +87,7 @@ fn the_same_seed_tells_the_same_story() {
     assert_ne!(told(7, &Shipped), told(8, &Shipped));
 }
 
-/// Tells one history; `MUSTER_SEED` names it.
+/// Replays the history that `MUSTER_SEED` selects.
 #[test]
 #[expect(clippy::disallowed_methods, reason = "a person names the seed to replay")]
 fn one() {

@@ -1,6 +1,7 @@
-//! A world of machines that have only [`judge`](super::super::judge): disks that survive crashes and are wiped, published
-//! claims of which a reader sees any earlier one, partitions, opinions about who is live, provisional clusters that come up,
-//! die and are lost. A history is one seed: a stormy part in which anything happens, then a calm part in which faults stop.
+//! A simulated world of machines that run only [`judge`](super::super::judge). It has disks that survive
+//! crashes or are wiped, stale reads of published claims, partitions, differing views of liveness, and
+//! provisional clusters that start, die or are lost. Each seed gives one history: a stormy phase with
+//! arbitrary faults, then a calm phase without faults.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -17,7 +18,7 @@ use crate::types::{CaHash, ClusterId, Known, NodeId, ParametersHash};
 pub(super) const SETTLE: u64 = 2;
 pub(super) const PATIENCE: u64 = 8;
 
-/// SplitMix64: small, seeded, the same everywhere.
+/// SplitMix64: small, seeded and portable.
 pub(super) struct Dice(u64);
 
 impl Dice {
@@ -39,14 +40,15 @@ impl Dice {
     }
 }
 
-/// What a node runs. The shipped rules are the default of every method; a control breaks exactly one.
+/// The rules that a node runs. Every method defaults to the shipped rules; a control breaks exactly one.
 pub(super) trait Rules {
     fn judge(&self, own: &Own, others: &[Other], terms: &Terms, check: &dyn LiveCheck) -> Judgement {
         judge(own, others, terms, check)
     }
-    /// What a restart does to the disk.
+    /// The effect of a restart on the disk.
     fn restart(&self, _own: &mut Own) {}
-    /// Whether a move is published before it is synced, so that a crash between the two loses it here and not elsewhere.
+    /// Whether a move is published before it is synced, so that a crash between the two loses it here and not
+    /// elsewhere.
     fn publishes_first(&self) -> bool {
         false
     }
@@ -65,11 +67,11 @@ enum K3s {
     Never,
     Starting(CaHash),
     Up(CaHash),
-    /// Its data is there and nothing runs.
+    /// k3s has data but is not running.
     Stopped(CaHash),
 }
 
-/// What one claim says, as far as founding reads it.
+/// The parts of a claim that founding reads.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Snapshot {
     eligible: bool,
@@ -89,7 +91,7 @@ struct Machine {
     k3s: K3s,
     /// k3s never becomes healthy here.
     lame: bool,
-    /// k3s runs here, and nobody else reaches it.
+    /// k3s runs here, but no other machine can reach it.
     walled: bool,
     fitness: u8,
     parameters: ParametersHash,
@@ -109,7 +111,7 @@ pub(super) struct Ended {
     pub(super) violations: Vec<Violation>,
     /// Every machine that is up holds the certificate.
     pub(super) formed: bool,
-    /// Why not, where the reason is one that the protocol allows.
+    /// Why no cluster formed, if the protocol allows that reason.
     pub(super) blocked: Option<String>,
     /// Whether it was chosen in the stormy part already.
     pub(super) chosen_in_storm: bool,
@@ -125,12 +127,12 @@ pub(super) struct World<'a> {
     machines: Vec<Machine>,
     /// By identity.
     published: Vec<Vec<Snapshot>>,
-    /// By identity: the machine it lives on, if it still does.
+    /// By identity: the machine that still has it, if any.
     home: Vec<Option<usize>>,
     reach: Vec<Vec<bool>>,
     fresh: u8,
     now: u64,
-    /// Few faults, many links that change: see [`World::storm`].
+    /// Few faults and many link changes: see [`World::storm`].
     contest: bool,
     calm: bool,
     checker: Checker,
@@ -232,7 +234,7 @@ impl<'a> World<'a> {
         }
     }
 
-    /// The whole history.
+    /// Runs the whole history.
     pub(super) fn run(mut self) -> Ended {
         let steps = 40 + self.dice.below(200);
         for _ in 0..steps {
@@ -252,7 +254,7 @@ impl<'a> World<'a> {
         }
     }
 
-    /// Machines that the end of the history is measured by.
+    /// Whether this machine counts for the outcome of the history.
     fn counts(&self, machine: &Machine) -> bool {
         machine.up && machine.founders == self.founders
     }
@@ -260,7 +262,7 @@ impl<'a> World<'a> {
     fn storm(&mut self) {
         let i = self.dice.below(self.machines.len());
         if self.contest {
-            // Nothing fails but links and agents: the shortest way to two nominees with an acceptor between them.
+            // Only links and agents fail. This is the shortest way to two nominees that share an acceptor.
             return match self.dice.below(100) {
                 0..=81 => self.tick(i),
                 82..=89 => self.k3s(i),
@@ -300,7 +302,7 @@ impl<'a> World<'a> {
         self.publish(i);
     }
 
-    /// The disk is gone: whatever comes up is a new identity with a new k3s.
+    /// Wipes the disk. The machine comes back with a new identity and a new k3s.
     fn wipe(&mut self, i: usize) {
         let old = self.machines[i].identity;
         self.home[old] = None;
@@ -319,7 +321,8 @@ impl<'a> World<'a> {
     fn partition(&mut self) {
         let n = self.machines.len();
         let kind = self.dice.below(6);
-        // Mostly just as many machines as can found are together, and later as many others: that is where a split would be.
+        // Usually connect just enough machines to create a cluster, and later as many others. A split brain
+        // is most likely there.
         let mut sides = vec![false; n];
         for _ in 0..self.founders {
             let next = self.dice.below(n);
@@ -380,7 +383,7 @@ impl<'a> World<'a> {
         }
     }
 
-    /// What machine `i` reads now: identity, whether live, and which snapshot.
+    /// The current view of machine `i`: identity, liveness and snapshot of each peer.
     fn view(&mut self, i: usize) -> Vec<(usize, bool, usize)> {
         let mut view = Vec::new();
         for j in 0..self.published.len() {
@@ -394,7 +397,7 @@ impl<'a> World<'a> {
                 view.push((j, live, latest));
                 continue;
             }
-            // A claim of a machine that is gone still goes round.
+            // The claim of a machine that is gone still circulates.
             let reached = home.map_or_else(|| self.dice.one_in(2), |m| self.reach[m][i]);
             if reached {
                 let read = if self.dice.one_in(6) { self.dice.below(latest + 1) } else { latest };
@@ -408,7 +411,7 @@ impl<'a> World<'a> {
         view
     }
 
-    /// What `/cacerts` says at every machine, asked from machine `i`.
+    /// The result of `/cacerts` at every machine, as fetched from machine `i`.
     fn answers(&mut self, i: usize) -> Answers {
         let mut answers = BTreeMap::new();
         for m in 0..self.machines.len() {
@@ -474,7 +477,8 @@ impl<'a> World<'a> {
             return;
         }
         let view = self.view(i);
-        // A claim that carries a chosen certificate is believed, unless the parameters differ: those machines park.
+        // A claim that carries a chosen certificate is accepted, unless the parameters differ: those machines
+        // park.
         let told = view.iter().find_map(|(j, _, read)| self.published[*j][*read].certificate.clone());
         if self.machines[i].certificate.is_none()
             && let Some(certificate) = told
@@ -575,7 +579,7 @@ impl<'a> World<'a> {
             }
         }
         if !self.calm && self.dice.one_in(12) {
-            // Between the sync and the publishing, or the wrong way round between the publishing and the sync.
+            // Crash between the sync and the publication, in whichever order the rules do them.
             if self.rules.publishes_first() {
                 self.publish(i);
                 self.machines[i].own = before;
@@ -600,8 +604,9 @@ impl<'a> World<'a> {
         self.tell(|| format!("{name} stores {certificate:?}"));
     }
 
-    /// Faults stop: links heal, machines return (but for one that may be permanently gone), opinions are
-    /// true, k3s starts where it can. Returns the reason when nothing is founded although that is allowed.
+    /// Stops all faults: links heal, machines return (except one that may be permanently gone), liveness
+    /// views are correct, and k3s starts where it can. Returns the reason if no cluster is created and the
+    /// protocol allows that.
     fn calm(&mut self) -> Option<String> {
         self.calm = true;
         let n = self.machines.len();
@@ -638,8 +643,8 @@ impl<'a> World<'a> {
         }
         let waiting: Vec<&Machine> = self.machines.iter().filter(|m| self.counts(m)).collect();
         let able = waiting.iter().any(|m| !m.lame && !m.walled);
-        // A vote binds while what was voted for may have been chosen: only a quorum without such votes may go on. A vote that
-        // nobody but the founder ever cast is no excuse.
+        // A vote is binding while its certificate may have been chosen, so only a quorum without such votes
+        // may continue. A vote that only the founder ever cast does not justify a stall.
         let unbound = waiting.iter().filter(|m| {
             m.own.register.accepted.as_ref().is_none_or(|vote| {
                 let founder =

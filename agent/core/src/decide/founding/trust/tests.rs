@@ -1,4 +1,4 @@
-//! One machine's word is one vote: about a certificate, and about the end of an era.
+//! Tests that one machine's report counts as one vote, both for a certificate and for the end of an era.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use crate::decide::tests::{alone, certified, claim, hears, record, rule, server,
 use crate::founding::testing::{ballot, certificate, id};
 use crate::founding::{Accepted, Proposal};
 
-/// Somebody who was not there when the ledger noted who takes part.
+/// Adds a peer that appeared after the ledger recorded the participants.
 fn comes_later(seen: &mut Observed, claim: Claim, ours: &Settings) {
     let owner = claim.owner.clone();
     hears(seen, claim, ours);
@@ -45,7 +45,7 @@ fn who_takes_part_in_the_founding_takes_no_certificate_on_one_machines_word() {
     assert_eq!((rule(&plan), stored(&plan)), ("certificate-unproven", None), "{:?}", plan.why);
     assert!(plan.commit.is_none() && plan.acts.is_empty(), "nothing else is founded meanwhile: {plan:?}");
 
-    // The certificate of this very founding, said to be chosen: the vote goes on.
+    // This founding's own certificate is reported as chosen: voting continues.
     let mut early = founding(&ours);
     let proposal = Some(Proposal { ballot: ballot(1, 3), certificate: Some(real.clone()) });
     view(&mut early).peers.get_mut(&id(3)).unwrap().claim_mut().proposal = proposal;
@@ -58,7 +58,7 @@ fn who_takes_part_in_the_founding_takes_no_certificate_on_one_machines_word() {
         plan.why
     );
 
-    // A vote and two who know it; two votes and one who knows it; and so many who know it.
+    // One vote and two reports; two votes and one report; and reports only.
     for (own, second) in [(true, false), (true, true), (false, false)] {
         let mut seen = founding(&ours);
         if own {
@@ -88,7 +88,7 @@ fn votes_count_together_under_one_ballot_alone() {
     assert_eq!(stored(&decide(&seen, &ours)), None);
 }
 
-/// Those who know its certificate to be chosen show no votes any more.
+/// Machines that know the certificate is chosen stop publishing their votes.
 #[test]
 fn a_founder_adds_its_own_vote_to_those_who_know_that_it_was_chosen() {
     let ours = settings(&[]);
@@ -143,18 +143,18 @@ fn an_era_ends_by_the_word_of_a_machine_that_was_there() {
 
     let mut seen = founding(&ours);
     for by in [9, 2, 1] {
-        // In its own name, in that of one who was there, and in this machine's own.
+        // The stranger uses its own name, a participant's name, and this machine's name.
         comes_later(&mut seen, says(9, by), &ours);
         assert!(!follows(&seen) && unproven(&seen), "by {by}: {:?}", decide(&seen, &ours).why);
     }
-    // One that is made up does not hide the true one.
+    // A forged annulment does not hide the real one.
     let far = Annulment { era: 7, ..said(9).unwrap() };
     comes_later(&mut seen, Claim { annulment: Some(far), era: 8, ..claim(9, &ours) }, &ours);
     assert!(!follows(&seen));
     hears(&mut seen, says(2, 4), &ours);
     assert!(follows(&seen), "{:?}", decide(&seen, &ours).why);
 
-    // Everybody who was there has been replaced meanwhile.
+    // All participants have been replaced in the meantime.
     let mut late = founding(&ours);
     for n in [5, 6, 7] {
         assert!(!follows(&late), "before node {n}");
@@ -162,7 +162,7 @@ fn an_era_ends_by_the_word_of_a_machine_that_was_there() {
     }
     assert!(follows(&late));
 
-    // Who has not met anybody yet has nothing to go by, and nothing to lose.
+    // A machine that has met no peer yet has nothing to compare with, and nothing to lose.
     let mut newcomer = alone(&ours);
     comes_later(&mut newcomer, says(9, 9), &ours);
     assert!(follows(&newcomer));
@@ -177,7 +177,7 @@ fn an_era_ends_by_the_word_of_a_machine_that_was_there() {
     assert!(follows(&waits), "one of the first servers");
 }
 
-/// Whoever holds the token has as many identities as it likes.
+/// A token holder can create any number of identities.
 #[test]
 fn machines_that_are_made_up_do_not_make_a_quorum() {
     let ours = settings(&[]);
@@ -192,7 +192,8 @@ fn machines_that_are_made_up_do_not_make_a_quorum() {
     assert!(stored(&decide(&seen, &ours)).is_some(), "beside two, three strangers can be the founders");
 }
 
-/// Node 1 proposes a certificate, and node 2 has voted for it. Node 1 votes last, so one more vote is missing.
+/// Node 1 proposes a certificate, and node 2 has voted for it. Node 1 votes last, so one more vote is
+/// missing.
 fn one_vote_short(own: &Arc<Certificate>, ours: &Settings) -> Observed {
     let mut seen = alone(ours);
     let promised = Register { promised: Some(ballot(1, 1)), accepted: None };

@@ -8,7 +8,7 @@ use crate::founding::testing::{certificate, id};
 use crate::gossip::{Claim, Fitness, Peer, Role, WantedRole};
 use crate::types::{Datastore, Known, MemberSeen, NodeId, NodeReady, ParametersHash, Phase};
 
-/// A cluster that servers 1, 2 and 3 form, seen by server 1, which holds the Lease. Agents have higher numbers.
+/// A cluster of servers 1, 2 and 3, as seen by server 1, which holds the Lease. Agents have higher numbers.
 struct World {
     members: Vec<MemberSeen>,
     peers: BTreeMap<NodeId, Peer>,
@@ -101,7 +101,7 @@ impl World {
         self.nodes().iter_mut().find(|node| node.name == name(n)).unwrap()
     }
 
-    /// By every witness, since the beginning.
+    /// Makes every witness report the server as dead from the start.
     fn dies(&mut self, n: u8) {
         self.peers.get_mut(&id(n)).unwrap().live = false;
         self.seen.reach.insert(address(n), Reach::Silent);
@@ -113,7 +113,7 @@ impl World {
         let own_name = name(1);
         let own = OwnServer { id: &own_id, name: &own_name };
         let judged = super::super::judge(own, &self.members, &self.peers, &self.seen);
-        // Everything has been as it is since second 0.
+        // Nothing has changed since second 0.
         self.seen.since.verdicts =
             judged.iter().map(|one| (one.name.clone(), (one.verdict, Duration::ZERO))).collect();
         let mut settings = settings(&[]);
@@ -129,7 +129,7 @@ impl World {
         choose(&Healer { seen: &seen, settings: &settings, certificate, members, judged: &judged })
     }
 
-    /// The rule that speaks, and the machine that is touched, if any.
+    /// The rule that applies, and the affected machine, if any.
     fn says(&mut self, seconds: u64) -> (String, Option<String>) {
         let advice = self.at(seconds);
         match advice.remedy {
@@ -162,7 +162,7 @@ fn a_dead_server_is_removed_after_the_grace_when_another_can_take_its_place() {
     world.dies(3);
     assert_eq!(world.says(299), waits("server-silent"));
     assert_eq!(world.says(300), acts("server-removed", 3));
-    // Without anybody to take its place its member is kept.
+    // Without a replacement, its member is kept.
     world.peers.remove(&id(4));
     assert_eq!(world.says(3000), waits("no-spare"));
 }
@@ -202,7 +202,7 @@ fn a_terminated_or_replaced_machine_needs_no_grace() {
     one.dies(3);
     one.seen.terminated.insert(address(3), "aws".into());
     assert_eq!(one.says(8), acts("server-removed", 3));
-    // Kubernetes keeps the volumes of a Node that is deleted: they are freed first, and not forever.
+    // Kubernetes keeps the volumes of a deleted Node, so they are freed first. That wait is limited.
     one.node(3).held.volumes = true;
     assert_eq!(one.says(59), waits("volumes-freed"));
     assert_eq!(one.says(60), acts("server-removed", 3));
@@ -211,7 +211,7 @@ fn a_terminated_or_replaced_machine_needs_no_grace() {
     assert_eq!(one.says(60), waits("server-silent"));
     one.node(3).held = Held { destroyed: true, ..Held::default() };
     assert_eq!(one.says(8), acts("server-removed", 3));
-    // Another identity lives at its address, under its name or another.
+    // Another identity is live at its address, under the same name or another.
     let mut two = world(3, 0);
     two.dies(3);
     let mut newcomer = claim(9, Role::Undecided);
@@ -219,7 +219,7 @@ fn a_terminated_or_replaced_machine_needs_no_grace() {
     newcomer.phase = Phase::Joining;
     two.hears(newcomer, true);
     assert_eq!(two.says(8), acts("server-removed", 3));
-    // The machine itself says that it holds nothing: it lost its data, or has another address now.
+    // The machine itself reports that it holds nothing: it lost its data, or its address changed.
     let mut three = world(3, 0);
     three.seen.reach.insert(address(3), Reach::Silent);
     three.node(3).ready = Known::Yes(NodeReady::NotReady);
@@ -289,7 +289,7 @@ fn a_role_of_a_newer_version_is_neither_a_server_nor_the_end_of_one() {
     world.node(3).ready = Known::Yes(NodeReady::NotReady);
     world.hears(claim(3, Role::Unknown), true);
     assert_eq!(world.at(10_000).remedy, None);
-    // Nor is it a living voter that a removal may count on.
+    // It also does not count as a live voter for a removal.
     world.dies(2);
     assert_eq!(world.says(10_000), waits("removal-refused"));
 }
@@ -304,7 +304,7 @@ fn a_dead_member_without_a_node_is_removed_by_etcd_itself() {
     assert!(
         matches!(world.at(300).remedy, Some((_, Remedy::RemoveMember { address: at, .. })) if at == address(3))
     );
-    // A list of Nodes that could not be read is not one without this Node.
+    // An unreadable list of Nodes does not mean that this Node is missing.
     world.seen.nodes = Known::unknown("the servers' Nodes", "no answer");
     assert_eq!(world.at(10_000).remedy, None);
 }
@@ -320,11 +320,11 @@ fn a_dead_member_whose_node_does_not_go_is_removed_by_etcd_itself() {
     assert!(matches!(hangs.at(310).remedy, Some((_, Remedy::RemoveMember { .. }))));
     hangs.seen.since.going.insert("uid3".into(), Duration::ZERO);
     assert_eq!(hangs.says(299), waits("removing"), "it is not dead for long enough");
-    // The only voter stays until there is another one: a wait for its Node's deletion would never end.
+    // The only voter stays until there is another one, or the wait for its Node's deletion would never end.
     let mut last = world(1, 1);
     last.node(1).deleting = true;
     assert!(last.at(10).why.iter().all(|why| why.rule != "removing"), "{:?}", last.at(10).why);
-    // Without a majority beside it nothing is told to etcd either.
+    // Without a majority among the others, the member is not removed from etcd either.
     let mut alone = world(3, 1);
     for n in [2, 3] {
         alone.dies(n);
@@ -365,7 +365,7 @@ fn a_machine_that_waits_for_its_name_is_believed_where_no_node_bears_a_mark() {
     let mut answers = wiped("name-held");
     answers.seen.reach.insert(address(3), Reach::Answers);
     assert_eq!(answers.at(10_000).remedy, None, "something serves there");
-    // Another that holds the token says so in its place, and the server itself lives.
+    // Another token holder makes that claim in its place, while the server itself is live.
     let mut lied = wiped("name-held");
     lied.hears(Claim { owner: id(9), ..lost("name-held") }, true);
     let mut server = claim(3, Role::Server);
@@ -392,8 +392,8 @@ fn nothing_is_removed_without_a_majority_of_the_living() {
 
 #[test]
 fn who_is_to_come_needs_every_dead_member_out() {
-    // Of five servers two are dead; one was removed and the only spare is on its way to its place: etcd takes nobody in while the
-    // other one is listed and does not answer.
+    // Two of five servers are dead. One was removed, and the only spare is joining in its place. etcd admits
+    // no member while the other dead one is still listed.
     let mut world = world(4, 0);
     world.target = 5;
     world.dies(4);
@@ -426,7 +426,7 @@ fn a_vacancy_goes_to_the_fittest_live_spare() {
 
 #[test]
 fn servers_are_spread_over_zones() {
-    // The healer stands in zone a, as everybody does who is not named here.
+    // The healer is in zone a, like every machine that is not listed here.
     let zoned = |servers: u8, agents: u8, elsewhere: &[(u8, &str)]| {
         let mut world = world(servers, agents);
         world.seen.since.uneven = Some(Duration::ZERO);
@@ -444,10 +444,10 @@ fn servers_are_spread_over_zones() {
     let mut unfit = zoned(2, 3, &[(4, "b")]);
     unfit.peers.get_mut(&id(4)).unwrap().claim_mut().fitness = Fitness { class: 0 };
     assert_eq!(unfit.says(10), acts("spare-promoted", 3), "a zone does not make a slow disk good");
-    // The fullest zone gives one up.
+    // The fullest zone loses a server.
     assert_eq!(zoned(4, 0, &[]).says(30), acts("surplus-demoted", 4));
     assert_eq!(zoned(4, 0, &[(3, "b"), (4, "c")]).says(30), acts("surplus-demoted", 2));
-    // And the Nodes are told, when there is nothing else to do.
+    // The Nodes are labelled when there is nothing else to do.
     let mut told = zoned(3, 1, &[(4, "b")]);
     let done = [("tier".to_owned(), "work".to_owned())].into();
     let agent = crate::types::labels::Labelled { name: name(4), server: false, labels: done };
@@ -463,7 +463,7 @@ fn of_too_many_servers_one_without_a_node_goes_first() {
     world.nodes().retain(|node| node.name != name(2));
     assert_eq!(world.says(29), waits("servers-surplus"));
     assert_eq!(world.says(30), acts("surplus-demoted", 2));
-    // One that is not heard is not the one that goes, and nobody else goes beside it.
+    // A silent server is not demoted, and no other server is demoted while it is silent.
     world.peers.get_mut(&id(2)).unwrap().live = false;
     assert_ne!(world.says(30), acts("surplus-demoted", 2));
     assert_ne!(world.says(30), acts("surplus-demoted", 4));
@@ -471,18 +471,18 @@ fn of_too_many_servers_one_without_a_node_goes_first() {
 
 #[test]
 fn one_change_at_a_time() {
-    // Somebody is on its way.
+    // A machine is joining.
     let mut one = world(2, 2);
     one.seen.since.uneven = Some(Duration::ZERO);
     let mut joining = claim(9, Role::Server);
     (joining.voter, joining.phase) = (Some(false), Phase::Joining);
     one.hears(joining.clone(), true);
     assert_eq!(one.says(100), waits("server-joining"));
-    // But not forever, and not while it is parked.
+    // It keeps its place only for a limited time, and not while it is parked.
     one.seen.since.on_way.insert(name(9), Duration::ZERO);
     assert_eq!(one.says(200), acts("spare-promoted", 3));
     one.seen.since.on_way.clear();
-    // One that falls silent has as long to return as a member.
+    // If it goes silent, it has as long to return as a member.
     one.hears(joining.clone(), false);
     one.seen.since.silent.insert(id(9), Duration::from_secs(100));
     assert_eq!(one.says(399), waits("server-joining"));
@@ -505,7 +505,7 @@ fn one_change_at_a_time() {
         datastore: Datastore::Etcd,
     });
     assert_eq!(two.says(10_000), waits("heal-waits-for-learner"));
-    // One that was added and never started, and that nobody can remove but etcd's leader.
+    // A learner that was added but never started. Only etcd's leader can remove it.
     let mut unstarted = world(2, 1);
     unstarted.members.push(MemberSeen {
         node: String::new(),
@@ -520,12 +520,12 @@ fn one_change_at_a_time() {
     three.dies(3);
     three.seen.draining = Some(name(4));
     assert_eq!(three.says(10_000), waits("draining"));
-    // A Node that is going already.
+    // A Node that is already being deleted.
     let mut four = world(3, 1);
     four.dies(3);
     four.node(3).deleting = true;
     assert_eq!(four.says(359), waits("removing"), "a minute beyond the grace");
-    // One that lives is on its way out by its own claim, however long that takes.
+    // A live server counts as leaving by its own claim, however long that takes.
     let mut five = world(3, 1);
     five.node(3).deleting = true;
     assert_eq!(five.says(10_000), waits("removing"));
@@ -551,14 +551,14 @@ fn an_order_that_cannot_be_carried_out_keeps_no_other_change_waiting() {
         world.hears(claim, true);
         world
     };
-    // It votes, and its Node does not become Ready.
+    // It votes, but its Node does not become Ready.
     let mut votes = ordered(true);
     assert_eq!(votes.says(199), waits("promoting"));
     assert_eq!(votes.says(200), acts("spare-failed", 3));
-    // A learner that is slow is waited for; etcd's leader removes one that stands still.
+    // The healer waits for a slow learner. etcd's leader removes one that makes no progress.
     let mut learns = ordered(false);
     assert_eq!(learns.says(200), waits("promoting"));
-    // It died between its vote and its Node's readiness, or as a learner: longer ago than the grace.
+    // It died as a learner, or between its vote and its Node's readiness, and the grace period has passed.
     for mut dead in [ordered(true), ordered(false)] {
         dead.seen.since.on_way.insert(name(3), Duration::from_secs(250));
         dead.dies(3);
@@ -592,7 +592,7 @@ fn an_order_is_followed_to_its_end() {
     assert_eq!(world.says(201), acts("cordon-left", 3), "a healer died in between");
     world.seen.drained = Some(name(3));
     assert_eq!(world.says(201), acts("cordon-left", 3), "drained, and not needed any more");
-    // Drained a moment ago and still needed: it is ordered next, and not made schedulable.
+    // A machine that was just drained and is still needed gets the order next, and is not uncordoned.
     world.members.pop();
     world.hears(claim(3, Role::Agent), true);
     assert_eq!(world.says(201), acts("spare-promoted", 3));

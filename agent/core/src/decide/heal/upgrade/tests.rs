@@ -1,4 +1,4 @@
-//! When servers restart with another release, and what becomes of one that does not become ready.
+//! Tests of when servers restart with another release, and what happens if one does not become ready.
 
 use super::*;
 use crate::config::Settings;

@@ -1,4 +1,4 @@
-//! A machine that was to become a server and cannot.
+//! Tests of a machine that should become a server but cannot.
 
 use super::*;
 use crate::decide::tests::{address, certified, heal_of, hears, record, rule, server, settings};
@@ -11,7 +11,7 @@ fn listed(node: &str, learner: bool, at: u8) -> MemberSeen {
     MemberSeen { node: node.into(), learner, address: Some(address(at)), datastore: Datastore::Etcd }
 }
 
-/// Node 1, which has been told to become a server and whose k3s ends again and again.
+/// Node 1, which was ordered to become a server and whose k3s keeps exiting.
 fn trying(ours: &Settings) -> Observed {
     let (mut seen, born) = certified(ours);
     hears(&mut seen, server(3, &born, ours), ours);
@@ -114,7 +114,7 @@ fn who_gave_up_is_an_agent_and_no_spare_for_a_while() {
     assert_eq!(role(&seen), Some(Role::Server));
     seen.watch.gave_up = Some(seen.now - RETRY_DELAY + Duration::from_secs(1));
     assert_eq!(role(&seen), Some(Role::Agent));
-    // As an agent it says so, and is nobody's choice; then it is again.
+    // As an agent it reports this and is not chosen. Later it can be chosen again.
     record(&mut seen).data = Data::Member { role: Role::Agent, cluster: born.cluster_id.clone() };
     record(&mut seen).served = true;
     (seen.k3s.agent_unit, seen.k3s.agent_data) = (Known::Yes(UnitSeen::Active), Known::Yes(()));

@@ -1,4 +1,5 @@
-//! Which role a newcomer takes: every row is one look of node 1 at a cluster that node 2 founded.
+//! Tests of the role that a newcomer takes. Each row is one observation by node 1 of a cluster that node 2
+//! created.
 
 use std::sync::Arc;
 
@@ -7,7 +8,8 @@ use crate::decide::tests::{alone, claim, etcd_voter, hears, record, server, sett
 use crate::founding::testing::{certificate, id};
 use crate::gossip::Fitness;
 
-/// What differs from a look at node 2 alone, which serves, a while after the view last changed.
+/// A difference from the base case: only node 2 is visible, it serves, and the view has been stable for a
+/// while.
 #[derive(Clone, Copy)]
 enum Fact {
     MovedAside,
