@@ -44,6 +44,7 @@ impl Status {
             zone: self.node.zone.clone(),
             k3s_version: known(&self.k3s.version),
             k3s_next: self.k3s.next.clone(),
+            unwell: self.k3s.unwell,
             reboots: false,
             muster: self.wanted.muster.clone().map(Box::new),
             version: known(&self.version),

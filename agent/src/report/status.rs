@@ -239,6 +239,9 @@ pub struct StatusPeer {
     /// Another release that is staged there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub k3s_next: Option<String>,
+    /// Whether the checks after a start of k3s have not passed yet, or fail.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unwell: bool,
     /// Whether it has asked for its turn to reboot.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reboots: bool,
@@ -291,6 +294,9 @@ pub struct StatusK3s {
     /// Another release that is staged.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next: Option<String>,
+    /// Whether the checks after a start of k3s have not passed yet, or fail.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unwell: bool,
     /// Whether the local etcd member votes; none when unknown or not a server.
     pub voter: Option<bool>,
     /// Whether the local node is Ready; none when unknown.
@@ -434,6 +440,7 @@ pub fn status(
                 zone: peer.claim.zone.clone(),
                 k3s_version: peer.claim.k3s_version.clone(),
                 k3s_next: peer.claim.restart.next.clone(),
+                unwell: peer.claim.restart.unwell.is_some(),
                 reboots: peer.claim.restart.reboot,
                 muster: peer.claim.restart.muster.clone(),
                 version: Some(version_of(&peer.claim)),
@@ -451,6 +458,7 @@ pub fn status(
             unit: unit_state(unit).to_owned(),
             version: fixed.k3s_version.clone(),
             next: seen.heal.restart.release.next.clone(),
+            unwell: seen.heal.restart.wellness.unwell.is_some(),
             voter: fact(&seen.k3s.voter).filter(|_| server),
             ready: fact(&seen.k3s.ready),
             api: fact(&seen.k3s.api).filter(|_| server),

@@ -158,15 +158,17 @@ pub(super) fn awaited_machines(status: &Status) -> Vec<StatusPeer> {
 /// A machine's progress towards a k3s release.
 fn k3s_step(machine: &StatusPeer, release: &str) -> Step {
     let has = machine.k3s_version.as_deref() == Some(release);
+    let is_done = has && machine.serves() && !machine.unwell;
     let note = match () {
         () if !machine.live => "does not answer",
-        () if has && machine.serves() => "done",
+        () if is_done => "done",
+        () if has && machine.serves() => "checks that k3s works",
         () if has => "k3s is starting",
         () if machine.k3s_next.as_deref() == Some(release) => "waits for its turn",
         () if machine.role == Role::Agent => "waits for the servers",
         () => "downloads k3s",
     };
-    Step::new(has && machine.serves(), &machine.name, note)
+    Step::new(is_done, &machine.name, note)
 }
 
 fn k3s_progress(status: &Status, release: &str) -> Progress {
@@ -352,6 +354,15 @@ mod tests {
         assert!(
             table(&status, None).contains("k3s is starting") && k3s_progress(&status, NEW).ending.is_none()
         );
+    }
+
+    #[test]
+    fn an_upgrade_is_not_done_while_a_machine_may_still_go_back() {
+        let mut status = cluster();
+        (status.k3s.version, status.k3s.unwell) = (NEW.to_owned(), true);
+        status.peers.iter_mut().for_each(|peer| peer.k3s_version = Some(NEW.to_owned()));
+        assert!(table(&status, None).contains("checks that k3s works"));
+        assert_eq!(k3s_progress(&status, NEW).ending, None);
     }
 
     #[test]
