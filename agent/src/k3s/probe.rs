@@ -36,8 +36,7 @@ use crate::types::{Datastore, Known, Secret, lock, server_url, try_known, try_ye
 const TAIL_LINES: usize = 1_500;
 /// How long the journal is cached. Reading it costs more than all other probes.
 const JOURNAL_CACHE_LIFETIME: Duration = Duration::from_secs(2);
-/// The kubelet's health listener on loopback.
-const KUBELET_HEALTH_PORT: u16 = 10248;
+const CONTAINERD_SOCKET: &str = "run/k3s/containerd/containerd.sock";
 /// A learner reports its status at once. An etcd that is still starting accepts connections and does not answer.
 const LEARNER_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -254,12 +253,9 @@ impl Probe {
         let unit = facts.server_unit.yes().filter(|unit| unit.active != "active" && unit.is_up())?;
         let Known::Yes(etcd) = EtcdApi::local(&self.http, &self.paths) else { return None };
         let member = tokio::time::timeout(LEARNER_TIMEOUT, etcd.learner()).await.ok()??;
-        let mut kubelet_is_up = false;
-        for at in loopbacks(KUBELET_HEALTH_PORT) {
-            let connected = tokio::time::timeout(LEARNER_TIMEOUT, tokio::net::TcpStream::connect(at)).await;
-            kubelet_is_up |= matches!(connected, Ok(Ok(_)));
-        }
-        Some(Learner { member, kubelet_is_up, has_crashed: unit.restarts > 0 })
+        let runtime_is_up =
+            tokio::net::UnixStream::connect(self.paths.root.join(CONTAINERD_SOCKET)).await.is_ok();
+        Some(Learner { member, runtime_is_up, has_crashed: unit.restarts > 0 })
     }
 
     async fn members(&self, supervisor: &SupervisorApi<'_>, base: &str) -> Known<Vec<ListedMember>> {

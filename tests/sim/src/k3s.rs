@@ -25,8 +25,8 @@ const NAMELESS_PERIOD: Duration = Duration::from_secs(3);
 /// If etcd learns of its removal within this time after its start, k3s misses the removal and hangs.
 const SETTING_UP: Duration = Duration::from_secs(2);
 
-/// How long after its etcd a server's kubelet listens.
-const KUBELET_DELAY: Duration = Duration::from_millis(300);
+/// How long after its etcd a server's containerd listens.
+const RUNTIME_DELAY: Duration = Duration::from_millis(300);
 
 /// A member of an etcd cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -185,9 +185,9 @@ impl World {
     }
 
     /// Whether a server has started all parts that need no vote. One that is about to die never gets that far.
-    fn kubelet_is_up(&self, number: u8) -> bool {
+    fn runtime_is_up(&self, number: u8) -> bool {
         let machine = &self.machines[usize::from(number) - 1];
-        let has_started = |k3s: &Running| !k3s.hangs && self.now >= k3s.ready + KUBELET_DELAY;
+        let has_started = |k3s: &Running| !k3s.hangs && self.now >= k3s.ready + RUNTIME_DELAY;
         machine.k3s_dies.is_none() && machine.k3s.as_ref().is_some_and(has_started)
     }
 
@@ -198,7 +198,7 @@ impl World {
         let is_in_sync = self.member_up(number, cluster) && self.quorate(number, cluster);
         let is_held = self.control == Control::LearnerPending;
         let Some(at) = at.filter(|_| is_in_sync && !is_held) else { return Outcome::Begun };
-        if !self.kubelet_is_up(number) {
+        if !self.runtime_is_up(number) {
             self.broken(|| format!("node{number} gets its vote early, and its k3s has not started"));
         }
         self.coverage.fault("learner-promoted-by-its-agent");
@@ -439,9 +439,9 @@ impl World {
                         seen.served_ca = Known::Yes(ca.clone());
                     }
                     if listed.is_some_and(|m| m.learner) && self.member_up(number, cluster) {
-                        let kubelet_is_up =
-                            self.kubelet_is_up(number) || self.control == Control::EagerPromotion;
-                        seen.learner = Some(Learner { member, kubelet_is_up, has_crashed: false });
+                        let runtime_is_up =
+                            self.runtime_is_up(number) || self.control == Control::EagerPromotion;
+                        seen.learner = Some(Learner { member, runtime_is_up, has_crashed: false });
                     }
                     seen.voter = Known::Yes(voter);
                     seen.api = Known::Yes(voter);

@@ -34,9 +34,12 @@ impl Credentials {
     }
 }
 
-/// Accepts connections at the kubelet's health port.
-pub async fn accept_health_checks() {
-    if let Ok(listener) = tokio::net::TcpListener::bind("127.0.0.1:10248").await {
+/// Accepts connections at containerd's socket.
+pub async fn accept_as_containerd() {
+    let socket = Path::new("/run/k3s/containerd/containerd.sock");
+    let _ = socket.parent().map(std::fs::create_dir_all);
+    let _ = std::fs::remove_file(socket);
+    if let Ok(listener) = tokio::net::UnixListener::bind(socket) {
         while listener.accept().await.is_ok() {}
     }
 }

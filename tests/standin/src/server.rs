@@ -218,8 +218,11 @@ async fn agent_part(shared: Arc<Shared>, agent_password: String) {
         Err(e) => return logs::error(e),
     }
     let supervisor = format!("https://127.0.0.1:{}", shared.settings.port);
-    // As in k3s, a server's kubelet listens before its etcd votes.
-    tokio::spawn(kubelet::accept_health_checks());
+    // In k3s, containerd runs before etcd votes and the kubelet only afterwards. Stand-ins with their own node
+    // directory share a machine's /run.
+    if own.knobs.node_dir == std::path::Path::new("/etc/rancher/node") {
+        tokio::spawn(kubelet::accept_as_containerd());
+    }
     let credentials = kubelet::credentials(&own, &shared.paths, &supervisor).await;
     kubelet::run(own, Arc::new(credentials)).await;
 }

@@ -282,8 +282,8 @@ pub struct K3sSeen {
 pub struct Learner {
     /// etcd's id of the member.
     pub member: u64,
-    /// Whether its kubelet accepts connections. k3s starts it last of all parts that need no vote.
-    pub kubelet_is_up: bool,
+    /// Whether its containerd accepts connections. k3s starts its other parts only after the vote.
+    pub runtime_is_up: bool,
     /// Whether k3s has crashed since Muster started it.
     pub has_crashed: bool,
 }
@@ -292,6 +292,6 @@ impl Learner {
     /// Whether it may get its vote before k3s's own timer gives it. A voter that then fails costs a small
     /// cluster its quorum.
     pub fn has_started(self) -> bool {
-        self.kubelet_is_up && !self.has_crashed
+        self.runtime_is_up && !self.has_crashed
     }
 }

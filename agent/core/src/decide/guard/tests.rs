@@ -99,7 +99,7 @@ fn the_ledger_says_which_steps_may_be_done() {
         (Act::ResetEtcd { number: 2, attempt: 2 }, ""),
         (Act::Discard { number: 1 }, "discarding"),
     ];
-    let learner = Some(Learner { member: 7, kubelet_is_up: true, has_crashed: false });
+    let learner = Some(Learner { member: 7, runtime_is_up: true, has_crashed: false });
     let known = GuardFacts {
         learner,
         quorum: quorum(&[1, 2, 3], &[1, 2, 3]),

@@ -397,10 +397,10 @@ fn each_step_on_the_way_in_has_its_reason() {
 #[test]
 fn a_learner_asks_for_its_vote_only_once_its_k3s_has_started() {
     type Row = (&'static str, fn(&mut Observed), bool);
-    const STARTED: Learner = Learner { member: 7, kubelet_is_up: true, has_crashed: false };
+    const STARTED: Learner = Learner { member: 7, runtime_is_up: true, has_crashed: false };
     let rows: [Row; 6] = [
         ("started", |_| {}, true),
-        ("no kubelet", |seen| seen.k3s.learner = Some(Learner { kubelet_is_up: false, ..STARTED }), false),
+        ("no containerd", |seen| seen.k3s.learner = Some(Learner { runtime_is_up: false, ..STARTED }), false),
         ("crashed", |seen| seen.k3s.learner = Some(Learner { has_crashed: true, ..STARTED }), false),
         ("no learner", |seen| seen.k3s.learner = None, false),
         ("another CA", |seen| seen.k3s.disk_ca = Known::Yes(CaHash::from_digest(&[77; 32])), false),
