@@ -25,7 +25,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "address-haproxy",
         "balancers with Debian's HAProxy, then with its Keepalived, too: their files follow the servers, and connections outlast that",
         programs,
-    ),
+    ).long(),
 ];
 
 /// Two machines that only balance hold the address while one of them is alive. After that the servers hold

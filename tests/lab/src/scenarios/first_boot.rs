@@ -23,7 +23,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "cloud-init-bad",
         "user-data without token, with a short one, with Windows line ends, twice, without a way to k3s, before the network",
         bad,
-    ),
+    ).long(),
     Scenario::new(
         "cloud-init",
         "one user-data on three hosts with a real cloud-init: one cluster; a second boot; every example by its schema",

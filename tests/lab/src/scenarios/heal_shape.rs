@@ -21,7 +21,7 @@ use crate::writer::{self, Writer};
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("heal-zones", "zones and labels on every Node; a server dies, and the spare of the zone without servers takes its place", zones),
     Scenario::new("heal-member-without-node", "a dead server's Node is gone and its member is not: etcd itself removes it, a spare takes its place", member_without_node).after("volumes-of-a-dead-agent"),
-    Scenario::new("heal-certificates", "k3s's certificates are about to end: one server after the other restarts, and each votes before the next", certificates),
+    Scenario::new("heal-certificates", "k3s's certificates are about to end: one server after the other restarts, and each votes before the next", certificates).long(),
     Scenario::new("heal-surplus", "five servers of which three are wanted from now on: two are drained and become agents, one after the other", surplus).long(),
 ];
 

@@ -23,7 +23,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "health-database-full",
         "a full etcd is no lost quorum: it is named, and the advice makes the cluster take changes again",
         database_full,
-    ),
+    )
+    .long(),
 ];
 
 /// The exit code, and the rules that fire.

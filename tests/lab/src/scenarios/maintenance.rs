@@ -27,7 +27,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "secrets-rotate",
         "muster secrets rotate: every server can read old and new Secrets all the time, and ends with the new key",
         new_key,
-    ),
+    ).long(),
     Scenario::new(
         "upgrade-muster",
         "muster upgrade muster: a program that fails is installed nowhere, the next one everywhere, and k3s keeps running",
