@@ -29,7 +29,8 @@ fn the_sum_does_not_depend_on_the_threads() {
 fn every_agent_that_is_broken_on_purpose_is_caught() {
     for control in Control::ALL.iter().chain(Control::HEALING).chain(Control::RECOVERY) {
         let kind = control.kind();
-        let caught = (0..2_000)
+        // The search ends at the first catch. A missing gate shows only once in thousands of histories.
+        let caught = (0..20_000)
             .any(|seed| run(Script { control: *control, kind, ..Script::of(seed) }).violation.is_some());
         assert!(caught, "{control:?} was not caught");
     }

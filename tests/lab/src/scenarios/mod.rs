@@ -293,10 +293,11 @@ mod tests {
     }
 
     #[test]
-    fn only_a_real_k3s_has_obstacles() {
+    fn a_scenario_names_the_k3s_that_it_needs() {
         let (path, version) = (std::path::PathBuf::new, String::new());
         let stand_in = Binaries { muster: path(), k3s: path(), version, real: false, next: None };
-        assert!(every().all(|scenario| scenario.obstacle(&stand_in).is_none()));
+        let skipped = every().filter(|scenario| scenario.obstacle(&stand_in).is_some());
+        assert_eq!(skipped.map(|scenario| scenario.name).collect::<Vec<_>>(), ["token-new-cas"]);
         let real = Binaries { real: true, ..stand_in };
         let obstacle = |name: &str| select(name).unwrap()[0].obstacle(&real);
         assert_eq!(obstacle("formation"), None);
