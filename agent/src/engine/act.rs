@@ -96,7 +96,7 @@ impl Real {
             Act::Halt => self.stop(K3sRole::Server).await,
             Act::RaiseDatabase => self.database.raise().await,
             Act::PromoteLearner { member } => {
-                match learner::promote(&self.http, &self.k3s.paths, self.node.address, member).await {
+                match learner::promote(&self.http, &self.k3s.paths, member).await {
                     Ok(()) => Outcome::Done,
                     // No fault: k3s promotes the member itself, and logs why it cannot.
                     Err(cause) => {

@@ -13,7 +13,7 @@ use super::ca::CaBundle;
 use super::config::permanent::Permanent;
 use super::config::render::is_musters_service;
 use super::data::{data_mounts, discard};
-use super::etcd::EtcdApi;
+use super::etcd::learner;
 use super::facts::{
     DiskFacts, EndpointFacts, Foreign, ForeignKind, InstalledBinary, K3sFacts, ListedMember,
     critical_keys_of, parse_health, parse_version, variables_of,
@@ -37,7 +37,7 @@ const TAIL_LINES: usize = 1_500;
 /// How long the journal is cached. Reading it costs more than all other probes.
 const JOURNAL_CACHE_LIFETIME: Duration = Duration::from_secs(2);
 const CONTAINERD_SOCKET: &str = "run/k3s/containerd/containerd.sock";
-/// A learner reports its status at once. An etcd that is still starting accepts connections and does not answer.
+/// An etcd that is still starting accepts connections and does not answer.
 const LEARNER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Ports on loopback.
@@ -251,8 +251,8 @@ impl Probe {
     /// The local etcd member, if it is a learner. Only a server that has not reported READY can be one.
     async fn learner(&self, facts: &K3sFacts) -> Option<Learner> {
         let unit = facts.server_unit.yes().filter(|unit| unit.active != "active" && unit.is_up())?;
-        let Known::Yes(etcd) = EtcdApi::local(&self.http, &self.paths) else { return None };
-        let member = tokio::time::timeout(LEARNER_TIMEOUT, etcd.learner()).await.ok()??;
+        let member =
+            tokio::time::timeout(LEARNER_TIMEOUT, learner::own_id(&self.http, &self.paths)).await.ok()??;
         let runtime_is_up =
             tokio::net::UnixStream::connect(self.paths.root.join(CONTAINERD_SOCKET)).await.is_ok();
         Some(Learner { member, runtime_is_up, has_crashed: unit.restarts > 0 })

@@ -1,44 +1,63 @@
-//! Promotes this server's own member of etcd, which k3s does only every 15 seconds.
+//! Finds and promotes this server's own learner, which k3s does only every 15 seconds.
 //!
-//! A learner refuses the client API for that, and the voters serve its gateway on loopback only. So the request
-//! goes to the learner's peer port, by which members forward promotions to their leader. If it fails, k3s still
-//! promotes the member.
+//! Both requests go to the local etcd's peer port, by which members forward promotions to their leader. A
+//! learner refuses them on its client port, and often opens that port only after 15 seconds. If they fail, k3s
+//! still promotes the member.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use super::{EtcdApi, Http, Paths};
-use crate::types::Known;
+use serde_json::Value;
+
+use super::{DEADLINE, EtcdApi, Http, Paths};
+use crate::edge::net::netif;
+use crate::types::{Known, url_host};
 
 const PEER_PORT: u16 = 2380;
+const LOOPBACKS: [SocketAddr; 2] = [
+    SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), PEER_PORT),
+    SocketAddr::new(IpAddr::V6(Ipv6Addr::LOCALHOST), PEER_PORT),
+];
 
-/// Asks etcd to promote the member that runs at `address`.
+fn peer<'a>(http: &'a Http, paths: &Paths, at: &[SocketAddr]) -> Known<EtcdApi<'a>> {
+    EtcdApi::with_certificates(http, paths, at.to_vec(), "peer-ca", "peer-server-client")
+}
+
+/// The id of the local member, if it lists itself as a learner.
+pub async fn own_id(http: &Http, paths: &Paths) -> Option<u64> {
+    let Known::Yes(peer) = peer(http, paths, &LOOPBACKS) else { return None };
+    for at in &peer.at {
+        let url = format!("https://{at}/members");
+        if let Ok(answer) = http.get(&peer.tls.request(&url, DEADLINE, 64 * 1024)).await {
+            return learner_at(&answer.body, |address| netif::interface_of(address).is_some());
+        }
+    }
+    None
+}
+
+/// A new member has no name, so it is found by its address.
+fn learner_at(members: &[u8], is_own: impl Fn(IpAddr) -> bool) -> Option<u64> {
+    let members: Vec<Value> = serde_json::from_slice(members).ok()?;
+    let learner = members.iter().find(|member| member["isLearner"] == true)?;
+    let address = url_host(learner["peerURLs"][0].as_str()?).parse().ok()?;
+    learner["id"].as_u64().filter(|_| is_own(address))
+}
+
+/// Asks etcd to promote a member.
 ///
 /// # Errors
 /// etcd does not answer, or refuses, as it does while the member lags.
-pub async fn promote(http: &Http, paths: &Paths, address: IpAddr, member: u64) -> Result<(), String> {
-    promote_at(http, paths, SocketAddr::new(address, PEER_PORT), member).await
+pub async fn promote(http: &Http, paths: &Paths, member: u64) -> Result<(), String> {
+    promote_at(http, paths, &LOOPBACKS, member).await
 }
 
-async fn promote_at(http: &Http, paths: &Paths, at: SocketAddr, member: u64) -> Result<(), String> {
-    match EtcdApi::with_certificates(http, paths, vec![at], "peer-ca", "peer-server-client") {
+async fn promote_at(http: &Http, paths: &Paths, at: &[SocketAddr], member: u64) -> Result<(), String> {
+    match peer(http, paths, at) {
         Known::Yes(peer) => {
             peer.send(&format!("members/promote/{member}"), &serde_json::json!({}), None).await.map(drop)
         }
         Known::Absent => Err("this server has no certificates for etcd".to_owned()),
         Known::Unknown(unread) => Err(unread.to_string()),
     }
-}
-
-impl EtcdApi<'_> {
-    /// The id of the local member, if it reports that it is a learner.
-    pub async fn learner(&self) -> Option<u64> {
-        self.status(learner_id).await.ok()
-    }
-}
-
-fn learner_id(status: &[u8]) -> Option<u64> {
-    let status: serde_json::Value = serde_json::from_slice(status).ok()?;
-    status["header"]["member_id"].as_str().filter(|_| status["isLearner"] == true)?.parse().ok()
 }
 
 #[cfg(test)]
@@ -48,10 +67,11 @@ mod tests {
     use crate::k3s::testing::{Authority, Server, reply};
 
     #[test]
-    fn only_a_learners_status_names_a_learner() {
-        let header = r#""header":{"member_id":"18446744073709551614"}"#;
-        assert_eq!(learner_id(format!(r#"{{{header},"isLearner":true}}"#).as_bytes()), Some(u64::MAX - 1));
-        assert_eq!(learner_id(format!("{{{header}}}").as_bytes()), None);
+    fn only_a_learner_at_an_own_address_is_this_machine() {
+        let members = br#"[{"id":1,"peerURLs":["https://10.0.0.1:2380"],"name":"node1-afdf0303"},
+            {"id":18446744073709551614,"peerURLs":["https://10.0.0.2:2380"],"isLearner":true}]"#;
+        let on = |last: u8| learner_at(members, |address| address == IpAddr::from([10, 0, 0, last]));
+        assert_eq!((on(1), on(2)), (None, Some(u64::MAX - 1)));
     }
 
     #[tokio::test]
@@ -72,7 +92,7 @@ mod tests {
             if request.path == "/members/promote/7" { reply(200, "[]") } else { reply(412, lags) }
         })
         .await;
-        assert_eq!(promote_at(&Http::new(), &paths, server.at, 7).await, Ok(()));
-        assert!(promote_at(&Http::new(), &paths, server.at, 8).await.unwrap_err().contains(lags));
+        assert_eq!(promote_at(&Http::new(), &paths, &[server.at], 7).await, Ok(()));
+        assert!(promote_at(&Http::new(), &paths, &[server.at], 8).await.unwrap_err().contains(lags));
     }
 }
