@@ -29,10 +29,11 @@ pub(super) fn show(ctx: &Invocation, verbose: bool) -> anyhow::Result<u8> {
     } else if verbose {
         print!("{}", table(&shown));
     } else {
-        let (defaults, set): (Vec<_>, Vec<_>) =
+        let (defaults, mut set): (Vec<_>, Vec<_>) =
             shown.into_iter().partition(|row| row.origin.starts_with("default"));
+        set.iter_mut().for_each(|row| row.origin = row.origin.replacen("/etc/muster/", "", 1));
         println!(
-            "{}\n{} other settings have their defaults. To see them, add --verbose.",
+            "{}\nFiles without a path are in /etc/muster.\n{} other settings have their defaults. To see them, add --verbose.",
             table(&set),
             defaults.len()
         );

@@ -18,6 +18,11 @@ macro_rules! println {
     ($($arg:tt)*) => { $crate::cli::output::say(format_args!($($arg)*), "\n") };
 }
 
+/// Like `println!`, and breaks long lines on a terminal.
+macro_rules! paragraph {
+    ($($arg:tt)*) => { $crate::cli::terminal::screen::paragraph(&format!($($arg)*)) };
+}
+
 macro_rules! eprintln {
     ($($arg:tt)*) => { $crate::cli::output::tell(format_args!($($arg)*)) };
 }

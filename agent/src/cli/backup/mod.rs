@@ -118,7 +118,7 @@ pub(super) fn backup(ctx: &Invocation, command: BackupCommand) -> anyhow::Result
             std::fs::set_permissions(&to, closed)?;
             let (about, manifest) = found.open(Some(&to))?;
             describe(&about, &manifest);
-            println!(
+            paragraph!(
                 "It is in {}. It holds every secret of the cluster: delete it when you are done.",
                 to.display()
             );
@@ -159,7 +159,9 @@ fn note(settings: &Settings) -> anyhow::Result<u8> {
         }
     });
     match noted {
-        Known::Yes(()) => println!("Noted: {place} was backed up now. muster status shows the age of that."),
+        Known::Yes(()) => {
+            paragraph!("Noted: {place} was backed up now. muster status shows the age of that.")
+        }
         Known::Absent => bail!("{place} does not hold the cluster of this machine. Nothing was noted"),
         Known::Unknown(unread) => bail!("{unread}. Nothing was noted"),
     }
@@ -196,7 +198,9 @@ fn now(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
     }
     if settings.k3s.datastore.is_some() {
         println!("Backup {} was made and checked. It holds the configuration alone.", about.id);
-        println!("The cluster is in the database. Back that up with its own tools, then: muster backup note");
+        paragraph!(
+            "The cluster is in the database. Back that up with its own tools, then: muster backup note"
+        );
     } else {
         println!("Backup {} was made and checked: revision {}.", about.id, about.revision);
     }
@@ -283,7 +287,7 @@ fn age(taken_unix: i64) -> String {
 
 pub(super) fn describe(about: &About, manifest: &Manifest) {
     if !manifest.has_cluster() {
-        println!(
+        paragraph!(
             "Backup {} of cluster {}: made {} ago by {}. It holds {} files of configuration; the cluster is in a database.",
             about.id,
             about.cluster,
@@ -293,7 +297,7 @@ pub(super) fn describe(about: &About, manifest: &Manifest) {
         );
         return;
     }
-    println!(
+    paragraph!(
         "Backup {} of cluster {}: made {} ago by {}, k3s {}, revision {}, {} objects.",
         about.id,
         about.cluster,
@@ -307,7 +311,7 @@ pub(super) fn describe(about: &About, manifest: &Manifest) {
 
 fn tried(ctx: &Invocation, settings: &Settings, id: &str) -> anyhow::Result<u8> {
     let drilled = bring_back(ctx, settings, id, |id| {
-        println!(
+        paragraph!(
             "Muster restores backup {id} in a sandbox, which takes a minute. Nothing in it reaches the \
              cluster."
         );
@@ -421,14 +425,14 @@ fn place(ctx: &Invocation, settings: &Settings, id: &str) -> anyhow::Result<(Str
     let status = ctx.status().ok();
     let newest = status.as_ref().and_then(|status| status.backup.as_ref());
     let here = BackupDir::new(&settings.state_dir).list().yes().cloned().unwrap_or_default();
-    let id = match (id, newest, here.last(), store(settings)?) {
-        ("latest", Some(newest), ..) => newest.id.clone(),
-        ("latest", None, Some((about, _)), _) => about.id.clone(),
-        ("latest", None, None, Some(store)) => {
+    let known = later(newest.map(|newest| &*newest.id), here.last().map(|(about, _)| &*about.id));
+    let id = match (id, known, store(settings)?) {
+        ("latest", Some(known), _) => known.to_owned(),
+        ("latest", None, Some(store)) => {
             let last = runtime()?.block_on(store.list())?.pop();
             last.context("there is no backup yet, and none in the store")?.id
         }
-        ("latest", None, None, None) => {
+        ("latest", None, None) => {
             bail!("there is no backup yet; to take one on a server: muster backup now")
         }
         (id, ..) => id.to_owned(),
@@ -437,6 +441,11 @@ fn place(ctx: &Invocation, settings: &Settings, id: &str) -> anyhow::Result<(Str
     let peers = status.iter().flat_map(|status| &status.peers);
     let peers = peers.filter(|peer| peer.live && on.contains(&peer.name));
     Ok((id, peers.map(|peer| SocketAddr::new(peer.address, settings.gossip_port)).collect()))
+}
+
+/// The status learns of a backup some seconds after `muster backup now` has made it. A name begins with its time.
+fn later<'a>(in_status: Option<&'a str>, on_disk: Option<&'a str>) -> Option<&'a str> {
+    in_status.into_iter().chain(on_disk).max_by_key(|id| id.split('-').next())
 }
 
 fn store(settings: &Settings) -> anyhow::Result<Option<Arc<Store>>> {
@@ -452,5 +461,11 @@ mod tests {
         let reasons = [Why::new(Rule::Serving, "", ""), Why::new(Rule::DataReplaced, "", "")];
         assert!(replaced_data(&reasons).is_some_and(|warning| warning.contains("kubectl get")));
         assert_eq!(replaced_data(&reasons[..1]), None);
+    }
+
+    #[test]
+    fn the_latest_backup_may_be_one_that_the_status_does_not_have_yet() {
+        let (older, newer) = (Some("20261226T153519Z-ddbc96"), Some("20261226T153617Z-3a394c"));
+        assert_eq!([later(older, newer), later(newer, older), later(None, newer)], [newer; 3]);
     }
 }

@@ -62,7 +62,7 @@ pub(crate) fn living(
     });
     let age = span(clock::wall_seconds().saturating_sub(about.taken_unix).max(0).unsigned_abs());
     match now {
-        Some(now) => println!(
+        Some(now) => paragraph!(
             "\nWhat is lost: everything that was written in the last {age}, which is {} changes.",
             now.saturating_sub(about.revision)
         ),
@@ -70,7 +70,7 @@ pub(crate) fn living(
     }
     println!("The current data is moved aside on every server, not deleted.");
     println!("What happens, in this order:");
-    println!("  1  all machines are informed; the other servers move their data aside; k3s stops here");
+    println!("  1  the other servers are informed and move their data aside; k3s stops here");
     println!("  2  k3s restores the backup on this server alone");
     println!("  3  k3s starts; when it serves, the others join one at a time");
     println!("The API is down for a minute or two. Agents and their pods keep running.");
@@ -131,7 +131,7 @@ pub(crate) fn all_lost(
         Ok::<_, anyhow::Error>((store.about(found).await?, store.restorer(&found.cluster).await?))
     })?;
     let age = span(clock::wall_seconds().saturating_sub(about.taken_unix).max(0).unsigned_abs());
-    println!(
+    paragraph!(
         "Backup {} of cluster {}: made {age} ago by {}, k3s {}, revision {}, {} MiB.",
         about.id,
         about.cluster,
@@ -145,14 +145,14 @@ pub(crate) fn all_lost(
         println!("A newer one is there: {}.", newer.id);
     }
     if let Some(before) = &before {
-        println!(
+        paragraph!(
             "{} restored this cluster before. Continue only if that machine is destroyed, too.",
             before.name
         );
     }
     println!("\nWhat is lost: everything that was written after it.");
     println!("The waiting machines restore the cluster from it, and join one at a time.");
-    println!(
+    paragraph!(
         "First try to switch on a server of the old cluster: this machine then joins it, and nothing is \
          lost. If one returns later, there are two clusters."
     );
@@ -165,7 +165,7 @@ pub(crate) fn all_lost(
     // The restored cluster has a later era, so an old server can see that its own cluster has ended.
     let era = record.era.max(about.era.saturating_add(1));
     request_opening(&settings.run_dir, era, &reason, Some((about.id, replaces)))?;
-    println!(
+    paragraph!(
         "\nAll machines that reach this one take part, for the next {} minutes. To follow it: muster why",
         REQUEST_LIFETIME.as_secs() / 60
     );

@@ -80,7 +80,7 @@ pub(super) fn recover(ctx: &Invocation, args: RecoverArgs) -> anyhow::Result<u8>
     if let Some(backup) = &args.from {
         return restore::living(ctx, backup, &args, &record, &status);
     }
-    println!(
+    paragraph!(
         "Cluster {}, created by {}; recoveries so far: {}.",
         certificate.cluster_id.short(),
         certificate.founder_name,
@@ -100,7 +100,7 @@ fn survive(ctx: &Invocation, args: &RecoverArgs, record: &Record, status: Status
     }
     let outlook = status.against.and_then(|against| against.recovery);
     if status.k3s.voter == Some(true) && status.why.iter().any(|why| why.is_any(&DISPUTES)) {
-        println!(
+        paragraph!(
             "\nAnother cluster claims to be this one: see muster why. The cluster that serves here stays as \
              it is, and earlier recoveries are void. No data is moved, here or elsewhere."
         );
@@ -215,28 +215,28 @@ fn command(own: &str, args: &RecoverArgs) -> String {
 fn explain(outlook: &Outlook, voters: usize, destroyed: &BTreeSet<String>) {
     let Outlook { silent, living, .. } = outlook;
     for (name, (was, now)) in &outlook.moved {
-        println!("{name} has a new address: it was {was} and is {now}. etcd looks for it at the old one.");
+        paragraph!("{name} has a new address: it was {was} and is {now}. etcd looks for it at the old one.");
     }
     let compared = voters.saturating_sub(silent.len());
     if outlook.newest && compared >= majority(voters) {
-        println!(
+        paragraph!(
             "\nWhat is lost: nothing that the cluster acknowledged. Of the {compared} voters that are alive, none has newer data than this one."
         );
     } else {
         let names: Vec<&str> = silent.iter().chain(living).map(String::as_str).collect();
         let who = if names.is_empty() { "the other servers".to_owned() } else { names.join(", ") };
-        println!("\nWhat is lost: everything that {who} wrote and this server's log does not hold.");
+        paragraph!("\nWhat is lost: everything that {who} wrote and this server's log does not hold.");
     }
-    println!("The others' data is moved aside on their own disks, not deleted, and never used again.");
+    paragraph!("The others' data is moved aside on their own disks, not deleted, and never used again.");
     println!("What happens, in this order:");
-    println!("  1  all machines are informed; live servers move their data aside; k3s stops here");
+    println!("  1  live servers are informed and move their data aside; k3s stops here");
     println!(
         "  2  the snapshots are copied aside; k3s server --cluster-reset makes etcd a cluster of this server alone"
     );
     println!("  3  k3s starts; when it serves, the others join one at a time");
     println!("Agents and their pods keep running.");
     if silent.iter().any(|name| !destroyed.contains(name)) {
-        println!(
+        paragraph!(
             "If most of the old servers start again without reaching this machine, they serve the old cluster, and you have two. Keep them off, or start them one at a time where they reach this machine."
         );
     }
@@ -247,7 +247,7 @@ fn names(voters: &BTreeMap<String, IpAddr>) -> String {
 }
 
 fn evidence(record: &Record, status: &Status, paths: &Paths) {
-    println!(
+    paragraph!(
         "Voters last listed here: {}; {} of them are needed for any write.",
         record.voters.len(),
         majority(record.voters.len())
@@ -284,7 +284,7 @@ fn evidence(record: &Record, status: &Status, paths: &Paths) {
                 Known::Absent => "is missing".to_owned(),
                 Known::Unknown(unread) => format!("cannot be read ({unread})"),
             };
-            println!(
+            paragraph!(
                 "Data here: etcd's log {end}; it was last written {age} s ago, and the database has {} MiB. \
                  If another server does not report how far its log reaches, compare these figures there: the \
                  higher term is newer, then the higher entry.",
@@ -295,9 +295,9 @@ fn evidence(record: &Record, status: &Status, paths: &Paths) {
     }
     match newest_file(&db.join("snapshots")) {
         Some((name, age)) => {
-            println!("Newest snapshot here: {name}, {age} s old; copied aside before the reset.")
+            paragraph!("Newest snapshot here: {name}, {age} s old; copied aside before the reset.")
         }
-        None => println!(
+        None => paragraph!(
             "k3s has no snapshots under {}. For Muster's backups: muster backup list",
             db.join("snapshots").display()
         ),
@@ -351,18 +351,18 @@ pub(super) fn fold(ctx: &Invocation, into: &str, yes: bool) -> anyhow::Result<u8
             runtime()?.block_on(holdings(&paths, loopback))
         );
     }
-    println!(
+    paragraph!(
         "{} at {} stays; its role: {:?}, its member votes: {}.",
         peer.name,
         peer.address,
         peer.role,
         word(peer.voter)
     );
-    println!(
+    paragraph!(
         "k3s is stopped here, its data moved aside, not deleted, and this machine joins through {} as a new node.",
         peer.name
     );
-    println!(
+    paragraph!(
         "This happens only if that server proves that it has the same CA. Run this on every machine of this \
          side."
     );
@@ -389,7 +389,7 @@ fn heard(ctx: &Invocation, mut status: Status, into: &str) -> anyhow::Result<Opt
             return Ok(None);
         }
         if waited < POLL_INTERVAL {
-            println!(
+            paragraph!(
                 "{into} is not live in gossip yet. Waiting for it, {} s at most.",
                 HEARD_WITHIN.as_secs()
             );

@@ -7,7 +7,9 @@
 //! ```
 
 use std::collections::BTreeSet;
+use std::io::IsTerminal;
 use std::net::IpAddr;
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::bail;
@@ -221,7 +223,7 @@ async fn resets(ctx: &Invocation, args: ResetArgs) -> anyhow::Result<u8> {
             Known::Yes(()) => format!(" --token-file {}", own.display()),
             _ => String::new(),
         };
-        println!(
+        paragraph!(
             "Nothing was changed: with founders = 1 this machine would create a cluster of its own.\n\
                  Name a server of the cluster first: muster up --founders {other}{token}"
         );
@@ -290,10 +292,20 @@ async fn gives_up(
 
 fn show(moves: &[Rename]) {
     println!("Moved aside:");
-    for step in moves {
-        println!("  {} -> {}", step.from.display(), step.to.display());
+    if std::io::stdout().is_terminal() {
+        for (from, to) in moves.iter().map(without_common_ending).collect::<BTreeSet<_>>() {
+            paragraph!("  from {} to {}", from.display(), to.display());
+        }
+    } else {
+        moves.iter().for_each(|step| println!("  {} -> {}", step.from.display(), step.to.display()));
     }
-    println!("To undo it: systemctl stop muster k3s k3s-agent, move each back, systemctl start muster");
+    paragraph!("To undo it: systemctl stop muster k3s k3s-agent, move each back, systemctl start muster");
+}
+
+/// The directories between which a file moves, if it keeps its path below them.
+fn without_common_ending(step: &Rename) -> (&Path, &Path) {
+    let mut pairs = step.from.ancestors().zip(step.to.ancestors());
+    pairs.find(|(from, to)| from.file_name() != to.file_name()).unwrap_or((&step.from, &step.to))
 }
 
 #[cfg(test)]
