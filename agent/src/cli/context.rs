@@ -1,4 +1,4 @@
-//! What every command starts from: the options of the command line, and this machine's settings, ledger and status.
+//! The context of a command: its options, and the settings, ledger and status of this machine.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};

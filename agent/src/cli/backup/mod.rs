@@ -168,7 +168,7 @@ fn note(settings: &Settings) -> anyhow::Result<u8> {
     Ok(DONE)
 }
 
-/// What to expect of a backup while etcd writes to files that were replaced.
+/// The warning for a backup while etcd writes to files that were replaced.
 fn replaced_data(reasons: &[Why]) -> Option<&'static str> {
     reasons.iter().any(|why| why.rule == Rule::DataReplaced).then_some(
         "k3s's data directory was replaced while k3s ran. With a k3s older than v1.36.3, this backup may lack the newest \

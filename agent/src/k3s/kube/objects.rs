@@ -11,7 +11,7 @@ pub(crate) struct List<T> {
     pub metadata: ListMetadata,
 }
 
-/// What a list with a limit leaves out.
+/// The items that a list with a limit leaves out.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct ListMetadata {
