@@ -121,23 +121,22 @@ impl BackupDir {
     }
 
     /// Checks that the disk has room for `bytes` more bytes.
-    pub fn has_room(&self, bytes: u64) -> Result<(), String> {
+    pub fn has_room(&self, bytes: u64) -> anyhow::Result<()> {
         let place = self.0.ancestors().find(|place| place.exists()).unwrap_or(Path::new("/"));
         let Ok(disk) = nix::sys::statvfs::statvfs(place) else { return Ok(()) };
         let size = disk.fragment_size();
         let (free, all) = (disk.blocks_available() * size, disk.blocks() * size);
         let stays = FREE.0.min(all / 100 * FREE.1);
-        if free.saturating_sub(bytes) >= stays {
-            return Ok(());
-        }
         let mib = |bytes: u64| bytes >> 20;
-        Err(format!(
+        anyhow::ensure!(
+            free.saturating_sub(bytes) >= stays,
             "{} has {} MiB free; {} MiB are needed, and {} MiB stay free for k3s",
             place.display(),
             mib(free),
             mib(bytes).max(1),
             mib(stays)
-        ))
+        );
+        Ok(())
     }
 }
 
@@ -196,6 +195,6 @@ mod tests {
         assert_eq!(listed(&backup_dir), names[2..]);
         assert!(path.with_file_name("notes.txt").exists());
         assert!(backup_dir.has_room(1).is_ok());
-        assert!(backup_dir.has_room(1 << 60).unwrap_err().contains("MiB free"));
+        assert!(backup_dir.has_room(1 << 60).unwrap_err().to_string().contains("MiB free"));
     }
 }

@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::{Context as _, anyhow, ensure};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -83,17 +84,15 @@ pub async fn run(
     id: &str,
     peers: &[SocketAddr],
     init: &dyn Init,
-) -> Result<DrillResult, String> {
-    if init.kind() != InitKind::Systemd {
-        return Err("the sandbox needs systemd".to_owned());
-    }
+) -> anyhow::Result<DrillResult> {
+    ensure!(init.kind() == InitKind::Systemd, "the sandbox needs systemd");
     let sandbox = sandbox(&settings.state_dir);
     let (began, at_unix) = (clock::since_boot(), clock::wall_seconds());
     let tried = attempt(settings, finder, id, peers, init, &sandbox).await;
     // In any case the copy is deleted.
     let stopped = init.stop(SERVICE, Duration::from_secs(30)).await;
-    fs::remove_tree(&sandbox).map_err(|error| error.to_string())?;
-    stopped.map_err(|error| error.to_string())?;
+    fs::remove_tree(&sandbox)?;
+    stopped?;
     let seconds = clock::since_boot().saturating_sub(began).as_secs();
     let (objects, failed) = match tried {
         Ok(objects) => (objects, None),
@@ -101,8 +100,8 @@ pub async fn run(
         Err(Attempt::Bad(cause)) => (0, Some(cause)),
     };
     let drilled = DrillResult { id: id.to_owned(), at_unix, objects, seconds, failed };
-    let text = serde_json::to_vec(&drilled).map_err(|error| error.to_string())?;
-    fs::write_atomic(&result_path(&settings.state_dir), &text, 0o600).map_err(|error| error.to_string())?;
+    let text = serde_json::to_vec(&drilled)?;
+    fs::write_atomic(&result_path(&settings.state_dir), &text, 0o600)?;
     Ok(drilled)
 }
 
@@ -113,16 +112,30 @@ struct Expected {
     objects: BTreeMap<String, u64>,
 }
 
+/// The result that the sandbox leaves in a file.
+#[derive(Serialize, Deserialize)]
+enum Counted {
+    Ok(u64),
+    Err(String),
+}
+
 /// Why an attempt counted no objects.
 enum Attempt {
     /// This machine cannot test it now.
-    Unfit(String),
+    Unfit(anyhow::Error),
     /// The backup cannot be restored.
     Bad(String),
 }
 
-fn unfit(cause: impl std::fmt::Display) -> Attempt {
-    Attempt::Unfit(cause.to_string())
+/// Any other error says nothing about the backup.
+impl<E: Into<anyhow::Error>> From<E> for Attempt {
+    fn from(cause: E) -> Self {
+        Self::Unfit(cause.into())
+    }
+}
+
+fn bad(cause: impl std::fmt::Display) -> Attempt {
+    Attempt::Bad(format!("{cause:#}"))
 }
 
 async fn attempt(
@@ -134,14 +147,14 @@ async fn attempt(
     sandbox: &Path,
 ) -> Result<u64, Attempt> {
     let paths = Paths::of(settings);
-    fs::remove_tree(sandbox).map_err(unfit)?;
-    fs::create_directory(sandbox, 0o700).map_err(unfit)?;
+    fs::remove_tree(sandbox)?;
+    fs::create_directory(sandbox, 0o700)?;
     // After a disaster the copies count, not the file on this disk.
-    let file = finder.find_copy(id, peers, sandbox).await.map_err(Attempt::Bad)?;
+    let file = finder.find_copy(id, peers, sandbox).await.map_err(bad)?;
     let (settings, finder, place) = (settings.clone(), finder.clone(), sandbox.to_owned());
     let laid = tokio::task::spawn_blocking(move || lay_out(&settings, &finder, &paths, &file, &place)).await;
-    let free = laid.map_err(unfit)??;
-    init.reload().await.map_err(unfit)?;
+    let free = laid??;
+    init.reload().await?;
     tracing::info!(id, free_mib = free, "a backup is tried in a sandbox");
     // An old result must not count for this test.
     let failed = async || match init.states(&[SERVICE]).await.into_iter().next() {
@@ -149,13 +162,15 @@ async fn attempt(
         _ => None,
     };
     let before = failed().await;
-    init.start(SERVICE).await.map_err(unfit)?;
+    init.start(SERVICE).await?;
     let until = clock::since_boot() + DRILL_TIMEOUT;
     let counted = sandbox.join("counted.json");
     while clock::since_boot() < until {
         if let Known::Yes(text) = fs::known_text(&counted) {
-            let said: Result<u64, String> = serde_json::from_str(&text).map_err(unfit)?;
-            return said.map_err(Attempt::Bad);
+            return match serde_json::from_str(&text)? {
+                Counted::Ok(objects) => Ok(objects),
+                Counted::Err(cause) => Err(Attempt::Bad(cause)),
+            };
         }
         if failed().await.is_some_and(|since| Some(since) != before) {
             let log = init.tail(SERVICE, 3).await;
@@ -174,36 +189,34 @@ fn lay_out(
     file: &Path,
     sandbox: &Path,
 ) -> Result<u64, Attempt> {
-    let bad = |error: &dyn std::fmt::Display| Attempt::Bad(error.to_string());
     let open = sandbox.join("open");
-    fs::create_directory(&open, 0o700).map_err(unfit)?;
-    pack::open(file, &finder.key, Some(&open)).map_err(|error| bad(&error))?;
+    fs::create_directory(&open, 0o700)?;
+    pack::open(file, &finder.key, Some(&open)).map_err(bad)?;
     let from = open.join(SNAPSHOT);
-    let length = snapshot::checked(&from).map_err(|error| bad(&error))?;
+    let length = snapshot::checked(&from).map_err(bad)?;
     let needed = FREE_MIB.max(1_000 + (length >> 20));
-    let free = free_mib().ok_or_else(|| unfit("Muster cannot tell how much memory is free"))?;
+    let free = free_mib().context("Muster cannot tell how much memory is free")?;
     if free < needed {
-        return Err(unfit(format!("{free} MiB of memory are free, and {needed} are needed")));
+        return Err(anyhow!("{free} MiB of memory are free, and {needed} are needed").into());
     }
-    finder.backup_dir.has_room(length * 3).map_err(Attempt::Unfit)?;
+    finder.backup_dir.has_room(length * 3)?;
     let target = sandbox.join("snapshot");
-    let to = fs::create_new(&target).map_err(unfit)?;
+    let to = fs::create_new(&target)?;
     let history = PasswordHistory::of(settings);
     let passwords = history.newest();
     let rekey = |entries| bootstrap::for_restore(entries, &[passwords], &history);
-    snapshot::raised(&from, length, snapshot::RAISE, &snapshot::is_of_a_machine, &rekey, to)
-        .map_err(|error| bad(&error))?;
-    let length = snapshot::checked(&target).map_err(|error| bad(&error))?;
-    let objects = snapshot::summary(&target, length).map_err(|error| bad(&error))?.objects;
+    snapshot::raised(&from, length, snapshot::RAISE, &snapshot::is_of_a_machine, &rekey, to).map_err(bad)?;
+    let length = snapshot::checked(&target).map_err(bad)?;
+    let objects = snapshot::summary(&target, length).map_err(bad)?.objects;
     let api = SocketAddr::new(loopback(&settings.k3s.service_cidr), SUPERVISOR_PORT);
-    let expected = serde_json::to_vec(&Expected { api, objects }).map_err(unfit)?;
-    fs::write_atomic(&sandbox.join("expected.json"), &expected, 0o600).map_err(unfit)?;
+    let expected = serde_json::to_vec(&Expected { api, objects })?;
+    fs::write_atomic(&sandbox.join("expected.json"), &expected, 0o600)?;
     let secret = |name: &str, text: &Secret| WantedFile {
         path: sandbox.join(name),
         content: Secret::new(format!("{}\n", text.expose())),
         mode: 0o600,
     };
-    let program = std::env::current_exe().map_err(unfit)?;
+    let program = std::env::current_exe()?;
     let unit = unit(paths, sandbox, &program, settings, needed);
     let files = [
         secret("token", &passwords.server),
@@ -220,7 +233,7 @@ fn lay_out(
             mode: 0o644,
         },
     ];
-    place::put(&files).map_err(unfit)?;
+    place::put(&files)?;
     Ok(free)
 }
 
@@ -327,16 +340,16 @@ Restart=no
 }
 
 /// Counts the objects of the API in this sandbox, and leaves the result there.
-pub async fn count(sandbox: &Path) -> Result<(), String> {
-    let said = counted(sandbox).await;
-    let text = serde_json::to_vec(&said).map_err(|error| error.to_string())?;
-    fs::write_atomic(&sandbox.join("counted.json"), &text, 0o600).map_err(|error| error.to_string())
+pub async fn count(sandbox: &Path) -> anyhow::Result<()> {
+    let said = counted(sandbox).await.map_or_else(|cause| Counted::Err(format!("{cause:#}")), Counted::Ok);
+    let text = serde_json::to_vec(&said)?;
+    Ok(fs::write_atomic(&sandbox.join("counted.json"), &text, 0o600)?)
 }
 
-async fn counted(sandbox: &Path) -> Result<u64, String> {
+async fn counted(sandbox: &Path) -> anyhow::Result<u64> {
     let text = fs::known_text(&sandbox.join("expected.json"));
-    let text = text.yes().ok_or("nobody said what is to be counted")?;
-    let wanted: Expected = serde_json::from_str(text).map_err(|error| error.to_string())?;
+    let text = text.yes().context("nobody said what is to be counted")?;
+    let wanted: Expected = serde_json::from_str(text)?;
     let paths = Paths::new(&sandbox.join("k3s"), sandbox);
     let http = Http::new();
     let until = clock::since_boot() + DRILL_TIMEOUT;
@@ -347,9 +360,7 @@ async fn counted(sandbox: &Path) -> Result<u64, String> {
         {
             break api;
         }
-        if clock::since_boot() >= until {
-            return Err("its API is not ready".to_owned());
-        }
+        ensure!(clock::since_boot() < until, "its API is not ready");
         tokio::time::sleep(Duration::from_millis(250)).await;
     };
     let mut all = 0;
@@ -358,14 +369,8 @@ async fn counted(sandbox: &Path) -> Result<u64, String> {
         if expected == 0 {
             continue;
         }
-        let found = match api.count(&format!("{path}?limit=1")).await {
-            Known::Yes(found) => found as u64,
-            Known::Absent => 0,
-            Known::Unknown(unread) => return Err(unread.to_string()),
-        };
-        if found < expected {
-            return Err(format!("its API has {found} {kind}, and the backup {expected}"));
-        }
+        let found = api.count(&format!("{path}?limit=1")).await.into_result()?.unwrap_or(0) as u64;
+        ensure!(found >= expected, "its API has {found} {kind}, and the backup {expected}");
         all += found;
     }
     Ok(all)

@@ -73,9 +73,10 @@ pub async fn fetch(
     key: &BackupKey,
     backup_dir: &BackupDir,
     mut to: File,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let url = format!("http://{from}{PATH}{id}");
-    let challenge = challenge::challenge(http, &url, Duration::from_secs(10)).await?;
+    let challenge =
+        challenge::challenge(http, &url, Duration::from_secs(10)).await.map_err(anyhow::Error::msg)?;
     let proof = format!("Muster {challenge}:{}", key.proof(&signed_text(&challenge, id)));
     let (began, mut bytes, mut looked) = (clock::since_boot(), 0_u64, 0_u64);
     let mut write = |part: &[u8]| {
@@ -90,11 +91,9 @@ pub async fn fetch(
     };
     let credentials = Credentials::Proof(&proof);
     let ask = HttpRequest { credentials, ..HttpRequest::anonymous(&url, AT_MOST, 4_096) };
-    let answer = http.stream(&ask, None, &mut write).await;
-    match answer.map_err(|error| error.to_string())? {
-        answer if answer.status == 200 => to.sync_all().map_err(|error| error.to_string()),
-        answer => Err(format!("{url} answers {}: {}", answer.status, answer.excerpt())),
-    }
+    let answer = http.stream(&ask, None, &mut write).await?;
+    anyhow::ensure!(answer.status == 200, "{url} answers {}: {}", answer.status, answer.excerpt());
+    Ok(to.sync_all()?)
 }
 
 #[cfg(test)]
@@ -125,9 +124,11 @@ mod tests {
         };
         get(&said.id, token, "one").await.unwrap();
         assert_eq!(proven(&file("one"), &said.id, &said.cluster_id, &key(token)).unwrap(), said);
-        assert!(get(&said.id, "another-token-of-this-size", "two").await.unwrap_err().contains("401"));
-        assert!(get(&rule::name(5, [0; 3]), token, "three").await.unwrap_err().contains("404"));
-        assert!(get("../../etc/passwd", token, "four").await.unwrap_err().contains("404"));
+        assert!(
+            get(&said.id, "another-token-of-this-size", "two").await.unwrap_err().to_string().contains("401")
+        );
+        assert!(get(&rule::name(5, [0; 3]), token, "three").await.unwrap_err().to_string().contains("404"));
+        assert!(get("../../etc/passwd", token, "four").await.unwrap_err().to_string().contains("404"));
         for name in ["two", "three", "four"] {
             assert_eq!(std::fs::metadata(file(name)).unwrap().len(), 0, "{name}");
         }

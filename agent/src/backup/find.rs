@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow};
 
 use super::store::Store;
 use super::{BackupDir, exchange};
@@ -28,32 +28,27 @@ pub struct Finder {
 impl Finder {
     /// The path of a backup, fetched into `scratch` if this machine does not have it. The caller checks
     /// whether it is complete.
-    pub async fn find(&self, id: &str, peers: &[SocketAddr], scratch: &Path) -> Result<PathBuf, String> {
+    pub async fn find(&self, id: &str, peers: &[SocketAddr], scratch: &Path) -> anyhow::Result<PathBuf> {
         match self.here(id)? {
             Some(path) => Ok(path),
-            None => self.fetched(id, peers, scratch).await.map_err(|error| format!("{error:#}")),
+            None => self.fetched(id, peers, scratch).await,
         }
     }
 
     /// Like [`Finder::find`], but prefers a copy from another place, to check that copies are good.
-    ///
-    /// # Errors
-    /// As [`Finder::find`].
-    pub async fn find_copy(&self, id: &str, peers: &[SocketAddr], scratch: &Path) -> Result<PathBuf, String> {
-        match (self.fetched(id, peers, scratch).await, self.here(id)?) {
-            (Err(_), Some(path)) => Ok(path),
-            (fetched, _) => fetched.map_err(|error| format!("{error:#}")),
-        }
+    pub async fn find_copy(&self, id: &str, peers: &[SocketAddr], scratch: &Path) -> anyhow::Result<PathBuf> {
+        let here = self.here(id)?;
+        self.fetched(id, peers, scratch).await.or_else(|error| here.ok_or(error))
     }
 
-    fn here(&self, id: &str) -> Result<Option<PathBuf>, String> {
-        let path = self.backup_dir.path(id).ok_or_else(|| format!("{id} is no name of a backup"))?;
+    fn here(&self, id: &str) -> anyhow::Result<Option<PathBuf>> {
+        let path = self.backup_dir.path(id).with_context(|| format!("{id} is no name of a backup"))?;
         Ok(fs::known_there(&path).yes().is_some().then_some(path))
     }
 
     async fn fetched(&self, id: &str, peers: &[SocketAddr], scratch: &Path) -> anyhow::Result<PathBuf> {
         let file = scratch.join("backup");
-        let mut failed = "no machine that answers has it".to_owned();
+        let mut failed = anyhow!("no machine that answers has it");
         for at in peers {
             fs::remove(&file)?;
             let to = fs::create_new(&file)?;
@@ -62,11 +57,11 @@ impl Finder {
                 Err(cause) => failed = cause,
             }
         }
-        let Some(store) = &self.store else { bail!(failed) };
+        let Some(store) = &self.store else { return Err(failed) };
         let stored = store.list().await?;
         let stored = stored.into_iter().rev().find(|one| one.id == id);
-        let stored = stored.with_context(|| format!("{failed}, and it is not in the store"))?;
-        self.backup_dir.has_room(stored.bytes).map_err(anyhow::Error::msg)?;
+        let stored = stored.with_context(|| format!("{failed:#}, and it is not in the store"))?;
+        self.backup_dir.has_room(stored.bytes)?;
         fs::remove(&file)?;
         let mut to = fs::create_new(&file)?;
         store.fetch(&stored, &mut to).await?;

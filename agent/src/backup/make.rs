@@ -4,6 +4,8 @@
 
 use std::path::{Path, PathBuf};
 
+use anyhow::Context as _;
+
 use super::dir::proven;
 use super::pack::{self, About, Manifest, Reason};
 use super::{BackupDir, rule, snapshot};
@@ -29,7 +31,8 @@ pub struct BackupMaker {
     paths: Paths,
     key: BackupKey,
     cluster: String,
-    name: String,
+    /// The name of this machine.
+    pub name: String,
     passwords: PasswordHistory,
     /// Secrets that no file in a backup may contain.
     secrets: Vec<Secret>,
@@ -62,28 +65,25 @@ impl BackupMaker {
         })
     }
 
-    /// Makes a backup and saves it in the directory.
-    ///
-    /// # Errors
-    /// A text for people. Nothing of the backup remains then.
+    /// Makes a backup and saves it in the directory. After an error, nothing of it remains.
     pub async fn make(
         &self,
         http: &Http,
         certificate: &Certificate,
         k3s: &str,
         why: Reason,
-    ) -> Result<About, String> {
+    ) -> anyhow::Result<About> {
         let database = self.paths.data_dir.join("server/db/etcd/member/snap/db");
         let size = std::fs::metadata(&database).map_or(0, |found| found.len());
         // Room for the snapshot and for the backup.
         self.backup_dir.has_room(size.saturating_mul(2))?;
-        let scratch = self.backup_dir.scratch_dir().map_err(|error| error.to_string())?;
+        let scratch = self.backup_dir.scratch_dir()?;
         let taken_unix = clock::wall_seconds();
         let file = match self.datastore {
             Some(_) => None,
             None => Some(self.snapshot(http, scratch.path()).await?),
         };
-        let chance: [u8; 19] = clock::random().map_err(|error| error.to_string())?;
+        let chance: [u8; 19] = clock::random()?;
         let about = About {
             id: rule::name(taken_unix, [chance[0], chance[1], chance[2]]),
             cluster: self.cluster.clone(),
@@ -99,16 +99,16 @@ impl BackupMaker {
             token: self.key.age(),
         };
         let one = self.clone();
-        let packed = tokio::task::spawn_blocking(move || one.pack(&scratch, file.as_deref(), about));
-        packed.await.map_err(|error| error.to_string())?.map_err(|error| format!("{error:#}"))
+        tokio::task::spawn_blocking(move || one.pack(&scratch, file.as_deref(), about)).await?
     }
 
     /// Downloads a snapshot of etcd into `scratch`.
-    async fn snapshot(&self, http: &Http, scratch: &Path) -> Result<PathBuf, String> {
+    async fn snapshot(&self, http: &Http, scratch: &Path) -> anyhow::Result<PathBuf> {
         let etcd = EtcdApi::local(http, &self.paths)
-            .required("this machine has no etcd: take the backup on a server")?;
+            .into_result()?
+            .context("this machine has no etcd: take the backup on a server")?;
         let file = scratch.join("snapshot");
-        etcd.snapshot(fs::create_new(&file).map_err(|error| error.to_string())?).await?;
+        etcd.snapshot(fs::create_new(&file)?).await.map_err(anyhow::Error::msg)?;
         Ok(file)
     }
 
@@ -130,7 +130,7 @@ impl BackupMaker {
         );
         let whole = scratch.path().join("backup");
         let to = fs::create_new(&whole)?;
-        pack::write(to, &about, &self.key, file, &self.files().map_err(anyhow::Error::msg)?, manifest)?;
+        pack::write(to, &about, &self.key, file, &self.files()?, manifest)?;
         // A backup that cannot be read again is worthless.
         proven(&whole, &about.id, &about.cluster_id, &self.key)?;
         self.backup_dir.put(&about.id, &whole)?;
@@ -138,12 +138,17 @@ impl BackupMaker {
     }
 
     /// The files that people wrote for k3s and Muster, without secrets of the cluster and of its database.
-    fn files(&self) -> Result<Vec<(String, Vec<u8>)>, String> {
+    fn files(&self) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
         let mut found = Vec::new();
         let mut secrets = self.secrets.clone();
         // A short password may occur in any file by chance. So only its own file is left out, and files with
         // the whole endpoint.
-        let place = self.datastore.as_ref().map(crate::config::database_address).transpose()?;
+        let place = self
+            .datastore
+            .as_ref()
+            .map(crate::config::database_address)
+            .transpose()
+            .map_err(anyhow::Error::msg)?;
         secrets.extend(place.as_ref().map(DatabaseAddress::endpoint));
         let is_password = |content: &[u8]| {
             place.as_ref().is_some_and(|place| content.trim_ascii() == place.password.expose().as_bytes())

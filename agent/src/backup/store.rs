@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use anyhow::Context as _;
 use async_trait::async_trait;
 pub use muster_core::backup::Restorer;
 
@@ -110,16 +111,13 @@ impl KeyProvider for KeySource {
 
 impl Store {
     /// The store in the settings, if there is one. A machine with a worker token has none.
-    pub fn new(settings: &Settings) -> Result<Option<Self>, String> {
+    pub fn new(settings: &Settings) -> anyhow::Result<Option<Self>> {
         let (Some(wanted), Some(key)) = (settings.backups.store.clone(), settings.backup_key()) else {
             return Ok(None);
         };
-        let authority = wanted.authority.as_ref().map(|path| match fs::read(path) {
-            Ok(Some(pem)) => Ok(pem),
-            Ok(None) => Err(format!("{} is not there", path.display())),
-            Err(error) => Err(error.to_string()),
-        });
-        let web = Web::trusting(authority.transpose()?.as_deref())?;
+        let read = |path: &Path| fs::read(path)?.with_context(|| format!("{} is not there", path.display()));
+        let authority = wanted.authority.as_deref().map(read).transpose()?;
+        let web = Web::trusting(authority.as_deref()).map_err(anyhow::Error::msg)?;
         let aws = settings.discovery.clouds.iter().find(|cloud| cloud.kind == CloudKind::Aws).cloned();
         Ok(Some(Self::build(wanted, web, &settings.cluster, &key, aws)))
     }

@@ -108,6 +108,13 @@ impl Real {
             Act::Mark => self.mark().await,
             Act::Heal { remedy, why } => self.heal(remedy, &why).await,
             Act::ResetEtcd { number, attempt } => self.reset_etcd(number, attempt),
+            Act::Backup { step } => {
+                // This tick's commit may have ended the cluster.
+                let certificate = lock(&self.ledger).record().certificate.clone();
+                let Some(certificate) = certificate else { return Outcome::AlreadySo };
+                self.backups.begin(step, certificate, self.k3s.version(), &self.wake);
+                Outcome::Begun
+            }
             Act::Restore { backup, ballot } => self.restore(backup, ballot),
             Act::Seal { backup } => self.seal(&backup).await,
             Act::Discard { number } => self.discard(number).await,

@@ -150,7 +150,6 @@ impl World for Real {
             muster_version: Some(env!("CARGO_PKG_VERSION").to_owned()),
             refusal: self.reporter.refusal.clone(),
             pods_by_route: self.k3s.pods_by_route,
-            backup: self.backups.claim(),
             token: TokenClaim { past: self.old_tokens.sealed_keys(role), ..self.rotation.claim() },
         }
     }
@@ -161,7 +160,6 @@ impl World for Real {
         let last = self.claim.as_ref().filter(|last| last.generation == claim.generation);
         claim.counter = last.map_or(0, |last| last.counter);
         self.ready.set(claim.takes_requests(), claim.asks().is_some() || claim.ending || self.is_rebooting());
-        self.backups.set_claim(&claim);
         if self.claim.as_ref() == Some(&claim) {
             return;
         }

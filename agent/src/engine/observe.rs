@@ -70,6 +70,7 @@ impl Real {
             api: self.supervisors.api(),
             discovery,
             database: self.database.read(now, &record, &self.settings),
+            backups: self.backups.read(&record),
             address: self.read_address(&record),
             heal: self.read_healing(now, &record, &peers, &k3s, requests).await,
             k3s,

@@ -11,7 +11,6 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use super::Real;
-use super::backup::restore::{Stopped, restore_files, stopped};
 use super::k3s::K3s;
 use super::tasks::Job;
 use crate::decide::heal::RestoreSeen;
@@ -21,6 +20,7 @@ use crate::edge::systemd::Init;
 use crate::edge::{clock, fs};
 use crate::engine::Outcome;
 use crate::gossip::{PeerView, Role};
+use crate::k3s::Paths;
 use crate::k3s::config::place;
 use crate::k3s::data::reset::{self, ResetFiles, wal};
 use crate::ledger::{Data, Record, RecoveryStep};
@@ -32,10 +32,26 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a service may take to run after its start was ordered.
 const START_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// The files of the reset under this ballot. A recovery has numbers from 1.
+pub(super) fn restore_files(paths: &Paths, ballot: u64) -> ResetFiles {
+    ResetFiles::new(paths, 0, u32::try_from(ballot).unwrap_or(u32::MAX))
+}
+
+/// The named machine has the right to restore the cluster.
+#[derive(Debug, thiserror::Error)]
+#[error("{0} restores this cluster, or has done so")]
+pub(super) struct Taken(pub(super) String);
+
+impl Taken {
+    pub(super) fn by(error: &anyhow::Error) -> Option<String> {
+        error.downcast_ref().map(|Self(name)| name.clone())
+    }
+}
+
 /// A reset in progress. Its copies may take minutes.
 #[derive(Default)]
 pub(super) struct Reset {
-    job: Job<Result<(), Stopped>>,
+    job: Job<anyhow::Result<()>>,
     begun: Option<Duration>,
     failure: Option<String>,
     /// The machine that has the right to restore the cluster.
@@ -50,8 +66,8 @@ impl Reset {
     /// Whether a reset is being prepared.
     pub(super) fn runs(&mut self) -> bool {
         if let Some(result) = self.job.poll() {
-            (self.failure, self.restorer) =
-                result.err().map_or((None, None), |(cause, by)| (Some(cause), by));
+            self.restorer = result.as_ref().err().and_then(Taken::by);
+            self.failure = result.err().map(|cause| format!("{cause:#}"));
         }
         self.job.runs()
     }
@@ -60,7 +76,7 @@ impl Reset {
     pub(super) fn begin(
         &mut self,
         wake: &Arc<Notify>,
-        work: impl Future<Output = Result<(), Stopped>> + Send + 'static,
+        work: impl Future<Output = anyhow::Result<()>> + Send + 'static,
     ) {
         if self.job.begin(wake, work) {
             (self.begun, self.failure) = (Some(clock::since_boot()), None);
@@ -171,23 +187,22 @@ impl Real {
         let (paths, init) = (self.k3s.paths.clone(), Arc::clone(&self.k3s.init));
         self.reset.begin(&self.wake, async move {
             let prepared = tokio::task::spawn_blocking(move || {
-                let copied = reset::keep_snapshots(&paths, number).map_err(|error| chain(&error))?;
+                let copied = reset::keep_snapshots(&paths, number)?;
                 if copied > 0 {
                     tracing::warn!(copied, "snapshots were copied aside before etcd's members are reset");
                 }
                 // Files of an earlier attempt would be taken for this one's, or make k3s refuse it.
                 for left in [&files.log, &paths.data_dir.join("server/db/reset-flag")] {
-                    fs::remove(left).map_err(|error| chain(&error))?;
+                    fs::remove(left)?;
                 }
                 if let Some(snapshot) = restores.filter(|_| spec.encrypts()) {
-                    crate::k3s::secrets::key_file::before_restore(&paths, &snapshot)
-                        .map_err(|error| chain(&error))?;
+                    crate::k3s::secrets::key_file::before_restore(&paths, &snapshot)?;
                 }
-                place::put(&rendered).map_err(|error| chain(&error))?;
-                Ok::<_, String>(())
+                place::put(&rendered)?;
+                anyhow::Ok(())
             });
-            prepared.await.map_err(stopped)?.map_err(stopped)?;
-            start(init.as_ref(), &log).await.map_err(stopped)
+            prepared.await??;
+            start(init.as_ref(), &log).await
         });
         Outcome::Begun
     }
@@ -195,9 +210,9 @@ impl Real {
 
 /// Starts the reset's service and waits until it runs or has left its log. The init system only queues the
 /// start: until then, the service would look as if it had ended.
-pub(super) async fn start(init: &dyn Init, log: &Path) -> Result<(), String> {
-    init.reload().await.map_err(|error| chain(&error))?;
-    init.start(reset::SERVICE).await.map_err(|error| chain(&error))?;
+pub(super) async fn start(init: &dyn Init, log: &Path) -> anyhow::Result<()> {
+    init.reload().await?;
+    init.start(reset::SERVICE).await?;
     let until = clock::since_boot() + START_TIMEOUT;
     while clock::since_boot() < until {
         let up = matches!(init.states(&[reset::SERVICE]).await.first(), Some(Known::Yes(state)) if !state.is_down());
@@ -207,5 +222,5 @@ pub(super) async fn start(init: &dyn Init, log: &Path) -> Result<(), String> {
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    Err(format!("{} did not start within {} s", reset::SERVICE, START_TIMEOUT.as_secs()))
+    anyhow::bail!("{} did not start within {} s", reset::SERVICE, START_TIMEOUT.as_secs())
 }

@@ -106,15 +106,8 @@ pub async fn begin(settings: &Settings) -> Result<Real, StartFailure> {
     let relay = Arc::new(LeaseRelay::new(settings));
     let relay_client = RelayClient::new(settings, &http, own_signer);
     let rotation = Rotation::new(settings, &http, self::signer(&lock(&ledger))?);
-    let backups = Backups::begin(
-        settings,
-        &name,
-        (&http, &init),
-        &ledger,
-        view.clone(),
-        &wake,
-        listen::begin(settings, address, &ready, &relay, &rotation.handover),
-    );
+    let served = listen::begin(settings, address, &ready, &relay, &rotation.handover);
+    let backups = Backups::new(settings, &name, &http, &init, &wake, served);
     let database = Database::new(
         settings.k3s.datastore.clone(),
         k3s.passwords.server.clone(),

@@ -9,12 +9,12 @@
 //! | ports, repairs | `host/probes.rs` | after the host was prepared | see there | |
 //! | clock, disk | `host/probes.rs` | after the machine was measured | up to 10 min | |
 //! | path MTU | `host/path_mtu.rs` | after the machine was measured | 1 h | |
-//! | backups | `backup/mod.rs` | with the cluster token | 5 s | |
-//! | heartbeat | `backup/mod.rs` | with automatic restores | 60 s | |
+//! | search for backups | `backup/probes.rs` | with a store, and without a cluster | 20 s | |
+//! | heartbeat | `backup/probes.rs` | on a server that serves, with automatic restores | 60 s | |
 //!
 //! The jobs: preparing the host (`host/mod.rs`), a drain (`heal/survey.rs`), a check of the local k3s
 //! (`restart/trial.rs`), a reset of etcd (`recover.rs`), asking for a new token (`token/rotation.rs`), an
-//! Event (`report/events.rs`), and the three downloads in `upgrade/`.
+//! Event (`report/events.rs`), a backup step (`backup/worker.rs`), and the three downloads in `upgrade/`.
 //!
 //! Tasks with their own timing: the floating address and its proxies (`address/`), gossip, discovery, the
 //! HTTP listeners (`listen.rs`, `report/metrics.rs`), and measuring discarded data (`report/reporter.rs`).

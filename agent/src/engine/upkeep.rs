@@ -58,7 +58,7 @@ impl Real {
             self.survey.forget_drain(&self.node.name);
         }
         self.host.run_probes(&self.settings);
-        self.backups.run_probes();
+        self.backups.run_probes(seen);
         self.steer_trial(seen);
         self.k3s.stage_images(seen.now);
         self.database.run_if(tasks::inspects_database(&seen.record, &self.settings));

@@ -367,6 +367,7 @@ impl State {
                 // Start timeouts are not modelled.
                 trying_for: Duration::ZERO,
                 gave_up: None,
+                serving_since: None,
             },
             checks,
             members: asked
@@ -379,6 +380,7 @@ impl State {
                 ..muster_core::decide::heal::HealSeen::default()
             }),
             discovery: DiscoverySeen::default(),
+            backups: None,
         }
     }
 

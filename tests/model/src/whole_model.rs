@@ -49,6 +49,7 @@ impl Whole {
                 Act::PrepareHost
                 | Act::HoldAddress { .. }
                 | Act::FetchK3s
+                | Act::Backup { .. }
                 | Act::Check { .. }
                 | Act::AskMembers { .. }
                 | Act::Enable { .. }

@@ -202,6 +202,7 @@ impl Door for One<'_> {
             heal: HealReadings { wal: k3s.server_data.clone(), restore, ..HealReadings::default() },
             k3s,
             discovery: DiscoverySeen::default(),
+            backups: None,
         };
         if self.world.heals.is_some() {
             self.read_healing(&mut readings);
@@ -343,6 +344,7 @@ impl Door for One<'_> {
         self.world.check_routine_act(number, &act);
         let outcome = match act {
             Act::PrepareHost | Act::FetchK3s => Outcome::Done,
+            Act::Backup { .. } => Outcome::Begun,
             Act::HoldAddress { may } => {
                 self.world.hold_address(number, may);
                 Outcome::Done

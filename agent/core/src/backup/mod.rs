@@ -2,6 +2,8 @@
 
 mod name;
 mod restorer;
+mod seen;
 
 pub use name::{DAY, HOUR, made_at};
 pub use restorer::Restorer;
+pub use seen::BackupsSeen;

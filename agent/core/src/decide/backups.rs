@@ -1,61 +1,136 @@
-//! Which machine makes the next backup, keeps a copy of it, or tests it.
+//! When this machine makes, copies, tests, uploads or prunes backups. It does one of these at a time.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::backup::{DAY, HOUR, made_at};
-use crate::gossip::{Claim, Role};
-use crate::types::{ClusterId, NodeId, Phase};
+use super::observed::Observed;
+use super::plan::{BackupStep, Plan};
+use crate::backup::{BackupsSeen, DAY, HOUR, made_at};
+use crate::config::Settings;
+use crate::gossip::{BackupClaim, Role};
+use crate::types::{Datastore, NodeId, Phase};
 
+/// How long a server must have served before its first backup. A new cluster has nothing to lose.
+const FIRST_BACKUP_DELAY: Duration = Duration::from_secs(600);
 /// How long the next server waits for the one before it.
 const TAKEOVER_DELAY: Duration = Duration::from_secs(180);
-
+/// The pause after a failure. Another server steps in sooner.
+const RETRY_DELAY: Duration = Duration::from_secs(300);
+/// The pause after a backup was made or copied. With a wrong clock, the next one may be due at once.
+const MIN_INTERVAL: Duration = Duration::from_secs(5);
 /// How far a clock may be ahead. A backup with a later time does not count.
 const MAX_CLOCK_LEAD: i64 = 600;
 
-/// The backup state of one machine, which may be this one.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BackupHolder {
-    pub id: NodeId,
+/// A machine that keeps backups. It may be this one.
+struct Holder<'a> {
+    id: &'a NodeId,
+    address: IpAddr,
     /// Its failure domain.
-    pub zone: String,
-    pub server: bool,
+    zone: &'a str,
+    server: bool,
     /// Whether it is currently serving as a server.
-    pub serves: bool,
-    /// The newest complete backup on its disk, if any.
-    pub newest: Option<String>,
-    /// When it last tested a backup, in seconds since 1970.
-    pub drilled: Option<i64>,
+    serves: bool,
+    has: &'a BackupClaim,
 }
 
-impl BackupHolder {
-    /// Reads a machine's claim. None if it belongs to another cluster, or is an agent that keeps no backups.
-    pub fn of(claim: &Claim, cluster: &ClusterId) -> Option<Self> {
-        let said = claim.backup.as_ref()?;
-        let newest = said.newest.as_str();
-        let serves = claim.serves() && claim.phase == Phase::Serving;
-        claim.is_of(cluster).then(|| Self {
-            id: claim.owner.clone(),
-            zone: claim.zone.clone(),
+struct Case<'a> {
+    seen: &'a Observed,
+    settings: &'a Settings,
+    here: &'a BackupsSeen,
+    /// The cluster's live machines that keep backups, and this one.
+    all: Vec<Holder<'a>>,
+}
+
+/// The first step that is due counts.
+const STEPS: &[fn(&Case<'_>) -> Option<BackupStep>] = &[prune, make_or_copy, test, upload];
+
+pub(super) fn next_step(seen: &Observed, settings: &Settings, plan: &Plan) -> Option<BackupStep> {
+    let here = seen.backups.as_ref().filter(|here| !here.busy)?;
+    let others = seen.live_in(seen.record.certificate.as_ref()?).filter_map(|claim| {
+        Some(Holder {
+            has: claim.backup.as_ref()?,
+            id: &claim.owner,
+            address: claim.address,
+            zone: &claim.zone,
             server: claim.role == Role::Server,
-            serves,
-            newest: made_at(newest).map(|_| newest.to_owned()),
-            drilled: said.drilled,
+            serves: claim.serves() && claim.phase == Phase::Serving,
         })
+    });
+    let own = Holder {
+        has: &here.own,
+        id: &seen.node.id,
+        address: seen.node.address,
+        zone: seen.zone(settings),
+        server: plan.role == Role::Server,
+        serves: seen.serves() && plan.phase == Phase::Serving,
+    };
+    let case = Case { seen, settings, here, all: others.chain([own]).collect() };
+    STEPS.iter().find_map(|step| step(&case))
+}
+
+fn prune(case: &Case<'_>) -> Option<BackupStep> {
+    case.here.changed.then(|| BackupStep::Prune { keep: proven(&case.all) })
+}
+
+fn make_or_copy(case: &Case<'_>) -> Option<BackupStep> {
+    let Case { seen, settings, here, all } = case;
+    let pause = |failed| if failed { RETRY_DELAY } else { MIN_INTERVAL };
+    if here.attempted.is_some_and(|(at, failed)| seen.age(at) < pause(failed)) {
+        return None;
     }
+    let settled = seen.age(seen.watch.serving_since) >= FIRST_BACKUP_DELAY;
+    if settled && is_due(&seen.node.id, all, settings.backups.every, here.now_unix) {
+        return Some(BackupStep::Make);
+    }
+    let id = fetches(&seen.node.id, all, settings.backups.copies, here.now_unix)?;
+    Some(BackupStep::Copy { id: id.to_owned(), from: others_with(case, id) })
+}
+
+fn test(case: &Case<'_>) -> Option<BackupStep> {
+    let Case { seen, here, all, .. } = case;
+    // With an external database, a backup holds only files.
+    if seen.datastore() == Datastore::Database
+        || here.tested_unix.is_some_and(|at| here.now_unix.saturating_sub(at) < DAY)
+        || !drills(&seen.node.id, all, here.started_unix, here.now_unix)
+    {
+        return None;
+    }
+    let id = newest(all, here.now_unix)?;
+    Some(BackupStep::Test { id: id.to_owned(), from: others_with(case, id) })
+}
+
+fn upload(case: &Case<'_>) -> Option<BackupStep> {
+    let id = case.here.unstored.as_ref()?;
+    // A newer backup does not wait for the pause of an earlier one.
+    let failed = case.here.upload_failed.as_ref().filter(|(_, failed)| failed == id);
+    let paused = failed.is_some_and(|(at, _)| case.seen.age(*at) < RETRY_DELAY);
+    (!paused).then(|| BackupStep::Upload { id: id.clone(), keep: proven(&case.all) })
+}
+
+/// The addresses of the other machines that have a backup.
+fn others_with(case: &Case<'_>, id: &str) -> Vec<IpAddr> {
+    let others = case.all.iter().filter(|one| *one.id != case.seen.node.id && one.has.newest == id);
+    others.map(|one| one.address).collect()
+}
+
+/// The last backup that passed a test on any machine. It is kept until another one passes.
+fn proven(all: &[Holder<'_>]) -> Option<String> {
+    let passed = all.iter().filter_map(|one| one.has.drilled.zip(one.has.proven.as_ref()));
+    passed.max().map(|(_, id)| id.clone())
 }
 
 /// The newest backup across all machines. Ignores backups that a wrong clock dated into the future.
-fn newest(all: &[BackupHolder], now_unix: i64) -> Option<&str> {
-    let names = all.iter().filter_map(|one| one.newest.as_deref());
+fn newest<'a>(all: &[Holder<'a>], now_unix: i64) -> Option<&'a str> {
+    let names = all.iter().map(|one| one.has.newest.as_str());
     let made = names.filter_map(|name| Some((made_at(name)?, name)));
     made.filter(|(at, _)| *at <= now_unix + MAX_CLOCK_LEAD).max().map(|(_, name)| name)
 }
 
 /// Whether this machine makes a backup now. `all` includes this machine. The servers take turns: if one makes
 /// no backup, the next one does.
-pub fn is_due(me: &NodeId, all: &[BackupHolder], every: Duration, now_unix: i64) -> bool {
-    let mut serving: Vec<&NodeId> = all.iter().filter(|one| one.serves).map(|one| &one.id).collect();
+fn is_due(me: &NodeId, all: &[Holder<'_>], every: Duration, now_unix: i64) -> bool {
+    let mut serving: Vec<&NodeId> = all.iter().filter(|one| one.serves).map(|one| one.id).collect();
     serving.sort();
     let Some(place) = serving.iter().position(|id| *id == me) else { return false };
     let Some(made) = newest(all, now_unix).and_then(made_at) else { return place == 0 };
@@ -65,118 +140,28 @@ pub fn is_due(me: &NodeId, all: &[BackupHolder], every: Duration, now_unix: i64)
 
 /// Whether this machine tests the newest backup now. One machine does so every week, agents first. If it
 /// cannot, the next one does. `since` is the time when this machine began to check.
-pub fn drills(me: &NodeId, all: &[BackupHolder], since_unix: i64, now_unix: i64) -> bool {
+fn drills(me: &NodeId, all: &[Holder<'_>], since_unix: i64, now_unix: i64) -> bool {
     if newest(all, now_unix).is_none() {
         return false;
     }
-    let mut order: Vec<&BackupHolder> = all.iter().collect();
-    order.sort_by_key(|one| (one.server, &one.id));
-    let Some(place) = order.iter().position(|one| one.id == *me) else { return false };
-    let last = all.iter().filter_map(|one| one.drilled).filter(|at| *at <= now_unix + MAX_CLOCK_LEAD).max();
+    let mut order: Vec<&Holder<'_>> = all.iter().collect();
+    order.sort_by_key(|one| (one.server, one.id));
+    let Some(place) = order.iter().position(|one| one.id == me) else { return false };
+    let last =
+        all.iter().filter_map(|one| one.has.drilled).filter(|at| *at <= now_unix + MAX_CLOCK_LEAD).max();
     let due = last.map_or(since_unix + HOUR, |last| last + 7 * DAY);
     now_unix >= due + 6 * HOUR * place as i64
 }
 
-/// The backup that this machine fetches, and from whom. Agents come first, and machines in zones that have no
-/// copy yet.
-pub fn fetches<'a>(
-    me: &NodeId,
-    all: &'a [BackupHolder],
-    copies: usize,
-    now_unix: i64,
-) -> Option<(&'a str, Vec<&'a NodeId>)> {
+/// The backup that this machine fetches. Agents come first, and machines in zones that have no copy yet.
+fn fetches<'a>(me: &NodeId, all: &[Holder<'a>], copies: usize, now_unix: i64) -> Option<&'a str> {
     let newest = newest(all, now_unix)?;
-    let has = |one: &&BackupHolder| one.newest.as_deref() == Some(newest);
-    let holders: Vec<&BackupHolder> = all.iter().filter(has).collect();
+    let (holders, mut others): (Vec<_>, Vec<_>) = all.iter().partition(|one| one.has.newest == newest);
     let missing = (copies + 1).saturating_sub(holders.len());
-    let zones: BTreeSet<&str> = holders.iter().map(|one| one.zone.as_str()).collect();
-    let mut others: Vec<&BackupHolder> = all.iter().filter(|one| !has(one)).collect();
-    others.sort_by_key(|one| (zones.contains(one.zone.as_str()), one.server, &one.id));
-    let mine = others.iter().take(missing).any(|one| one.id == *me);
-    mine.then(|| (newest, holders.into_iter().map(|one| &one.id).collect()))
+    let zones: BTreeSet<&str> = holders.iter().map(|one| one.zone).collect();
+    others.sort_by_key(|one| (zones.contains(one.zone), one.server, one.id));
+    others.iter().take(missing).any(|one| one.id == me).then_some(newest)
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::founding::testing::id;
-
-    const NOW: i64 = 1_797_714_000;
-
-    fn named(ago: i64) -> String {
-        let at = time::OffsetDateTime::from_unix_timestamp(NOW - ago).unwrap();
-        let (hour, minute, second) = at.to_hms();
-        format!(
-            "{}{:02}{:02}T{hour:02}{minute:02}{second:02}Z-010203",
-            at.year(),
-            u8::from(at.month()),
-            at.day()
-        )
-    }
-
-    fn holder(n: u8, zone: &str, server: bool, newest: Option<i64>) -> BackupHolder {
-        BackupHolder {
-            id: id(n),
-            zone: zone.into(),
-            server,
-            serves: server,
-            newest: newest.map(named),
-            drilled: None,
-        }
-    }
-
-    #[test]
-    fn one_server_makes_it_and_the_next_one_steps_in() {
-        let hour = Duration::from_secs(3_600);
-        let due = |newest: Option<i64>| -> Vec<u8> {
-            let mut all: Vec<BackupHolder> = (1..=3).map(|n| holder(n, "", true, None)).collect();
-            all.push(holder(4, "", false, newest));
-            let mut due: Vec<u8> = (1..=4).filter(|n| is_due(&id(*n), &all, hour, NOW)).collect();
-            due.sort_by_key(|n| id(*n));
-            due
-        };
-        let mut servers = [1, 2, 3];
-        servers.sort_by_key(|n| id(*n));
-        assert_eq!(due(None), servers[..1], "none yet");
-        for (age, count) in [(0, 0), (3_599, 0), (3_600, 1), (3_779, 1), (3_780, 2), (3_960, 3)] {
-            assert_eq!(due(Some(age)), servers[..count], "{age}");
-        }
-        // A clock that is a year ahead must not stop all backups.
-        assert_eq!(due(Some(-30 * DAY)), servers[..1]);
-    }
-
-    #[test]
-    fn two_others_fetch_it_first_those_of_other_zones_without_a_servers_work() {
-        let all = [
-            holder(1, "a", true, Some(10)),
-            holder(2, "b", true, Some(4_000)),
-            holder(3, "a", false, None),
-            holder(4, "b", false, None),
-            holder(5, "c", true, None),
-        ];
-        let fetching = |copies: usize| -> Vec<u8> {
-            (1..=5).filter(|n| fetches(&id(*n), &all, copies, NOW).is_some()).collect()
-        };
-        assert_eq!(fetching(0), [0_u8; 0]);
-        assert_eq!(fetching(1), [4]);
-        assert_eq!(fetching(2).len(), 2);
-        assert_eq!(fetching(9), [2, 3, 4, 5]);
-        assert_eq!(fetches(&id(4), &all, 2, NOW), Some((named(10).as_str(), vec![&id(1)])));
-    }
-
-    #[test]
-    fn one_machine_tries_a_backup_every_week_and_the_next_one_steps_in() {
-        let drilling = |drilled: Option<i64>, since: i64| -> Vec<u8> {
-            let mut all =
-                vec![holder(1, "", true, Some(10)), holder(2, "", false, None), holder(3, "", true, None)];
-            all[0].drilled = drilled.map(|ago| NOW - ago);
-            (1..=3).filter(|n| drills(&id(*n), &all, NOW - since, NOW)).collect()
-        };
-        assert_eq!(drilling(None, 60), [0_u8; 0], "a machine that has just begun");
-        assert_eq!(drilling(None, HOUR), [2]);
-        assert_eq!(drilling(None, 20 * HOUR), [1, 2, 3]);
-        assert_eq!(drilling(Some(6 * DAY), 30 * DAY), [0_u8; 0]);
-        assert_eq!(drilling(Some(7 * DAY), 30 * DAY), [2]);
-        assert!(!drills(&id(2), &[holder(2, "", false, None)], 0, NOW), "there is no backup");
-    }
-}
+mod tests;

@@ -82,6 +82,7 @@ pub fn asks(act: &Act) -> Vec<Question> {
         Act::PrepareHost
         | Act::HoldAddress { .. }
         | Act::FetchK3s
+        | Act::Backup { .. }
         | Act::FetchMuster { .. }
         | Act::TryMuster
         | Act::ChangeToken { .. }
@@ -125,6 +126,8 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
         | Act::Check { .. }
         | Act::AskMembers { .. }
         | Act::Seal { .. } => Ok(()),
+        // Pruning deletes only expired backups, and never the newest.
+        Act::Backup { .. } => Ok(()),
         // k3s's own gate checks the ledger at every start.
         Act::Enable { .. } => Ok(()),
         // Write `cluster-init` only if the ledger allows it.

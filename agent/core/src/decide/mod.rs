@@ -5,7 +5,7 @@
 //! reads the world through `view.rs`, and no rule calls another one.
 
 pub mod address;
-pub mod backups;
+mod backups;
 mod by_hand;
 mod database;
 mod drill;
@@ -51,7 +51,7 @@ pub use observed::{
     AddressSeen, AnnulRequest, Binary, DiscoverySeen, HostSeen, K3sSeen, Learner, NodeFacts, Observed,
     SourceSeen, UnitSeen, Watch,
 };
-pub use plan::{Act, K3sWanted, Plan, TokenStep};
+pub use plan::{Act, BackupStep, K3sWanted, Plan, TokenStep};
 pub use readings::{Drains, HealReadings, Memory, OwnNode, Readings, SurveyReading, TrialReading};
 pub use report::{Outcome, Report};
 pub use since::Since;
@@ -129,6 +129,9 @@ pub fn decide(seen: &Observed, settings: &Settings) -> Plan {
         }
     }
     plan.acts.splice(0..0, address::hold(seen, settings).into_iter().chain(token::change(seen, settings)));
+    // A backup step only starts a task, so it delays no other step. It comes first, so that none blocks it.
+    let backup = backups::next_step(seen, settings, &plan);
+    plan.acts.splice(0..0, backup.map(|step| Act::Backup { step }));
     plan
 }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::heal::HealSeen;
+use crate::backup::BackupsSeen;
 use crate::database::DatabaseSeen;
 use crate::founding::{HashedParameters, PermissionSeen};
 use crate::gossip::PeerView;
@@ -51,6 +52,8 @@ pub struct Observed {
     pub heal: Arc<HealSeen>,
     /// The results of peer discovery.
     pub discovery: DiscoverySeen,
+    /// None if backups are off, and on a machine with a worker token.
+    pub backups: Option<BackupsSeen>,
 }
 
 impl Observed {
@@ -199,6 +202,8 @@ pub struct Watch {
     pub failed_joins: u32,
     /// When it last moved its data aside.
     pub discarded_at: Duration,
+    /// Since when its member has voted and its API has been ready.
+    pub serving_since: Option<Duration>,
 }
 
 /// The state of the k3s binary.

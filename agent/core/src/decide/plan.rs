@@ -61,6 +61,32 @@ pub enum TokenStep {
     RemoveOldPasswords,
 }
 
+/// One piece of work on backups. It runs in the background, and never fails a plan.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum BackupStep {
+    /// Delete the expired backups on this disk, except `keep`.
+    Prune {
+        keep: Option<String>,
+    },
+    Make,
+    /// Copy a backup from one of these machines.
+    Copy {
+        id: String,
+        from: Vec<IpAddr>,
+    },
+    /// Restore a backup in a sandbox, preferably a copy from one of these machines.
+    Test {
+        id: String,
+        from: Vec<IpAddr>,
+    },
+    /// Put a backup into the store, and delete the expired ones there, except `keep`.
+    Upload {
+        id: String,
+        keep: Option<String>,
+    },
+}
+
 /// One step. All steps are idempotent. Irreversible ones have a guard that is checked just before they run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case", tag = "do")]
@@ -133,6 +159,8 @@ pub enum Act {
         /// The attempt number within that decision.
         attempt: u32,
     },
+    /// Begin to make, copy, test, upload or prune backups.
+    Backup { step: BackupStep },
     /// Fetch a backup and let k3s create a provisional cluster from it.
     Restore {
         backup: String,

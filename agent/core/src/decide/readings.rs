@@ -13,6 +13,7 @@ use super::heal::{
 };
 use super::since::{Since, Watcher};
 use super::{AddressSeen, AnnulRequest, DiscoverySeen, HostSeen, K3sSeen, NodeFacts, Observed, database};
+use crate::backup::BackupsSeen;
 use crate::config::Settings;
 use crate::database::DatabaseSeen;
 use crate::founding::{HashedParameters, PermissionSeen};
@@ -43,6 +44,7 @@ pub struct Readings {
     pub k3s: K3sSeen,
     pub database: Known<DatabaseSeen>,
     pub discovery: DiscoverySeen,
+    pub backups: Option<BackupsSeen>,
     pub heal: HealReadings,
 }
 
@@ -110,6 +112,7 @@ pub struct TrialReading {
 pub struct Memory {
     watcher: Watcher,
     since: Since,
+    serving_since: Option<Duration>,
     trial: Trial,
     settings_trial: SettingsTrial,
     settings_version: u64,
@@ -125,6 +128,7 @@ impl Memory {
         Self {
             watcher: Watcher::new(now),
             since,
+            serving_since: None,
             trial,
             settings_trial,
             settings_version: 0,
@@ -160,12 +164,16 @@ impl Memory {
             members: readings.members,
             members_are_fresh: readings.members_are_fresh,
             api: readings.api,
+            backups: readings.backups,
             // The healing facts are derived from all the others, below.
             heal: Arc::default(),
         };
         if settings.k3s.datastore.is_some() {
             database::complete(&mut seen);
         }
+        // Not in the watcher: with a database, only the completed facts show whether a server serves.
+        self.serving_since = seen.serves().then(|| self.serving_since.unwrap_or(now));
+        seen.watch.serving_since = self.serving_since;
         let trial = heal.trial.take();
         let mut heal = heal.interpret(&seen);
         if let Some(trial) = trial {

@@ -15,6 +15,12 @@ pub fn reads_vitals(seen: &Observed) -> bool {
     seen.record.is_member_server() && seen.k3s.voter.yes().is_some()
 }
 
+/// Whether it records in the backup store that the cluster serves. A server that is still joining does so, too.
+pub fn writes_heartbeat(seen: &Observed) -> bool {
+    let joins = matches!(seen.record.data, Data::Joining { role: Role::Server, .. });
+    seen.serves() || joins && seen.k3s.serves()
+}
+
 /// Whether it inspects the external database: it is a server, or may become one.
 pub fn inspects_database(record: &Record, settings: &Settings) -> bool {
     let agent = matches!(

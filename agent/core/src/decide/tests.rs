@@ -81,6 +81,7 @@ pub(super) fn alone(settings: &Settings) -> Observed {
         k3s: quiet(),
         heal: Arc::default(),
         discovery: DiscoverySeen::default(),
+        backups: None,
     }
 }
 

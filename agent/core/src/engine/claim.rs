@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use crate::config::Settings;
 use crate::decide::{Observed, Plan, heal, permission_claim, release, requested_backup};
-use crate::gossip::{Ask, BackupClaim, Claim, Fitness, RefusalClaim, RestartClaim, Role, TokenClaim};
+use crate::gossip::{Ask, Claim, Fitness, RefusalClaim, RestartClaim, Role, TokenClaim};
 use crate::identity::IdentityHashes;
 use crate::ledger::{Data, Record};
 use crate::types::{Known, Phase, Rule};
@@ -18,7 +18,6 @@ pub struct OwnFacts {
     /// The request that the previous tick refused.
     pub refusal: Option<Box<RefusalClaim>>,
     pub pods_by_route: bool,
-    pub backup: Option<BackupClaim>,
     /// The tokens that gossip uses now, and the retired ones.
     pub token: TokenClaim,
 }
@@ -84,7 +83,7 @@ pub fn build_claim(
         balances: settings.balances && record.data == Data::None,
         answers: true,
         ending: seen.heal.requests.notice.is_some(),
-        backup: own.backup,
+        backup: seen.backups.as_ref().map(|backups| backups.own.clone()),
         restores: requested_backup(seen).filter(|_| record.certificate.is_none()),
         asks,
         why: asks.map_or_else(|| blocking(plan), |asks| asks.rule().into()),

@@ -68,8 +68,8 @@ pub async fn tick<W: World>(world: &mut W, settings: &Settings) -> Report {
             Ok(written) => plan.commit = Some(Box::new(written)),
             Err(why) => {
                 plan.why.insert(0, why);
-                // Releasing the address needs no ledger.
-                plan.acts.retain(|act| *act == Act::HoldAddress { may: false });
+                // Backups and releasing the address need no ledger.
+                plan.acts.retain(|act| matches!(act, Act::Backup { .. } | Act::HoldAddress { may: false }));
                 plan.wake = Duration::from_secs(1);
             }
         }
@@ -124,6 +124,7 @@ fn rule_of(act: &Act) -> Rule {
         }
         Act::ResetEtcd { .. } => Rule::RecoveryResetFailed,
         Act::Restore { .. } | Act::Seal { .. } => Rule::RestoreFailed,
+        Act::Backup { .. } => Rule::BackupFailed,
         Act::Discard { .. } => Rule::DiscardFailed,
         Act::RemoveNode { .. } => Rule::NodeRemovalRefused,
         Act::Retire { .. } => Rule::ChangingRole,

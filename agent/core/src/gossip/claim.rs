@@ -111,7 +111,7 @@ pub struct Fitness {
 }
 
 /// The part of a claim about backups.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BackupClaim {
     /// The newest complete backup on its disk; empty if there is none.
     #[serde(default, skip_serializing_if = "String::is_empty")]

@@ -85,7 +85,7 @@ struct BackupRow<'a> {
 pub(super) fn backup(ctx: &Invocation, command: BackupCommand) -> anyhow::Result<u8> {
     // In the sandbox there is neither a configuration nor a token.
     if let BackupCommand::Count { room } = &command {
-        runtime()?.block_on(drill::count(room)).map_err(|cause| anyhow!(cause))?;
+        runtime()?.block_on(drill::count(room))?;
         return Ok(DONE);
     }
     let settings = ctx.settings_here()?;
@@ -187,7 +187,7 @@ pub(super) fn taken(ctx: &Invocation, settings: &Settings) -> anyhow::Result<Abo
     let maker = BackupMaker::new(settings, &status.node.name).context(WORKS_ONLY)?;
     let taken =
         runtime()?.block_on(maker.make(&Http::new(), &certificate, &status.k3s.version, Reason::Hand));
-    taken.map_err(|cause| anyhow!("no backup was made: {cause}"))
+    taken.map_err(|cause| anyhow!("no backup was made: {cause:#}"))
 }
 
 fn now(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
@@ -346,7 +346,7 @@ pub(super) fn bring_back(
     let backup_dir = BackupDir::new(&settings.state_dir);
     let finder = Finder { backup_dir, key, store: store(settings)?, http: Arc::new(Http::new()) };
     let drilled = runtime()?.block_on(drill::run(settings, &finder, &id, &peers, init.as_ref()));
-    drilled.map_err(|cause| anyhow!("backup {id} cannot be tested on this machine: {cause}"))
+    drilled.map_err(|cause| anyhow!("backup {id} cannot be tested on this machine: {cause:#}"))
 }
 
 fn verify(ctx: &Invocation, settings: &Settings, id: &str) -> anyhow::Result<u8> {
@@ -405,7 +405,7 @@ impl LocalBackup {
         let finder =
             Finder { backup_dir: backup_dir.clone(), key: key.clone(), store, http: Arc::new(Http::new()) };
         let path = runtime.block_on(finder.find(&id, &peers, scratch.path())).map_err(|cause| {
-            anyhow!("backup {id} is not on this machine, and could not be fetched: {cause}; see muster backup list")
+            anyhow!("backup {id} is not on this machine, and could not be fetched: {cause:#}; see muster backup list")
         })?;
         Ok(Self { backup_dir, id, path, key, _scratch: scratch })
     }
@@ -449,7 +449,7 @@ fn later<'a>(in_status: Option<&'a str>, on_disk: Option<&'a str>) -> Option<&'a
 }
 
 fn store(settings: &Settings) -> anyhow::Result<Option<Arc<Store>>> {
-    Ok(Store::new(settings).map_err(|cause| anyhow!(cause))?.map(Arc::new))
+    Ok(Store::new(settings)?.map(Arc::new))
 }
 
 #[cfg(test)]

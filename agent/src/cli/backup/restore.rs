@@ -107,7 +107,7 @@ pub(crate) fn all_lost(
 ) -> anyhow::Result<u8> {
     let settings = ctx.settings()?;
     settings.backup_key().context(WORKS_ONLY)?;
-    let store = Store::new(&settings).map_err(|cause| anyhow!(cause))?;
+    let store = Store::new(&settings)?;
     let store = store.with_context(|| {
         let anew = match record.certificate {
             Some(_) => "muster founding annul",

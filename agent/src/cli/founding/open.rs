@@ -14,7 +14,7 @@ use crate::types::Known;
 
 /// The store's newest backup. If one exists, only an operator may allow an empty cluster.
 fn backups(settings: &Settings) -> anyhow::Result<Known<NewestBackup>> {
-    let Some(store) = Store::new(settings).map_err(|cause| anyhow!(cause))? else { return Ok(Known::Absent) };
+    let Some(store) = Store::new(settings)? else { return Ok(Known::Absent) };
     Ok(match runtime()?.block_on(store.list()) {
         Ok(all) => all.into_iter().last().map_or(Known::Absent, |newest| {
             Known::Yes(NewestBackup { id: newest.id, era: 0, silent_for: Known::Absent })

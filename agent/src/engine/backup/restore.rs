@@ -5,13 +5,15 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use anyhow::{bail, ensure};
+
 use crate::backup::pack::{self, SNAPSHOT};
 use crate::backup::store::{ClaimResult, Restorer, Store};
 use crate::backup::{Finder, snapshot};
 use crate::decide::K3sWanted;
 use crate::edge::fs;
 use crate::engine::Real;
-use crate::engine::recover::start;
+use crate::engine::recover::{Taken, restore_files, start};
 use crate::engine::{Outcome, requests};
 use crate::founding::OpenRequest;
 use crate::k3s::Paths;
@@ -22,11 +24,6 @@ use crate::k3s::data::reset::{self, ResetFiles, restored};
 use crate::k3s::etcd::bootstrap;
 use crate::k3s::passwords::PasswordHistory;
 use crate::types::{Secret, chain, lock};
-
-/// The files of the reset under this ballot. A recovery has numbers from 1.
-pub(crate) fn restore_files(paths: &Paths, ballot: u64) -> ResetFiles {
-    ResetFiles::new(paths, 0, u32::try_from(ballot).unwrap_or(u32::MAX))
-}
 
 /// The inputs of a restore.
 struct RestoreJob {
@@ -101,7 +98,7 @@ impl Real {
         self.reset.begin(&self.wake, async move {
             let log = job.files.log.clone();
             job.prepare().await?;
-            start(init.as_ref(), &log).await.map_err(stopped)
+            start(init.as_ref(), &log).await
         });
         Outcome::Begun
     }
@@ -124,108 +121,88 @@ impl Real {
             Some(store) => seal(&store, backup, &self.restorer()).await,
             None => Ok(()),
         };
-        self.reset.restorer = done.as_ref().err().and_then(|(_, other)| other.clone());
+        self.reset.restorer = done.as_ref().err().and_then(Taken::by);
         match done {
             Ok(()) => {
                 self.reset.sealed = Some(backup.to_owned());
                 self.wake.notify_one();
                 Outcome::Done
             }
-            Err((cause, _)) => Outcome::Failed(cause),
+            Err(cause) => Outcome::Failed(format!("{cause:#}")),
         }
     }
 }
 
-/// Why this machine does not restore, and which machine does, if any.
-pub(crate) type Stopped = (String, Option<String>);
-
-pub(crate) fn stopped(cause: impl std::fmt::Display) -> Stopped {
-    (cause.to_string(), None)
-}
-
-async fn seal(store: &Store, backup: &str, me: &Restorer) -> Result<(), Stopped> {
-    let all = store.list().await.map_err(stopped)?;
+async fn seal(store: &Store, backup: &str, me: &Restorer) -> anyhow::Result<()> {
+    let all = store.list().await?;
     let Some(stored) = all.iter().find(|one| one.id == backup) else { return Ok(()) };
-    match store.seal(&stored.cluster, me).await.map_err(stopped)? {
+    match store.seal(&stored.cluster, me).await? {
         ClaimResult::Ours | ClaimResult::Untold => Ok(()),
-        ClaimResult::By(other) => Err(taken_by(&other)),
+        ClaimResult::By(other) => bail!(Taken(other.name)),
     }
-}
-
-fn taken_by(other: &Restorer) -> Stopped {
-    (format!("{} restores this cluster, or has done so", other.name), Some(other.name.clone()))
 }
 
 impl RestoreJob {
-    async fn prepare(self) -> Result<(), Stopped> {
+    async fn prepare(self) -> anyhow::Result<()> {
         if let Some(store) = self.finder.store.clone() {
             self.take_right(&store).await?;
         }
-        let scratch = self.finder.backup_dir.scratch_dir().map_err(stopped)?;
-        let file = self.finder.find(&self.backup, &self.peers, scratch.path()).await.map_err(stopped)?;
-        let laid = tokio::task::spawn_blocking(move || self.lay_out(&scratch, &file)).await;
-        laid.map_err(stopped)?.map_err(stopped)
+        let scratch = self.finder.backup_dir.scratch_dir()?;
+        let file = self.finder.find(&self.backup, &self.peers, scratch.path()).await?;
+        tokio::task::spawn_blocking(move || self.lay_out(&scratch, &file)).await?
     }
 
     /// Keeps two halves of a partitioned network from both restoring the cluster.
-    async fn take_right(&self, store: &Store) -> Result<(), Stopped> {
-        let all = store.list().await.map_err(stopped)?;
+    async fn take_right(&self, store: &Store) -> anyhow::Result<()> {
+        let all = store.list().await?;
         // No other machine can restore a backup that exists only here.
         let Some(stored) = all.iter().find(|one| one.id == self.backup) else { return Ok(()) };
         let claimed = store.claim(&stored.cluster, &self.me, &self.heard, self.replaces.as_deref()).await;
-        match claimed.map_err(stopped)? {
+        match claimed? {
             ClaimResult::Ours => Ok(()),
             ClaimResult::Untold if self.asked => {
-                store.claim_for_operator(&stored.cluster, &self.me).await.map_err(stopped)
+                Ok(store.claim_for_operator(&stored.cluster, &self.me).await?)
             }
-            ClaimResult::Untold => Err(stopped(
+            ClaimResult::Untold => bail!(
                 "this store cannot tell whether another machine does the same. Run muster recover --from \
-                 latest instead",
-            )),
-            ClaimResult::By(other) => Err(taken_by(&other)),
+                 latest instead"
+            ),
+            ClaimResult::By(other) => bail!(Taken(other.name)),
         }
     }
 
     /// Puts the snapshot and k3s's files in place, after removing what an earlier attempt left.
-    fn lay_out(self, scratch: &tempfile::TempDir, file: &std::path::Path) -> Result<(), String> {
-        let said = |error: &dyn std::fmt::Display| error.to_string();
+    fn lay_out(self, scratch: &tempfile::TempDir, file: &std::path::Path) -> anyhow::Result<()> {
         let room = scratch.path().join("open");
-        fs::create_directory(&room, 0o700).map_err(|error| said(&error))?;
-        let (about, manifest) =
-            pack::open(file, &self.finder.key, Some(&room)).map_err(|error| said(&error))?;
-        if about.id != self.backup {
-            return Err(format!("the file of backup {} holds {}", self.backup, about.id));
-        }
-        if !manifest.has_cluster() {
-            return Err(format!(
-                "backup {} is of a cluster in an external database, and holds files alone",
-                about.id
-            ));
-        }
-        if !manifest.opens_with(&self.history) {
-            return Err(format!(
-                "backup {} needs the k3s token that it was made with, and this machine has another",
-                about.id
-            ));
-        }
-        crate::k3s::step::restores(&about.k3s, &self.k3s)?;
+        fs::create_directory(&room, 0o700)?;
+        let (about, manifest) = pack::open(file, &self.finder.key, Some(&room))?;
+        let id = &about.id;
+        ensure!(*id == self.backup, "the file of backup {} holds {id}", self.backup);
+        ensure!(
+            manifest.has_cluster(),
+            "backup {id} is of a cluster in an external database, and holds files alone"
+        );
+        ensure!(
+            manifest.opens_with(&self.history),
+            "backup {id} needs the k3s token that it was made with, and this machine has another"
+        );
+        crate::k3s::step::restores(&about.k3s, &self.k3s).map_err(anyhow::Error::msg)?;
         // The machines in the backup are gone.
         let target = restored(&self.paths, &self.backup);
         let rekey = |entries| bootstrap::for_restore(entries, &[&self.passwords], &self.history);
-        snapshot::prepare(&room.join(SNAPSHOT), &target, &snapshot::is_of_a_machine, &rekey)
-            .map_err(|error| said(&error))?;
+        snapshot::prepare(&room.join(SNAPSHOT), &target, &snapshot::is_of_a_machine, &rekey)?;
         let server = self.paths.data_dir.join("server");
-        fs::remove_tree(&server).map_err(|error| said(&error))?;
-        fs::remove(&self.files.log).map_err(|error| said(&error))?;
-        fs::create_directory(&server, 0o700).map_err(|error| said(&error))?;
+        fs::remove_tree(&server)?;
+        fs::remove(&self.files.log)?;
+        fs::create_directory(&server, 0o700)?;
         if self.encrypts {
-            crate::k3s::secrets::key_file::before_restore(&self.paths, &target)
-                .map_err(|error| said(&error))?;
+            crate::k3s::secrets::key_file::before_restore(&self.paths, &target)?;
         }
         // k3s takes no token from its configuration for a reset on an empty machine.
         let token = Secret::new(format!("{}\n", self.passwords.server.expose()));
         let token = WantedFile { path: server.join("token"), content: token, mode: 0o600 };
-        place::put(&[token]).map_err(|error| said(&error))?;
-        place::put(&self.rendered).map(drop).map_err(|error| said(&error))
+        place::put(&[token])?;
+        place::put(&self.rendered)?;
+        Ok(())
     }
 }

@@ -217,7 +217,7 @@ impl Real {
         StatusInputs {
             floating: self.floating.status(now, name),
             vitals: self.vitals(now),
-            backup: self.backups.status(),
+            backup: self.backups.status(seen, self.claim.as_ref()),
             refusal: self.reporter.refusal.clone(),
             balances: self.settings.balances,
             cluster: self.settings.cluster.clone(),

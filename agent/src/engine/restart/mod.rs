@@ -45,7 +45,9 @@ impl Real {
             ready_since: Some(self.k3s.on_disk.1),
             reboot,
             forced: reboots == Reboots::Forced,
-            inhibitor: reboot.then(|| self.reboot_obstacle()).flatten(),
+            inhibitor: reboot.then(|| inhibitor::of_reboot(Path::new("/"))).flatten(),
+            past_reboots: reboot
+                .then(|| recent_reboots::read(&self.settings.state_dir, clock::wall_seconds())),
             servers: self.settings.servers,
             keys: self.k3s.keys.clone(),
             muster: self_upgrade::progress(&self.settings.state_dir, record),
@@ -79,11 +81,11 @@ impl Real {
             return Outcome::Begun;
         }
         // Before version 257, systemd lets root reboot in spite of an inhibitor.
-        if let Some(obstacle) = self.reboot_obstacle() {
+        if let Some(obstacle) = inhibitor::of_reboot(Path::new("/")) {
             return Outcome::Refused(obstacle);
         }
         if let Err(error) = recent_reboots::record(&self.settings.state_dir, clock::wall_seconds()) {
-            return Outcome::Failed(chain(&error));
+            return Outcome::Failed(format!("{error:#}"));
         }
         self.floating.stop().await;
         let (program, args): (_, &[_]) = match self.k3s.init.kind() {
@@ -95,11 +97,6 @@ impl Real {
         }
         self.reboot_began = Some(clock::since_boot());
         Outcome::Done
-    }
-
-    fn reboot_obstacle(&self) -> Option<String> {
-        let repeated = || recent_reboots::obstacle(&self.settings.state_dir, clock::wall_seconds());
-        inhibitor::of_reboot(Path::new("/")).or_else(repeated)
     }
 
     pub(super) fn is_rebooting(&self) -> bool {

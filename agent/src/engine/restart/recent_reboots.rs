@@ -1,34 +1,25 @@
-//! Limits Muster's own reboots, in case something asks for a reboot again after every boot.
+//! The file with the times of Muster's own reboots. `decide/heal/reboot.rs` limits them.
 
 use std::path::Path;
 
-use crate::edge::fs::{self, FsError};
+use crate::decide::heal::PastReboots;
+use crate::edge::fs;
+use crate::types::Known;
 
 const FILE: &str = "reboots.json";
-const MOST_IN_A_DAY: usize = 5;
-const DAY_SECONDS: u64 = 24 * 60 * 60;
 
-/// The wall times of the reboots within a day of `now`. A clock that was set back must not hold reboots for
-/// longer.
-fn recent(state_dir: &Path, now: i64) -> Vec<i64> {
-    let text = fs::known_text(&state_dir.join(FILE));
-    let all: Vec<i64> = text.yes().and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
-    all.into_iter().filter(|at| now.abs_diff(*at) < DAY_SECONDS).collect()
+pub(super) fn read(state_dir: &Path, now_unix: i64) -> PastReboots {
+    let path = state_dir.join(FILE);
+    let file = path.display().to_string();
+    let times =
+        fs::known_text(&path).and_then(|text| Known::of_result(file.clone(), serde_json::from_str(&text)));
+    PastReboots { file, times, now_unix }
 }
 
-pub(super) fn record(state_dir: &Path, now: i64) -> Result<(), FsError> {
-    let times = [recent(state_dir, now), vec![now]].concat();
-    fs::write_atomic(&state_dir.join(FILE), &serde_json::to_vec(&times).unwrap_or_default(), 0o600)
-}
-
-/// The obstacle to another reboot, as a clause.
-pub(super) fn obstacle(state_dir: &Path, now: i64) -> Option<String> {
-    (recent(state_dir, now).len() >= MOST_IN_A_DAY).then(|| {
-        format!(
-            "this machine has had {MOST_IN_A_DAY} reboots within a day. Find the program that keeps asking for one, then run: rm {}",
-            state_dir.join(FILE).display()
-        )
-    })
+pub(super) fn record(state_dir: &Path, now_unix: i64) -> anyhow::Result<()> {
+    let mut times = read(state_dir, now_unix).within_a_day()?;
+    times.push(now_unix);
+    Ok(fs::write_atomic(&state_dir.join(FILE), &serde_json::to_vec(&times)?, 0o600)?)
 }
 
 #[cfg(test)]
@@ -36,13 +27,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_sixth_reboot_of_a_day_waits_for_the_next_day() {
+    fn the_file_keeps_the_reboots_of_the_last_day() {
         let state = tempfile::tempdir().unwrap();
-        for minute in 0..5 {
-            assert_eq!(obstacle(state.path(), minute * 60), None);
-            record(state.path(), minute * 60).unwrap();
+        assert_eq!(read(state.path(), 0).times, Known::Absent);
+        for at in [0, 60, 86_400] {
+            record(state.path(), at).unwrap();
         }
-        assert!(obstacle(state.path(), 600).unwrap().contains("5 reboots"));
-        assert_eq!(obstacle(state.path(), 86_400), None);
+        assert_eq!(read(state.path(), 86_400).times, Known::Yes(vec![60, 86_400]));
+    }
+
+    #[test]
+    fn a_damaged_file_is_unknown() {
+        let state = tempfile::tempdir().unwrap();
+        fs::write_atomic(&state.path().join(FILE), b"[1,", 0o600).unwrap();
+        assert!(read(state.path(), 0).times.is_unknown());
     }
 }

@@ -377,6 +377,7 @@ fn description(act: &Act) -> Option<(String, &'static str, String)> {
         | Act::HoldAddress { .. }
         | Act::ChangeToken { .. }
         | Act::FetchK3s
+        | Act::Backup { .. }
         | Act::FetchMuster { .. }
         | Act::Check { .. }
         | Act::AskMembers { .. }

@@ -54,8 +54,8 @@ pub(super) use restart::{RENEW_NOW, in_turn};
 pub use secrets::{KeysRequest, KeysSeen, first_key_request, keys_are_rotated, keys_claim};
 pub(super) use secrets::{keys_are_behind, keys_differ, rewrites_secrets, with_other_keys};
 pub use seen::{
-    HealSeen, Held, Holder, LeaveRequest, NodeSeen, Order, OwnSeen, Reach, ReleaseSeen, Requests,
-    RestartSeen, RestoreSeen, TokenChange, TokenSeen,
+    HealSeen, Held, Holder, LeaveRequest, NodeSeen, Order, OwnSeen, PastReboots, Reach, ReleaseSeen,
+    Requests, RestartSeen, RestoreSeen, TokenChange, TokenSeen,
 };
 pub(super) use self_upgrade::fetches_muster;
 pub use self_upgrade::{Installed, after_fetching};

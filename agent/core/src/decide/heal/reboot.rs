@@ -17,7 +17,7 @@ use std::time::Duration;
 use super::due::{Due, Patience, is_barred, server_is_missing};
 use super::healer::{Advice, Healer};
 use super::quorum::voters;
-use super::{HealSeen, NodeSeen, Order, Remedy, Verdict, trial};
+use super::{HealSeen, NodeSeen, Order, PastReboots, Remedy, Verdict, trial};
 use crate::decide::observed::Observed;
 use crate::decide::plan::Act;
 use crate::gossip::{Claim, Role};
@@ -31,6 +31,9 @@ const BACK_OFF: Duration = Duration::from_secs(3_600);
 /// The first and the longest wait after pods have blocked a reboot. Every attempt evicts the machine's other
 /// pods.
 const RETRY_AFTER: (Duration, Duration) = (Duration::from_secs(300), Duration::from_secs(3_600));
+
+/// Limits Muster's own reboots, in case something asks for a reboot again after every boot.
+const MOST_IN_A_DAY: usize = 5;
 
 /// An abandoned drain for a reboot.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -95,6 +98,9 @@ fn objection(seen: &Observed, role: Role) -> Option<Cow<'static, str>> {
     if let Some(inhibitor) = &seen.heal.restart.inhibitor {
         return Some(format!("waits while {inhibitor}").into());
     }
+    if let Some(limit) = seen.heal.restart.past_reboots.as_ref().and_then(limit) {
+        return Some(limit.into());
+    }
     if role == Role::Server && voters(seen.own_members()).count() < 3 {
         let by_hand = "reboot it yourself: with fewer than three servers, the API is down meanwhile";
         return server_is_missing(seen).or(Some(by_hand.into()));
@@ -103,6 +109,18 @@ fn objection(seen: &Observed, role: Role) -> Option<Cow<'static, str>> {
         return Some("waits for the upgrade of k3s: a reboot would start the new release too early".into());
     }
     is_barred(seen)
+}
+
+/// Why the daily limit forbids another reboot. An unreadable list may be a full one.
+fn limit(past: &PastReboots) -> Option<String> {
+    let file = &past.file;
+    match past.within_a_day() {
+        Ok(recent) if recent.len() < MOST_IN_A_DAY => None,
+        Ok(_) => Some(format!(
+            "waits while this machine has had {MOST_IN_A_DAY} reboots within a day. Find the program that keeps asking for one, then run: rm {file}"
+        )),
+        Err(unread) => Some(format!("waits, because Muster {unread}. To allow the reboot, run: rm {file}")),
+    }
 }
 
 pub(super) fn system_wants_reboot(seen: &Observed, role: Role) -> Option<Due> {

@@ -97,6 +97,33 @@ fn a_server_reboots_only_if_it_asked_and_the_others_are_healthy() {
     );
 }
 
+/// The advice for a reboot that is ordered at this wall time; `None` if it begins.
+fn reboot_waits(times: Known<Vec<i64>>, now_unix: i64) -> Option<String> {
+    let mut seen = in_its_turn();
+    heal_of(&mut seen).restart.reboot = true;
+    heal_of(&mut seen).since.reboot = RebootOrder::Since(seen.now);
+    let past = crate::decide::heal::PastReboots { file: "reboots.json".into(), times, now_unix };
+    heal_of(&mut seen).restart.past_reboots = Some(past);
+    let plan = decide(&seen, &settings(&[]));
+    let next = plan.why.iter().find(|why| why.rule == Rule::RebootDue).unwrap().next.to_string();
+    (!plan.acts.contains(&Act::Reboot { role: crate::gossip::Role::Server })).then_some(next)
+}
+
+#[test]
+fn the_sixth_reboot_of_a_day_waits_for_the_next_day() {
+    let times = |count: i64| Known::Yes((0..count).map(|minute| minute * 60).collect());
+    assert_eq!(reboot_waits(Known::Absent, 600), None);
+    assert_eq!(reboot_waits(times(4), 600), None);
+    assert!(reboot_waits(times(5), 600).unwrap().contains("5 reboots"));
+    assert_eq!(reboot_waits(times(5), 86_400), None);
+}
+
+#[test]
+fn an_unreadable_list_of_reboots_holds_the_reboot_and_is_named() {
+    let next = reboot_waits(Known::unknown("reboots.json", "it is damaged"), 600).unwrap();
+    assert!(next.contains("it is damaged") && next.ends_with("rm reboots.json"), "{next}");
+}
+
 fn next_to_reboot(seen: &Observed) -> Option<(String, bool)> {
     acts(seen).into_iter().find_map(|act| match act {
         Act::Heal { remedy: Remedy::Reboot { name, forced }, .. } => Some((name, forced)),

@@ -11,7 +11,7 @@ use crate::decide::recover::{FoldRequest, RecoverRequest, ResetSeen};
 use crate::decide::since::Since;
 use crate::k3s::lease::{AUTHORITY_PERIOD, DURATION};
 use crate::types::labels::Labelled;
-use crate::types::{KeyState, Known, MusterProgress, NodeId, NodeReady, Upgrade, Why};
+use crate::types::{KeyState, Known, MusterProgress, NodeId, NodeReady, Unread, Upgrade, Why};
 
 /// The holder of a Lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -200,6 +200,8 @@ pub struct RestartSeen {
     pub forced: bool,
     /// The program that forbids a reboot at the moment, such as a package manager.
     pub inhibitor: Option<String>,
+    /// Read only while the system needs a reboot.
+    pub past_reboots: Option<PastReboots>,
     /// How many servers the cluster should have.
     pub servers: usize,
     pub wellness: super::Wellness,
@@ -211,6 +213,24 @@ pub struct RestartSeen {
     pub images: Option<String>,
     pub keys: super::KeysSeen,
     pub muster: Option<MusterProgress>,
+}
+
+/// The reboots that Muster has begun on this machine.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PastReboots {
+    /// The file that lists them.
+    pub file: String,
+    /// Their times, in seconds since 1970.
+    pub times: Known<Vec<i64>>,
+    pub now_unix: i64,
+}
+
+impl PastReboots {
+    /// The times within a day of now. A clock that was set back must not hold reboots for longer.
+    pub fn within_a_day(&self) -> Result<Vec<i64>, Unread> {
+        let times = self.times.clone().into_result()?.unwrap_or_default();
+        Ok(times.into_iter().filter(|at| self.now_unix.abs_diff(*at) < 86_400).collect())
+    }
 }
 
 /// This machine's tokens. They are named by their public ids.

@@ -1,0 +1,28 @@
+//! This machine's backups, as the rules see them.
+
+use std::time::Duration;
+
+use crate::gossip::BackupClaim;
+
+/// The local backups, and the results of the last steps.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct BackupsSeen {
+    /// The wall clock, in seconds since 1970. The names of backups use it.
+    pub now_unix: i64,
+    /// When the agent started.
+    pub started_unix: i64,
+    /// Whether a step runs in the background.
+    pub busy: bool,
+    /// The newest backup on this disk, and the last one that passed a test here.
+    pub own: BackupClaim,
+    /// Whether the directory has changed since it was pruned.
+    pub changed: bool,
+    /// The newest backup that was made here, until it is uploaded to the store.
+    pub unstored: Option<String>,
+    /// When the last attempt to make or copy a backup ended, and whether it failed.
+    pub attempted: Option<(Duration, bool)>,
+    /// When the last upload failed, and its backup.
+    pub upload_failed: Option<(Duration, String)>,
+    /// When this agent last tried to test a backup.
+    pub tested_unix: Option<i64>,
+}

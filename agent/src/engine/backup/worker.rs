@@ -1,0 +1,133 @@
+//! Carries out one backup step. It may take minutes.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use anyhow::{Context as _, anyhow};
+
+use crate::backup::dir::proven;
+use crate::backup::{BackupMaker, Finder, Reason, drill, exchange, pack};
+use crate::config::Settings;
+use crate::decide::BackupStep;
+use crate::edge::systemd::Init;
+use crate::edge::{clock, fs};
+use crate::founding::Certificate;
+use crate::types::{ClusterId, Rule, Why};
+
+pub(super) struct Worker {
+    pub(super) settings: Settings,
+    pub(super) maker: BackupMaker,
+    pub(super) finder: Finder,
+    pub(super) init: Arc<dyn Init>,
+}
+
+/// The result of a step, with its failure if there is one.
+pub(super) enum Finished {
+    /// The names of the files that are left.
+    Pruned(Vec<String>),
+    MadeOrCopied(Option<Why>),
+    Tested(Option<Why>),
+    Uploaded(String, Option<Why>),
+}
+
+pub(super) fn not_stored(cause: &anyhow::Error) -> Why {
+    let detail = format!("the store does not have the newest backup: {cause:#}");
+    Why::new(Rule::BackupNotStored, detail, "tried again every 5 minutes; see docs/backups.md")
+}
+
+fn logged(why: Why) -> Why {
+    tracing::warn!(rule = %why.rule, "{}", why.detail);
+    why
+}
+
+impl Worker {
+    /// `k3s` is the release that runs here.
+    pub(super) async fn run(&self, step: BackupStep, certificate: &Certificate, k3s: &str) -> Finished {
+        let (cluster, backup_dir) = (&certificate.cluster_id, &self.finder.backup_dir);
+        let made_or_copied = |result: anyhow::Result<()>| {
+            let why = |cause| Why::new(Rule::BackupFailed, format!("{cause:#}"), "tried again in 5 minutes");
+            Finished::MadeOrCopied(result.err().map(why).map(logged))
+        };
+        match step {
+            BackupStep::Prune { keep } => {
+                backup_dir.prune(cluster, clock::wall_seconds(), keep.as_deref());
+                Finished::Pruned(backup_dir.names())
+            }
+            BackupStep::Make => {
+                let made = self.maker.make(&self.finder.http, certificate, k3s, Reason::Schedule).await;
+                let made =
+                    made.map(|about| tracing::info!(id = about.id, revision = about.revision, "backup made"));
+                made_or_copied(made.context("no backup could be made"))
+            }
+            BackupStep::Copy { id, from } => {
+                let copied = self.copy(&id, &from, cluster).await;
+                made_or_copied(copied.with_context(|| format!("backup {id} could not be copied here")))
+            }
+            BackupStep::Test { id, from } => Finished::Tested(self.test(&id, &from).await.map(logged)),
+            BackupStep::Upload { id, keep } => {
+                let failed = self.upload(&id, cluster, keep.as_deref()).await.err();
+                Finished::Uploaded(id, failed.as_ref().map(not_stored).map(logged))
+            }
+        }
+    }
+
+    fn places(&self, from: &[IpAddr]) -> Vec<SocketAddr> {
+        from.iter().map(|address| SocketAddr::new(*address, self.settings.gossip_port)).collect()
+    }
+
+    async fn copy(&self, id: &str, from: &[IpAddr], cluster: &ClusterId) -> anyhow::Result<()> {
+        let mut failed = anyhow!("no machine that answers has it");
+        for at in self.places(from) {
+            match self.copy_from(at, id, cluster).await {
+                Ok(()) => {
+                    tracing::info!(id, "backup copied from another machine");
+                    return Ok(());
+                }
+                Err(cause) => failed = cause,
+            }
+        }
+        Err(failed)
+    }
+
+    async fn copy_from(&self, at: SocketAddr, id: &str, cluster: &ClusterId) -> anyhow::Result<()> {
+        let Finder { backup_dir, key, http, .. } = self.finder.clone();
+        let scratch = backup_dir.scratch_dir()?;
+        let file = scratch.path().join("backup");
+        exchange::fetch(&http, at, id, &key, &backup_dir, fs::create_new(&file)?).await?;
+        let (id, cluster) = (id.to_owned(), cluster.clone());
+        let keep = move || -> anyhow::Result<()> {
+            proven(&file, &id, &cluster, &key)?;
+            backup_dir.put(&id, &file)?;
+            drop(scratch);
+            Ok(())
+        };
+        tokio::task::spawn_blocking(keep).await?
+    }
+
+    /// Returns a reason if the backup is bad.
+    async fn test(&self, id: &str, from: &[IpAddr]) -> Option<Why> {
+        let result =
+            drill::run(&self.settings, &self.finder, id, &self.places(from), self.init.as_ref()).await;
+        // Another machine may have the room for it.
+        let unfit =
+            |cause| tracing::info!(cause = format!("{cause:#}"), "this machine cannot test a backup now");
+        let drilled = result.map_err(unfit).ok()?;
+        let Some(cause) = drilled.failed else {
+            tracing::info!(id, objects = drilled.objects, seconds = drilled.seconds, "a backup was tested");
+            return None;
+        };
+        let detail = format!("backup {id} could not be restored in a test: {cause}");
+        let next = "make another one and test it: muster backup now, then muster backup drill latest";
+        Some(Why::new(Rule::DrillFailed, detail, next))
+    }
+
+    async fn upload(&self, id: &str, cluster: &ClusterId, keep: Option<&str>) -> anyhow::Result<()> {
+        let store = self.finder.store.as_ref().context("there is no store")?;
+        let path = self.finder.backup_dir.path(id).context("it has no name")?;
+        store.keep(&pack::about(&path)?, &path).await?;
+        self.finder.backup_dir.note_stored(id)?;
+        store.prune(cluster, clock::wall_seconds(), keep).await?;
+        tracing::info!(id, "backup put into the store");
+        Ok(())
+    }
+}
