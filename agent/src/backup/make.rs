@@ -4,8 +4,6 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::Context as _;
-
 use super::dir::proven;
 use super::pack::{self, About, Manifest, Reason};
 use super::{BackupDir, rule, snapshot};
@@ -105,8 +103,7 @@ impl BackupMaker {
     /// Downloads a snapshot of etcd into `scratch`.
     async fn snapshot(&self, http: &Http, scratch: &Path) -> anyhow::Result<PathBuf> {
         let etcd = EtcdApi::local(http, &self.paths)
-            .into_result()?
-            .context("this machine has no etcd: take the backup on a server")?;
+            .required("this machine has no etcd: take the backup on a server")?;
         let file = scratch.join("snapshot");
         etcd.snapshot(fs::create_new(&file)?).await.map_err(anyhow::Error::msg)?;
         Ok(file)

@@ -102,6 +102,7 @@ impl DrillClient {
         let endpoint = self.endpoints.get(self.endpoint).ok_or("there is no other server")?;
         KubeApi::through(http, K3sRole::Server, &self.paths, endpoint)
             .required("this server has no admin certificate")
+            .map_err(|missing| missing.to_string())
     }
 
     /// Reads the Lease, if there is one. Every address is tried a few times.

@@ -10,7 +10,7 @@ use crate::k3s::K3sRole;
 use crate::k3s::config::spec::{K3sSpec, NodeNames, SpecError};
 use crate::k3s::etcd::learner;
 use crate::ledger::Data;
-use crate::types::{CaHash, Known, chain, lock, url_host};
+use crate::types::{CaHash, Known, lock, url_host};
 
 impl Real {
     pub(super) async fn act(&mut self, act: Act) -> Outcome {
@@ -51,7 +51,7 @@ impl Real {
                     Known::Yes(_) | Known::Absent => Outcome::Done,
                 }
             }
-            Act::Configure { wanted } => self.configure(&wanted).await,
+            Act::Configure { wanted } => self.configure(&wanted).await.unwrap_or_else(Outcome::failed),
             Act::Start { role } => match K3sRole::of(role) {
                 Some(role) => self.k3s.start(role).await,
                 None => undecided(),
@@ -105,7 +105,7 @@ impl Real {
                     }
                 }
             }
-            Act::Mark => self.mark().await,
+            Act::Mark => self.mark().await.unwrap_or_else(Outcome::failed),
             Act::Heal { remedy, why } => self.heal(remedy, &why).await,
             Act::ResetEtcd { number, attempt } => self.reset_etcd(number, attempt),
             Act::Backup { step } => {
@@ -119,7 +119,7 @@ impl Real {
             Act::Seal { backup } => self.seal(&backup).await,
             Act::Discard { number } => self.discard(number).await,
             Act::RemoveNode { name, by, seen_dead, .. } => {
-                self.remove_node(&name, by.short(), seen_dead).await
+                self.remove_node(&name, by.short(), seen_dead).await.unwrap_or_else(Outcome::failed)
             }
         }
     }
@@ -162,27 +162,14 @@ impl Real {
         self.settings.api_addresses.iter().map(|url| url_host(url).to_owned()).collect()
     }
 
-    async fn configure(&mut self, wanted: &K3sWanted) -> Outcome {
-        let joins_encrypted = match self.fetch_cluster_flags(wanted).await {
-            Ok(encrypts) => encrypts,
-            Err(cause) => return Outcome::Failed(cause),
-        };
-        let mut spec = match self.spec(wanted) {
-            Ok(Some(spec)) => spec,
-            Ok(None) => return Outcome::AlreadySo,
-            Err(error) => return Outcome::Failed(chain(&error)),
-        };
-        spec = match self.with_clusters_keys(spec, joins_encrypted) {
-            Ok(spec) => spec,
-            Err(cause) => return Outcome::Failed(cause),
-        };
+    async fn configure(&mut self, wanted: &K3sWanted) -> anyhow::Result<Outcome> {
+        let joins_encrypted = self.fetch_cluster_flags(wanted).await?;
+        let Some(spec) = self.spec(wanted)? else { return Ok(Outcome::AlreadySo) };
+        let mut spec = self.with_clusters_keys(spec, joins_encrypted)?;
         if self.database.is_used() && spec.role == K3sRole::Server {
-            spec = match self.database.place() {
-                Ok(place) => spec.with_database(&place),
-                Err(cause) => return Outcome::Failed(cause),
-            };
+            spec = spec.with_database(&self.database.place()?);
         }
-        self.k3s.configure(&spec).await
+        Ok(self.k3s.configure(&spec).await)
     }
 
     async fn stop(&mut self, role: K3sRole) -> Outcome {
@@ -192,7 +179,7 @@ impl Real {
 
     async fn discard(&mut self, number: u64) -> Outcome {
         if let Err(cause) = self.k3s.disarm() {
-            return Outcome::Failed(cause);
+            return Outcome::failed(cause);
         }
         self.floating.stop().await;
         self.k3s.discard(number).await

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use anyhow::Context as _;
 use tokio::sync::Notify;
 
 use super::Real;
@@ -15,7 +16,7 @@ use crate::edge::{clock, fs};
 use crate::engine::Outcome;
 use crate::ledger::Record;
 use crate::report::StatusDatastore;
-use crate::types::{ClusterId, Known, Secret, chain, lock};
+use crate::types::{ClusterId, Known, Secret, chain, lock, try_known, try_yes};
 
 /// The interval between inspections.
 const INSPECTION_INTERVAL: Duration = Duration::from_secs(3);
@@ -182,14 +183,9 @@ impl Database {
 
     /// Requests the right to create the cluster. `instead` names a founder that is permanently gone.
     pub(super) async fn hold(&self, me: &Founder, instead: Option<&Founder>) -> Known<Founder> {
-        let place = match self.place() {
-            Ok(place) => place,
-            Err(cause) => return Known::unknown("the database", cause),
-        };
-        if let Some(gone) = instead
-            && let Known::Unknown(unread) = database::free(&place, gone).await
-        {
-            return Known::Unknown(unread);
+        let place = try_yes!(Known::of_result("the database", self.place()));
+        if let Some(gone) = instead {
+            try_known!(database::free(&place, gone).await);
         }
         let held = database::hold(&place, me).await;
         self.inspect(&place).await;
@@ -200,7 +196,7 @@ impl Database {
     pub(super) async fn raise(&self) -> Outcome {
         let place = match self.place() {
             Ok(place) => place,
-            Err(cause) => return Outcome::Failed(cause),
+            Err(cause) => return Outcome::failed(cause),
         };
         let known = lock(&self.revision).known;
         match database::raise(&place, known).await {
@@ -220,21 +216,16 @@ impl Database {
 
     /// Releases the right to create the cluster.
     pub(super) async fn free(&self, me: &Founder) -> Known<bool> {
-        match self.place() {
-            Ok(place) => {
-                let freed = database::free(&place, me).await;
-                self.inspect(&place).await;
-                freed
-            }
-            Err(cause) => Known::unknown("the database", cause),
-        }
+        let place = try_yes!(Known::of_result("the database", self.place()));
+        let freed = database::free(&place, me).await;
+        self.inspect(&place).await;
+        freed
     }
 
     /// The database's address, with the current password.
-    pub(super) fn place(&self) -> Result<DatabaseAddress, String> {
-        self.settings
-            .as_ref()
-            .map_or_else(|| Err("none is configured".to_owned()), crate::config::database_address)
+    pub(super) fn place(&self) -> anyhow::Result<DatabaseAddress> {
+        let settings = self.settings.as_ref().context("none is configured")?;
+        crate::config::database_address(settings).map_err(anyhow::Error::msg)
     }
 
     pub(super) fn stop(&mut self) {

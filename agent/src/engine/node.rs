@@ -6,7 +6,7 @@ use super::Real;
 use crate::config::Settings;
 use crate::database::Founder;
 use crate::edge::net::netif;
-use crate::ledger::{Data, Record};
+use crate::ledger::Record;
 use crate::types::NodeId;
 
 pub(super) struct Node {
@@ -38,20 +38,6 @@ impl Real {
     pub(super) fn has_listed_address(&self, record: &Record) -> bool {
         let free = record.is_new();
         free && is_named_elsewhere(&self.settings, self.node.address, |ip| netif::interface_of(ip).is_some())
-    }
-
-    /// Adopts the host's new name while k3s has no data: a person may have fixed a duplicate name.
-    pub(super) fn follow_host_name(&mut self, record: &Record) {
-        if self.settings.node_name.is_some() || record.node_name.is_some() || record.data != Data::None {
-            return;
-        }
-        if let Ok(name) = super::start::node_name(&self.settings)
-            && name != self.node.name
-        {
-            tracing::info!(from = %self.node.name, to = %name, "the host was renamed");
-            self.k3s.rename(&name);
-            self.node.name = name;
-        }
     }
 }
 

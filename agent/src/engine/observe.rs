@@ -79,6 +79,20 @@ impl Real {
         }
     }
 
+    /// Adopts the host's new name while k3s has no data: a person may have fixed a duplicate name.
+    fn follow_host_name(&mut self, record: &Record) {
+        if self.settings.node_name.is_some() || record.node_name.is_some() || record.data != Data::None {
+            return;
+        }
+        if let Ok(name) = super::start::node_name(&self.settings)
+            && name != self.node.name
+        {
+            tracing::info!(from = %self.node.name, to = %name, "the host was renamed");
+            self.k3s.rename(&name);
+            self.node.name = name;
+        }
+    }
+
     /// The host's state, and other local faults that block nothing.
     fn host_seen(&mut self, now: Duration, peers: &PeerView, record: &Record) -> HostSeen {
         self.host.refresh(now);

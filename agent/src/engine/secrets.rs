@@ -1,5 +1,7 @@
 //! Gives k3s the flags that its cluster needs where the settings differ, `secrets-encryption` above all.
 
+use anyhow::Context as _;
+
 use crate::config::K3sSettings;
 use crate::decide::K3sWanted;
 use crate::engine::Real;
@@ -10,7 +12,7 @@ use crate::k3s::config::spec::K3sSpec;
 use crate::k3s::secrets::{encryption, key_file};
 use crate::k3s::supervisor::SupervisorApi;
 use crate::ledger::Data;
-use crate::types::{chain, lock, server_url};
+use crate::types::{lock, server_url};
 
 impl Real {
     /// The settings for k3s: with the operator's `config.yaml`, and without the changes that are held back.
@@ -44,18 +46,18 @@ impl Real {
 
     /// Gives a joining server the cluster's flag, and keeps any server but a new cluster's first from making
     /// a key.
-    pub(crate) fn with_clusters_keys(&self, spec: K3sSpec, joins: Option<bool>) -> Result<K3sSpec, String> {
+    pub(crate) fn with_clusters_keys(&self, spec: K3sSpec, joins: Option<bool>) -> anyhow::Result<K3sSpec> {
         let encrypts = joins.unwrap_or(spec.encrypts());
         let has_started = encryption::has_keys(&self.k3s.paths).is_some();
         if encrypts && spec.role == K3sRole::Server && (joins.is_some() || has_started) {
-            key_file::prevent_own_key(&self.k3s.paths).map_err(|error| chain(&error))?;
+            key_file::prevent_own_key(&self.k3s.paths)?;
         }
         Ok(spec.with_encryption(encrypts))
     }
 
     /// Asks the server through which this one joins for its flags, and returns whether it encrypts Secrets.
     /// `None` unless a server joins without data.
-    pub(crate) async fn fetch_cluster_flags(&mut self, wanted: &K3sWanted) -> Result<Option<bool>, String> {
+    pub(crate) async fn fetch_cluster_flags(&mut self, wanted: &K3sWanted) -> anyhow::Result<Option<bool>> {
         let K3sWanted::InCluster { role: Role::Server, server: Some(server), ca } = wanted else {
             return Ok(None);
         };
@@ -67,8 +69,10 @@ impl Real {
         let kept = self.k3s.permanent().filter(|kept| kept.is_of(ca));
         let shown =
             shown.yes().filter(|shown| shown.hash() == ca || kept.is_some_and(|kept| kept.has(shown.hash())));
-        let shown = shown.ok_or_else(|| format!("{base} does not show the cluster's CA"))?;
-        let flags = encryption::of_server(&self.http, &base, shown, &self.k3s.passwords.agent).await?;
+        let shown = shown.with_context(|| format!("{base} does not show the cluster's CA"))?;
+        let flags = encryption::of_server(&self.http, &base, shown, &self.k3s.passwords.agent)
+            .await
+            .map_err(anyhow::Error::msg)?;
         self.k3s.join_with(flags.held);
         Ok(Some(flags.encrypts))
     }

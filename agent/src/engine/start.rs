@@ -3,7 +3,6 @@
 
 use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
-use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -15,7 +14,7 @@ use super::address::lease_relay::{LeaseRelay, RelayClient};
 use super::backup::Backups;
 use super::database::Database;
 use super::heal::survey::Survey;
-use super::host::duplicates::Duplicates;
+use super::host::duplicates::{Duplicates, fingerprint};
 use super::k3s::K3s;
 use super::k3s::supervisors::Supervisors;
 use super::node::Node;
@@ -24,6 +23,7 @@ use super::report::decisions::Decisions;
 use super::report::reporter::Reporter;
 use super::tasks::{Job, Probe};
 use super::token::old_tokens::OldTokens;
+pub(crate) use super::token::old_tokens::gossip_keys;
 use super::token::rotation::Rotation;
 use super::upgrade::self_upgrade::SelfUpgrade;
 use super::{Real, SharedLedger, host, listen};
@@ -37,9 +37,7 @@ use crate::edge::{clock, fs, systemd};
 use crate::gossip::{
     DirectoryKeys, Gossip, GossipConfig, GossipKeys, GroupNetwork, Network, Signer, UdpNetwork,
 };
-use crate::identity::Fingerprint;
-use crate::identity::hashes::tells_nothing;
-use crate::identity::keys::{ClusterKeys, KeyRing};
+use crate::identity::keys::ClusterKeys;
 use crate::k3s::config::own;
 use crate::k3s::{ConfigFile, Paths};
 use crate::ledger::{Data, Ledger, LedgerError};
@@ -333,15 +331,6 @@ fn open_ledger(settings: &Settings) -> Result<Ledger, StartFailure> {
     Ok(ledger)
 }
 
-/// Reads the ids that distinguish this machine from others. Empty and placeholder values are ignored.
-pub(super) fn fingerprint() -> Fingerprint {
-    let read = |path: &str| {
-        let text = fs::known_text(Path::new(path)).yes().map(|text| text.trim().to_ascii_lowercase())?;
-        (!tells_nothing(&text)).then_some(text)
-    };
-    Fingerprint { machine_id: read("/etc/machine-id"), product_uuid: read("/sys/class/dmi/id/product_uuid") }
-}
-
 fn signer(ledger: &Ledger) -> Result<Signer, StartFailure> {
     Ed25519KeyPair::from_pkcs8(ledger.key().pkcs8()).map(Signer::new).map_err(|_| {
         failure(
@@ -428,16 +417,6 @@ fn directory_keys(settings: &Settings) -> Option<DirectoryKeys> {
     let open = open.into_iter().collect();
     let ring = GossipKeys { seal: *workers.gossip.expose(), open, retired: Vec::new() };
     DirectoryKeys::of_member(ring, keys.directory.expose())
-}
-
-/// This machine's gossip keys. A worker token gives the workers' keys.
-pub(crate) fn gossip_keys(settings: &Settings) -> GossipKeys {
-    let ring = KeyRing::gossip(&settings.cluster, &settings.token, settings.previous_token.as_ref());
-    GossipKeys {
-        seal: *ring.sealing().expose(),
-        open: ring.iter().skip(1).map(|key| *key.expose()).collect(),
-        retired: Vec::new(),
-    }
 }
 
 /// The host's UDP. With IPv6 it joins the multicast group that sweeps use.

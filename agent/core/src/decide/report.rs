@@ -17,6 +17,13 @@ pub enum Outcome {
     Failed(String),
 }
 
+impl Outcome {
+    /// A failure with the error's text. The alternate form includes the causes of an `anyhow` error.
+    pub fn failed(error: impl std::fmt::Display) -> Self {
+        Self::Failed(format!("{error:#}"))
+    }
+}
+
 /// The result of one tick.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Report {

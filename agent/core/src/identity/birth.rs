@@ -70,11 +70,14 @@ pub fn parse_day(text: &str) -> Option<Date> {
     Date::from_calendar_date(year.parse().ok()?, month, day.parse().ok()?).ok()
 }
 
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("give a number of days from 1d to {MOST_DAYS}d, such as 90d")]
+pub struct InvalidDays;
+
 /// Parses a number of days such as `90d`.
-pub fn parse_days(text: &str) -> Result<u16, String> {
+pub fn parse_days(text: &str) -> Result<u16, InvalidDays> {
     let days = text.strip_suffix('d').and_then(parse_number);
-    days.filter(|days| (1..=MOST_DAYS).contains(days))
-        .ok_or_else(|| format!("give a number of days from 1d to {MOST_DAYS}d, such as 90d"))
+    days.filter(|days| (1..=MOST_DAYS).contains(days)).ok_or(InvalidDays)
 }
 
 /// Rejects signs and leading zeroes, so that each number has one spelling.
@@ -139,7 +142,7 @@ mod tests {
         assert_eq!(parse_days("90d"), Ok(90));
         assert_eq!(parse_days("3650d"), Ok(3_650));
         for text in ["90", "0d", "3651d", "d", "-3d", "+3d", "3w", "1.5d", "99999999d", "03d", " 3d"] {
-            assert!(parse_days(text).unwrap_err().contains("such as 90d"), "{text}");
+            assert!(parse_days(text).unwrap_err().to_string().contains("such as 90d"), "{text}");
         }
         for text in ["2026-1-17", "26-01-17", "2026-01-17T", "2026/01/17", "+026-01-17", "2026-01", ""] {
             assert_eq!(parse_day(text), None, "{text}");

@@ -17,12 +17,22 @@ pub enum Known<T> {
 }
 
 /// A failed read, with its subject and cause.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[error("cannot read {what}: {cause}")]
 pub struct Unread {
     /// The subject, such as `the ledger /var/lib/muster/ledger.json`.
     pub what: Cow<'static, str>,
     /// The cause, as the system reported it.
     pub cause: Cow<'static, str>,
+}
+
+/// Why a required fact has no value.
+#[derive(Debug, thiserror::Error)]
+pub enum Missing {
+    #[error("{0}")]
+    Absent(String),
+    #[error(transparent)]
+    Unknown(#[from] Unread),
 }
 
 /// Sanitises external text for one line: no line breaks or other control characters, and cut after 400
@@ -41,14 +51,6 @@ pub fn brief(text: &str) -> String {
     }
     out
 }
-
-impl fmt::Display for Unread {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "cannot read {}: {}", self.what, self.cause)
-    }
-}
-
-impl std::error::Error for Unread {}
 
 /// Like `?`, in a function that returns [`Known`]: gives an `Option`, and returns early if the fact is unknown.
 #[macro_export]
@@ -98,8 +100,8 @@ impl<T> Known<T> {
     }
 
     /// The value, or the reason why there is none: `absent`, or the failed read.
-    pub fn required(self, absent: &str) -> Result<T, String> {
-        self.into_result().map_err(|unread| unread.to_string())?.ok_or_else(|| absent.to_owned())
+    pub fn required(self, absent: &str) -> Result<T, Missing> {
+        self.into_result()?.ok_or_else(|| Missing::Absent(absent.to_owned()))
     }
 
     /// This answer, or the one from another place if it is absent.

@@ -28,7 +28,7 @@ pub use columns::columns;
 pub use datastore::Datastore;
 pub use encryption::{KeyState, KeyStep};
 pub use ids::{CaHash, ClusterId, IdError, NodeId, ParametersHash};
-pub use known::{Known, Unread, brief};
+pub use known::{Known, Missing, Unread, brief};
 pub use lock::lock;
 pub use member::{MemberSeen, NodeReady};
 pub use phase::Phase;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use tokio::task::{JoinHandle, JoinSet};
 
-use super::floating::{AddressCandidate, LeaseAccess};
+use super::candidate::{AddressCandidate, LeaseAccess};
 use crate::balance::{BY_MUSTER, CheckResult, Pool, Proxy};
 use crate::edge::http::{Credentials, HttpRequest, Trust};
 use crate::edge::task::spawn;

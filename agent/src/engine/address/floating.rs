@@ -9,10 +9,11 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::sync::{Notify, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 
 use super::api_proxy::{ApiProxy, HealthChecker};
+use super::candidate::{AddressCandidate, LeaseAccess};
 use super::lease_relay::{LeaseRelay, RelayClient};
 use super::programs::{self, Programs};
 use crate::config::{Engine, Settings};
@@ -21,11 +22,9 @@ use crate::decide::heal::Holder as LeaseHolder;
 use crate::edge::address::floating::{NetworkCard, address_in_use};
 use crate::edge::address::neighbour::Hardware;
 use crate::edge::clock;
-use crate::edge::http::Http;
 use crate::edge::net::netif;
 use crate::edge::systemd::Init;
 use crate::edge::task::spawn;
-use crate::engine::heal::survey::Surveyor;
 use crate::k3s::lease::{FLOATING, FLOATS, LeaseTracker};
 use crate::report::StatusFloating;
 use crate::types::{Known, Rule, Why, lock};
@@ -71,25 +70,6 @@ pub(crate) struct Floating {
 enum LocalProxy {
     Muster(ApiProxy),
     Others(Programs),
-}
-
-/// The machine that may hold the address.
-#[derive(Clone)]
-pub(crate) struct AddressCandidate {
-    pub(crate) id: String,
-    pub(crate) own: IpAddr,
-    pub(crate) http: Arc<Http>,
-    pub(crate) wake: Arc<Notify>,
-    pub(crate) keeper: LeaseAccess,
-}
-
-/// How this machine reaches the Lease.
-#[derive(Clone)]
-pub(crate) enum LeaseAccess {
-    /// Through its own API.
-    Server(Surveyor),
-    /// Through the servers' relay.
-    Balancer(RelayClient),
 }
 
 struct FloatingTask {
@@ -250,9 +230,8 @@ impl Floating {
 }
 
 /// The hardware address of the machine that has this address on the LAN; an error if the probe failed.
-pub(crate) async fn holder(address: IpAddr, node: IpAddr) -> Result<Option<Hardware>, String> {
-    let asked = tokio::task::spawn_blocking(move || NetworkCard::of(address, node)?.holder(address)).await;
-    asked.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
+pub(crate) async fn holder(address: IpAddr, node: IpAddr) -> anyhow::Result<Option<Hardware>> {
+    Ok(tokio::task::spawn_blocking(move || NetworkCard::of(address, node)?.holder(address)).await??)
 }
 
 /// Sleeps until the given time since boot, or forever without one.

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use anyhow::{Context as _, ensure};
 use hyper::{Request, Response, StatusCode};
 use ring::signature::Ed25519KeyPair;
 use serde::{Deserialize, Serialize};
@@ -21,7 +22,7 @@ use crate::decide::heal::Holder;
 use crate::edge::clock;
 use crate::edge::http::challenge::{Challenges, challenge};
 use crate::edge::http::serve::{Body, PendingResponse, now};
-use crate::edge::http::{Credentials, Http, HttpRequest, Trust};
+use crate::edge::http::{Credentials, Http, HttpRequest};
 use crate::engine::heal::survey::Surveyor;
 use crate::gossip::{Signer, signed};
 use crate::identity::keys::ProofKey;
@@ -342,7 +343,7 @@ impl RelayClient {
                         silent: Duration::from_millis(told.silent_ms),
                     });
                 }
-                Err(cause) => failed = cause,
+                Err(cause) => failed = format!("{cause:#}"),
             }
         }
         Known::unknown("the Lease of the floating address", failed)
@@ -357,34 +358,23 @@ impl RelayClient {
         }
     }
 
-    async fn ask(&self, server: IpAddr, intent: Intent) -> Result<(Duration, RelayReply), String> {
-        let chance = clock::random::<16>().map_err(|error| error.to_string())?;
+    async fn ask(&self, server: IpAddr, intent: Intent) -> anyhow::Result<(Duration, RelayReply)> {
+        let chance = clock::random::<16>()?;
         let question = question(&self.of, intent, &hex::encode(chance));
         let url = format!("http://{}{question}", SocketAddr::new(server, self.port));
-        let challenge = challenge(&self.http, &url, REPLY_TIMEOUT).await?;
+        let challenge = challenge(&self.http, &url, REPLY_TIMEOUT).await.map_err(anyhow::Error::msg)?;
         let said = statement(&challenge, &question);
         let signed = self.signer.sign(&self.cluster, &said, "");
         let proof = format!("Muster {challenge}:{}:{signed}", self.key.proof(&said));
         let credentials = Credentials::Proof(&proof);
-        let ask = HttpRequest {
-            url: &url,
-            trust: &Trust::Anyone,
-            credentials,
-            deadline: WRITE_TIMEOUT,
-            most_bytes: 4_096,
-        };
+        let ask = HttpRequest { credentials, ..HttpRequest::anonymous(&url, WRITE_TIMEOUT, 4_096) };
         let sent = clock::since_boot();
-        let answer = self.http.get(&ask).await.map_err(|error| error.to_string())?;
-        if answer.status != 200 {
-            return Err(format!("{server} answers {}: {}", answer.status, answer.excerpt()));
-        }
+        let answer = self.http.get(&ask).await?;
+        ensure!(answer.status == 200, "{server} answers {}: {}", answer.status, answer.excerpt());
         let text = String::from_utf8_lossy(&answer.body);
-        let unsigned = || format!("{server} gives an answer that no server signed");
-        let (by, told) = signed::open(&self.cluster, &said, &text).map_err(|_| unsigned())?;
-        if by != self.directory {
-            return Err(unsigned());
-        }
-        let told: RelayReply = serde_json::from_str(told).map_err(|error| error.to_string())?;
+        let signed = signed::open(&self.cluster, &said, &text).ok().filter(|(by, _)| *by == self.directory);
+        let (_, told) = signed.with_context(|| format!("{server} gives an answer that no server signed"))?;
+        let told: RelayReply = serde_json::from_str(told)?;
         let mut known = lock(&self.told);
         // A server that was just started does not know every balancer yet.
         let earlier = known.take().map(|(_, group)| group.balancers).unwrap_or_default();

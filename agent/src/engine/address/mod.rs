@@ -1,6 +1,7 @@
 //! Connects the floating address to the loop.
 
 pub(super) mod api_proxy;
+mod candidate;
 pub(super) mod floating;
 pub(super) mod lease_relay;
 pub(crate) mod programs;
@@ -15,7 +16,7 @@ use crate::decide::{AddressSeen, Observed};
 use crate::engine::Outcome;
 use crate::ledger::{Data, Record};
 use crate::types::lock;
-use floating::{AddressCandidate, LeaseAccess};
+use candidate::{AddressCandidate, LeaseAccess};
 use lease_relay::ApiMachines;
 
 impl Real {

@@ -128,7 +128,7 @@ impl Real {
                 self.wake.notify_one();
                 Outcome::Done
             }
-            Err(cause) => Outcome::Failed(format!("{cause:#}")),
+            Err(cause) => Outcome::failed(cause),
         }
     }
 }

@@ -10,15 +10,17 @@ use crate::decide::guard::{GuardFacts, Question, Quorum};
 use crate::decide::heal::{NodeSeen, Reach, Remedy};
 use crate::edge::clock;
 use crate::engine::Real;
+use crate::engine::k3s::member;
 use crate::engine::{ClusterOps, DrainFor, EtcdMember, NodeChange, Outcome, carry_out};
 use crate::gossip::Role;
 use crate::k3s::K3sRole;
 use crate::k3s::config::own;
 use crate::k3s::etcd::EtcdApi;
+use crate::k3s::facts::ListedMember;
 use crate::k3s::kube::taints;
 use crate::ledger::Data;
 use crate::types::labels::{IDENTITY, ORDER};
-use crate::types::{Known, MemberSeen, Why, chain, lock};
+use crate::types::{Known, MemberSeen, Why, chain, lock, try_yes};
 
 impl Real {
     pub(crate) async fn answers(&mut self, questions: &[Question], seen: &Observed) -> GuardFacts {
@@ -42,19 +44,11 @@ impl Real {
     /// as live must answer now, too, because a newly started agent knows them only at second hand.
     async fn quorum_now(&self) -> Known<Quorum> {
         let facts = self.k3s.probe_now().await;
-        let live = match &facts.live {
-            Known::Yes(live) => live,
-            Known::Absent => return Known::Absent,
-            Known::Unknown(unread) => return Known::Unknown(unread.clone()),
-        };
+        let live = try_yes!(facts.live.as_ref());
         if live.etcd_healthy != Known::Yes(true) {
             return Known::unknown("the members of etcd", "this server's own etcd has no quorum now");
         }
-        let members: Vec<MemberSeen> = match &live.members {
-            Known::Yes(members) => members.iter().map(crate::engine::k3s::member).collect(),
-            Known::Absent => return Known::Absent,
-            Known::Unknown(unread) => return Known::Unknown(unread.clone()),
-        };
+        let members: Vec<MemberSeen> = try_yes!(live.members.as_ref()).iter().map(member).collect();
         let own = (facts.voter() == Known::Yes(true)).then(|| self.node.name.clone());
         let view = self.view.borrow().clone();
         let said: BTreeSet<&str> =
@@ -79,7 +73,7 @@ impl Real {
                 ..node_seen(&node)
             }),
             // Without a certificate no request was sent, so the Node may exist.
-            Known::Absent => Known::unknown("the Node", "this server has no admin certificate yet"),
+            Known::Absent => Known::unknown("the Node", NO_ADMIN),
             Known::Unknown(unread) => Known::Unknown(unread),
         }
     }
@@ -102,10 +96,10 @@ impl Real {
     }
 
     /// Writes this machine's identity on its Node, so that a replacement of the same name is recognised.
-    pub(crate) async fn mark(&mut self) -> Outcome {
+    pub(crate) async fn mark(&mut self) -> anyhow::Result<Outcome> {
         // Only a member has a Node that its own k3s registered.
         if !lock(&self.ledger).record().is_member_server() {
-            return Outcome::Refused("this node is not a server".to_owned());
+            return Ok(Outcome::Refused("this node is not a server".to_owned()));
         }
         let (k3s, _) = own::with_users_keys(&self.settings.k3s, &self.k3s.paths);
         // One write for both: the identity shows that the taints are done, too.
@@ -114,52 +108,46 @@ impl Real {
             patch["metadata"]["annotations"] = json!({ IDENTITY: self.node.id.as_str() });
             patch
         };
-        let outcome = match self.surveyor().kube() {
-            Known::Yes(api) => match api.node(&self.node.name).await {
-                Known::Yes(node) => match api.edit_node(&node.name, &node.uid, fields).await {
-                    Ok(()) => Outcome::Done,
-                    Err(error) => Outcome::Failed(chain(&error)),
-                },
-                Known::Absent => Outcome::Failed("this server has no Node yet".to_owned()),
-                Known::Unknown(unread) => Outcome::Failed(unread.to_string()),
-            },
-            Known::Absent => return Outcome::Failed("this server has no admin certificate yet".to_owned()),
-            Known::Unknown(unread) => return Outcome::Failed(unread.to_string()),
+        let surveyor = self.surveyor();
+        let api = surveyor.kube().required(NO_ADMIN)?;
+        let edit = async {
+            let node = api.node(&self.node.name).await.required("this server has no Node yet")?;
+            api.edit_node(&node.name, &node.uid, fields).await?;
+            anyhow::Ok(Outcome::Done)
         };
+        let outcome = edit.await;
         self.k3s.forget();
         outcome
     }
 
-    pub(crate) async fn remove_node(&mut self, name: &str, by: &str, seen_dead: bool) -> Outcome {
-        let (what, result) = match self.surveyor().kube() {
-            Known::Yes(api) => match api.node(name).await {
-                Known::Yes(node) if !seen_dead && !node_seen(&node).is_left_behind() => {
-                    return Outcome::Refused(format!("the kubelet of node {name} answers"));
-                }
-                Known::Yes(node) => ("node", api.delete_node(name, &node.uid).await),
-                Known::Absent => match api.node_password(name).await {
-                    Known::Yes(uid) => ("node password", api.delete_node_password(name, &uid).await),
-                    Known::Absent => return Outcome::AlreadySo,
-                    Known::Unknown(unread) => return Outcome::Failed(unread.to_string()),
-                },
-                Known::Unknown(unread) => return Outcome::Failed(unread.to_string()),
-            },
-            Known::Absent => return Outcome::Failed("this server has no admin certificate yet".to_owned()),
-            Known::Unknown(unread) => return Outcome::Failed(unread.to_string()),
-        };
-        match result {
-            Ok(true) => {
-                tracing::warn!(
-                    node = name,
-                    new_identity = by,
-                    "{what} removed: a new machine of this name asks to join"
-                );
-                self.k3s.forget();
-                Outcome::Done
+    pub(crate) async fn remove_node(
+        &mut self,
+        name: &str,
+        by: &str,
+        seen_dead: bool,
+    ) -> anyhow::Result<Outcome> {
+        let surveyor = self.surveyor();
+        let api = surveyor.kube().required(NO_ADMIN)?;
+        let (what, deleted) = match api.node(name).await.into_result()? {
+            Some(node) if !seen_dead && !node_seen(&node).is_left_behind() => {
+                return Ok(Outcome::Refused(format!("the kubelet of node {name} answers")));
             }
-            Ok(false) => Outcome::AlreadySo,
-            Err(error) => Outcome::Failed(chain(&error)),
+            Some(node) => ("node", api.delete_node(name, &node.uid).await?),
+            None => match api.node_password(name).await.into_result()? {
+                Some(uid) => ("node password", api.delete_node_password(name, &uid).await?),
+                None => return Ok(Outcome::AlreadySo),
+            },
+        };
+        if !deleted {
+            return Ok(Outcome::AlreadySo);
         }
+        tracing::warn!(
+            node = name,
+            new_identity = by,
+            "{what} removed: a new machine of this name asks to join"
+        );
+        self.k3s.forget();
+        Ok(Outcome::Done)
     }
 }
 
@@ -173,19 +161,17 @@ impl ClusterOps for Real {
     }
 
     async fn members(&mut self) -> Known<Vec<EtcdMember>> {
-        let one = |member: &crate::k3s::facts::ListedMember| EtcdMember {
-            id: member.id,
-            seen: crate::engine::k3s::member(member),
-        };
+        let one = |listed: &ListedMember| EtcdMember { id: listed.id, seen: member(listed) };
         let members = self.k3s.probe_now().await.live.and_then(|live| live.members);
         members.map(|members| members.iter().map(one).collect())
     }
 
     async fn remove(&mut self, member: &EtcdMember) -> Outcome {
-        let removed = match EtcdApi::local(&self.http, &self.k3s.paths) {
-            Known::Yes(etcd) => etcd.remove_member(member.id).await,
-            Known::Absent => Err("this server has no certificates for etcd".to_owned()),
-            Known::Unknown(unread) => Err(unread.to_string()),
+        let removed = match EtcdApi::local(&self.http, &self.k3s.paths)
+            .required("this server has no certificates for etcd")
+        {
+            Ok(etcd) => etcd.remove_member(member.id).await.map_err(anyhow::Error::msg),
+            Err(missing) => Err(missing.into()),
         };
         self.k3s.forget();
         done(removed)
@@ -197,10 +183,9 @@ impl ClusterOps for Real {
         if node.name == self.node.name && !self.ready.may_stop() {
             return Outcome::Begun;
         }
-        let result = match self.kube_client().kube() {
-            Known::Yes(api) => api.delete_node(&node.name, &node.uid).await.map_err(|error| chain(&error)),
-            Known::Absent => Err(UNCERTIFIED.to_owned()),
-            Known::Unknown(unread) => Err(unread.to_string()),
+        let result = match self.kube_client().kube().required(UNCERTIFIED) {
+            Ok(api) => api.delete_node(&node.name, &node.uid).await.map_err(Into::into),
+            Err(missing) => Err(missing.into()),
         };
         self.k3s.forget();
         done(result)
@@ -213,10 +198,9 @@ impl ClusterOps for Real {
             NodeChange::Order(_) | NodeChange::Gone(_) => {}
         }
         let kube_client = self.kube_client();
-        let api = match kube_client.kube() {
-            Known::Yes(api) => api,
-            Known::Absent => return Outcome::Failed(UNCERTIFIED.to_owned()),
-            Known::Unknown(unread) => return Outcome::Failed(unread.to_string()),
+        let api = match kube_client.kube().required(UNCERTIFIED) {
+            Ok(api) => api,
+            Err(missing) => return Outcome::failed(missing),
         };
         let (name, uid) = (&node.name, &node.uid);
         let label = |labels| api.merge_node(name, json!({ "metadata": { "labels": labels } }), Some(uid));
@@ -240,12 +224,13 @@ impl ClusterOps for Real {
     }
 }
 
+const NO_ADMIN: &str = "this server has no admin certificate yet";
 const UNCERTIFIED: &str = "this machine has no certificate for Kubernetes yet";
 
-fn done(result: Result<bool, String>) -> Outcome {
+fn done(result: anyhow::Result<bool>) -> Outcome {
     match result {
         Ok(true) => Outcome::Done,
         Ok(false) => Outcome::AlreadySo,
-        Err(error) => Outcome::Failed(error),
+        Err(error) => Outcome::failed(error),
     }
 }

@@ -21,7 +21,7 @@ use crate::k3s::lease::{self, LeaseAction, LeaseTracker};
 use crate::k3s::secrets::encryption;
 use crate::k3s::{K3sRole, Paths};
 use crate::types::labels::{CORDONED, DESTROYED, IDENTITY, Labelled, ORDER, OUT_OF_SERVICE};
-use crate::types::{KeyState, Known, Secret, chain};
+use crate::types::{KeyState, Known, Secret, chain, try_known, try_yes};
 
 /// The interval while the cluster is healthy.
 const STEADY_INTERVAL: Duration = Duration::from_secs(3);
@@ -258,17 +258,15 @@ impl Surveyor {
     /// Evicts a machine's pods.
     async fn drain(&self, node: &NodeSeen, purpose: DrainFor, leaves: bool, at_most: Duration) -> Drained {
         let gives_way = purpose == DrainFor::Reboot { forced: false };
-        let drained = match self.kube() {
-            Known::Yes(api) if gives_way => {
-                api.drain_unless_lost(&node.name, &node.uid, at_most).await.map_err(|error| chain(&error))
-            }
-            Known::Yes(api) => {
-                api.drain(&node.name, &node.uid, leaves, at_most).await.map_err(|error| chain(&error))
-            }
-            Known::Absent => Err("there is no admin certificate".to_owned()),
-            Known::Unknown(unread) => Err(unread.to_string()),
+        let drained = async {
+            let api = self.kube().required("there is no admin certificate")?;
+            anyhow::Ok(if gives_way {
+                api.drain_unless_lost(&node.name, &node.uid, at_most).await?
+            } else {
+                api.drain(&node.name, &node.uid, leaves, at_most).await?
+            })
         };
-        match drained {
+        match drained.await.map_err(|error| format!("{error:#}")) {
             Ok(left) => {
                 if let Some(cause) = holds_reboot(&left).filter(|_| gives_way) {
                     tracing::warn!(node = %node.name, "the reboot is put off: {cause}");
@@ -344,11 +342,7 @@ impl Surveyor {
         memory: &mut LeaseTracker,
         may: impl AsyncFnOnce() -> bool,
     ) -> Known<Holder> {
-        let api = match self.kube() {
-            Known::Yes(api) => api,
-            Known::Absent => return Known::Absent,
-            Known::Unknown(unread) => return Known::Unknown(unread),
-        };
+        let api = try_yes!(self.kube());
         let seen = match api.lease(name).await {
             Known::Yes(seen) => Some(seen),
             Known::Absent => None,
@@ -404,10 +398,8 @@ impl Surveyor {
     /// follows a cordon. A member's Node that lacks k3s's label is in no list, so it is fetched by name.
     async fn nodes(&self, names: &BTreeSet<String>) -> Known<Vec<NodeSeen>> {
         let what = "the servers' Nodes";
-        let api = match self.kube() {
-            Known::Yes(api) => api,
-            Known::Absent => return Known::unknown(what, "there is no admin certificate"),
-            Known::Unknown(unread) => return Known::Unknown(unread),
+        let Some(api) = try_known!(self.kube()) else {
+            return Known::unknown(what, "there is no admin certificate");
         };
         let mut found: BTreeMap<String, NodeSeen> = BTreeMap::new();
         for selector in ["node-role.kubernetes.io/etcd=true", CORDONED, DESTROYED] {
@@ -417,15 +409,10 @@ impl Surveyor {
             }
         }
         for name in names.iter().filter(|name| !name.is_empty()) {
-            if found.contains_key(name) {
-                continue;
-            }
-            match api.node(name).await {
-                Known::Yes(node) => {
-                    found.insert(name.clone(), node_seen(&node));
-                }
-                Known::Absent => {}
-                Known::Unknown(unread) => return Known::Unknown(unread),
+            if !found.contains_key(name)
+                && let Some(node) = try_known!(api.node(name).await)
+            {
+                found.insert(name.clone(), node_seen(&node));
             }
         }
         Known::Yes(found.into_values().collect())

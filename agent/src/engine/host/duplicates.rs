@@ -5,10 +5,9 @@ use std::path::Path;
 
 use crate::config::Settings;
 use crate::edge::fs;
-use crate::engine::start::fingerprint;
 use crate::gossip::{Peer, PeerView};
 use crate::host::{Tree, container};
-use crate::identity::hashes::UniqueFact;
+use crate::identity::hashes::{UniqueFact, tells_nothing};
 use crate::identity::{Fingerprint, IdentityHashKey, IdentityHashes};
 use crate::types::{Rule, Why};
 
@@ -32,6 +31,15 @@ impl Duplicates {
         self.said.clone_from(&shared);
         shared
     }
+}
+
+/// Reads the ids that distinguish this machine from others. Empty and placeholder values are ignored.
+pub(crate) fn fingerprint() -> Fingerprint {
+    let read = |path: &str| {
+        let text = fs::known_text(Path::new(path)).yes().map(|text| text.trim().to_ascii_lowercase())?;
+        (!tells_nothing(&text)).then_some(text)
+    };
+    Fingerprint { machine_id: read("/etc/machine-id"), product_uuid: read("/sys/class/dmi/id/product_uuid") }
 }
 
 /// This machine's identity hashes. Their key comes from the cluster token, so a worker token gives none. A

@@ -169,10 +169,10 @@ impl K3s {
 
     /// Removes k3s's configuration before anything else is discarded, so that an accidental start creates no
     /// cluster.
-    pub(crate) fn disarm(&self) -> Result<(), String> {
+    pub(crate) fn disarm(&self) -> anyhow::Result<()> {
         match self.aside.waits(clock::since_boot()) {
-            Some(cause) => Err(cause),
-            None => own::disarm(&self.paths).map_err(|error| chain(&error)),
+            Some(cause) => anyhow::bail!(cause),
+            None => Ok(own::disarm(&self.paths)?),
         }
     }
 

@@ -111,6 +111,12 @@ fn seen(facts: &K3sFacts, binary: Binary) -> K3sSeen {
         (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) => Known::Unknown(unread),
         _ => Known::Absent,
     };
+    // A file that Muster did not write has no effect until Muster takes it over. One that cannot be read may
+    // hold a configuration.
+    let config = facts
+        .config
+        .as_ref()
+        .and_then(|config| if config.by_muster { Known::Yes(config) } else { Known::Absent });
     K3sSeen {
         binary,
         server_unit: unit(&facts.server_unit),
@@ -127,21 +133,11 @@ fn seen(facts: &K3sFacts, binary: Binary) -> K3sSeen {
             .map(|list| list.iter().map(member).collect()),
         api: facts.api_ready(),
         ready: facts.node_ready(),
-        configuration: match &facts.config {
-            Known::Yes(config) if config.by_muster => Known::Yes(()),
-            // A file that Muster did not write has no effect until Muster takes it over.
-            Known::Yes(_) | Known::Absent => Known::Absent,
-            // A file that cannot be read may hold a configuration.
-            Known::Unknown(unread) => Known::Unknown(unread.clone()),
-        },
-        configured_server: match &facts.config {
-            Known::Yes(config) if config.by_muster => {
-                let address = config.server.as_deref().and_then(|url| url_host(url).parse().ok());
-                address.map_or(Known::Absent, Known::Yes)
-            }
-            Known::Yes(_) | Known::Absent => Known::Absent,
-            Known::Unknown(unread) => Known::Unknown(unread.clone()),
-        },
+        configuration: config.as_ref().map(drop),
+        configured_server: config.and_then(|config| {
+            let address = config.server.as_deref().and_then(|url| url_host(url).parse().ok());
+            address.map_or(Known::Absent, Known::Yes)
+        }),
         trouble: trouble(facts),
         not_ready: None,
         missing_mount: None,

@@ -11,6 +11,7 @@ use crate::config::Settings;
 use crate::edge::clock;
 use crate::edge::http::Http;
 use crate::edge::net::netif;
+use crate::engine::address::floating::holder;
 use crate::k3s::CaBundle;
 use crate::k3s::config::permanent::Permanent;
 use crate::k3s::config::spec::server_url;
@@ -102,11 +103,7 @@ impl Supervisors {
             // answers there.
             let floating = settings.floating_address.filter(|one| server_url(*one) == *address);
             let answer = match floating {
-                Some(floating)
-                    if crate::engine::address::floating::holder(floating, own).await == Ok(None) =>
-                {
-                    Known::Absent
-                }
+                Some(floating) if matches!(holder(floating, own).await, Ok(None)) => Known::Absent,
                 _ => SupervisorApi::new(&self.http).cacerts_hash(address).await,
             };
             self.api.insert(address.clone(), (now, answer));

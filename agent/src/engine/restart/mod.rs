@@ -85,7 +85,7 @@ impl Real {
             return Outcome::Refused(obstacle);
         }
         if let Err(error) = recent_reboots::record(&self.settings.state_dir, clock::wall_seconds()) {
-            return Outcome::Failed(format!("{error:#}"));
+            return Outcome::failed(error);
         }
         self.floating.stop().await;
         let (program, args): (_, &[_]) = match self.k3s.init.kind() {

@@ -7,7 +7,7 @@ use crate::engine::Real;
 use crate::engine::heal::survey::Surveyor;
 use crate::k3s::K3sRole;
 use crate::k3s::kube::workloads;
-use crate::types::{Known, chain};
+use crate::types::{Unread, chain};
 
 /// The file in the state directory with the workloads that ran at the last check outside a trial. It is read
 /// at every check, because an operator may delete it.
@@ -38,12 +38,14 @@ impl Real {
         let (surveyor, node) = (Surveyor { role, ..self.surveyor() }, self.node.name.clone());
         self.check.begin(&self.wake, async move {
             let began = clock::since_boot();
-            let found = match surveyor.kube() {
-                Known::Yes(api) => workloads::check(&api, role, &node).await,
-                Known::Absent => Err("k3s has not written its certificates".to_owned()),
-                Known::Unknown(unread) => Err(unread.to_string()),
+            let found = match surveyor.kube().required("k3s has not written its certificates") {
+                Ok(api) => workloads::check(&api, role, &node).await.map_err(|cause| format!("{cause:#}")),
+                Err(missing) => Err(missing.to_string()),
             };
-            Check { began, found }
+            Check {
+                began,
+                found: found.map_err(|cause| Unread { what: "the workloads".into(), cause: cause.into() }),
+            }
         });
     }
 }

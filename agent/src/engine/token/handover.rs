@@ -11,6 +11,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use anyhow::{Context as _, ensure};
 use hyper::{Request, Response, StatusCode};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::agreement::{EphemeralPrivateKey, UnparsedPublicKey, X25519, agree_ephemeral};
@@ -21,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use crate::config::NextToken;
 use crate::edge::http::challenge::{Challenges, challenge};
 use crate::edge::http::serve::Body;
-use crate::edge::http::{Credentials, Http, HttpRequest, Trust};
+use crate::edge::http::{Credentials, Http, HttpRequest};
 use crate::gossip::{Signer, signed};
 use crate::types::{NodeId, lock};
 
@@ -137,44 +138,32 @@ pub(crate) struct TokenClient {
 }
 
 impl TokenClient {
-    /// Asks the machine at an address.
-    ///
-    /// # Errors
-    /// A message for the operator, without secrets.
-    pub(crate) async fn ask(&self, at: SocketAddr) -> Result<NextToken, String> {
+    /// Asks the machine at an address. No error contains a secret.
+    pub(crate) async fn ask(&self, at: SocketAddr) -> anyhow::Result<NextToken> {
         let own = EphemeralPrivateKey::generate(&X25519, &SystemRandom::new());
-        let own = own.map_err(|_| "no random bytes".to_owned())?;
-        let public = own.compute_public_key().map_err(|_| "no key could be made".to_owned())?;
+        let own = own.ok().context("no random bytes")?;
+        let public = own.compute_public_key().ok().context("no key could be made")?;
         let question = question(self.signer.node_id(), public.as_ref());
         let url = format!("http://{at}{question}");
-        let challenge = challenge(&self.http, &url, REPLY_TIMEOUT).await?;
+        let challenge = challenge(&self.http, &url, REPLY_TIMEOUT).await.map_err(anyhow::Error::msg)?;
         let said = statement(&challenge, &question);
         let proof = format!("Muster {challenge}:{}", self.signer.sign(&self.cluster, &said, ""));
         let credentials = Credentials::Proof(&proof);
-        let ask = HttpRequest {
-            url: &url,
-            trust: &Trust::Anyone,
-            credentials,
-            deadline: REPLY_TIMEOUT,
-            most_bytes: MAX_REPLY_BYTES,
-        };
-        let answer = self.http.get(&ask).await.map_err(|error| error.to_string())?;
-        if answer.status != 200 {
-            return Err(format!("{at} answers {}", answer.status));
-        }
+        let ask = HttpRequest { credentials, ..HttpRequest::anonymous(&url, REPLY_TIMEOUT, MAX_REPLY_BYTES) };
+        let answer = self.http.get(&ask).await?;
+        ensure!(answer.status == 200, "{at} answers {}", answer.status);
         let text = String::from_utf8_lossy(&answer.body);
-        let (by, text) =
-            signed::open(&self.cluster, &said, &text).map_err(|_| format!("{at} gives no signed answer"))?;
-        if !self.trusted.contains(&by) {
-            return Err(format!("{at} is not a server that this machine knows"));
-        }
+        let (by, text) = signed::open(&self.cluster, &said, &text)
+            .ok()
+            .with_context(|| format!("{at} gives no signed answer"))?;
+        ensure!(self.trusted.contains(&by), "{at} is not a server that this machine knows");
         let opened = || {
             let given: SealedToken = serde_json::from_str(text).ok()?;
             let key = shared(own, &hex::decode(given.key).ok()?, &said)?;
             let mut sealed = zeroize::Zeroizing::new(hex::decode(given.sealed).ok()?);
             NextToken::parse(key.open_in_place(nonce(), Aad::empty(), &mut sealed).ok()?)
         };
-        opened().ok_or_else(|| format!("the answer of {at} cannot be read"))
+        opened().with_context(|| format!("the answer of {at} cannot be read"))
     }
 }
 
@@ -211,11 +200,11 @@ mod tests {
         let at = served.address().await;
         assert!(client(2, 1).ask(at).await.is_err(), "there is none yet");
         handover.offer(Some(next.clone()));
-        assert_eq!(client(2, 1).ask(at).await, Ok(next));
+        assert_eq!(client(2, 1).ask(at).await.unwrap(), next);
         // A machine that was no member has the old token, too.
-        assert!(client(3, 1).ask(at).await.unwrap_err().contains("404"));
+        assert!(client(3, 1).ask(at).await.unwrap_err().to_string().contains("404"));
         // Another machine that answers in the server's place is not trusted.
-        assert!(client(2, 4).ask(at).await.unwrap_err().contains("not a server"));
+        assert!(client(2, 4).ask(at).await.unwrap_err().to_string().contains("not a server"));
         // A machine that asks in a member's name lacks that member's key.
         let thief = client(3, 1);
         let own = EphemeralPrivateKey::generate(&X25519, &SystemRandom::new()).unwrap();
@@ -225,13 +214,7 @@ mod tests {
         let signed = thief.signer.sign("lab", &statement(&challenge, &question), "");
         let proof = format!("Muster {challenge}:{signed}");
         let credentials = Credentials::Proof(&proof);
-        let ask = HttpRequest {
-            url: &url,
-            trust: &Trust::Anyone,
-            credentials,
-            deadline: REPLY_TIMEOUT,
-            most_bytes: MAX_REPLY_BYTES,
-        };
+        let ask = HttpRequest { credentials, ..HttpRequest::anonymous(&url, REPLY_TIMEOUT, MAX_REPLY_BYTES) };
         assert_eq!(thief.http.get(&ask).await.unwrap().status, 401);
     }
 }

@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::Settings;
 use crate::edge::fs;
-use crate::engine::start::gossip_keys;
 use crate::gossip::past::{self, Raw};
 use crate::gossip::{GossipKeys, PeerView, Role};
 use crate::identity::GroupToken;
@@ -35,6 +34,16 @@ struct StoredKeys {
     /// Keys that the cluster no longer uses.
     #[serde(default)]
     retired: BTreeSet<String>,
+}
+
+/// This machine's gossip keys. A worker token gives the workers' keys.
+pub(crate) fn gossip_keys(settings: &Settings) -> GossipKeys {
+    let ring = KeyRing::gossip(&settings.cluster, &settings.token, settings.previous_token.as_ref());
+    GossipKeys {
+        seal: *ring.sealing().expose(),
+        open: ring.iter().skip(1).map(|key| *key.expose()).collect(),
+        retired: Vec::new(),
+    }
 }
 
 /// The old tokens, on a machine with the cluster token.

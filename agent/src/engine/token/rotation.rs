@@ -36,7 +36,7 @@ pub(crate) struct Rotation {
     next: Option<NextToken>,
     /// The file's modification time when it was last read.
     read: Option<SystemTime>,
-    job: Job<Result<NextToken, String>>,
+    job: Job<anyhow::Result<NextToken>>,
     asked: Duration,
     turn: usize,
     http: Arc<Http>,

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Context as _, anyhow};
 use tokio::sync::{Notify, watch};
 
 use crate::config::{BinarySource, K3sSettings};
@@ -15,7 +16,7 @@ use crate::k3s::Paths;
 use crate::k3s::release::fetch::{self, AskVersion, Progress, RunBinary, WantedBinary};
 use crate::k3s::release::{Arch, self_verified};
 use crate::k3s::upgrade::{kept, unpacked};
-use crate::types::{Upgrade, Why, chain};
+use crate::types::{Upgrade, Why};
 
 /// The first and the longest back-off after a failed fetch. Local sources are cheap to retry; mirrors are
 /// not.
@@ -25,7 +26,7 @@ pub(crate) const INSTALL_LOCK: &str = "k3s-install.lock";
 
 pub(crate) struct Fetch {
     /// Its result is the release that is in place.
-    job: Job<Result<String, String>>,
+    job: Job<anyhow::Result<String>>,
     progress: watch::Sender<Progress>,
     wake: Arc<Notify>,
     binary: Binary,
@@ -146,13 +147,13 @@ impl Fetch {
     fn collect_result(&mut self) {
         let result = self.job.poll();
         let lost = || !self.job.runs() && matches!(self.binary, Binary::Fetching { .. });
-        match result.or_else(|| lost().then(|| Err("the attempt ended without a result".to_owned()))) {
+        match result.or_else(|| lost().then(|| Err(anyhow!("the attempt ended without a result")))) {
             Some(Ok(version)) => (self.binary, self.version, self.failures) = (Binary::Ready, version, 0),
             Some(Err(cause)) => {
                 let pause = BACK_OFF.0.saturating_mul(1 << self.failures.min(8)).min(BACK_OFF.1);
                 self.failures += 1;
                 self.again = clock::since_boot() + pause;
-                (self.binary, self.cause) = (Binary::Wanted, cause);
+                (self.binary, self.cause) = (Binary::Wanted, format!("{cause:#}"));
             }
             None => {}
         }
@@ -211,20 +212,14 @@ impl Fetch {
         };
         let paths = paths.clone();
         self.job.begin(&self.wake, async move {
-            match tokio::task::spawn_blocking(before).await {
-                Ok(Ok(true)) => {
-                    RunBinary.relabel(&target).await;
-                    tracing::info!(version = %k3s.version, beside = staged, "this k3s was here already");
-                    return Ok(k3s.version);
-                }
-                Ok(Ok(false)) => {}
-                Ok(Err(error)) => return Err(chain(&error)),
-                Err(error) => return Err(error.to_string()),
+            if tokio::task::spawn_blocking(before).await?? {
+                RunBinary.relabel(&target).await;
+                tracing::info!(version = %k3s.version, beside = staged, "this k3s was here already");
+                return Ok(k3s.version);
             }
-            let arch = Arch::here().ok_or("k3s is not released for this machine's processor")?;
+            let arch = Arch::here().context("k3s is not released for this machine's processor")?;
             let wanted = WantedBinary { settings: &k3s, any_here, target: &target, lock: &held, arch };
-            let installed =
-                fetch::install(&wanted, &RunBinary, &progress).await.map_err(|error| error.to_string())?;
+            let installed = fetch::install(&wanted, &RunBinary, &progress).await?;
             tracing::info!(?installed, "k3s binary in place");
             if !staged {
                 task::spawn(unpacked::unpack_first(paths));
@@ -279,7 +274,7 @@ mod tests {
         let fetching = || Binary::Fetching { progress: String::new() };
         let failed = |is_due| Binary::Failed { cause: "no source".into(), is_due };
         fetch.binary = fetching();
-        fetch.job.begin(&wake, async { Err("no source".to_owned()) });
+        fetch.job.begin(&wake, async { Err(anyhow!("no source")) });
         wake.notified().await;
         assert_eq!(fetch.binary(Duration::ZERO), failed(false));
         assert_eq!(fetch.binary(Duration::MAX), failed(true));

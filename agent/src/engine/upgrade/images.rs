@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use tokio::sync::{Notify, watch};
 
 use super::fetch::INSTALL_LOCK;
@@ -13,18 +14,18 @@ use crate::k3s::Paths;
 use crate::k3s::release::Arch;
 use crate::k3s::release::archive;
 use crate::k3s::release::fetch::{self, Progress, RunBinary, WantedBinary};
-use crate::types::{Rule, Why, chain};
+use crate::types::{Rule, Why};
 
 /// The time between two attempts.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
 
 pub(crate) struct Images {
-    job: Job<Result<(), String>>,
+    job: Job<anyhow::Result<()>>,
     wake: Arc<Notify>,
     /// The release whose archive this machine needs and lacks.
     lacks: Option<String>,
     /// When the last attempt failed, and why.
-    failed: Option<(Duration, String)>,
+    failed: Option<(Duration, anyhow::Error)>,
 }
 
 impl Images {
@@ -72,21 +73,22 @@ impl Images {
         let (lock, data_dir, runs) =
             (paths.state_dir.join(INSTALL_LOCK), paths.data_dir.clone(), runs.to_owned());
         self.job.begin(&self.wake, async move {
-            let arch = Arch::here().ok_or("k3s is not released for this machine's processor")?;
+            let arch = Arch::here().context("k3s is not released for this machine's processor")?;
             if !binary.exists() {
                 let wanted =
                     WantedBinary { settings: &settings, any_here: false, target: &binary, lock: &lock, arch };
                 let progress = watch::Sender::new(Progress::default());
-                fetch::install(&wanted, &RunBinary, &progress).await.map_err(|error| error.to_string())?;
+                fetch::install(&wanted, &RunBinary, &progress).await?;
             }
-            let sum = fetch::sum_of_file(&binary).await.map_err(|error| chain(&error))?.unwrap_or_default();
-            archive::stage(&settings, arch, &sum, &data_dir, &runs).await
+            let sum = fetch::sum_of_file(&binary).await?.unwrap_or_default();
+            archive::stage(&settings, arch, &sum, &data_dir, &runs).await.map_err(anyhow::Error::msg)
         });
     }
 
     pub(crate) fn why(&self) -> Option<Why> {
         let (release, (_, cause)) = self.lacks.as_ref().zip(self.failed.as_ref())?;
-        let detail = format!("this machine has k3s's images in an archive, and none for {release}: {cause}");
+        let detail =
+            format!("this machine has k3s's images in an archive, and none for {release}: {cause:#}");
         let next = format!(
             "put the release's archive next to its binary, and list it in the checksum file there. Or put it into agent/images in k3s's \
              data directory, with {release} in its name. If this machine can pull images, delete the old archive there"

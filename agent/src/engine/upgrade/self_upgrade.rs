@@ -6,11 +6,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Context as _, anyhow};
 use hyper::{Request, Response};
 
 use crate::decide::heal::{Installed, after_fetching};
 use crate::edge::http::serve::Body;
-use crate::edge::http::{Credentials, Http, HttpRequest, Trust};
+use crate::edge::http::{Http, HttpRequest};
 use crate::edge::{clock, fs};
 use crate::engine::Real;
 use crate::engine::tasks::Job;
@@ -109,7 +110,7 @@ impl Real {
 
     fn save_progress(&self, progress: &MusterProgress) -> Outcome {
         let saved = requests::leave(&self.settings.state_dir, progress);
-        saved.map_or_else(|error| Outcome::Failed(format!("{error:#}")), |()| Outcome::Done)
+        saved.map_or_else(Outcome::failed, |()| Outcome::Done)
     }
 }
 
@@ -145,31 +146,24 @@ impl Download {
             _ if running != program("muster") => Installed::ByHand,
             _ => Installed::ByUp,
         };
-        after_fetching(release, installed, failure.as_deref())
+        after_fetching(release, installed, failure.map(|cause| format!("{cause:#}")).as_deref())
     }
 
-    async fn fetch(&self, sum: &str) -> Result<(), String> {
-        let file = path(&self.state_dir, sum).ok_or("its checksum is not a SHA-256")?;
+    async fn fetch(&self, sum: &str) -> anyhow::Result<()> {
+        let file = path(&self.state_dir, sum).context("its checksum is not a SHA-256")?;
         if read_checked(&file, sum).is_some() {
             return Ok(());
         }
-        let mut cause = "no server has it".to_owned();
+        let mut cause = anyhow!("no server has it");
         for server in &self.from {
             let url = format!("http://{server}/{DIRECTORY}/{sum}");
-            let (trust, credentials) = (&Trust::Anyone, Credentials::Nothing);
-            let request = HttpRequest {
-                url: &url,
-                trust,
-                credentials,
-                deadline: TIMEOUT,
-                most_bytes: MAX_PROGRAM_BYTES,
-            };
+            let request = HttpRequest::anonymous(&url, TIMEOUT, MAX_PROGRAM_BYTES);
             cause = match self.http.get(&request).await {
                 Ok(answer) if sum_of(&answer.body) == sum => {
-                    return store(&self.state_dir, &answer.body).map(drop).map_err(|error| chain(&error));
+                    return Ok(store(&self.state_dir, &answer.body).map(drop)?);
                 }
-                Ok(_) => format!("{server} has no file with its checksum"),
-                Err(error) => error.to_string(),
+                Ok(_) => anyhow!("{server} has no file with its checksum"),
+                Err(error) => error.into(),
             };
         }
         Err(cause)

@@ -12,7 +12,7 @@ use crate::decide::observed::Observed;
 use crate::gossip::{AgentsWait, Claim, Role, Unwell};
 use crate::k3s::step::Release;
 use crate::ledger::Data;
-use crate::types::{Rule, Why, brief};
+use crate::types::{Rule, Unread, Why, brief};
 
 /// How long checks must succeed to end a trial. k3s applies a release's manifests only after it is ready.
 const SETTLING_TIME: Duration = Duration::from_secs(15);
@@ -31,7 +31,7 @@ const CHECK_INTERVALS: (Duration, Duration) = (Duration::from_secs(2), Duration:
 pub struct Check {
     pub began: Duration,
     /// Whether each workload of the system runs, or why the API did not serve the reads.
-    pub found: Result<BTreeMap<String, bool>, String>,
+    pub found: Result<BTreeMap<String, bool>, Unread>,
 }
 
 /// The verdict on this machine. The default is healthy.
@@ -97,7 +97,7 @@ impl Trial {
         self.checked = Some(now);
         let workloads = match check.found {
             Ok(workloads) => workloads,
-            Err(cause) => return self.fails(cause, now),
+            Err(unread) => return self.fails(unread.cause.into_owned(), now),
         };
         // A workload that is gone was removed on purpose.
         let down = working.iter().filter(|name| workloads.get(*name) == Some(&false));
@@ -205,7 +205,9 @@ mod tests {
             let owned =
                 |all: &[(&str, bool)]| all.iter().map(|(name, runs)| ((*name).to_owned(), *runs)).collect();
             let began = Duration::from_secs(second);
-            self.0.record(Check { began, found: found.map(owned).map_err(str::to_owned) }, &mut self.1);
+            let unread =
+                |cause: &str| Unread { what: "the workloads".into(), cause: cause.to_owned().into() };
+            self.0.record(Check { began, found: found.map(owned).map_err(unread) }, &mut self.1);
             self.0.wellness(began)
         }
 
