@@ -140,12 +140,7 @@ impl BackupMaker {
         let mut secrets = self.secrets.clone();
         // A short password may occur in any file by chance. So only its own file is left out, and files with
         // the whole endpoint.
-        let place = self
-            .datastore
-            .as_ref()
-            .map(crate::config::database_address)
-            .transpose()
-            .map_err(anyhow::Error::msg)?;
+        let place = self.datastore.as_ref().map(crate::config::database_address).transpose()?;
         secrets.extend(place.as_ref().map(DatabaseAddress::endpoint));
         let is_password = |content: &[u8]| {
             place.as_ref().is_some_and(|place| content.trim_ascii() == place.password.expose().as_bytes())

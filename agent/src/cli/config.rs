@@ -3,7 +3,7 @@
 use anyhow::{Context, bail};
 
 use super::{DONE, FAILED, Invocation, print_json};
-use crate::config::{ConfigError, Env, FoundingMode, Settings, load, load_without_token, table};
+use crate::config::{Env, FoundingMode, Settings, load, load_without_token, table};
 use crate::edge::clock;
 use crate::engine::permission::today;
 use crate::gossip::WantedRole;
@@ -38,13 +38,9 @@ pub(super) fn show(ctx: &Invocation, verbose: bool) -> anyhow::Result<u8> {
             defaults.len()
         );
     }
-    match problems {
-        None => Ok(DONE),
-        Some(problems) => {
-            eprintln!("muster: {problems}");
-            Ok(FAILED)
-        }
-    }
+    let Some(problems) = problems else { return Ok(DONE) };
+    eprintln!("muster: {problems}");
+    Ok(FAILED)
 }
 
 /// Prints each fault of the configuration on one line. A first boot runs this before or while the agent
@@ -77,7 +73,7 @@ pub(super) fn check(ctx: &Invocation) -> anyhow::Result<u8> {
             let holds = "one machine, which will make a token of its own".to_owned();
             (Vec::new(), holds, load_without_token(root, &env, &ctx.flags).ok())
         }
-        Err(errors) => (errors.problems.iter().map(ConfigError::line).collect(), String::new(), None),
+        Err(errors) => (errors.lines(), String::new(), None),
     };
     // A configuration in another directory belongs to another machine.
     let here = settings.filter(|_| ctx.flags.config_dir.is_none());
@@ -172,18 +168,14 @@ fn without_effect(settings: &Settings) -> Vec<String> {
         && let Some(role) = K3sRole::of(*role)
     {
         let kept = Permanent::read(&settings.state_dir, &certificate.ca_hash);
-        ignored.extend(kept.contradicted(&paths).into_iter().chain(held::hold(
-            kept.flags(),
-            &mut k3s,
-            role,
-            &paths,
-        )));
+        ignored.extend(kept.contradicted(&paths));
+        ignored.extend(held::hold(kept.flags(), &mut k3s, role, &paths));
     }
     ignored.iter().map(|why| format!("{}; {}", why.detail, why.next)).collect()
 }
 
 /// Prints a token that can create a cluster for the given number of days.
-pub(super) fn new_token(founds_for: u16, json: bool) -> anyhow::Result<u8> {
+pub(super) fn new_token(ctx: &Invocation, founds_for: u16) -> anyhow::Result<u8> {
     let bytes = clock::random().context("cannot generate a token")?;
     let day = match today() {
         Known::Yes(day) => day,
@@ -192,7 +184,7 @@ pub(super) fn new_token(founds_for: u16, json: bool) -> anyhow::Result<u8> {
             bail!("{}, and a token carries the day on which it was made: set the clock first", unread.cause)
         }
     };
-    print_token(Birth { day, founds_for }.token(bytes).expose(), json)
+    print_token(ctx, Birth { day, founds_for }.token(bytes).expose())
 }
 
 /// Prints the worker token that follows from this machine's cluster token.
@@ -202,14 +194,10 @@ pub(super) fn worker_token(ctx: &Invocation) -> anyhow::Result<u8> {
         "this machine has a worker token itself, and prints no token. Run this on a machine with the cluster token, or copy the \
          file of this one",
     )?;
-    print_token(keys.worker_token.expose(), ctx.json)
+    print_token(ctx, keys.worker_token.expose())
 }
 
-pub(super) fn print_token(token: &str, json: bool) -> anyhow::Result<u8> {
-    if json {
-        print_json(&serde_json::json!({ "token": token }))?;
-    } else {
-        println!("{token}");
-    }
+pub(super) fn print_token(ctx: &Invocation, token: &str) -> anyhow::Result<u8> {
+    ctx.print(&serde_json::json!({ "token": token }), || format!("{token}\n"))?;
     Ok(DONE)
 }

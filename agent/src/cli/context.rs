@@ -22,7 +22,7 @@ pub(crate) struct Invocation {
 impl Invocation {
     /// The whole configuration, or its problems as one error.
     pub(crate) fn load(&self) -> anyhow::Result<Loaded> {
-        load(Path::new("/"), &Env::of_process(), &self.flags).map_err(|errors| anyhow!("{errors}"))
+        Ok(load(Path::new("/"), &Env::of_process(), &self.flags)?)
     }
 
     pub(crate) fn settings(&self) -> anyhow::Result<Settings> {

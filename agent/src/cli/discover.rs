@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use anyhow::Context;
 
-use super::{DONE, Invocation, WAITING, print_json, runtime};
+use super::{DONE, Invocation, WAITING, runtime};
 use crate::discovery::{self, SourceInputs};
 use crate::engine::start::{gossip_keys, node_address};
 use crate::gossip::Prober;
@@ -36,11 +36,9 @@ pub(super) fn discover(ctx: &Invocation) -> anyhow::Result<u8> {
         };
         anyhow::Ok(discovery::lookup_once(discovery::sources(&settings, means), own).await)
     })?;
-    if ctx.json {
-        print_json(&report)?;
-    } else {
-        println!("{} looks for peers of cluster {}", chosen.ip, settings.cluster);
-        print!("{}", discovery::report_table(&report));
-    }
+    let table = || discovery::report_table(&report);
+    ctx.print(&report, || {
+        format!("{} looks for peers of cluster {}\n{}", chosen.ip, settings.cluster, table())
+    })?;
     Ok(if report.candidates.is_empty() { WAITING } else { DONE })
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{anyhow, bail};
 
 use super::{AGENT_ONLY, DONE, FAILED, Invocation, NEITHER, is_root, print_json, runtime};
-use crate::config::{ConfigError, ConfigErrors, Env, Settings, load, load_without_token};
+use crate::config::{ConfigError, Env, Settings, load, load_without_token};
 use crate::edge::address::floating::{NetworkCard, address_in_use};
 use crate::edge::http::Http;
 use crate::edge::net::netif::AddressError;
@@ -40,12 +40,7 @@ pub(super) fn apply(ctx: &Invocation, root: &Path) -> anyhow::Result<u8> {
         Err(error) if wanted.unprivileged => bail!("{}. Run it as root: sudo muster apply", chain(&error)),
         prepared => prepared?,
     };
-    if ctx.json {
-        print_json(&prepared)?;
-    } else {
-        print!("{}", host::render_reports(&prepared.reports));
-        print!("{}", host::render_table(&prepared.plan));
-    }
+    ctx.print(&prepared, || host::render_reports(&prepared.reports) + &host::render_table(&prepared.plan))?;
     let failed = failed(&prepared, root == Path::new(LIVE_ROOT));
     if failed > 0 {
         eprintln!("muster: {failed} of {} steps failed: see above", prepared.reports.len());
@@ -271,11 +266,9 @@ fn read_facts(root: &Path, wanted: &HostWanted) -> HostFacts {
 /// The wanted state of the host. A machine and an image are prepared before they have a token; a configuration with an error
 /// is never replaced by the defaults.
 fn wanted(ctx: &Invocation, root: &Path) -> anyhow::Result<(HostWanted, PathBuf)> {
-    let refused = |errors: ConfigErrors| {
-        let lines: Vec<String> = errors.problems.iter().map(ConfigError::line).collect();
-        anyhow!("the configuration has an error. Nothing was changed.\n{}", lines.join("\n"))
-    };
-    let settings = load_without_token(root, &Env::of_process(), &ctx.flags).map_err(refused)?;
+    let settings = load_without_token(root, &Env::of_process(), &ctx.flags).map_err(|errors| {
+        anyhow!("the configuration has an error. Nothing was changed.\n{}", errors.lines().join("\n"))
+    })?;
     let wanted = if root == Path::new(LIVE_ROOT) {
         wanted_here(ctx, &settings)
     } else {

@@ -150,7 +150,7 @@ pub fn main() -> ExitCode {
         Command::Why { explain: Some(Some(rule)) } => status::explain::explain(&rule, json),
         Command::Why { explain: Some(None) } => status::explain::all(json),
         Command::Why { explain: None } => status::why(ctx),
-        Command::Leave { on_poweroff: true, .. } => remove::leave::leave_on_poweroff(ctx),
+        Command::Leave { on_poweroff: true, .. } => run_async(remove::leave::leave_on_poweroff(ctx)),
         Command::Leave { reason, yes, cancel, wait, .. } => {
             remove::leave::leave(ctx, &reason, yes, cancel, wait)
         }
@@ -166,14 +166,8 @@ pub fn main() -> ExitCode {
             let wait = wait.map(std::time::Duration::from_secs);
             status::health::health(ctx, status::health::HealthQuery { ready, wait })
         }
-        Command::Recover { survivor, destroyed, although_they_may_return, reason, from, yes, wait } => {
-            let may_return = although_they_may_return;
-            recover::recover(
-                ctx,
-                args::RecoverArgs { survivor, destroyed, may_return, reason, yes, from, wait },
-            )
-        }
-        Command::Reset { args, wait } => match remove::reset::reset(ctx, args) {
+        Command::Recover(args) => recover::recover(ctx, args),
+        Command::Reset { args, wait } => match run_async(remove::reset::reset(ctx, args)) {
             Ok(DONE) if wait.is_wanted() && ctx.status().is_ok() => up::arrival::follow_until_ready(ctx),
             other => other,
         },
@@ -188,7 +182,7 @@ pub fn main() -> ExitCode {
         }
         Command::Config(ConfigCommand::Show(detail)) => config::show(ctx, detail.is_verbose()),
         Command::Config(ConfigCommand::Check) => config::check(ctx),
-        Command::Token(TokenCommand::New { founds_for }) => config::new_token(founds_for, json),
+        Command::Token(TokenCommand::New { founds_for }) => config::new_token(ctx, founds_for),
         Command::Token(TokenCommand::Worker) => config::worker_token(ctx),
         Command::Token(TokenCommand::Rotate(args)) => token::rotate(ctx, args),
         Command::Secrets(command) => secrets::secrets(ctx, command),
@@ -201,7 +195,7 @@ pub fn main() -> ExitCode {
         Command::Image(ImageCommand::Seal { image, this_machine }) => image::seal(ctx, &image, this_machine),
         Command::Image(ImageCommand::Verify { image }) => image::verify(ctx, &image),
         Command::Completion { shell } => args::help::completion(shell),
-        Command::Version => version(json),
+        Command::Version => version(ctx),
     };
     match code {
         // Lost output fails a query. A change has been made regardless.
@@ -227,13 +221,9 @@ fn with_advice(error: String, is_root: bool) -> String {
     format!("{}. Run this command as root", error.replace(&denied, "permission denied").trim_end_matches('.'))
 }
 
-fn version(json: bool) -> anyhow::Result<u8> {
+fn version(ctx: &Invocation) -> anyhow::Result<u8> {
     let version = env!("CARGO_PKG_VERSION");
-    if json {
-        print_json(&serde_json::json!({ "version": version }))?;
-    } else {
-        println!("muster {version}");
-    }
+    ctx.print(&serde_json::json!({ "version": version }), || format!("muster {version}\n"))?;
     Ok(DONE)
 }
 
@@ -247,6 +237,10 @@ fn record(state_dir: &std::path::Path) -> anyhow::Result<Record> {
 fn runtime() -> anyhow::Result<Runtime> {
     use anyhow::Context;
     Runtime::new().context("cannot start the asynchronous runtime")
+}
+
+fn run_async(command: impl Future<Output = anyhow::Result<u8>>) -> anyhow::Result<u8> {
+    runtime()?.block_on(command)
 }
 
 /// Prints a value as JSON in one line.

@@ -5,7 +5,6 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 
 use super::terminal::follow::{Ending, Progress, Step, follow};
-use super::terminal::screen;
 use super::{DONE, Invocation, WAITING, backup, record, require_root};
 use crate::config::Settings;
 use crate::edge::clock;
@@ -49,8 +48,8 @@ impl<'a> ServingServer<'a> {
     pub(super) fn may_restart(&self, yes: bool, command: &str) -> bool {
         let may = yes || !self.restart_stops_api();
         if !may {
-            screen::paragraph(
-                "With fewer than three servers, the API is down for some seconds while k3s restarts. Pods keep running.",
+            paragraph!(
+                "With fewer than three servers, the API is down for some seconds while k3s restarts. Pods keep running."
             );
             println!("Nothing was changed. To begin: {command} --yes");
         }

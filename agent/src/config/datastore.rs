@@ -1,23 +1,25 @@
 //! Reads the password of an external database.
 
+use anyhow::{anyhow, bail};
+
 use super::DatastoreSettings;
 use super::token::token_file::{TokenText, read_token};
 use crate::database::DatabaseAddress;
 use crate::types::Secret;
 
 /// The address of the database, with the password that its file holds now.
-pub fn database_address(settings: &DatastoreSettings) -> Result<DatabaseAddress, String> {
+pub fn database_address(settings: &DatastoreSettings) -> anyhow::Result<DatabaseAddress> {
     let file = settings.password.display();
     let password = match read_token(&settings.password) {
         TokenText::Text(text) => text.trim_end_matches(['\r', '\n']).to_owned(),
-        TokenText::Absent => return Err(format!("there is no password file {file}")),
+        TokenText::Absent => bail!("there is no password file {file}"),
         TokenText::Unreadable(error) => {
-            return Err(format!("the password file {file} cannot be read: {error}"));
+            bail!("the password file {file} cannot be read: {error}");
         }
-        TokenText::Open(_) => return Err(format!("every user can read the password: chmod 600 {file}")),
+        TokenText::Open(_) => bail!("every user can read the password: chmod 600 {file}"),
     };
     if password.is_empty() || password.contains(['\r', '\n']) {
-        return Err(format!("{file} must hold the password alone, on one line"));
+        bail!("{file} must hold the password alone, on one line");
     }
     let place = DatabaseAddress {
         kind: settings.kind,
@@ -30,5 +32,5 @@ pub fn database_address(settings: &DatastoreSettings) -> Result<DatabaseAddress,
         client: settings.client.clone(),
     };
     // Refuse values that k3s's endpoint cannot express.
-    place.problem().map_or(Ok(place), Err)
+    place.problem().map_or(Ok(place), |problem| Err(anyhow!(problem)))
 }

@@ -5,12 +5,12 @@ use std::path::Path;
 
 use serde_json::Value as Json;
 
-use super::keys::{Key, Value};
+use super::keys::Key;
+use super::load::unchecked;
 use super::merge::SetBy;
 use super::show::shown;
-use super::sources::adopted::Adopted;
+use super::sources::Env;
 use super::sources::flags::Flags;
-use super::sources::{Env, Places};
 
 /// One setting. It has no `Debug`, because its value may be a secret.
 pub(crate) struct ExplicitSetting {
@@ -23,18 +23,10 @@ pub(crate) struct ExplicitSetting {
 /// Every setting that is not a default, including those from k3s's own files. The values are not checked, and
 /// a file that cannot be read is left out.
 pub(crate) fn explicit_settings(root: &Path, env: &Env, flags: &Flags) -> Vec<ExplicitSetting> {
-    let places = Places::of(root, env, flags);
-    let mut stamps = places.fingerprint();
-    let mut merged = places.merge(env, flags, &mut stamps).merged;
-    Adopted::read(&places, &merged, &mut stamps).unwrap_or_default().apply(&mut merged);
+    let merged = unchecked(root, env, flags);
     let rows = shown(&merged);
     let explicit = |key: &Key| {
-        let value = match &merged.get(*key).filter(|set| set.origin != SetBy::Default)?.value {
-            Value::Text(text) => Json::from(text.as_str()),
-            Value::Whole(number) => Json::from(*number),
-            Value::List(items) => Json::from(items.clone()),
-            Value::Table(table) => Json::Object(table.clone().into_iter().collect()),
-        };
+        let value = merged.get(*key).filter(|set| set.origin != SetBy::Default)?.value.json();
         let masked = rows.iter().find(|row| row.key == key.name())?.value.clone();
         Some(ExplicitSetting { key: key.name(), value, masked })
     };

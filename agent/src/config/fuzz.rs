@@ -4,8 +4,8 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 use super::check::{self, Secrets};
-use super::keys::{Key, Value};
-use super::merge::Merged;
+use super::keys::Key;
+use super::merge::{Fragment, Merged};
 use super::show;
 use super::sources::fragment;
 use crate::fuzz::check_line;
@@ -53,16 +53,16 @@ pub(crate) fn configuration(data: &[u8]) {
     };
     let mut rendered = String::new();
     for (key, (value, _)) in &fragment {
-        let _ = writeln!(rendered, "{} = {}", key.name(), toml_of(&json_of(value)));
+        let _ = writeln!(rendered, "{} = {}", key.name(), toml_of(&value.json()));
     }
     let again = fragment::parse(path, &rendered);
     let again = again.unwrap_or_else(|error| panic!("{}: {rendered}", error.line()));
-    let values = |fragment: &fragment::Fragment| -> Vec<(Key, serde_json::Value)> {
-        fragment.iter().map(|(key, (value, _))| (*key, json_of(value))).collect()
+    let values = |fragment: &Fragment| -> Vec<(Key, serde_json::Value)> {
+        fragment.iter().map(|(key, (value, _))| (*key, value.json())).collect()
     };
     assert_eq!(values(&again), values(&fragment), "{rendered}");
 
-    let mut merged = Merged::defaults();
+    let mut merged = Merged::default();
     merged.lay_file(path, fragment);
     let table = show::table(&show::shown(&merged));
     assert_eq!(table.lines().count(), Key::ALL.len() + 1, "{table}");
@@ -77,15 +77,6 @@ pub(crate) fn configuration(data: &[u8]) {
             assert!(!shown.contains(CANARY), "{shown}");
         }
         Err(problems) => problems.iter().for_each(|problem| said(&problem.line())),
-    }
-}
-
-fn json_of(value: &Value) -> serde_json::Value {
-    match value {
-        Value::Text(text) => text.clone().into(),
-        Value::Whole(number) => (*number).into(),
-        Value::List(items) => items.clone().into(),
-        Value::Table(table) => serde_json::Value::Object(table.clone().into_iter().collect()),
     }
 }
 

@@ -6,8 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::check::{self, Secrets};
-use super::keys::Key;
-use super::keys::Value;
+use super::keys::{Key, Value};
 use super::merge::{Merged, SetBy};
 use super::problem::{ConfigError, ConfigErrors, shortened};
 use super::settings::Settings;
@@ -163,16 +162,11 @@ pub fn load(root: &Path, env: &Env, flags: &Flags) -> Result<Loaded, ConfigError
     // has.
     let mut with_name = merged.clone();
     if let Some((name, place)) = adopted::node_name(&places, &merged) {
+        with_name.set(Key::NodeName, Value::Text(name.clone()), place);
         if let Err(reason) = super::node_name(&name) {
             let value = format!("\"{}\"", shortened(&name));
-            doubts.push(ConfigError::Unfit {
-                key: Key::NodeName.name().into(),
-                value,
-                place: place.clone(),
-                reason,
-            });
+            doubts.push(ConfigError::unfit(&with_name, Key::NodeName, value, reason.to_string()));
         }
-        with_name.set(Key::NodeName, Value::Text(name), place);
     }
     rows.extend(shown(&with_name));
     notes.extend(check::unknown_rows(&merged));
@@ -188,12 +182,7 @@ pub fn load(root: &Path, env: &Env, flags: &Flags) -> Result<Loaded, ConfigError
             if permanent.as_ref().is_some_and(|permanent| permanent.misses_database(&settings.k3s)) {
                 let reason = "this machine's cluster is in an external database, for life. Put the section \
                               [k3s.datastore] back. k3s keeps running";
-                let problem = ConfigError::Refused {
-                    key: Key::DatastoreKind.name().into(),
-                    value: "\"\"".into(),
-                    place: merged.origin(Key::DatastoreKind),
-                    reason: reason.into(),
-                };
+                let problem = ConfigError::refused(&merged, Key::DatastoreKind, "\"\"".into(), reason);
                 return Err(ConfigErrors { problems: vec![problem], shown: rows, fingerprint });
             }
             let kept = permanent.and_then(|permanent| permanent.hold(&mut settings.k3s));
@@ -225,7 +214,7 @@ fn followed(
     previous: Option<Secret>,
 ) -> (Option<(GroupToken, TokenSource)>, Option<Secret>) {
     let Some((GroupToken::Cluster(token), source)) = cluster else { return (cluster, previous) };
-    let state = places.beneath(Path::new(merged.text(Key::StateDir).unwrap_or_default()));
+    let state = places.beneath(merged.state_dir());
     let next = next_token_file::read(&state).filter(|next| next.follows(&token));
     let (token, other) = next.map_or((token, None), |next| next.tokens());
     (Some((GroupToken::Cluster(token), source)), previous.or(other))
@@ -251,8 +240,7 @@ enum Past {
 
 impl Past {
     fn of(places: &Places, merged: &Merged) -> Self {
-        let state = Path::new(merged.text(Key::StateDir).unwrap_or_default());
-        let ledger = places.beneath(&state.join("ledger.json"));
+        let ledger = places.beneath(&merged.state_dir().join("ledger.json"));
         // Another user's file could name any state directory, so only a ledger that root owns counts.
         let foreign = std::fs::metadata(&ledger).is_ok_and(|at| places.trusted().fault(&at, true).is_some());
         if !fs::known_there(&ledger).is_absent() && !foreign {
@@ -276,9 +264,7 @@ impl Past {
 /// Like [`load`], for a start of the agent. It saves the settings taken from k3s's files. A single machine
 /// without a token (`servers = 1`, no seeds) first makes one and saves it as `<state-dir>/token`, mode 0600,
 /// never over another one. `draw` gives 32 random bytes.
-///
-/// # Errors
-/// As [`load`], and when the token cannot be drawn or saved. Nothing is left behind then.
+/// If that fails, nothing is left behind.
 pub fn load_making_token(
     root: &Path,
     env: &Env,
@@ -331,12 +317,18 @@ pub fn load_without_token(root: &Path, env: &Env, flags: &Flags) -> Result<Setti
     if !errors.problems.is_empty() {
         return Err(errors);
     }
-    let places = Places::of(root, env, flags);
-    let mut merged = places.merge(env, flags, &mut errors.fingerprint).merged;
-    Adopted::read(&places, &merged, &mut errors.fingerprint).unwrap_or_default().apply(&mut merged);
+    let merged = unchecked(root, env, flags);
     let token = GroupToken::Cluster(Secret::new(String::new()));
     let secrets = Secrets { token, previous: None, k3s: None, k3s_agent: None };
     check::settings(&merged, Some(secrets)).0.map_err(|problems| ConfigErrors { problems, ..errors })
+}
+
+/// The merged values, including those from k3s's own files. A source that cannot be read is left out.
+pub(super) fn unchecked(root: &Path, env: &Env, flags: &Flags) -> Merged {
+    let (places, mut stamps) = (Places::of(root, env, flags), SourceStamps::default());
+    let mut merged = places.merge(env, flags, &mut stamps).merged;
+    Adopted::read(&places, &merged, &mut stamps).unwrap_or_default().apply(&mut merged);
+    merged
 }
 
 struct Tokens<'a> {
@@ -353,54 +345,35 @@ impl Tokens<'_> {
     fn cluster(&mut self, env: &Env) -> Option<(GroupToken, TokenSource)> {
         let works = self.merged.never_serves();
         let parse = |text: &str| GroupToken::parse(text, works);
-        if self.merged.get(Key::TokenFile).is_some() {
-            let path = PathBuf::from(self.merged.text(Key::TokenFile)?);
-            let token = self.named(Key::TokenFile, parse)?;
-            return Some((token, TokenSource::File(path)));
+        if let Some(path) = self.merged.text(Key::TokenFile) {
+            return Some((self.named(Key::TokenFile, parse)?, TokenSource::File(path.into())));
         }
         if let Some(directory) = &env.credentials {
-            let what = || format!("the systemd credential {CREDENTIAL}");
+            let what = format!("the systemd credential {CREDENTIAL}");
             match self.read(&directory.join(CREDENTIAL), what, parse) {
-                Read::Token(token) => return Some((token, TokenSource::Credential)),
                 // A unit uses `SetCredential=muster.token:` to mark the credential as optional.
-                Read::Absent | Read::Wrong(TokenError::Empty) => {}
-                Read::Wrong(source) => return self.refuse(what(), source),
-                Read::Failed => return None,
+                None | Some(Err(ConfigError::Token { source: TokenError::Empty, .. })) => {}
+                Some(token) => return Some((self.accept(token)?, TokenSource::Credential)),
             }
         }
         if let Some(text) = &env.token {
-            let what = || "the token in the environment variable MUSTER_TOKEN".to_owned();
-            return match self.judge(text.expose(), &what, parse) {
-                Read::Token(token) => Some((token, TokenSource::Environment)),
-                Read::Wrong(source) => self.refuse(what(), source),
-                Read::Absent | Read::Failed => None,
-            };
+            let what = "the token in the environment variable MUSTER_TOKEN".to_owned();
+            let token = self.parse(text.expose(), what, parse);
+            return Some((self.accept(token)?, TokenSource::Environment));
         }
-        let kept = Path::new(self.merged.text(Key::StateDir).unwrap_or_default()).join("token");
-        let what = || format!("the token in {}", kept.display());
-        match self.read(&kept, what, parse) {
-            Read::Token(token) => Some((token, TokenSource::Kept(kept.clone()))),
-            Read::Absent => {
-                let lone = check::is_lone(self.merged);
-                self.problems.push(ConfigError::NoToken { kept: kept.clone(), lone });
-                None
-            }
-            Read::Wrong(source) => self.refuse(what(), source),
-            Read::Failed => None,
-        }
+        let kept = self.merged.state_dir().join("token");
+        let absent = ConfigError::NoToken { kept: kept.clone(), lone: check::is_lone(self.merged) };
+        let token = self.read(&kept, format!("the token in {}", kept.display()), parse);
+        Some((self.accept(token.unwrap_or(Err(absent)))?, TokenSource::Kept(kept)))
     }
 
     /// Rejects the secrets of servers on a machine with a worker token: no worker needs them.
     fn refuse_of_servers(&mut self) {
         for key in [Key::PreviousTokenFile, Key::K3sTokenFile] {
             if let Some(path) = self.merged.text(key) {
-                self.problems.push(ConfigError::Refused {
-                    key: key.name().into(),
-                    value: format!("\"{}\"", masked_text(key, path)),
-                    place: self.merged.origin(key),
-                    reason: "this machine has a worker token, and needs no secret of the servers. Remove the key and the file here"
-                        .into(),
-                });
+                let value = format!("\"{}\"", masked_text(key, path));
+                let reason = "this machine has a worker token, and needs no secret of the servers. Remove the key and the file here";
+                self.problems.push(ConfigError::refused(self.merged, key, value, reason));
             }
         }
     }
@@ -408,26 +381,12 @@ impl Tokens<'_> {
     /// The token in the file that a key names. `None` if it names no file, or if the token is wrong, which is
     /// recorded as a problem.
     fn named<T>(&mut self, key: Key, parse: impl FnOnce(&str) -> Result<T, TokenError>) -> Option<T> {
-        let path = Path::new(self.merged.text(key)?);
-        if !path.is_absolute() {
-            // The check of values reports this.
-            return None;
-        }
-        let what = || format!("the token in {} ({})", path.display(), key.name());
-        match self.read(path, what, parse) {
-            Read::Token(token) => Some(token),
-            Read::Absent => {
-                let place = self.merged.origin(key);
-                self.problems.push(ConfigError::TokenAbsent {
-                    key: key.name(),
-                    path: path.to_owned(),
-                    place,
-                });
-                None
-            }
-            Read::Wrong(source) => self.refuse(what(), source),
-            Read::Failed => None,
-        }
+        // The check of values reports a relative path.
+        let path = self.merged.text(key).map(Path::new).filter(|path| path.is_absolute())?;
+        let place = self.merged.origin(key);
+        let absent = ConfigError::TokenAbsent { key: key.name(), path: path.to_owned(), place };
+        let token = self.read(path, format!("the token in {} ({})", path.display(), key.name()), parse);
+        self.accept(token.unwrap_or(Err(absent)))
     }
 
     /// A cloud's API secret is read at each lookup and may appear later. Only its ownership is checked here.
@@ -443,59 +402,50 @@ impl Tokens<'_> {
         }
     }
 
+    /// The token in a file. `None` if there is no such file.
     fn read<T>(
         &mut self,
         path: &Path,
-        what: impl Fn() -> String,
+        what: String,
         parse: impl FnOnce(&str) -> Result<T, TokenError>,
-    ) -> Read<T> {
+    ) -> Option<Result<T, ConfigError>> {
         let beneath = self.places.beneath(path);
         self.fingerprint.watch(&beneath);
         match token_file::read(&beneath, self.places.trusted()) {
             Ok((text, loose)) => {
-                self.doubts.extend(loose.map(|loose| open_to_others(what(), path, &beneath, loose)));
-                self.judge(&text, &what, parse)
+                self.doubts.extend(loose.map(|loose| open_to_others(what.clone(), path, &beneath, loose)));
+                Some(self.parse(&text, what, parse))
             }
-            Err(TokenUnread::Absent) => Read::Absent,
-            Err(TokenUnread::Loose(loose)) => {
-                self.problems.push(open_to_others(what(), path, &beneath, loose));
-                Read::Failed
-            }
-            Err(TokenUnread::Failed(source)) => {
-                self.problems.push(ConfigError::TokenUnreadable { what: what(), source });
-                Read::Failed
-            }
+            Err(TokenUnread::Absent) => None,
+            Err(TokenUnread::Loose(loose)) => Some(Err(open_to_others(what, path, &beneath, loose))),
+            Err(TokenUnread::Failed(source)) => Some(Err(ConfigError::TokenUnreadable { what, source })),
         }
     }
 
     /// Parses a token. The previous version took surrounding characters as part of it, so they still count,
     /// with a warning.
-    fn judge<T>(
+    fn parse<T>(
         &mut self,
         text: &str,
-        what: &impl Fn() -> String,
+        what: String,
         parse: impl FnOnce(&str) -> Result<T, TokenError>,
-    ) -> Read<T> {
-        let (parsed, around) = (parse(text.trim()), around(text));
-        let Some(around) = around else { return parsed.map_or_else(Read::Wrong, Read::Token) };
-        let doubt = ConfigError::TokenAround { what: what(), around };
-        match parsed {
-            Ok(token) => {
-                self.doubts.push(doubt);
-                Read::Token(token)
+    ) -> Result<T, ConfigError> {
+        match (parse(text.trim()), around(text)) {
+            (Ok(token), around) => {
+                self.doubts.extend(around.map(|around| ConfigError::TokenAround { what, around }));
+                Ok(token)
             }
             // The wrong kind of token is a more useful error than the characters around it.
-            Err(error @ (TokenError::Worker | TokenError::NotWorker)) => Read::Wrong(error),
-            Err(_) => {
-                self.problems.push(doubt);
-                Read::Failed
+            (Err(source @ (TokenError::Worker | TokenError::NotWorker)), _) | (Err(source), None) => {
+                Err(ConfigError::Token { what, source })
             }
+            (Err(_), Some(around)) => Err(ConfigError::TokenAround { what, around }),
         }
     }
 
-    fn refuse<T>(&mut self, what: String, source: TokenError) -> Option<T> {
-        self.problems.push(ConfigError::Token { what, source });
-        None
+    /// Returns the token, or records its problem.
+    fn accept<T>(&mut self, token: Result<T, ConfigError>) -> Option<T> {
+        token.map_err(|problem| self.problems.push(problem)).ok()
     }
 }
 
@@ -503,13 +453,6 @@ impl Tokens<'_> {
 fn open_to_others(what: String, path: &Path, beneath: &Path, loose: Loose) -> ConfigError {
     let mode = std::fs::metadata(beneath).map_or(0, |at| at.mode());
     ConfigError::Loose { what, path: path.to_owned(), mode, wanted: 0o600, loose }
-}
-
-enum Read<T> {
-    Absent,
-    Token(T),
-    Wrong(TokenError),
-    Failed,
 }
 
 #[cfg(test)]

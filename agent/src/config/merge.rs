@@ -7,8 +7,10 @@ use std::path::{Path, PathBuf};
 use super::check::words::spelt;
 use super::keys::{Key, Value};
 use super::plain_key;
-use super::sources::fragment::Fragment;
 use crate::types::brief;
+
+/// The values that one file sets, each with its line.
+pub(crate) type Fragment = BTreeMap<Key, (Value, usize)>;
 
 /// The origin of a value.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,15 +50,21 @@ pub(super) struct Set {
 #[derive(Clone, PartialEq)]
 pub(crate) struct Merged(BTreeMap<Key, Set>);
 
-impl Merged {
-    pub(super) fn defaults() -> Self {
+impl Default for Merged {
+    fn default() -> Self {
         let set = |key: &Key| Some((*key, Set { value: key.default()?, origin: SetBy::Default }));
         Self(Key::ALL.iter().filter_map(set).collect())
     }
+}
 
+impl Merged {
     /// Whether this machine never becomes a server: the worker token is enough for it.
     pub(super) fn never_serves(&self) -> bool {
         matches!(self.text(Key::Role), Some("agent" | "balancer"))
+    }
+
+    pub(super) fn state_dir(&self) -> &Path {
+        Path::new(self.text(Key::StateDir).unwrap_or_default())
     }
 
     /// Applies a file. Each key replaces the earlier value completely, even a list or table, so every value

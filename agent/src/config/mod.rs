@@ -30,11 +30,11 @@ pub(crate) mod fuzz;
 mod keys;
 mod load;
 mod merge;
-#[cfg(test)]
-mod mistakes_tests;
 mod problem;
 mod show;
 pub(crate) mod sources;
+#[cfg(test)]
+mod tests;
 pub mod token;
 
 #[cfg(test)]
@@ -51,23 +51,19 @@ pub(crate) use check::names::{k3s_version, node_name};
 pub(crate) use check::networks::other_networks;
 pub(crate) use check::words::is_variable;
 pub use datastore::database_address;
-pub use discovery::{
-    Cidr, CloudKind, CloudSettings, DiscoverySettings, DnsSettings, ExecSettings, Find, SweepNetwork,
-    SweepSettings,
-};
+pub use discovery::*;
 pub(crate) use explicit::{ExplicitSetting, explicit_settings};
-pub(crate) use k3s_changes::{Procedure, is_kept_for_life, procedures};
-pub(crate) use k3s_flags::{decides_cluster, is_for_agents, is_for_operators, plain_key};
+pub(crate) use k3s_changes::Procedure;
+pub(crate) use k3s_flags::{
+    decides_cluster, is_for_agents, is_for_operators, is_kept_for_life, plain_key, procedures,
+};
 pub use keys::describe::{all_keys, key_of_flag, with_texts};
 pub(crate) use keys::group_keys::{Unsettled, is_for_group, is_permanent, texts, unsettled};
 pub use load::{Loaded, TokenSource, load, load_making_token, load_without_token};
 pub use merge::SetBy;
 pub use next_token::{NextToken, Stage};
 pub use problem::{ConfigError, ConfigErrors};
-pub use settings::{
-    BackupSettings, BinarySource, DatastoreSettings, Engine, FoundingMode, Healing, HealingMode,
-    HostSettings, K3sSettings, Limits, Reboots, Seed, Settings, StoreSettings, Timing,
-};
+pub use settings::*;
 pub(crate) use show::key_of;
 pub use show::{ShownSetting, table};
 pub use sources::fingerprint::SourceStamps;

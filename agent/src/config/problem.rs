@@ -1,11 +1,10 @@
 //! Configuration errors. Each is one line that names the place and the allowed values, and never a secret.
 
-use std::error::Error;
-use std::fmt;
 use std::path::PathBuf;
 
-use super::merge::SetBy;
-use super::show::ShownSetting;
+use super::keys::Key;
+use super::merge::{Merged, SetBy};
+use super::show::{ShownSetting, escaped};
 use super::sources::fingerprint::SourceStamps;
 use super::sources::trust::Loose;
 use super::token::token_file::Around;
@@ -17,15 +16,10 @@ use crate::types::{Rule, Why, chain};
 pub enum ConfigError {
     /// A file, directory or link that may hold configuration and cannot be read. It is not treated as absent.
     #[error("cannot read the configuration {}", path.display())]
-    Unreadable {
-        path: PathBuf,
-        #[source]
-        source: std::io::Error,
-    },
+    Unreadable { path: PathBuf, source: std::io::Error },
     /// The text is not TOML: a typo, or a file that was caught half-written.
     #[error("{place}: {message}")]
     Syntax {
-        /// File and line.
         place: SetBy,
         /// The suggested correction. It contains no secret.
         message: String,
@@ -35,11 +29,7 @@ pub enum ConfigError {
     NoDirectory { place: SetBy, path: PathBuf },
     /// A file with settings whose name keeps it from being read.
     #[error("{} is not read, because its name does not end in .toml. Run: mv {} {}", path.display(), path.display(), to.display())]
-    Misnamed {
-        path: PathBuf,
-        /// The name that would be read.
-        to: PathBuf,
-    },
+    Misnamed { path: PathBuf, to: PathBuf },
     /// A dangling link in place of a file with settings.
     #[error("{} is a link to {}, which is not there. Restore that file, or remove the link", path.display(), target.display())]
     DeadLink { path: PathBuf, target: PathBuf },
@@ -65,30 +55,13 @@ pub enum ConfigError {
     },
     /// A secret where everybody can read it.
     #[error("{place}: a secret does not belong there: `{key}`; {hint}")]
-    InlineSecret {
-        place: SetBy,
-        key: String,
-        /// The safe alternative.
-        hint: &'static str,
-    },
+    InlineSecret { place: SetBy, key: String, hint: &'static str },
     /// A value of another kind than the key takes.
     #[error("{place}: `{key}` must be {wanted}. Here it is {found}")]
-    Kind {
-        place: SetBy,
-        key: String,
-        /// The kind that the key takes.
-        wanted: String,
-        found: String,
-    },
+    Kind { place: SetBy, key: String, wanted: String, found: String },
     /// A value with which k3s does not start on a new machine. Existing members may still use it.
     #[error("{key} = {value} ({place}): {reason}")]
-    Unfit {
-        key: String,
-        value: String,
-        place: SetBy,
-        /// The allowed values, and why.
-        reason: String,
-    },
+    Unfit { key: String, value: String, place: SetBy, reason: String },
     /// A value that is not allowed.
     #[error("{key} = {value} ({place}): {reason}")]
     Refused {
@@ -96,7 +69,6 @@ pub enum ConfigError {
         /// The value, masked where it could be a secret.
         value: String,
         place: SetBy,
-        /// The allowed values, and why.
         reason: String,
     },
     /// A token file that the configuration names does not exist.
@@ -104,29 +76,15 @@ pub enum ConfigError {
     TokenAbsent { key: &'static str, path: PathBuf, place: SetBy },
     /// A file that must hold a token and cannot be read.
     #[error("cannot read {what}")]
-    TokenUnreadable {
-        what: String,
-        #[source]
-        source: std::io::Error,
-    },
+    TokenUnreadable { what: String, source: std::io::Error },
     #[error("{what} is refused")]
-    Token {
-        what: String,
-        #[source]
-        source: TokenError,
-    },
+    Token { what: String, source: TokenError },
     /// A token with surrounding characters that are probably not part of it.
     #[error("{what} {}", around.words())]
     TokenAround { what: String, around: Around },
     /// A pod network that is too small for the wanted servers.
     #[error("k3s.cluster-cidr = \"{value}\" ({place}): {fact}. Take a larger network, such as {larger}")]
-    NoRoom {
-        value: String,
-        place: SetBy,
-        /// How many nodes fit.
-        fact: String,
-        larger: &'static str,
-    },
+    NoRoom { value: String, place: SetBy, fact: String, larger: &'static str },
     /// No token anywhere.
     #[error(
         "there is no cluster token. Copy that of the other machines into a file of mode 0600, and name the file as `token-file`. For a new \
@@ -140,20 +98,21 @@ pub enum ConfigError {
         lone: bool,
     },
     #[error("cannot save the settings that come from k3s's own files")]
-    KeepAdopted {
-        #[source]
-        source: crate::edge::fs::FsError,
-    },
+    KeepAdopted { source: crate::edge::fs::FsError },
     /// The token of a single machine could not be put in place; no token file was left behind.
     #[error("cannot keep a new token as {}", path.display())]
-    KeepToken {
-        path: PathBuf,
-        #[source]
-        source: std::io::Error,
-    },
+    KeepToken { path: PathBuf, source: std::io::Error },
 }
 
 impl ConfigError {
+    pub(super) fn refused(merged: &Merged, key: Key, value: String, reason: impl Into<String>) -> Self {
+        Self::Refused { key: key.name().into(), value, place: merged.origin(key), reason: reason.into() }
+    }
+
+    pub(super) fn unfit(merged: &Merged, key: Key, value: String, reason: impl Into<String>) -> Self {
+        Self::Unfit { key: key.name().into(), value, place: merged.origin(key), reason: reason.into() }
+    }
+
     /// Whether only a machine that has run before accepts it. Elsewhere it would stop k3s, or let other users
     /// control root.
     pub(super) fn only_if_ran_before(&self) -> bool {
@@ -202,18 +161,10 @@ pub(super) fn shortened(value: &str) -> String {
         .map_or_else(|| value.to_owned(), |(end, _)| format!("{}…", &value[..end]))
 }
 
-/// Escapes control characters as Rust does, to keep a text on one line.
-pub(super) fn escaped(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for c in text.chars() {
-        if c.is_control() { out.extend(c.escape_default()) } else { out.push(c) }
-    }
-    out
-}
-
 /// The errors of a load: the first problem of each file, or every value that the check refused. It also has
 /// the values that could be read.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{}", self.lines().join("; "))]
 pub struct ConfigErrors {
     /// At least one, in the order of precedence of their sources.
     pub problems: Vec<ConfigError>,
@@ -224,6 +175,11 @@ pub struct ConfigErrors {
 }
 
 impl ConfigErrors {
+    /// One line for each problem.
+    pub fn lines(&self) -> Vec<String> {
+        self.problems.iter().map(ConfigError::line).collect()
+    }
+
     /// Where a single machine without a token may make its own: set only when nothing else is wrong.
     pub fn lone_token(&self) -> Option<&PathBuf> {
         match self.problems.as_slice() {
@@ -241,17 +197,3 @@ impl ConfigErrors {
         )
     }
 }
-
-impl fmt::Display for ConfigErrors {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (index, problem) in self.problems.iter().enumerate() {
-            if index > 0 {
-                f.write_str("; ")?;
-            }
-            f.write_str(&problem.line())?;
-        }
-        Ok(())
-    }
-}
-
-impl Error for ConfigErrors {}

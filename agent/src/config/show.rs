@@ -3,12 +3,10 @@
 use serde::Serialize;
 use serde_json::Value as Json;
 
-use super::check::founders;
 use super::check::names::{flag_begin, is_flag, masked_url};
 use super::k3s_flags::plain_key;
 use super::keys::{Key, Value};
 use super::merge::Merged;
-use super::problem::escaped;
 use crate::identity::GroupToken;
 
 const MASK: &str = "***";
@@ -33,7 +31,7 @@ pub(super) fn shown(merged: &Merged) -> Vec<ShownSetting> {
             let (value, origin) = match merged.get(key) {
                 Some(set) => (json(key, &set.value), set.origin.to_string()),
                 None if key == Key::Founders => {
-                    let (votes, why) = founders::by_default(merged);
+                    let (votes, why) = default_votes(merged);
                     (votes.into(), format!("default, {why}"))
                 }
                 None => (Json::Null, "default".into()),
@@ -62,6 +60,16 @@ pub(super) fn masked_text(key: Key, text: &str) -> String {
         return MASK.to_owned();
     }
     masked_url(text)
+}
+
+/// The votes that are needed if the configuration does not set founders, and the setting that they follow
+/// from.
+fn default_votes(merged: &Merged) -> (Option<u64>, &'static str) {
+    let servers = merged.whole(Key::Servers);
+    match merged.whole(Key::Machines).map(|machines| machines / 2 + 1) {
+        Some(votes) if Some(votes) > servers => (Some(votes), "more than half of machines"),
+        _ => (servers, "as many as servers"),
+    }
 }
 
 fn json(key: Key, value: &Value) -> Json {
@@ -113,6 +121,15 @@ fn is_secret(name: &str) -> bool {
         .any(|word| name.contains(word))
 }
 
+/// Escapes control characters as Rust does, to keep a text on one line.
+pub(super) fn escaped(text: &str) -> String {
+    let mut out = String::with_capacity(text.len());
+    for c in text.chars() {
+        if c.is_control() { out.extend(c.escape_default()) } else { out.push(c) }
+    }
+    out
+}
+
 /// The rows as a table for people: key, value, origin.
 pub fn table(rows: &[ShownSetting]) -> String {
     let value = |row: &ShownSetting| match &row.value {
@@ -123,12 +140,10 @@ pub fn table(rows: &[ShownSetting]) -> String {
         }
         other => other.to_string(),
     };
-    let head = ("KEY".to_owned(), "VALUE".to_owned(), "ORIGIN".to_owned());
-    let rows = rows.iter().map(|row| (row.key.clone(), escaped(&value(row)), escaped(&row.origin)));
-    let rows: Vec<(String, String, String)> = std::iter::once(head).chain(rows).collect();
-    let width = |of: fn(&(String, String, String)) -> &String| {
-        rows.iter().map(|row| of(row).chars().count()).max().unwrap_or(0).min(60)
-    };
-    let (first, second) = (width(|row| &row.0), width(|row| &row.1));
-    rows.iter().map(|(key, value, origin)| format!("{key:first$}  {value:second$}  {origin}\n")).collect()
+    let head = ["KEY", "VALUE", "ORIGIN"].map(str::to_owned);
+    let rows = rows.iter().map(|row| [row.key.clone(), escaped(&value(row)), escaped(&row.origin)]);
+    let rows: Vec<[String; 3]> = std::iter::once(head).chain(rows).collect();
+    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0).min(60);
+    let (first, second) = (width(0), width(1));
+    rows.iter().map(|[key, value, origin]| format!("{key:first$}  {value:second$}  {origin}\n")).collect()
 }

@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use std::fmt::Write;
 use std::time::Duration;
 
+use anyhow::{Context, bail, ensure};
 use serde::{Deserialize, Serialize};
 
 use super::Gathering;
@@ -27,7 +28,6 @@ const FIRST_ATTEMPTS: usize = 3;
 /// The results of one kind of request.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Answers {
-    /// The number of requests.
     pub asked: u64,
     /// The number of requests without a good answer.
     pub failed: u64,
@@ -42,16 +42,12 @@ impl Answers {
     fn record(&mut self, sent: Duration, ended: Duration, good: bool) {
         let since = *self.since.get_or_insert(sent);
         self.asked += 1;
-        self.waited(since, ended);
+        self.longest_wait_ms = self.longest_wait_ms.max(ended.saturating_sub(since).as_millis() as u64);
         if good {
             self.since = None;
         } else {
             self.failed += 1;
         }
-    }
-
-    fn waited(&mut self, since: Duration, now: Duration) {
-        self.longest_wait_ms = self.longest_wait_ms.max(now.saturating_sub(since).as_millis() as u64);
     }
 }
 
@@ -98,63 +94,60 @@ impl DrillClient {
         Self { paths: paths.clone(), endpoints, endpoint: 0, holder, last: None }
     }
 
-    fn api<'a>(&self, http: &'a Http) -> Result<KubeApi<'a>, String> {
-        let endpoint = self.endpoints.get(self.endpoint).ok_or("there is no other server")?;
-        KubeApi::through(http, K3sRole::Server, &self.paths, endpoint)
-            .required("this server has no admin certificate")
-            .map_err(|missing| missing.to_string())
+    fn api<'a>(&self, http: &'a Http) -> anyhow::Result<KubeApi<'a>> {
+        let endpoint = self.endpoints.get(self.endpoint).context("there is no other server")?;
+        let api = KubeApi::through(http, K3sRole::Server, &self.paths, endpoint);
+        Ok(api.required("this server has no admin certificate")?)
     }
 
     /// Reads the Lease, if there is one. Every address is tried a few times.
-    pub async fn read_lease(&mut self) -> Result<Option<lease::LeaseSeen>, String> {
-        let mut cause = String::new();
-        for _ in 0..FIRST_ATTEMPTS * self.endpoints.len().max(1) {
+    pub async fn read_lease(&mut self) -> anyhow::Result<Option<lease::LeaseSeen>> {
+        let mut attempts = FIRST_ATTEMPTS * self.endpoints.len().max(1);
+        loop {
             let http = Http::new();
-            match self.api(&http)?.lease(LEASE).await {
-                Known::Yes(seen) => return Ok(Some(seen)),
-                Known::Absent => return Ok(None),
-                Known::Unknown(unread) => cause = unread.to_string(),
-            }
+            let unread = match self.api(&http)?.lease(LEASE).await.into_result() {
+                Ok(seen) => return Ok(seen),
+                Err(unread) => unread,
+            };
             self.next();
             tokio::time::sleep(ROUND_PAUSE).await;
+            attempts -= 1;
+            ensure!(attempts > 0, unread);
         }
-        Err(cause)
     }
 
     /// Overwrites the Lease that was read. Returns false if another client was faster.
-    pub async fn write(&mut self, over: Option<&lease::LeaseSeen>, holder: &str) -> Result<bool, String> {
+    pub async fn write(&mut self, over: Option<&lease::LeaseSeen>, holder: &str) -> anyhow::Result<bool> {
         let http = Http::new();
         let written =
             self.api(&http)?.write_lease(LEASE, over, holder, &clock::wall_text(), HOLDER_TIMEOUT).await;
         match written {
             Ok(()) => Ok(true),
             Err(KubeError::Status { status: 409, .. }) => Ok(false),
-            Err(error) => Err(error.to_string()),
+            Err(error) => bail!("{error}"),
         }
     }
 
     /// Takes the Lease for this drill.
-    pub async fn begin(&mut self) -> Result<(), String> {
+    pub async fn begin(&mut self) -> anyhow::Result<()> {
         let (seen, lives) = self.holder_now().await?;
         if lives {
             let by = seen.map(|seen| seen.holder).unwrap_or_default();
-            return Err(format!("another drill runs now: {by}"));
+            bail!("another drill runs now: {by}");
         }
         let holder = self.holder.clone();
-        match self.write(seen.as_ref(), &holder).await? {
-            true => Ok(()),
-            false => Err("another drill began at the same moment".to_owned()),
-        }
+        ensure!(self.write(seen.as_ref(), &holder).await?, "another drill began at the same moment");
+        Ok(())
     }
 
     /// Joins the machines that wait for a drill of this size, or starts waiting as the first.
-    pub async fn join(&mut self, node: &str, needed: usize) -> Result<(), String> {
+    pub async fn join(&mut self, node: &str, needed: usize) -> anyhow::Result<()> {
         loop {
             let (seen, lives) = self.holder_now().await?;
             let waiting = match seen.as_ref().filter(|_| lives) {
                 Some(seen) => match Gathering::read(&seen.holder).filter(|found| !found.begins) {
                     Some(found) => found,
-                    None => return Err(format!("another drill runs now: {}", seen.holder)),
+                    None => bail!("another drill runs now: {}", seen.holder),
                 },
                 None => Gathering::default(),
             };
@@ -166,7 +159,7 @@ impl DrillClient {
 
     /// The Lease, and whether its holder is alive, which shows in its constant writes. No clocks are compared
     /// between machines.
-    async fn holder_now(&mut self) -> Result<(Option<lease::LeaseSeen>, bool), String> {
+    async fn holder_now(&mut self) -> anyhow::Result<(Option<lease::LeaseSeen>, bool)> {
         let first = self.read_lease().await?;
         let Some(before) = first.as_ref().filter(|seen| !seen.holder.is_empty()) else {
             return Ok((first, false));

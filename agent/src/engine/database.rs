@@ -92,7 +92,7 @@ impl Sensor for Inspector {
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
         let mut seen = match crate::config::database_address(&self.settings) {
             Ok(place) => database::inspect(&place, self.token.expose()).await,
-            Err(cause) => Known::unknown("the database", cause),
+            Err(cause) => Known::unknown("the database", cause.to_string()),
         };
         if let Known::Yes(seen) = &mut seen {
             lock(&self.revision).compare(seen);
@@ -225,7 +225,7 @@ impl Database {
     /// The database's address, with the current password.
     pub(super) fn place(&self) -> anyhow::Result<DatabaseAddress> {
         let settings = self.settings.as_ref().context("none is configured")?;
-        crate::config::database_address(settings).map_err(anyhow::Error::msg)
+        crate::config::database_address(settings)
     }
 
     pub(super) fn stop(&mut self) {

@@ -294,7 +294,11 @@ pub(crate) fn node_name(settings: &Settings) -> Result<String, StartFailure> {
     };
     let name = name.to_ascii_lowercase();
     crate::config::node_name(&name).map_err(|reason| {
-        failure(Rule::HostName, crate::host::unfit_name(&name, &reason), crate::host::NAME_THE_NODE)
+        failure(
+            Rule::HostName,
+            crate::host::unfit_name(&name, &reason.to_string()),
+            crate::host::NAME_THE_NODE,
+        )
     })
 }
 

@@ -39,13 +39,14 @@ pub enum LedgerError {
     Io(#[from] FsError),
     /// The lock file is held by another agent. Nothing changed.
     #[error("another muster holds {}", path.display())]
-    Held {
-        /// The lock file.
-        path: PathBuf,
-    },
+    Held { path: PathBuf },
     /// No new identity could be made. Nothing changed.
     #[error(transparent)]
     Key(#[from] crate::identity::KeyError),
+}
+
+fn damaged(path: &Path, cause: impl ToString) -> LedgerError {
+    LedgerError::Damaged { path: path.to_owned(), cause: cause.to_string(), newer: false }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -108,17 +109,13 @@ impl Ledger {
             }
             let inner = parse(&path, &content)?;
             if let Some(part) = inner.fingerprint.differs(here) {
-                fs::rename(
-                    &path,
-                    &state.join(format!("ledger-of-another-machine-{}.json", inner.record.generation)),
-                )?;
+                let aside = format!("ledger-of-another-machine-{}.json", inner.record.generation);
+                fs::rename(&path, &state.join(aside))?;
                 cloned_from = Some(part);
             } else {
-                let damaged =
-                    |cause: String| LedgerError::Damaged { path: path.clone(), cause, newer: false };
                 let bytes =
-                    STANDARD.decode(&inner.key).map_err(|_| damaged("its key is not base64".into()))?;
-                let key = NodeKey::from_pkcs8(&bytes).map_err(|error| damaged(error.to_string()))?;
+                    STANDARD.decode(&inner.key).map_err(|_| damaged(&path, "its key is not base64"))?;
+                let key = NodeKey::from_pkcs8(&bytes).map_err(|error| damaged(&path, error))?;
                 let unknown = unknown(&content, &inner);
                 return Ok(Self {
                     path,
@@ -138,7 +135,7 @@ impl Ledger {
             fingerprint: here.clone(),
             record: Record::new(cluster),
             unknown: Unknown::default(),
-            cloned_from: cloned_from.take(),
+            cloned_from,
             in_doubt: false,
             _lock: lock,
         };
@@ -181,9 +178,6 @@ impl Ledger {
     }
 
     /// Increments, syncs and returns the generation. Call it once for every start of gossip.
-    ///
-    /// # Errors
-    /// As [`Ledger::commit`].
     pub fn next_generation(&mut self) -> Result<u64, LedgerError> {
         let mut record = self.record.clone();
         record.generation = record.generation.saturating_add(1);
@@ -198,11 +192,7 @@ impl Ledger {
             fingerprint: self.fingerprint.clone(),
             record: record.clone(),
         };
-        let broken = |error: serde_json::Error| LedgerError::Damaged {
-            path: self.path.clone(),
-            cause: error.to_string(),
-            newer: false,
-        };
+        let broken = |error: serde_json::Error| damaged(&self.path, error);
         let ledger = if self.unknown.is_empty() {
             serde_json::to_string(&inner).map_err(broken)?
         } else {
@@ -243,21 +233,17 @@ fn at(error: &serde_json::Error) -> String {
 
 /// The inner text, verified against its checksum.
 fn content(path: &Path, text: &str) -> Result<String, LedgerError> {
-    let damaged = |cause: String| LedgerError::Damaged { path: path.to_owned(), cause, newer: false };
     let outer: Outer =
-        serde_json::from_str(text).map_err(|error| damaged(format!("not whole at {}", at(&error))))?;
+        serde_json::from_str(text).map_err(|error| damaged(path, format!("not whole at {}", at(&error))))?;
     if digest(&outer.ledger) != outer.sha256 {
-        return Err(damaged("its content does not match its checksum".into()));
+        return Err(damaged(path, "its content does not match its checksum"));
     }
     Ok(outer.ledger)
 }
 
 fn version(path: &Path, content: &str) -> Result<u64, LedgerError> {
     let read = serde_json::from_str(content).map(|versioned: Versioned| versioned.version);
-    read.map_err(|error| {
-        let cause = format!("it has no version at {}", at(&error));
-        LedgerError::Damaged { path: path.to_owned(), cause, newer: false }
-    })
+    read.map_err(|error| damaged(path, format!("it has no version at {}", at(&error))))
 }
 
 /// Parses the known fields. The checksum is valid, so anything unreadable comes from a newer program.

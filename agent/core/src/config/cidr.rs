@@ -18,22 +18,6 @@ impl Cidr {
         Some(Self::around(ip, prefix))
     }
 
-    pub fn parse(text: &str) -> Result<Self, String> {
-        let (ip, prefix) = text.split_once('/').ok_or("a network is written as address/prefix length")?;
-        let ip: IpAddr = ip.parse().map_err(|_| format!("`{ip}` is not an IPv4 or IPv6 address"))?;
-        let bits = if ip.is_ipv4() { 32 } else { 128 };
-        let prefix: u8 = prefix
-            .parse()
-            .ok()
-            .filter(|&prefix| prefix >= 1 && prefix <= bits)
-            .ok_or_else(|| format!("the prefix length must be from 1 to {bits}"))?;
-        let network = Self::around(ip, prefix);
-        if network.first() != ip {
-            return Err(format!("host bits are set after the prefix; the network is {network}"));
-        }
-        Ok(network)
-    }
-
     pub fn around(ip: IpAddr, prefix: u8) -> Self {
         Self(IpNet::new(ip, prefix.max(1)).unwrap_or(ip.into()).trunc())
     }

@@ -1,7 +1,5 @@
 //! How each k3s flag can be added, changed or removed on a running cluster.
 
-use super::k3s_flags::{FLAGS, Whose};
-
 /// A column of the table of flags.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Change {
@@ -63,7 +61,7 @@ pub const VPN: Change = by_hand(
 );
 
 /// Arguments that k3s hands to a component, and that need more than a restart.
-const ARGUMENTS: [(&str, &str, Change); 7] = [
+pub(super) const ARGUMENTS: [(&str, &str, Change); 7] = [
     (
         "kube-apiserver-arg",
         "encryption-provider-config",
@@ -129,18 +127,4 @@ impl Procedure {
     pub fn name(&self) -> &'static str {
         self.argument.unwrap_or(self.flag)
     }
-}
-
-pub fn procedures() -> impl Iterator<Item = Procedure> {
-    let flags = FLAGS.iter().map(|(flag, _, change)| (*flag, None, *change));
-    let arguments = ARGUMENTS.iter().map(|(flag, argument, change)| (*flag, Some(*argument), *change));
-    flags.chain(arguments).filter_map(|(flag, argument, change)| match change {
-        Change::ByHand { default, harm, steps } => Some(Procedure { flag, argument, default, harm, steps }),
-        Change::Rolls | Change::ByMuster | Change::ForLife => None,
-    })
-}
-
-/// Whether every server has this flag, and the cluster keeps its value for life.
-pub fn is_kept_for_life(key: &str) -> bool {
-    FLAGS.iter().any(|row| matches!(row, (name, Whose::Group(_), Change::ForLife) if *name == key))
 }

@@ -1,6 +1,12 @@
 //! The k3s flags that Muster knows: who may set each one, and how it can be changed. The names come from k3s
 //! (`pkg/cli/cmds`) and include old names that it still accepts.
 
+use super::k3s_changes::Change::{self, ByMuster, ForLife, Rolls};
+use super::k3s_changes::{
+    ARGUMENTS, CLOUD_CONTROLLER, LOAD_BALANCERS, PACKET_FILTER, Procedure, TUNNELS, VPN, pod_network, runtime,
+};
+use Whose::{AllServers, Cluster, Free, Group, GroupCluster, Muster, Servers};
+
 /// The owner of a flag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Whose {
@@ -22,12 +28,6 @@ pub enum Whose {
     /// is compared through that setting.
     AllServers,
 }
-
-use super::k3s_changes::Change::{self, ByMuster, ForLife, Rolls};
-use super::k3s_changes::{
-    CLOUD_CONTROLLER, LOAD_BALANCERS, PACKET_FILTER, TUNNELS, VPN, pod_network, runtime,
-};
-use Whose::{AllServers, Cluster, Free, Group, GroupCluster, Muster, Servers};
 
 pub const ADDRESS: &str = "nodes find and check each other at this address and port";
 const DATASTORE: &str = "k3s.datastore";
@@ -221,6 +221,20 @@ pub fn group_setting(key: &str) -> Option<&'static str> {
         Some(Group(setting) | GroupCluster(setting)) => Some(setting),
         _ => None,
     }
+}
+
+pub fn procedures() -> impl Iterator<Item = Procedure> {
+    let flags = FLAGS.iter().map(|(flag, _, change)| (*flag, None, *change));
+    let arguments = ARGUMENTS.iter().map(|(flag, argument, change)| (*flag, Some(*argument), *change));
+    flags.chain(arguments).filter_map(|(flag, argument, change)| match change {
+        Change::ByHand { default, harm, steps } => Some(Procedure { flag, argument, default, harm, steps }),
+        Change::Rolls | Change::ByMuster | Change::ForLife => None,
+    })
+}
+
+/// Whether every server has this flag, and the cluster keeps its value for life.
+pub fn is_kept_for_life(key: &str) -> bool {
+    FLAGS.iter().any(|row| matches!(row, (name, Whose::Group(_), Change::ForLife) if *name == key))
 }
 
 #[cfg(test)]

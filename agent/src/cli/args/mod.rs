@@ -12,6 +12,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use super::address::AddressCommand;
 use super::backup::BackupCommand;
 use super::drill::DrillCommand;
+use super::recover::RecoverArgs;
 use super::remove::{self, discarded, reset};
 use super::secrets::SecretsCommand;
 use super::status::metrics::MetricsCommand;
@@ -201,29 +202,7 @@ pub(super) enum Command {
         after_help = "Examples:\n  muster recover\n  muster recover --destroyed node2,node3 --survivor node1 --reason \"rack burnt\" --yes\n  \
                       muster recover --destroyed node4 --yes"
     )]
-    Recover {
-        /// This server's node name, as a confirmation.
-        #[arg(long, value_name = "NAME")]
-        survivor: Option<String>,
-        /// Machines that will never start again with their disks.
-        #[arg(long, value_name = "NAME", value_delimiter = ',')]
-        destroyed: Vec<String>,
-        /// Continue although silent servers may still have their disks. Danger: if most of them start without reaching this server,
-        /// you have two clusters.
-        #[arg(long)]
-        although_they_may_return: bool,
-        /// The reason. All machines keep it in their log.
-        #[arg(long, default_value = "muster recover")]
-        reason: String,
-        /// Go back to a backup on this server: its name, or latest. Everything written after it is lost.
-        #[arg(long, value_name = "BACKUP", conflicts_with_all = ["destroyed", "although_they_may_return"])]
-        from: Option<String>,
-        /// Do it. Without --yes the command only says what it would do.
-        #[arg(long)]
-        yes: bool,
-        #[command(flatten)]
-        wait: Wait,
-    },
+    Recover(RecoverArgs),
     /// Repair a split cluster: move this machine into the other half. Data that only this half has is lost.
     #[command(after_help = "Example:\n  muster fold --into node2 --yes")]
     Fold {
@@ -445,69 +424,33 @@ impl Command {
 
     /// Whether the command changes nothing, and may be ended at any moment.
     pub(super) fn only_shows(&self) -> bool {
-        match self {
+        matches!(
+            self,
             Self::Plan(_)
-            | Self::Doctor { .. }
-            | Self::Status(_)
-            | Self::Why { .. }
-            | Self::Log(_)
-            | Self::Kubeconfig(_)
-            | Self::Address(_)
-            | Self::Metrics(
-                MetricsCommand::Show { to: None } | MetricsCommand::Rules { .. } | MetricsCommand::Dashboard,
-            )
-            | Self::Discover
-            | Self::Health { .. }
-            | Self::Founding(FoundingCommand::Show)
-            | Self::Backup(BackupCommand::List | BackupCommand::Show { .. } | BackupCommand::Verify { .. })
-            | Self::Config(ConfigCommand::Show(_) | ConfigCommand::Check)
-            | Self::Token(_)
-            | Self::Drill(DrillCommand::Last)
-            | Self::Upgrade { command: None }
-            | Self::Clock
-            | Self::Image(ImageCommand::Verify { .. })
-            | Self::Completion { .. }
-            | Self::Version => true,
-            Self::Run
-            | Self::Metrics(MetricsCommand::Show { to: Some(_) })
-            | Self::Up(_)
-            | Self::Apply(_)
-            | Self::Drill(_)
-            | Self::Upgrade { command: Some(_) }
-            | Self::Secrets(_)
-            | Self::Discarded(_)
-            | Self::Revert { .. }
-            | Self::Founding(FoundingCommand::Annul { .. } | FoundingCommand::Open { .. })
-            | Self::Leave { .. }
-            | Self::Invite(_)
-            | Self::Remove(_)
-            | Self::Uninstall(_)
-            | Self::Support(_)
-            | Self::Image(ImageCommand::Seal { .. })
-            | Self::Recover { .. }
-            | Self::Fold { .. }
-            | Self::Reset { .. }
-            | Self::Backup(
-                BackupCommand::Now
-                | BackupCommand::Note
-                | BackupCommand::Get { .. }
-                | BackupCommand::Drill { .. }
-                | BackupCommand::Count { .. },
-            )
-            | Self::Gate { .. } => false,
-        }
+                | Self::Doctor { .. }
+                | Self::Status(_)
+                | Self::Why { .. }
+                | Self::Log(_)
+                | Self::Kubeconfig(_)
+                | Self::Address(_)
+                | Self::Metrics(MetricsCommand::Show { to: None })
+                | Self::Metrics(MetricsCommand::Rules { .. } | MetricsCommand::Dashboard)
+                | Self::Discover
+                | Self::Health { .. }
+                | Self::Founding(FoundingCommand::Show)
+                | Self::Backup(
+                    BackupCommand::List | BackupCommand::Show { .. } | BackupCommand::Verify { .. }
+                )
+                | Self::Config(ConfigCommand::Show(_) | ConfigCommand::Check)
+                | Self::Token(_)
+                | Self::Drill(DrillCommand::Last)
+                | Self::Upgrade { command: None }
+                | Self::Clock
+                | Self::Image(ImageCommand::Verify { .. })
+                | Self::Completion { .. }
+                | Self::Version
+        )
     }
-}
-
-/// The arguments of `muster recover`.
-pub(super) struct RecoverArgs {
-    pub(super) survivor: Option<String>,
-    pub(super) destroyed: Vec<String>,
-    pub(super) may_return: bool,
-    pub(super) reason: String,
-    pub(super) yes: bool,
-    pub(super) from: Option<String>,
-    pub(super) wait: Wait,
 }
 
 #[cfg(test)]

@@ -36,14 +36,12 @@ pub(super) fn show(ctx: &Invocation) -> anyhow::Result<u8> {
     }
     let ballot = |ballot: &crate::founding::Ballot| format!("{} of {}", ballot.counter, ballot.node.short());
     println!("promised: {}", record.register.promised.as_ref().map_or_else(|| "nothing".to_owned(), ballot));
-    let accepted = record.register.accepted.as_ref();
-    println!(
-        "voted: {}",
-        accepted.map_or_else(
-            || "never".to_owned(),
-            |a| format!("{} under ballot {}", a.certificate.founder_name, ballot(&a.ballot))
-        )
-    );
+    match &record.register.accepted {
+        Some(vote) => {
+            println!("voted: {} under ballot {}", vote.certificate.founder_name, ballot(&vote.ballot))
+        }
+        None => println!("voted: never"),
+    }
     let heard: Vec<&str> = record.heard.iter().map(|id| id.short()).collect();
     match ctx.load() {
         Ok(loaded) => {

@@ -1,8 +1,8 @@
 //! `muster founding open`: allows this group to create a cluster although its token has expired.
 
-use anyhow::{anyhow, bail};
+use anyhow::bail;
 
-use crate::backup::store::Store;
+use crate::cli::backup::store;
 use crate::cli::{DONE, FAILED, Invocation, runtime};
 use crate::config::{FoundingMode, Settings};
 use crate::database::{self, Keys};
@@ -14,7 +14,7 @@ use crate::types::Known;
 
 /// The store's newest backup. If one exists, only an operator may allow an empty cluster.
 fn backups(settings: &Settings) -> anyhow::Result<Known<NewestBackup>> {
-    let Some(store) = Store::new(settings)? else { return Ok(Known::Absent) };
+    let Some(store) = store(settings)? else { return Ok(Known::Absent) };
     Ok(match runtime()?.block_on(store.list()) {
         Ok(all) => all.into_iter().last().map_or(Known::Absent, |newest| {
             Known::Yes(NewestBackup { id: newest.id, era: 0, silent_for: Known::Absent })
@@ -26,16 +26,12 @@ fn backups(settings: &Settings) -> anyhow::Result<Known<NewestBackup>> {
 /// Another machine that is creating the cluster in the external database and has not saved it yet.
 fn founder_in_database(settings: &Settings) -> anyhow::Result<Option<String>> {
     let Some(datastore) = &settings.k3s.datastore else { return Ok(None) };
-    let place = crate::config::database_address(datastore).map_err(|cause| anyhow!(cause))?;
+    let place = crate::config::database_address(datastore)?;
     let token = Passwords::of(settings).server;
     let own = node_name(settings).ok();
-    match runtime()?.block_on(database::inspect(&place, token.expose())) {
-        Known::Yes(seen) if seen.keys != Keys::Saved => {
-            Ok(seen.founder.filter(|founder| Some(&founder.name) != own.as_ref()).map(|founder| founder.name))
-        }
-        Known::Unknown(unread) => bail!("{unread}"),
-        Known::Yes(_) | Known::Absent => Ok(None),
-    }
+    let seen = runtime()?.block_on(database::inspect(&place, token.expose())).into_result()?;
+    let founder = seen.filter(|seen| seen.keys != Keys::Saved).and_then(|seen| seen.founder);
+    Ok(founder.map(|founder| founder.name).filter(|name| Some(name) != own.as_ref()))
 }
 
 pub(crate) fn open(ctx: &Invocation, reason: &str, yes: bool) -> anyhow::Result<u8> {

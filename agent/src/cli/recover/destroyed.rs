@@ -5,9 +5,8 @@ use std::net::SocketAddr;
 
 use anyhow::bail;
 
-use crate::cli::args::RecoverArgs;
+use super::RecoverArgs;
 use crate::cli::terminal::follow::{Ending, Progress, Stage, Step, follow};
-use crate::cli::terminal::screen;
 use crate::cli::{DONE, FAILED, Invocation, runtime};
 use crate::edge::http::Http;
 use crate::k3s::K3sRole;
@@ -17,7 +16,7 @@ use crate::types::labels::{DESTROYED, OUT_OF_SERVICE};
 use crate::types::{Known, Rule};
 
 /// Returns `None` if this machine reaches no API with a quorum.
-pub(crate) fn say(ctx: &Invocation, args: &RecoverArgs) -> anyhow::Result<Option<u8>> {
+pub(super) fn say(ctx: &Invocation, args: &RecoverArgs) -> anyhow::Result<Option<u8>> {
     let (http, runtime) = (Http::new(), runtime()?);
     let Some(api) = runtime.block_on(ready_api(ctx, &http)) else { return Ok(None) };
     if !runtime.block_on(declare(ctx, args, &api))? {
@@ -43,14 +42,10 @@ pub(crate) fn say(ctx: &Invocation, args: &RecoverArgs) -> anyhow::Result<Option
         let is_back = |name: &&String| status.peers.iter().any(|peer| peer.live && peer.name == **name);
         let back =
             |name: &String| Ending::new(FAILED, format!("{name} answers again, so nothing is taken from it"));
+        let names = || args.destroyed.iter();
         let ending = match steps.iter().all(|step| step.stage == Stage::Done) {
             true => Some(Ending::new(DONE, "Done. Kubernetes starts the pods on other machines.")),
-            false => args
-                .destroyed
-                .iter()
-                .find(is_back)
-                .map(back)
-                .or_else(|| args.destroyed.iter().find_map(refused)),
+            false => names().find(is_back).map(back).or_else(|| names().find_map(refused)),
         };
         Progress { steps, notes: Vec::new(), ending }
     };
@@ -89,11 +84,11 @@ async fn declare(ctx: &Invocation, args: &RecoverArgs, api: &KubeApi<'_>) -> any
         println!("{name} has not answered{silent}.");
         nodes.push(node);
     }
-    screen::paragraph(
-        "Its pods are deleted and its volumes freed, so that the pods start on other machines. A server is replaced at once.",
+    paragraph!(
+        "Its pods are deleted and its volumes freed, so that the pods start on other machines. A server is replaced at once."
     );
-    screen::paragraph(
-        "Danger: if it still runs, cut off from the others, two pods write to one volume and damage its data.",
+    paragraph!(
+        "Danger: if it still runs, cut off from the others, two pods write to one volume and damage its data."
     );
     if !args.yes {
         println!("\nNothing was done. If it is destroyed, or switched off for good: add --yes.");

@@ -2,6 +2,7 @@
 //! the agent carries out.
 
 pub(super) mod destroyed;
+mod restore;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -11,9 +12,8 @@ use std::time::Duration;
 
 use anyhow::bail;
 
-use super::args::RecoverArgs;
-use super::backup::{self, restore};
-use super::terminal::follow::{Ending, Progress, Step, follow};
+use super::backup;
+use super::terminal::follow::{Ending, Progress, Step, Wait, follow};
 use super::{DONE, FAILED, Invocation, record, runtime, status, unconfirmed};
 use crate::decide::heal::quorum::majority;
 use crate::decide::recover::{FoldRequest, Outlook, RecoverRequest};
@@ -34,6 +34,31 @@ const HEARD_WITHIN: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Reasons that indicate a second cluster.
 const DISPUTES: [Rule; 3] = [Rule::RecoveryAgainstQuorum, Rule::RecoveryUnproven, Rule::RecoveryDisputed];
+
+#[derive(clap::Args)]
+pub(super) struct RecoverArgs {
+    /// This server's node name, as a confirmation.
+    #[arg(long, value_name = "NAME")]
+    survivor: Option<String>,
+    /// Machines that will never start again with their disks.
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    destroyed: Vec<String>,
+    /// Continue although silent servers may still have their disks. Danger: if most of them start without reaching this server,
+    /// you have two clusters.
+    #[arg(long = "although-they-may-return")]
+    may_return: bool,
+    /// The reason. All machines keep it in their log.
+    #[arg(long, default_value = "muster recover")]
+    reason: String,
+    /// Go back to a backup on this server: its name, or latest. Everything written after it is lost.
+    #[arg(long, value_name = "BACKUP", conflicts_with_all = ["destroyed", "may_return"])]
+    from: Option<String>,
+    /// Do it. Without --yes the command only says what it would do.
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    wait: Wait,
+}
 
 pub(super) fn recover(ctx: &Invocation, args: RecoverArgs) -> anyhow::Result<u8> {
     // With a quorum, only the pods of those machines need recovering.
@@ -141,7 +166,7 @@ fn survive(ctx: &Invocation, args: &RecoverArgs, record: &Record, status: Status
 }
 
 /// Follows the recovery after the one of this number, if the operator waits for it.
-pub(super) fn follow_recovery(ctx: &Invocation, args: &RecoverArgs, after: u64) -> anyhow::Result<u8> {
+fn follow_recovery(ctx: &Invocation, args: &RecoverArgs, after: u64) -> anyhow::Result<u8> {
     if !args.wait.is_wanted() {
         println!("To follow it: muster why");
         return Ok(DONE);
@@ -200,15 +225,10 @@ fn serves(status: &Status) -> bool {
 
 /// The full command that carries out the plan shown.
 fn command(own: &str, args: &RecoverArgs) -> String {
-    let mut line = format!("muster recover --survivor {own}");
-    if !args.destroyed.is_empty() {
-        line.push_str(&format!(" --destroyed {}", args.destroyed.join(",")));
-    }
-    if args.may_return {
-        line.push_str(" --although-they-may-return");
-    }
-    line.push_str(" --yes");
-    line
+    let destroyed = args.destroyed.join(",");
+    let destroyed = if args.destroyed.is_empty() { destroyed } else { format!(" --destroyed {destroyed}") };
+    let may_return = if args.may_return { " --although-they-may-return" } else { "" };
+    format!("muster recover --survivor {own}{destroyed}{may_return} --yes")
 }
 
 /// Describes the data that would be lost and the steps that would be taken.
@@ -253,11 +273,8 @@ fn evidence(record: &Record, status: &Status, paths: &Paths) {
         majority(record.voters.len())
     );
     for (name, address) in &record.voters {
-        let peer = status
-            .peers
-            .iter()
-            .filter(|peer| peer.name == *name)
-            .max_by_key(|peer| (peer.live, peer.silent_seconds.is_some()));
+        let named = status.peers.iter().filter(|peer| peer.name == *name);
+        let peer = named.max_by_key(|peer| (peer.live, peer.silent_seconds.is_some()));
         let said = match peer {
             _ if *name == status.node.name => {
                 format!("this machine; its member votes: {}", word(status.k3s.voter))
@@ -315,11 +332,8 @@ fn word(fact: Option<bool>) -> &'static str {
 /// The newest file of a directory with its age in seconds.
 fn newest_file(directory: &Path) -> Option<(String, i64)> {
     let names = fs::known_names(directory);
-    let times = names
-        .yes()?
-        .iter()
-        .filter_map(|name| Some((std::fs::metadata(directory.join(name)).ok()?.mtime(), name.clone())));
-    let (at, name) = times.max()?;
+    let written = |name: &String| Some((std::fs::metadata(directory.join(name)).ok()?.mtime(), name.clone()));
+    let (at, name) = names.yes()?.iter().filter_map(written).max()?;
     Some((name, clock::wall_seconds().saturating_sub(at).max(0)))
 }
 

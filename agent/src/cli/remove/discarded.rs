@@ -13,7 +13,6 @@ use crate::report::Status;
 use crate::report::discarded::{DiscardedDir, list, words};
 use crate::types::Phase;
 
-/// What is wanted.
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
 pub(crate) struct DiscardedArgs {
     /// Delete it for good, except the newest.
@@ -29,7 +28,7 @@ pub(crate) struct DiscardedArgs {
 
 pub(crate) fn discarded(ctx: &Invocation, args: DiscardedArgs) -> anyhow::Result<u8> {
     let data = ctx.settings_here()?.k3s.data_dir;
-    let found = list(&data).map_err(|unread| anyhow::anyhow!("{unread}"))?;
+    let found = list(&data)?;
     if ctx.json && !args.remove {
         print_json(&found)?;
         return Ok(DONE);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::Context;
 
 use crate::cli::terminal::follow::{Ending, Progress, Step, Wait, follow};
-use crate::cli::{DONE, FAILED, Invocation, record, runtime, unconfirmed};
+use crate::cli::{DONE, FAILED, Invocation, record, unconfirmed};
 use crate::decide::heal::LeaveRequest;
 use crate::edge::{clock, exec};
 use crate::engine::requests;
@@ -22,11 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(220);
 
 /// Leaves if systemd is on its way to power off or to halt, and waits until the agent says that it is out, or that it stays.
-pub(crate) fn leave_on_poweroff(ctx: &Invocation) -> anyhow::Result<u8> {
-    runtime()?.block_on(leaves_on_poweroff(ctx))
-}
-
-async fn leaves_on_poweroff(ctx: &Invocation) -> anyhow::Result<u8> {
+pub(crate) async fn leave_on_poweroff(ctx: &Invocation) -> anyhow::Result<u8> {
     let jobs = exec::run("systemctl", &["list-jobs", "--no-legend", "--plain"], SYSTEMD_TIMEOUT)
         .await
         .context("ask systemd what it is about to do")?;

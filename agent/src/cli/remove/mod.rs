@@ -50,9 +50,7 @@ pub(super) fn remove(ctx: &Invocation, args: &RemoveArgs) -> anyhow::Result<u8> 
     let ServingServer { status, .. } = ServingServer::here(ctx, "muster remove")?;
     let name = &*args.name;
     if name == status.node.name {
-        screen::paragraph(&format!(
-            "{name} is this machine. It leaves the cluster, and its data is moved aside."
-        ));
+        paragraph!("{name} is this machine. It leaves the cluster, and its data is moved aside.");
         return if screen::is_confirmed(args.yes) {
             leave::leave(ctx, "muster remove", true, false, Wait::ALWAYS)
         } else {
@@ -119,34 +117,33 @@ fn machine<'a>(status: &'a Status, name: &str) -> Option<&'a StatusPeer> {
     named.min_by_key(|peer| (!peer.live, peer.silent_seconds.unwrap_or(u64::MAX)))
 }
 
-fn plan(status: &Status, node: &NodeInfo) -> Result<Removal, String> {
+fn plan(status: &Status, node: &NodeInfo) -> anyhow::Result<Removal> {
     let name = &node.name;
     let is_voter = status.k3s.voters.contains_key(name);
     match machine(status, name) {
         Some(one) if one.has_left() && !is_voter && node.addresses.contains(&one.address.to_string()) => {
             Ok(Removal::DeleteNode)
         }
-        Some(one) if one.live && (one.ignores_remove || one.version.is_none()) => Err(format!(
+        Some(one) if one.live && (one.ignores_remove || one.version.is_none()) => bail!(
             "the Muster on {name} or on this server is too old for this. First, on {name}: muster leave --yes"
-        )),
-        Some(one) if one.live && one.phase != Phase::Serving && one.why != Rule::Leaving => Err(format!(
-            "{name} is {}, and may not see the order. First, on {name}: muster leave --yes",
-            one.phase
-        )),
+        ),
+        Some(one) if one.live && one.phase != Phase::Serving && one.why != Rule::Leaving => {
+            bail!("{name} is {}, and may not see the order. First, on {name}: muster leave --yes", one.phase)
+        }
         Some(one) if one.live => Ok(Removal::Leave(one.id.clone())),
         _ => match lives(node, false) {
-            Some(sign) => Err(format!(
+            Some(sign) => bail!(
                 "Muster on {name} does not answer, but {sign}. Start Muster there, or switch the machine off"
-            )),
-            None if is_voter => Err(format!(
+            ),
+            None if is_voter => bail!(
                 "{name} is a server that does not answer. Muster replaces it when another machine can take its place. Only if it is \
                  destroyed: muster recover --destroyed {name}"
-            )),
+            ),
             // Kubernetes frees the volumes of a deleted Node, and a machine that is only cut off still writes
             // to them.
-            None if node.volumes && !node.taints.iter().any(|taint| taint == OUT_OF_SERVICE) => Err(format!(
+            None if node.volumes && !node.taints.iter().any(|taint| taint == OUT_OF_SERVICE) => bail!(
                 "{name} does not answer, and has volumes. Only if it is destroyed, first: muster recover --destroyed {name}"
-            )),
+            ),
             None => Ok(Removal::DeleteSilentNode),
         },
     }
@@ -211,26 +208,29 @@ mod tests {
     #[test]
     fn a_live_machine_leaves_by_itself_unless_it_is_too_old() {
         let mut status = cluster();
-        assert_eq!(plan(&status, &node(2, NodeReady::Ready)), Ok(Removal::Leave("node2".to_owned())));
+        assert_eq!(plan(&status, &node(2, NodeReady::Ready)).unwrap(), Removal::Leave("node2".to_owned()));
         status.peers[0].ignores_remove = true;
-        assert!(plan(&status, &node(2, NodeReady::Ready)).unwrap_err().contains("too old"));
+        assert!(plan(&status, &node(2, NodeReady::Ready)).unwrap_err().to_string().contains("too old"));
     }
 
     #[test]
     fn the_node_of_a_silent_machine_stays_while_anything_depends_on_it() {
         let status = all_silent();
-        assert_eq!(plan(&status, &unheard(4)), Ok(Removal::DeleteSilentNode));
-        assert!(plan(&status, &node(4, NodeReady::Ready)).unwrap_err().contains("kubelet"));
+        assert_eq!(plan(&status, &unheard(4)).unwrap(), Removal::DeleteSilentNode);
+        assert!(plan(&status, &node(4, NodeReady::Ready)).unwrap_err().to_string().contains("kubelet"));
         assert!(
-            plan(&status, &NodeInfo { volumes: true, ..unheard(4) }).unwrap_err().contains("has volumes")
+            plan(&status, &NodeInfo { volumes: true, ..unheard(4) })
+                .unwrap_err()
+                .to_string()
+                .contains("has volumes")
         );
-        assert!(plan(&status, &unheard(2)).unwrap_err().contains("is a server"));
+        assert!(plan(&status, &unheard(2)).unwrap_err().to_string().contains("is a server"));
     }
 
     #[test]
     fn the_node_of_a_machine_that_has_left_is_deleted_at_once() {
         let mut status = all_silent();
         status.peers[2].why = "left-cluster".to_owned();
-        assert_eq!(plan(&status, &node(4, NodeReady::Ready)), Ok(Removal::DeleteNode));
+        assert_eq!(plan(&status, &node(4, NodeReady::Ready)).unwrap(), Removal::DeleteNode);
     }
 }

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 
-use crate::cli::{DONE, FAILED, Invocation, require_root, required, runtime, unconfirmed};
+use crate::cli::{DONE, FAILED, Invocation, require_root, required, unconfirmed};
 use crate::config::{FoundingMode, Settings};
 use crate::decide::heal::quorum::majority;
 use crate::edge::fs;
@@ -35,7 +35,7 @@ use crate::ledger::{self, Record};
 use crate::types::{CaHash, Datastore, Known, Secret, url_host};
 
 /// How long a service may take to stop; k3s's own unit allows 90 s.
-const STOP_TIMEOUT: Duration = Duration::from_secs(95);
+pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(95);
 /// The file that holds the node's identity. The token, the backups, the log and the host journal stay.
 const IDENTITY: &str = "ledger.json";
 
@@ -64,8 +64,19 @@ struct ResetFacts {
     alive: usize,
 }
 
+/// The reason why this machine must keep its data.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{reason}.\nStart the missing servers, or another machine, and try again. Only if nobody needs that cluster any more: \
+     muster {command} --give-up-cluster"
+)]
+pub(crate) struct Refusal {
+    reason: String,
+    command: &'static str,
+}
+
 /// Checks whether this machine may be reset.
-fn judge(seen: &ResetFacts, gives_up: bool) -> Result<(), String> {
+fn judge(seen: &ResetFacts, gives_up: bool) -> Result<(), Refusal> {
     // A machine without cluster data has nothing to lose.
     if gives_up || seen.ca.is_none() && !seen.data {
         return Ok(());
@@ -85,10 +96,7 @@ fn judge(seen: &ResetFacts, gives_up: bool) -> Result<(), String> {
         ),
         Some(_) => return Ok(()),
     };
-    Err(format!(
-        "{reason}.\nStart the missing servers, or another machine, and try again. Only if nobody needs that cluster any more: \
-         muster reset --give-up-cluster"
-    ))
+    Err(Refusal { reason, command: "reset" })
 }
 
 fn servers(count: usize) -> String {
@@ -159,13 +167,13 @@ pub(crate) async fn may_uninstall(
     paths: &Paths,
     heard: &BTreeSet<IpAddr>,
     leaves_first: bool,
-) -> Result<(), String> {
+) -> Result<(), Refusal> {
     let (mut seen, mut whom, password) =
         read_facts(paths, ledger::peek(&paths.state_dir).ok().flatten().as_ref());
     whom.extend(heard);
     ask(&mut seen, whom, password.as_ref()).await;
     seen.data &= !leaves_first;
-    judge(&seen, false).map_err(|reason| reason.replace("muster reset", "muster uninstall"))
+    judge(&seen, false).map_err(|refusal| Refusal { command: "uninstall", ..refusal })
 }
 
 /// The files to move, the database first.
@@ -184,11 +192,7 @@ fn moves(paths: &Paths, mounts: &Mounts) -> anyhow::Result<Vec<Rename>> {
     Ok(moves)
 }
 
-pub(crate) fn reset(ctx: &Invocation, args: ResetArgs) -> anyhow::Result<u8> {
-    runtime()?.block_on(resets(ctx, args))
-}
-
-async fn resets(ctx: &Invocation, args: ResetArgs) -> anyhow::Result<u8> {
+pub(crate) async fn reset(ctx: &Invocation, args: ResetArgs) -> anyhow::Result<u8> {
     require_root("muster reset changes this machine")?;
     // A new node begins with these settings: they must be right.
     let settings = &ctx.settings().map_err(|errors| anyhow::anyhow!("{errors}\nNothing was changed"))?;
@@ -196,16 +200,12 @@ async fn resets(ctx: &Invocation, args: ResetArgs) -> anyhow::Result<u8> {
     let paths = Paths::new(&settings.k3s.data_dir, &state_dir);
     // An unreadable ledger is a good reason for a reset.
     let record = ledger::peek(&state_dir).ok().flatten();
-    let heard: BTreeSet<IpAddr> = ctx.status().map_or_else(
-        |_| BTreeSet::new(),
-        |status| {
-            status.peers.iter().filter(|peer| peer.role == Role::Server).map(|peer| peer.address).collect()
-        },
-    );
+    let peers = ctx.status().map(|status| status.peers).unwrap_or_default();
+    let heard = || peers.iter().filter(|peer| peer.role == Role::Server).map(|peer| peer.address);
     let mounts = required(Mounts::now(), "the kernel lists no file systems")?;
     let look_again = async || {
         let (mut seen, mut whom, password) = read_facts(&paths, record.as_ref());
-        whom.extend(&heard);
+        whom.extend(heard());
         // k3s's token file is gone once its configuration was moved aside.
         let password = password.or_else(|| Some(Passwords::of(settings).server));
         ask(&mut seen, whom, password.as_ref()).await;
@@ -265,11 +265,11 @@ async fn gives_up(
     init: &dyn Init,
     paths: &Paths,
     mounts: &Mounts,
-    allowed: impl AsyncFn() -> Result<(), String>,
-) -> anyhow::Result<Result<Vec<Rename>, String>> {
+    allowed: impl AsyncFn() -> Result<(), Refusal>,
+) -> anyhow::Result<Result<Vec<Rename>, Refusal>> {
     let mut ran = Vec::new();
     for role in [K3sRole::Server, K3sRole::Agent] {
-        if init.states(&[role.service()]).await.first().is_none_or(|state| !state.is_absent()) {
+        if is_installed(init, role.service()).await {
             init.stop(role.service(), STOP_TIMEOUT).await?;
             ran.push(role.service());
         }
@@ -288,6 +288,10 @@ async fn gives_up(
     let moves = moves(paths, mounts)?;
     discard::perform(&moves)?;
     Ok(Ok(moves))
+}
+
+pub(crate) async fn is_installed(init: &dyn Init, service: &str) -> bool {
+    init.states(&[service]).await.first().is_none_or(|state| !state.is_absent())
 }
 
 fn show(moves: &[Rename]) {

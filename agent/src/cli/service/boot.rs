@@ -4,10 +4,12 @@
 //! A file that was fetched in this boot is not fetched again, so a restart of the agent needs no boot server.
 //! Until the file arrives, the node reports the wait and retries: nothing else can be decided without it.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
-use super::parked::{park, ready_and_alive};
+use anyhow::{Context, bail, ensure};
+
+use super::parked::{Parking, ready_and_alive};
 use crate::config::{Flags, ToFetch, to_fetch};
 use crate::edge::{fs, http};
 use crate::engine::report::metrics::Metrics;
@@ -22,7 +24,7 @@ const WATCHDOG_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Fetches the missing files, however long it takes.
 pub(crate) async fn fetched(flags: &Flags) {
-    let mut shown = None;
+    let mut parking = Parking::of_flags(flags);
     for wanted in to_fetch(Path::new("/")) {
         let mut pause = AGAIN.0;
         loop {
@@ -35,14 +37,7 @@ pub(crate) async fn fetched(flags: &Flags) {
                     tracing::info!(url = %wanted.url, file = %wanted.file.display(), "fetched for this boot");
                     break;
                 }
-                Err(cause) => {
-                    let run_dir =
-                        flags.run_dir.as_ref().map_or_else(|| PathBuf::from("/run/muster"), PathBuf::from);
-                    let cluster = flags.cluster.as_deref().unwrap_or("");
-                    let said = [why(&wanted, &cause)];
-                    let name = flags.node_name.as_deref();
-                    park(&run_dir, cluster, name, &said, &Metrics::begin(None), &mut shown);
-                }
+                Err(cause) => parking.report(why(&wanted, &cause), &Metrics::begin(None)),
             }
             let mut left = pause;
             while !left.is_zero() {
@@ -56,49 +51,40 @@ pub(crate) async fn fetched(flags: &Flags) {
     }
 }
 
-fn why(wanted: &ToFetch, cause: &str) -> Why {
+fn why(wanted: &ToFetch, cause: &anyhow::Error) -> Why {
     let what = if wanted.secret { "muster.token-url" } else { "muster.config-url" };
     Why::new(
         Rule::BootUrlUnfetched,
-        format!("{what}={} on the kernel's command line: {cause}", wanted.url),
+        format!("{what}={} on the kernel's command line: {cause:#}", wanted.url),
         "have the boot server answer there; the agent asks again by itself, and needs it once a boot",
     )
 }
 
 /// Tries once, and returns whether anything was fetched. The error never quotes the content.
-async fn once(wanted: &ToFetch) -> Result<bool, String> {
-    if fs::known_there(&wanted.file).into_result().map_err(|unread| unread.to_string())?.is_some() {
+async fn once(wanted: &ToFetch) -> anyhow::Result<bool> {
+    if fs::known_there(&wanted.file).into_result()?.is_some() {
         return Ok(false);
     }
-    let text = get(wanted).await?;
-    wanted.accept(&text)?;
-    let (mode, directory_mode) = if wanted.secret { (0o600, 0o755) } else { (0o644, 0o755) };
-    let directory = wanted.file.parent().unwrap_or(Path::new("/"));
-    let fail = |error: fs::FsError| format!("{error}: {}", error.io());
-    fs::create_directory(directory, directory_mode).map_err(fail)?;
-    fs::write_volatile(&wanted.file, text.as_bytes(), mode).map_err(fail)?;
+    let bytes = get(wanted).await?;
+    wanted.accept(std::str::from_utf8(&bytes).ok().context("the content is not text")?)?;
+    fs::create_directory(wanted.file.parent().unwrap_or(Path::new("/")), 0o755)?;
+    fs::write_volatile(&wanted.file, &bytes, if wanted.secret { 0o600 } else { 0o644 })?;
     Ok(true)
 }
 
-async fn get(wanted: &ToFetch) -> Result<zeroize::Zeroizing<String>, String> {
+async fn get(wanted: &ToFetch) -> anyhow::Result<zeroize::Zeroizing<Vec<u8>>> {
     let url = wanted.url.as_str();
-    let fail = |error: &reqwest::Error| http::why_failed(url, DEADLINE, error).to_string();
     // No redirects: what is fetched is fetched from where the command line says. No proxy: the boot server is near.
-    let response = http::web::get_direct(url, DEADLINE).await.map_err(|error| fail(&error))?;
-    if response.status() != reqwest::StatusCode::OK {
-        return Err(format!("it answered {}", response.status()));
-    }
+    let response = http::web::get_direct(url, DEADLINE).await;
+    let response = response.map_err(|error| http::why_failed(url, DEADLINE, &error))?;
+    ensure!(response.status() == reqwest::StatusCode::OK, "it answered {}", response.status());
     let mut bytes = zeroize::Zeroizing::new(Vec::new());
-    let read = http::read_body(response, url, DEADLINE, wanted.most_bytes(), &mut bytes).await;
-    read.map_err(|error| match error {
-        http::HttpError::TooLong { most_bytes, .. } => {
-            format!("the content is longer than {most_bytes} bytes")
+    match http::read_body(response, url, DEADLINE, wanted.most_bytes(), &mut bytes).await {
+        Ok(_) => Ok(bytes),
+        Err(http::HttpError::TooLong { most_bytes, .. }) => {
+            bail!("the content is longer than {most_bytes} bytes")
         }
-        other => other.to_string(),
-    })?;
-    match std::str::from_utf8(&bytes) {
-        Ok(text) => Ok(zeroize::Zeroizing::new(text.to_owned())),
-        Err(_) => Err("the content is not text".to_owned()),
+        Err(other) => Err(other.into()),
     }
 }
 
@@ -135,7 +121,7 @@ mod tests {
         ToFetch { file: directory.join("kept/file"), ..one }
     }
 
-    async fn tried(answer: &'static [u8], secret: bool) -> (Result<bool, String>, Option<String>, u32) {
+    async fn tried(answer: &'static [u8], secret: bool) -> (anyhow::Result<bool>, Option<String>, u32) {
         let directory = tempfile::tempdir().unwrap();
         let (port, thread) = server(answer);
         let wanted = wanted(port, directory.path(), secret);
@@ -146,7 +132,7 @@ mod tests {
             std::fs::metadata(&wanted.file).map(|at| at.permissions().mode() & 0o777).unwrap_or_default();
         if kept.is_some() {
             // The server is gone, but a file that exists is not fetched again.
-            assert_eq!(once(&wanted).await, Ok(false));
+            assert!(!once(&wanted).await.unwrap());
         }
         (said, kept, mode)
     }
@@ -155,10 +141,13 @@ mod tests {
     async fn what_comes_is_kept_for_this_boot_and_a_token_is_for_root_alone() {
         let answer = b"HTTP/1.1 200 OK\r\nContent-Length: 29\r\nConnection: close\r\n\r\ncorrect-horse-battery-staple\n";
         let (said, kept, mode) = tried(answer, true).await;
-        assert_eq!((said, kept.as_deref(), mode), (Ok(true), Some("correct-horse-battery-staple\n"), 0o600));
+        assert_eq!(
+            (said.unwrap(), kept.as_deref(), mode),
+            (true, Some("correct-horse-battery-staple\n"), 0o600)
+        );
         let answer = b"HTTP/1.1 200 OK\r\nContent-Length: 12\r\nConnection: close\r\n\r\nservers = 3\n";
         let (said, kept, mode) = tried(answer, false).await;
-        assert_eq!((said, kept.as_deref(), mode), (Ok(true), Some("servers = 3\n"), 0o644));
+        assert_eq!((said.unwrap(), kept.as_deref(), mode), (true, Some("servers = 3\n"), 0o644));
     }
 
     #[tokio::test]
@@ -170,7 +159,7 @@ mod tests {
             (b"HTTP/1.1 200 OK\r\nContent-Length: 60\r\nConnection: close\r\n\r\ncut off", "no answer"),
         ] {
             let (said, kept, _) = tried(answer, true).await;
-            let said = said.unwrap_err();
+            let said = format!("{:#}", said.unwrap_err());
             assert!(said.contains(words), "{said}");
             assert!(!said.contains("secret") && kept.is_none(), "{said}");
         }

@@ -3,45 +3,48 @@
 use std::path::Path;
 use std::time::Duration;
 
+use crate::config::Flags;
 use crate::edge::clock;
 use crate::engine::report::metrics::Metrics;
 use crate::report::status::stuck;
 use crate::types::Why;
 
-/// The failure that was last reported for a node that cannot tick.
-pub(crate) struct ShownFailure {
+/// Reports a node that cannot tick in the status file, in the log and to systemd.
+pub(crate) struct Parking<'a> {
+    run_dir: &'a Path,
+    cluster: &'a str,
+    name: Option<&'a str>,
     /// When the failure began, as time since boot.
-    since: Duration,
-    why: Vec<Why>,
+    since: Option<Duration>,
+    logged: Option<Why>,
 }
 
-/// Reports a node that cannot tick in the status file, in the log and to systemd.
-pub(crate) fn park(
-    run_dir: &Path,
-    cluster: &str,
-    name: Option<&str>,
-    why: &[Why],
-    metrics: &Metrics,
-    shown: &mut Option<ShownFailure>,
-) {
-    let now = clock::since_boot();
-    let before = shown.take();
-    if before.as_ref().is_none_or(|shown| shown.why != why) {
-        for why in why {
+impl<'a> Parking<'a> {
+    pub(crate) fn new(run_dir: &'a Path, cluster: &'a str, name: Option<&'a str>) -> Self {
+        Self { run_dir, cluster, name, since: None, logged: None }
+    }
+
+    /// For a node whose settings cannot be read yet.
+    pub(crate) fn of_flags(flags: &'a Flags) -> Self {
+        let run_dir = Path::new(flags.run_dir.as_deref().unwrap_or("/run/muster"));
+        Self::new(run_dir, flags.cluster.as_deref().unwrap_or(""), flags.node_name.as_deref())
+    }
+
+    pub(crate) fn report(&mut self, why: Why, metrics: &Metrics) {
+        let now = clock::since_boot();
+        if self.logged.as_ref() != Some(&why) {
             tracing::error!(rule = %why.rule, next = %why.next, "{}", why.detail);
         }
-    }
-    let since = before.map_or(now, |shown| shown.since);
-    *shown = Some(ShownFailure { since, why: why.to_vec() });
-    let host = nix::unistd::gethostname().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
-    let mut status = stuck(cluster, name.unwrap_or(&host), why.to_vec(), clock::wall_seconds());
-    status.since_seconds = now.saturating_sub(since).as_secs_f64();
-    status.notes.extend(metrics.why());
-    crate::report::file::write_status(&crate::report::file::status_path(run_dir), &status);
-    metrics.show(status, Vec::new);
-    ready_and_alive();
-    if let Some(first) = why.first() {
-        let line = format!("parked: {}", first.detail);
+        self.logged = Some(why.clone());
+        let line = format!("parked: {}", why.detail);
+        let host =
+            nix::unistd::gethostname().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
+        let mut status = stuck(self.cluster, self.name.unwrap_or(&host), vec![why], clock::wall_seconds());
+        status.since_seconds = now.saturating_sub(*self.since.get_or_insert(now)).as_secs_f64();
+        status.notes.extend(metrics.why());
+        crate::report::file::write_status(&crate::report::file::status_path(self.run_dir), &status);
+        metrics.show(status, Vec::new);
+        ready_and_alive();
         let _ = sd_notify::notify(&[sd_notify::NotifyState::Status(&line)]);
     }
 }
@@ -61,15 +64,15 @@ mod tests {
     fn a_node_that_cannot_tick_says_for_how_long() {
         let run_dir = tempfile::tempdir().unwrap();
         let minute = Duration::from_secs(60);
-        let since = |mut shown: Option<ShownFailure>| {
-            let why = [Why::new(Rule::ConfigurationRefused, "a slip", "")];
-            park(run_dir.path(), "lab", Some("node1"), &why, &Metrics::begin(None), &mut shown);
+        let since = |since: Option<Duration>| {
+            let mut parking = Parking { since, ..Parking::new(run_dir.path(), "lab", Some("node1")) };
+            parking.report(Why::new(Rule::ConfigurationRefused, "a slip", ""), &Metrics::begin(None));
             let text = fs::read_text(&crate::report::file::status_path(run_dir.path())).unwrap().unwrap();
             let status: serde_json::Value = serde_json::from_str(&text).unwrap();
             status["since_seconds"].as_f64().unwrap()
         };
         assert!(since(None) < 1.0);
-        let before = ShownFailure { since: clock::since_boot().saturating_sub(minute), why: Vec::new() };
+        let before = clock::since_boot().saturating_sub(minute);
         assert!(since(Some(before)) >= 60.0);
     }
 }

@@ -1,13 +1,13 @@
 //! The service: sets up the real world, retrying on failure, and runs the engine until it is stopped.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::parked::{park, ready_and_alive};
+use super::parked::{Parking, ready_and_alive};
 use crate::cli::DONE;
-use crate::config::{ConfigWatcher, Env, Flags, Loaded, Settings, load_making_token};
+use crate::config::{ConfigWatcher, Env, Flags, Loaded, load_making_token};
 use crate::edge::clock;
 use crate::engine;
 use crate::engine::report::metrics::Metrics;
@@ -50,20 +50,13 @@ async fn serve(flags: &Flags, made: &mut Option<engine::Real>) -> anyhow::Result
     }
     tracing::info!(cluster = %settings.cluster, servers = settings.servers, token = %loaded.token_source, kind = settings.token.kind(), "configuration read");
     let metrics = Metrics::begin(settings.metrics_listen);
-    let mut shown = None;
+    let mut parking = Parking::new(&settings.run_dir, &settings.cluster, settings.node_name.as_deref());
     let world = loop {
         match engine::begin(&settings).await {
             Ok(world) => break world,
             Err(failure) => {
                 let unwritable = failure.why.rule == Rule::LedgerUnwritable;
-                park(
-                    &settings.run_dir,
-                    &settings.cluster,
-                    settings.node_name.as_deref(),
-                    &[failure.why],
-                    &metrics,
-                    &mut shown,
-                );
+                parking.report(failure.why, &metrics);
                 tokio::time::sleep(RETRY_DELAY).await;
                 if unwritable {
                     // A service manager's sandbox may show a disk as read-only after it was fixed. Only a
@@ -88,35 +81,19 @@ async fn serve(flags: &Flags, made: &mut Option<engine::Real>) -> anyhow::Result
 /// an exit.
 async fn configured(flags: &Flags) -> Loaded {
     let env = Env::of_process();
-    let mut shown = None;
+    let mut parking = Parking::of_flags(flags);
     loop {
-        match load_making_token(Path::new("/"), &env, flags, clock::random) {
+        let errors = match load_making_token(Path::new("/"), &env, flags, clock::random) {
             Ok(loaded) => return loaded,
-            Err(errors) => {
-                let run_dir =
-                    flags.run_dir.as_ref().map_or_else(|| PathBuf::from("/run/muster"), PathBuf::from);
-                let (cluster, why) = (flags.cluster.as_deref().unwrap_or(""), [errors.why()]);
-                loop {
-                    // Write it every time: an old status would look like a hung agent.
-                    park(
-                        &run_dir,
-                        cluster,
-                        flags.node_name.as_deref(),
-                        &why,
-                        &Metrics::begin(None),
-                        &mut shown,
-                    );
-                    tokio::time::sleep(RETRY_DELAY).await;
-                    if !errors.fingerprint.holds() {
-                        break;
-                    }
-                }
+            Err(errors) => errors,
+        };
+        loop {
+            // Write it every time: an old status would look like a hung agent.
+            parking.report(errors.why(), &Metrics::begin(None));
+            tokio::time::sleep(RETRY_DELAY).await;
+            if !errors.fingerprint.holds() {
+                break;
             }
         }
     }
-}
-
-/// The path of the status file for these settings.
-pub(crate) fn status_file(settings: &Settings) -> PathBuf {
-    crate::report::file::status_path(&settings.run_dir)
 }

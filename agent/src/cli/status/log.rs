@@ -4,18 +4,17 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{Context, bail};
 
 use crate::cli::{DONE, FAILED, Invocation, print_json, runtime};
 use crate::edge::clock;
-use crate::edge::fs::{self, lines};
+use crate::edge::fs::lines;
 use crate::report::Status;
 use crate::report::decisions::chain::{ChainFault, ChainFile, CheckedLog, Entry, read, walk};
 use crate::report::decisions::{Kind, files};
 use crate::types::brief;
 use crate::types::columns;
 
-/// What is wanted.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct LogArgs {
     /// Only decisions of this kind. Several with commas.
@@ -38,8 +37,7 @@ pub(crate) struct LogArgs {
 pub(crate) fn log(ctx: &Invocation, args: &LogArgs) -> anyhow::Result<u8> {
     let directory = ctx.state_dir();
     // Read the status first, so that the log contains everything it mentions.
-    let told = fs::read_text(&ctx.status_path()).ok().flatten();
-    let told: Option<Status> = told.and_then(|text| serde_json::from_str(&text).ok());
+    let told = ctx.status().ok();
     let [older, newer] = read_files(&directory)?;
     if older.is_none() && newer.is_none() {
         bail!("there is no decision log in {}: Muster has not run here", directory.display());
@@ -253,19 +251,17 @@ fn utc(unix_ms: i64) -> String {
     clock::utc(unix_ms.div_euclid(1_000)).replace('T', " ")
 }
 
-fn milliseconds(text: &str) -> Result<i64, String> {
-    let wrong = || "give a number and its unit: 90s, 30m, 2h, 7d".to_owned();
-    let (unit, factor) = [("s", 1_000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)]
-        .into_iter()
-        .find(|(unit, _)| text.ends_with(unit))
-        .ok_or_else(wrong)?;
-    let number: u32 = text.strip_suffix(unit).unwrap_or_default().parse().map_err(|_| wrong())?;
-    Ok(i64::from(number) * factor)
+fn milliseconds(text: &str) -> anyhow::Result<i64> {
+    let read =
+        |(unit, factor): (char, i64)| Some(i64::from(text.strip_suffix(unit)?.parse::<u32>().ok()?) * factor);
+    let units = [('s', 1_000), ('m', 60_000), ('h', 3_600_000), ('d', 86_400_000)];
+    units.into_iter().find_map(read).context("give a number and its unit: 90s, 30m, 2h, 7d")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::edge::fs;
     use crate::report::decisions::{Decision, DecisionLog};
     use crate::report::status::stuck;
 

@@ -155,10 +155,7 @@ pub(super) fn refusal(ctx: &Invocation, rules: &[Rule]) -> anyhow::Result<Option
 
 /// A running agent's warnings about this machine, and the number of voters that it knows.
 pub(super) fn host_warnings(ctx: &Invocation) -> (Vec<Why>, Option<usize>) {
-    let Ok(status) = ctx.status() else { return (Vec::new(), None) };
-    if is_old(&status) {
-        return (Vec::new(), None);
-    }
+    let Some(status) = ctx.status().ok().filter(|status| !is_old(status)) else { return (Vec::new(), None) };
     (status.host, Some(status.k3s.voters.len()).filter(|voters| *voters > 0))
 }
 

@@ -9,7 +9,6 @@ use anyhow::{Context, bail};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 
-use super::terminal::screen;
 use super::{DONE, Invocation, print_json, require_root, runtime};
 use crate::config::Env;
 use crate::edge::systemd::{self, InitKind};
@@ -56,9 +55,9 @@ pub(super) fn support(ctx: &Invocation, args: SupportArgs) -> anyhow::Result<u8>
         return Ok(DONE);
     }
     println!("Wrote {}", to.display());
-    screen::paragraph(
+    paragraph!(
         "It has the status, the settings, the decision log, the host checks, and the end of the journals of Muster and k3s. Tokens, \
-         passwords and keys are masked. Names and addresses are not: read it before you share it.",
+         passwords and keys are masked. Names and addresses are not: read it before you share it."
     );
     Ok(DONE)
 }

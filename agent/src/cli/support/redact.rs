@@ -60,13 +60,8 @@ impl Redactor {
         if let Ok(loaded) = load(root, env, flags) {
             let (own, passwords) = (&loaded.settings, Passwords::of(&loaded.settings));
             secrets.extend([passwords.server, passwords.agent]);
-            secrets.extend(
-                own.token
-                    .cluster()
-                    .cloned()
-                    .into_iter()
-                    .chain(own.cluster_keys().map(|keys| Secret::new(keys.worker_token.expose().to_owned()))),
-            );
+            secrets.extend(own.token.cluster().cloned());
+            secrets.extend(own.cluster_keys().map(|keys| Secret::new(keys.worker_token.expose().to_owned())));
         }
         secrets.retain(|secret| secret.expose().len() >= SHORTEST_SECRET);
         // One secret may contain another.

@@ -4,6 +4,7 @@
 //! Each command computes its progress from the status. The display, the waiting and the exit code are the
 //! same for all.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal};
 use std::time::Duration;
@@ -63,26 +64,16 @@ pub(crate) struct Step {
 
 impl Step {
     pub(crate) fn new(done: bool, name: &str, note: impl Into<String>) -> Self {
-        Self {
-            stage: if done { Stage::Done } else { Stage::Running },
-            name: name.to_owned(),
-            note: note.into(),
-        }
+        let stage = if done { Stage::Done } else { Stage::Running };
+        Self { stage, name: name.to_owned(), note: note.into() }
     }
 
     /// Builds consecutive steps. The one at `current` is running, and has the note.
     pub(crate) fn sequence(names: &[&str], current: usize, note: &str) -> Vec<Self> {
-        let step = |(at, name): (usize, &&str)| {
-            let stage = match at.cmp(&current) {
-                std::cmp::Ordering::Less => Stage::Done,
-                std::cmp::Ordering::Equal => Stage::Running,
-                std::cmp::Ordering::Greater => Stage::Pending,
-            };
-            Self {
-                stage,
-                name: (*name).to_owned(),
-                note: if at == current { note.to_owned() } else { String::new() },
-            }
+        let step = |(at, name): (usize, &&str)| match at.cmp(&current) {
+            Ordering::Less => Self::new(true, name, ""),
+            Ordering::Equal => Self::new(false, name, note),
+            Ordering::Greater => Self { stage: Stage::Pending, ..Self::new(false, name, "") },
         };
         names.iter().enumerate().map(step).collect()
     }
@@ -267,11 +258,9 @@ impl LineLog {
                 lines.push(step_line(step));
             }
         }
-        let before = std::mem::replace(
-            &mut self.notes,
-            progress.notes.iter().map(|note| without_counters(note)).collect(),
-        );
-        lines.extend(progress.notes.iter().filter(|note| !before.contains(&without_counters(note))).cloned());
+        let is_new = |note: &&String| !self.notes.contains(&without_counters(note));
+        lines.extend(progress.notes.iter().filter(is_new).cloned());
+        self.notes = progress.notes.iter().map(|note| without_counters(note)).collect();
         lines
     }
 }

@@ -46,7 +46,7 @@ pub(super) fn show(ctx: &Invocation) -> anyhow::Result<u8> {
             "A change of the token has begun, and this is the old one. For the new one: muster token rotate"
         );
     }
-    print_token(token.expose(), ctx.json)
+    print_token(ctx, token.expose())
 }
 
 fn unfinished(state_dir: &Path, token: &Secret) -> Option<NextToken> {
@@ -106,7 +106,7 @@ pub(super) fn rotate(ctx: &Invocation, args: RotateArgs) -> anyhow::Result<u8> {
     let old = server.settings.token.cluster().context(WORKS_ONLY)?;
     let new = begin(&server, old, args)?;
     // The change continues without this command, so the token is printed before anything can interrupt it.
-    print_token(new.expose(), ctx.json)?;
+    print_token(ctx, new.expose())?;
     if let Some(cause) = output::lost() {
         eprintln!("The new token could not be printed: {cause}. When the change is over: muster token show");
     }

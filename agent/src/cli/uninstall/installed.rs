@@ -9,7 +9,6 @@ use crate::edge::fs::mounts::Mounts;
 use crate::k3s::Paths;
 use crate::k3s::config::render::is_musters_service;
 use crate::report::discarded;
-use crate::types::Known;
 
 /// Where k3s keeps local volumes, in its data directory.
 pub(crate) const VOLUMES: &str = "storage";
@@ -53,7 +52,7 @@ pub(crate) fn has_musters_unit(root: &Path) -> Option<bool> {
 /// The files of k3s. Its units come last, because a second attempt needs them to see that this k3s is
 /// Muster's.
 pub(crate) fn of_k3s(paths: &Paths, with_volumes: bool) -> anyhow::Result<Vec<PathBuf>> {
-    let aside = discarded::list(&paths.data_dir).map_err(|unread| anyhow::anyhow!("{unread}"))?;
+    let aside = discarded::list(&paths.data_dir)?;
     let mut files: Vec<PathBuf> = aside.into_iter().map(|aside| aside.path).collect();
     files.extend(
         IN_DATA_DIR.iter().chain(with_volumes.then_some(&VOLUMES)).map(|name| paths.data_dir.join(name)),
@@ -78,14 +77,8 @@ pub(crate) fn of_muster(paths: &Paths) -> Vec<PathBuf> {
     files.extend(OF_MUSTER.map(|path| paths.root.join(path)));
     let programs = paths.muster.parent().unwrap_or(&paths.root);
     let names = fs::known_names(programs);
-    files.extend(
-        names
-            .yes()
-            .into_iter()
-            .flatten()
-            .filter(|name| name.starts_with(".muster-"))
-            .map(|name| programs.join(name)),
-    );
+    let candidates = names.yes().into_iter().flatten().filter(|name| name.starts_with(".muster-"));
+    files.extend(candidates.map(|name| programs.join(name)));
     files.push(paths.muster.clone());
     existing(files)
 }
@@ -113,11 +106,8 @@ pub(crate) fn delete(path: &Path, mounts: &Mounts) -> anyhow::Result<()> {
     if !mounts.begins(path) {
         return Ok(fs::remove_tree(path)?);
     }
-    match fs::known_names(path) {
-        Known::Yes(names) => names.iter().try_for_each(|name| delete(&path.join(name), mounts)),
-        Known::Absent => Ok(()),
-        Known::Unknown(unread) => bail!("{unread}"),
-    }
+    let names = fs::known_names(path).into_result()?.unwrap_or_default();
+    names.iter().try_for_each(|name| delete(&path.join(name), mounts))
 }
 
 #[cfg(test)]

@@ -17,7 +17,8 @@ use std::time::Duration;
 
 use anyhow::bail;
 
-use super::remove::{leave, reset};
+use super::remove::leave;
+use super::remove::reset::{self, Refusal, STOP_TIMEOUT, is_installed};
 use super::terminal::follow::{Progress, follow};
 use super::terminal::screen;
 use super::{DONE, FAILED, Invocation, require_root, required, runtime, status};
@@ -35,8 +36,6 @@ use crate::ledger::{self, Data};
 use crate::types::{Known, Phase};
 use installed::VOLUMES;
 
-/// k3s's own unit allows 90 s.
-const STOP_TIMEOUT: Duration = Duration::from_secs(95);
 /// How long Muster keeps running after it has left, so that gossip reaches the others.
 const FAREWELL_PERIOD: Duration = Duration::from_secs(3);
 const K3S_SERVICES: [&str; 2] = ["k3s", "k3s-agent"];
@@ -107,10 +106,8 @@ pub(super) fn uninstall(ctx: &Invocation, args: UninstallArgs) -> anyhow::Result
 /// k3s's data directory, even if the rest of the configuration is invalid.
 fn data_dir(ctx: &Invocation) -> PathBuf {
     let settings = explicit_settings(Path::new("/"), &Env::of_process(), &ctx.flags);
-    let set = settings
-        .iter()
-        .find(|setting| setting.key == "k3s.data-dir")
-        .and_then(|setting| setting.value.as_str());
+    let set =
+        settings.iter().find(|setting| setting.key == "k3s.data-dir").and_then(|one| one.value.as_str());
     set.filter(|path| path.starts_with('/')).unwrap_or("/var/lib/rancher/k3s").into()
 }
 
@@ -144,7 +141,7 @@ fn leave(ctx: &Invocation, state_dir: &Path) -> anyhow::Result<bool> {
 }
 
 impl Uninstall {
-    async fn guard(&self, leaves_first: bool) -> Result<(), String> {
+    async fn guard(&self, leaves_first: bool) -> Result<(), Refusal> {
         if self.args.give_up_cluster || !self.owns_k3s {
             return Ok(());
         }
@@ -177,9 +174,7 @@ impl Uninstall {
             print!("{}", crate::report::wrap(step, &format!("{}. ", number + 1), "   ", screen::width()));
         }
         if self.args.give_up_cluster && self.owns_k3s {
-            screen::paragraph(
-                "Danger: if this is the last server, the cluster and its data are lost for good.",
-            );
+            paragraph!("Danger: if this is the last server, the cluster and its data are lost for good.");
         }
         let volumes = data_dir.join(VOLUMES);
         if self.owns_k3s && fs::known_names(&volumes).yes().is_some_and(|names| !names.is_empty()) {
@@ -188,7 +183,7 @@ impl Uninstall {
             } else {
                 "stay. To delete them, add --delete-volumes"
             };
-            screen::paragraph(&format!("The local volumes in {} {fate}.", volumes.display()));
+            paragraph!("The local volumes in {} {fate}.", volumes.display());
         }
     }
 
@@ -254,10 +249,6 @@ impl Uninstall {
         }
         Ok(init.reload().await?)
     }
-}
-
-async fn is_installed(init: &dyn Init, service: &str) -> bool {
-    init.states(&[service]).await.first().is_none_or(|state| !state.is_absent())
 }
 
 fn delete(files: &[PathBuf]) -> anyhow::Result<()> {

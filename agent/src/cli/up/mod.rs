@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 
-use super::service::run;
 use super::status::{self, explain};
 use super::terminal::screen::Detail;
 use super::{FAILED, Invocation, require_root, runtime};
@@ -18,7 +17,7 @@ use crate::edge::fs::{self, text};
 use crate::edge::systemd::{self, InitKind};
 use crate::k3s::{PACKAGED, program};
 use crate::report::Status;
-use crate::types::{Known, Phase};
+use crate::types::Phase;
 
 /// The units, as the image builds ship them.
 const SYSTEMD_UNIT: &str = include_str!("../../../../images/systemd/muster.service");
@@ -34,9 +33,7 @@ const KEPT: &str = "/etc/muster/conf.d/50-up.toml";
 
 pub(super) fn up(ctx: &Invocation, detail: Detail) -> anyhow::Result<u8> {
     require_root("muster up installs a service")?;
-    let loaded = load_making_token(Path::new("/"), &Env::of_process(), &ctx.flags, clock::random)
-        .map_err(|errors| anyhow::anyhow!("{errors}"))?;
-    let settings = loaded.settings;
+    let loaded = load_making_token(Path::new("/"), &Env::of_process(), &ctx.flags, clock::random)?;
     if ctx.flags.config_dir.is_some() {
         bail!(
             "the service reads /etc/muster: copy the files of --config-dir there, and run muster up without it"
@@ -45,7 +42,7 @@ pub(super) fn up(ctx: &Invocation, detail: Detail) -> anyhow::Result<u8> {
     let verbose = detail.is_verbose();
     keep(ctx, verbose)?;
     install_binary(verbose)?;
-    let status_file = run::status_file(&settings);
+    let status_file = crate::report::file::status_path(&loaded.settings.run_dir);
     // An old status must not be taken for the new agent's.
     fs::remove(&status_file)?;
     let runtime = runtime()?;
@@ -127,13 +124,8 @@ fn program_of(unit: &str) -> Option<&str> {
 }
 
 async fn start_service(verbose: bool) -> anyhow::Result<()> {
-    let init = match systemd::detect() {
-        Known::Yes(init) => init,
-        Known::Absent => {
-            bail!("neither systemd nor OpenRC runs here: start `muster run` under your own supervisor")
-        }
-        Known::Unknown(unread) => bail!("{unread}"),
-    };
+    let absent = "neither systemd nor OpenRC runs here: start `muster run` under your own supervisor";
+    let init = systemd::detect().into_result()?.context(absent)?;
     let files: &[(&str, &str, u32)] = match init.kind() {
         // The other units are only installed here, not enabled.
         InitKind::Systemd => &[

@@ -6,12 +6,11 @@ pub(super) mod trial;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{Context, bail};
 use serde::Serialize;
 
 use super::rollout::ServingServer;
 use super::terminal::follow::{Ending, Progress, Stage, Step, Wait, follow};
-use super::terminal::screen;
 use super::{DONE, Invocation, print_json};
 use crate::config::{K3sSettings, k3s_version};
 use crate::engine::requests;
@@ -60,18 +59,18 @@ pub(super) enum UpgradeCommand {
 }
 
 /// Parses a release. A version without a build means its first build.
-fn release(text: &str) -> Result<String, String> {
+fn release(text: &str) -> anyhow::Result<String> {
     k3s_version(&if text.contains('+') { text.to_owned() } else { format!("{text}+k3s1") })
 }
 
 /// Reads `SUM` or `ARCH=SUM`.
-fn sum(text: &str) -> Result<(String, String), String> {
+fn sum(text: &str) -> anyhow::Result<(String, String)> {
     let here = Arch::here().map(|arch| arch.to_string()).unwrap_or_default();
     let (arch, sum) = text.split_once('=').unwrap_or((&here, text));
     if ![Arch::Amd64, Arch::Arm64, Arch::Arm].iter().any(|known| known.to_string() == arch) {
-        return Err("the processor before = must be amd64, arm64 or arm".to_owned());
+        bail!("the processor before = must be amd64, arm64 or arm");
     }
-    let sum = Sha256::parse(sum).ok_or("a SHA-256 has 64 hexadecimal digits")?;
+    let sum = Sha256::parse(sum).context("a SHA-256 has 64 hexadecimal digits")?;
     Ok((arch.to_owned(), sum.to_string()))
 }
 
@@ -219,11 +218,8 @@ fn table(status: &Status, request: Option<&Upgrade>) -> String {
     let text = |text: Option<&str>| brief(text.unwrap_or("-"));
     let head = ["MACHINE", "ROLE", "K3S", "DOWNLOADED", "MUSTER", "UPGRADE"].map(str::to_owned);
     let rows = machines.iter().map(|one| {
-        let notes = unfinished(one)
-            .map(|step| step.note)
-            .into_iter()
-            .chain(one.muster.iter().map(ToString::to_string));
-        let notes = notes.collect::<Vec<_>>().join("; ");
+        let notes = unfinished(one).map(|step| step.note).into_iter();
+        let notes = notes.chain(one.muster.iter().map(ToString::to_string)).collect::<Vec<_>>().join("; ");
         [
             one.name.clone(),
             one.role_word().to_owned(),
@@ -256,7 +252,7 @@ fn show(ctx: &Invocation) -> anyhow::Result<u8> {
     }
     print!("{}", table(status, wanted.as_ref()));
     for why in about {
-        screen::paragraph(&format!("{}: {}\n  next: {}", why.rule, why.detail, why.next));
+        paragraph!("{}: {}\n  next: {}", why.rule, why.detail, why.next);
     }
     Ok(DONE)
 }
@@ -300,15 +296,19 @@ fn k3s(
     here.back_up()?;
     let number = record.wanted().map_or(0, |wanted| wanted.number) + 1;
     let (cluster, outage) = (here.cluster.clone(), here.restart_stops_api());
-    requests::leave(
-        &settings.state_dir,
-        &Upgrade { number, release: release.to_owned(), cluster, outage, sums },
-    )?;
-    screen::paragraph(&format!(
-        "Every server gets {release} now. Then they restart one at a time, and the agents follow."
-    ));
+    let upgrade = Upgrade { number, release: release.to_owned(), cluster, outage, sums };
+    requests::leave(&settings.state_dir, &upgrade)?;
+    paragraph!("Every server gets {release} now. Then they restart one at a time, and the agents follow.");
+    follow_upgrade(ctx, wait, |status| k3s_progress(status, release))
+}
+
+fn follow_upgrade(
+    ctx: &Invocation,
+    wait: Wait,
+    progress: impl Fn(&Status) -> Progress,
+) -> anyhow::Result<u8> {
     if wait.is_wanted() {
-        return follow(ctx, |status| k3s_progress(status, release));
+        return follow(ctx, progress);
     }
     println!("To see the progress: muster upgrade");
     Ok(DONE)
@@ -367,16 +367,16 @@ mod tests {
 
     #[test]
     fn a_release_may_be_named_without_its_build() {
-        assert_eq!(release("v1.37.1").as_deref(), Ok("v1.37.1+k3s1"));
-        assert_eq!(release("v1.37.1+k3s2").as_deref(), Ok("v1.37.1+k3s2"));
+        assert_eq!(release("v1.37.1").unwrap(), "v1.37.1+k3s1");
+        assert_eq!(release("v1.37.1+k3s2").unwrap(), "v1.37.1+k3s2");
         assert!(release("stable").is_err());
     }
 
     #[test]
     fn a_sum_is_for_this_processor_unless_it_names_another() {
         let digits = "ab".repeat(32);
-        assert_eq!(sum(&digits), Ok((Arch::here().unwrap().to_string(), digits.clone())));
-        assert_eq!(sum(&format!("arm={digits}")), Ok(("arm".to_owned(), digits.clone())));
+        assert_eq!(sum(&digits).unwrap(), (Arch::here().unwrap().to_string(), digits.clone()));
+        assert_eq!(sum(&format!("arm={digits}")).unwrap(), ("arm".to_owned(), digits.clone()));
         assert!(sum("abc").is_err() && sum(&format!("x86={digits}")).is_err());
     }
 }

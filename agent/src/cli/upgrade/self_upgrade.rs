@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 
-use super::awaited_machines;
+use super::{awaited_machines, follow_upgrade};
 use crate::cli::rollout::{ServingServer, refuse_old_machines};
-use crate::cli::terminal::follow::{Ending, Progress, Stage, Step, Wait, follow};
-use crate::cli::terminal::screen;
+use crate::cli::terminal::follow::{Ending, Progress, Stage, Step, Wait};
 use crate::cli::{DONE, FAILED, Invocation, runtime};
 use crate::edge::{exec, fs};
 use crate::engine::requests;
@@ -25,15 +24,11 @@ pub(crate) fn begin(ctx: &Invocation, files: &[PathBuf], wait: Wait) -> anyhow::
     let release =
         release(&server, files).map_err(|error| anyhow::anyhow!("{error:#}. Nothing was changed"))?;
     requests::leave(&server.settings.state_dir, &release.clone().at(MusterStage::Fetching, ""))?;
-    screen::paragraph(&format!(
+    paragraph!(
         "Every server gets Muster {} now. They try it one at a time, and the agents follow. k3s keeps running.",
         release.version
-    ));
-    if wait.is_wanted() {
-        return follow(ctx, |status| cluster_progress(status, &release));
-    }
-    println!("To see the progress: muster upgrade");
-    Ok(DONE)
+    );
+    follow_upgrade(ctx, wait, |status| cluster_progress(status, &release))
 }
 
 fn cluster_progress(status: &Status, release: &MusterRelease) -> Progress {
@@ -113,12 +108,9 @@ fn read(file: &Path) -> anyhow::Result<(Arch, Vec<u8>)> {
     );
     let bytes = fs::read(file)?.unwrap_or_default();
     let arch = [Arch::Amd64, Arch::Arm64].into_iter().find(|arch| check_elf(&bytes, *arch).is_ok());
-    Ok((
-        arch.context(
-            "this is not a program for x86-64 or arm64. Name the program itself, not an archive or a package",
-        )?,
-        bytes,
-    ))
+    let other =
+        "this is not a program for x86-64 or arm64. Name the program itself, not an archive or a package";
+    Ok((arch.context(other)?, bytes))
 }
 
 fn version_of(file: &Path) -> anyhow::Result<String> {

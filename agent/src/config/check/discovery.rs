@@ -3,8 +3,9 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use anyhow::{Context, anyhow, bail, ensure};
+
 use super::{Checker, Key, Merged, names};
-use crate::config::check::names::Cidr;
 use crate::config::discovery::{
     CloudKind, CloudSettings, DiscoverySettings, DnsSettings, ExecSettings, Find, SweepNetwork, SweepSettings,
 };
@@ -32,14 +33,14 @@ impl Checker<'_> {
         let names = self.list(Key::DiscoveryDnsNames, service_name);
         let servers = self.list(Key::DiscoveryDnsServers, name_server);
         let rate = self.whole(Key::DiscoverySweepRate, |rate| match rate {
-            16..=10_000 => u32::try_from(rate).map_err(|_| "too large".into()),
-            _ => Err("use 16 to 10000 probes per second".into()),
+            16..=10_000 => Ok(u32::try_from(rate)?),
+            _ => bail!("use 16 to 10000 probes per second"),
         });
         let sweep = self.sweep(lone);
-        let mdns = self.choice(Key::DiscoveryMdns, |word| word == "on");
+        let mdns = self.keyword(Key::DiscoveryMdns) == "on";
         let timeout = self.whole(Key::DiscoveryExecTimeoutMs, |number| match number {
             100..=60_000 => Ok(Duration::from_millis(number)),
-            _ => Err("use 100 to 60000 milliseconds".into()),
+            _ => bail!("use 100 to 60000 milliseconds"),
         });
         let command = self.merged.list(Key::DiscoveryExecCommand).to_vec();
         if let Some(program) = command.first()
@@ -53,7 +54,7 @@ impl Checker<'_> {
         Some(DiscoverySettings {
             dns: (!names.is_empty()).then_some(DnsSettings { names, servers }),
             sweep: (!sweep.is_empty()).then_some(SweepSettings { networks: sweep, rate }),
-            mdns: mdns?,
+            mdns,
             exec: (!command.is_empty()).then_some(ExecSettings { command, timeout }),
             file,
             clouds,
@@ -71,9 +72,10 @@ impl Checker<'_> {
             if text == "local" {
                 return Ok(SweepNetwork::Local);
             }
-            let network = Cidr::parse(text).map_err(|reason| format!("{reason}; use local or a network"))?;
+            let network =
+                names::network(text).map_err(|reason| anyhow!("{reason}; use local or a network"))?;
             match network.unfit_for_sweep() {
-                Some(reason) => Err(reason.to_owned()),
+                Some(reason) => bail!(reason),
                 None => Ok(SweepNetwork::Of(network)),
             }
         })
@@ -81,38 +83,36 @@ impl Checker<'_> {
 
     fn cloud(&mut self, kind: CloudKind, key: Key) -> Option<CloudSettings> {
         let find = self.text(key, |text| find(kind, text));
-        let base = |text: &str| names::url(text, &["https", "http"]);
         // Each cloud has only some of these keys in its section.
         let section = key.name().trim_end_matches("find");
         let sibling = |names: &[&str]| names.iter().find_map(|name| Key::named(&format!("{section}{name}")));
         let (region, credential) = (sibling(&["region"]), sibling(&["credential-id"]));
         let file = sibling(&["token-file", "secret-file"]);
-        let endpoint = sibling(&["endpoint", "auth-url"]).and_then(|key| self.text(key, base));
-        let metadata = sibling(&["metadata"]).and_then(|key| self.text(key, base));
+        let endpoint = sibling(&["endpoint", "auth-url"]).and_then(|key| self.text(key, names::web_url));
+        let metadata = sibling(&["metadata"]).and_then(|key| self.text(key, names::web_url));
         let region = region.and_then(|key| self.text(key, plain_word));
         let token_file = file.and_then(|key| self.text(key, names::absolute));
         let credential = credential.and_then(|key| self.text(key, plain_word));
-        let find = find?;
+        let (find, given) = (find?, self.merged.text(key)?);
         if find != Find::Metadata
             && let Some(file) = file
             && self.merged.get(file).is_none()
         {
             let reason = format!("it needs {}: a file with what the API asks for", file.name());
-            self.refuse(key, self.merged.text(key).unwrap_or_default().to_owned().as_str(), reason);
+            self.refuse(key, given, reason);
         }
         if kind == CloudKind::OpenStack
             && find != Find::Metadata
             && (endpoint.is_none() || credential.is_none())
         {
-            let reason =
-                "it needs discovery.openstack.auth-url and discovery.openstack.credential-id".to_owned();
-            self.refuse(key, self.merged.text(key).unwrap_or_default().to_owned().as_str(), reason);
+            let reason = "it needs discovery.openstack.auth-url and discovery.openstack.credential-id";
+            self.refuse(key, given, reason);
         }
         Some(CloudSettings { kind, find, endpoint, metadata, region, token_file, credential })
     }
 }
 
-fn find(kind: CloudKind, text: &str) -> Result<Find, String> {
+fn find(kind: CloudKind, text: &str) -> anyhow::Result<Find> {
     let grouped = matches!(kind, CloudKind::Aws | CloudKind::Gcp | CloudKind::Azure);
     let word = match kind {
         CloudKind::Gcp | CloudKind::Hetzner => "label",
@@ -136,53 +136,51 @@ fn find(kind: CloudKind, text: &str) -> Result<Find, String> {
         "group" if grouped => return Ok(Find::Group),
         _ => {}
     }
-    let rest = text.strip_prefix(word).and_then(|rest| rest.strip_prefix(':')).ok_or_else(allowed)?;
+    let rest = text.strip_prefix(word).and_then(|rest| rest.strip_prefix(':')).with_context(allowed)?;
     match rest.split_once('=') {
         Some((name, value)) if valued && holds(name) && holds(value) => {
             Ok(Find::Tag(name.to_owned(), Some(value.to_owned())))
         }
         None if !valued && holds(rest) => Ok(Find::Tag(rest.to_owned(), None)),
-        _ => Err(allowed()),
+        _ => bail!(allowed()),
     }
 }
 
 /// Parses a region or a credential's id: letters, digits, hyphens and underscores.
-pub(in crate::config) fn plain_word(text: &str) -> Result<String, String> {
+pub(in crate::config) fn plain_word(text: &str) -> anyhow::Result<String> {
     let holds = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
-    if (1..=64).contains(&text.len()) && text.bytes().all(holds) {
-        Ok(text.to_owned())
-    } else {
-        Err("use only letters, digits, hyphens and underscores".into())
-    }
+    ensure!(
+        (1..=64).contains(&text.len()) && text.bytes().all(holds),
+        "use only letters, digits, hyphens and underscores"
+    );
+    Ok(text.to_owned())
 }
 
 /// Parses a DNS name or a service name: `_muster._udp.example.org`.
-fn service_name(text: &str) -> Result<String, String> {
+fn service_name(text: &str) -> anyhow::Result<String> {
     let plain: Vec<&str> = text.split('.').map(|label| label.strip_prefix('_').unwrap_or(label)).collect();
     names::dns_name(&plain.join("."))?;
     Ok(text.to_owned())
 }
 
-fn name_server(text: &str) -> Result<SocketAddr, String> {
+fn name_server(text: &str) -> anyhow::Result<SocketAddr> {
     match names::seed(text, 53) {
         Ok(crate::config::Seed::Address(address)) => Ok(address),
-        _ => Err("use address, address:port or [v6 address]:port".into()),
+        _ => bail!("use address, address:port or [v6 address]:port"),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::config::{DiscoverySettings, Env, Flags, Settings, load};
+    use crate::config::{ConfigErrors, DiscoverySettings, Env, Flags, Settings, load};
 
-    fn told(toml: &str) -> Result<Settings, String> {
+    fn told(toml: &str) -> Result<Settings, ConfigErrors> {
         let root = tempfile::tempdir().unwrap();
         let path = root.path().join("etc/muster");
         crate::edge::fs::create_directory(&path, 0o755).unwrap();
         crate::edge::fs::write_atomic(&path.join("muster.toml"), toml.as_bytes(), 0o644).unwrap();
         let env = Env::of(&[("MUSTER_TOKEN", "a-token-for-tests-only-0123456789")]);
-        load(root.path(), &env, &Flags::default())
-            .map(|loaded| loaded.settings)
-            .map_err(|errors| errors.to_string())
+        load(root.path(), &env, &Flags::default()).map(|loaded| loaded.settings)
     }
 
     fn discovery(toml: &str) -> DiscoverySettings {
@@ -218,7 +216,7 @@ mod tests {
         assert_eq!(all.dns.unwrap().names.len(), 2);
         assert_eq!(
             all.sweep.unwrap().networks[1],
-            super::SweepNetwork::Of(super::Cidr::parse("10.1.0.0/20").unwrap())
+            super::SweepNetwork::Of(super::names::network("10.1.0.0/20").unwrap())
         );
         assert_eq!(all.exec.unwrap().command.len(), 2);
         let clouds: Vec<_> = all.clouds.iter().map(|cloud| (cloud.kind.word(), cloud.find.clone())).collect();
@@ -251,7 +249,7 @@ mod tests {
             ("aws = 5", "must be a section"),
         ] {
             let said =
-                told(&format!("seeds = [\"10.0.0.1\"]\n[discovery]\n{toml}\n")).err().unwrap_or_default();
+                told(&format!("seeds = [\"10.0.0.1\"]\n[discovery]\n{toml}\n")).unwrap_err().to_string();
             assert!(said.contains(wanted), "{toml}: {said}");
         }
     }

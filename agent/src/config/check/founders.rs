@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use anyhow::{Context, bail};
+
 use super::Checker;
 use crate::config::check::names;
 use crate::config::keys::{Key, Value};
-use crate::config::merge::Merged;
 use crate::founding::quorum::{votes_among, votes_of_list};
 
 /// The most founders that may be listed. More make a founding slower and no safer.
@@ -16,21 +17,11 @@ const MOST_MACHINES: u64 = 500;
 /// An example line that fits a group of any size.
 const LIST: &str = "founders = [\"10.0.0.11\", \"10.0.0.12\", \"10.0.0.13\"]";
 
-pub(in crate::config) struct Founders {
+pub(super) struct Founders {
     /// Votes that a certificate needs.
     pub(super) votes: usize,
     /// The machines that vote, if they are listed.
     pub(super) listed: BTreeSet<IpAddr>,
-}
-
-/// The votes that are needed if the configuration does not set founders, and the setting that they follow
-/// from.
-pub(in crate::config) fn by_default(merged: &Merged) -> (Option<u64>, &'static str) {
-    let servers = merged.whole(Key::Servers);
-    match merged.whole(Key::Machines).map(|machines| machines / 2 + 1) {
-        Some(votes) if Some(votes) > servers => (Some(votes), "more than half of machines"),
-        _ => (servers, "as many as servers"),
-    }
 }
 
 impl Checker<'_> {
@@ -40,26 +31,23 @@ impl Checker<'_> {
             return self.listed(servers);
         }
         let least = self.whole(Key::Machines, |machines| match machines {
-            0 => Err("at least 1 machine boots".into()),
+            0 => bail!("at least 1 machine boots"),
             n if n > MOST_MACHINES => {
-                Err(format!("use 1 to {MOST_MACHINES}. For a larger group write {LIST} instead"))
+                bail!("use 1 to {MOST_MACHINES}. For a larger group write {LIST} instead")
             }
-            n => usize::try_from(n).map(votes_among).map_err(|_| "too large".into()),
+            n => Ok(votes_among(usize::try_from(n)?)),
         });
         let votes = match self.merged.get(Key::Founders) {
             None => servers?.max(least.unwrap_or_default()),
             Some(_) => self.whole(Key::Founders, |founders| match founders {
-                0 => Err("at least 1 vote is needed for a birth certificate".into()),
-                1 if servers.is_some_and(|servers| servers != 1) => Err(
-                    "1 is allowed only with servers = 1: with one vote, every machine that sees no other one would create a cluster of its own"
-                        .into(),
-                ),
+                0 => bail!("at least 1 vote is needed for a birth certificate"),
+                1 if servers.is_some_and(|servers| servers != 1) => bail!("1 is allowed only with servers = 1: with one vote, every machine that sees no other one would create a cluster of its own"),
                 n => match (usize::try_from(n), least) {
-                    (Ok(n), Some(least)) if n < least => Err(format!(
+                    (Ok(n), Some(least)) if n < least => bail!(
                         "too small for machines = {}, which needs {least}. Remove founders: it follows from machines",
                         self.merged.whole(Key::Machines).unwrap_or_default()
-                    )),
-                    (n, _) => n.map_err(|_| "too large".into()),
+                    ),
+                    (n, _) => n.ok().context("too large"),
                 },
             })?,
         };
@@ -69,34 +57,26 @@ impl Checker<'_> {
     fn listed(&mut self, servers: Option<usize>) -> Option<Founders> {
         if let Some(machines) = self.merged.whole(Key::Machines) {
             let reason = "the list of founders is enough for a group of any size. Remove machines";
-            self.refuse(Key::Machines, &machines.to_string(), reason.into());
+            self.refuse(Key::Machines, &machines.to_string(), reason);
         }
         let (given, before) = (self.merged.list(Key::Founders).join(", "), self.problems.len());
         let listed: BTreeSet<IpAddr> = self.list(Key::Founders, names::founder).into_iter().collect();
         if self.problems.len() > before {
             return None;
         }
-        let refused = if listed.is_empty() {
-            Some(format!("the list is empty. Name the machines that create the cluster: {LIST}"))
-        } else if listed.len() > MOST_LISTED {
-            Some(format!(
-                "{} machines are listed, and the limit is {MOST_LISTED}. Three are enough for a group of any size",
-                listed.len()
-            ))
-        } else if listed.len() == 1 && servers.is_some_and(|servers| servers != 1) {
-            // If it loses its disk later, it would create another cluster next to the others.
-            Some(
+        let reason = match listed.len() {
+            0 => format!("the list is empty. Name the machines that create the cluster: {LIST}"),
+            1 if servers.is_some_and(|servers| servers != 1) => {
                 "one machine is allowed only with servers = 1: if it lost its disk, it would create a second \
                  cluster next to the other servers. Name three machines"
-                    .to_owned(),
-            )
-        } else {
-            None
+                    .to_owned()
+            }
+            count @ 1..=MOST_LISTED => return Some(Founders { votes: votes_of_list(count), listed }),
+            count => format!(
+                "{count} machines are listed, and the limit is {MOST_LISTED}. Three are enough for a group of any size"
+            ),
         };
-        if let Some(reason) = refused {
-            self.refuse(Key::Founders, if given.is_empty() { "[]" } else { &given }, reason);
-            return None;
-        }
-        Some(Founders { votes: votes_of_list(listed.len()), listed })
+        self.refuse(Key::Founders, if given.is_empty() { "[]" } else { &given }, reason);
+        None
     }
 }

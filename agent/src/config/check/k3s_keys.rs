@@ -89,15 +89,16 @@ const ARGUMENTS: [Argument; 25] = [
 /// The keys of `k3s.server-config` or `k3s.agent-config` that are refused, as written, each with the reason.
 pub(crate) fn refused(table: &BTreeMap<String, Value>) -> Vec<(&str, String)> {
     let mut seen = BTreeSet::new();
-    let reason = |(name, value): (&'_ String, &Value)| {
+    let mut found = Vec::new();
+    for (name, value) in table {
         let key = plain_key(name);
-        if is_flag(key) && !seen.insert(key.to_owned()) {
-            return Some("it is there twice, in two spellings".to_owned());
+        if is_flag(key) && !seen.insert(key) {
+            found.push((name.as_str(), "it is there twice, in two spellings".to_owned()));
+        } else if let Some(reason) = refusal(key, value) {
+            found.push((name.as_str(), reason));
         }
-        refusal(key, value)
-    };
-    let reasons: Vec<Option<String>> = table.iter().map(reason).collect();
-    table.keys().zip(reasons).filter_map(|(name, reason)| Some((name.as_str(), reason?))).collect()
+    }
+    found
 }
 
 /// Why a plain key is refused with this value, if it is.
@@ -136,16 +137,16 @@ pub(crate) fn deciding_argument(key: &str, value: &Value) -> Option<&'static str
 /// `-`. Releases of k3s differ in whether a comma begins another argument, so the text after a comma is
 /// checked too.
 fn arguments<'a>(key: &'a str, value: &'a Value) -> impl Iterator<Item = &'static Argument> + 'a {
-    let texts: Vec<&str> = match value {
-        Value::String(text) => vec![text],
-        Value::Array(items) => items.iter().filter_map(Value::as_str).collect(),
-        _ => Vec::new(),
-    };
-    texts.into_iter().flat_map(|text| text.split(',')).filter_map(move |text| {
+    strings(value).flat_map(|text| text.split(',')).filter_map(move |text| {
         let name = argument_name(text);
         let is = |owned: &str| name == owned || owned.ends_with('-') && name.starts_with(owned);
         ARGUMENTS.iter().find(|argument| argument.of == key && is(argument.name))
     })
+}
+
+/// The strings in a value, which may be a list.
+pub(super) fn strings(value: &Value) -> impl Iterator<Item = &str> {
+    value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice).iter().filter_map(Value::as_str)
 }
 
 /// The name in `name=value`. A `+` or `-` after it makes k3s add to its own value.
@@ -158,13 +159,8 @@ pub(crate) fn argument_name(argument: &str) -> String {
 
 /// Whether k3s can take a value for one of its flags.
 pub(crate) fn can_be_flag(value: &Value) -> bool {
-    match value {
-        Value::Bool(_) | Value::Number(_) | Value::String(_) => true,
-        Value::Array(items) => {
-            items.iter().all(|item| matches!(item, Value::Bool(_) | Value::Number(_) | Value::String(_)))
-        }
-        Value::Null | Value::Object(_) => false,
-    }
+    let is_scalar = |value: &Value| matches!(value, Value::Bool(_) | Value::Number(_) | Value::String(_));
+    is_scalar(value) || value.as_array().is_some_and(|items| items.iter().all(is_scalar))
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context, anyhow, bail, ensure};
 use ipnet::IpNet;
 
 pub(crate) use crate::config::discovery::Cidr;
@@ -11,25 +12,23 @@ use crate::config::settings::{BinarySource, Seed};
 const API_PORT: u16 = 6443;
 
 /// Parses a seed. People often add the API's port, which is taken to mean that machine.
-pub(crate) fn peer(text: &str, port: u16) -> Result<Seed, String> {
+pub(crate) fn peer(text: &str, port: u16) -> anyhow::Result<Seed> {
     if let Some((_, rest)) = text.split_once("://") {
         let host = rest.split('/').next().unwrap_or_default();
         let host = host.strip_suffix(":6443").unwrap_or(host);
-        return Err(match seed(host, port) {
-            Ok(_) => format!("a seed is an address or a name alone. Write \"{host}\""),
-            Err(reason) => reason,
-        });
+        seed(host, port)?;
+        bail!("a seed is an address or a name alone. Write \"{host}\"");
     }
     if let Ok(network) = text.parse::<IpNet>() {
-        return Err(format!(
+        bail!(
             "a seed is one machine. To look for machines in a network: discovery.sweep.networks = [\"{}\"]",
             network.trunc()
-        ));
+        );
     }
     let parts: Vec<&str> = text.split([',', ';', ' ']).filter(|part| !part.is_empty()).collect();
     if parts.len() > 1 && parts.iter().all(|part| seed(part, port).is_ok()) {
         let parts: Vec<String> = parts.iter().map(|part| format!("\"{part}\"")).collect();
-        return Err(format!("each seed has quotes of its own. Write {}", parts.join(", ")));
+        bail!("each seed has quotes of its own. Write {}", parts.join(", "));
     }
     let mut seed = seed(text, port)?;
     match &mut seed {
@@ -54,26 +53,24 @@ pub(crate) fn range(text: &str) -> Option<String> {
 
 /// A seed: address, `address:port`, `[v6]:port`, host name or `host:port`; without a port the gossip port is
 /// taken.
-pub(crate) fn seed(text: &str, port: u16) -> Result<Seed, String> {
+pub(crate) fn seed(text: &str, port: u16) -> anyhow::Result<Seed> {
     let allowed = "use an address or a name, with or without :port";
     if let Some(address) = address_and_port(text, port) {
-        if address.port() == 0 {
-            return Err(format!("port 0 cannot be reached; {allowed}"));
-        }
+        ensure!(address.port() != 0, "port 0 cannot be reached; {allowed}");
         if address.ip().is_unspecified() || address.ip().is_multicast() {
-            return Err(format!("a seed is one machine, not a wildcard or multicast address; {allowed}"));
+            bail!("a seed is one machine, not a wildcard or multicast address; {allowed}");
         }
         return Ok(Seed::Address(address));
     }
     let (host, port) = match text.rsplit_once(':') {
         None => (text, port),
         Some((host, number)) => match number.parse() {
-            Ok(0) | Err(_) => return Err(format!("the port must be a number from 1 to 65535; {allowed}")),
+            Ok(0) | Err(_) => bail!("the port must be a number from 1 to 65535; {allowed}"),
             Ok(port) => (host, port),
         },
     };
-    dns_name(host).map_err(|reason| format!("{reason}; {allowed}"))?;
-    Ok(Seed::Name(host.to_owned(), port))
+    let host = dns_name(host).map_err(|reason| anyhow!("{reason}; {allowed}"))?;
+    Ok(Seed::Name(host, port))
 }
 
 fn address_and_port(text: &str, port: u16) -> Option<SocketAddr> {
@@ -90,7 +87,7 @@ fn address_and_port(text: &str, port: u16) -> Option<SocketAddr> {
 
 /// A DNS name: labels of letters, digits and hyphens, no label longer than 63, not longer than 253, the last
 /// label not a number (it would be a mistyped address).
-pub(crate) fn dns_name(text: &str) -> Result<(), String> {
+pub(crate) fn dns_name(text: &str) -> anyhow::Result<String> {
     let name = text.strip_suffix('.').unwrap_or(text);
     let label_holds = |label: &str| {
         (1..=63).contains(&label.len())
@@ -99,12 +96,12 @@ pub(crate) fn dns_name(text: &str) -> Result<(), String> {
             && !label.ends_with('-')
     };
     if name.is_empty() || name.len() > 253 || !name.split('.').all(label_holds) {
-        return Err("this is neither an address nor a DNS name".into());
+        bail!("this is neither an address nor a DNS name");
     }
     if name.rsplit('.').next().is_some_and(|last| last.bytes().all(|byte| byte.is_ascii_digit())) {
-        return Err("this is not an address, and a name does not end in a number".into());
+        bail!("this is not an address, and a name does not end in a number");
     }
-    Ok(())
+    Ok(text.to_owned())
 }
 
 /// Longest value of a label.
@@ -112,7 +109,7 @@ const LONGEST_LABEL: usize = 63;
 
 /// Parses a node name as Kubernetes accepts it (RFC 1123 subdomain). `localhost` is refused, because every
 /// machine has that name.
-pub(crate) fn node_name(text: &str) -> Result<String, String> {
+pub(crate) fn node_name(text: &str) -> anyhow::Result<String> {
     let holds = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-' || byte == b'.';
     let edge = |byte: Option<u8>| byte.is_some_and(|byte| byte.is_ascii_alphanumeric());
     let parts = text
@@ -125,7 +122,7 @@ pub(crate) fn node_name(text: &str) -> Result<String, String> {
         let way = short.map_or_else(String::new, |short| {
             format!(". Set node-name = \"{short}\", if no other machine is called that")
         });
-        return Err(format!("it has {} characters, and Kubernetes takes {LONGEST_LABEL}{way}", text.len()));
+        bail!("it has {} characters, and Kubernetes takes {LONGEST_LABEL}{way}", text.len());
     }
     if !text.bytes().all(holds) || !parts {
         let mended: String = text
@@ -135,38 +132,36 @@ pub(crate) fn node_name(text: &str) -> Result<String, String> {
             .collect();
         let mended = mended.trim_matches(['-', '.']);
         let way = if mended.is_empty() { String::new() } else { format!(". Set node-name = \"{mended}\"") };
-        return Err(format!(
-            "a node's name has only a-z, 0-9, - and ., with a letter or digit first and last{way}"
-        ));
+        bail!("a node's name has only a-z, 0-9, - and ., with a letter or digit first and last{way}");
     }
     if text == "localhost" || text.starts_with("localhost.") {
-        return Err("every machine is called that. Set node-name to a name of its own".into());
+        bail!("every machine is called that. Set node-name to a name of its own");
     }
     Ok(text.to_owned())
 }
 
 /// Parses a cluster's name. It is part of every key derivation, so only one spelling is allowed.
-pub(crate) fn cluster(text: &str) -> Result<String, String> {
+pub(crate) fn cluster(text: &str) -> anyhow::Result<String> {
     let holds = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-    if (1..=63).contains(&text.len()) && text.bytes().all(holds) {
-        Ok(text.to_owned())
-    } else {
-        Err("use 1 to 63 characters of a-z, 0-9 and hyphen".into())
-    }
+    ensure!(
+        (1..=63).contains(&text.len()) && text.bytes().all(holds),
+        "use 1 to 63 characters of a-z, 0-9 and hyphen"
+    );
+    Ok(text.to_owned())
 }
 
 /// A name of a network interface, as the kernel takes it (`dev_valid_name`).
-pub(crate) fn interface(text: &str) -> Result<String, String> {
+pub(crate) fn interface(text: &str) -> anyhow::Result<String> {
     let forbidden = |c: char| c == '/' || c == ':' || c.is_whitespace() || c.is_control();
-    if (1..=15).contains(&text.len()) && text != "." && text != ".." && !text.contains(forbidden) {
-        Ok(text.to_owned())
-    } else {
-        Err("an interface name has 1 to 15 characters and no `/`, `:` or blank".into())
-    }
+    ensure!(
+        (1..=15).contains(&text.len()) && text != "." && text != ".." && !text.contains(forbidden),
+        "an interface name has 1 to 15 characters and no `/`, `:` or blank"
+    );
+    Ok(text.to_owned())
 }
 
-fn node_ip(text: &str) -> Result<IpAddr, String> {
-    let ip: IpAddr = text.parse().map_err(|_| "not an IPv4 or IPv6 address".to_owned())?;
+fn node_ip(text: &str) -> anyhow::Result<IpAddr> {
+    let ip: IpAddr = text.parse().ok().context("not an IPv4 or IPv6 address")?;
     let ip = ip.to_canonical();
     let kind = match ip {
         ip if ip.is_loopback() => "a loopback address",
@@ -175,48 +170,52 @@ fn node_ip(text: &str) -> Result<IpAddr, String> {
         IpAddr::V4(Ipv4Addr::BROADCAST) => "the broadcast address",
         ip => return Ok(ip),
     };
-    Err(format!("{kind} cannot be this node's: other nodes must reach it there"))
+    bail!("{kind} cannot be this node's: other nodes must reach it there")
 }
 
 /// Parses a founder. Only an address is accepted, because a name may come to mean another machine during the
 /// vote.
-pub(crate) fn founder(text: &str) -> Result<IpAddr, String> {
+pub(crate) fn founder(text: &str) -> anyhow::Result<IpAddr> {
     if text.parse::<IpAddr>().is_ok() {
         return node_ip(text);
     }
     let bare = text.split_once("://").map_or(text, |(_, rest)| rest).split('/').next().unwrap_or_default();
     if let Some(found) = address_and_port(bare, API_PORT) {
-        return Err(format!("a founder is named by its address alone. Write \"{}\"", found.ip()));
+        bail!("a founder is named by its address alone. Write \"{}\"", found.ip());
     }
     let host = text.rsplit_once(':').map_or(text, |(host, _)| host);
     if dns_name(host).is_ok() {
         let reason = "a name may lead to another machine while the machines vote. Write the machine's own address, such as";
-        return Err(format!("{reason} \"10.0.0.11\""));
+        bail!("{reason} \"10.0.0.11\"");
     }
-    Err("not an IPv4 or IPv6 address".into())
+    bail!("not an IPv4 or IPv6 address")
 }
 
 /// Parses a floating address. People often add its port or its network.
-pub(crate) fn floating_address(text: &str) -> Result<IpAddr, String> {
+pub(crate) fn floating_address(text: &str) -> anyhow::Result<IpAddr> {
     let host = text.split_once("://").map_or(text, |(_, rest)| rest);
     let alone = host.split('/').next().unwrap_or(host);
     let alone =
         address_and_port(alone, 6443).map_or_else(|| alone.to_owned(), |found| found.ip().to_string());
     match node_ip(&alone) {
         Ok(address) if text.parse::<IpAddr>().is_ok() => Ok(address),
-        Ok(address) => Err(format!("it is an address alone. Write \"{address}\"")),
-        Err(_) => Err("use one IPv4 or IPv6 address that machines can reach, such as 10.0.1.100".into()),
+        Ok(address) => bail!("it is an address alone. Write \"{address}\""),
+        Err(_) => bail!("use one IPv4 or IPv6 address that machines can reach, such as 10.0.1.100"),
     }
 }
 
 /// One address of this node, or one of IPv4 and one of IPv6 with a comma between them.
-pub(crate) fn node_ips(text: &str) -> Result<Vec<IpAddr>, String> {
+pub(crate) fn node_ips(text: &str) -> anyhow::Result<Vec<IpAddr>> {
     let ips: Vec<IpAddr> = text.split(',').map(|part| node_ip(part.trim())).collect::<Result<_, _>>()?;
     match ips.as_slice() {
         [_] => Ok(ips),
         [one, two] if one.is_ipv4() != two.is_ipv4() => Ok(ips),
-        _ => Err("use one address, or one IPv4 and one IPv6 address".into()),
+        _ => bail!("use one address, or one IPv4 and one IPv6 address"),
     }
+}
+
+pub(crate) fn port(number: u64) -> anyhow::Result<u16> {
+    u16::try_from(number).ok().filter(|port| *port != 0).context("valid values are ports from 1 to 65535")
 }
 
 /// The name of an address family.
@@ -224,19 +223,29 @@ pub(crate) fn family(is_ipv4: bool) -> &'static str {
     if is_ipv4 { "IPv4" } else { "IPv6" }
 }
 
+/// A network, which must be named by its first address.
+pub(crate) fn network(text: &str) -> anyhow::Result<Cidr> {
+    let (ip, _) = text.split_once('/').context("a network is written as address/prefix length")?;
+    let ip: IpAddr = ip.parse().ok().with_context(|| format!("`{ip}` is not an IPv4 or IPv6 address"))?;
+    let bits = if ip.is_ipv4() { 32 } else { 128 };
+    let network =
+        Cidr::containing(text).with_context(|| format!("the prefix length must be from 1 to {bits}"))?;
+    ensure!(network.first() == ip, "host bits are set after the prefix; the network is {network}");
+    Ok(network)
+}
+
 /// One network, or one of IPv4 and one of IPv6 with a comma between them.
-pub(crate) fn networks(text: &str) -> Result<Vec<Cidr>, String> {
-    let networks: Vec<Cidr> =
-        text.split(',').map(|part| Cidr::parse(part.trim())).collect::<Result<_, _>>()?;
+pub(crate) fn networks(text: &str) -> anyhow::Result<Vec<Cidr>> {
+    let networks: Vec<Cidr> = text.split(',').map(|part| network(part.trim())).collect::<Result<_, _>>()?;
     match networks.as_slice() {
         [_] => Ok(networks),
         [one, two] if one.is_ipv4() != two.is_ipv4() => Ok(networks),
-        _ => Err("use one network, or one IPv4 and one IPv6 network".into()),
+        _ => bail!("use one network, or one IPv4 and one IPv6 network"),
     }
 }
 
 /// A version of k3s as its releases are named.
-pub(crate) fn k3s_version(text: &str) -> Result<String, String> {
+pub(crate) fn k3s_version(text: &str) -> anyhow::Result<String> {
     let number = |text: &str| !text.is_empty() && text.len() <= 5 && text.bytes().all(|b| b.is_ascii_digit());
     let three = |text: &str| text.split('.').count() == 3 && text.split('.').all(number);
     let candidate = |text: &str| text.strip_prefix("rc").is_some_and(number);
@@ -255,60 +264,47 @@ pub(crate) fn k3s_version(text: &str) -> Result<String, String> {
             three(kubernetes) && (number(release) || commit(release))
         },
     );
-    if holds {
-        Ok(text.to_owned())
-    } else {
-        Err("a k3s version looks like v1.33.1+k3s1; it is pinned, channels are not followed".into())
-    }
+    ensure!(holds, "a k3s version looks like v1.33.1+k3s1; it is pinned, channels are not followed");
+    Ok(text.to_owned())
 }
 
 /// A path that does not depend on where the program was started.
-pub(crate) fn absolute(text: &str) -> Result<PathBuf, String> {
+pub(crate) fn absolute(text: &str) -> anyhow::Result<PathBuf> {
     let path = Path::new(text);
-    if path.is_absolute() && !text.contains('\0') {
-        Ok(path.to_owned())
-    } else {
-        Err("it needs a full path, which begins with /".into())
-    }
+    ensure!(path.is_absolute() && !text.contains('\0'), "it needs a full path, which begins with /");
+    Ok(path.to_owned())
 }
 
 /// Parses the source of an artefact.
-pub(crate) fn source(text: &str) -> Result<BinarySource, String> {
+pub(crate) fn source(text: &str) -> anyhow::Result<BinarySource> {
     if text.contains("://") {
-        return url(text, &["https", "http"]).map(BinarySource::Url);
+        return web_url(text).map(BinarySource::Url);
     }
-    absolute(text)
-        .map(BinarySource::Path)
-        .map_err(|_| "it needs a full path, which begins with /, or a URL".into())
+    let path = absolute(text).ok().context("it needs a full path, which begins with /, or a URL")?;
+    Ok(BinarySource::Path(path))
 }
 
 /// Parses a URL with one of the schemes. It must contain nothing that could be a secret, because settings are
 /// shown and logged. A trailing slash is dropped.
-pub(crate) fn url(text: &str, schemes: &[&str]) -> Result<String, String> {
-    let allowed = || format!("use {}://host[:port][/path]", schemes.join(" or "));
-    let (scheme, rest) = text.split_once("://").ok_or_else(allowed)?;
-    if !schemes.contains(&scheme) {
-        return Err(allowed());
-    }
+pub(crate) fn url(text: &str, schemes: &[&str]) -> anyhow::Result<String> {
+    let allowed = format!("use {}://host[:port][/path]", schemes.join(" or "));
+    let Some((scheme, rest)) = text.split_once("://").filter(|(scheme, _)| schemes.contains(scheme)) else {
+        bail!(allowed);
+    };
     let (authority, path) = rest.find('/').map_or((rest, ""), |at| rest.split_at(at));
-    if authority.contains('@') {
-        return Err("a URL must not hold a user name or password: it is shown and logged".into());
-    }
-    if rest.contains(['?', '#']) {
-        return Err(format!("a base URL has no query and no fragment; {}", allowed()));
-    }
-    if path.contains(|c: char| c.is_whitespace() || c.is_control()) {
-        return Err(format!("a URL has no blanks; {}", allowed()));
-    }
-    match seed(authority, 443) {
-        Ok(_) => {
-            // A bare IPv6 address parses, but clients need brackets.
-            let bare = authority.parse::<Ipv6Addr>().is_ok();
-            let authority = if bare { format!("[{authority}]") } else { authority.to_owned() };
-            Ok(format!("{scheme}://{authority}{}", path.trim_end_matches('/')))
-        }
-        Err(_) => Err(format!("`{authority}` is no host; {}", allowed())),
-    }
+    ensure!(!authority.contains('@'), "a URL must not hold a user name or password: it is shown and logged");
+    ensure!(!rest.contains(['?', '#']), "a base URL has no query and no fragment; {allowed}");
+    ensure!(!path.contains(|c: char| c.is_whitespace() || c.is_control()), "a URL has no blanks; {allowed}");
+    ensure!(seed(authority, 443).is_ok(), "`{authority}` is no host; {allowed}");
+    // A bare IPv6 address parses, but clients need brackets.
+    let bare = authority.parse::<Ipv6Addr>().is_ok();
+    let authority = if bare { format!("[{authority}]") } else { authority.to_owned() };
+    Ok(format!("{scheme}://{authority}{}", path.trim_end_matches('/')))
+}
+
+/// Parses the base URL of a service.
+pub(crate) fn web_url(text: &str) -> anyhow::Result<String> {
+    url(text, &["https", "http"])
 }
 
 /// Masks a URL for display: the part of its authority before an `@`, and the query.
@@ -326,25 +322,22 @@ pub(crate) fn masked_url(text: &str) -> String {
 }
 
 /// A name on the API's certificate: an address or a DNS name.
-pub(crate) fn san(text: &str) -> Result<String, String> {
+pub(crate) fn san(text: &str) -> anyhow::Result<String> {
     let host = text.split_once("://").and_then(|(_, rest)| rest.split(['/', ':']).next());
     if let Some(host) = host.filter(|host| dns_name(host).is_ok() || host.parse::<IpAddr>().is_ok()) {
-        return Err(format!("a certificate names a host alone. Write \"{host}\""));
+        bail!("a certificate names a host alone. Write \"{host}\"");
     }
-    if text.parse::<IpAddr>().is_err() {
-        dns_name(text)?;
-    }
-    Ok(text.to_owned())
+    if text.parse::<IpAddr>().is_ok() { Ok(text.to_owned()) } else { dns_name(text) }
 }
 
 /// A short name of lowercase words: a packaged component.
-pub(crate) fn component(text: &str) -> Result<String, String> {
+pub(crate) fn component(text: &str) -> anyhow::Result<String> {
     let holds = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-' || byte == b'_';
-    if !text.is_empty() && text.bytes().all(holds) {
-        Ok(text.to_owned())
-    } else {
-        Err("a component is named by a-z, 0-9 and hyphen, such as traefik or servicelb".into())
-    }
+    ensure!(
+        !text.is_empty() && text.bytes().all(holds),
+        "a component is named by a-z, 0-9 and hyphen, such as traefik or servicelb"
+    );
+    Ok(text.to_owned())
 }
 
 /// The longest flag name: three times k3s's longest, and far below YAML's limit of 1,024 for a key.
@@ -373,13 +366,13 @@ pub(crate) fn flag_begin(key: &str) -> String {
 }
 
 /// A row of host preparation: `swap`, `module.br_netfilter`, `sysctl.net.ipv4.ip_forward`.
-pub(crate) fn host_row(text: &str) -> Result<String, String> {
+pub(crate) fn host_row(text: &str) -> anyhow::Result<String> {
     let holds = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b'/');
-    if !text.is_empty() && text.bytes().all(holds) {
-        Ok(text.to_owned())
-    } else {
-        Err("a row is named as `muster plan` prints it, such as swap or module.br_netfilter".into())
-    }
+    ensure!(
+        !text.is_empty() && text.bytes().all(holds),
+        "a row is named as `muster plan` prints it, such as swap or module.br_netfilter"
+    );
+    Ok(text.to_owned())
 }
 
 #[cfg(test)]
@@ -402,7 +395,7 @@ mod tests {
             ("host2:9000", Seed::Name("host2".into(), 9000)),
             ("seed.example.org.", Seed::Name("seed.example.org.".into(), 7846)),
         ] {
-            assert_eq!(seed(text, 7846), Ok(wanted), "{text}");
+            assert_eq!(seed(text, 7846).ok(), Some(wanted), "{text}");
         }
         for text in [
             "",
@@ -449,7 +442,7 @@ mod tests {
         ] {
             let found =
                 networks(text).map(|all| all.iter().map(ToString::to_string).collect::<Vec<_>>().join(","));
-            assert_eq!(found.as_deref(), Ok(shown));
+            assert_eq!(found.unwrap(), shown);
         }
         for text in [
             "",
@@ -472,7 +465,7 @@ mod tests {
             assert!(networks(text).is_err(), "{text}");
         }
         assert_eq!(
-            networks("10.42.1.0/16").expect_err("a refusal"),
+            networks("10.42.1.0/16").expect_err("a refusal").to_string(),
             "host bits are set after the prefix; the network is 10.42.0.0/16"
         );
     }
@@ -480,7 +473,7 @@ mod tests {
     #[test]
     fn versions_are_pinned_releases() {
         for text in ["v1.33.1+k3s1", "v1.21.2+k3s1", "v1.34.0-rc1+k3s1"] {
-            assert_eq!(k3s_version(text).as_deref(), Ok(text));
+            assert_eq!(k3s_version(text).unwrap(), text);
         }
         for text in [
             "",
@@ -510,7 +503,7 @@ mod tests {
             ("https://[fd00::1]:6443", "https://[fd00::1]:6443"),
             ("https://fd00::1/k3s", "https://[fd00::1]/k3s"),
         ] {
-            assert_eq!(url(text, &schemes).as_deref(), Ok(wanted));
+            assert_eq!(url(text, &schemes).unwrap(), wanted);
         }
         for text in [
             "ftp://a/b",

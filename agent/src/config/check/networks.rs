@@ -3,10 +3,14 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use anyhow::{Context, bail};
+
 use super::Checker;
+use super::k3s_keys::strings;
 use super::names;
 use crate::config::k3s_flags::plain_key;
 use crate::config::keys::Key;
+use crate::config::problem::ConfigError;
 
 /// The line that gives pods and services networks of the other address family.
 pub(crate) fn other_networks(is_ipv4: bool) -> &'static str {
@@ -18,26 +22,30 @@ pub(crate) fn other_networks(is_ipv4: bool) -> &'static str {
 }
 
 impl Checker<'_> {
+    /// The pod networks. They are empty if they have an error, which [`Self::networks`] reports.
+    fn pod_networks(&self) -> Vec<names::Cidr> {
+        self.merged.text(Key::K3sClusterCidr).and_then(|text| names::networks(text).ok()).unwrap_or_default()
+    }
+
     /// The node's own addresses. Each must be of a family that pods have: k3s uses the first as its own, and
     /// refuses to start if it is not of the first network's family.
     pub(crate) fn node_ips(&mut self) -> Vec<IpAddr> {
-        // Errors in the networks themselves are reported where they are parsed.
-        let pods = self.merged.text(Key::K3sClusterCidr).and_then(|text| names::networks(text).ok());
+        let pods = self.pod_networks();
         let read = |text: &str| {
             let ips = names::node_ips(text)?;
-            for (ip, pods) in ips.iter().zip(pods.iter().flatten()) {
+            for (ip, pods) in ips.iter().zip(&pods) {
                 if ip.is_ipv4() != pods.is_ipv4() {
-                    return Err(format!(
+                    bail!(
                         "{ip} is of {}, and the pod network {pods} in its place in k3s.cluster-cidr is of {}",
                         names::family(ip.is_ipv4()),
                         names::family(pods.is_ipv4())
-                    ));
+                    );
                 }
             }
-            match (ips.get(1), pods.as_deref()) {
-                (Some(second), Some([pods])) => Err(format!(
-                    "{second} has no pod network of its family: k3s.cluster-cidr has only {pods}"
-                )),
+            match (ips.get(1), pods.as_slice()) {
+                (Some(second), [pods]) => {
+                    bail!("{second} has no pod network of its family: k3s.cluster-cidr has only {pods}")
+                }
                 _ => Ok(ips),
             }
         };
@@ -46,8 +54,8 @@ impl Checker<'_> {
 
     /// Checks that listed founders have addresses of a family that pods have.
     pub(crate) fn founders_fit(&mut self, founders: &BTreeSet<IpAddr>) {
-        let pods = self.merged.text(Key::K3sClusterCidr).and_then(|text| names::networks(text).ok());
-        let Some(first) = pods.as_deref().and_then(<[_]>::first) else { return };
+        let pods = self.pod_networks();
+        let Some(first) = pods.first() else { return };
         if founders.is_empty() || founders.iter().any(|founder| founder.is_ipv4() == first.is_ipv4()) {
             return;
         }
@@ -56,7 +64,8 @@ impl Checker<'_> {
             names::family(!first.is_ipv4()),
             other_networks(first.is_ipv4())
         );
-        self.unfit(Key::K3sClusterCidr, reason);
+        let value = format!("\"{}\"", self.merged.text(Key::K3sClusterCidr).unwrap_or_default());
+        self.doubts.push(ConfigError::unfit(self.merged, Key::K3sClusterCidr, value, reason));
     }
 
     /// Checks that every wanted server has room for its pods: the controller manager gives each node a part
@@ -67,25 +76,18 @@ impl Checker<'_> {
         if self.merged.text(Key::K3sFlannelBackend) == Some("none") {
             return;
         }
-        let Some(pods) = self.merged.text(Key::K3sClusterCidr).and_then(|text| names::networks(text).ok())
-        else {
-            return;
-        };
         let table = self.merged.table(Key::K3sServerConfig);
         let values = table.iter().filter(|(name, _)| plain_key(name) == "kube-controller-manager-arg");
-        let texts = values.flat_map(|(_, value)| match value {
-            serde_json::Value::Array(items) => items.iter().filter_map(|item| item.as_str()).collect(),
-            value => value.as_str().into_iter().collect::<Vec<_>>(),
-        });
-        let arguments: Vec<String> = texts.flat_map(|text| text.split(',')).map(str::to_owned).collect();
+        let texts = values.flat_map(|(_, value)| strings(value));
+        let arguments: Vec<&str> = texts.flat_map(|text| text.split(',')).collect();
         let told = |name: &str| {
-            let of = |text: &String| {
+            let of = |text: &&str| {
                 text.trim_start_matches('-').strip_prefix(name)?.strip_prefix('=')?.trim().parse().ok()
             };
             arguments.iter().rev().find_map(of)
         };
         let servers = self.merged.whole(Key::Servers).unwrap_or(1);
-        for network in pods {
+        for network in self.pod_networks() {
             let (family, usual) = if network.is_ipv4() {
                 ("node-cidr-mask-size-ipv4", 24)
             } else {
@@ -100,7 +102,9 @@ impl Checker<'_> {
                 let nodes = if nodes == 1 { "1 node".to_owned() } else { format!("{nodes} nodes") };
                 let larger = if network.is_ipv4() { "\"10.42.0.0/16\"" } else { "a /56" };
                 let fact = format!("{network} has room for the pods of {nodes}, a /{part} each");
-                self.no_room(fact, larger);
+                let value = self.merged.text(Key::K3sClusterCidr).unwrap_or_default().to_owned();
+                let place = self.merged.origin(Key::K3sClusterCidr);
+                self.doubts.push(ConfigError::NoRoom { value, place, fact, larger });
             }
         }
     }
@@ -116,7 +120,7 @@ impl Checker<'_> {
             let pods = pods.as_deref().unwrap_or_default();
             if let Some(pod) = pods.iter().find(|pod| services.iter().any(|service| service.overlaps(**pod)))
             {
-                return Err(format!("overlaps the pod network {pod} of k3s.cluster-cidr"));
+                bail!("overlaps the pod network {pod} of k3s.cluster-cidr");
             }
             let families = |networks: &[names::Cidr]| {
                 networks
@@ -126,24 +130,24 @@ impl Checker<'_> {
                     .join(" and ")
             };
             if !pods.is_empty() && families(pods) != families(&services) {
-                return Err(format!(
+                bail!(
                     "it has {}, and k3s.cluster-cidr has {}: both need the same families in the same order",
                     families(&services),
                     families(pods)
-                ));
+                );
             }
             Ok(services)
         });
         let dns = self.text(Key::K3sClusterDns, |text| {
             let all: Vec<IpAddr> = text
                 .split(',')
-                .map(|part| part.trim().parse().map_err(|_| "not an IPv4 or IPv6 address".to_owned()))
+                .map(|part| part.trim().parse().ok().context("not an IPv4 or IPv6 address"))
                 .collect::<Result<_, _>>()?;
             let services = services.as_deref().unwrap_or_default();
             let outside = |ip: &&IpAddr| !services.iter().any(|service| service.contains(**ip));
             match all.iter().find(outside) {
                 Some(ip) if !services.is_empty() => {
-                    Err(format!("{ip} lies outside the service network {}", spelt(services)))
+                    bail!("{ip} lies outside the service network {}", spelt(services))
                 }
                 _ => Ok(all.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")),
             }

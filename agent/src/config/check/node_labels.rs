@@ -5,8 +5,10 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::{anyhow, bail};
 use serde_json::Value;
 
+use super::k3s_keys::strings;
 use crate::types::labels;
 
 /// Labels of Kubernetes's own domains that a kubelet may set on its own Node.
@@ -36,41 +38,38 @@ pub(crate) fn refused(table: &BTreeMap<String, Value>) -> Vec<(String, String, S
             "node-taint" => taint,
             _ => continue,
         };
-        let texts: Vec<&str> = match value {
-            Value::String(text) => vec![text],
-            Value::Array(items) => items.iter().filter_map(Value::as_str).collect(),
-            _ => continue,
-        };
-        for text in texts.into_iter().flat_map(|text| text.split(',')).filter(|text| !text.is_empty()) {
-            found.extend(judge(text).err().map(|reason| (name.clone(), text.to_owned(), reason)));
+        for text in strings(value).flat_map(|text| text.split(',')).filter(|text| !text.is_empty()) {
+            found.extend(judge(text).err().map(|reason| (name.clone(), text.to_owned(), reason.to_string())));
         }
     }
     found
 }
 
-fn label(text: &str) -> Result<(), String> {
+fn label(text: &str) -> anyhow::Result<()> {
     // `key` alone is a label without a value.
     let whole = if text.contains('=') { text.to_owned() } else { format!("{text}=") };
-    let (key, _) = labels::parse(&whole)?;
+    let (key, _) = labels::parse(&whole).map_err(anyhow::Error::msg)?;
     let domain = key.split_once('/').map_or("", |(domain, _)| domain);
     let within = |of: &str| domain == of || domain.strip_suffix(of).is_some_and(|rest| rest.ends_with('.'));
     let reserved = within("kubernetes.io") || within("k8s.io");
     if !reserved || ALLOWED.contains(&key.as_str()) || FREE.iter().any(|free| within(free)) {
         return Ok(());
     }
-    Err("a kubelet may not set this label itself. Put it under labels.on-servers or labels.on-agents".into())
+    bail!("a kubelet may not set this label itself. Put it under labels.on-servers or labels.on-agents")
 }
 
-fn taint(text: &str) -> Result<(), String> {
+fn taint(text: &str) -> anyhow::Result<()> {
     let (pair, effect) = text.split_once(':').unwrap_or((text, ""));
     if !EFFECTS.contains(&effect) {
         let meant = EFFECTS.iter().find(|known| known.eq_ignore_ascii_case(effect)).unwrap_or(&EFFECTS[0]);
-        return Err(format!(
+        bail!(
             "a taint ends in its effect, NoSchedule, PreferNoSchedule or NoExecute. Write \"{pair}:{meant}\""
-        ));
+        );
     }
     let whole = if pair.contains('=') { pair.to_owned() } else { format!("{pair}=") };
-    labels::parse(&whole).map(drop).map_err(|reason| reason.replace("a label", "a taint"))
+    labels::parse(&whole)
+        .map(drop)
+        .map_err(|reason| anyhow!(format!("{reason:#}").replace("a label", "a taint")))
 }
 
 #[cfg(test)]
@@ -108,7 +107,7 @@ mod tests {
         ] {
             assert_eq!(taint(text).is_ok(), taken, "{text}");
         }
-        assert!(taint("gpu=yes:noexecute").unwrap_err().ends_with("Write \"gpu=yes:NoExecute\""));
+        assert!(taint("gpu=yes:noexecute").unwrap_err().to_string().ends_with("Write \"gpu=yes:NoExecute\""));
     }
 
     #[test]

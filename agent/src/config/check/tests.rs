@@ -8,7 +8,7 @@ const CANARY: &str = "canary-0123456789abcdef";
 
 fn merged(text: &str) -> Merged {
     let path = std::path::Path::new("/etc/muster/muster.toml");
-    let mut merged = Merged::defaults();
+    let mut merged = Merged::default();
     merged.lay_file(path, crate::config::sources::fragment::parse(path, text).expect("a fragment"));
     merged
 }
@@ -26,6 +26,12 @@ fn checked(text: &str) -> Result<Settings, Vec<String>> {
     let (settings, doubts) = settings(&merged(text), Some(secrets()));
     assert!(doubts.is_empty(), "{doubts:?}");
     settings.map_err(|problems| problems.iter().map(ConfigError::line).collect())
+}
+
+#[test]
+fn a_wrong_number_of_copies_does_not_hide_a_wrong_bucket() {
+    let said = checked("backup.copies = 99\nbackup.bucket = \"X\"").unwrap_err();
+    assert!(said.len() == 2 && said[1].starts_with("backup.bucket"), "{said:?}");
 }
 
 /// Each text is accepted without a warning, or with a warning for this reason.

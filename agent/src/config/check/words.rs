@@ -1,13 +1,15 @@
 //! Settings that take one of a few keywords. Letter case does not matter.
 
+use anyhow::bail;
+
 use crate::config::keys::Key;
 
 /// Accepts only one of the key's keywords.
-pub(crate) fn keyword(key: Key, text: &str) -> Result<String, String> {
+pub(crate) fn keyword(key: Key, text: &str) -> anyhow::Result<String> {
     match key.keywords() {
         all if all.contains(&text) => Ok(text.to_owned()),
-        [others @ .., last] => Err(format!("valid values are {} and {last}", others.join(", "))),
-        [] => Err("it takes no keyword".to_owned()),
+        [others @ .., last] => bail!("valid values are {} and {last}", others.join(", ")),
+        [] => bail!("it takes no keyword"),
     }
 }
 
@@ -126,7 +128,7 @@ mod tests {
 
     #[test]
     fn every_source_is_read_so() {
-        let mut merged = Merged::defaults();
+        let mut merged = Merged::default();
         merged.set(Key::Role, Value::Text(" Agent ".to_owned()), SetBy::Flag("--role".into()));
         assert_eq!(merged.text(Key::Role), Some("agent"));
         let items = vec!["Traefik".to_owned(), "my-own".to_owned()];

@@ -24,13 +24,11 @@ impl Key {
         match self.default() {
             _ if !self.unset().is_empty() => self.unset().to_owned(),
             None => "none".to_owned(),
-            Some(Value::Text(text)) => format!("`\"{text}\"`"),
-            Some(Value::Whole(number)) => format!("`{number}`"),
             Some(Value::List(items)) => {
                 let items: Vec<String> = items.iter().map(|item| format!("\"{item}\"")).collect();
                 format!("`[{}]`", items.join(", "))
             }
-            Some(Value::Table(_)) => "`{}`".to_owned(),
+            Some(value) => format!("`{}`", value.json()),
         }
     }
 }

@@ -43,6 +43,16 @@ pub(crate) enum Value {
 }
 
 impl Value {
+    /// The value as JSON, unmasked.
+    pub(super) fn json(&self) -> serde_json::Value {
+        match self {
+            Value::Text(text) => text.as_str().into(),
+            Value::Whole(number) => (*number).into(),
+            Value::List(items) => items.as_slice().into(),
+            Value::Table(table) => table.clone().into_iter().collect(),
+        }
+    }
+
     /// Parses a comma-separated list.
     pub(super) fn listed(text: &str) -> Self {
         let items = text.split(',').map(str::trim).filter(|item| !item.is_empty());

@@ -52,7 +52,7 @@ impl Adopted {
         merged: &Merged,
         watched: &mut SourceStamps,
     ) -> Result<Self, ConfigError> {
-        let state = state_dir(places, merged);
+        let state = places.beneath(merged.state_dir());
         if is_in_cluster(&state) {
             let unreadable = |source| ConfigError::Unreadable { path: state.join(FILE), source };
             return match fs::read(&state.join(FILE)) {
@@ -92,10 +92,6 @@ impl Adopted {
             _ => fs::create_directory(state, 0o700).and_then(|()| fs::write_atomic(&path, &text, 0o600)),
         }
     }
-}
-
-fn state_dir(places: &Places, merged: &Merged) -> PathBuf {
-    places.beneath(Path::new(merged.text(Key::StateDir).unwrap_or_default()))
 }
 
 /// A damaged ledger counts as membership of a cluster. A user who may not read the ledger cannot read the
@@ -140,7 +136,8 @@ pub(crate) fn node_name(places: &Places, merged: &Merged) -> Option<(String, Set
     let name = texts(&file.keys["node-name"]).pop()?.to_ascii_lowercase();
     let written = crate::k3s::probe::config(&paths);
     let is_other = |has: &ConfigFile| has.by_muster && has.node_name.as_ref() != Some(&name);
-    let is_overruled = is_in_cluster(&state_dir(places, merged)) && written.yes().is_some_and(is_other);
+    let is_overruled =
+        is_in_cluster(&places.beneath(merged.state_dir())) && written.yes().is_some_and(is_other);
     (!is_overruled)
         .then(|| (name, SetBy::File { path: shown(&file.path, &paths), line: file.line_of("node-name") }))
 }

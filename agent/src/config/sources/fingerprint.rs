@@ -14,9 +14,8 @@ enum Stamp {
         device: u64,
         mode: u32,
         owner: (u32, u32),
-        size: u64,
-        modified: (i64, i64),
-        changed: (i64, i64),
+        /// The size, and the times of the last changes.
+        content: Option<(u64, [i64; 4])>,
     },
 }
 
@@ -40,19 +39,14 @@ impl SourceStamps {
         let mut stamps = Stamps::new();
         for directory in &directories {
             // The directory's own times change with every temporary file in it, so only its entries count.
-            let names = match std::fs::read_dir(directory) {
-                Ok(entries) => entries
-                    .filter_map(Result::ok)
-                    .map(|entry| entry.path())
-                    .filter(|path| is_drop_in(path))
-                    .collect(),
+            match std::fs::read_dir(directory) {
+                Ok(entries) => {
+                    let paths = entries.flatten().map(|entry| entry.path());
+                    paths.filter(|path| is_drop_in(path)).for_each(|path| add_stamp(&path, &mut stamps));
+                }
                 Err(error) => {
                     stamps.insert((directory.clone(), true), failed(&error));
-                    Vec::new()
                 }
-            };
-            for path in names {
-                add_stamp(&path, &mut stamps);
             }
         }
         for path in &files {
@@ -88,24 +82,14 @@ pub(crate) fn is_drop_in(path: &Path) -> bool {
 fn add_stamp(path: &Path, stamps: &mut Stamps) {
     // Record both the link and its target, because either may be replaced.
     let stamp = |metadata: std::io::Result<std::fs::Metadata>| match metadata {
-        Ok(at) if at.is_file() || at.is_symlink() => Stamp::There {
-            inode: at.ino(),
-            device: at.dev(),
-            mode: at.mode(),
-            owner: (at.uid(), at.gid()),
-            size: at.size(),
-            modified: (at.mtime(), at.mtime_nsec()),
-            changed: (at.ctime(), at.ctime_nsec()),
-        },
-        // Times of a directory or a device (`/dev/null`) change without its content.
         Ok(at) => Stamp::There {
             inode: at.ino(),
             device: at.dev(),
             mode: at.mode(),
             owner: (at.uid(), at.gid()),
-            size: 0,
-            modified: (0, 0),
-            changed: (0, 0),
+            // Times of a directory or a device (`/dev/null`) change without its content.
+            content: (at.is_file() || at.is_symlink())
+                .then(|| (at.size(), [at.mtime(), at.mtime_nsec(), at.ctime(), at.ctime_nsec()])),
         },
         Err(error) => failed(&error),
     };

@@ -13,64 +13,43 @@ use crate::config::keys::{Key, Value, ValueKind};
 #[command(next_help_heading = "Settings")]
 #[serde(rename_all = "kebab-case")]
 pub struct Flags {
-    /// `--config-dir`
-    #[arg(
-        long,
-        global = true,
-        value_name = "DIR",
-        help = "Read muster.toml and conf.d from this directory alone"
-    )]
+    /// Read muster.toml and conf.d from this directory alone.
+    #[arg(long, global = true, value_name = "DIR")]
     #[serde(skip)]
     pub config_dir: Option<PathBuf>,
-    /// `--cluster`
+    // The other flags get their help from the table of keys: see `with_texts`.
     #[arg(long, global = true, value_name = "NAME", hide_short_help = true)]
     pub cluster: Option<String>,
-    /// `--servers`
     #[arg(long, global = true, value_name = "NUMBER")]
     pub servers: Option<u64>,
-    /// `--founders`
     #[arg(long, global = true, value_name = "ADDRESS,...", value_delimiter = ',', hide_short_help = true)]
     pub founders: Option<Vec<String>>,
-    /// `--machines`
     #[arg(long, global = true, value_name = "NUMBER", hide_short_help = true)]
     pub machines: Option<u64>,
-    /// `--role`
     #[arg(long, global = true, value_name = "ROLE", hide_short_help = true)]
     pub role: Option<String>,
-    /// `--founding`
     #[arg(long, global = true, value_name = "WHEN", hide_short_help = true)]
     pub founding: Option<String>,
-    /// `--seeds`
     #[arg(long, global = true, value_name = "ADDRESS,...", value_delimiter = ',')]
     pub seeds: Option<Vec<String>>,
-    /// `--token-file`
     #[arg(long, global = true, value_name = "FILE")]
     pub token_file: Option<String>,
-    /// `--node-name`
     #[arg(long, global = true, value_name = "NAME", hide_short_help = true)]
     pub node_name: Option<String>,
-    /// `--node-ip`
     #[arg(long, global = true, value_name = "ADDRESS", hide_short_help = true)]
     pub node_ip: Option<String>,
-    /// `--interface`
     #[arg(long, global = true, value_name = "NAME", hide_short_help = true)]
     pub interface: Option<String>,
-    /// `--gossip-port`
     #[arg(long, global = true, value_name = "PORT", hide_short_help = true)]
     pub gossip_port: Option<u64>,
-    /// `--state-dir`
     #[arg(long, global = true, value_name = "DIR", hide_short_help = true)]
     pub state_dir: Option<String>,
-    /// `--run-dir`
     #[arg(long, global = true, value_name = "DIR", hide_short_help = true)]
     pub run_dir: Option<String>,
-    /// `--k3s-version`
     #[arg(long, global = true, value_name = "VERSION")]
     pub k3s_version: Option<String>,
-    /// `--k3s-sources`
     #[arg(long, global = true, value_name = "PLACE,...", value_delimiter = ',')]
     pub k3s_sources: Option<Vec<String>>,
-    /// `--k3s-checksums`
     #[arg(long, global = true, value_name = "PLACE", hide_short_help = true)]
     pub k3s_checksums: Option<String>,
 }
@@ -96,13 +75,7 @@ impl Flags {
 
     /// The keys that the flags set, by name.
     pub fn settings(&self) -> Vec<(&'static str, Json)> {
-        let value = |value| match value {
-            Value::Text(text) => Json::from(text),
-            Value::Whole(number) => Json::from(number),
-            Value::List(items) => Json::from(items),
-            Value::Table(table) => Json::Object(table.into_iter().collect()),
-        };
-        self.values().into_iter().map(|(key, set)| (key.name(), value(set))).collect()
+        self.values().into_iter().map(|(key, set)| (key.name(), set.json())).collect()
     }
 }
 

@@ -1,18 +1,16 @@
 //! One TOML drop-in: every key optional, every value with its line, unknown keys refused.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
+use anyhow::{Context, bail};
+use serde_json::Value as Json;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use super::syntax;
 use crate::config::keys::{Key, Value, ValueKind};
-use crate::config::merge::SetBy;
+use crate::config::merge::{Fragment, SetBy};
 use crate::config::problem::{ConfigError, MOST_PROBLEMS};
-
-/// The values that one file sets, each with its line.
-pub(crate) type Fragment = BTreeMap<Key, (Value, usize)>;
 
 /// Keys that people use for a secret in plain text, each with the safe alternative.
 const INLINE_SECRETS: [(&str, &str); 5] = [
@@ -100,13 +98,13 @@ impl Reader<'_> {
                     other => problems.push((at, self.wrong_kind(at, full, "a section".into(), found(other)))),
                 }
             } else if let Some(key) = Key::named(&full) {
-                match value_of_kind(key.kind(), value) {
+                match value_of_kind(key.kind(), value.get_ref()) {
                     Ok(value) => {
                         into.insert(key, (value, self.line(at)));
                     }
                     Err(found) => {
                         let wanted = format!("{}, such as {}", key.kind().words(), syntax::example(key));
-                        problems.push((at, self.wrong_kind(at, full, wanted, found)));
+                        problems.push((at, self.wrong_kind(at, full, wanted, found.to_string())));
                     }
                 }
             } else if let Some(hint) = inline_secret(&full) {
@@ -125,57 +123,46 @@ impl Reader<'_> {
 
 /// The value in its kind, or the name of the kind that was found. Values of the wrong kind are never quoted: nobody knows what
 /// they hold.
-fn value_of_kind(kind: ValueKind, value: &Spanned<DeValue<'_>>) -> Result<Value, String> {
-    let value = value.get_ref();
-    match (kind, value) {
-        (ValueKind::Text, DeValue::String(text)) => Ok(Value::Text(text.to_string())),
+fn value_of_kind(kind: ValueKind, value: &DeValue<'_>) -> anyhow::Result<Value> {
+    let text = |item: &Spanned<DeValue<'_>>| match item.get_ref() {
+        DeValue::String(text) => Ok(text.to_string()),
+        other => bail!("a list with {} in it", found(other)),
+    };
+    Ok(match (kind, value) {
+        (ValueKind::Text, DeValue::String(text)) => Value::Text(text.to_string()),
         // A date needs no quotes in TOML.
-        (ValueKind::Text, DeValue::Datetime(moment)) => Ok(Value::Text(moment.to_string())),
+        (ValueKind::Text, DeValue::Datetime(moment)) => Value::Text(moment.to_string()),
         (ValueKind::Whole | ValueKind::WholeOrList, DeValue::Integer(number)) => {
-            u64::from_str_radix(number.as_str(), number.radix())
-                .map(Value::Whole)
-                .map_err(|_| "a number below zero or too large".to_owned())
+            let number = u64::from_str_radix(number.as_str(), number.radix());
+            Value::Whole(number.context("a number below zero or too large")?)
         }
-        (ValueKind::List | ValueKind::WholeOrList, DeValue::Array(items)) => items
-            .iter()
-            .map(|item| match item.get_ref() {
-                DeValue::String(text) => Ok(text.to_string()),
-                other => Err(format!("a list with {} in it", found(other))),
-            })
-            .collect::<Result<_, _>>()
-            .map(Value::List),
-        (ValueKind::Table, DeValue::Table(table)) => table
-            .iter()
-            .map(|(name, value)| Ok((name.get_ref().to_string(), json(value)?)))
-            .collect::<Result<BTreeMap<String, serde_json::Value>, String>>()
-            .map(Value::Table),
-        (_, other) => Err(found(other)),
-    }
+        (ValueKind::List | ValueKind::WholeOrList, DeValue::Array(items)) => {
+            Value::List(items.iter().map(text).collect::<anyhow::Result<_>>()?)
+        }
+        (ValueKind::Table, DeValue::Table(table)) => Value::Table(entries(table)?),
+        (_, other) => bail!(found(other)),
+    })
 }
 
-fn json(value: &Spanned<DeValue<'_>>) -> Result<serde_json::Value, String> {
-    use serde_json::Value as Json;
+fn entries<T: FromIterator<(String, Json)>>(table: &DeTable<'_>) -> anyhow::Result<T> {
+    table.iter().map(|(name, value)| Ok((name.get_ref().to_string(), json(value)?))).collect()
+}
+
+fn json(value: &Spanned<DeValue<'_>>) -> anyhow::Result<Json> {
     Ok(match value.get_ref() {
         DeValue::String(text) => Json::String(text.to_string()),
         DeValue::Boolean(flag) => Json::Bool(*flag),
-        DeValue::Integer(number) => i64::from_str_radix(number.as_str(), number.radix())
-            .map(Json::from)
-            .map_err(|_| "a number that is too large in it".to_owned())?,
-        DeValue::Float(number) => number
-            .as_str()
-            .parse()
-            .ok()
-            .and_then(serde_json::Number::from_f64)
-            .map(Json::Number)
-            .ok_or_else(|| "a number that is not finite in it".to_owned())?,
+        DeValue::Integer(number) => {
+            let number = i64::from_str_radix(number.as_str(), number.radix());
+            number.context("a number that is too large in it")?.into()
+        }
+        DeValue::Float(number) => {
+            let number = number.as_str().parse().ok().and_then(serde_json::Number::from_f64);
+            Json::Number(number.context("a number that is not finite in it")?)
+        }
         DeValue::Datetime(moment) => Json::String(moment.to_string()),
         DeValue::Array(items) => Json::Array(items.iter().map(json).collect::<Result<_, _>>()?),
-        DeValue::Table(table) => Json::Object(
-            table
-                .iter()
-                .map(|(name, value)| Ok((name.get_ref().to_string(), json(value)?)))
-                .collect::<Result<_, String>>()?,
-        ),
+        DeValue::Table(table) => Json::Object(entries(table)?),
     })
 }
 

@@ -9,6 +9,8 @@ use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context, anyhow, ensure};
+
 use super::fragment::{inline_secret, unknown_hint};
 use crate::config::check::names;
 use crate::config::keys::{Key, Value, ValueKind};
@@ -47,19 +49,14 @@ impl BootUrl {
         self.url.starts_with("http://")
     }
 
-    fn parse(text: &str) -> Result<Self, String> {
-        let url = names::url(text, &["https", "http"])?;
-        if !url.starts_with("http://") {
-            return Ok(Self { url });
+    fn parse(text: &str) -> anyhow::Result<Self> {
+        let url = Self { url: names::web_url(text)? };
+        if url.is_plain() {
+            let named = "plain http is for an address, not for a name, which may lead anywhere; use https";
+            let address = url_host(url.as_str()).parse().ok().context(named)?;
+            ensure!(is_private(address), "plain http is allowed only for a private address; use https");
         }
-        match url_host(&url).parse::<IpAddr>() {
-            Ok(address) if is_private(address) => Ok(Self { url }),
-            Ok(_) => Err("plain http is allowed only for a private address; use https".to_owned()),
-            Err(_) => {
-                Err("plain http is for an address, not for a name, which may lead anywhere; use https"
-                    .to_owned())
-            }
-        }
+        Ok(url)
     }
 }
 
@@ -124,7 +121,7 @@ impl CommandLine {
                     key: key(),
                     value: names::masked_url(value),
                     place: origin(),
-                    reason,
+                    reason: reason.to_string(),
                 }),
             }
             return;
@@ -166,22 +163,12 @@ impl CommandLine {
 
 /// Splits a command line as the kernel does: at spaces, but not between double quotes, which are dropped.
 fn words(text: &str) -> Vec<String> {
-    let (mut words, mut word, mut quoted) = (Vec::new(), String::new(), false);
-    for c in text.chars() {
-        match c {
-            '"' => quoted = !quoted,
-            c if c.is_whitespace() && !quoted => {
-                if !word.is_empty() {
-                    words.push(std::mem::take(&mut word));
-                }
-            }
-            c => word.push(c),
-        }
-    }
-    if !word.is_empty() {
-        words.push(word);
-    }
-    words
+    let mut quoted = false;
+    let ends_word = |c: char| {
+        quoted ^= c == '"';
+        c.is_whitespace() && !quoted
+    };
+    text.split(ends_word).map(|word| word.replace('"', "")).filter(|word| !word.is_empty()).collect()
 }
 
 /// A file to fetch before the configuration can be read, and its path for this boot.
@@ -207,16 +194,14 @@ impl ToFetch {
         if self.secret { crate::identity::token::LONGEST + 16 } else { 64 << 10 }
     }
 
-    /// Checks a download before it is saved: an error page is neither a configuration nor a token.
-    ///
-    /// # Errors
-    /// The reason, which contains no part of a token.
-    pub fn accept(&self, text: &str) -> Result<(), String> {
+    /// Checks a download before it is saved: an error page is neither a configuration nor a token. The
+    /// error contains no part of a token.
+    pub fn accept(&self, text: &str) -> anyhow::Result<()> {
         if self.secret {
             // Whether this machine may have a worker token is checked with its whole configuration.
-            return GroupToken::parse(text, true).map(drop).map_err(|error| error.to_string());
+            return GroupToken::parse(text, true).map(drop).map_err(Into::into);
         }
-        super::fragment::parse(&self.file, text).map(drop).map_err(|problem| problem.line())
+        super::fragment::parse(&self.file, text).map(drop).map_err(|problem| anyhow!(problem.line()))
     }
 }
 
@@ -321,13 +306,13 @@ mod tests {
         for one in &all {
             assert!(one.accept(page).is_err());
         }
-        assert_eq!(all[0].accept("servers = 3\n"), Ok(()));
+        all[0].accept("servers = 3\n").unwrap();
         assert!(all[0].accept("sevrers = 3\n").is_err());
-        assert_eq!(all[1].accept("correct-horse-battery-staple\n"), Ok(()));
+        all[1].accept("correct-horse-battery-staple\n").unwrap();
         let worker = format!("muster-worker.{}.{}\n", "0f".repeat(32), "ab".repeat(16));
-        assert_eq!(all[1].accept(&worker), Ok(()));
-        assert!(all[1].accept(&worker[..60]).unwrap_err().contains("not a whole worker token"));
-        let said = all[1].accept("secret").unwrap_err();
+        all[1].accept(&worker).unwrap();
+        assert!(all[1].accept(&worker[..60]).unwrap_err().to_string().contains("not a whole worker token"));
+        let said = all[1].accept("secret").unwrap_err().to_string();
         assert!(!said.contains("secret"), "{said}");
     }
 

@@ -126,6 +126,7 @@ enum SourceFile {
 }
 
 /// The values from the sources, and their problems.
+#[derive(Default)]
 pub(super) struct SourceValues {
     pub(super) merged: Merged,
     /// The first problem of each file and of the environment.
@@ -299,12 +300,10 @@ impl Places {
 
     /// Merges everything that is set over the defaults, and collects the problems.
     pub(super) fn merge(&self, env: &Env, flags: &Flags, watched: &mut SourceStamps) -> SourceValues {
-        let mut merged = Merged::defaults();
-        let (mut problems, mut notes, mut emptied) = (Vec::new(), Vec::new(), Vec::new());
-        let mut dropped = Vec::new();
-        let mut doubts = self.misplaced(watched);
+        let mut values = SourceValues { doubts: self.misplaced(watched), ..SourceValues::default() };
+        let SourceValues { merged, problems, doubts, dropped, .. } = &mut values;
         doubts.extend(self.misnamed(watched));
-        for path in self.files(&mut problems) {
+        for path in self.files(problems) {
             let beneath = self.beneath(&path);
             let mut loose = None;
             // A link to /dev/null reads as an empty file, which sets nothing: the file it replaces is gone.
@@ -342,12 +341,12 @@ impl Places {
             }
             Err(problem) => problems.push(problem),
         }
-        lay_environment(&mut merged, env, &mut problems, &mut notes, &mut emptied);
+        lay_environment(&mut values, env);
         for (key, value) in flags.values() {
-            merged.set(key, value, SetBy::Flag(key.flag()));
+            values.merged.set(key, value, SetBy::Flag(key.flag()));
+            values.emptied.retain(|(emptied, _)| *emptied != key);
         }
-        emptied.retain(|(key, _)| !matches!(merged.origin(*key), SetBy::Flag(_)));
-        SourceValues { merged, problems, doubts, notes, emptied, dropped }
+        values
     }
 }
 
@@ -373,13 +372,8 @@ pub fn to_fetch(root: &Path) -> Vec<ToFetch> {
     line.map(|line| ToFetch::of(&line)).unwrap_or_default()
 }
 
-fn lay_environment(
-    merged: &mut Merged,
-    env: &Env,
-    problems: &mut Vec<ConfigError>,
-    notes: &mut Vec<String>,
-    emptied: &mut Vec<(Key, String)>,
-) {
+fn lay_environment(values: &mut SourceValues, env: &Env) {
+    let SourceValues { merged, problems, notes, emptied, .. } = values;
     let kind = |name: &str, wanted: &str, found: &str| ConfigError::Kind {
         place: SetBy::Environment(name.to_owned()),
         key: name.to_owned(),

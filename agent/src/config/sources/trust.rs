@@ -94,17 +94,16 @@ impl fmt::Display for Loose {
         match self {
             Loose::Owner(id) => {
                 let user = nix::unistd::User::from_uid((*id).into()).ok().flatten();
-                match user {
-                    Some(user) => write!(f, "belongs to user {}, who can change it", user.name),
-                    None => write!(f, "belongs to user {id}, who can change it"),
-                }
+                let user = user.map_or_else(|| id.to_string(), |user| user.name);
+                write!(f, "belongs to user {user}, who can change it")
             }
             Loose::Group(id) => {
                 let group = nix::unistd::Group::from_gid((*id).into()).ok().flatten();
-                match group {
-                    Some(group) => write!(f, "can be changed by group {}", group.name),
-                    None => write!(f, "can be changed by group {id}"),
-                }
+                write!(
+                    f,
+                    "can be changed by group {}",
+                    group.map_or_else(|| id.to_string(), |group| group.name)
+                )
             }
             Loose::Writable => f.write_str("can be changed by every user"),
             Loose::Readable => f.write_str("can be read by every user"),

@@ -20,8 +20,6 @@ pub fn read(state_dir: &Path) -> Option<NextToken> {
     }
 }
 
-/// # Errors
-/// When the write fails. The previous file then stays.
 pub fn save(state_dir: &Path, next: &NextToken) -> Result<(), FsError> {
     fs::write_atomic(&path(state_dir), &next.text(), 0o600)
 }

@@ -202,7 +202,7 @@ fn host_name(live: &LiveFacts, wanted: &HostWanted) -> RowResult {
         Known::Yes(name) if !matches!(name.as_str(), "" | "(none)") => {
             match crate::config::node_name(&name.to_ascii_lowercase()) {
                 Ok(_) => RowResult::ok(name.clone()),
-                Err(reason) => RowResult::missing(unfit_name(name, &reason), NAME_THE_NODE),
+                Err(reason) => RowResult::missing(unfit_name(name, &reason.to_string()), NAME_THE_NODE),
             }
         }
         Known::Yes(_) | Known::Absent => RowResult::missing("the host has no name", NAME_THE_NODE),

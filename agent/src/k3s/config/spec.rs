@@ -279,7 +279,8 @@ fn tls_names(node: &NodeNames, settings: &K3sSettings) -> Vec<String> {
 
 /// k3s silently lower-cases a name, and Muster would then look for the wrong one.
 fn check_node_name(name: &str) -> Result<(), SpecError> {
-    let refused = |reason| SpecError::NodeName { name: name.to_owned(), reason };
+    let refused =
+        |reason: anyhow::Error| SpecError::NodeName { name: name.to_owned(), reason: reason.to_string() };
     node_name(name).map(drop).map_err(refused)
 }
 

@@ -27,7 +27,7 @@ fn a_machine_that_may_have_the_only_data_forgets_nothing() {
         (seen(true, 1, Some(3), 1), "too few"),
     ];
     for (seen, why) in refused {
-        let said = judge(&seen, false).unwrap_err();
+        let said = judge(&seen, false).unwrap_err().to_string();
         assert!(said.contains(why) && said.contains("muster reset --give-up-cluster"), "{said}");
         assert_eq!(judge(&seen, true), Ok(()), "a person knows that nobody needs it");
     }

@@ -5,7 +5,7 @@ mod before;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, bail, ensure};
+use anyhow::{Context, bail, ensure};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use before::hindered;
@@ -195,13 +195,10 @@ impl Drill<'_> {
 
     /// Ends the drill with a report, and saves the report.
     fn report(&mut self, went: anyhow::Result<bool>) -> anyhow::Result<u8> {
-        let passed = match went {
-            Ok(passed) => passed,
-            Err(error) => {
-                self.say(format!("{error:#}."));
-                false
-            }
-        };
+        let passed = went.unwrap_or_else(|error| {
+            self.say(format!("{error:#}."));
+            false
+        });
         self.record.outcome = if passed { DrillOutcome::Passed } else { DrillOutcome::Failed };
         self.record.keep(&self.settings.state_dir)?;
         if self.ctx.json {
@@ -231,13 +228,13 @@ impl Drill<'_> {
 
     async fn run(&mut self, command: &DrillCommand, status: &Status) -> anyhow::Result<u8> {
         let paths = Paths::of(&self.settings);
-        let stamp = clock::random::<4>()?.map(|byte| format!("{byte:02x}")).concat();
+        let stamp = hex::encode(clock::random::<4>()?);
         let holder = format!("{} {} {stamp}", command.name(), status.node.name);
         let mut client = DrillClient::new(&paths, self.endpoints(status), holder);
         let mut stop = Stop::new()?;
         let taken = match command {
             DrillCommand::Quorum { .. } => self.gather(&mut client, status, &mut stop).await,
-            _ => client.begin().await.map_err(|cause| anyhow!(cause)),
+            _ => client.begin().await,
         };
         if let Err(cause) = taken {
             return self.refuse(&format!("Nothing was done: {cause:#}."));
@@ -330,7 +327,7 @@ impl Drill<'_> {
                 let said = status.why.iter().find(|why| why.rule == Rule::DrillRefused);
                 let cause = said.map_or("the agent did not stop k3s", |why| &*why.detail).to_owned();
                 fs::remove(&path)?;
-                return Err(anyhow!(cause));
+                bail!(cause);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -418,9 +415,9 @@ impl Drill<'_> {
         let (name, needed) = (&status.node.name, shortfall(status.k3s.voters.len()));
         let began = clock::since_boot();
         let mut told = 0;
-        client.join(name, needed).await.map_err(|cause| anyhow!(cause))?;
+        client.join(name, needed).await?;
         loop {
-            let seen = client.read_lease().await.map_err(|cause| anyhow!(cause))?;
+            let seen = client.read_lease().await?;
             let found = seen.as_ref().and_then(|seen| Gathering::read(&seen.holder));
             let found = found.filter(|found| found.nodes.contains(name));
             let mut joined = found.context("another drill has taken the place of this one")?;
@@ -442,7 +439,7 @@ impl Drill<'_> {
                 joined.nodes.remove(name);
                 let left = if joined.nodes.is_empty() { String::new() } else { joined.text() };
                 let _ = client.write(seen.as_ref(), &left).await;
-                anyhow::bail!("too few servers took part");
+                bail!("too few servers took part");
             }
             // This shows the next machine that one is waiting.
             let _ = client.write(seen.as_ref(), &joined.text()).await;

@@ -5,11 +5,10 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context, anyhow, bail};
 
-use super::{LocalBackup, WORKS_ONLY, describe};
+use super::{RecoverArgs, follow_recovery};
 use crate::backup::pack::SNAPSHOT;
-use crate::backup::store::Store;
 use crate::backup::{rule, snapshot};
-use crate::cli::args::RecoverArgs;
+use crate::cli::backup::{LocalBackup, WORKS_ONLY, age, describe, store};
 use crate::cli::{DONE, FAILED, Invocation, runtime};
 use crate::decide::recover::RecoverRequest;
 use crate::edge::clock;
@@ -22,12 +21,12 @@ use crate::k3s::etcd::bootstrap;
 use crate::k3s::passwords::PasswordHistory;
 use crate::k3s::{Paths, step};
 use crate::ledger::Record;
-use crate::report::{Status, span};
+use crate::report::Status;
 use crate::types::Known;
 use crate::types::recovery::number;
 
 /// Restores a backup on a server of the existing cluster.
-pub(crate) fn living(
+pub(super) fn living(
     ctx: &Invocation,
     id: &str,
     args: &RecoverArgs,
@@ -60,7 +59,7 @@ pub(crate) fn living(
             Known::Absent | Known::Unknown(_) => None,
         }
     });
-    let age = span(clock::wall_seconds().saturating_sub(about.taken_unix).max(0).unsigned_abs());
+    let age = age(about.taken_unix);
     match now {
         Some(now) => paragraph!(
             "\nWhat is lost: everything that was written in the last {age}, which is {} changes.",
@@ -95,11 +94,11 @@ pub(crate) fn living(
     };
     requests::leave(&settings.state_dir, &request)?;
     println!("\nMuster carries it out.");
-    crate::cli::recover::follow_recovery(ctx, args, request.after)
+    follow_recovery(ctx, args, request.after)
 }
 
 /// On a machine that knows no cluster: the group creates one from a backup in the store.
-pub(crate) fn all_lost(
+pub(super) fn all_lost(
     ctx: &Invocation,
     id: &str,
     args: &RecoverArgs,
@@ -107,8 +106,7 @@ pub(crate) fn all_lost(
 ) -> anyhow::Result<u8> {
     let settings = ctx.settings()?;
     settings.backup_key().context(WORKS_ONLY)?;
-    let store = Store::new(&settings)?;
-    let store = store.with_context(|| {
+    let store = store(&settings)?.with_context(|| {
         let anew = match record.certificate {
             Some(_) => "muster founding annul",
             None => "muster founding open",
@@ -127,10 +125,9 @@ pub(crate) fn all_lost(
             all.len()
         )
     };
-    let (about, before) = runtime.block_on(async {
-        Ok::<_, anyhow::Error>((store.about(found).await?, store.restorer(&found.cluster).await?))
-    })?;
-    let age = span(clock::wall_seconds().saturating_sub(about.taken_unix).max(0).unsigned_abs());
+    let about = runtime.block_on(store.about(found))?;
+    let before = runtime.block_on(store.restorer(&found.cluster))?;
+    let age = age(about.taken_unix);
     paragraph!(
         "Backup {} of cluster {}: made {age} ago by {}, k3s {}, revision {}, {} MiB.",
         about.id,

@@ -1,6 +1,4 @@
-//! `muster backup`: makes, lists, shows and unpacks backups. `restore` has `muster recover --from`.
-
-pub(super) mod restore;
+//! `muster backup`: makes, lists, shows and unpacks backups.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -145,7 +143,7 @@ fn note(settings: &Settings) -> anyhow::Result<u8> {
     let record = ledger::peek(&settings.state_dir)?;
     let certificate = record.and_then(|record| record.certificate);
     let certificate = certificate.context("this machine is in no cluster yet: see muster why")?;
-    let place = crate::config::database_address(datastore).map_err(|cause| anyhow!(cause))?;
+    let place = crate::config::database_address(datastore)?;
     let noted = runtime()?.block_on(async {
         // Never write into a database that belongs to another cluster.
         match database::inspect(&place, Passwords::of(settings).server.expose()).await {
@@ -212,20 +210,12 @@ fn now(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
 }
 
 fn list(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
-    let found = BackupDir::new(&settings.state_dir).list();
-    let found = match found {
-        Known::Yes(found) => found,
-        Known::Absent => Vec::new(),
-        Known::Unknown(unread) => bail!("{unread}"),
-    };
+    let found = BackupDir::new(&settings.state_dir).list().into_result()?.unwrap_or_default();
     let newest = ctx.status().ok().and_then(|status| status.backup);
     let on =
         |id: &str| newest.as_ref().filter(|one| one.id == id).map(|one| one.on.clone()).unwrap_or_default();
-    let rows: Vec<BackupRow> = found
-        .iter()
-        .rev()
-        .map(|(about, bytes)| BackupRow { about, bytes: *bytes, on: on(&about.id) })
-        .collect();
+    let rows = found.iter().rev().map(|(about, bytes)| BackupRow { about, bytes: *bytes, on: on(&about.id) });
+    let rows: Vec<BackupRow> = rows.collect();
     if ctx.json {
         print_json(&rows)?;
         return Ok(DONE);
@@ -281,32 +271,20 @@ fn counted(count: usize) -> String {
     }
 }
 
-fn age(taken_unix: i64) -> String {
+pub(super) fn age(taken_unix: i64) -> String {
     span(clock::wall_seconds().saturating_sub(taken_unix).max(0).unsigned_abs())
 }
 
 pub(super) fn describe(about: &About, manifest: &Manifest) {
-    if !manifest.has_cluster() {
-        paragraph!(
-            "Backup {} of cluster {}: made {} ago by {}. It holds {} files of configuration; the cluster is in a database.",
-            about.id,
-            about.cluster,
-            age(about.taken_unix),
-            about.by,
-            manifest.files.len()
-        );
-        return;
+    let About { id, cluster, by, k3s, revision, .. } = about;
+    let made = format!("Backup {id} of cluster {cluster}: made {} ago by {by}", age(about.taken_unix));
+    if manifest.has_cluster() {
+        let objects: u64 = manifest.objects.values().sum();
+        paragraph!("{made}, k3s {k3s}, revision {revision}, {objects} objects.");
+    } else {
+        let files = manifest.files.len();
+        paragraph!("{made}. It holds {files} files of configuration; the cluster is in a database.");
     }
-    paragraph!(
-        "Backup {} of cluster {}: made {} ago by {}, k3s {}, revision {}, {} objects.",
-        about.id,
-        about.cluster,
-        age(about.taken_unix),
-        about.by,
-        about.k3s,
-        about.revision,
-        manifest.objects.values().sum::<u64>()
-    );
 }
 
 fn tried(ctx: &Invocation, settings: &Settings, id: &str) -> anyhow::Result<u8> {
@@ -363,25 +341,20 @@ fn verify(ctx: &Invocation, settings: &Settings, id: &str) -> anyhow::Result<u8>
         }
         Ok((about, manifest))
     });
-    match checked {
+    match &checked {
         Ok((about, manifest)) if ctx.json => {
             print_json(&serde_json::json!({ "intact": true, "about": about, "manifest": manifest }))?;
-            Ok(DONE)
         }
         Err(error) if ctx.json => {
             print_json(&serde_json::json!({ "intact": false, "problem": format!("{error:#}") }))?;
-            Ok(FAILED)
         }
         Ok((about, manifest)) => {
-            describe(&about, &manifest);
+            describe(about, manifest);
             println!("It is intact, and it opens with this machine's token.");
-            Ok(DONE)
         }
-        Err(error) => {
-            println!("Backup {id} cannot be used: {error:#}.");
-            Ok(FAILED)
-        }
+        Err(error) => println!("Backup {id} cannot be used: {error:#}."),
     }
+    Ok(if checked.is_ok() { DONE } else { FAILED })
 }
 
 /// A backup that is on this machine, at least for now.
@@ -448,7 +421,7 @@ fn later<'a>(in_status: Option<&'a str>, on_disk: Option<&'a str>) -> Option<&'a
     in_status.into_iter().chain(on_disk).max_by_key(|id| id.split('-').next())
 }
 
-fn store(settings: &Settings) -> anyhow::Result<Option<Arc<Store>>> {
+pub(super) fn store(settings: &Settings) -> anyhow::Result<Option<Arc<Store>>> {
     Ok(Store::new(settings)?.map(Arc::new))
 }
 
