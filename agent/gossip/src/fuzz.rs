@@ -1,5 +1,7 @@
 //! Entry points of the fuzzer into gossip: see `agent/src/fuzz.rs`.
 
+pub(crate) mod tape;
+
 use std::collections::{BTreeMap, HashSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -8,6 +10,8 @@ use std::time::Duration;
 
 use chitchat::{ChitchatMessage, Deserializable, Serializable};
 use tokio::time::{Instant, timeout};
+
+pub use tape::Tape;
 
 use super::Claim;
 use super::chitchat::transport;
@@ -258,43 +262,5 @@ fn check_opening(signers: &[super::Signer], key: &str, value: &str) {
     if let Ok((owner, text)) = signed::open("lab", key, value) {
         let signer = signers.iter().find(|signer| *signer.node_id() == owner).expect("nobody's signature");
         assert_eq!(signer.sign("lab", key, text), value);
-    }
-}
-
-/// Reads numbers and pieces from the front of an input. At its end it returns zero and empty pieces.
-pub struct Tape<'a>(pub &'a [u8]);
-
-impl<'a> Tape<'a> {
-    pub fn is_over(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    pub fn byte(&mut self) -> u8 {
-        let Some((first, rest)) = self.0.split_first() else { return 0 };
-        self.0 = rest;
-        *first
-    }
-
-    /// A two-byte number.
-    pub fn short(&mut self) -> u16 {
-        u16::from_be_bytes([self.byte(), self.byte()])
-    }
-
-    /// A number below `bound`, which must be between 1 and 256.
-    pub fn below(&mut self, bound: usize) -> usize {
-        usize::from(self.byte()) % bound
-    }
-
-    /// Takes this many bytes, or all that are left.
-    pub fn take(&mut self, length: usize) -> &'a [u8] {
-        let (piece, rest) = self.0.split_at(length.min(self.0.len()));
-        self.0 = rest;
-        piece
-    }
-
-    /// Takes a piece with a two-byte length prefix.
-    pub fn piece(&mut self) -> &'a [u8] {
-        let length = usize::from(self.short());
-        self.take(length)
     }
 }

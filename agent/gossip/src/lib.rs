@@ -27,16 +27,18 @@ pub mod quiet;
 mod rate_limit;
 mod reassembly;
 pub mod seal;
+mod state;
 pub mod system;
 mod task;
 #[doc(hidden)]
 pub mod testing;
 mod window;
 
+pub use self::chitchat::transport::StartError;
 pub use keys::GossipKeys;
 pub use muster_core::gossip::*;
 pub use network::{GroupNetwork, MemoryNetwork, Network, UdpNetwork};
 pub use prober::Prober;
 pub use quiet::DirectoryKeys;
-pub use task::{Gossip, GossipConfig, NextGeneration, PublishError, StartError};
+pub use task::{Gossip, GossipConfig, NextGeneration, PublishError};
 pub use window::SessionId;

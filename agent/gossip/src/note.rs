@@ -8,15 +8,53 @@ use ring::hkdf::{HKDF_SHA256, Salt};
 
 use crate::GossipKeys;
 
-const SALT: &[u8] = b"muster note v1";
-const ADDRESS: usize = 16 + 2;
-
-fn key(raw: &[u8; 32], cluster: &str) -> Option<LessSafeKey> {
-    let prk = Salt::new(HKDF_SHA256, SALT).extract(raw);
-    let info = [b"address".as_slice(), cluster.as_bytes()];
-    let okm = prk.expand(&info, &AES_256_GCM).ok()?;
-    Some(LessSafeKey::new(UnboundKey::from(okm)))
+/// The salt and the label from which the key for one purpose is derived.
+pub(crate) struct Purpose {
+    pub(crate) salt: &'static [u8],
+    pub(crate) label: &'static [u8],
 }
+
+impl Purpose {
+    fn key(&self, raw: &[u8; 32], cluster: &str) -> Option<LessSafeKey> {
+        let prk = Salt::new(HKDF_SHA256, self.salt).extract(raw);
+        let info = [self.label, cluster.as_bytes()];
+        let okm = prk.expand(&info, &AES_256_GCM).ok()?;
+        Some(LessSafeKey::new(UnboundKey::from(okm)))
+    }
+
+    /// The nonce, followed by the sealed bytes.
+    pub(crate) fn seal(
+        &self,
+        keys: &GossipKeys,
+        cluster: &str,
+        nonce: [u8; NONCE_LEN],
+        plain: &[u8],
+    ) -> Option<Vec<u8>> {
+        let (key, mut sealed) = (self.key(&keys.seal, cluster)?, plain.to_vec());
+        key.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::empty(), &mut sealed).ok()?;
+        Some([nonce.as_slice(), &sealed].concat())
+    }
+
+    /// Opens exactly `N` bytes with any key of the ring.
+    pub(crate) fn open<const N: usize>(
+        &self,
+        keys: &GossipKeys,
+        cluster: &str,
+        bytes: &[u8],
+    ) -> Option<[u8; N]> {
+        let (nonce, sealed) = bytes.split_first_chunk::<NONCE_LEN>()?;
+        if sealed.len() != N + AES_256_GCM.tag_len() {
+            return None;
+        }
+        std::iter::once(&keys.seal).chain(&keys.open).find_map(|raw| {
+            let (nonce, mut sealed) = (Nonce::assume_unique_for_key(*nonce), sealed.to_vec());
+            let plain = self.key(raw, cluster)?.open_in_place(nonce, Aad::empty(), &mut sealed).ok()?;
+            plain.try_into().ok()
+        })
+    }
+}
+
+const NOTE: Purpose = Purpose { salt: b"muster note v1", label: b"address" };
 
 /// Seals an address. The nonce must be fresh random bytes.
 pub fn seal_note(
@@ -29,28 +67,13 @@ pub fn seal_note(
         IpAddr::V4(ip) => ip.to_ipv6_mapped(),
         IpAddr::V6(ip) => ip,
     };
-    let mut plain = ip.octets().to_vec();
-    plain.extend_from_slice(&address.port().to_be_bytes());
-    let key = key(&keys.seal, cluster)?;
-    let sealed = key.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::empty(), &mut plain);
-    sealed.ok()?;
-    Some([nonce.as_slice(), &plain].concat())
+    NOTE.seal(keys, cluster, nonce, &[ip.octets().as_slice(), &address.port().to_be_bytes()].concat())
 }
 
 /// Opens a note with any key of the ring.
 pub fn open_note(keys: &GossipKeys, cluster: &str, note: &[u8]) -> Option<SocketAddr> {
-    let (nonce, sealed) = note.split_first_chunk::<NONCE_LEN>()?;
-    if sealed.len() != ADDRESS + AES_256_GCM.tag_len() {
-        return None;
-    }
-    std::iter::once(&keys.seal).chain(&keys.open).find_map(|raw| {
-        let mut sealed = sealed.to_vec();
-        let nonce = Nonce::assume_unique_for_key(*nonce);
-        let plain = key(raw, cluster)?.open_in_place(nonce, Aad::empty(), &mut sealed).ok()?;
-        let (ip, port) = plain.split_first_chunk::<16>()?;
-        let port = u16::from_be_bytes(port.try_into().ok()?);
-        Some(SocketAddr::new(IpAddr::V6(Ipv6Addr::from(*ip)).to_canonical(), port))
-    })
+    let [ip @ .., high, low] = NOTE.open::<18>(keys, cluster, note)?;
+    Some(SocketAddr::new(Ipv6Addr::from(ip).to_canonical(), u16::from_be_bytes([high, low])))
 }
 
 #[cfg(test)]

@@ -3,47 +3,29 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
-use ring::hkdf::{HKDF_SHA256, Prk, Salt};
+use ring::aead::NONCE_LEN;
 use ring::hmac;
 
 use super::GossipKeys;
+use super::note::Purpose;
 
-const SALT: &[u8] = b"muster past v1";
+const PAST: Purpose = Purpose { salt: b"muster past v1", label: b"key" };
 
 /// A gossip key.
 pub type Raw = [u8; 32];
 
-fn key(prk: &Prk, cluster: &str) -> Option<LessSafeKey> {
-    let info = [b"key".as_slice(), cluster.as_bytes()];
-    let okm = prk.expand(&info, &AES_256_GCM).ok()?;
-    Some(LessSafeKey::new(UnboundKey::from(okm)))
-}
-
 /// Seals an old key with the current sealing key. The same input gives the same text, so that a claim does
 /// not change on every tick.
 pub fn seal(keys: &GossipKeys, cluster: &str, old: &Raw) -> Option<String> {
-    let prk = Salt::new(HKDF_SHA256, SALT).extract(&keys.seal);
     // The nonce depends only on the old key, so each key has its own.
-    let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &keys.seal), &[SALT, old].concat());
+    let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &keys.seal), &[PAST.salt, old].concat());
     let nonce: [u8; NONCE_LEN] = tag.as_ref().get(..NONCE_LEN)?.try_into().ok()?;
-    let mut sealed = old.to_vec();
-    let bound = Nonce::assume_unique_for_key(nonce);
-    key(&prk, cluster)?.seal_in_place_append_tag(bound, Aad::empty(), &mut sealed).ok()?;
-    Some(URL_SAFE_NO_PAD.encode([nonce.as_slice(), &sealed].concat()))
+    Some(URL_SAFE_NO_PAD.encode(PAST.seal(keys, cluster, nonce, old)?))
 }
 
 /// Opens a sealed old key with any key of the ring.
 pub fn open(keys: &GossipKeys, cluster: &str, text: &str) -> Option<Raw> {
-    let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
-    let (nonce, sealed) = bytes.split_first_chunk::<NONCE_LEN>()?;
-    std::iter::once(&keys.seal).chain(&keys.open).find_map(|raw| {
-        let prk = Salt::new(HKDF_SHA256, SALT).extract(raw);
-        let mut sealed = sealed.to_vec();
-        let nonce = Nonce::assume_unique_for_key(*nonce);
-        let plain = key(&prk, cluster)?.open_in_place(nonce, Aad::empty(), &mut sealed).ok()?;
-        plain.try_into().ok()
-    })
+    PAST.open(keys, cluster, &URL_SAFE_NO_PAD.decode(text).ok()?)
 }
 
 #[cfg(test)]

@@ -9,12 +9,9 @@ use chitchat::transport::Transport;
 use tokio::sync::{broadcast, mpsc};
 use tokio::task::JoinSet;
 
-use super::chitchat::transport::{SealedTransport, TransportState};
+use super::chitchat::transport::{SealedTransport, StartError, TransportState, new_sealer};
 use super::keys::GossipKeys;
 use super::network::{Network, UdpNetwork};
-use super::seal::Sealer;
-use super::task::StartError;
-use crate::system;
 
 /// Probes unknown addresses. Only holders of the key answer.
 #[derive(Clone)]
@@ -34,9 +31,7 @@ impl Prober {
     pub async fn alone(keys: &GossipKeys, cluster: &str, listen: SocketAddr) -> Result<Self, StartError> {
         let bound = UdpNetwork.bind(listen).await;
         let wire = bound.map_err(|source| StartError::Bind { address: listen, source })?;
-        let session = system::random().map_err(StartError::Random)?;
-        let secret = system::random().map_err(StartError::Random)?;
-        let sealer = Sealer::new(keys, cluster, session, secret);
+        let sealer = new_sealer(keys, cluster)?;
         let link = Arc::new(TransportState::new(sealer, None, mpsc::channel(1).0, Duration::from_secs(1)));
         let transport = SealedTransport { link: Arc::clone(&link), wire };
         let opened = transport.open(listen).await;
@@ -49,9 +44,6 @@ impl Prober {
     }
 
     /// Sends one probe. `source` is the address that it is sent from, and to which the answer goes.
-    ///
-    /// # Errors
-    /// Returns the system's error. Nothing was sent.
     pub async fn probe(&self, source: IpAddr, to: SocketAddr) -> io::Result<()> {
         self.link.probe(source, to).await
     }

@@ -155,22 +155,16 @@ impl<K: Copy + Eq + std::hash::Hash> Reassembly<K> {
 
     /// Forgets a session's unfinished messages.
     pub(super) fn forget(&mut self, from: K) {
-        let keys: Vec<_> = self.partials.keys().filter(|(owner, _)| *owner == from).copied().collect();
-        for key in keys {
-            self.drop_one(&key);
-        }
+        self.drop_all(|(owner, _), _| *owner == from);
     }
 
     fn expire(&mut self, now: Duration) {
-        let late: Vec<_> = self
-            .partials
-            .iter()
-            .filter(|(_, partial)| now.saturating_sub(partial.since) > REASSEMBLY_TIMEOUT)
-            .map(|(key, _)| *key)
-            .collect();
-        for key in late {
-            self.drop_one(&key);
-        }
+        self.drop_all(|_, partial| now.saturating_sub(partial.since) > REASSEMBLY_TIMEOUT);
+    }
+
+    fn drop_all(&mut self, which: impl Fn(&(K, u32), &Partial) -> bool) {
+        let dropped = self.partials.extract_if(|key, partial| which(key, partial));
+        self.bytes -= dropped.map(|(_, partial)| partial.bytes).sum::<usize>();
     }
 
     fn make_room(&mut self, from: K) {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::{Notify, mpsc, watch};
@@ -10,22 +10,20 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::Instant;
 
 use super::Claim;
-use super::chitchat::run::{self, Ended, Run};
-use super::chitchat::transport::{PollMessage, TransportState, add};
+use super::chitchat::run;
+use super::chitchat::transport::{StartError, TransportState, new_sealer};
 use super::keys::GossipKeys;
 use super::knowledge::{CLAIM, Knowledge, MAX_VALUE, PARAMETERS};
 use super::network::{Network, Wire};
 use super::prober::Prober;
-use super::quiet::clients::Clients;
-use super::quiet::responder::Invited;
 use super::quiet::{DirectoryKeys, poller};
-use super::seal::Sealer;
 use super::signed::Signer;
+use super::state::{Ended, GossipCommand, GossipState, Published, Run, Told};
 use super::{GossipCounters, PeerView};
 use crate::system;
 use crate::system::spawn;
 use muster_core::founding::Parameters;
-use muster_core::types::{NodeId, Phase, lock};
+use muster_core::types::{NodeId, lock};
 
 /// The first and the longest back-off between restarts.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
@@ -67,21 +65,6 @@ pub struct GossipConfig {
     pub network: Arc<dyn Network>,
 }
 
-/// The gossip could not be started; nothing runs.
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    /// The address is in use, or does not belong to this host.
-    #[error("cannot listen for gossip on UDP {address}")]
-    Bind {
-        address: SocketAddr,
-        #[source]
-        source: std::io::Error,
-    },
-    /// The kernel gave no random bytes for the session.
-    #[error("cannot draw a gossip session")]
-    Random(#[source] std::io::Error),
-}
-
 /// Why a claim was not published. The previous claim stays published.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PublishError {
@@ -90,12 +73,7 @@ pub enum PublishError {
     Foreign(NodeId),
     /// It is not later than the last one, and differs from it: others would ignore it.
     #[error("claim {generation}.{counter} is not later than the published one")]
-    NotLater {
-        /// Generation of the refused claim.
-        generation: u64,
-        /// Counter of the refused claim.
-        counter: u64,
-    },
+    NotLater { generation: u64, counter: u64 },
     /// It is too large for gossip.
     #[error("{what} of {bytes} bytes exceeds the limit of {MAX_VALUE}")]
     TooLarge {
@@ -109,113 +87,10 @@ pub enum PublishError {
     Text(&'static str),
 }
 
-/// This node's published values, signed, by key.
-#[derive(Clone, PartialEq, Eq)]
-pub(super) struct Published {
-    number: (u64, u64),
-    pub(super) claim: Arc<Claim>,
-    pub(super) values: [(&'static str, String); 2],
-}
-
-impl Published {
-    /// Whether no change is expected soon.
-    pub(super) fn is_idle(&self) -> bool {
-        self.claim.phase == Phase::Serving && self.claim.asks().is_none()
-    }
-}
-
-pub(super) enum GossipCommand {
-    Meet(SocketAddr),
-    Shutdown,
-}
-
-/// State shared by the handle, the supervisor and the runs.
-pub(super) struct GossipState {
-    pub(super) cluster: String,
-    pub(super) node: NodeId,
-    pub(super) interval: Duration,
-    pub(super) signer: Signer,
-    pub(super) link: Arc<TransportState>,
-    pub(super) view: watch::Sender<Arc<PeerView>>,
-    pub(super) republished: Notify,
-    pub(super) directory: Option<DirectoryKeys>,
-    pub(super) address: SocketAddr,
-    /// Whether this node gossips. Otherwise it polls members.
-    pub(super) speaks: watch::Sender<bool>,
-    pub(super) post: tokio::sync::Mutex<mpsc::Receiver<PollMessage>>,
-    clients: Mutex<Clients>,
-    invited: Mutex<Invited>,
-    /// Whether members invite this node, or do not answer it.
-    told: Mutex<Told>,
-    knowledge: Mutex<Knowledge>,
-    published: Mutex<Option<Published>>,
-}
-
-impl GossipState {
-    pub(super) fn knowledge(&self) -> MutexGuard<'_, Knowledge> {
-        lock(&self.knowledge)
-    }
-
-    pub(super) fn published(&self) -> Option<Published> {
-        lock(&self.published).clone()
-    }
-
-    pub(super) fn clients(&self) -> MutexGuard<'_, Clients> {
-        lock(&self.clients)
-    }
-
-    pub(super) fn invited(&self) -> MutexGuard<'_, Invited> {
-        lock(&self.invited)
-    }
-
-    /// Records whether members invite this node, and returns whether that changed.
-    pub(super) fn set_invited(&self, invited: bool) -> bool {
-        std::mem::replace(&mut lock(&self.told).invited, invited) != invited
-    }
-
-    /// Records whether polls go unanswered, as with members of the first release. Returns whether that
-    /// changed.
-    pub(super) fn set_unanswered(&self, unanswered: bool) -> bool {
-        std::mem::replace(&mut lock(&self.told).unanswered, unanswered) != unanswered
-    }
-
-    /// Publishes the current view to readers, if it has changed.
-    pub(super) fn show(&self) {
-        // Take one lock at a time, because `publish` takes them in the other order.
-        let own = self.published().map(|own| own.claim);
-        let (mut view, members) = {
-            let knowledge = self.knowledge();
-            (knowledge.view(), knowledge.members())
-        };
-        let members: Vec<Arc<Claim>> = members.into_iter().map(|member| member.claim).chain(own).collect();
-        self.clients().join(&mut view, &self.node, &members);
-        let told = *lock(&self.told);
-        (view.invited, view.unanswered) = (told.invited, told.unanswered);
-        view.asks = !*self.speaks.borrow();
-        view.retired = self.link.is_retired();
-        self.view.send_if_modified(|shown| {
-            view.counters = shown.counters;
-            let same = **shown == view;
-            if !same {
-                view.counters = self.link.counters.snapshot();
-                *shown = Arc::new(std::mem::take(&mut view));
-            }
-            !same
-        });
-    }
-}
-
-#[derive(Clone, Copy, Default)]
-struct Told {
-    invited: bool,
-    unanswered: bool,
-}
-
 /// A running gossip. Dropping it ends it.
 pub struct Gossip {
     shared: Arc<GossipState>,
     commands: mpsc::UnboundedSender<GossipCommand>,
-    address: SocketAddr,
     supervisor: JoinHandle<()>,
 }
 
@@ -230,21 +105,15 @@ impl Gossip {
         if advertise.port() == 0 {
             advertise.set_port(local.port());
         }
-        let session = system::random().map_err(StartError::Random)?;
-        let secret = system::random().map_err(StartError::Random)?;
-        let dice = u64::from_be_bytes(system::random().map_err(StartError::Random)?);
-        let mut sealer = Sealer::new(&config.keys, &config.cluster, session, secret);
-        sealer.set_address(advertise);
-        let clients = match config.directory.as_ref().and_then(|directory| directory.seal.as_ref()) {
-            Some(keys) => {
-                let session = system::random().map_err(StartError::Random)?;
-                let secret = system::random().map_err(StartError::Random)?;
-                let mut clients = Sealer::new(keys, &config.cluster, session, secret);
-                clients.set_address(advertise);
-                Some(clients)
-            }
-            None => None,
+        let sealer = |keys: &GossipKeys| {
+            let mut sealer = new_sealer(keys, &config.cluster)?;
+            sealer.set_address(advertise);
+            Ok::<_, StartError>(sealer)
         };
+        let members = sealer(&config.keys)?;
+        let dice = u64::from_be_bytes(system::random().map_err(StartError::Random)?);
+        let clients = config.directory.as_ref().and_then(|directory| directory.seal.as_ref());
+        let clients = clients.map(sealer).transpose()?;
         let (sender, post) = mpsc::channel(POLL_QUEUE);
         let node = config.signer.node_id().clone();
         let shared = Arc::new(GossipState {
@@ -253,7 +122,7 @@ impl Gossip {
             node,
             interval: config.interval,
             signer: config.signer,
-            link: Arc::new(TransportState::new(sealer, clients, sender, config.interval)),
+            link: Arc::new(TransportState::new(members, clients, sender, config.interval)),
             directory: config.directory,
             address: advertise,
             speaks: watch::Sender::new(config.speaks),
@@ -271,17 +140,16 @@ impl Gossip {
             commands: Arc::new(tokio::sync::Mutex::new(receiver)),
             network: config.network,
             listen: SocketAddr::new(config.listen.ip(), local.port()),
-            advertise,
             next_generation: config.next_generation,
             dice,
         };
         let supervisor = spawn(supervisor.keep_running(config.generation, wire));
-        Ok(Self { shared, commands, address: advertise, supervisor })
+        Ok(Self { shared, commands, supervisor })
     }
 
     /// The address at which others reach this node.
     pub fn address(&self) -> SocketAddr {
-        self.address
+        self.shared.address
     }
 
     pub fn node_id(&self) -> &NodeId {
@@ -341,7 +209,7 @@ impl Gossip {
     }
 
     pub fn counters(&self) -> GossipCounters {
-        self.shared.link.counters.snapshot()
+        *self.shared.link.counters()
     }
 
     /// Addresses from which members have sent in the last half minute. Each has answered a challenge there.
@@ -392,7 +260,6 @@ struct Supervisor {
     commands: Arc<tokio::sync::Mutex<mpsc::UnboundedReceiver<GossipCommand>>>,
     network: Arc<dyn Network>,
     listen: SocketAddr,
-    advertise: SocketAddr,
     next_generation: Arc<NextGeneration>,
     dice: u64,
 }
@@ -402,18 +269,18 @@ impl Supervisor {
     async fn keep_running(mut self, mut generation: u64, wire: Arc<dyn Wire>) {
         let mut wire = Some(wire);
         let mut backoff = BACKOFF.0;
-        let mut turned = false;
         loop {
             let started = Instant::now();
             let bound = match wire.take() {
                 Some(wire) => Ok(wire),
                 None => self.network.bind(self.listen).await,
             };
+            let mut turns = false;
             let cause = match bound {
                 Ok(wire) => match self.run_once(generation, wire).await {
                     Some(Ended::Asked) => return,
                     Some(Ended::Turned) => {
-                        turned = true;
+                        turns = true;
                         String::new()
                     }
                     Some(ended) => ended.to_string(),
@@ -424,13 +291,12 @@ impl Supervisor {
             if started.elapsed() > HEALTHY_RUN_TIME {
                 backoff = BACKOFF.0;
             }
-            let mut turns = std::mem::take(&mut turned);
             if turns && !*self.shared.speaks.borrow() {
                 continue;
             }
             if !turns {
                 tracing::warn!(cause, generation, wait = ?backoff, "gossip ended and starts again");
-                add(&self.shared.link.counters.restarts, 1);
+                self.shared.link.counters().restarts += 1;
             }
             loop {
                 if !std::mem::take(&mut turns) {
@@ -455,13 +321,7 @@ impl Supervisor {
     /// it panicked.
     async fn run_once(&mut self, generation: u64, wire: Arc<dyn Wire>) -> Option<Ended> {
         self.dice = self.dice.wrapping_add(generation).rotate_left(17);
-        let run = Run {
-            shared: Arc::clone(&self.shared),
-            listen: self.listen,
-            advertise: self.advertise,
-            generation,
-            dice: self.dice,
-        };
+        let run = Run { shared: Arc::clone(&self.shared), listen: self.listen, generation, dice: self.dice };
         let mut tasks = JoinSet::new();
         let commands = Arc::clone(&self.commands);
         if *self.shared.speaks.borrow() {

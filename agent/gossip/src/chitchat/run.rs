@@ -11,14 +11,14 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 use super::failure_detector::FailureDetector;
 use super::idle::{Idle, followers};
-use super::transport::{PollMessage, SealedTransport, add, sleep_until};
+use super::transport::{PollMessage, SealedTransport, sleep_until};
 use crate::knowledge::{CLAIM, OfferResult, PARAMETERS};
 use crate::network::Wire;
 use crate::pace::{Dice, FANOUT, QUESTIONS, Renewal, Rounds, successor, worth_greeting};
 use crate::quiet::messages::PollReply;
 use crate::seal::ping::{Incarnation, mark};
+use crate::state::{Ended, GossipCommand, Run};
 use crate::system;
-use crate::task::{GossipCommand, GossipState};
 use crate::{GossipCounters, MOST_MEMBERS};
 use muster_core::types::NodeId;
 
@@ -49,31 +49,6 @@ const LOG_EVERY: Duration = Duration::from_secs(60);
 const PINGS_BEFORE_GREETING: u8 = 4;
 /// Versions above this leave no room to increment. Only a hostile member writes them.
 const MAX_VERSION: u64 = u64::MAX / 2;
-
-pub(crate) struct Run {
-    pub(crate) shared: Arc<GossipState>,
-    pub(crate) listen: SocketAddr,
-    pub(crate) advertise: SocketAddr,
-    pub(crate) generation: u64,
-    pub(crate) dice: u64,
-}
-
-/// Why a run ended.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum Ended {
-    #[error("chitchat did not start: {0:#}")]
-    NotStarted(anyhow::Error),
-    #[error("chitchat ended: {0:#}")]
-    Chitchat(anyhow::Error),
-    #[error("chitchat ended")]
-    Silently,
-    #[error("it was asked to end")]
-    Asked,
-    #[error("it switches between gossiping and polling")]
-    Turned,
-    #[error("a member has exhausted this node's version counter")]
-    Poisoned,
-}
 
 /// A copy of what changed in chitchat's state.
 #[derive(Default)]
@@ -147,7 +122,7 @@ pub(crate) async fn run(
         ticks: 0,
         reminded: 0,
         renewal: Renewal::new(system::since_boot(), system::wall_milliseconds()),
-        logged: (now, shared.link.counters.snapshot()),
+        logged: (now, *shared.link.counters()),
     };
     let ended = driver.handle.termination_watcher();
     tokio::pin!(ended);
@@ -202,7 +177,7 @@ fn named(id: &ChitchatId) -> Incarnation {
 fn config(run: &Run) -> ChitchatConfig {
     let interval = run.shared.interval;
     ChitchatConfig {
-        chitchat_id: ChitchatId::new(run.shared.node.as_str(), run.generation, run.advertise),
+        chitchat_id: ChitchatId::new(run.shared.node.as_str(), run.generation, run.shared.address),
         cluster_id: CLUSTER_ID.to_owned(),
         gossip_interval: interval,
         listen_addr: run.listen,
@@ -262,7 +237,7 @@ impl Driver {
             match knowledge.offer(node, key, value) {
                 OfferResult::New => news = true,
                 OfferResult::Known => {}
-                OfferResult::Ignored => add(&shared.link.counters.ignored_claims, 1),
+                OfferResult::Ignored => shared.link.counters().ignored_claims += 1,
             }
         }
         let may_be_old = self.is_small() && self.idle.was_idle_recently(now);
@@ -503,7 +478,7 @@ impl Driver {
         if at.elapsed() < LOG_EVERY {
             return;
         }
-        let now = self.run.shared.link.counters.snapshot();
+        let now = *self.run.shared.link.counters();
         self.logged = (Instant::now(), now);
         let unopened = now.dropped_unopened - before.dropped_unopened;
         let replayed = now.dropped_replayed - before.dropped_replayed;

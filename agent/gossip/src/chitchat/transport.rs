@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
@@ -37,55 +37,32 @@ const IDLE_ROUND_INTERVALS: u32 = 10;
 /// 16 KiB, and its largest message holds some 25 of them. Without a bound one message unpacks to gigabytes.
 const MAX_BLOCKS: usize = 64;
 
-/// Counters shared by the transport and its readers.
-#[derive(Debug, Default)]
-pub(crate) struct Counters {
-    sent_bytes: AtomicU64,
-    received_bytes: AtomicU64,
-    sent_datagrams: AtomicU64,
-    received_datagrams: AtomicU64,
-    dropped_unopened: AtomicU64,
-    dropped_replayed: AtomicU64,
-    dropped_undecoded: AtomicU64,
-    dropped_crowded: AtomicU64,
-    challenged: AtomicU64,
-    said_again: AtomicU64,
-    send_failed: AtomicU64,
-    probed: AtomicU64,
-    pub(crate) ignored_claims: AtomicU64,
-    pub(crate) restarts: AtomicU64,
+/// The gossip could not be started; nothing runs.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// The address is in use, or does not belong to this host.
+    #[error("cannot listen for gossip on UDP {address}")]
+    Bind {
+        address: SocketAddr,
+        #[source]
+        source: std::io::Error,
+    },
+    /// The kernel gave no random bytes for the session.
+    #[error("cannot draw a gossip session")]
+    Random(#[source] std::io::Error),
 }
 
-pub(crate) fn add(counter: &AtomicU64, by: usize) {
-    counter.fetch_add(by as u64, Ordering::Relaxed);
-}
-
-impl Counters {
-    pub(crate) fn snapshot(&self) -> GossipCounters {
-        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        GossipCounters {
-            sent_bytes: read(&self.sent_bytes),
-            received_bytes: read(&self.received_bytes),
-            sent_datagrams: read(&self.sent_datagrams),
-            received_datagrams: read(&self.received_datagrams),
-            dropped_unopened: read(&self.dropped_unopened),
-            dropped_replayed: read(&self.dropped_replayed),
-            challenged: read(&self.challenged),
-            said_again: read(&self.said_again),
-            ignored_claims: read(&self.ignored_claims),
-            restarts: read(&self.restarts),
-            dropped_undecoded: read(&self.dropped_undecoded),
-            dropped_crowded: read(&self.dropped_crowded),
-            send_failed: read(&self.send_failed),
-            probed: read(&self.probed),
-        }
-    }
+/// A sealer with a new random session.
+pub(crate) fn new_sealer(keys: &GossipKeys, cluster: &str) -> Result<Sealer, StartError> {
+    let session = system::random().map_err(StartError::Random)?;
+    let secret = system::random().map_err(StartError::Random)?;
+    Ok(Sealer::new(keys, cluster, session, secret))
 }
 
 /// Limits chitchat's own rounds. chitchat greets three live members per interval, whatever the group's size.
 /// In a small group that is every member, so the same news is sent several times. Rounds that Muster
 /// requests, and greetings of members that are not live, are always sent.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Throttle {
     interval: Duration,
     live: HashSet<SocketAddr>,
@@ -140,7 +117,7 @@ pub(crate) type PollMessage = (SocketAddr, Vec<u8>, Lane);
 
 /// State shared by the transport, the gossip task and the handle. It outlives restarts of chitchat.
 pub(crate) struct TransportState {
-    pub(crate) counters: Counters,
+    counters: Mutex<GossipCounters>,
     /// Notified after each message that chitchat has processed.
     pub(crate) processed: Notify,
     sealer: Mutex<Sealer>,
@@ -169,16 +146,8 @@ impl TransportState {
         post: mpsc::Sender<PollMessage>,
         interval: Duration,
     ) -> Self {
-        let throttle = Throttle {
-            interval,
-            live: HashSet::new(),
-            asked: HashMap::new(),
-            since: None,
-            greeted: 0,
-            is_idle: false,
-        };
         Self {
-            counters: Counters::default(),
+            counters: Mutex::default(),
             processed: Notify::new(),
             sealer: Mutex::new(sealer),
             clients: clients.map(Mutex::new),
@@ -188,9 +157,20 @@ impl TransportState {
             living: Mutex::default(),
             alarmed: AtomicBool::new(false),
             retired: AtomicBool::new(false),
-            throttle: Mutex::new(throttle),
+            throttle: Mutex::new(Throttle { interval, ..Throttle::default() }),
             started: Instant::now(),
         }
+    }
+
+    /// No other lock may be taken while this one is held.
+    pub(crate) fn counters(&self) -> MutexGuard<'_, GossipCounters> {
+        lock(&self.counters)
+    }
+
+    fn count_sent(&self, datagram: &Datagram) {
+        let mut counters = self.counters();
+        counters.sent_datagrams += 1;
+        counters.sent_bytes += datagram.bytes.len() as u64;
     }
 
     pub(crate) fn sealer(&self) -> MutexGuard<'_, Sealer> {
@@ -240,11 +220,9 @@ impl TransportState {
     /// Addresses from which members have sent recently.
     pub(crate) fn speakers(&self) -> BTreeSet<IpAddr> {
         let mut speakers = self.sealer().speakers(self.now(), ADDRESS_PROOF_LIFETIME);
-        speakers.extend(
-            self.clients()
-                .into_iter()
-                .flat_map(|clients| clients.speakers(self.now(), ADDRESS_PROOF_LIFETIME)),
-        );
+        if let Some(clients) = self.clients() {
+            speakers.extend(clients.speakers(self.now(), ADDRESS_PROOF_LIFETIME));
+        }
         speakers
     }
 
@@ -301,8 +279,7 @@ impl TransportState {
         let wire = lock(&self.wire).as_ref().and_then(Weak::upgrade);
         let wire = wire.ok_or_else(|| io::Error::other("gossip is starting"))?;
         wire.send_to(&datagram.bytes, datagram.to).await?;
-        add(&self.counters.sent_datagrams, 1);
-        add(&self.counters.sent_bytes, datagram.bytes.len());
+        self.count_sent(&datagram);
         Ok(())
     }
 
@@ -368,14 +345,10 @@ struct SealedSocket {
 
 impl SealedSocket {
     async fn put(&self, datagram: &Datagram) {
-        let counters = &self.link.counters;
         // After a dead peer, a missing route or a full queue, the next round sends it again.
         match self.wire.send_to(&datagram.bytes, datagram.to).await {
-            Ok(()) => {
-                add(&counters.sent_datagrams, 1);
-                add(&counters.sent_bytes, datagram.bytes.len());
-            }
-            Err(_) => add(&counters.send_failed, 1),
+            Ok(()) => self.link.count_sent(datagram),
+            Err(_) => self.link.counters().send_failed += 1,
         }
     }
 
@@ -387,9 +360,8 @@ impl SealedSocket {
     }
 
     fn handle_datagram(&mut self, length: usize, from: SocketAddr) -> Option<ChitchatMessage> {
-        let counters = &self.link.counters;
-        add(&counters.received_datagrams, 1);
-        add(&counters.received_bytes, length);
+        self.link.counters().received_datagrams += 1;
+        self.link.counters().received_bytes += length as u64;
         let mut replies = Vec::new();
         let now = self.link.now();
         let mut opened = self.link.sealer().open(now, from, &self.buffer[..length], &mut replies);
@@ -409,21 +381,18 @@ impl SealedSocket {
             Opened::Message(bytes) if is_poll_message(&bytes) => {
                 let _ = self.link.post.try_send((from, bytes, Lane::Group));
             }
-            Opened::Message(bytes) => {
-                let message = decode(&bytes);
-                if message.is_none() {
-                    let crowded = is_crowded(&bytes);
-                    add(if crowded { &counters.dropped_crowded } else { &counters.dropped_undecoded }, 1);
-                }
-                return message;
-            }
-            Opened::Challenged => add(&counters.challenged, 1),
-            Opened::Unopened | Opened::Refused => add(&counters.dropped_unopened, 1),
-            Opened::Replayed => add(&counters.dropped_replayed, 1),
-            Opened::Probed => add(&counters.probed, 1),
+            Opened::Message(bytes) => match decode(&bytes) {
+                Some(message) => return Some(message),
+                None if is_crowded(&bytes) => self.link.counters().dropped_crowded += 1,
+                None => self.link.counters().dropped_undecoded += 1,
+            },
+            Opened::Challenged => self.link.counters().challenged += 1,
+            Opened::Unopened | Opened::Refused => self.link.counters().dropped_unopened += 1,
+            Opened::Replayed => self.link.counters().dropped_replayed += 1,
+            Opened::Probed => self.link.counters().probed += 1,
             // There is no receiver while no sweep runs.
             Opened::Here(address) => drop(self.link.here.send(address)),
-            Opened::Asked => add(&counters.said_again, 1),
+            Opened::Asked => self.link.counters().said_again += 1,
             Opened::Lives(mark) => self.link.lives(mark),
             Opened::Alarm => {
                 self.link.alarmed.store(true, Ordering::Relaxed);
@@ -463,7 +432,7 @@ impl Socket for SealedSocket {
         let mut datagrams = Vec::new();
         let sealed = self.link.sealer().seal(self.link.now(), to, &bytes, &mut datagrams);
         if let Err(error) = sealed {
-            add(&self.link.counters.send_failed, 1);
+            self.link.counters().send_failed += 1;
             tracing::debug!(%error, "gossip message not sent");
             return Ok(());
         }

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::super::chitchat::transport::{Lane, PollMessage};
-use super::super::signed;
-use super::super::{Claim, Role, WantedRole};
-use super::super::{Peer, PeerView};
 use super::messages::{PollRequest, name_of};
+use crate::chitchat::transport::{Lane, PollMessage};
+use crate::signed;
+use crate::{Claim, Role, WantedRole};
+use crate::{Peer, PeerView};
 use muster_core::founding::{Certificate, PermissionClaim};
 use muster_core::types::NodeId;
 
@@ -36,7 +36,7 @@ struct Client {
 
 /// How a poll relates to this member's knowledge.
 #[derive(Debug, PartialEq, Eq)]
-pub(in super::super) enum Recognition {
+pub(crate) enum Recognition {
     /// Its claim is known.
     Known,
     /// It must send its claim.
@@ -47,7 +47,7 @@ pub(in super::super) enum Recognition {
 }
 
 #[derive(Default)]
-pub(in super::super) struct Clients {
+pub(crate) struct Clients {
     list: BTreeMap<NodeId, Client>,
     /// The cluster's certificate. Thousands of claims name it, so they share this copy.
     certificate: Option<Arc<Certificate>>,
@@ -56,7 +56,7 @@ pub(in super::super) struct Clients {
 
 impl Clients {
     /// Records a poll's information about its sender.
-    pub(in super::super) fn hear(
+    pub(crate) fn hear(
         &mut self,
         cluster: &str,
         now: Instant,
@@ -113,14 +113,14 @@ impl Clients {
 
     /// Records the claim in a reply, and returns whether it is new. A member polls under the group's key, so
     /// a reply under the workers' key is a replay.
-    pub(in super::super) fn hear_answer(
+    pub(crate) fn hear_answer(
         &mut self,
         cluster: &str,
         now: Instant,
         poll_message: &PollMessage,
         value: &str,
     ) -> bool {
-        let Ok((owner, _)) = signed::open(cluster, super::super::knowledge::CLAIM, value) else {
+        let Ok((owner, _)) = signed::open(cluster, crate::knowledge::CLAIM, value) else {
             return false;
         };
         if poll_message.2 == Lane::Workers {
@@ -143,7 +143,7 @@ impl Clients {
     }
 
     /// Marks overdue machines as silent, and returns whether anything changed since the last call.
-    pub(in super::super) fn settle(&mut self, now: Instant) -> bool {
+    pub(crate) fn settle(&mut self, now: Instant) -> bool {
         for client in self.list.values_mut().filter(|client| client.live && client.until < now) {
             client.live = false;
             self.changed = true;
@@ -165,7 +165,7 @@ impl Clients {
 
     /// The claims of others that share a name, an address or an identity hash with this one: they reveal
     /// copies.
-    pub(in super::super) fn like(&self, owner: &NodeId) -> Vec<(Arc<str>, SocketAddr)> {
+    pub(crate) fn like(&self, owner: &NodeId) -> Vec<(Arc<str>, SocketAddr)> {
         let Some(own) = self.list.get(owner).map(|client| &client.claim) else { return Vec::new() };
         let alike = |claim: &Claim| {
             claim.name == own.name
@@ -178,13 +178,13 @@ impl Clients {
     }
 
     /// A machine's own claim.
-    pub(in super::super) fn claim(&self, owner: &NodeId) -> Option<Arc<Claim>> {
+    pub(crate) fn claim(&self, owner: &NodeId) -> Option<Arc<Claim>> {
         self.list.get(owner).map(|client| Arc::clone(&client.claim))
     }
 
     /// Adds the clients to the view. A machine's gossip takes precedence if it is current or newer than its
     /// poll.
-    pub(in super::super) fn join(&self, view: &mut PeerView, own: &NodeId, known: &[Arc<Claim>]) {
+    pub(crate) fn join(&self, view: &mut PeerView, own: &NodeId, known: &[Arc<Claim>]) {
         for (id, client) in &self.list {
             let number = |claim: &Claim| (claim.generation, claim.counter);
             let speaks =
@@ -221,7 +221,7 @@ fn has_changed_its_token(cluster: &str, owner: &NodeId, question: &PollRequest, 
 }
 
 fn read(cluster: &str, owner: &NodeId, value: &str) -> Option<Claim> {
-    let (by, text) = signed::open(cluster, super::super::knowledge::CLAIM, value).ok()?;
+    let (by, text) = signed::open(cluster, crate::knowledge::CLAIM, value).ok()?;
     let claim = serde_json::from_str::<Claim>(text).ok()?;
     (by == *owner && claim.owner == *owner && claim.v == 1).then_some(claim)
 }
@@ -254,8 +254,8 @@ fn confirmed(claim: &Arc<Claim>, known: &[Arc<Claim>]) -> Arc<Claim> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::super::testing::{claim, signer};
     use super::*;
+    use crate::testing::{claim, signer};
 
     fn at(host: u8) -> SocketAddr {
         ([10, 0, 0, host], 7846).into()

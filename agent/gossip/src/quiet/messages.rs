@@ -14,7 +14,7 @@ use std::net::SocketAddr;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
-use super::super::signed::{self, Signer};
+use crate::signed::{self, Signer};
 use muster_core::types::NodeId;
 
 const ASKS: &[u8] = b"muster?1";
@@ -23,77 +23,77 @@ const QUESTION: &str = "q";
 const ANSWER: &str = "a";
 
 /// A short digest of a signed value. A signer gains nothing from a collision.
-pub(in super::super) fn name_of(value: &str) -> u64 {
+pub(crate) fn name_of(value: &str) -> u64 {
     let sum = digest(&SHA256, value.as_bytes());
     let first = sum.as_ref().first_chunk::<4>().copied().unwrap_or_default();
     u64::from(u32::from_be_bytes(first))
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(in super::super) struct PollRequest {
+pub(crate) struct PollRequest {
     /// A random number that the reply repeats.
-    pub(in super::super) n: u64,
+    pub(crate) n: u64,
     /// The digest of the sender's claim.
-    pub(in super::super) said: u64,
+    pub(crate) said: u64,
     /// The claim, if the member may not know it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(in super::super) claim: Option<String>,
+    pub(crate) claim: Option<String>,
     /// The sorted digests of the members' claims that the sender has.
     #[serde(default)]
-    pub(in super::super) have: Vec<u64>,
+    pub(crate) have: Vec<u64>,
     /// Maximum seconds until its next poll.
-    pub(in super::super) again: u32,
+    pub(crate) again: u32,
 }
 
 /// A machine listed in a reply.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(in super::super) struct Listed {
+pub(crate) struct Listed {
     /// The digest of its claim.
     #[serde(rename = "s")]
-    pub(in super::super) said: u64,
+    pub(crate) said: u64,
     /// The address at which it is polled.
     #[serde(rename = "a")]
-    pub(in super::super) at: SocketAddr,
+    pub(crate) at: SocketAddr,
     /// Whether it does not gossip either, and is listed as a possible copy of the sender.
     #[serde(rename = "q", default, skip_serializing_if = "std::ops::Not::not")]
-    pub(in super::super) quiet: bool,
+    pub(crate) quiet: bool,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(in super::super) struct PollReply {
+pub(crate) struct PollReply {
     /// The poll's random number.
-    pub(in super::super) n: u64,
+    pub(crate) n: u64,
     /// The polling machine is up to date, so no list follows.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(in super::super) same: bool,
+    pub(crate) same: bool,
     /// The live members, and possible copies of the polling machine.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(in super::super) list: Vec<Listed>,
+    pub(crate) list: Vec<Listed>,
     /// Signed values that the polling machine lacks, each under its key.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(in super::super) values: Vec<(String, String)>,
+    pub(crate) values: Vec<(String, String)>,
     /// The responder does not gossip either. Its own claim is the first value, and the rest is second-hand.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(in super::super) quiet: bool,
+    pub(crate) quiet: bool,
     /// There are more values, so the machine should poll again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(in super::super) more: bool,
+    pub(crate) more: bool,
     /// The member does not know the polling machine's claim.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(in super::super) tell: bool,
+    pub(crate) tell: bool,
     /// The members invite the polling machine to gossip.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(in super::super) come: bool,
+    pub(crate) come: bool,
 }
 
 /// Whether a message is a poll or a reply, and not gossip.
-pub(in super::super) fn is_poll_message(bytes: &[u8]) -> bool {
+pub(crate) fn is_poll_message(bytes: &[u8]) -> bool {
     bytes.starts_with(ASKS) || bytes.starts_with(ANSWERS)
 }
 
 /// A parsed message.
 #[derive(Debug, PartialEq, Eq)]
-pub(in super::super) enum Heard {
+pub(crate) enum Heard {
     /// A poll and its sender.
     Asked(NodeId, PollRequest),
     /// A member's reply.
@@ -101,21 +101,21 @@ pub(in super::super) enum Heard {
 }
 
 impl PollRequest {
-    pub(in super::super) fn signed(&self, cluster: &str, signer: &Signer) -> Option<Vec<u8>> {
+    pub(crate) fn signed(&self, cluster: &str, signer: &Signer) -> Option<Vec<u8>> {
         let text = serde_json::to_string(self).ok()?;
         Some([ASKS, signer.sign(cluster, QUESTION, &text).as_bytes()].concat())
     }
 }
 
 impl PollReply {
-    pub(in super::super) fn signed(&self, cluster: &str, directory: &Signer) -> Option<Vec<u8>> {
+    pub(crate) fn signed(&self, cluster: &str, directory: &Signer) -> Option<Vec<u8>> {
         let text = serde_json::to_string(self).ok()?;
         Some([ANSWERS, directory.sign(cluster, ANSWER, &text).as_bytes()].concat())
     }
 }
 
 /// Parses a message; `None` if it is invalid.
-pub(in super::super) fn read(cluster: &str, directory: &NodeId, bytes: &[u8]) -> Option<Heard> {
+pub(crate) fn read(cluster: &str, directory: &NodeId, bytes: &[u8]) -> Option<Heard> {
     let (kind, value) = bytes.split_at_checked(ASKS.len())?;
     let value = std::str::from_utf8(value).ok()?;
     if kind == ASKS {
@@ -131,8 +131,8 @@ pub(in super::super) fn read(cluster: &str, directory: &NodeId, bytes: &[u8]) ->
 
 #[cfg(test)]
 mod tests {
-    use super::super::super::testing::signer;
     use super::*;
+    use crate::testing::signer;
 
     #[test]
     fn an_answer_counts_only_with_the_signature_of_the_directory_key() {

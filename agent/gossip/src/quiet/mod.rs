@@ -7,6 +7,7 @@
 //! ```
 
 pub(super) mod clients;
+pub(super) mod invited;
 pub(super) mod messages;
 pub(super) mod poller;
 pub(super) mod responder;
@@ -17,7 +18,6 @@ use ring::signature::Ed25519KeyPair;
 
 use super::keys::GossipKeys;
 use super::signed::Signer;
-use crate::SPARES;
 use muster_core::types::NodeId;
 
 /// The keys for polls and their replies.

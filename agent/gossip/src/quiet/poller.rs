@@ -8,12 +8,11 @@ use std::time::Duration;
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::Instant;
 
-use super::super::chitchat::run::{Ended, Run};
-use super::super::chitchat::transport::{Lane, SealedTransport, sleep_until};
-use super::super::network::Wire;
-use super::super::pace::{Dice, Renewal};
-use super::super::task::{GossipCommand, GossipState};
 use super::messages::{PollReply, PollRequest, name_of};
+use crate::chitchat::transport::{Lane, SealedTransport, sleep_until};
+use crate::network::Wire;
+use crate::pace::{Dice, Renewal};
+use crate::state::{Ended, GossipCommand, GossipState, Run};
 use crate::system;
 
 /// The interval between polls once the machine serves.
@@ -54,7 +53,7 @@ struct MemberPoller {
 }
 
 /// Polls until it must stop or start gossiping.
-pub(in super::super) async fn run(
+pub(crate) async fn run(
     run: Run,
     wire: Arc<dyn Wire>,
     commands: Arc<Mutex<mpsc::UnboundedReceiver<GossipCommand>>>,
@@ -147,10 +146,7 @@ impl MemberPoller {
         if address == self.shared.address {
             return;
         }
-        if !self.met.contains(&address) {
-            self.met.truncate(MAX_DISCOVERED - 1);
-            self.met.push_front(address);
-        }
+        self.remember(address);
         // Poll a known address again, because its machine may have booted since.
         if self.shared.knowledge().members().is_empty() {
             self.ask(address, true).await;
@@ -240,7 +236,7 @@ impl MemberPoller {
         }
         if answer.quiet {
             // The responder is not a member, but knows where members were.
-            self.hear_of(answer);
+            answer.list.iter().filter(|one| !one.quiet).for_each(|one| self.remember(one.at));
             return;
         }
         let known = self.servers();
@@ -289,13 +285,10 @@ impl MemberPoller {
         }
     }
 
-    /// Records the member addresses that another quiet machine knows.
-    fn hear_of(&mut self, answer: &PollReply) {
-        for one in answer.list.iter().filter(|one| !one.quiet) {
-            if !self.met.contains(&one.at) {
-                self.met.truncate(MAX_DISCOVERED - 1);
-                self.met.push_front(one.at);
-            }
+    fn remember(&mut self, address: SocketAddr) {
+        if !self.met.contains(&address) {
+            self.met.truncate(MAX_DISCOVERED - 1);
+            self.met.push_front(address);
         }
     }
 }

@@ -2,52 +2,25 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::super::chitchat::transport::{Lane, PollMessage};
-use super::super::knowledge::{CLAIM, PARAMETERS};
-use super::super::task::GossipState;
-use super::super::{Claim, Role, WantedRole};
-use super::SPARES;
 use super::clients::Recognition;
 use super::messages::{Heard, Listed, PollReply, PollRequest, name_of, read};
+use crate::chitchat::transport::{Lane, PollMessage};
+use crate::knowledge::{CLAIM, PARAMETERS};
+use crate::state::GossipState;
+use crate::{Claim, Role, SPARES, WantedRole};
 use muster_core::types::NodeId;
 
 /// Maximum number of members listed, servers first.
 const MAX_LISTED_MEMBERS: usize = 12;
 /// Maximum size of the values in one reply.
 const MAX_ANSWER_BYTES: usize = 40_000;
-/// How long an invitation stays valid for a machine that is about to gossip.
-const INVITATION_LIFETIME: Duration = Duration::from_secs(20);
-
-/// Members that were invited recently.
-#[derive(Default)]
-pub(in super::super) struct Invited(Vec<(NodeId, Instant)>);
-
-impl Invited {
-    /// Whether to invite this machine to gossip, given the current spares.
-    fn wants(&mut self, now: Instant, who: &NodeId, spares: usize) -> bool {
-        self.0.retain(|(_, at)| now.duration_since(*at) < INVITATION_LIFETIME);
-        let known = self.0.iter().any(|(id, _)| id == who);
-        if !known && spares + self.0.len() >= SPARES {
-            return false;
-        }
-        if !known {
-            self.0.push((who.clone(), now));
-        }
-        true
-    }
-}
 
 impl GossipState {
     /// Answers a poll, or returns a reply to the caller.
-    pub(in super::super) async fn serve(
-        &self,
-        poll_message: &PollMessage,
-        gossips: bool,
-    ) -> Option<PollReply> {
+    pub(crate) async fn serve(&self, poll_message: &PollMessage, gossips: bool) -> Option<PollReply> {
         let (from, bytes, lane) = poll_message;
         match read(&self.cluster, &self.directory.as_ref()?.id, bytes)? {
             Heard::Answered(answer) => Some(answer),
@@ -62,7 +35,7 @@ impl GossipState {
     }
 
     /// The reply of a machine that does not gossip to a greeting.
-    pub(in super::super) fn pointer(&self, to: SocketAddr) -> Option<Vec<u8>> {
+    pub(crate) fn pointer(&self, to: SocketAddr) -> Option<Vec<u8>> {
         self.reply((&self.node, to, Lane::Group), &PollRequest::default(), false)
     }
 
@@ -148,24 +121,5 @@ impl GossipState {
         }
         answer.values = values.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
         answer.signed(&self.cluster, signer)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::super::super::testing::signer;
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn no_more_are_invited_than_places_are_free() {
-        let mut invited = Invited::default();
-        let ids: Vec<NodeId> = (1..=12).map(|n| signer(n).node_id().clone()).collect();
-        let wanted = |invited: &mut Invited, spares| {
-            ids.iter().filter(|id| invited.wants(Instant::now(), id, spares)).count()
-        };
-        assert_eq!(wanted(&mut invited, 2), SPARES - 2);
-        assert_eq!(wanted(&mut invited, 2), SPARES - 2, "the same ones, asked again");
-        tokio::time::advance(INVITATION_LIFETIME).await;
-        assert_eq!(wanted(&mut invited, SPARES), 0);
     }
 }

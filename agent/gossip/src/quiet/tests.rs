@@ -8,8 +8,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::super::testing::{claim, parameters, signer};
-use super::super::{Claim, Gossip, GossipConfig, GossipKeys, MemoryNetwork, PeerView, Role};
-use super::{DirectoryKeys, SPARES};
+use super::super::{Claim, Gossip, GossipConfig, GossipKeys, MemoryNetwork, PeerView, Role, SPARES};
+use super::DirectoryKeys;
 use muster_core::founding::testing::certificate;
 use muster_core::types::Phase;
 

@@ -2,7 +2,7 @@
 //! must stay within the limits.
 
 use super::*;
-use crate::fuzz::Tape;
+use crate::fuzz::tape::Tape;
 
 const LARGEST: usize = 4_096;
 

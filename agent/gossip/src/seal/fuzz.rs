@@ -4,7 +4,7 @@
 use std::collections::HashSet;
 
 use super::*;
-use crate::fuzz::Tape;
+use crate::fuzz::tape::Tape;
 
 const NODES: usize = 3;
 const MOST_STEPS: usize = 200;

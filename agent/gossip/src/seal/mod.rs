@@ -183,7 +183,6 @@ impl Sealer {
         self.pending = Pending::default();
     }
 
-    /// The number of known sessions.
     pub fn sessions(&self) -> usize {
         self.sessions.len()
     }
@@ -318,13 +317,7 @@ impl Sealer {
         plain.extend_from_slice(&self.cookie(ticks(now), &sealed.known.1, from));
         plain.extend_from_slice(&sealed.known.1);
         plain.extend_from_slice(&sealed.counter.to_be_bytes());
-        match self.seal_one(&mut plain) {
-            Ok(bytes) => {
-                out.push(Datagram { to: from, bytes });
-                Opened::Challenged
-            }
-            Err(_) => Opened::Replayed,
-        }
+        self.reply(from, plain, Opened::Challenged, out)
     }
 
     fn answer(
@@ -395,6 +388,19 @@ impl Sealer {
             out.push(Datagram { to, bytes });
         }
         Ok(())
+    }
+
+    /// Seals a reply into `out`, and returns `opened`. If it cannot be sealed, the request counts as dropped.
+    fn reply(
+        &mut self,
+        to: SocketAddr,
+        mut plain: Vec<u8>,
+        opened: Opened,
+        out: &mut Vec<Datagram>,
+    ) -> Opened {
+        let Ok(bytes) = self.seal_one(&mut plain) else { return Opened::Replayed };
+        out.push(Datagram { to, bytes });
+        opened
     }
 
     fn seal_one(&mut self, plain: &mut Vec<u8>) -> Result<Vec<u8>, SealError> {

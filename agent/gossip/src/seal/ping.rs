@@ -49,15 +49,10 @@ impl Sealer {
         self.mark = Some(mark);
     }
 
-    /// Clears this node's incarnation.
     pub fn forget_mark(&mut self) {
         self.mark = None;
     }
 
-    /// Builds a ping for a member.
-    ///
-    /// # Errors
-    /// Fails if the session can no longer seal.
     pub fn ping(&mut self, now: Duration, to: SocketAddr, mark: Incarnation) -> Result<Datagram, SealError> {
         let mut plain = vec![KIND_PING];
         plain.extend_from_slice(&mark);
@@ -67,9 +62,6 @@ impl Sealer {
     }
 
     /// Alerts a member that some peer is silent, so that it pings them itself.
-    ///
-    /// # Errors
-    /// Fails if the session can no longer seal.
     pub fn alarm(&mut self, to: SocketAddr) -> Result<Datagram, SealError> {
         Ok(Datagram { to, bytes: self.seal_one(&mut vec![KIND_ALARM])? })
     }
@@ -90,13 +82,7 @@ impl Sealer {
         let mut plain = vec![KIND_PONG];
         plain.extend_from_slice(&sealed.body[..24]);
         plain.extend_from_slice(&sealed.known.1);
-        match self.seal_one(&mut plain) {
-            Ok(bytes) => {
-                out.push(Datagram { to: from, bytes });
-                Opened::Pinged
-            }
-            Err(_) => Opened::Replayed,
-        }
+        self.reply(from, plain, Opened::Pinged, out)
     }
 
     pub(super) fn read_pong(&self, now: Duration, sealed: &Unsealed<'_>) -> Opened {

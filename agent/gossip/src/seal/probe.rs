@@ -72,9 +72,6 @@ impl Sealer {
     }
 
     /// A probe for an address, which may be a multicast one. `source` is the address it will leave from.
-    ///
-    /// # Errors
-    /// Fails if the session can no longer seal.
     pub fn probe(&mut self, now: Duration, source: IpAddr, to: SocketAddr) -> Result<Datagram, SealError> {
         if to.ip().is_multicast() {
             self.probes.group = Some(to);
@@ -108,13 +105,7 @@ impl Sealer {
         plain.extend_from_slice(&sealed.known.1);
         plain.extend_from_slice(&bytes_of(own.ip()));
         plain.extend_from_slice(&own.port().to_be_bytes());
-        match self.seal_one(&mut plain) {
-            Ok(bytes) => {
-                out.push(Datagram { to: from, bytes });
-                Opened::Probed
-            }
-            Err(_) => Opened::Replayed,
-        }
+        self.reply(from, plain, Opened::Probed, out)
     }
 
     pub(super) fn read_answer(&self, now: Duration, from: SocketAddr, sealed: &Unsealed<'_>) -> Opened {

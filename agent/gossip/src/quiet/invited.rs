@@ -1,0 +1,49 @@
+//! Limits how many polling machines a member invites to gossip at once.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::SPARES;
+use muster_core::types::NodeId;
+
+/// How long an invitation stays valid for a machine that is about to gossip.
+const INVITATION_LIFETIME: Duration = Duration::from_secs(20);
+
+/// Members that were invited recently.
+#[derive(Default)]
+pub(crate) struct Invited(Vec<(NodeId, Instant)>);
+
+impl Invited {
+    /// Whether to invite this machine to gossip, given the current spares.
+    pub(super) fn wants(&mut self, now: Instant, who: &NodeId, spares: usize) -> bool {
+        self.0.retain(|(_, at)| now.duration_since(*at) < INVITATION_LIFETIME);
+        let known = self.0.iter().any(|(id, _)| id == who);
+        if !known && spares + self.0.len() >= SPARES {
+            return false;
+        }
+        if !known {
+            self.0.push((who.clone(), now));
+        }
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::signer;
+
+    #[tokio::test(start_paused = true)]
+    async fn no_more_are_invited_than_places_are_free() {
+        let mut invited = Invited::default();
+        let ids: Vec<NodeId> = (1..=12).map(|n| signer(n).node_id().clone()).collect();
+        let wanted = |invited: &mut Invited, spares| {
+            ids.iter().filter(|id| invited.wants(Instant::now(), id, spares)).count()
+        };
+        assert_eq!(wanted(&mut invited, 2), SPARES - 2);
+        assert_eq!(wanted(&mut invited, 2), SPARES - 2, "the same ones, asked again");
+        tokio::time::advance(INVITATION_LIFETIME).await;
+        assert_eq!(wanted(&mut invited, SPARES), 0);
+    }
+}

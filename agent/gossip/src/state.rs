@@ -1,0 +1,143 @@
+//! The state that the handle, its supervisor and both kinds of run share.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use tokio::sync::{Notify, mpsc, watch};
+
+use crate::chitchat::transport::{PollMessage, TransportState};
+use crate::knowledge::Knowledge;
+use crate::quiet::DirectoryKeys;
+use crate::quiet::clients::Clients;
+use crate::quiet::invited::Invited;
+use crate::signed::Signer;
+use crate::{Claim, PeerView};
+use muster_core::types::{NodeId, Phase, lock};
+
+/// This node's published values, signed, by key.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct Published {
+    pub(super) number: (u64, u64),
+    pub(super) claim: Arc<Claim>,
+    pub(super) values: [(&'static str, String); 2],
+}
+
+impl Published {
+    /// Whether no change is expected soon.
+    pub(super) fn is_idle(&self) -> bool {
+        self.claim.phase == Phase::Serving && self.claim.asks().is_none()
+    }
+}
+
+pub(super) enum GossipCommand {
+    Meet(SocketAddr),
+    Shutdown,
+}
+
+/// State shared by the handle, the supervisor and the runs.
+pub(super) struct GossipState {
+    pub(super) cluster: String,
+    pub(super) node: NodeId,
+    pub(super) interval: Duration,
+    pub(super) signer: Signer,
+    pub(super) link: Arc<TransportState>,
+    pub(super) view: watch::Sender<Arc<PeerView>>,
+    pub(super) republished: Notify,
+    pub(super) directory: Option<DirectoryKeys>,
+    pub(super) address: SocketAddr,
+    /// Whether this node gossips. Otherwise it polls members.
+    pub(super) speaks: watch::Sender<bool>,
+    pub(super) post: tokio::sync::Mutex<mpsc::Receiver<PollMessage>>,
+    pub(super) clients: Mutex<Clients>,
+    pub(super) invited: Mutex<Invited>,
+    /// Whether members invite this node, or do not answer it.
+    pub(super) told: Mutex<Told>,
+    pub(super) knowledge: Mutex<Knowledge>,
+    pub(super) published: Mutex<Option<Published>>,
+}
+
+impl GossipState {
+    pub(super) fn knowledge(&self) -> MutexGuard<'_, Knowledge> {
+        lock(&self.knowledge)
+    }
+
+    pub(super) fn published(&self) -> Option<Published> {
+        lock(&self.published).clone()
+    }
+
+    pub(super) fn clients(&self) -> MutexGuard<'_, Clients> {
+        lock(&self.clients)
+    }
+
+    pub(super) fn invited(&self) -> MutexGuard<'_, Invited> {
+        lock(&self.invited)
+    }
+
+    /// Records whether members invite this node, and returns whether that changed.
+    pub(super) fn set_invited(&self, invited: bool) -> bool {
+        std::mem::replace(&mut lock(&self.told).invited, invited) != invited
+    }
+
+    /// Records whether polls go unanswered, as with members of the first release. Returns whether that
+    /// changed.
+    pub(super) fn set_unanswered(&self, unanswered: bool) -> bool {
+        std::mem::replace(&mut lock(&self.told).unanswered, unanswered) != unanswered
+    }
+
+    /// Publishes the current view to readers, if it has changed.
+    pub(super) fn show(&self) {
+        // Take one lock at a time, because `publish` takes them in the other order.
+        let own = self.published().map(|own| own.claim);
+        let (mut view, members) = {
+            let knowledge = self.knowledge();
+            (knowledge.view(), knowledge.members())
+        };
+        let members: Vec<Arc<Claim>> = members.into_iter().map(|member| member.claim).chain(own).collect();
+        self.clients().join(&mut view, &self.node, &members);
+        let told = *lock(&self.told);
+        (view.invited, view.unanswered) = (told.invited, told.unanswered);
+        view.asks = !*self.speaks.borrow();
+        view.retired = self.link.is_retired();
+        self.view.send_if_modified(|shown| {
+            view.counters = shown.counters;
+            let same = **shown == view;
+            if !same {
+                view.counters = *self.link.counters();
+                *shown = Arc::new(std::mem::take(&mut view));
+            }
+            !same
+        });
+    }
+}
+
+#[derive(Clone, Copy, Default)]
+pub(super) struct Told {
+    invited: bool,
+    unanswered: bool,
+}
+
+/// One run of gossiping or polling.
+pub(crate) struct Run {
+    pub(crate) shared: Arc<GossipState>,
+    pub(crate) listen: SocketAddr,
+    pub(crate) generation: u64,
+    pub(crate) dice: u64,
+}
+
+/// Why a run ended.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Ended {
+    #[error("chitchat did not start: {0:#}")]
+    NotStarted(anyhow::Error),
+    #[error("chitchat ended: {0:#}")]
+    Chitchat(anyhow::Error),
+    #[error("chitchat ended")]
+    Silently,
+    #[error("it was asked to end")]
+    Asked,
+    #[error("it switches between gossiping and polling")]
+    Turned,
+    #[error("a member has exhausted this node's version counter")]
+    Poisoned,
+}
