@@ -4,6 +4,7 @@
 
 use crate::{backup, config, gossip, host, k3s, ledger};
 
+pub(crate) mod checks;
 #[cfg(test)]
 mod seeds;
 #[cfg(test)]
@@ -45,17 +46,3 @@ pub const TARGETS: &[Target] = &[
     target("snapshot", 32 * KIB, 32 * MIB, 300, backup::snapshot::fuzz),
     target("host-journal", 8 * KIB, 16 * MIB, 2_000, host::fuzz),
 ];
-
-/// Checks that a message is a single line of limited length.
-pub(crate) fn check_line(line: &str, longest: usize) {
-    assert!(!line.chars().any(char::is_control), "not one line: {line:?}");
-    assert!(line.chars().count() <= longest, "{} characters: {line:?}", line.chars().count());
-}
-
-/// Checks that a message quotes no word of the input that is long enough to be a secret.
-pub(crate) fn check_quotes_nothing(said: &str, input: &str) {
-    let is_part = |c: char| c.is_ascii_alphanumeric() || "+/=_-".contains(c);
-    for word in input.split(|c| !is_part(c)).filter(|word| word.len() >= 16) {
-        assert!(!said.contains(word), "{said:?} quotes {word:?}");
-    }
-}

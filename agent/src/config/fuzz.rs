@@ -8,7 +8,7 @@ use super::keys::Key;
 use super::merge::{Fragment, Merged};
 use super::show;
 use super::sources::fragment;
-use crate::fuzz::check_line;
+use crate::fuzz::checks::check_line;
 use crate::identity::GroupToken;
 use crate::types::Secret;
 

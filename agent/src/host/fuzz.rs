@@ -1,7 +1,7 @@
 //! The fuzz target for the host journal: see `crate::fuzz`.
 
 use super::journal::Journal;
-use crate::fuzz::check_line;
+use crate::fuzz::checks::check_line;
 
 /// Fuzzes the text of a journal. Rewriting it must keep its meaning.
 pub(crate) fn host_journal(data: &[u8]) {

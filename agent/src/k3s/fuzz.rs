@@ -16,7 +16,7 @@ use super::{K3sRole, kube};
 use crate::config::{can_be_flag, is_flag};
 use crate::edge::http::HttpResponse;
 use crate::edge::systemd::parse_show;
-use crate::fuzz::{check_line, check_quotes_nothing};
+use crate::fuzz::checks::{check_line, check_quotes_nothing};
 use crate::types::{Known, NodeReady, Secret};
 
 const CANARY: &str = "canary-0123456789abcdef";

@@ -1,7 +1,7 @@
 //! The fuzz target for the ledger: see `crate::fuzz`.
 
 use super::*;
-use crate::fuzz::{check_line, check_quotes_nothing};
+use crate::fuzz::checks::{check_line, check_quotes_nothing};
 
 /// The first byte selects whether the rest is the whole file, or the inner text, which then gets a correct
 /// checksum.
