@@ -185,14 +185,10 @@ async fn perform<M: Machine>(
     row: &str,
     act: &HostAct,
 ) -> Result<StepOutcome, HostError> {
-    let Some(change) = Change::of(act) else { return Ok(StepOutcome::AlreadySo) };
-    match change_state(machine.tree(), &change) {
-        ChangeState::Before => {}
-        other => return Ok(unchanged(Some(other), Some(&change))),
-    }
-    if is_ours(journal, &change) {
-        return Ok(put_back(machine, &change).await);
-    }
+    let change = match new_change(machine, journal, act).await {
+        Ok(change) => change,
+        Err(outcome) => return Ok(outcome),
+    };
     if let Change::File { path, after: Some(_), .. } = &change {
         for directory in missing_parents(machine.tree(), path) {
             let made = perform_one(machine, journal, row, Change::Directory { path: directory }).await?;
@@ -202,6 +198,24 @@ async fn perform<M: Machine>(
         }
     }
     perform_one(machine, journal, row, change).await
+}
+
+/// The change of an act that needs a new entry in the journal. Any other act ends here, with its outcome.
+async fn new_change<M: Machine>(
+    machine: &mut M,
+    journal: &JournalFile,
+    act: &HostAct,
+) -> Result<Change, StepOutcome> {
+    let change = Change::of(act).ok_or(StepOutcome::AlreadySo)?;
+    Err(match change_state(machine.tree(), &change) {
+        ChangeState::Before if is_ours(journal, &change) => put_back(machine, &change).await,
+        ChangeState::Before => return Ok(change),
+        ChangeState::After => StepOutcome::AlreadySo,
+        ChangeState::Foreign => {
+            StepOutcome::ChangedByOthers(format!("{change} changed since it was looked at"))
+        }
+        ChangeState::Unknown(cause) => StepOutcome::Failed(cause),
+    })
 }
 
 /// Whether the journal has this change already, and somebody else undid it. Its first entry has the state
@@ -235,44 +249,26 @@ async fn perform_group<M: Machine>(
 ) -> Result<Vec<StepReport>, HostError> {
     let mut judged = Vec::new();
     let mut intents = Vec::new();
-    let mut n = journal.journal.next();
     for step in steps {
-        let change = Change::of(&step.act);
-        match (change.as_ref().map(|change| change_state(machine.tree(), change)), change) {
-            (Some(ChangeState::Before), Some(change)) if is_ours(journal, &change) => {
-                judged.push((step, Err(put_back(machine, &change).await)));
-            }
-            (Some(ChangeState::Before), Some(change)) => {
-                intents.push(JournalRecord::Intent { n, row: step.row.to_owned(), change: change.clone() });
-                judged.push((step, Ok((n, change))));
-                n += 1;
-            }
-            (change_state, change) => judged.push((step, Err(unchanged(change_state, change.as_ref())))),
+        let n = journal.journal.next() + intents.len() as u64;
+        let change = new_change(machine, journal, &step.act).await;
+        if let Ok(change) = &change {
+            intents.push(JournalRecord::Intent { n, row: step.row.to_owned(), change: change.clone() });
         }
+        judged.push((step, n, change));
     }
     if !intents.is_empty() {
         journal.write_all(machine, intents, true)?;
     }
     let mut reports = Vec::new();
-    for (step, judged) in judged {
-        let outcome = match judged {
-            Ok((n, change)) => make_and_check(machine, journal, n, change).await?,
+    for (step, n, change) in judged {
+        let outcome = match change {
+            Ok(change) => make_and_check(machine, journal, n, change).await?,
             Err(outcome) => outcome,
         };
         reports.push(report(step, outcome));
     }
     Ok(reports)
-}
-
-/// The outcome of a change that the current state makes unnecessary or impossible.
-fn unchanged(change_state: Option<ChangeState>, change: Option<&Change>) -> StepOutcome {
-    match (change_state, change) {
-        (Some(ChangeState::Foreign), Some(change)) => {
-            StepOutcome::ChangedByOthers(format!("{change} changed since it was looked at"))
-        }
-        (Some(ChangeState::Unknown(cause)), _) => StepOutcome::Failed(cause),
-        _ => StepOutcome::AlreadySo,
-    }
 }
 
 /// Makes one change between its two journal records.
@@ -310,13 +306,10 @@ async fn make_and_check<M: Machine>(
         (ChangeState::Before, Err(error)) => {
             journal.write(machine, JournalRecord::Undone { n })?;
             let cause = chain(&error);
-            let meaning = match change {
-                Change::Module { .. } => kernel::refusal(&cause),
-                _ => None,
-            };
-            Ok(StepOutcome::Failed(
-                meaning.map_or_else(|| cause.clone(), |meaning| format!("{cause}; {meaning}")),
-            ))
+            Ok(StepOutcome::Failed(match (&change, kernel::refusal(&cause)) {
+                (Change::Module { .. }, Some(meaning)) => format!("{cause}; {meaning}"),
+                _ => cause,
+            }))
         }
         (ChangeState::Before, Ok(())) => {
             journal.write(machine, JournalRecord::Undone { n })?;

@@ -4,6 +4,8 @@
 use std::path::Path;
 use std::time::Duration;
 
+use anyhow::Context;
+
 use crate::edge::clock::{Discipline, discipline};
 use crate::edge::{exec, fs};
 use crate::types::Known;
@@ -28,7 +30,7 @@ pub async fn clock() -> Known<Discipline> {
         Err(error) => return unknown(format!("{refused}; this program's path: {error}")),
     };
     match exec::run("systemd-run", &outside(&program), QUERY_TIMEOUT).await {
-        Ok(said) => parse(&said.stdout).map_or_else(unknown, Known::Yes),
+        Ok(said) => parse(&said.stdout).map_or_else(|error| unknown(format!("{error:#}")), Known::Yes),
         Err(error) => unknown(format!("{refused}; outside the sandbox: {error}")),
     }
 }
@@ -51,8 +53,8 @@ fn outside(program: &str) -> Vec<&str> {
 }
 
 /// Parses the output of `muster clock`.
-fn parse(text: &str) -> Result<Discipline, String> {
-    serde_json::from_str(text).map_err(|error| format!("an answer that is none: {error}"))
+fn parse(text: &str) -> anyhow::Result<Discipline> {
+    serde_json::from_str(text).context("an answer that is none")
 }
 
 #[cfg(test)]
@@ -63,9 +65,9 @@ mod tests {
     fn what_the_other_process_prints_is_what_was_asked() {
         let seen = Discipline { synchronised: true, offset_micros: 1_234 };
         let printed = serde_json::to_string(&seen).unwrap();
-        assert_eq!(parse(&(printed + "\n")), Ok(seen));
+        assert_eq!(parse(&(printed + "\n")).unwrap(), seen);
         for bad in ["", "{}", "muster: what?", "{\"synchronised\":true,\"offset_micros\":-1}"] {
-            assert!(parse(bad).unwrap_err().starts_with("an answer that is none"), "{bad}");
+            assert!(parse(bad).unwrap_err().to_string().starts_with("an answer that is none"), "{bad}");
         }
     }
 

@@ -5,7 +5,7 @@ use std::fmt::Write;
 use serde::Serialize;
 
 use crate::gossip::WantedRole;
-use crate::host::table::blocks;
+use crate::host::table::finding_line;
 use crate::host::{
     Examined, HostFacts, HostFinding, HostPlan, HostVerdict, HostWanted, RowState, fitness, plan,
 };
@@ -198,41 +198,30 @@ fn push_advice(text: &mut String, advice: &str) {
 /// that are met.
 pub fn render_diagnosis(diagnosis: &Diagnosis, verbose: bool) -> String {
     let mut text = String::new();
-    push_wrapped(
-        &mut text,
-        "",
-        "",
-        match diagnosis.fit {
-            _ if diagnosis.is_open() => {
-                "An ordinary user cannot see whether this machine can run k3s. Run it as root: sudo muster doctor\n"
-            }
-            Fit::Neither if diagnosis.balances => {
-                "This machine cannot be a balancer yet, for the reasons below.\n"
-            }
-            _ if diagnosis.balances => "This machine can be a balancer. It needs no k3s.\n",
-            Fit::Server => "This machine can run k3s as a server or as an agent.\n",
-            Fit::Agent => "This machine can run k3s as an agent, but not as a server.\n",
-            Fit::Neither
-                if diagnosis.worst.as_ref().is_some_and(|worst| worst.verdict == HostVerdict::Unknown) =>
-            {
-                "Muster cannot tell whether this machine can run k3s, for the reasons below.\n"
-            }
-            Fit::Neither => "This machine cannot run k3s yet, for the reasons below.\n",
-        },
-    );
+    let verdict = match diagnosis.fit {
+        _ if diagnosis.is_open() => {
+            "An ordinary user cannot see whether this machine can run k3s. Run it as root: sudo muster doctor"
+        }
+        Fit::Neither if diagnosis.balances => "This machine cannot be a balancer yet, for the reasons below.",
+        _ if diagnosis.balances => "This machine can be a balancer. It needs no k3s.",
+        Fit::Server => "This machine can run k3s as a server or as an agent.",
+        Fit::Agent => "This machine can run k3s as an agent, but not as a server.",
+        Fit::Neither
+            if diagnosis.worst.as_ref().is_some_and(|worst| worst.verdict == HostVerdict::Unknown) =>
+        {
+            "Muster cannot tell whether this machine can run k3s, for the reasons below."
+        }
+        Fit::Neither => "This machine cannot run k3s yet, for the reasons below.",
+    };
+    push_wrapped(&mut text, "", "", verdict);
     push_wrapped(&mut text, "Address: ", "  ", &diagnosis.address);
     if let Some(class) = diagnosis.class.filter(|_| verbose && !diagnosis.balances) {
         let _ =
             writeln!(text, "Fitness as a server: {class} (3 is best). Fitter machines become servers first.");
     }
     for (index, finding) in diagnosis.findings.iter().enumerate() {
-        let stops = match blocks(finding.blocks) {
-            "" => String::new(),
-            what => format!(" [stops this host from {what}]"),
-        };
-        let detail = format!("{}: {}{stops}", finding.row, finding.why.detail);
         text.push('\n');
-        push_wrapped(&mut text, &format!("{:>3}. ", index + 1), FINDING_INDENT, &detail);
+        push_wrapped(&mut text, &format!("{:>3}. ", index + 1), FINDING_INDENT, &finding_line(finding));
         push_advice(&mut text, &finding.why.next);
     }
     // The results for peers are shown in any case, because `--peer` asks for them.

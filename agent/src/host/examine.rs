@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
+use anyhow::{Context, anyhow};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -14,12 +15,11 @@ use crate::edge::{clock, fs};
 use crate::host::facts::examined::{
     CertificateSeen, Examined, PathSeen, PeerAnswer, PortAnswer, parse_validity,
 };
-use crate::host::{HostFacts, HostFinding, HostVerdict, HostWanted, Scope, Tree, measure, plan, probe_with};
+use crate::host::{
+    HostFacts, HostFinding, HostVerdict, HostWanted, PEER_PORTS, Scope, Tree, measure, plan, probe_with,
+};
 use crate::profile::Blocks;
 use crate::types::{Known, Why, try_known};
-
-/// The TCP ports that k3s's nodes need to reach on each other.
-pub const PEER_PORTS: [u16; 4] = [6443, 2379, 2380, 10250];
 
 /// A peer to probe.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,11 +31,11 @@ pub struct ProbeTarget {
 }
 
 impl std::str::FromStr for ProbeTarget {
-    type Err = String;
+    type Err = anyhow::Error;
 
     /// `ADDR`, `ADDR:PORT`, `[V6]`, `[V6]:PORT`, `V6`, `NAME`, `NAME:PORT`.
-    fn from_str(text: &str) -> Result<Self, String> {
-        let bad = || format!("{text:?} is not an address or name, with or without a port");
+    fn from_str(text: &str) -> anyhow::Result<Self> {
+        let bad = || anyhow!("{text:?} is not an address or name, with or without a port");
         let port = |text: &str| text.parse().ok().filter(|port| *port != 0).ok_or_else(bad);
         let (host, port) = match text.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
             Some((host, "")) => (host, None),
@@ -111,63 +111,52 @@ fn obstacles(facts: &HostFacts, wanted: &HostWanted) -> Obstacles {
 
 /// Tests all ports of all peers in parallel. Takes a few seconds at most, even if many are silent.
 pub async fn check_ports(peers: &[ProbeTarget]) -> Vec<PeerAnswer> {
-    let mut tasks = JoinSet::new();
-    let all = peers.iter().flat_map(|peer| {
-        let ports = peer.port.map_or_else(|| PEER_PORTS.to_vec(), |port| vec![port]);
-        ports.into_iter().map(move |port| (peer.host.clone(), port))
-    });
-    for (at, (host, port)) in all.enumerate() {
-        tasks.spawn(async move {
-            let answer = check_port(&host, port).await;
-            (at, PeerAnswer { peer: host, port, answer })
-        });
+    let mut checks = Vec::new();
+    for target in peers {
+        for port in target.port.map_or_else(|| PEER_PORTS.to_vec(), |port| vec![port]) {
+            let peer = target.host.clone();
+            checks.push(async move { PeerAnswer { answer: check_port(&peer, port).await, peer, port } });
+        }
     }
-    let mut answers = tasks.join_all().await;
-    answers.sort_by_key(|(at, _)| *at);
-    answers.into_iter().map(|(_, answer)| answer).collect()
+    in_parallel(checks).await
 }
 
 /// Measures the largest packet that reaches each peer, in parallel. Takes about 5 s at most.
 pub async fn paths(peers: &[String]) -> Vec<PathSeen> {
-    let mut tasks = JoinSet::new();
-    for (at, peer) in peers.iter().cloned().enumerate() {
-        tasks.spawn(async move {
-            let mtu = path_mtu(&peer).await;
-            (at, PathSeen { peer, mtu })
+    let measure = |peer: String| async move {
+        let mtu = path_mtu(&peer).await.unwrap_or_else(|error| PathMtu {
+            bytes: Known::unknown("the packets that get there", error.to_string()),
+            own: None,
+            silent: false,
         });
-    }
-    let mut seen = tasks.join_all().await;
-    seen.sort_by_key(|(at, _)| *at);
-    seen.into_iter().map(|(_, seen)| seen).collect()
+        PathSeen { peer, mtu }
+    };
+    in_parallel(peers.iter().cloned().map(measure).collect()).await
 }
 
-async fn path_mtu(host: &str) -> PathMtu {
-    let unknown = |cause: String| PathMtu {
-        bytes: Known::unknown("the packets that get there", cause),
-        own: None,
-        silent: false,
-    };
+/// Runs all tasks at once, and returns their results in the same order.
+async fn in_parallel<T: Send + 'static>(tasks: Vec<impl Future<Output = T> + Send + 'static>) -> Vec<T> {
+    let numbered = tasks.into_iter().enumerate().map(|(at, task)| async move { (at, task.await) });
+    let mut results = numbered.collect::<JoinSet<_>>().join_all().await;
+    results.sort_by_key(|(at, _)| *at);
+    results.into_iter().map(|(_, result)| result).collect()
+}
+
+async fn resolve(host: &str, port: u16) -> anyhow::Result<SocketAddr> {
+    let found = timeout(CONNECT_TIMEOUT, lookup_host((host, port))).await;
+    found.context("its name was not resolved in time")??.next().context("its name has no address")
+}
+
+async fn path_mtu(host: &str) -> anyhow::Result<PathMtu> {
     // The measurement uses its own port.
-    let address = match timeout(CONNECT_TIMEOUT, lookup_host((host, 0))).await {
-        Err(_) => return unknown("its name was not resolved in time".to_owned()),
-        Ok(Err(error)) => return unknown(error.to_string()),
-        Ok(Ok(mut found)) => match found.next() {
-            Some(address) => address.ip(),
-            None => return unknown("its name has no address".to_owned()),
-        },
-    };
-    let measured = tokio::task::spawn_blocking(move || path::measure(address)).await;
-    measured.unwrap_or_else(|error| unknown(error.to_string()))
+    let address = resolve(host, 0).await?.ip();
+    Ok(tokio::task::spawn_blocking(move || path::measure(address)).await?)
 }
 
 async fn check_port(host: &str, port: u16) -> PortAnswer {
-    let address: SocketAddr = match timeout(CONNECT_TIMEOUT, lookup_host((host, port))).await {
-        Err(_) => return PortAnswer::Unreachable("its name was not resolved in time".to_owned()),
-        Ok(Err(error)) => return PortAnswer::Unreachable(error.to_string()),
-        Ok(Ok(mut found)) => match found.next() {
-            Some(address) => address,
-            None => return PortAnswer::Unreachable("its name has no address".to_owned()),
-        },
+    let address = match resolve(host, port).await {
+        Ok(address) => address,
+        Err(error) => return PortAnswer::Unreachable(error.to_string()),
     };
     match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
         Err(_) => PortAnswer::Silent,
@@ -203,7 +192,7 @@ pub(crate) fn certificates(data_dir: &Path) -> Known<Vec<CertificateSeen>> {
                     Ok((begins, ends)) => {
                         seen.push(CertificateSeen { path: path.display().to_string(), begins, ends });
                     }
-                    Err(cause) => return unknown(cause),
+                    Err(error) => return unknown(error.to_string()),
                 },
                 // The file is being replaced.
                 Ok(None) => {}
@@ -230,7 +219,7 @@ mod tests {
             ("node2.example", "node2.example", None),
             ("node2:1", "node2", Some(1)),
         ] {
-            assert_eq!(text.parse(), Ok(ProbeTarget { host: host.to_owned(), port }), "{text}");
+            assert_eq!(text.parse().ok(), Some(ProbeTarget { host: host.to_owned(), port }), "{text}");
         }
         for text in
             ["", ":6443", "node2:", "node2:0", "node2:65536", "[fd00::5", "[fd00::5]x", "a b", "-x", "a/b"]

@@ -10,9 +10,30 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::host::machine::Reload;
 use crate::host::{FIREWALLD_FILES, FSTAB, FileFacts, FileState, HostAct};
 use crate::profile::{LOGIND_FILE, Manager, NETWORK_MANAGER_FILE, Package};
+
+/// Programs that must reload their files after a change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Reload {
+    /// systemd and its generators.
+    Units,
+    NetworkManager,
+    Firewalld,
+    Logind,
+}
+
+impl fmt::Display for Reload {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Reload::Units => "systemd",
+            Reload::NetworkManager => "NetworkManager",
+            Reload::Firewalld => "firewalld",
+            Reload::Logind => "logind",
+        })
+    }
+}
 
 /// One change of the host, with everything needed to undo it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,9 +43,7 @@ pub enum Change {
     File {
         /// Absolute path on the host.
         path: String,
-        /// The state before the change.
         before: Option<FileState>,
-        /// The state after the change.
         after: Option<FileState>,
     },
     /// A directory that was made.
@@ -41,24 +60,14 @@ pub enum Change {
     /// A module that was loaded.
     Module { name: String },
     /// A package that was installed.
-    Package {
-        /// The purpose of the change.
-        package: Package,
-        manager: Manager,
-    },
+    Package { package: Package, manager: Manager },
     /// A rule that was added to ufw.
     Ufw {
         /// As `ufw allow` takes it.
         rule: String,
     },
     /// A sysctl that was set.
-    Sysctl {
-        key: String,
-        /// The value it had.
-        before: String,
-        /// The value it was given.
-        after: String,
-    },
+    Sysctl { key: String, before: String, after: String },
 }
 
 impl Change {
@@ -236,7 +245,7 @@ impl Journal {
         Ok(journal)
     }
 
-    /// Adds a record.
+    /// Adds a record. Fails with the number of a change that the journal does not have.
     pub fn add(&mut self, record: JournalRecord) -> Result<(), u64> {
         self.records += 1;
         match record {
@@ -304,17 +313,14 @@ impl Journal {
     /// The shortest text with the same meaning.
     pub fn rewritten(&mut self) -> Result<String, serde_json::Error> {
         let mut text: String = self.newer.iter().map(|line| format!("{line}\n")).collect();
-        let mut records = 0;
         for entry in self.entries.values() {
             let JournalEntry { n, row, change, done } = entry.clone();
             text += &match self.texts.get(&n) {
                 Some(written) => format!("{written}\n"),
                 None => line(&JournalRecord::Intent { n, row, change })?,
             };
-            records += 1;
             if done {
                 text += &line(&JournalRecord::Done { n })?;
-                records += 1;
             }
         }
         // In the rewritten text every done change needs its reload again, so cancel the reloads that are not
@@ -327,19 +333,16 @@ impl Journal {
             .collect();
         for what in again.difference(&self.owed) {
             text += &line(&JournalRecord::Reloaded { what: *what })?;
-            records += 1;
         }
         for what in self.owed.difference(&again) {
             text += &line(&JournalRecord::Owed { what: *what })?;
-            records += 1;
         }
         self.torn = false;
-        self.records = records;
+        self.records = text.matches('\n').count() - self.newer.len();
         Ok(text)
     }
 }
 
-/// A record as a line.
 pub fn line(record: &JournalRecord) -> Result<String, serde_json::Error> {
     serde_json::to_string(record).map(|text| text + "\n")
 }

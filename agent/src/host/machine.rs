@@ -10,41 +10,16 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
 use crate::edge::{exec, fs};
 use crate::host::facts::sysctl::key_path;
-use crate::host::{FileState, HostError, JOURNAL_NAME, Scope, Tree};
+use crate::host::{FileState, HostError, JOURNAL_NAME, Reload, Scope, Tree};
 use crate::profile::Manager;
 use crate::types::Known;
-
-/// Programs that must reload their files after a change.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Reload {
-    /// systemd and its generators.
-    Units,
-    NetworkManager,
-    Firewalld,
-    Logind,
-}
-
-impl std::fmt::Display for Reload {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            Reload::Units => "systemd",
-            Reload::NetworkManager => "NetworkManager",
-            Reload::Firewalld => "firewalld",
-            Reload::Logind => "logind",
-        })
-    }
-}
 
 /// A host that can be changed. The same tests run on a real one (an image) and on one with scripted faults.
 pub trait Machine: Send {
     /// The host's files, including `/proc` on a running host.
     fn tree(&self) -> &Tree;
-    /// Running machine or image.
     fn scope(&self) -> Scope;
     /// The journal's text; absent when there is none.
     fn journal(&self) -> Known<String>;
@@ -55,29 +30,16 @@ pub trait Machine: Send {
     fn journal_append(&mut self, lines: &str, synced: bool) -> Result<(), HostError>;
     /// Replaces the journal, or removes it.
     fn journal_replace(&mut self, text: Option<&str>) -> Result<(), HostError>;
-    /// Keeps other processes from changing the host until [`Machine::unlock`].
-    ///
-    /// # Errors
-    /// When another process holds the lock.
+    /// Keeps other processes from changing the host until [`Machine::unlock`]. Fails if one holds the lock.
     fn lock(&mut self) -> Result<(), HostError>;
-    /// Releases the lock.
     fn unlock(&mut self);
     /// Writes or removes a file or link.
-    ///
-    /// # Errors
-    /// As [`Tree::put`].
     fn put(&mut self, path: &str, state: Option<&FileState>) -> Result<(), HostError>;
     /// Removes the temporary file that an interrupted [`Machine::put`] to this path left behind.
-    ///
-    /// # Errors
-    /// When it remains.
     fn sweep(&mut self, path: &str) -> Result<(), HostError>;
     /// Makes one directory, mode 0755.
     fn make_directory(&mut self, path: &str) -> Result<(), HostError>;
     /// Removes an empty directory.
-    ///
-    /// # Errors
-    /// When it remains, for example because it is not empty.
     fn remove_directory(&mut self, path: &str) -> Result<(), HostError>;
     /// Sets a sysctl of the running kernel.
     fn set_sysctl(&mut self, key: &str, value: &str) -> Result<(), HostError>;
@@ -89,7 +51,6 @@ pub trait Machine: Send {
     fn load_module(&mut self, name: &str) -> impl Future<Output = Result<(), HostError>> + Send;
     /// Unloads an unused module.
     fn unload_module(&mut self, name: &str) -> impl Future<Output = Result<(), HostError>> + Send;
-    /// Installs a package.
     fn install(&mut self, manager: Manager, name: &str)
     -> impl Future<Output = Result<(), HostError>> + Send;
     /// Removes a package, but not its dependencies.
@@ -116,22 +77,23 @@ pub struct LocalMachine {
 impl LocalMachine {
     /// The running machine, with its state directory.
     pub fn live(state_dir: &Path) -> Self {
-        Self::new(Path::new("/"), Scope::Live, state_dir.to_owned())
+        Self {
+            tree: Tree::new(Path::new("/")),
+            scope: Scope::Live,
+            state_dir: state_dir.to_owned(),
+            lock: None,
+        }
     }
 
     /// An image mounted at `root`; the journal goes into the image, below the same state directory.
     pub fn image(root: &Path, state_dir: &Path) -> Self {
-        let inside = root.join(state_dir.strip_prefix("/").unwrap_or(state_dir));
-        Self::new(root, Scope::Image, inside)
+        let state_dir = root.join(state_dir.strip_prefix("/").unwrap_or(state_dir));
+        Self { tree: Tree::new(root), scope: Scope::Image, state_dir, lock: None }
     }
 
     /// The running machine for `/`, an image for any other root.
     pub fn at(root: &Path, state_dir: &Path) -> Self {
         if root == Path::new("/") { Self::live(state_dir) } else { Self::image(root, state_dir) }
-    }
-
-    fn new(root: &Path, scope: Scope, state_dir: PathBuf) -> Self {
-        Self { tree: Tree::new(root), scope, state_dir, lock: None }
     }
 
     /// Runs a tool of the distribution, outside the agent's sandbox where systemd runs: package managers
@@ -263,17 +225,13 @@ impl Machine for LocalMachine {
     }
 
     async fn load_module(&mut self, name: &str) -> Result<(), HostError> {
-        match exec::run("modprobe", &["--", name], MODPROBE_TIMEOUT).await {
-            Ok(_) => Ok(()),
-            Err(source) => Err(HostError::Module { way: "load", name: name.to_owned(), source }),
-        }
+        let done = exec::run("modprobe", &["--", name], MODPROBE_TIMEOUT).await;
+        done.map(drop).map_err(|source| HostError::Module { way: "load", name: name.to_owned(), source })
     }
 
     async fn unload_module(&mut self, name: &str) -> Result<(), HostError> {
-        match exec::run("modprobe", &["-r", "--", name], MODPROBE_TIMEOUT).await {
-            Ok(_) => Ok(()),
-            Err(source) => Err(HostError::Module { way: "take out", name: name.to_owned(), source }),
-        }
+        let done = exec::run("modprobe", &["-r", "--", name], MODPROBE_TIMEOUT).await;
+        done.map(drop).map_err(|source| HostError::Module { way: "take out", name: name.to_owned(), source })
     }
 
     async fn install(&mut self, manager: Manager, name: &str) -> Result<(), HostError> {
@@ -293,12 +251,12 @@ impl Machine for LocalMachine {
     }
 
     async fn ufw(&mut self, allow: bool, rule: &str) -> Result<(), HostError> {
-        let mut line = vec!["ufw".to_owned()];
-        line.extend(if allow { vec![] } else { vec!["delete".to_owned()] });
-        line.extend(["allow".to_owned()].into_iter().chain(rule.split(' ').map(ToOwned::to_owned)));
-        if allow {
-            line.extend(["comment".to_owned(), "muster".to_owned()]);
-        }
+        let line = if allow {
+            format!("ufw allow {rule} comment muster")
+        } else {
+            format!("ufw delete allow {rule}")
+        };
+        let line: Vec<String> = line.split(' ').map(ToOwned::to_owned).collect();
         let done = self.outside(&line, SYSTEMCTL_TIMEOUT).await;
         done.map_err(|source| HostError::Tool { what: format!("let ufw take the rule {rule}"), source })
     }

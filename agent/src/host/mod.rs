@@ -2,7 +2,7 @@
 //! the changes.
 //!
 //! ```text
-//! probe(root) --> HostFacts --> plan(facts, wanted) --> HostPlan { rows, steps, findings }
+//! probe(tree) --> HostFacts --> plan(facts, wanted) --> HostPlan { rows, steps, findings }
 //!                                  ^ pure                  |
 //!                                  |                       v
 //!                         profile::ROWS (data)    apply: journal, change, journal
@@ -44,10 +44,6 @@ mod tree;
 mod upkeep;
 
 #[cfg(test)]
-mod bad_input_tests;
-#[cfg(test)]
-mod boot_tests;
-#[cfg(test)]
 pub(crate) mod testing;
 #[cfg(test)]
 mod tests;
@@ -58,7 +54,7 @@ pub use content::{Content, FileState};
 pub use doctor::{Diagnosis, Fit, Identity, diagnose, render_diagnosis};
 pub use error::HostError;
 pub(crate) use examine::certificates;
-pub use examine::{Obstacles, PEER_PORTS, ProbeTarget, before_start, check_ports, examine, paths};
+pub use examine::{Obstacles, ProbeTarget, before_start, check_ports, examine, paths};
 pub use facts::examined::{fitness, shortcomings};
 pub use facts::{
     ActiveSwap, CertificateSeen, Cgroups, Examined, FileFacts, HostFacts, HostUnit, InitLimits, Link,
@@ -66,13 +62,13 @@ pub use facts::{
 };
 #[cfg(any(test, fuzzing))]
 pub(crate) use fuzz::host_journal as fuzz;
-pub use journal::{Change, Journal, JournalEntry, JournalError, JournalRecord};
+pub use journal::{Change, Journal, JournalEntry, JournalError, JournalRecord, Reload};
 pub use k3s_options::K3sOptions;
-pub use machine::{LocalMachine, Machine, Reload};
+pub use machine::{LocalMachine, Machine};
 pub use measure::{Measured, class, measure};
 pub use plan::{HostAct, HostFinding, HostPlan, HostStep, HostVerdict, HostWanted, RowState, narrow, plan};
-pub use ports::{HELD_BY_K3S, OpenPorts, PORTS, Port, document_ports};
-pub use probe::{container, k3s_process, name_owners, probe, probe_as, probe_with};
+pub use ports::{HELD_BY_K3S, OpenPorts, PEER_PORTS, PORTS, Port, document_ports};
+pub use probe::{container, k3s_process, name_owners, probe_as, probe_with};
 pub use release::release_to_install;
 pub use revert::revert;
 pub use space::measure_space;

@@ -4,6 +4,17 @@
 //! Steps depend only on known facts: if a fact becomes unknown, no step is added. A row that cannot be judged
 //! is reported as unknown, and blocks the same as a missing one.
 
+/// Like `?`, for a row: borrows a fact as an `Option`, or returns an unknown row if it could not be read.
+macro_rules! try_fact {
+    ($fact:expr) => {
+        match &$fact {
+            Known::Yes(value) => Some(value),
+            Known::Absent => None,
+            Known::Unknown(unread) => return RowResult::unknown(unread).into(),
+        }
+    };
+}
+
 mod checks;
 mod firewall;
 mod forwarding;
@@ -151,11 +162,7 @@ impl HostWanted {
             networks: ClusterNetworks::of(settings),
             gossip_port: (!agent_runs).then_some(settings.gossip_port),
             node_address_given: !settings.node_ips.is_empty() || settings.interface.is_some(),
-            no_address: None,
-            foreign: None,
-            aside: None,
             data_dir: Some(settings.k3s.data_dir.clone()),
-            unprivileged: false,
             node_name_given: settings.node_name.is_some()
                 || users_config(&paths).is_some_and(|file| file.node_name.is_some()),
             k3s_version: settings.k3s.version.clone(),
@@ -163,15 +170,12 @@ impl HostWanted {
             options,
             limits: settings.host.limits,
             interface: settings.interface.clone(),
-            counts: None,
-            voters: None,
             modules,
             ipv6: settings.k3s.cluster_cidr.contains(':') || settings.node_ips.iter().any(IpAddr::is_ipv6),
             packages,
             opening: Some(OpenPorts::of(settings, balances)),
             open_firewall: settings.host.open_firewall,
-            shared: Vec::new(),
-            misconfigured: None,
+            ..Self::default()
         }
     }
 }
@@ -249,6 +253,16 @@ impl HostPlan {
     }
 }
 
+/// The minor and patch numbers of a version such as `v1.33.1+k3s1`.
+fn minor_and_patch(version: &str) -> Option<(u32, u32)> {
+    let mut numbers = version.strip_prefix('v').unwrap_or(version).strip_prefix("1.")?.split(['.', '+', '-']);
+    Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
+}
+
+fn minor(version: &str) -> Option<u32> {
+    Some(minor_and_patch(version)?.0)
+}
+
 /// A list in a sentence: four names, and how many more there are.
 fn few<T: AsRef<str>>(names: &[T]) -> String {
     const NAME_LIMIT: usize = 4;
@@ -289,22 +303,15 @@ impl RowResult {
 
     /// Not as wanted; Muster cannot fix it.
     fn missing(detail: impl Into<String>, next: impl Into<String>) -> Self {
-        let detail = detail.into();
-        Self {
-            verdict: HostVerdict::Missing,
-            findings: vec![(HostVerdict::Missing, detail.clone(), next.into())],
-            ..Self::ok(detail)
-        }
+        Self::with_finding(HostVerdict::Missing, detail.into(), next)
     }
 
     fn unknown(unread: &crate::types::Unread) -> Self {
-        let detail = unread.to_string();
-        let next = FIX_OR_SKIP.to_owned();
-        Self {
-            verdict: HostVerdict::Unknown,
-            findings: vec![(HostVerdict::Unknown, detail.clone(), next)],
-            ..Self::ok(detail)
-        }
+        Self::with_finding(HostVerdict::Unknown, unread.to_string(), FIX_OR_SKIP)
+    }
+
+    fn with_finding(verdict: HostVerdict, detail: String, next: impl Into<String>) -> Self {
+        Self { verdict, ..Self::ok(&detail) }.also(verdict, detail, next)
     }
 
     /// Adds a finding to the verdict.

@@ -13,7 +13,6 @@ pub struct Port {
     pub protocol: Protocol,
     /// First port; none for the configured gossip port.
     pub first: Option<u16>,
-    /// Last port.
     pub last: u16,
     /// The roles that need it.
     pub on: Applies,
@@ -51,6 +50,9 @@ pub const PORTS: &[Port] = &[
     gossip(Protocol::Udp, "Muster's gossip (`gossip-port`)"),
     gossip(Protocol::Tcp, "copies of backups (`gossip-port`)"),
 ];
+
+/// The TCP ports that k3s's nodes need to reach on each other.
+pub const PEER_PORTS: [u16; 4] = [6443, 2379, 2380, 10250];
 
 /// TCP ports on which k3s and its parts listen, loopback included. A program that holds one keeps k3s from
 /// starting.

@@ -5,6 +5,7 @@ mod live;
 mod services;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::path::Path;
 
 use crate::host::facts::{firewall, kernel, swap, sysctl};
@@ -16,14 +17,10 @@ use crate::profile::{LOGIND_FILE, MODULES_FILE, Manager, NETWORK_MANAGER_FILE, P
 use crate::types::{Known, try_known};
 
 pub use live::{container, k3s_process};
-pub(super) use live::{default_route, effect_seen, forwarding as switches, is_bridge_of_pods, routes};
+pub(super) use live::{
+    default_route, effect_seen, forwarding as switches, is_bridge_of_pods, routes, sysctl_value,
+};
 use services::{enabled, is_openrc, multipath_spares_disks, nftables_drops, saved_iptables};
-
-/// Reads the running machine for `/`, and the files of an image for any other root.
-pub fn probe(root: &Path) -> HostFacts {
-    let scope = if root == Path::new("/") { Scope::Live } else { Scope::Image };
-    probe_as(&Tree::new(root), scope)
-}
 
 /// Reads a tree as a machine or as an image: a captured machine has its `/proc` in the tree.
 pub fn probe_as(tree: &Tree, scope: Scope) -> HostFacts {
@@ -159,13 +156,13 @@ fn any_there(tree: &Tree, paths: &[&str]) -> Known<()> {
     unread.map_or(Known::Absent, Known::Unknown)
 }
 
-/// Parses a text. An error of the parser makes the fact unknown.
-fn parsed<T>(
-    text: Known<String>,
-    what: &'static str,
-    parse: impl FnOnce(&str) -> Result<T, String>,
+/// Reads and parses a file. An error of the parser makes the fact unknown.
+fn parsed<T, E: Display>(
+    tree: &Tree,
+    path: &'static str,
+    parse: impl FnOnce(&str) -> Result<T, E>,
 ) -> Known<T> {
-    text.and_then(|text| Known::of_result(what, parse(&text)))
+    tree.text(path).and_then(|text| Known::of_result(path, parse(&text)))
 }
 
 /// Whether a directory must be searched. An image's `/run` is unused, and if `/lib` is a link to `/usr/lib`,

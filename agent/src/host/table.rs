@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use crate::host::{HostAct, HostPlan, HostVerdict, Scope, StepOutcome, StepReport};
+use crate::host::{HostAct, HostFinding, HostPlan, HostVerdict, Scope, StepOutcome, StepReport};
 use crate::profile::{Applies, Blocks, Level, Need, ROWS};
 use crate::types::columns;
 
@@ -13,11 +13,19 @@ fn level(level: Level) -> &'static str {
     }
 }
 
-pub(super) fn blocks(blocks: Blocks) -> &'static str {
+fn blocks(blocks: Blocks) -> &'static str {
     match blocks {
         Blocks::Nothing => "",
         Blocks::Server => "being a server",
         Blocks::Everything => "running k3s",
+    }
+}
+
+/// A finding without its advice.
+pub(super) fn finding_line(finding: &HostFinding) -> String {
+    match blocks(finding.blocks) {
+        "" => format!("{}: {}", finding.row, finding.why.detail),
+        what => format!("{}: {} [stops this host from {what}]", finding.row, finding.why.detail),
     }
 }
 
@@ -56,11 +64,7 @@ pub fn render_table(plan: &HostPlan) -> String {
     if !plan.findings.is_empty() {
         let _ = writeln!(text, "\nLeft to you:");
         for finding in &plan.findings {
-            let stops = match blocks(finding.blocks) {
-                "" => String::new(),
-                what => format!(" [stops this host from {what}]"),
-            };
-            let _ = writeln!(text, "  {}: {}{stops}: {}", finding.row, finding.why.detail, finding.why.next);
+            let _ = writeln!(text, "  {}: {}", finding_line(finding), finding.why.next);
         }
     }
     let _ = match plan.steps.len() {

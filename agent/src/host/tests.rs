@@ -1,6 +1,9 @@
 //! The whole cycle over captured hosts: golden plans, nothing left after apply, identity after revert, every
 //! crash point.
 
+mod bad_input;
+mod boot;
+
 use std::path::Path;
 
 use proptest::prelude::*;

@@ -79,11 +79,7 @@ impl Tree {
 
     /// [`Tree::read`] as a [`Known`] value.
     pub fn known(&self, path: &str) -> Known<FileState> {
-        match self.read(path) {
-            Ok(Some(kept)) => Known::Yes(kept),
-            Ok(None) => Known::Absent,
-            Err(error) => Known::unknown(path.to_owned(), first_cause(&error)),
-        }
+        observed(path, self.read(path))
     }
 
     /// Reads the text at a path, following links that stay inside. A link to `/dev/null` is an empty text. A
@@ -91,38 +87,28 @@ impl Tree {
     /// unreadable.
     pub fn text(&self, path: &str) -> Known<String> {
         match self.inside(path) {
-            Ok(Some(at)) => match fs::read(&at) {
-                Ok(Some(bytes)) => Known::Yes(String::from_utf8_lossy(&bytes).into_owned()),
-                Ok(None) => Known::Absent,
-                Err(error) => Known::unknown(path.to_owned(), error.io().to_string()),
-            },
-            Ok(None) => Known::Absent,
             Err(HostError::Outside { .. }) if matches!(self.read(path), Ok(Some(kept)) if kept.masks()) => {
                 Known::Yes(String::new())
             }
-            Err(error) => Known::unknown(path.to_owned(), first_cause(&error)),
+            inside => observed(path, inside).and_then(|at| match fs::read(&at) {
+                Ok(Some(bytes)) => Known::Yes(String::from_utf8_lossy(&bytes).into_owned()),
+                Ok(None) => Known::Absent,
+                Err(error) => Known::unknown(path.to_owned(), error.io().to_string()),
+            }),
         }
     }
 
     /// Whether a path exists, with links followed as far as they stay inside.
     pub fn there(&self, path: &str) -> Known<()> {
-        match self.inside(path) {
-            Ok(Some(at)) => fs::known_there(&at),
-            Ok(None) => Known::Absent,
-            Err(error) => Known::unknown(path.to_owned(), first_cause(&error)),
-        }
+        observed(path, self.inside(path)).and_then(|at| fs::known_there(&at))
     }
 
     /// Names in a directory, links to it followed as far as they stay inside.
     pub fn names(&self, path: &str) -> Known<Vec<String>> {
-        match self.inside(path) {
-            Ok(Some(at)) => match fs::known_names(&at) {
-                Known::Unknown(unread) => Known::unknown(path.to_owned(), unread.cause),
-                known => known,
-            },
-            Ok(None) => Known::Absent,
-            Err(error) => Known::unknown(path.to_owned(), first_cause(&error)),
-        }
+        observed(path, self.inside(path)).and_then(|at| match fs::known_names(&at) {
+            Known::Unknown(unread) => Known::unknown(path.to_owned(), unread.cause),
+            known => known,
+        })
     }
 
     /// Follows all links of a path within the tree. For a missing path, follows those of its nearest existing
@@ -186,9 +172,6 @@ impl Tree {
 
     /// Removes the temporary file that [`Tree::put`] left next to this path when its process died. The lock
     /// of the host ensures that no other process writes there.
-    ///
-    /// # Errors
-    /// When the directory cannot be listed, or a temporary file remains.
     pub fn sweep(&self, path: &str) -> Result<(), HostError> {
         let at = self.at(path)?;
         let Some(directory) = at.parent() else { return Ok(()) };
@@ -208,6 +191,13 @@ impl Tree {
             }
         }
         Ok(())
+    }
+}
+
+fn observed<T>(path: &str, result: Result<Option<T>, HostError>) -> Known<T> {
+    match result {
+        Ok(value) => value.map_or(Known::Absent, Known::Yes),
+        Err(error) => Known::unknown(path.to_owned(), first_cause(&error)),
     }
 }
 

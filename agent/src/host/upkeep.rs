@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use crate::edge::net::netif::routes::RouteTable;
 use crate::host::facts::swap::parse_swaps;
-use crate::host::facts::sysctl::{key_path, plain};
-use crate::host::probe::{default_route, routes, switches};
+use crate::host::facts::sysctl::plain;
+use crate::host::probe::{default_route, routes, switches, sysctl_value};
 use crate::host::{HostError, HostWanted, Machine, StepOutcome, StepReport, Tree, apply, plan, probe_with};
 use crate::profile::{FORWARDING, IPV6_FORWARDING, Level, ROWS, Row, RowKind, Wish, row};
 use crate::types::{Known, Why};
@@ -147,8 +147,8 @@ fn switched_off(tree: &Tree, wanted: &HostWanted) -> BTreeSet<&'static str> {
     let asked = |row: &&Row| is_watched(row) && wanted.asks(row) && !wanted.skip.contains(row.name);
     let is_off = |row: &&Row| match row.kind {
         RowKind::Sysctl(key, Wish::Exactly(wish)) => {
-            let value = tree.text(&format!("/proc/sys/{}", key_path(key)));
-            value.yes().is_some_and(|value| plain(value) != wish) || is_closed(key, tree, wanted)
+            sysctl_value(tree, key).yes().is_some_and(|value| plain(value) != wish)
+                || is_closed(key, tree, wanted)
         }
         RowKind::Swap => tree
             .text("/proc/swaps")

@@ -65,7 +65,6 @@ pub enum Need {
     K3sDoesIt,
     /// The kubelet's default, which it sets itself unless `protect-kernel-defaults` makes it refuse instead.
     Kubelet,
-    /// Muster needs it.
     Muster,
     /// Advice of operators and documentation; k3s runs without it.
     Advice,
@@ -75,7 +74,6 @@ pub enum Need {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Applies {
-    /// Every node.
     Every,
     /// Nodes that may become servers.
     Server,
@@ -113,7 +111,6 @@ pub enum Effect {
 /// The value a sysctl should have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wish {
-    /// Exactly this one.
     Exactly(&'static str),
     /// This number or more: a larger one, wherever it comes from, is left alone.
     AtLeast(u64),
@@ -246,11 +243,8 @@ pub struct Row {
     pub name: &'static str,
     /// The subject, which decides how the row is probed, changed and reverted.
     pub kind: RowKind,
-    /// Needed or wished.
     pub level: Level,
-    /// The component that needs it.
     pub need: Need,
-    /// The roles that the row applies to.
     pub applies: Applies,
     /// The roles that are ruled out while the row is unmet.
     pub blocks: Blocks,

@@ -1,5 +1,6 @@
 //! Facts that take longer than reading files: measurements, peers, certificates.
 
+use anyhow::Context;
 use serde::Serialize;
 use x509_parser::pem::Pem;
 
@@ -79,18 +80,20 @@ pub struct CertificateSeen {
 }
 
 /// The validity of the first certificate of a PEM file, in seconds since 1970.
-pub fn parse_validity(pem: &[u8]) -> Result<(i64, i64), String> {
-    let block = Pem::iter_from_buffer(pem).next().ok_or("it holds no certificate")?;
-    let block = block.map_err(|error| error.to_string())?;
-    let certificate = block.parse_x509().map_err(|error| error.to_string())?;
+pub fn parse_validity(pem: &[u8]) -> anyhow::Result<(i64, i64)> {
+    let block = Pem::iter_from_buffer(pem).next().context("it holds no certificate")??;
+    let certificate = block.parse_x509()?;
     let validity = certificate.validity();
     Ok((validity.not_before.timestamp(), validity.not_after.timestamp()))
 }
 
+/// The measured value in words, or how it misses its limit and the advice.
+pub(in crate::host) type WithinLimit = Result<String, (String, &'static str)>;
+
 /// The limits that a machine misses: row, measured value, and what to do. An unknown value misses no limit.
 pub fn shortcomings(examined: &Examined, limits: &Limits) -> Vec<Why> {
     let mut all = Vec::new();
-    let mut put = |row: &str, judged: Result<String, (String, &'static str)>| {
+    let mut put = |row: &str, judged: WithinLimit| {
         if let Err((detail, next)) = judged {
             all.push(Why::named(format!("host.{row}"), detail, next));
         }
@@ -114,10 +117,7 @@ pub fn fitness(examined: &Examined, limits: &Limits) -> Option<u8> {
     Some(if shortcomings(examined, limits).is_empty() { class } else { 0 })
 }
 
-pub(in crate::host) fn latency(
-    measured: &Measured,
-    limits: &Limits,
-) -> Result<String, (String, &'static str)> {
+pub(in crate::host) fn latency(measured: &Measured, limits: &Limits) -> WithinLimit {
     let micros = measured.fdatasync_p99_micros;
     let seen = format!(
         "P99 of fdatasync {}.{} ms over {} writes",
@@ -134,11 +134,7 @@ pub(in crate::host) fn latency(
     ))
 }
 
-pub(in crate::host) fn free_space(
-    free_mib: u64,
-    largest: &[String],
-    limits: &Limits,
-) -> Result<String, (String, &'static str)> {
+pub(in crate::host) fn free_space(free_mib: u64, largest: &[String], limits: &Limits) -> WithinLimit {
     if free_mib >= limits.min_disk_free_mib {
         return Ok(format!("{free_mib} MiB free"));
     }
@@ -150,7 +146,7 @@ pub(in crate::host) fn free_space(
     ))
 }
 
-pub(in crate::host) fn offset(clock: Discipline, limits: &Limits) -> Result<String, (String, &'static str)> {
+pub(in crate::host) fn offset(clock: Discipline, limits: &Limits) -> WithinLimit {
     if !clock.synchronised {
         // The offset is unknown: see time.sync.
         return Ok("not synchronised, so no offset is known".to_owned());
@@ -225,7 +221,7 @@ mod tests {
         made.not_after = rcgen::date_time_ymd(2025, 1, 2);
         let key = rcgen::KeyPair::generate().unwrap();
         let pem = made.self_signed(&key).unwrap().pem();
-        assert_eq!(parse_validity(pem.as_bytes()), Ok((1_704_153_600, 1_735_776_000)));
+        assert_eq!(parse_validity(pem.as_bytes()).unwrap(), (1_704_153_600, 1_735_776_000));
         assert!(parse_validity(b"nonsense").is_err());
         assert!(parse_validity(b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n").is_err());
     }

@@ -1,5 +1,6 @@
 //! The properties of interfaces, and the limits of the first process.
 
+use anyhow::Context;
 use serde::Serialize;
 
 use crate::types::Known;
@@ -25,16 +26,17 @@ pub struct InitLimits {
 }
 
 /// Parses `/proc/1/limits` and `/proc/1/status`.
-pub fn parse_init_limits(limits: &str, status: &str) -> Result<InitLimits, String> {
+pub fn parse_init_limits(limits: &str, status: &str) -> anyhow::Result<InitLimits> {
     let line = limits.lines().find_map(|line| line.strip_prefix("Max open files"));
-    let hard = line.and_then(|line| line.split_whitespace().nth(1)).ok_or("it has no line on open files")?;
+    let hard =
+        line.and_then(|line| line.split_whitespace().nth(1)).context("it has no line on open files")?;
     let open_files = match hard {
         "unlimited" => None,
-        number => Some(number.parse().map_err(|_| format!("{number:?} is not a number of open files"))?),
+        number => Some(number.parse().with_context(|| format!("{number:?} is not a number of open files"))?),
     };
     let line = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
     let capabilities = line.and_then(|line| u64::from_str_radix(line.trim(), 16).ok());
-    let capabilities = capabilities.ok_or("/proc/1/status has no capabilities")?;
+    let capabilities = capabilities.context("/proc/1/status has no capabilities")?;
     // CAP_SYS_RESOURCE is bit 24.
     Ok(InitLimits { open_files, may_raise: capabilities & (1 << 24) != 0 })
 }
@@ -49,8 +51,8 @@ mod tests {
                       Max processes             unlimited            unlimited            processes \n\
                       Max open files            1024                 20000                files     \n";
         let status = "Name:\tsystemd\nCapEff:\t000001fffeffffff\n";
-        let seen = parse_init_limits(limits, status);
-        assert_eq!(seen, Ok(InitLimits { open_files: Some(20_000), may_raise: false }));
+        let seen = parse_init_limits(limits, status).unwrap();
+        assert_eq!(seen, InitLimits { open_files: Some(20_000), may_raise: false });
         let full = parse_init_limits(limits, "CapEff:\t000001ffffffffff\n").unwrap();
         assert!(full.may_raise);
         assert!(parse_init_limits("", status).is_err());

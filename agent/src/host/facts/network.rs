@@ -2,6 +2,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use anyhow::anyhow;
+
 use crate::profile::Protocol;
 
 /// A listening socket.
@@ -18,14 +20,14 @@ pub struct Listener {
 }
 
 /// Parses the listening sockets in `/proc/net/{tcp,tcp6,udp,udp6}`: listening TCP, unconnected UDP.
-pub fn parse_sockets(text: &str, protocol: Protocol) -> Result<Vec<Listener>, String> {
+pub fn parse_sockets(text: &str, protocol: Protocol) -> anyhow::Result<Vec<Listener>> {
     let wanted_state = match protocol {
         Protocol::Tcp => "0A",
         Protocol::Udp => "07",
     };
     let mut listeners = Vec::new();
     for line in text.lines().skip(1).filter(|line| !line.trim().is_empty()) {
-        let bad = || format!("not a line of /proc/net/{{tcp,udp}}: {line:?}");
+        let bad = || anyhow!("not a line of /proc/net/{{tcp,udp}}: {line:?}");
         let fields: Vec<&str> = line.split_whitespace().collect();
         let (Some(local), Some(state)) = (fields.get(1), fields.get(3)) else { return Err(bad()) };
         if *state != wanted_state {

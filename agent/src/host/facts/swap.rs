@@ -2,6 +2,8 @@
 
 use std::borrow::Cow;
 
+use anyhow::Context;
+
 use crate::edge::fs::mounts::unescaped;
 use crate::host::FileState;
 use crate::types::Known;
@@ -19,27 +21,16 @@ pub struct ActiveSwap {
 }
 
 /// Parses `/proc/swaps`. Columns are right for every kernel since 2.6; an area is never skipped silently.
-pub fn parse_swaps(text: &str) -> Result<Vec<ActiveSwap>, String> {
-    let mut swaps = Vec::new();
-    for line in text.lines().skip(1).filter(|line| !line.trim().is_empty()) {
-        let fields: Vec<&str> = line.split_whitespace().collect();
-        let area = match fields.as_slice() {
-            [path, kind, size, used, priority] => {
-                size.parse().ok().zip(used.parse().ok()).zip(priority.parse().ok()).map(
-                    |((size_kib, used_kib), priority)| ActiveSwap {
-                        path: unescape(path),
-                        kind: (*kind).to_owned(),
-                        size_kib,
-                        used_kib,
-                        priority,
-                    },
-                )
-            }
-            _ => None,
+pub fn parse_swaps(text: &str) -> anyhow::Result<Vec<ActiveSwap>> {
+    let area = |line: &str| {
+        let [path, kind, size, used, priority] = line.split_whitespace().collect::<Vec<_>>()[..] else {
+            return None;
         };
-        swaps.push(area.ok_or_else(|| format!("not a line of /proc/swaps: {line:?}"))?);
-    }
-    Ok(swaps)
+        let (size_kib, used_kib, priority) = (size.parse().ok()?, used.parse().ok()?, priority.parse().ok()?);
+        Some(ActiveSwap { path: unescape(path), kind: kind.to_owned(), size_kib, used_kib, priority })
+    };
+    let lines = text.lines().skip(1).filter(|line| !line.trim().is_empty());
+    lines.map(|line| area(line).with_context(|| format!("not a line of /proc/swaps: {line:?}"))).collect()
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

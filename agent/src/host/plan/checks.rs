@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use super::{AS_ROOT, HostVerdict, HostWanted, RowResult, machine, measured, networks, runtime};
+use super::{
+    AS_ROOT, HostVerdict, HostWanted, RowResult, machine, measured, minor, minor_and_patch, networks, runtime,
+};
 use crate::host::facts::network::reaches_pods;
 use crate::host::{
     ADD_A_ROUTE, Cgroups, FileFacts, HostFacts, Listener, LiveFacts, NAME_THE_NODE, unfit_name,
@@ -18,75 +20,64 @@ const EARLIEST_CLOCK: i64 = 315_532_800;
 const CONTROLLERS: [&str; 4] = ["cpu", "cpuset", "memory", "pids"];
 
 pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostWanted) -> Option<RowResult> {
-    let files = &facts.files;
+    // An image has no live facts, and so none of the rows that need them.
+    let (files, live) = (&facts.files, facts.live.as_ref());
+    let reported = |(detail, next): &(String, &str)| RowResult::missing(detail, *next);
+    let memory = |live: &LiveFacts, least| {
+        number(&live.memory_kib.as_ref().map(|kib| kib / 1024), least, "MiB of memory")
+    };
     match check {
-        Check::NmCloudSetup => return nm_cloud_setup(files),
-        Check::Multipath => return runtime::multipath(files, wanted),
-        Check::MachineId => return unique(machine::machine_id(facts), Rule::MachineIdShared, wanted),
-        Check::Configuration => return measured::configuration(wanted),
-        Check::OddServers => return measured::odd_servers(wanted),
-        _ => {}
-    }
-    let live = facts.live.as_ref()?;
-    match check {
-        Check::OtherK3s => other_k3s(live, wanted),
-        Check::NodeAddress => {
-            let (detail, next) = wanted.no_address.as_ref()?;
-            Some(RowResult::missing(detail.clone(), *next))
-        }
-        Check::FloatingAddress => {
-            let (detail, next) = wanted.foreign.as_ref()?;
-            Some(RowResult::missing(detail.clone(), *next))
-        }
-        Check::Discarded => wanted.aside.as_ref().map(|aside| {
+        Check::NmCloudSetup => nm_cloud_setup(files),
+        Check::Multipath => runtime::multipath(files, wanted),
+        Check::MachineId => unique(machine::machine_id(facts), Rule::MachineIdShared, wanted),
+        Check::Configuration => measured::configuration(wanted),
+        Check::OddServers => measured::odd_servers(wanted),
+        Check::OtherK3s => other_k3s(live?, wanted),
+        Check::NodeAddress => live.and(wanted.no_address.as_ref()).map(reported),
+        Check::FloatingAddress => live.and(wanted.foreign.as_ref()).map(reported),
+        Check::Discarded => live.and(wanted.aside.as_ref()).map(|aside| {
             RowResult::missing(
                 format!("data that was moved aside takes {aside}"),
                 "muster discarded lists it; muster discarded --remove --yes removes all but the newest",
             )
         }),
-        Check::Executable => Some(executable(live, wanted)),
-        Check::Snapshotter => runtime::snapshotter(live, wanted),
-        Check::ContainerdTemplate => runtime::containerd_template(live, wanted),
-        Check::Programs => programs(live, wanted),
-        Check::KernelMessages => kernel_messages(live, wanted),
-        Check::DefaultRoute => Some(default_route(live, wanted)),
-        Check::NetworkOverlap => networks::overlap(live, wanted),
-        Check::NetworkRoutes => networks::routes(live, wanted),
-        Check::HostName => Some(host_name(live, wanted)),
-        Check::Memory(least) => {
-            Some(number(&live.memory_kib.clone().map(|kib| kib / 1024), least, "MiB of memory"))
-        }
-        Check::ServerMemory => {
-            let seen = live.memory_kib.clone().map(|kib| kib / 1024);
-            Some(number(&seen, wanted.limits.min_memory_mib, "MiB of memory"))
-        }
+        Check::Executable => Some(executable(live?, wanted)),
+        Check::Snapshotter => runtime::snapshotter(live?, wanted),
+        Check::ContainerdTemplate => runtime::containerd_template(live?, wanted),
+        Check::Programs => programs(live?, wanted),
+        Check::KernelMessages => kernel_messages(live?, wanted),
+        Check::DefaultRoute => Some(default_route(live?, wanted)),
+        Check::NetworkOverlap => networks::overlap(live?, wanted),
+        Check::NetworkRoutes => networks::routes(live?, wanted),
+        Check::HostName => Some(host_name(live?, wanted)),
+        Check::Memory(least) => Some(memory(live?, least)),
+        Check::ServerMemory => Some(memory(live?, wanted.limits.min_memory_mib)),
         Check::Processors(least) => {
-            Some(number(&live.cpus.clone().map(u64::from), u64::from(least), "processors online"))
+            Some(number(&live?.cpus.clone().map(u64::from), u64::from(least), "processors online"))
         }
-        Check::Clock => Some(clock(live)),
-        Check::CgroupControllers => Some(controllers(live)),
-        Check::CgroupVersion => Some(cgroup_version(live, wanted)),
-        Check::Vxlan => vxlan(files, live, wanted),
-        Check::FlannelInterface => networks::flannel_interface(live, wanted),
+        Check::Clock => Some(clock(live?)),
+        Check::CgroupControllers => Some(controllers(live?)),
+        Check::CgroupVersion => Some(cgroup_version(live?, wanted)),
+        Check::Vxlan => vxlan(files, live?, wanted),
+        Check::FlannelInterface => networks::flannel_interface(live?, wanted),
         Check::AnyLoadable(names) => {
             let next = "install the distribution's extra modules package, or a kernel that has one of them";
-            Some(loadable(names, files, live, next))
+            Some(loadable(names, files, live?, next))
         }
         // If another k3s holds several ports, that is reported once.
-        Check::Port(protocol, port) => {
-            (!wanted.k3s_runs && live.k3s.yes().is_none()).then(|| free(protocol, port, live, wanted))
-        }
-        Check::GossipPort => wanted.gossip_port.map(|port| free(Protocol::Udp, port, live, wanted)),
-        Check::RouterAdvertisements => advertisements(live),
-        Check::ReversePath => reverse_path(live, wanted),
-        Check::NameServers => name_servers(live, wanted),
-        Check::Selinux => selinux(files, live),
-        Check::AppArmor => apparmor(files, live),
-        Check::OpenFiles => machine::open_files(live),
-        Check::Mtu => machine::mtu(live, wanted),
-        Check::ProductUuid => unique(machine::product_uuid(live), Rule::ProductUuidShared, wanted),
+        Check::Port(..) if wanted.k3s_runs || live?.k3s.yes().is_some() => None,
+        Check::Port(protocol, port) => Some(free(protocol, port, live?, wanted)),
+        Check::GossipPort => Some(free(Protocol::Udp, wanted.gossip_port?, live?, wanted)),
+        Check::RouterAdvertisements => advertisements(live?),
+        Check::ReversePath => reverse_path(live?, wanted),
+        Check::NameServers => name_servers(live?, wanted),
+        Check::Selinux => selinux(files, live?),
+        Check::AppArmor => apparmor(files, live?),
+        Check::OpenFiles => machine::open_files(live?),
+        Check::Mtu => machine::mtu(live?, wanted),
+        Check::ProductUuid => unique(machine::product_uuid(live?), Rule::ProductUuidShared, wanted),
         Check::HardwareAddress => {
-            unique(machine::hardware_address(live, wanted), Rule::HardwareAddressShared, wanted)
+            unique(machine::hardware_address(live?, wanted), Rule::HardwareAddressShared, wanted)
         }
         Check::DiskLatency
         | Check::DiskFree
@@ -94,12 +85,7 @@ pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostWanted) -> Opt
         | Check::TimeOffset
         | Check::Certificates
         | Check::PathMtu
-        | Check::Peers(_) => measured::judge(check, facts.examined.as_ref()?, live, wanted),
-        Check::NmCloudSetup
-        | Check::Multipath
-        | Check::MachineId
-        | Check::Configuration
-        | Check::OddServers => None,
+        | Check::Peers(_) => measured::judge(check, facts.examined.as_ref()?, live?, wanted),
     }
 }
 
@@ -116,39 +102,33 @@ fn other_k3s(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
     if wanted.k3s_runs {
         return None;
     }
-    match &live.k3s {
-        Known::Absent => None,
-        Known::Yes(process) => Some(RowResult::missing(
-            format!(
-                "k3s already runs here ({process}), and Muster has no record of it. Do not stop it: a cluster may depend on it. Muster \
+    let process = try_fact!(live.k3s)?;
+    Some(RowResult::missing(
+        format!(
+            "k3s already runs here ({process}), and Muster has no record of it. Do not stop it: a cluster may depend on it. Muster \
                  changes nothing on this machine"
-            ),
-            "leave this machine to its cluster, and switch Muster off here: systemctl disable --now muster. Muster takes over no k3s that \
+        ),
+        "leave this machine to its cluster, and switch Muster off here: systemctl disable --now muster. Muster takes over no k3s that \
              it did not install. If it did install this one and lost its state directory, put that back as it was last: k3s's unit asks \
              Muster before each start",
-        )),
-        Known::Unknown(unread) => Some(RowResult::unknown(unread)),
-    }
+    ))
 }
 
 fn executable(live: &LiveFacts, wanted: &HostWanted) -> RowResult {
     let place = wanted.data_dir.as_deref().unwrap_or(Path::new("/var/lib/rancher/k3s")).display();
-    match &live.noexec {
-        Known::Absent => RowResult::ok("k3s can run its programs"),
-        Known::Yes(mount) => RowResult::missing(
-            format!("{mount} is mounted with noexec, and k3s runs its programs from {place}"),
-            // A member's data stays where it is.
-            if wanted.k3s_runs {
-                format!("mount {mount} without noexec (/etc/fstab)")
-            } else {
-                format!(
-                    "mount {mount} without noexec (/etc/fstab), give {place} a file system of its own, or set k3s.data-dir to \
-                     another place"
-                )
-            },
-        ),
-        Known::Unknown(unread) => RowResult::unknown(unread),
-    }
+    let Some(mount) = try_fact!(live.noexec) else { return RowResult::ok("k3s can run its programs") };
+    let remount = format!("mount {mount} without noexec (/etc/fstab)");
+    // A member's data stays where it is.
+    let next = match wanted.k3s_runs {
+        true => remount,
+        false => {
+            format!("{remount}, give {place} a file system of its own, or set k3s.data-dir to another place")
+        }
+    };
+    RowResult::missing(
+        format!("{mount} is mounted with noexec, and k3s runs its programs from {place}"),
+        next,
+    )
 }
 
 /// A member's program stays where it is.
@@ -237,16 +217,15 @@ fn clock(live: &LiveFacts) -> RowResult {
 }
 
 fn controllers(live: &LiveFacts) -> RowResult {
-    let (version, seen) = match &live.cgroups {
-        Known::Yes(Cgroups::V2(seen)) => (2, seen),
-        Known::Yes(Cgroups::V1(seen)) => (1, seen),
-        Known::Absent => {
+    let (version, seen) = match try_fact!(live.cgroups) {
+        Some(Cgroups::V2(seen)) => (2, seen),
+        Some(Cgroups::V1(seen)) => (1, seen),
+        None => {
             return RowResult::missing(
                 "this kernel has no control groups",
                 "boot a kernel with control groups",
             );
         }
-        Known::Unknown(unread) => return RowResult::unknown(unread),
     };
     let lacking: Vec<&str> = CONTROLLERS.into_iter().filter(|name| !seen.contains(*name)).collect();
     if lacking.is_empty() {
@@ -277,17 +256,6 @@ fn cgroup_version(live: &LiveFacts, wanted: &HostWanted) -> RowResult {
     }
 }
 
-/// The minor number of `v1.33.1+k3s1`.
-pub(super) fn minor(version: &str) -> Option<u32> {
-    Some(numbers(version)?.0)
-}
-
-/// The minor and patch numbers of such a version.
-fn numbers(version: &str) -> Option<(u32, u32)> {
-    let mut numbers = version.strip_prefix('v').unwrap_or(version).split(['.', '+', '-']);
-    (numbers.next()? == "1").then(|| Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?)))?
-}
-
 /// With flannel's default backend, k3s exits on a kernel without VXLAN.
 fn vxlan(files: &FileFacts, live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
     if !matches!(wanted.flannel_backend.as_str(), "" | "vxlan") {
@@ -309,19 +277,11 @@ fn loadable(names: &[&str], files: &FileFacts, live: &LiveFacts, next: &str) -> 
         let set = set.yes()?;
         names.iter().find(|name| set.contains(**name)).copied()
     };
-    // The name matters only if there are several.
-    let said = |name: &str, how: &str| match names {
-        [_] => RowResult::ok(how),
-        _ => RowResult::ok(format!("{name}: {how}")),
-    };
-    if let Some(name) = found(&live.loaded) {
-        return said(name, "loaded");
-    }
-    if let Some(name) = found(&files.builtin) {
-        return said(name, "built in");
-    }
-    if let Some(name) = found(&files.loadable) {
-        return said(name, "loaded on demand");
+    let places =
+        [(&live.loaded, "loaded"), (&files.builtin, "built in"), (&files.loadable, "loaded on demand")];
+    if let Some((name, how)) = places.into_iter().find_map(|(set, how)| Some((found(set)?, how))) {
+        // The name matters only if there are several.
+        return RowResult::ok(if names.len() == 1 { how.to_owned() } else { format!("{name}: {how}") });
     }
     match (&files.loadable, &live.loaded) {
         (Known::Yes(_), Known::Yes(_)) => {
@@ -336,18 +296,10 @@ fn loadable(names: &[&str], files: &FileFacts, live: &LiveFacts, next: &str) -> 
 }
 
 fn free(protocol: Protocol, port: u16, live: &LiveFacts, wanted: &HostWanted) -> RowResult {
-    let listeners = match &live.listeners {
-        Known::Yes(listeners) => listeners.as_slice(),
-        Known::Absent => &[],
-        Known::Unknown(unread) => return RowResult::unknown(unread),
-    };
-    let word = match protocol {
-        Protocol::Tcp => "TCP",
-        Protocol::Udp => "UDP",
-    };
+    let mut listeners = try_fact!(live.listeners).into_iter().flatten();
     let holds = |listener: &&Listener| listener.protocol == protocol && listener.port == port;
-    let Some(listener) = listeners.iter().find(holds) else { return RowResult::ok("free") };
-    let taken = format!("{word} port {port} is in use on {}", listener.address);
+    let Some(listener) = listeners.find(holds) else { return RowResult::ok("free") };
+    let taken = format!("{} port {port} is in use on {}", protocol.word().to_uppercase(), listener.address);
     match &listener.owner {
         Some(owner) => RowResult::missing(
             format!("{taken} by `{owner}`"),
@@ -356,8 +308,7 @@ fn free(protocol: Protocol, port: u16, live: &LiveFacts, wanted: &HostWanted) ->
         // An ordinary user cannot see which process it is. It may be k3s itself.
         None if wanted.unprivileged => {
             let detail = format!("{taken}, and an ordinary user cannot see by which program");
-            let findings = vec![(HostVerdict::Unknown, detail.clone(), AS_ROOT.to_owned())];
-            RowResult { verdict: HostVerdict::Unknown, findings, ..RowResult::ok(detail) }
+            RowResult::with_finding(HostVerdict::Unknown, detail, AS_ROOT)
         }
         None => RowResult::missing(
             format!("{taken} by another program"),
@@ -367,11 +318,7 @@ fn free(protocol: Protocol, port: u16, live: &LiveFacts, wanted: &HostWanted) ->
 }
 
 fn advertisements(live: &LiveFacts) -> Option<RowResult> {
-    let learned = match &live.advertised {
-        Known::Yes(learned) if !learned.is_empty() => learned,
-        Known::Yes(_) | Known::Absent => return None,
-        Known::Unknown(unread) => return Some(RowResult::unknown(unread)),
-    };
+    let learned = try_fact!(live.advertised).filter(|learned| !learned.is_empty())?;
     Some(match learned.iter().find(|(_, accept)| accept.trim() != "2") {
         None => RowResult::ok("accept_ra is 2"),
         Some((interface, accept)) => RowResult::missing(
@@ -388,13 +335,8 @@ fn advertisements(live: &LiveFacts) -> Option<RowResult> {
 /// 2 is loose.
 fn reverse_path(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
     let all = live.sysctls.get(LiveFacts::RP_FILTER)?;
-    let own = machine::interface(live, wanted);
-    let named = own.as_ref().map(|(name, _)| format!("net.ipv4.conf.{name}.rp_filter"));
-    let own = match own {
-        None => Known::Absent,
-        Some((_, Ok(link))) => link.rp_filter.clone(),
-        Some((_, Err(unread))) => Known::Unknown(unread),
-    };
+    let named = machine::interface_name(live, wanted).map(|name| format!("net.ipv4.conf.{name}.rp_filter"));
+    let own = machine::interface(live, wanted).and_then(|(_, link)| link.rp_filter.clone());
     // Loose is the highest value.
     if [all, &own].into_iter().any(|value| value.yes().is_some_and(|value| value == "2")) {
         return Some(RowResult::ok("loose"));
@@ -417,16 +359,10 @@ fn reverse_path(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
 }
 
 fn name_servers(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
-    let takes_clouds = numbers(&wanted.k3s_version).is_some_and(|version| version >= (33, 4));
-    let files = match &live.name_servers {
-        Known::Yes(files) if !files.is_empty() => files,
-        Known::Yes(_) | Known::Absent => {
-            return Some(RowResult::missing(
-                "there is no resolver file",
-                "add /etc/resolv.conf, or set resolv-conf for k3s",
-            ));
-        }
-        Known::Unknown(unread) => return Some(RowResult::unknown(unread)),
+    let takes_clouds = minor_and_patch(&wanted.k3s_version).is_some_and(|version| version >= (33, 4));
+    let Some(files) = try_fact!(live.name_servers).filter(|files| !files.is_empty()) else {
+        let next = "add /etc/resolv.conf, or set resolv-conf for k3s";
+        return Some(RowResult::missing("there is no resolver file", next));
     };
     // k3s takes the first file in which every server can be reached from a pod.
     let good = |servers: &Vec<String>| {
@@ -460,22 +396,17 @@ fn nm_cloud_setup(files: &FileFacts) -> Option<RowResult> {
 }
 
 fn selinux(files: &FileFacts, live: &LiveFacts) -> Option<RowResult> {
-    match &live.selinux {
-        Known::Absent => None,
-        Known::Yes(false) => Some(RowResult::ok("permissive")),
-        Known::Yes(true) => Some(match &files.selinux_policy {
-            Known::Yes(()) => RowResult::ok("enforcing, with the policy"),
-            Known::Absent => RowResult::missing(
-                "SELinux enforces and the k3s-selinux policy is not installed",
-                format!(
-                    "run: {}. Then write selinux = true under [k3s.server-config] and [k3s.agent-config] in muster.toml",
-                    install_policy(files)
-                ),
-            ),
-            Known::Unknown(unread) => RowResult::unknown(unread),
-        }),
-        Known::Unknown(unread) => Some(RowResult::unknown(unread)),
+    if !*try_fact!(live.selinux)? {
+        return Some(RowResult::ok("permissive"));
     }
+    if try_fact!(files.selinux_policy).is_some() {
+        return Some(RowResult::ok("enforcing, with the policy"));
+    }
+    let next = format!(
+        "run: {}. Then write selinux = true under [k3s.server-config] and [k3s.agent-config] in muster.toml",
+        install_policy(files)
+    );
+    Some(RowResult::missing("SELinux enforces and the k3s-selinux policy is not installed", next))
 }
 
 /// The command that installs k3s's policy on this system. On an image-based system it takes effect at the

@@ -3,7 +3,7 @@
 use ipnet::IpNet;
 
 use super::managed_file::managed_file;
-use super::{HostAct, HostWanted, RowResult};
+use super::{HostAct, HostVerdict, HostWanted, RowResult};
 use crate::host::facts::SavedRules;
 use crate::host::facts::iptables::ClosedChain;
 use crate::host::{FIREWALLD_FILES, HostFacts, OpenPorts, render};
@@ -13,27 +13,11 @@ use crate::types::Known;
 /// There is no row if no firewall starts, unless the settings ask to open one.
 pub(super) fn judge(facts: &HostFacts, wanted: &HostWanted) -> Option<RowResult> {
     let files = &facts.files;
-    let enabled = |unit: &str| match &files.enabled {
-        Known::Yes(enabled) => Ok(enabled.contains(unit)),
-        Known::Absent => Ok(false),
-        Known::Unknown(unread) => Err(unread),
-    };
-    let firewalld = match enabled("firewalld.service") {
-        Ok(firewalld) => firewalld,
-        Err(unread) => return Some(RowResult::unknown(unread)),
-    };
-    let ufw = match &files.ufw {
-        Known::Yes(()) => true,
-        Known::Absent => false,
-        Known::Unknown(unread) => return Some(RowResult::unknown(unread)),
-    };
-    let nftables: Vec<&str> = match &files.nftables_drops {
-        Known::Yes(drops) if enabled("nftables.service").is_ok_and(|enabled| enabled) => {
-            drops.iter().map(String::as_str).collect()
-        }
-        Known::Yes(_) | Known::Absent => Vec::new(),
-        Known::Unknown(unread) => return Some(RowResult::unknown(unread)),
-    };
+    let enabled = try_fact!(files.enabled);
+    let starts = |unit: &str| enabled.is_some_and(|enabled| enabled.contains(unit));
+    let (firewalld, ufw) = (starts("firewalld.service"), try_fact!(files.ufw).is_some());
+    let drops = try_fact!(files.nftables_drops).filter(|_| starts("nftables.service"));
+    let nftables: Vec<&str> = drops.into_iter().flatten().map(String::as_str).collect();
     let iptables: Vec<RowResult> = match &files.iptables {
         Known::Yes(saved) => saved.iter().filter_map(|rules| with_iptables(rules, wanted)).collect(),
         Known::Absent => Vec::new(),
@@ -44,60 +28,33 @@ pub(super) fn judge(facts: &HostFacts, wanted: &HostWanted) -> Option<RowResult>
             .open_firewall
             .then(|| RowResult::ok("nothing to open: neither ufw nor firewalld is on"));
     }
-    let mut judged = RowResult::ok("");
-    let mut said = Vec::new();
+    let mut parts = Vec::new();
     let opening = wanted.opening.as_ref();
-    match opening.filter(|_| wanted.open_firewall) {
-        Some(opening) => {
-            if firewalld {
-                let texts = render::firewalld_policies(opening);
-                for ((path, before), text) in FIREWALLD_FILES.iter().zip(&files.firewalld_policies).zip(texts)
-                {
-                    let one = match before {
-                        Known::Unknown(unread) => RowResult::unknown(unread),
-                        known => managed_file(path, known.yes(), Some(text), facts.owner, None),
-                    };
-                    add(&mut judged, &mut said, one);
-                }
-            }
-            if ufw {
-                add(&mut judged, &mut said, with_ufw(facts, &opening.ufw_rules()));
+    if let Some(opening) = opening.filter(|_| wanted.open_firewall) {
+        if firewalld {
+            let policies = FIREWALLD_FILES.iter().zip(&files.firewalld_policies);
+            for ((path, before), text) in policies.zip(render::firewalld_policies(opening)) {
+                parts.push(managed_file(path, before, Some(text), facts.owner, None));
             }
         }
-        None => {
-            let names: Vec<&str> = [(ufw, "ufw"), (firewalld, "firewalld")]
-                .into_iter()
-                .filter_map(|(on, name)| on.then_some(name))
-                .collect();
-            if !names.is_empty() {
-                let next = match opening {
-                    Some(opening) => {
-                        format!("host.firewall = \"open\", or allow by hand: {}", opening.describe())
-                    }
-                    None => {
-                        "allow the ports of docs/host.md and the networks of pods and services".to_owned()
-                    }
-                };
-                add(
-                    &mut judged,
-                    &mut said,
-                    RowResult::missing(format!("{} starts at boot", names.join(" and ")), next),
-                );
-            }
-        }
+        parts.extend(ufw.then(|| with_ufw(facts, &opening.ufw_rules())));
+    } else if ufw || firewalld {
+        let names: Vec<&str> =
+            ufw.then_some("ufw").into_iter().chain(firewalld.then_some("firewalld")).collect();
+        let next = match opening {
+            Some(opening) => format!("host.firewall = \"open\", or allow by hand: {}", opening.describe()),
+            None => "allow the ports of docs/host.md and the networks of pods and services".to_owned(),
+        };
+        parts.push(RowResult::missing(format!("{} starts at boot", names.join(" and ")), next));
     }
     if !nftables.is_empty() {
         // An accept in a table of ours would not overrule a drop in another.
         let ports = opening.map_or_else(|| "the ports of docs/host.md".to_owned(), OpenPorts::describe);
         let detail = format!("{} has a chain that drops what it does not know", nftables.join(" and "));
         let next = format!("accept there, by hand: {ports}");
-        add(&mut judged, &mut said, RowResult::missing(detail + cannot_open(wanted), next));
+        parts.push(RowResult::missing(detail + cannot_open(wanted), next));
     }
-    for one in iptables {
-        add(&mut judged, &mut said, one);
-    }
-    judged.detail = if said.is_empty() { "open for k3s".to_owned() } else { said.join("; ") };
-    Some(judged)
+    Some(merged(parts.into_iter().chain(iptables)))
 }
 
 /// The end of a finding about rules that Muster never changes, if the settings expect it to.
@@ -162,26 +119,27 @@ fn missing_rules(chain: &ClosedChain, opening: &OpenPorts, ipv6: bool) -> Vec<St
     lines
 }
 
-/// Merges one result into that of the row. The worse verdict counts.
-fn add(judged: &mut RowResult, said: &mut Vec<String>, one: RowResult) {
-    use super::HostVerdict;
-    if one.verdict != HostVerdict::Ok {
-        said.push(one.detail);
-        if judged.verdict != HostVerdict::Unknown {
-            judged.verdict = one.verdict;
+/// Merges the results of all firewalls into that of the row. The worst verdict counts.
+fn merged(parts: impl Iterator<Item = RowResult>) -> RowResult {
+    let (mut judged, mut details) = (RowResult::ok(""), Vec::new());
+    for part in parts {
+        if part.verdict != HostVerdict::Ok {
+            details.push(part.detail);
+            if judged.verdict != HostVerdict::Unknown {
+                judged.verdict = part.verdict;
+            }
         }
+        judged.steps.extend(part.steps);
+        judged.findings.extend(part.findings);
     }
-    judged.steps.extend(one.steps);
-    judged.findings.extend(one.findings);
+    judged.detail = if details.is_empty() { "open for k3s".to_owned() } else { details.join("; ") };
+    judged
 }
 
 fn with_ufw(facts: &HostFacts, rules: &[String]) -> RowResult {
-    let there = match &facts.files.ufw_rules {
-        Known::Yes(there) => there.clone(),
-        Known::Absent => std::collections::BTreeSet::new(),
-        Known::Unknown(unread) => return RowResult::unknown(unread),
-    };
-    let lacking: Vec<&String> = rules.iter().filter(|rule| !there.contains(*rule)).collect();
+    let there = try_fact!(facts.files.ufw_rules);
+    let lacking: Vec<&String> =
+        rules.iter().filter(|rule| there.is_none_or(|all| !all.contains(*rule))).collect();
     if lacking.is_empty() {
         return RowResult::ok("ufw has every rule");
     }

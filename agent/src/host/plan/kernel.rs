@@ -11,24 +11,18 @@ use crate::host::{FileFacts, FileState, HostFacts, LiveFacts, SysctlFile, render
 use crate::profile::{
     FORWARDING, IPV6_FORWARDING, MODULES_FILE, NETWORK_MANAGER_FILE, ROWS, RowKind, SYSCTL_FILE, Wish,
 };
-use crate::types::{Known, Unread};
+use crate::types::{Known, Unread, try_known};
 
 pub(super) fn module(name: &'static str, files: &FileFacts, live: &LiveFacts) -> Option<RowResult> {
-    Some(match live.effects.get(name)? {
-        Known::Yes(()) => RowResult::ok(match live.loaded.yes() {
-            Some(loaded) if loaded.contains(name) => "loaded",
-            _ => "built in",
-        }),
-        Known::Absent => match &live.container {
-            Known::Absent => to_load(name, files),
-            Known::Yes(manager) => RowResult::missing(
-                format!("{name} is missing in the kernel of the machine outside this {manager} container"),
-                format!("load it there: modprobe {name}"),
-            ),
-            Known::Unknown(unread) => RowResult::unknown(unread),
-        },
-        Known::Unknown(unread) => RowResult::unknown(unread),
-    })
+    if try_fact!(*live.effects.get(name)?).is_some() {
+        let is_loaded = live.loaded.yes().is_some_and(|loaded| loaded.contains(name));
+        return Some(RowResult::ok(if is_loaded { "loaded" } else { "built in" }));
+    }
+    let Some(manager) = try_fact!(live.container) else { return Some(to_load(name, files)) };
+    Some(RowResult::missing(
+        format!("{name} is missing in the kernel of the machine outside this {manager} container"),
+        format!("load it there: modprobe {name}"),
+    ))
 }
 
 /// A module without effect: plans to load it, unless the kernel has no such module.
@@ -50,10 +44,7 @@ fn to_load(name: &'static str, files: &FileFacts) -> RowResult {
 
 /// The list of modules to load at boot: those of the table that are not built in.
 pub(super) fn keep_modules(facts: &HostFacts, wanted: &HostWanted) -> RowResult {
-    let before = match &facts.files.modules_file {
-        Known::Unknown(unread) => return RowResult::unknown(unread),
-        known => known.yes(),
-    };
+    let before = try_fact!(facts.files.modules_file);
     let in_file = |name: &str| {
         before.and_then(FileState::text).is_some_and(|text| text.lines().any(|line| line.trim() == name))
     };
@@ -75,31 +66,22 @@ pub(super) fn keep_modules(facts: &HostFacts, wanted: &HostWanted) -> RowResult 
         }
     }
     let text = (!keep.is_empty()).then(|| render::modules_file(keep.iter().copied()));
-    managed_file(MODULES_FILE, before, text, facts.owner, unread.as_ref())
+    managed_file(MODULES_FILE, &facts.files.modules_file, text, facts.owner, unread.as_ref())
 }
 
 /// Whether a module is part of the kernel.
 fn built_in(name: &str, facts: &HostFacts) -> Known<()> {
-    let listed = facts.files.builtin.yes().is_some_and(|builtin| builtin.contains(name));
-    let Some(live) = &facts.live else {
-        return match &facts.files.builtin {
-            Known::Yes(_) if listed => Known::Yes(()),
-            // An image without a kernel runs under an unknown one. Naming the module does no harm.
-            Known::Yes(_) | Known::Absent => Known::Absent,
-            Known::Unknown(unread) => Known::Unknown(unread.clone()),
-        };
-    };
-    if listed {
-        return Known::Yes(());
-    }
+    let listed = facts.files.builtin.as_ref().and_then(|builtin| match builtin.contains(name) {
+        true => Known::Yes(()),
+        false => Known::Absent,
+    });
+    // An image without a kernel runs under an unknown one. Naming the module does no harm.
+    let Some(live) = facts.live.as_ref().filter(|_| listed.yes().is_none()) else { return listed };
     match (live.effects.get(name), &live.loaded) {
         (Some(Known::Yes(())), Known::Yes(loaded)) if loaded.contains(name) => Known::Absent,
         // The effect is there, but no such module is loaded.
         (Some(Known::Yes(())), Known::Yes(_) | Known::Absent) => Known::Yes(()),
-        (Some(Known::Absent), _) => match &facts.files.builtin {
-            Known::Unknown(unread) => Known::Unknown(unread.clone()),
-            Known::Yes(_) | Known::Absent => Known::Absent,
-        },
+        (Some(Known::Absent), _) => listed,
         (Some(Known::Unknown(unread)), _) | (Some(Known::Yes(())), Known::Unknown(unread)) => {
             Known::Unknown(unread.clone())
         }
@@ -146,31 +128,21 @@ pub(super) fn sysctl(
         },
     };
     let detail = format!("{key} is {value}, wanted {}", describe_wish(wish));
-    if OUTSIDE_ONLY.contains(&key) {
-        match &live.container {
-            Known::Absent => {}
-            Known::Yes(manager) => {
-                return Some(RowResult::missing(
-                    format!("{detail}, and only the machine outside this {manager} container can set it"),
-                    format!("set it there: sysctl {key}={after}"),
-                ));
-            }
-            Known::Unknown(unread) => return Some(RowResult::unknown(unread)),
-        }
+    if OUTSIDE_ONLY.contains(&key)
+        && let Some(manager) = try_fact!(live.container)
+    {
+        return Some(RowResult::missing(
+            format!("{detail}, and only the machine outside this {manager} container can set it"),
+            format!("set it there: sysctl {key}={after}"),
+        ));
     }
-    if key == IPV6_FORWARDING {
-        match learned_route(live) {
-            Known::Absent => {}
-            Known::Yes(interface) => {
-                return Some(RowResult::missing(
-                    format!(
-                        "{detail}, which would drop the default route that {interface} learns by advertisement"
-                    ),
-                    format!("set net.ipv6.conf.{interface}.accept_ra = 2 first; Muster then sets this one"),
-                ));
-            }
-            Known::Unknown(unread) => return Some(RowResult::unknown(&unread)),
-        }
+    if key == IPV6_FORWARDING
+        && let Some(interface) = try_fact!(learned_route(live))
+    {
+        return Some(RowResult::missing(
+            format!("{detail}, which would drop the default route that {interface} learns by advertisement"),
+            format!("set net.ipv6.conf.{interface}.accept_ra = 2 first; Muster then sets this one"),
+        ));
     }
     Some(set(detail, vec![HostAct::SetSysctl { key: key.to_owned(), before: value, after }], live))
 }
@@ -191,11 +163,7 @@ fn interfaces(key: &'static str, value: &str, live: &LiveFacts, wanted: &HostWan
 
 /// Plans to set these sysctls, if that is possible.
 fn set(detail: String, steps: Vec<HostAct>, live: &LiveFacts) -> RowResult {
-    let mounts = match &live.proc_mounts {
-        Known::Yes(mounts) => mounts.as_slice(),
-        Known::Absent => &[],
-        Known::Unknown(unread) => return RowResult::unknown(unread),
-    };
+    let mounts = try_fact!(live.proc_mounts).map_or(&[][..], Vec::as_slice);
     let read_only = steps.iter().find_map(|step| match step {
         HostAct::SetSysctl { key, .. } => {
             let mount = Mount::covering(mounts, &Path::new("/proc/sys").join(key_path(key)))?;
@@ -249,15 +217,8 @@ const OUTSIDE_ONLY: [&str; 1] = ["net.netfilter.nf_conntrack_max"];
 
 /// Our sysctl file, and later files that undo it.
 pub(super) fn keep_sysctls(facts: &HostFacts, wanted: &HostWanted) -> RowResult {
-    let before = match &facts.files.sysctl_file {
-        Known::Unknown(unread) => return RowResult::unknown(unread),
-        known => known.yes(),
-    };
-    let others = match &facts.files.sysctl_others {
-        Known::Yes(files) => files.as_slice(),
-        Known::Absent => &[],
-        Known::Unknown(unread) => return RowResult::unknown(unread),
-    };
+    let before = try_fact!(facts.files.sysctl_file);
+    let others = try_fact!(facts.files.sysctl_others).map_or(&[][..], Vec::as_slice);
     let ours =
         before.and_then(FileState::text).map(crate::host::facts::sysctl::parse_file).unwrap_or_default();
     let mut keep = Vec::new();
@@ -290,7 +251,7 @@ pub(super) fn keep_sysctls(facts: &HostFacts, wanted: &HostWanted) -> RowResult 
         }
     }
     let text = (!keep.is_empty()).then(|| render::sysctl_file(keep));
-    let judged = managed_file(SYSCTL_FILE, before, text, facts.owner, unread.as_ref());
+    let judged = managed_file(SYSCTL_FILE, &facts.files.sysctl_file, text, facts.owner, unread.as_ref());
     overridden
         .into_iter()
         .fold(judged, |judged, (detail, next)| judged.also(HostVerdict::Missing, detail, next))
@@ -303,13 +264,9 @@ fn kept_key(key: &'static str, facts: &HostFacts, wanted: &HostWanted) -> Known<
         // The kernel of an image is unknown.
         return Known::Yes(());
     };
-    if key == IPV6_FORWARDING {
-        match learned_route(live) {
-            // The key will not exist at the next boot either.
-            Known::Yes(_) => return Known::Absent,
-            Known::Absent => {}
-            Known::Unknown(unread) => return Known::Unknown(unread),
-        }
+    if key == IPV6_FORWARDING && try_known!(learned_route(live)).is_some() {
+        // The key will not exist at the next boot either.
+        return Known::Absent;
     }
     match live.sysctls.get(key) {
         Some(Known::Yes(_)) => Known::Yes(()),
@@ -392,15 +349,7 @@ fn later_override(key: &str, wish: Wish, others: &[SysctlFile]) -> Option<(Strin
 
 /// Makes NetworkManager leave k3s's interfaces alone. No row if it is not installed.
 pub(super) fn network_manager(facts: &HostFacts) -> Option<RowResult> {
-    match &facts.files.network_manager {
-        Known::Absent => None,
-        Known::Unknown(unread) => Some(RowResult::unknown(unread)),
-        Known::Yes(()) => Some(match &facts.files.network_manager_file {
-            Known::Unknown(unread) => RowResult::unknown(unread),
-            known => {
-                let text = render::network_manager_file();
-                managed_file(NETWORK_MANAGER_FILE, known.yes(), Some(text), facts.owner, None)
-            }
-        }),
-    }
+    try_fact!(facts.files.network_manager)?;
+    let text = Some(render::network_manager_file());
+    Some(managed_file(NETWORK_MANAGER_FILE, &facts.files.network_manager_file, text, facts.owner, None))
 }

@@ -5,7 +5,7 @@ use super::{HostWanted, RowResult};
 use crate::host::{HostAct, HostFacts, Link, LiveFacts, render};
 use crate::identity::hashes::tells_nothing;
 use crate::profile::{LOGIND_FILE, Package};
-use crate::types::{Known, Unread};
+use crate::types::{Known, try_yes};
 
 /// The limit of open files in k3s's unit.
 const OPEN_FILES: u64 = 1_048_576;
@@ -13,10 +13,7 @@ const OPEN_FILES: u64 = 1_048_576;
 const MIN_MTU: u32 = 1_280;
 
 pub(super) fn machine_id(facts: &HostFacts) -> Option<RowResult> {
-    let id = match &facts.files.machine_id {
-        Known::Unknown(unread) => return Some(RowResult::unknown(unread)),
-        known => known.yes().map(String::as_str).unwrap_or_default(),
-    };
+    let id = try_fact!(facts.files.machine_id).map_or("", String::as_str);
     let empty = matches!(id, "" | "uninitialized");
     Some(match (&facts.live, empty) {
         (None, true) => RowResult::ok("none in this image: each machine made from it gets its own"),
@@ -43,28 +40,23 @@ pub(super) fn machine_id(facts: &HostFacts) -> Option<RowResult> {
 /// counts.
 pub(super) fn logind(facts: &HostFacts) -> Option<RowResult> {
     let files = &facts.files;
-    Some(match (&files.logind, &files.logind_own, &files.logind_file) {
-        (Known::Absent, ..) => return None,
-        (Known::Unknown(unread), ..) | (_, Known::Unknown(unread), _) | (.., Known::Unknown(unread)) => {
-            RowResult::unknown(unread)
-        }
-        (_, Known::Yes(path), Known::Absent) => {
-            RowResult::ok(format!("{path} says how long a shutdown may wait"))
-        }
-        (_, own, ours) => {
-            let text = own.is_absent().then(render::logind_file);
-            managed_file(LOGIND_FILE, ours.yes(), text, facts.owner, None)
-        }
-    })
+    try_fact!(files.logind)?;
+    let own = try_fact!(files.logind_own);
+    if let Some(path) = own.filter(|_| files.logind_file.is_absent()) {
+        return Some(RowResult::ok(format!("{path} says how long a shutdown may wait")));
+    }
+    Some(managed_file(
+        LOGIND_FILE,
+        &files.logind_file,
+        own.is_none().then(render::logind_file),
+        facts.owner,
+        None,
+    ))
 }
 
 pub(super) fn product_uuid(live: &LiveFacts) -> Option<RowResult> {
-    let uuid = match &live.product_uuid {
-        // No firmware tables: many small boards and containers.
-        Known::Absent => return None,
-        Known::Unknown(unread) => return Some(RowResult::unknown(unread)),
-        Known::Yes(uuid) => uuid.to_ascii_lowercase(),
-    };
+    // Many small boards and containers have no firmware tables.
+    let uuid = try_fact!(live.product_uuid)?.to_ascii_lowercase();
     Some(if tells_nothing(&uuid) {
         RowResult::missing(
             format!("the maker's uuid {uuid} is a filler that other machines have too"),
@@ -82,36 +74,24 @@ pub(super) fn interface_name<'a>(live: &'a LiveFacts, wanted: &'a HostWanted) ->
 }
 
 /// That interface, with its properties.
-pub(super) fn interface<'a>(
-    live: &'a LiveFacts,
-    wanted: &'a HostWanted,
-) -> Option<(&'a str, Result<&'a Link, Unread>)> {
-    let name = interface_name(live, wanted)?;
-    match &live.links {
-        Known::Absent => None,
-        Known::Yes(links) => Some((name, Ok(links.get(name)?))),
-        Known::Unknown(unread) => Some((name, Err(unread.clone()))),
-    }
+pub(super) fn interface<'a>(live: &'a LiveFacts, wanted: &'a HostWanted) -> Known<(&'a str, &'a Link)> {
+    let Some(name) = interface_name(live, wanted) else { return Known::Absent };
+    try_yes!(live.links.as_ref()).get(name).map_or(Known::Absent, |link| Known::Yes((name, link)))
 }
 
 pub(super) fn mtu(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
-    let (name, link) = interface(live, wanted)?;
-    Some(match link {
-        Err(unread) => RowResult::unknown(&unread),
-        Ok(link) if link.mtu >= MIN_MTU => RowResult::ok(format!("{} on {name}", link.mtu)),
-        Ok(link) => RowResult::missing(
-            format!("packets on {name} have at most {} bytes", link.mtu),
-            format!("raise the mtu of {name} to {MIN_MTU} or more on every machine of the network"),
-        ),
-    })
+    let (name, link) = *try_fact!(interface(live, wanted))?;
+    if link.mtu >= MIN_MTU {
+        return Some(RowResult::ok(format!("{} on {name}", link.mtu)));
+    }
+    Some(RowResult::missing(
+        format!("packets on {name} have at most {} bytes", link.mtu),
+        format!("raise the mtu of {name} to {MIN_MTU} or more on every machine of the network"),
+    ))
 }
 
 pub(super) fn hardware_address(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
-    let (name, link) = interface(live, wanted)?;
-    let link = match link {
-        Err(unread) => return Some(RowResult::unknown(&unread)),
-        Ok(link) => link,
-    };
+    let (name, link) = *try_fact!(interface(live, wanted))?;
     let first = link.mac.split(':').next().and_then(|part| u8::from_str_radix(part, 16).ok());
     let zero = link.mac.bytes().all(|byte| matches!(byte, b'0' | b':'));
     Some(match first {
@@ -126,11 +106,7 @@ pub(super) fn hardware_address(live: &LiveFacts, wanted: &HostWanted) -> Option<
 }
 
 pub(super) fn open_files(live: &LiveFacts) -> Option<RowResult> {
-    let limits = match &live.init_limits {
-        Known::Absent => return None,
-        Known::Unknown(unread) => return Some(RowResult::unknown(unread)),
-        Known::Yes(limits) => limits,
-    };
+    let limits = try_fact!(live.init_limits)?;
     Some(match limits.open_files {
         _ if limits.may_raise => RowResult::ok("services get what they ask for"),
         None => RowResult::ok("unlimited"),
@@ -144,22 +120,17 @@ pub(super) fn open_files(live: &LiveFacts) -> Option<RowResult> {
 
 /// A package on request. Its effect counts.
 pub(super) fn package(package: Package, facts: &HostFacts) -> RowResult {
-    let there = facts.files.packages.get(&package).cloned().unwrap_or(Known::Absent);
-    match (there, &facts.files.manager, &facts.live) {
-        (Known::Yes(()), _, _) => RowResult::ok("installed"),
-        (Known::Unknown(unread), _, _) => RowResult::unknown(&unread),
-        (Known::Absent, _, None) => RowResult::missing(
-            format!("{} is not in this image", package.word()),
-            "install it where the image is built: its package manager may not run here",
-        ),
-        (Known::Absent, Known::Yes(manager), Some(_)) => RowResult::with_steps(
-            format!("{} is not installed", package.name(*manager)),
-            vec![HostAct::Install { package, manager: *manager }],
-        ),
-        (Known::Absent, Known::Absent, Some(_)) => RowResult::missing(
-            format!("{} is not installed, and no package manager is known here", package.word()),
-            "install it by hand; apt-get, dnf, zypper and apk are known",
-        ),
-        (Known::Absent, Known::Unknown(unread), Some(_)) => RowResult::unknown(unread),
+    if try_fact!(*facts.files.packages.get(&package).unwrap_or(&Known::Absent)).is_some() {
+        return RowResult::ok("installed");
     }
+    if facts.live.is_none() {
+        let next = "install it where the image is built: its package manager may not run here";
+        return RowResult::missing(format!("{} is not in this image", package.word()), next);
+    }
+    let Some(&manager) = try_fact!(facts.files.manager) else {
+        let detail = format!("{} is not installed, and no package manager is known here", package.word());
+        return RowResult::missing(detail, "install it by hand; apt-get, dnf, zypper and apk are known");
+    };
+    let detail = format!("{} is not installed", package.name(manager));
+    RowResult::with_steps(detail, vec![HostAct::Install { package, manager }])
 }

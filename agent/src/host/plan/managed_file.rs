@@ -2,17 +2,17 @@
 
 use super::{HostAct, HostVerdict, RowResult};
 use crate::host::{Content, FileState};
-use crate::types::Unread;
+use crate::types::{Known, Unread};
 
 /// A file of Muster: it must have this text, or not exist.
 pub(super) fn managed_file(
     path: &str,
-    before: Option<&FileState>,
+    before: &Known<FileState>,
     text: Option<String>,
     owner: (u32, u32),
     unread: Option<&Unread>,
 ) -> RowResult {
-    let judged = match (before, &text) {
+    let judged = match (try_fact!(*before), &text) {
         (None, None) => RowResult::ok("nothing to keep"),
         (Some(FileState::File { content, .. }), Some(text)) if content.text() == Some(text.as_str()) => {
             RowResult::ok(format!("{path} is as wanted"))

@@ -2,7 +2,7 @@
 //! after these checks.
 
 use super::{HostVerdict, HostWanted, RowResult};
-use crate::host::facts::examined::{free_space, latency, offset};
+use crate::host::facts::examined::{WithinLimit, free_space, latency, offset};
 use crate::host::{CertificateSeen, Examined, LiveFacts, PEER_PORTS, PathSeen, PeerAnswer, PortAnswer};
 use crate::profile::Check;
 use crate::types::{Known, Why};
@@ -72,10 +72,7 @@ pub(super) fn judge(
     })
 }
 
-fn limited<T>(
-    seen: &Known<T>,
-    judge: impl FnOnce(&T) -> Result<String, (String, &'static str)>,
-) -> RowResult {
+fn limited<T>(seen: &Known<T>, judge: impl FnOnce(&T) -> WithinLimit) -> RowResult {
     match seen {
         Known::Yes(value) => match judge(value) {
             Ok(detail) => RowResult::ok(detail),
@@ -87,12 +84,7 @@ fn limited<T>(
 }
 
 fn certificates(seen: &Known<Vec<CertificateSeen>>, clock: &Known<i64>) -> Option<RowResult> {
-    let (seen, now) = match (seen, clock) {
-        (Known::Absent, _) => return None,
-        (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) => return Some(RowResult::unknown(unread)),
-        (Known::Yes(_), Known::Absent) => return None,
-        (Known::Yes(seen), Known::Yes(now)) => (seen, *now),
-    };
+    let (seen, now) = (try_fact!(*seen)?, *try_fact!(*clock)?);
     let first = seen.iter().min_by_key(|certificate| certificate.ends)?;
     let days = (first.ends - now).div_euclid(SECONDS_PER_DAY);
     let next = "restart k3s: it renews its certificates when it starts (k3s certificate check tells more)";

@@ -1,7 +1,6 @@
 //! Rows for k3s's container runtime and for the pods' volumes.
 
-use super::checks::minor;
-use super::{HostWanted, RowResult};
+use super::{HostWanted, RowResult, minor};
 use crate::host::{FileFacts, LiveFacts};
 use crate::profile::Package;
 use crate::types::Known;
@@ -81,19 +80,15 @@ pub(super) fn multipath(files: &FileFacts, wanted: &HostWanted) -> Option<RowRes
     if !starts || !wanted.packages.contains(Package::Iscsi.word()) {
         return None;
     }
-    Some(match &files.multipath_spares_disks {
-        Known::Yes(true) => {
-            RowResult::ok("multipathd has a blacklist, or takes only disks with several paths")
-        }
-        Known::Yes(false) => RowResult::missing(
-            "multipathd starts at boot and has no blacklist: it can claim Longhorn's volumes, and mounts then fail \
+    if *try_fact!(files.multipath_spares_disks)? {
+        return Some(RowResult::ok("multipathd has a blacklist, or takes only disks with several paths"));
+    }
+    Some(RowResult::missing(
+        "multipathd starts at boot and has no blacklist: it can claim Longhorn's volumes, and mounts then fail \
              with \"already mounted or mount point busy\"",
-            "add this to /etc/multipath.conf, then run systemctl restart multipathd: blacklist {; device {; \
+        "add this to /etc/multipath.conf, then run systemctl restart multipathd: blacklist {; device {; \
              vendor \"IET\"; product \"VIRTUAL-DISK\"; }; }",
-        ),
-        Known::Absent => return None,
-        Known::Unknown(unread) => RowResult::unknown(unread),
-    })
+    ))
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{FIX_OR_SKIP, HostAct, HostVerdict, RowResult, few};
+use super::{HostAct, HostVerdict, RowResult, few};
 use crate::host::facts::swap::{FstabLine, device_of, fstab_line, fstab_lines, swap_unit};
 use crate::host::{Content, FSTAB, FileFacts, FileState, HostFacts, LiveFacts, render};
 use crate::types::Known;
@@ -15,14 +15,12 @@ pub(super) fn judge(facts: &HostFacts) -> RowResult {
         active(live, &mut judged, &mut said);
     }
     let fstab = fstab(facts, &mut judged, &mut said);
-    let systemd = facts.files.systemd.yes().is_some();
+    let systemd = read(&facts.files.systemd, &mut judged).is_some();
     if fstab && systemd && facts.live.is_some() {
         judged.steps.push(HostAct::ReloadUnits);
     }
     if systemd && masks(facts, &mut judged, &mut said) && facts.live.is_some() {
         judged.steps.push(HostAct::ReloadUnits);
-    } else if let Known::Unknown(unread) = &facts.files.systemd {
-        unknown(unread, &mut judged);
     }
     if !said.is_empty() {
         judged.detail = said.join("; ");
@@ -37,50 +35,36 @@ pub(super) fn judge(facts: &HostFacts) -> RowResult {
     judged
 }
 
-fn unknown(unread: &crate::types::Unread, judged: &mut RowResult) {
-    let next = FIX_OR_SKIP.to_owned();
-    judged.findings.push((HostVerdict::Unknown, unread.to_string(), next));
+/// A fact, if it is there. One that could not be read becomes a finding, and does not stop the other steps.
+fn read<'a, T>(fact: &'a Known<T>, judged: &mut RowResult) -> Option<&'a T> {
+    if let Known::Unknown(unread) = fact {
+        judged.findings.extend(RowResult::unknown(unread).findings);
+    }
+    fact.yes()
 }
 
 /// Active swap. In a container it belongs to the machine outside, and Muster cannot turn it off.
 fn active(live: &LiveFacts, judged: &mut RowResult, said: &mut Vec<String>) {
-    let swaps = match &live.swaps {
-        Known::Yes(swaps) if !swaps.is_empty() => swaps,
-        Known::Yes(_) | Known::Absent => return,
-        Known::Unknown(unread) => return unknown(unread, judged),
-    };
+    let Some(swaps) = read(&live.swaps, judged).filter(|swaps| !swaps.is_empty()) else { return };
     let paths: Vec<&str> = swaps.iter().map(|swap| swap.path.as_str()).collect();
-    match &live.container {
-        Known::Absent => {
-            said.push(format!("active on {}", few(&paths)));
-            judged.steps.extend(
-                swaps
-                    .iter()
-                    .map(|swap| HostAct::SwapOff { path: swap.path.clone(), priority: swap.priority }),
-            );
+    if let Some(manager) = read(&live.container, judged) {
+        said.push(format!("active on {}, outside this {manager} container", few(&paths)));
+        judged.findings.push((
+            HostVerdict::Missing,
+            format!("swap on {} belongs to the machine outside this {manager} container", few(&paths)),
+            "turn it off there if you want it off; k3s runs with it".into(),
+        ));
+    } else if live.container.is_absent() {
+        said.push(format!("active on {}", few(&paths)));
+        for swap in swaps {
+            judged.steps.push(HostAct::SwapOff { path: swap.path.clone(), priority: swap.priority });
         }
-        Known::Yes(manager) => {
-            said.push(format!("active on {}, outside this {manager} container", few(&paths)));
-            judged.findings.push((
-                HostVerdict::Missing,
-                format!("swap on {} belongs to the machine outside this {manager} container", few(&paths)),
-                "turn it off there if you want it off; k3s runs with it".into(),
-            ));
-        }
-        Known::Unknown(unread) => unknown(unread, judged),
     }
 }
 
 /// Plans to comment out lines of type swap. True if a step was planned.
 fn fstab(facts: &HostFacts, judged: &mut RowResult, said: &mut Vec<String>) -> bool {
-    let kept = match &facts.files.fstab {
-        Known::Yes(kept) => kept,
-        Known::Absent => return false,
-        Known::Unknown(unread) => {
-            unknown(unread, judged);
-            return false;
-        }
-    };
+    let Some(kept) = read(&facts.files.fstab, judged) else { return false };
     let FileState::File { content, mode, uid, gid } = kept else {
         judged.findings.push((
             HostVerdict::Unknown,
@@ -135,30 +119,15 @@ fn fstab(facts: &HostFacts, judged: &mut RowResult, said: &mut Vec<String>) -> b
 fn masks(facts: &HostFacts, judged: &mut RowResult, said: &mut Vec<String>) -> bool {
     let mut names: BTreeSet<String> = BTreeSet::new();
     let mut planned = false;
-    match &facts.files.zram {
-        Known::Yes(configs) => {
-            for config in configs {
-                names.extend(
-                    config.devices.iter().filter(|d| d.swap).map(|d| swap_unit(&format!("/dev/{}", d.name))),
-                );
-                // A file that also makes mounted devices stays. Only the units of its swap devices are
-                // masked.
-                if config.devices.iter().any(|d| d.swap) && config.devices.iter().all(|d| d.swap) {
-                    planned |= mask(&config.override_path, &config.in_etc, judged);
-                }
-            }
+    for config in read(&facts.files.zram, judged).into_iter().flatten() {
+        let swaps = config.devices.iter().filter(|device| device.swap);
+        names.extend(swaps.map(|device| swap_unit(&format!("/dev/{}", device.name))));
+        // A file that also makes mounted devices stays. Only the units of its swap devices are masked.
+        if !config.devices.is_empty() && config.devices.iter().all(|device| device.swap) {
+            planned |= mask(&config.override_path, &config.in_etc, judged);
         }
-        Known::Absent => {}
-        Known::Unknown(unread) => unknown(unread, judged),
     }
-    let units = match &facts.files.units {
-        Known::Yes(units) => units,
-        Known::Absent => return planned,
-        Known::Unknown(unread) => {
-            unknown(unread, judged);
-            return planned;
-        }
-    };
+    let Some(units) = read(&facts.files.units, judged) else { return planned };
     names.extend(units.iter().filter(|(_, unit)| unit.wanted).map(|(name, _)| name.clone()));
     names.extend(named_by_fstab(facts));
     let mut masked = Vec::new();
@@ -193,15 +162,10 @@ fn named_by_fstab(facts: &HostFacts) -> Vec<String> {
 }
 
 fn mask(path: &str, in_etc: &Known<FileState>, judged: &mut RowResult) -> bool {
-    let before = match in_etc {
-        Known::Yes(kept) if kept.masks() => return false,
-        Known::Yes(kept) => Some(kept.clone()),
-        Known::Absent => None,
-        Known::Unknown(unread) => {
-            unknown(unread, judged);
-            return false;
-        }
-    };
+    let before = read(in_etc, judged).cloned();
+    if in_etc.is_unknown() || before.as_ref().is_some_and(FileState::masks) {
+        return false;
+    }
     let lines =
         if before.is_some() { vec!["the file that is there is kept in the journal".into()] } else { vec![] };
     judged.steps.push(HostAct::PutFile {

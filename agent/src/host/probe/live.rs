@@ -50,7 +50,7 @@ fn all_but_listeners(tree: &Tree) -> LiveFacts {
     let (routes4, routes6) = (routes(tree, RouteTable::V4), routes(tree, RouteTable::V6));
     LiveFacts {
         container: container(tree),
-        swaps: parsed(tree.text("/proc/swaps"), "/proc/swaps", swap::parse_swaps),
+        swaps: parsed(tree, "/proc/swaps", swap::parse_swaps),
         loaded: tree.text("/proc/modules").map(|text| kernel::parse_modules(&text)),
         effects,
         sysctls,
@@ -64,10 +64,10 @@ fn all_but_listeners(tree: &Tree) -> LiveFacts {
         programs: programs(tree),
         kmsg: tree.there("/dev/kmsg"),
         host_name: tree.text("/proc/sys/kernel/hostname").map(|name| name.trim().to_owned()),
-        memory_kib: parsed(tree.text("/proc/meminfo"), "/proc/meminfo", |text| {
-            kernel::parse_memory_kib(text).ok_or_else(|| "it has no MemTotal".to_owned())
+        memory_kib: parsed(tree, "/proc/meminfo", |text| {
+            kernel::parse_memory_kib(text).ok_or("it has no MemTotal")
         }),
-        cpus: parsed(tree.text("/sys/devices/system/cpu/online"), "/sys/devices/system/cpu/online", |text| {
+        cpus: parsed(tree, "/sys/devices/system/cpu/online", |text| {
             kernel::parse_cpu_list(text).ok_or_else(|| format!("not a list of processors: {text:?}"))
         }),
         clock: Known::Yes(clock::wall_seconds()),
@@ -95,7 +95,7 @@ fn all_but_listeners(tree: &Tree) -> LiveFacts {
 }
 
 pub(in crate::host) fn routes(tree: &Tree, table: RouteTable) -> Known<Vec<Route>> {
-    parsed(tree.text(table.path()), table.path(), |text| table.parse(text))
+    parsed(tree, table.path(), |text| table.parse(text))
 }
 
 /// The interface of the default route.
@@ -127,7 +127,7 @@ pub(in crate::host) fn effect_seen(
     }
 }
 
-fn sysctl_value(tree: &Tree, key: &str) -> Known<String> {
+pub(in crate::host) fn sysctl_value(tree: &Tree, key: &str) -> Known<String> {
     tree.text(&format!("/proc/sys/{}", sysctl::key_path(key))).map(|value| value.trim().to_owned())
 }
 
@@ -322,8 +322,7 @@ fn listeners(tree: &Tree) -> Known<Vec<Listener>> {
     let mut all = Vec::new();
     for (path, protocol) in files {
         // Absent: a kernel without IPv6.
-        if let Some(listeners) =
-            try_known!(parsed(tree.text(path), path, |text| network::parse_sockets(text, protocol)))
+        if let Some(listeners) = try_known!(parsed(tree, path, |text| network::parse_sockets(text, protocol)))
         {
             all.extend(listeners);
         }

@@ -1,12 +1,7 @@
 //! Tests with abnormal hosts. Every problem is reported, nothing is guessed, and nothing panics.
 
-use std::path::Path;
-
-use super::testing::{PlayedMachine, copy_of, differences, put, snapshot};
-use super::tests::{NONE, VM, plan_of, run, wanted};
 use super::*;
-use crate::edge::fs;
-use crate::profile::{Blocks, Manager};
+use crate::profile::Manager;
 
 /// A directory in the place of a file: reading it fails for root as well.
 fn make_unreadable(root: &Path, path: &str) {

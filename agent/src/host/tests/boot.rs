@@ -1,13 +1,6 @@
 //! Tests the effect of Muster's files at boot, and the branches of rows that no captured host takes.
 
-use std::path::Path;
-
-use super::testing::{PlayedMachine, copy_of, differences, put, snapshot};
-use super::tests::{NONE, VM, run, wanted};
 use super::*;
-use crate::edge::fs;
-use crate::profile::{Blocks, SYSCTL_FILE};
-use crate::types::Known;
 
 fn plan_of(root: &Path, wanted: &HostWanted) -> HostPlan {
     plan(&probe_as(&Tree::new(root), Scope::Live), wanted)
@@ -106,7 +99,7 @@ fn ipv6_forwarding_is_asked_for_by_ipv6_and_waits_until_the_default_route_would_
     assert!(sets(&judged) && written(&judged, SYSCTL_FILE).contains(line));
 
     // A default route that a router advertised: the last but one column has RTF_ADDRCONF and RTF_DEFAULT.
-    let route = include_str!("../../testdata/host/proc-net-ipv6_route.ra.by-hand.txt");
+    let route = include_str!("../../../testdata/host/proc-net-ipv6_route.ra.by-hand.txt");
     put(root, "/proc/net/ipv6_route", route);
     let interface = crate::edge::net::netif::routes::RouteTable::V6.parse(route).unwrap();
     let interface = &interface.iter().find(|route| route.advertised).unwrap().interface;
