@@ -23,6 +23,7 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 
 use crate::edge::fs;
+use crate::types::chain;
 
 pub use live::{Runner, refusal, runners};
 pub use mounts::ImageMounts;
@@ -56,12 +57,9 @@ pub enum ImageError {
         /// The path within the tree.
         path: PathBuf,
     },
-    /// The tree is in use, or is this machine's.
+    /// The tree is in use, or is this machine's. The text has the reason and the advice.
     #[error("{0}")]
-    Refused(
-        /// Why, and what to do.
-        String,
-    ),
+    Refused(String),
     /// A row that cannot be kept, or does not exist.
     #[error("--keep {name}: {reason}")]
     Keep { name: String, reason: String },
@@ -203,7 +201,7 @@ fn sealed(
             match perform(&opened.tree, &offence) {
                 Ok(Some(change)) => done.push(change),
                 Ok(None) => {}
-                Err(error) => failed.push((offence.path, format!("{error}: {}", error.source))),
+                Err(error) => failed.push((offence.path, chain(&error))),
             }
         }
         if done.len() == before {
@@ -211,7 +209,7 @@ fn sealed(
         }
     }
     if let Err(error) = sync(&opened.tree) {
-        failed.push((PathBuf::from("/"), format!("{error}: {}", error.source)));
+        failed.push((PathBuf::from("/"), chain(&error)));
     }
     Ok(SealReport { done, verified: opened.verified(&failed) })
 }

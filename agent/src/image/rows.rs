@@ -309,12 +309,6 @@ pub const ROWS: &[ImageRow] = &[
     ),
 ];
 
-impl ImageRow {
-    pub fn named(name: &str) -> Option<&'static ImageRow> {
-        ROWS.iter().find(|row| row.name == name)
-    }
-}
-
 impl PathPattern {
     /// Describes the place and its allowed content, for people.
     fn words(&self) -> String {

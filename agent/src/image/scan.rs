@@ -3,10 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use anyhow::Context;
+
+use crate::config::sources::adopted;
 use crate::image::rows::{Class, ImageRow, K3S_STAYS, PathPattern, ROWS};
 use crate::image::secrets::{self, Configured};
-use crate::image::{EntryKind, ImageMounts, ImageTree, TreeError};
-use crate::k3s::config::own::MARK;
+use crate::image::{EntryKind, ImageMounts, ImageTree, TreeEntry, TreeError};
+use crate::k3s::config::{own::MARK, permanent};
 
 /// Largest file that is searched for the text of a token.
 const TOKEN_SEARCH_BYTES: u64 = 4 << 20;
@@ -20,6 +23,8 @@ const DEPTH_LIMIT: usize = 64;
 /// The path of Muster's configuration in an image.
 const CONFIG_FILE: &str = "/etc/muster/muster.toml";
 const CONFIG_DIRS: [&str; 3] = ["/usr/lib/muster/conf.d", "/etc/muster/conf.d", "/run/muster/conf.d"];
+/// The files in Muster's state directory, in addition to the ledger.
+const STATE_FILES: [&str; 6] = ["lock", "token", "annul.json", "host.lock", permanent::FILE, adopted::FILE];
 
 /// The action that sealing takes on one path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,7 +43,6 @@ pub struct Offence {
     pub row: &'static ImageRow,
     /// The path within the image.
     pub path: PathBuf,
-    /// The action that sealing takes.
     pub act: SealAction,
 }
 
@@ -103,12 +107,8 @@ struct Scanner<'a> {
 impl Scanner<'_> {
     fn offend(&mut self, path: PathBuf, act: SealAction) {
         // Do not report a path inside one that is removed anyway.
-        if !self
-            .found
-            .offences
-            .iter()
-            .any(|other| other.act == SealAction::Remove && path.starts_with(&other.path))
-        {
+        let covers = |other: &Offence| other.act == SealAction::Remove && path.starts_with(&other.path);
+        if !self.found.offences.iter().any(covers) {
             self.found.offences.push(Offence { row: self.row, path, act });
         }
     }
@@ -128,6 +128,14 @@ impl Scanner<'_> {
         }
     }
 
+    fn kind(&mut self, path: &Path) -> Option<EntryKind> {
+        self.told(path, self.tree.kind(path))
+    }
+
+    fn names(&mut self, path: &Path) -> Vec<TreeEntry> {
+        self.told(path, self.tree.names(path)).unwrap_or_default()
+    }
+
     /// Whether something is mounted there that is not part of the image.
     fn hidden(&mut self, path: &Path) -> bool {
         if !self.mounts.hides(path) {
@@ -144,18 +152,13 @@ impl Scanner<'_> {
     fn configuration(&mut self) {
         let mut files = vec![PathBuf::from(CONFIG_FILE)];
         for directory in CONFIG_DIRS.map(Path::new) {
-            let names = self.tree.names(directory);
-            let names = self.told(directory, names).unwrap_or_default();
+            let names = self.names(directory);
             files.extend(names.into_iter().map(|entry| directory.join(entry.name)));
         }
         for file in files.iter().filter(|file| file.extension().is_some_and(|end| end == "toml")) {
-            let read = self.tree.read(file, TOKEN_SEARCH_BYTES);
-            let Some(bytes) = self.told(file, read) else { continue };
-            let added = match std::str::from_utf8(&bytes) {
-                Ok(text) => self.configured.add(text),
-                Err(_) => Err("it is not UTF-8".to_owned()),
-            };
-            if let Err(cause) = added {
+            let Some(bytes) = self.told(file, self.tree.read(file, TOKEN_SEARCH_BYTES)) else { continue };
+            let text = std::str::from_utf8(&bytes).context("it is not UTF-8");
+            if let Err(cause) = text.and_then(|text| self.configured.add(text)) {
                 self.unlooked(
                     file,
                     format!("it is not TOML, so Muster cannot tell where its token is: {cause}"),
@@ -201,8 +204,7 @@ impl Scanner<'_> {
             };
             let mut next = Vec::new();
             for directory in paths {
-                let names = self.tree.names(&directory);
-                for entry in self.told(&directory, names).unwrap_or_default() {
+                for entry in self.names(&directory) {
                     let name = entry.name.as_encoded_bytes();
                     let fits = name.len() >= before.len() + after.len()
                         && name.starts_with(before.as_bytes())
@@ -221,8 +223,7 @@ impl Scanner<'_> {
         if self.hidden(&path) {
             return;
         }
-        let kind = self.tree.kind(&path);
-        let Some(kind) = self.told(&path, kind) else { return };
+        let Some(kind) = self.kind(&path) else { return };
         if kind == EntryKind::Link && self.row.class != Class::Trace && self.behind(&path) {
             return;
         }
@@ -233,10 +234,8 @@ impl Scanner<'_> {
     /// anything, so it is reported, and the link stays for the next scan to find. Returns whether the link
     /// stays.
     fn behind(&mut self, link: &Path) -> bool {
-        let real = self.tree.real(link);
-        let Some(real) = self.told(link, real) else { return false };
-        let kind = self.tree.kind(&real);
-        match self.told(&real, kind) {
+        let Some(real) = self.told(link, self.tree.real(link)) else { return false };
+        match self.kind(&real) {
             Some(EntryKind::File) if self.row.class != Class::K3s && !self.hidden(&real) => {
                 self.offend(real, SealAction::Remove);
                 false
@@ -256,8 +255,7 @@ impl Scanner<'_> {
         if self.hidden(path) {
             return;
         }
-        let names = self.tree.names(path);
-        for entry in self.told(path, names).unwrap_or_default() {
+        for entry in self.names(path) {
             let name = entry.name.to_string_lossy();
             let inner = if within.is_empty() { name.into_owned() } else { format!("{within}/{name}") };
             let at = path.join(&entry.name);
@@ -277,22 +275,19 @@ impl Scanner<'_> {
 
     /// Settings that k3s's documentation recommends stay, as long as they hold no secret.
     fn k3s_settings(&mut self, path: &Path) {
-        let kind = self.tree.kind(path);
-        match self.told(path, kind) {
+        match self.kind(path) {
             None => return,
             Some(EntryKind::Directory) if self.hidden(path) => return,
             Some(EntryKind::Directory) => {}
             Some(_) => return self.gone(path.to_owned()),
         }
-        let names = self.tree.names(path);
-        for entry in self.told(path, names).unwrap_or_default() {
+        for entry in self.names(path) {
             let at = path.join(&entry.name);
             if entry.name == "registries.yaml" && entry.kind != EntryKind::Directory {
                 continue;
             }
             let inner = if entry.name == "config.yaml.d" && entry.kind == EntryKind::Directory {
-                let names = self.tree.names(&at);
-                let names = self.told(&at, names).unwrap_or_default();
+                let names = self.names(&at);
                 names.into_iter().map(|inner| (at.join(inner.name), inner.kind == EntryKind::File)).collect()
             } else {
                 let named = self.configured.paths.iter().any(|path| inner(path) == at);
@@ -311,8 +306,7 @@ impl Scanner<'_> {
 
     /// Whether a file matches. One that cannot be read is reported, and stays.
     fn holds(&mut self, path: &Path, what: fn(&[u8]) -> bool) -> bool {
-        let read = self.tree.read(path, TOKEN_SEARCH_BYTES);
-        self.told(path, read).is_some_and(|bytes| what(&bytes))
+        self.told(path, self.tree.read(path, TOKEN_SEARCH_BYTES)).is_some_and(|bytes| what(&bytes))
     }
 
     fn no_files(&mut self, path: &Path, depth: usize) {
@@ -323,8 +317,7 @@ impl Scanner<'_> {
             self.unlooked(path, format!("it lies more than {DEPTH_LIMIT} directories deep; remove it"));
             return;
         }
-        let names = self.tree.names(path);
-        for entry in self.told(path, names).unwrap_or_default() {
+        for entry in self.names(path) {
             let at = path.join(&entry.name);
             match entry.kind {
                 EntryKind::Directory => self.no_files(&at, depth + 1),
@@ -336,8 +329,7 @@ impl Scanner<'_> {
 
     fn blank(&mut self, path: &Path) {
         // systemd follows a link there, so its target counts.
-        let real = self.tree.real(path);
-        let Some(real) = self.told(path, real) else { return };
+        let Some(real) = self.told(path, self.tree.real(path)) else { return };
         if self.hidden(&real) {
             return;
         }
@@ -346,8 +338,7 @@ impl Scanner<'_> {
         if self.is_renewed(&real) {
             return self.offend(path.to_owned(), SealAction::Put(""));
         }
-        let kind = self.tree.kind(&real);
-        match self.told(&real, kind) {
+        match self.kind(&real) {
             None => return,
             Some(EntryKind::File) => {}
             // A bind mount of a file, or a device in the place of the file.
@@ -355,8 +346,7 @@ impl Scanner<'_> {
                 return self.unlooked(&real, "it is not a regular file; put an empty one there".to_owned());
             }
         }
-        let read = self.tree.read(&real, SMALL_FILE_BYTES);
-        let Some(bytes) = self.told(&real, read) else { return };
+        let Some(bytes) = self.told(&real, self.tree.read(&real, SMALL_FILE_BYTES)) else { return };
         if !matches!(bytes.as_slice(), b"" | b"uninitialized" | b"uninitialized\n") {
             self.offend(real, SealAction::Put(""));
         }
@@ -374,8 +364,7 @@ impl Scanner<'_> {
     }
 
     fn link(&mut self, path: &Path, target: &Path) {
-        let kind = self.tree.kind(path);
-        let Some(kind) = self.told(path, kind) else { return };
+        let Some(kind) = self.kind(path) else { return };
         if kind == EntryKind::Link {
             let real = self.tree.real(path);
             let (real, wanted) = (self.told(path, real), self.tree.real(target).ok().flatten());
@@ -388,10 +377,8 @@ impl Scanner<'_> {
     }
 
     fn renewed(&mut self, path: &Path, text: &'static str, unless: &Path) {
-        let kind = self.tree.kind(path);
-        let Some(kind) = self.told(path, kind) else { return };
-        let made = self.tree.kind(unless);
-        if self.told(unless, made).is_some() {
+        let Some(kind) = self.kind(path) else { return };
+        if self.kind(unless).is_some() {
             return self.gone(path.to_owned());
         }
         let read = self.tree.read(path, SMALL_FILE_BYTES);
@@ -410,9 +397,8 @@ impl Scanner<'_> {
     fn configured_tokens(&mut self) {
         for path in self.configured.tokens.clone() {
             let path = inner(&path);
-            let kind = self.tree.kind(&path);
             // A directory is not a token, and an image's configuration must not cause other removals.
-            if matches!(self.told(&path, kind), Some(EntryKind::File | EntryKind::Link | EntryKind::Other)) {
+            if matches!(self.kind(&path), Some(EntryKind::File | EntryKind::Link | EntryKind::Other)) {
                 self.gone(path);
             }
         }
@@ -423,20 +409,9 @@ impl Scanner<'_> {
             // Remove only known names, so that an image whose configuration names `/etc` does not have its
             // `/etc` emptied.
             let state = inner(&path);
-            let names = self.tree.names(&state);
-            for entry in self.told(&state, names).unwrap_or_default() {
+            for entry in self.names(&state) {
                 let name = entry.name.to_string_lossy();
-                if name.starts_with("ledger.json")
-                    || [
-                        "lock",
-                        "token",
-                        "annul.json",
-                        "host.lock",
-                        crate::k3s::config::permanent::FILE,
-                        crate::config::sources::adopted::FILE,
-                    ]
-                    .contains(&&*name)
-                {
+                if name.starts_with("ledger.json") || STATE_FILES.contains(&&*name) {
                     self.gone(state.join(&entry.name));
                 }
             }
@@ -450,11 +425,8 @@ impl Scanner<'_> {
     }
 
     fn token_text(&mut self) {
-        let mut todo: BTreeMap<PathBuf, usize> = BTreeMap::new();
-        todo.insert(PathBuf::from("/"), 0);
-        for path in SEARCHED_IN_USR {
-            todo.insert(path.into(), 0);
-        }
+        let mut todo: BTreeMap<PathBuf, usize> =
+            SEARCHED_IN_USR.iter().chain(&["/"]).map(|path| (PathBuf::from(path), 0)).collect();
         let mut seen: BTreeSet<PathBuf> = BTreeSet::new();
         while let Some((directory, depth)) = todo.pop_first() {
             if self.mounts.hides(&directory) || !seen.insert(directory.clone()) {
@@ -467,8 +439,7 @@ impl Scanner<'_> {
                 );
                 continue;
             }
-            let names = self.tree.names(&directory);
-            for entry in self.told(&directory, names).unwrap_or_default() {
+            for entry in self.names(&directory) {
                 let at = directory.join(&entry.name);
                 let skipped =
                     directory == Path::new("/") && NOT_SEARCHED.iter().any(|name| entry.name == *name);
@@ -502,8 +473,8 @@ impl Scanner<'_> {
             }
         }
         if !in_usr && size <= TOKEN_SEARCH_BYTES {
-            let read = self.tree.read(at, TOKEN_SEARCH_BYTES);
-            if let Some(what) = self.told(at, read).as_deref().and_then(secrets::token_in) {
+            let bytes = self.told(at, self.tree.read(at, TOKEN_SEARCH_BYTES));
+            if let Some(what) = bytes.as_deref().and_then(secrets::token_in) {
                 self.offend(at.to_owned(), SealAction::Name(what));
             }
         }

@@ -6,7 +6,8 @@
 
 use std::io::{self, Read};
 
-use memchr::memmem::Finder;
+use anyhow::anyhow;
+use memchr::memmem::{Finder, find_iter};
 
 /// The kind of token in a text, if it has one. The text itself is never quoted.
 pub fn token_in(bytes: &[u8]) -> Option<&'static str> {
@@ -16,7 +17,7 @@ pub fn token_in(bytes: &[u8]) -> Option<&'static str> {
     if hex_after(bytes, b"muster-worker.", 64, b"") {
         return Some("a worker token");
     }
-    if positions(bytes, b"muster-").any(|at| is_cluster_token(&bytes[at + 7..])) {
+    if find_iter(bytes, b"muster-").any(|at| is_cluster_token(&bytes[at + 7..])) {
         return Some("a cluster token");
     }
     let given = |name: &str| assigns(bytes, name.as_bytes());
@@ -64,12 +65,8 @@ pub fn stream_holds(mut from: impl Read, secret: &[u8]) -> io::Result<bool> {
     }
 }
 
-fn positions<'a>(bytes: &'a [u8], text: &'a [u8]) -> impl Iterator<Item = usize> + 'a {
-    memchr::memmem::find_iter(bytes, text)
-}
-
 fn hex_after(bytes: &[u8], before: &[u8], digits: usize, after: &[u8]) -> bool {
-    positions(bytes, before).any(|at| {
+    find_iter(bytes, before).any(|at| {
         let rest = &bytes[at + before.len()..];
         rest.len() >= digits
             && rest[..digits].iter().all(u8::is_ascii_hexdigit)
@@ -81,7 +78,7 @@ fn hex_after(bytes: &[u8], before: &[u8], digits: usize, after: &[u8]) -> bool {
 /// Whether the text has `NAME=value` with a value of at least eight characters that is neither a reference to
 /// another variable nor a placeholder.
 fn assigns(bytes: &[u8], name: &[u8]) -> bool {
-    positions(bytes, name).any(|at| {
+    find_iter(bytes, name).any(|at| {
         let joined = at.checked_sub(1).and_then(|before| bytes.get(before));
         if joined.is_some_and(|byte| byte.is_ascii_alphanumeric() || *byte == b'_') {
             return false;
@@ -123,7 +120,7 @@ pub fn login_in(bytes: &[u8]) -> bool {
 fn gives(bytes: &[u8], key: &[u8]) -> bool {
     let blank = |byte: &u8| matches!(byte, b' ' | b'\t');
     bytes.split(|byte| *byte == b'\n').filter(|line| !line.trim_ascii_start().starts_with(b"#")).any(|line| {
-        positions(line, key).any(|at| {
+        find_iter(line, key).any(|at| {
             let joined = at.checked_sub(1).and_then(|before| line.get(before));
             if joined.is_some_and(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-')) {
                 return false;
@@ -154,28 +151,20 @@ impl Configured {
     ///
     /// # Errors
     /// When it is not TOML. The parser's message quotes nothing of the text.
-    pub fn add(&mut self, text: &str) -> Result<(), String> {
+    pub fn add(&mut self, text: &str) -> anyhow::Result<()> {
         let table: toml::Table =
-            toml::from_str(text).map_err(|error| error.message().trim().replace('\n', ", "))?;
-        let k3s = table.get("k3s").and_then(toml::Value::as_table);
-        let mut take =
-            |from: Option<&toml::Table>, key: &str, into: &dyn Fn(&mut Self) -> &mut Vec<String>| {
-                let value = from.and_then(|table| table.get(key)).and_then(toml::Value::as_str);
-                if let Some(path) = value.filter(|path| path.starts_with('/')) {
-                    into(self).push(path.to_owned());
-                }
-            };
-        let mut paths = Vec::new();
-        all_paths(&toml::Value::Table(table.clone()), &mut paths);
-        for key in ["token-file", "previous-token-file"] {
-            take(Some(&table), key, &|all| &mut all.tokens);
-        }
-        for key in ["token-file", "agent-token-file"] {
-            take(k3s, key, &|all| &mut all.tokens);
-        }
-        take(Some(&table), "state-dir", &|all| &mut all.state_dirs);
-        take(k3s, "data-dir", &|all| &mut all.data_dirs);
-        self.paths.extend(paths);
+            toml::from_str(text).map_err(|error| anyhow!(error.message().trim().replace('\n', ", ")))?;
+        let path = |value: Option<&toml::Value>| {
+            value?.as_str().filter(|path| path.starts_with('/')).map(str::to_owned)
+        };
+        let own = |key: &str| path(table.get(key));
+        let k3s = |key: &str| path(table.get("k3s")?.get(key));
+        let tokens =
+            [own("token-file"), own("previous-token-file"), k3s("token-file"), k3s("agent-token-file")];
+        self.tokens.extend(tokens.into_iter().flatten());
+        self.state_dirs.extend(own("state-dir"));
+        self.data_dirs.extend(k3s("data-dir"));
+        table.values().for_each(|value| all_paths(value, &mut self.paths));
         let tokens = &self.tokens;
         self.paths.retain(|path| !tokens.contains(path));
         Ok(())
@@ -277,7 +266,7 @@ mod tests {
             data_dirs: text(&["/data/k"]),
         };
         assert_eq!(all, wanted);
-        let error = all.add("token-file = \"secret").unwrap_err();
+        let error = format!("{:#}", all.add("token-file = \"secret").unwrap_err());
         assert!(!error.contains("secret"), "{error}");
     }
 }
