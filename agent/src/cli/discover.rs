@@ -25,7 +25,7 @@ pub(super) fn discover(ctx: &Invocation) -> anyhow::Result<u8> {
                 .flat_map(|record| record.peers.into_values())
                 .map(|peer| peer.address)
                 .collect()),
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(discovery::Failure::new(error)),
         };
         let means = SourceInputs {
             port: settings.gossip_port,

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::answer_cache::{self, AnswerCache};
 use super::pace::Pace;
-use super::{Failure, Found, LookupContext, MOST_OF_ONE, Origin, Source};
+use super::{Failure, Found, LookupContext, MOST_OF_ONE, Origin, Source, SourceKind};
 use crate::config::DnsSettings;
 
 /// Longest wait for one name server.
@@ -53,22 +53,14 @@ struct DnsAnswer {
 
 #[async_trait]
 impl Source for Dns {
-    fn name(&self) -> String {
-        "dns".to_owned()
-    }
-
-    fn origin(&self) -> Origin {
-        Origin::Maintained
-    }
-
-    fn pace(&self) -> Pace {
-        Pace::of(8_000, 500, 10, 300)
+    fn kind(&self) -> SourceKind {
+        SourceKind { name: "dns", origin: Origin::Maintained, pace: Pace::of(8_000, 500, 10, 300) }
     }
 
     async fn lookup(&mut self, context: &LookupContext) -> Result<Found, Failure> {
         // Created each time: resolv.conf changes with the network, and a cache of our own would only add to
         // the TTL.
-        let resolver = resolver(&self.settings).map_err(Failure::new)?;
+        let resolver = resolver(&self.settings)?;
         let mut lookups = tokio::task::JoinSet::new();
         for name in &self.settings.names {
             let (name, six) = (name.clone(), context.own.is_ipv6());
@@ -87,7 +79,7 @@ impl Source for Dns {
                     found.addresses.extend(answer.addresses);
                     failed.extend(answer.failed);
                 }
-                Ok(Err(cause)) => failed.push(cause),
+                Ok(Err(failure)) => failed.push(failure.cause),
                 Err(error) => failed.push(error.to_string()),
             }
         }
@@ -106,10 +98,10 @@ impl Source for Dns {
     }
 }
 
-fn resolver(settings: &DnsSettings) -> Result<TokioResolver, String> {
+fn resolver(settings: &DnsSettings) -> Result<TokioResolver, Failure> {
     let mut builder = if settings.servers.is_empty() {
         TokioResolver::builder_tokio()
-            .map_err(|error| format!("the name servers of this machine: {error}"))?
+            .map_err(|error| Failure::new(format!("the name servers of this machine: {error}")))?
     } else {
         let server = |server: &SocketAddr| {
             let mut config = NameServerConfig::udp_and_tcp(server.ip());
@@ -126,7 +118,7 @@ fn resolver(settings: &DnsSettings) -> Result<TokioResolver, String> {
     options.cache_size = 0;
     options.timeout = TIMEOUT;
     options.attempts = 2;
-    builder.build().map_err(|error| error.to_string())
+    builder.build().map_err(|error| Failure::new(error.to_string()))
 }
 
 struct DnsQuery {
@@ -137,7 +129,7 @@ struct DnsQuery {
 
 impl DnsQuery {
     /// A name's answer, or the last good one when it fails.
-    async fn resolve(&self, name: &str, port: u16) -> Result<DnsAnswer, String> {
+    async fn resolve(&self, name: &str, port: u16) -> Result<DnsAnswer, Failure> {
         if name.starts_with('_') {
             let answer = self.service(name).await;
             return self.or_cached(name, name, answer);
@@ -146,7 +138,7 @@ impl DnsQuery {
     }
 
     /// The targets of a service. If one fails, its earlier addresses stay, and the others are not affected.
-    async fn service(&self, name: &str) -> Result<DnsAnswer, String> {
+    async fn service(&self, name: &str) -> Result<DnsAnswer, Failure> {
         let lookup = match self.resolver.lookup(absolute(name), RecordType::SRV).await {
             Ok(lookup) => lookup,
             Err(error) => return self.nothing(name, &error).await,
@@ -163,7 +155,7 @@ impl DnsQuery {
             .collect();
         targets.sort_unstable();
         targets.dedup();
-        let mut answer = answered(Vec::new(), valid(lookup.valid_until()));
+        let mut answer = answered(Vec::new(), lookup.valid_until().into());
         let mut hosts = Vec::new();
         for (_, target, port) in targets.iter().take(MOST_TARGETS) {
             hosts.push(self.hosts(target, *port).await);
@@ -182,20 +174,20 @@ impl DnsQuery {
                     answer.failed.extend(host.failed);
                 }
                 // Retry as soon as the pace allows.
-                Err(cause) => {
+                Err(failure) => {
                     answer.until = Instant::now();
-                    answer.failed.push(cause);
+                    answer.failed.push(failure.cause);
                 }
             }
         }
         if answer.fresh || !answer.addresses.is_empty() {
             return Ok(answer);
         }
-        Err(answer.failed.join("; "))
+        Err(Failure::new(answer.failed.join("; ")))
     }
 
     /// The addresses of a name, or its last good ones when it fails.
-    async fn hosts(&self, name: &str, port: u16) -> Result<DnsAnswer, String> {
+    async fn hosts(&self, name: &str, port: u16) -> Result<DnsAnswer, Failure> {
         let key = format!("{name}:{port}");
         let kind = if self.six { RecordType::AAAA } else { RecordType::A };
         let lookup = match self.resolver.lookup(absolute(name), kind).await {
@@ -209,15 +201,15 @@ impl DnsQuery {
         };
         let ips = lookup.answers().iter().filter_map(|record| ip(&record.data));
         let addresses = ips.take(MOST_OF_ONE).map(|ip| SocketAddr::new(ip, port)).collect();
-        self.or_cached(&key, name, Ok(answered(addresses, valid(lookup.valid_until()))))
+        self.or_cached(&key, name, Ok(answered(addresses, lookup.valid_until().into())))
     }
 
     fn or_cached(
         &self,
         key: &str,
         name: &str,
-        answer: Result<DnsAnswer, String>,
-    ) -> Result<DnsAnswer, String> {
+        answer: Result<DnsAnswer, Failure>,
+    ) -> Result<DnsAnswer, Failure> {
         let cause = match answer {
             Ok(answer) => {
                 self.kept.keep(key, &answer.addresses, answer.since);
@@ -225,16 +217,16 @@ impl DnsQuery {
             }
             Err(cause) => format!("{name}: {cause}"),
         };
-        let (addresses, since) = self.kept.last(key).ok_or_else(|| cause.clone())?;
+        let (addresses, since) = self.kept.last(key).ok_or_else(|| Failure::new(&cause))?;
         let failed = vec![answer_cache::note(&cause, since)];
         Ok(DnsAnswer { addresses, until: Instant::now(), since, fresh: false, failed })
     }
 
     /// If a name does not exist or has no records, that is an answer: no addresses. For a circle of aliases
     /// the resolver reports the same, but that is an error.
-    async fn nothing(&self, name: &str, error: &NetError) -> Result<DnsAnswer, String> {
+    async fn nothing(&self, name: &str, error: &NetError) -> Result<DnsAnswer, Failure> {
         if !error.is_no_records_found() {
-            return Err(error.to_string());
+            return Err(Failure::new(error.to_string()));
         }
         let mut at = absolute(name);
         for _ in 0..MOST_ALIASES {
@@ -244,7 +236,7 @@ impl DnsQuery {
                     _ => None,
                 }),
                 Err(error) if error.is_no_records_found() => None,
-                Err(error) => return Err(format!("alias {at}: {error}")),
+                Err(error) => return Err(Failure::new(format!("alias {at}: {error}"))),
             };
             match alias {
                 Some(alias) => at = absolute(&alias),
@@ -253,16 +245,12 @@ impl DnsQuery {
                 None => return Ok(answered(Vec::new(), Instant::now())),
             }
         }
-        Err("its aliases lead in a circle, or further than eight names".to_owned())
+        Err(Failure::new("its aliases lead in a circle, or further than eight names"))
     }
 }
 
 fn answered(addresses: Vec<SocketAddr>, until: Instant) -> DnsAnswer {
     DnsAnswer { addresses, until, since: Instant::now(), fresh: true, failed: Vec::new() }
-}
-
-fn valid(until: std::time::Instant) -> Instant {
-    Instant::from_std(until)
 }
 
 /// Without search domains: the configured name is complete.

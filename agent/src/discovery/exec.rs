@@ -5,7 +5,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use super::pace::Pace;
-use super::{Failure, Found, LookupContext, Origin, Source, lines};
+use super::{Failure, Found, LookupContext, Origin, Source, SourceKind, lines};
 use crate::edge::exec;
 
 pub(super) struct Exec {
@@ -18,17 +18,10 @@ pub(super) struct Exec {
 
 #[async_trait]
 impl Source for Exec {
-    fn name(&self) -> String {
-        "exec".to_owned()
-    }
-
-    fn origin(&self) -> Origin {
-        Origin::Maintained
-    }
-
-    fn pace(&self) -> Pace {
+    fn kind(&self) -> SourceKind {
         let deadline = self.timeout + Duration::from_secs(1);
-        Pace { deadline, ..Pace::of(0, 1_000, 30, 600) }
+        let pace = Pace { deadline, ..Pace::of(0, 1_000, 30, 600) };
+        SourceKind { name: "exec", origin: Origin::Maintained, pace }
     }
 
     async fn lookup(&mut self, context: &LookupContext) -> Result<Found, Failure> {
@@ -45,8 +38,7 @@ impl Source for Exec {
         let said = exec::bounded(program, args, &environment, bounds)
             .await
             .map_err(|error| Failure::new(format!("{program}: {error}")))?;
-        lines::parse(&said, self.port)
-            .map_err(|failure| Failure::new(format!("{program}: {}", failure.cause)))
+        lines::parse(&said, self.port).map_err(|failure| Failure::new(format!("{program}: {failure}")))
     }
 }
 

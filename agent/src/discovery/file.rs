@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use async_trait::async_trait;
 
 use super::pace::Pace;
-use super::{Failure, Found, LookupContext, Origin, Source, lines};
+use super::{Failure, Found, LookupContext, Origin, Source, SourceKind, lines};
 use crate::edge::fs::text;
 
 pub(super) struct File {
@@ -15,16 +15,8 @@ pub(super) struct File {
 
 #[async_trait]
 impl Source for File {
-    fn name(&self) -> String {
-        "file".to_owned()
-    }
-
-    fn origin(&self) -> Origin {
-        Origin::Maintained
-    }
-
-    fn pace(&self) -> Pace {
-        Pace::of(2_000, 500, 2, 10)
+    fn kind(&self) -> SourceKind {
+        SourceKind { name: "file", origin: Origin::Maintained, pace: Pace::of(2_000, 500, 2, 10) }
     }
 
     async fn lookup(&mut self, _context: &LookupContext) -> Result<Found, Failure> {
@@ -37,8 +29,8 @@ impl Source for File {
             Ok(Err(error)) => return Err(Failure::new(format!("{shown}: {error}"))),
             Err(error) => return Err(Failure::new(format!("{shown}: {error}"))),
         };
-        let mut found = lines::parse(&text, self.port)
-            .map_err(|failure| Failure::new(format!("{shown}: {}", failure.cause)))?;
+        let mut found =
+            lines::parse(&text, self.port).map_err(|failure| Failure::new(format!("{shown}: {failure}")))?;
         if more && found.note.is_none() {
             // The answer may already have a more important note.
             found.note = Some(format!("only the first {} bytes of the file are read", lines::MOST_BYTES));

@@ -3,12 +3,13 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use anyhow::Context;
 use async_trait::async_trait;
 use tokio::time::Instant;
 
 use super::answer_cache::{self, AnswerCache};
 use super::pace::Pace;
-use super::{Failure, Found, LookupContext, Origin, Source};
+use super::{Failure, Found, LookupContext, Origin, Source, SourceKind};
 use crate::config::Seed;
 
 /// Longest time for one name.
@@ -31,16 +32,8 @@ impl Static {
 
 #[async_trait]
 impl Source for Static {
-    fn name(&self) -> String {
-        "static".to_owned()
-    }
-
-    fn origin(&self) -> Origin {
-        Origin::Configured
-    }
-
-    fn pace(&self) -> Pace {
-        Pace::of(4_000, 500, 10, 60)
+    fn kind(&self) -> SourceKind {
+        SourceKind { name: "static", origin: Origin::Configured, pace: Pace::of(4_000, 500, 10, 60) }
     }
 
     async fn lookup(&mut self, _context: &LookupContext) -> Result<Found, Failure> {
@@ -81,16 +74,14 @@ impl Source for Static {
     }
 }
 
-async fn resolve(name: &str, port: u16) -> Result<Vec<SocketAddr>, String> {
-    match tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host((name, port))).await {
-        Ok(Ok(found)) => Ok(found.take(PER_NAME).collect()),
-        Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err(format!("no answer within {} s", LOOKUP_TIMEOUT.as_secs())),
-    }
+async fn resolve(name: &str, port: u16) -> anyhow::Result<Vec<SocketAddr>> {
+    let found = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host((name, port))).await;
+    let found = found.with_context(|| format!("no answer within {} s", LOOKUP_TIMEOUT.as_secs()))??;
+    Ok(found.take(PER_NAME).collect())
 }
 
 /// Returns the peers in the ledger.
-pub type LedgerSource = dyn Fn() -> Result<Vec<SocketAddr>, String> + Send + Sync;
+pub type LedgerSource = dyn Fn() -> Result<Vec<SocketAddr>, Failure> + Send + Sync;
 
 /// The peers in the ledger. With them a cold start works even if every other source fails.
 pub(super) struct LedgerPeers {
@@ -99,21 +90,12 @@ pub(super) struct LedgerPeers {
 
 #[async_trait]
 impl Source for LedgerPeers {
-    fn name(&self) -> String {
-        "remembered".to_owned()
-    }
-
-    fn origin(&self) -> Origin {
-        Origin::Remembered
-    }
-
-    fn pace(&self) -> Pace {
-        Pace::of(4_000, 1_000, 10, 300)
+    fn kind(&self) -> SourceKind {
+        SourceKind { name: "remembered", origin: Origin::Remembered, pace: Pace::of(4_000, 1_000, 10, 300) }
     }
 
     async fn lookup(&mut self, _context: &LookupContext) -> Result<Found, Failure> {
-        let addresses = (self.memory)().map_err(Failure::new)?;
-        Ok(Found { addresses, ..Found::default() })
+        Ok(Found { addresses: (self.memory)()?, ..Found::default() })
     }
 }
 

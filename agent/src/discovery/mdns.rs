@@ -7,13 +7,14 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use anyhow::Context;
 use async_trait::async_trait;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use mdns_sd::{IfKind, ServiceDaemon, ServiceEvent, ServiceInfo};
 
 use super::pace::Pace;
-use super::{Failure, Found, LookupContext, MOST_OF_ONE, Origin, Source};
+use super::{Failure, Found, LookupContext, MOST_OF_ONE, Origin, Source, SourceKind};
 use crate::edge::clock;
 use crate::gossip::GossipKeys;
 use crate::gossip::note::{open_note, seal_note};
@@ -53,17 +54,9 @@ impl Drop for Running {
 
 #[async_trait]
 impl Source for Mdns {
-    fn name(&self) -> String {
-        "mdns".to_owned()
-    }
-
-    fn origin(&self) -> Origin {
-        Origin::Sealed
-    }
-
-    fn pace(&self) -> Pace {
+    fn kind(&self) -> SourceKind {
         // A lookup only reads the announcements that the thread has received.
-        Pace::of(4_000, 1_000, 5, 60)
+        SourceKind { name: "mdns", origin: Origin::Sealed, pace: Pace::of(4_000, 1_000, 5, 60) }
     }
 
     async fn lookup(&mut self, context: &LookupContext) -> Result<Found, Failure> {
@@ -94,28 +87,27 @@ impl Running {
 }
 
 impl Mdns {
-    fn begin(&self, own: SocketAddr) -> Result<Running, String> {
-        let said = |error: mdns_sd::Error| format!("mDNS: {error}");
-        let daemon = ServiceDaemon::new().map_err(said)?;
+    fn begin(&self, own: SocketAddr) -> anyhow::Result<Running> {
+        let daemon = ServiceDaemon::new().context("mDNS")?;
         // Only the interface of this node's address, because bridges of containers are not the group's
         // network.
-        daemon.disable_interface(IfKind::All).map_err(said)?;
-        daemon.enable_interface(IfKind::Addr(own.ip())).map_err(said)?;
+        daemon.disable_interface(IfKind::All).context("mDNS")?;
+        daemon.enable_interface(IfKind::Addr(own.ip())).context("mDNS")?;
         if self.announce {
-            let name: [u8; 16] = clock::random().map_err(|error| error.to_string())?;
-            let nonce = clock::random().map_err(|error| error.to_string())?;
+            let name: [u8; 16] = clock::random()?;
+            let nonce = clock::random()?;
             let sealed =
-                seal_note(&self.keys, &self.cluster, nonce, own).ok_or("the address cannot be sealed")?;
+                seal_note(&self.keys, &self.cluster, nonce, own).context("the address cannot be sealed")?;
             let (name, text) = (hex::encode(name), URL_SAFE_NO_PAD.encode(sealed));
             let host = format!("{name}.local.");
             let properties = [(PROPERTY, text.as_str())];
             let info = ServiceInfo::new(SERVICE, &name, &host, own.ip(), own.port(), &properties[..]);
-            let mut info = info.map_err(said)?;
+            let mut info = info.context("mDNS")?;
             // A name of 128 random bits needs no probing for others of that name.
             info.set_requires_probe(false);
-            daemon.register(info).map_err(said)?;
+            daemon.register(info).context("mDNS")?;
         }
-        let events = daemon.browse(SERVICE).map_err(said)?;
+        let events = daemon.browse(SERVICE).context("mDNS")?;
         let peers = Peers::default();
         let (heard, keys, cluster) = (Arc::clone(&peers), self.keys.clone(), self.cluster.clone());
         // The thread ends when the daemon ends and closes the channel.
@@ -126,7 +118,7 @@ impl Mdns {
                     hear(&mut lock(&heard), event, &keys, &cluster);
                 }
             })
-            .map_err(|error| format!("mDNS: {error}"))?;
+            .context("mDNS")?;
         Ok(Running { daemon, own, peers })
     }
 }

@@ -71,7 +71,8 @@ pub struct Facts {
 }
 
 /// A failed request. It proves nothing about peers.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, thiserror::Error)]
+#[error("{cause}")]
 pub struct Failure {
     /// The request, and the error. Never a secret.
     pub cause: String,
@@ -83,8 +84,8 @@ pub struct Failure {
 
 impl Failure {
     /// A failure with its text, shortened.
-    pub fn new(cause: impl AsRef<str>) -> Self {
-        Self { cause: crate::types::brief(cause.as_ref()), ..Self::default() }
+    pub fn new(cause: impl std::fmt::Display) -> Self {
+        Self { cause: crate::types::brief(&format!("{cause:#}")), ..Self::default() }
     }
 }
 
@@ -112,19 +113,20 @@ pub enum Origin {
     Remembered,
 }
 
+/// The fixed properties of a source.
+#[derive(Debug, Clone, Copy)]
+pub struct SourceKind {
+    /// Its name in the configuration.
+    pub name: &'static str,
+    pub origin: Origin,
+    pub pace: pace::Pace,
+}
+
 /// A way to find peers.
 #[async_trait]
 pub trait Source: Send {
-    /// The source's name in the configuration.
-    fn name(&self) -> String;
-    /// How far the source's answers can be trusted.
-    fn origin(&self) -> Origin;
-    /// How often the source may be queried, and how long a lookup may take.
-    fn pace(&self) -> pace::Pace;
+    fn kind(&self) -> SourceKind;
     /// Queries the source once. The future may be dropped at any await, so a later call must be able to start
     /// over.
-    ///
-    /// # Errors
-    /// When the source has no answer. That proves nothing about peers.
     async fn lookup(&mut self, context: &LookupContext) -> Result<Found, Failure>;
 }

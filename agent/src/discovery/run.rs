@@ -70,8 +70,8 @@ pub struct Discovery {
 impl Discovery {
     pub fn start(sources: Vec<Box<dyn Source>>, inputs: DiscoveryInputs) -> Self {
         let state = |source: &dyn Source| SourceState {
-            name: source.name(),
-            origin: source.origin(),
+            name: source.kind().name.to_owned(),
+            origin: source.kind().origin,
             addresses: Vec::new(),
             facts: Facts::default(),
             answered: None,
@@ -145,7 +145,7 @@ impl Poller {
             };
             self.note(answer);
             let settled = *self.settled.borrow_and_update();
-            let pause = pace::pause(&source.pace(), times, settled, wish, (self.dice)());
+            let pause = pace::pause(&source.kind().pace, times, settled, wish, (self.dice)());
             times = if settled { 0 } else { times.saturating_add(1) };
             let until = Instant::now() + pause;
             // If peers are lost, the search begins at once, unless the source asked for a pause.
@@ -212,7 +212,7 @@ impl Poller {
 
 /// Queries a source once, within its deadline.
 pub(super) async fn ask(source: &mut dyn Source, context: &LookupContext) -> Result<Found, Failure> {
-    let deadline = source.pace().deadline;
+    let deadline = source.kind().pace.deadline;
     match tokio::time::timeout(deadline, source.lookup(context)).await {
         Ok(answer) => answer,
         Err(_) => Err(Failure::new(format!("no answer within {:.1} s", deadline.as_secs_f64()))),

@@ -1,11 +1,10 @@
 //! Builds the sources from the settings.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::cloud::{self, Cloud};
+use super::cloud::Cloud;
 use super::fixed::LedgerSource;
-use super::{Source, dns, exec, file, fixed, mdns, sweep};
+use super::{Failure, Source, dns, exec, file, fixed, mdns, sweep};
 use crate::config::Settings;
 use crate::edge::clock;
 use crate::edge::http::web::Web;
@@ -18,8 +17,7 @@ pub struct SourceInputs {
     /// The gossip keys, which encrypt the announcement.
     pub keys: GossipKeys,
     pub prober: Prober,
-    /// Returns the peers in the ledger.
-    pub memory: Box<dyn Fn() -> Result<Vec<SocketAddr>, String> + Send + Sync>,
+    pub memory: Box<LedgerSource>,
     /// Whether this node announces itself; a command does not.
     pub announce: bool,
 }
@@ -32,7 +30,6 @@ pub fn sources(settings: &Settings, inputs: SourceInputs) -> Vec<Box<dyn Source>
     if !settings.seeds.is_empty() {
         sources.push(Box::new(fixed::Static::new(settings.seeds.clone())));
     }
-    let memory: Box<LedgerSource> = memory;
     sources.push(Box::new(fixed::LedgerPeers { memory }));
     if let Some(settings) = &discovery.dns {
         sources.push(Box::new(dns::Dns::new(settings.clone(), port)));
@@ -65,9 +62,14 @@ pub fn sources(settings: &Settings, inputs: SourceInputs) -> Vec<Box<dyn Source>
         sources.push(Box::new(file::File { path: path.clone(), port }));
     }
     if !discovery.clouds.is_empty() {
-        let web = Web::new().map(Arc::new);
+        let web = Web::new().map(Arc::new).map_err(Failure::new);
         for settings in &discovery.clouds {
-            sources.push(Box::new(Cloud::new(settings.clone(), port, web.clone(), Arc::new(cloud::wall))));
+            sources.push(Box::new(Cloud::new(
+                settings.clone(),
+                port,
+                web.clone(),
+                Arc::new(clock::wall_seconds),
+            )));
         }
     }
     sources

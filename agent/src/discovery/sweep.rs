@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use tokio::time::Instant;
 
 use super::pace::Pace;
-use super::{Failure, Found, LookupContext, MOST_OF_ONE, Origin, Source};
+use super::{Failure, Found, LookupContext, MOST_OF_ONE, Origin, Source, SourceKind};
 use crate::config::{Cidr, SweepNetwork, SweepSettings};
 use crate::edge::net::netif;
 use crate::gossip::Prober;
@@ -28,10 +28,7 @@ const MULTICAST_PROBES: u32 = 3;
 /// Facts about the machine.
 pub trait Routes: Send + Sync {
     /// The network of this node's address, and the index of its interface.
-    ///
-    /// # Errors
-    /// When it is unknown.
-    fn local(&self, own: IpAddr) -> Result<(Cidr, u32), String>;
+    fn local(&self, own: IpAddr) -> Result<(Cidr, u32), Failure>;
     /// The source address of a datagram to this address.
     fn source(&self, to: SocketAddr) -> Option<IpAddr>;
 }
@@ -39,8 +36,8 @@ pub trait Routes: Send + Sync {
 pub struct KernelRoutes;
 
 impl Routes for KernelRoutes {
-    fn local(&self, own: IpAddr) -> Result<(Cidr, u32), String> {
-        let (prefix, index) = netif::network_of(own)?;
+    fn local(&self, own: IpAddr) -> Result<(Cidr, u32), Failure> {
+        let (prefix, index) = netif::network_of(own).map_err(Failure::new)?;
         Ok((Cidr::around(own, prefix), index))
     }
 
@@ -115,19 +112,12 @@ fn gcd(a: u64, b: u64) -> u64 {
 
 #[async_trait]
 impl Source for Sweep {
-    fn name(&self) -> String {
-        "sweep".to_owned()
-    }
-
-    fn origin(&self) -> Origin {
-        Origin::Sealed
-    }
-
-    fn pace(&self) -> Pace {
+    fn kind(&self) -> SourceKind {
         // The largest network that is not refused, at this pace, and the wait for its last answers.
         let longest =
             (1 << 16) * self.settings.networks.len().max(1) as u64 / u64::from(self.settings.rate.max(1));
-        Pace { deadline: Duration::from_secs(longest + 5), ..Pace::of(0, 2_000, 60, 1_800) }
+        let pace = Pace { deadline: Duration::from_secs(longest + 5), ..Pace::of(0, 2_000, 60, 1_800) };
+        SourceKind { name: "sweep", origin: Origin::Sealed, pace }
     }
 
     async fn lookup(&mut self, context: &LookupContext) -> Result<Found, Failure> {
@@ -138,7 +128,7 @@ impl Source for Sweep {
 impl Sweep {
     /// IPv6: sends multicast probes on the link.
     async fn call(&mut self, context: &LookupContext) -> Result<Found, Failure> {
-        let (_, interface) = self.routes.local(context.own.ip()).map_err(Failure::new)?;
+        let (_, interface) = self.routes.local(context.own.ip())?;
         let group = SocketAddr::V6(SocketAddrV6::new(GROUP, self.port, 0, interface));
         let source = self.routes.source(group).ok_or_else(|| {
             Failure::new(format!("no link-local address on interface {interface} to send from"))
@@ -217,7 +207,7 @@ impl Sweep {
         let mut networks: Vec<Cidr> = Vec::new();
         for wanted in &self.settings.networks {
             let network = match wanted {
-                SweepNetwork::Local => self.routes.local(own).map_err(Failure::new)?.0,
+                SweepNetwork::Local => self.routes.local(own)?.0,
                 SweepNetwork::Of(network) => *network,
             };
             if let Some(reason) = network.unfit_for_sweep() {

@@ -9,7 +9,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use super::merge::{self, Candidate, SourceAnswer};
-use super::{Facts, LookupContext, Source, run};
+use super::{Facts, LookupContext, Origin, Source, run};
 use crate::edge::task::spawn;
 
 /// The answer of one source.
@@ -48,68 +48,59 @@ pub struct DiscoveryReport {
 pub async fn lookup_once(sources: Vec<Box<dyn Source>>, own: SocketAddr) -> DiscoveryReport {
     // Nothing stops a search here.
     let (_keep, enough) = watch::channel(false);
+    let tasks: Vec<_> =
+        sources.into_iter().map(|source| spawn(lookup(source, own, enough.clone()))).collect();
     let mut lookups = Vec::new();
-    for mut source in sources {
-        let (tell, mut told) = mpsc::unbounded_channel();
-        let context = LookupContext { own, enough: enough.clone(), tell };
-        lookups.push(spawn(async move {
-            let (name, origin, began) = (source.name(), source.origin(), Instant::now());
-            // Addresses found before a deadline count.
-            let early = spawn(async move {
-                let (mut early, mut first) = (Vec::new(), None);
-                while let Some(address) = told.recv().await {
-                    first.get_or_insert_with(Instant::now);
-                    early.push(address);
-                }
-                (early, first)
-            });
-            let answer = run::ask(source.as_mut(), &context).await;
-            let ended = Instant::now();
-            drop(context);
-            let (early, first) = early.await.unwrap_or_default();
-            (name, origin, began, ended, answer, early, first)
-        }));
-    }
-    let mut answers = Vec::new();
-    let mut facts: Vec<Facts> = Vec::new();
-    let mut rows = Vec::new();
-    for lookup in lookups {
+    for task in tasks {
         // A source that panics is a bug. The answers of the others are still useful.
-        let Ok((name, origin, began, ended, answer, early, first)) = lookup.await else { continue };
-        let took_ms = millis(ended.duration_since(began));
-        let (addresses, error) = match answer {
-            Ok(found) => {
-                facts.push(found.facts);
-                (Some(found.addresses), found.note)
-            }
-            Err(failure) => {
-                facts.extend(failure.facts.map(|facts| *facts));
-                ((!early.is_empty()).then_some(early), Some(failure.cause))
-            }
-        };
-        answers.push((name.clone(), origin, ended, addresses.clone().unwrap_or_default()));
-        let age_ms = addresses.as_ref().map(|_| millis(ended.elapsed()));
-        let first_ms = first.map(|first| millis(first.duration_since(began)));
-        rows.push(SourceReport { source: name, addresses, age_ms, took_ms, first_ms, error });
+        let Ok(mut lookup) = task.await else { continue };
+        lookup.report.age_ms = lookup.report.addresses.as_ref().map(|_| millis(lookup.ended.elapsed()));
+        lookups.push(lookup);
     }
-    let answers: Vec<SourceAnswer> = answers
-        .iter()
-        .map(|(source, origin, at, addresses)| SourceAnswer {
-            source,
-            origin: *origin,
-            age: at.elapsed(),
-            addresses,
-        })
-        .collect();
-    let facts = merge::facts(&facts, own.ip());
-    DiscoveryReport {
-        candidates: merge::merge(&answers, own),
-        sources: rows,
-        zone: facts.zone,
-        group_max: facts.group_max,
-        terminated: facts.terminated,
-        ending: facts.ending,
-    }
+    let answers = lookups.iter().map(|lookup| SourceAnswer {
+        source: &lookup.report.source,
+        origin: lookup.origin,
+        age: lookup.ended.elapsed(),
+        addresses: lookup.report.addresses.as_deref().unwrap_or_default(),
+    });
+    let candidates = merge::merge(&answers.collect::<Vec<_>>(), own);
+    let Facts { zone, group_max, terminated, ending, .. } =
+        merge::facts(lookups.iter().map(|lookup| &lookup.facts), own.ip());
+    let sources = lookups.into_iter().map(|lookup| lookup.report).collect();
+    DiscoveryReport { sources, candidates, zone, group_max, terminated, ending }
+}
+
+struct Lookup {
+    report: SourceReport,
+    origin: Origin,
+    ended: Instant,
+    facts: Facts,
+}
+
+async fn lookup(mut source: Box<dyn Source>, own: SocketAddr, enough: watch::Receiver<bool>) -> Lookup {
+    let (tell, mut told) = mpsc::unbounded_channel();
+    let (kind, began) = (source.kind(), Instant::now());
+    // Addresses found before a deadline count.
+    let early = spawn(async move {
+        let (mut early, mut first_ms) = (Vec::new(), None);
+        while let Some(address) = told.recv().await {
+            first_ms.get_or_insert_with(|| millis(began.elapsed()));
+            early.push(address);
+        }
+        (early, first_ms)
+    });
+    let answer = run::ask(source.as_mut(), &LookupContext { own, enough, tell }).await;
+    let ended = Instant::now();
+    let (early, first_ms) = early.await.unwrap_or_default();
+    let (addresses, error, facts) = match answer {
+        Ok(found) => (Some(found.addresses), found.note, found.facts),
+        Err(failure) => {
+            ((!early.is_empty()).then_some(early), Some(failure.cause), *failure.facts.unwrap_or_default())
+        }
+    };
+    let (source, took_ms) = (kind.name.to_owned(), millis(ended.duration_since(began)));
+    let report = SourceReport { source, addresses, age_ms: None, took_ms, first_ms, error };
+    Lookup { report, origin: kind.origin, ended, facts }
 }
 
 fn millis(duration: std::time::Duration) -> u64 {

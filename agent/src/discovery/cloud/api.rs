@@ -85,9 +85,18 @@ impl Api {
     }
 
     pub(super) async fn json(&self, request: &CloudRequest<'_>) -> Result<Value, Failure> {
-        let reply = self.ask(request).await?;
-        read_json(request.what, &reply)
+        accept_json(request.what, self.send(request).await?)
     }
+}
+
+/// The JSON of a successful response.
+pub(super) fn accept_json(what: &str, reply: HttpResponse) -> Result<Value, Failure> {
+    read_json(what, &accept(what, reply)?)
+}
+
+/// The body of a response that is one word or line.
+pub(super) fn read_text(reply: &HttpResponse) -> String {
+    String::from_utf8_lossy(&reply.body).trim().to_owned()
 }
 
 pub(super) fn read_json(what: &str, reply: &HttpResponse) -> Result<Value, Failure> {
@@ -207,13 +216,8 @@ pub(super) fn base<'a>(configured: &'a Option<String>, usual: &'a str) -> &'a st
 pub(super) fn next_page(base: &str, next: Option<&str>) -> Result<Option<String>, Failure> {
     match next {
         None | Some("") => Ok(None),
-        Some(next) => {
-            if is_same_place(base, next) {
-                Ok(Some(next.to_owned()))
-            } else {
-                Err(Failure::new("the next page is at another server"))
-            }
-        }
+        Some(next) if is_same_place(base, next) => Ok(Some(next.to_owned())),
+        Some(_) => Err(Failure::new("the next page is at another server")),
     }
 }
 

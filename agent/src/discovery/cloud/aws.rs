@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::{
     Api, CachedToken, CloudMachine, CloudRequest, Failure, InstanceState, Listing, METADATA, MOST_PAGES,
-    OwnInstance, Provider, accept, base, endless, is_host_part, read_json, text,
+    OwnInstance, Provider, accept, base, endless, is_host_part, read_json, read_text, text,
 };
 use crate::config::{CloudKind, CloudSettings, Find};
 use crate::edge::clock;
@@ -48,12 +48,6 @@ struct AwsGroup {
     instances: Vec<(String, String)>,
 }
 
-struct AwsCredentials {
-    key_id: String,
-    secret: Secret,
-    session: Secret,
-}
-
 /// The credentials of this machine's role, and its region.
 pub(crate) struct InstanceRole {
     pub(crate) key_id: String,
@@ -65,7 +59,7 @@ pub(crate) struct InstanceRole {
 }
 
 /// Fetches this machine's role from the metadata service.
-pub(crate) async fn role(settings: Option<CloudSettings>, web: &Arc<Web>) -> Result<InstanceRole, String> {
+pub(crate) async fn role(settings: Option<CloudSettings>, web: &Arc<Web>) -> Result<InstanceRole, Failure> {
     let usual = || CloudSettings {
         kind: CloudKind::Aws,
         find: Find::Metadata,
@@ -75,12 +69,8 @@ pub(crate) async fn role(settings: Option<CloudSettings>, web: &Arc<Web>) -> Res
         token_file: None,
         credential: None,
     };
-    let api = Api { web: Arc::clone(web), wall: Arc::new(super::wall) };
-    let mut aws = Aws::new(settings.unwrap_or_else(usual));
-    let AwsInstance { region, domain, .. } = aws.identity(&api).await.map_err(|failure| failure.cause)?;
-    let AwsCredentials { key_id, secret, session } =
-        aws.credentials(&api).await.map_err(|failure| failure.cause)?;
-    Ok(InstanceRole { key_id, secret, session, region, domain })
+    let api = Api { web: Arc::clone(web), wall: Arc::new(clock::wall_seconds) };
+    Aws::new(settings.unwrap_or_else(usual)).role(&api).await
 }
 
 type QueryParameters<'a> = Vec<(&'a str, String)>;
@@ -104,7 +94,7 @@ impl Aws {
                         ..CloudRequest::get("metadata token", format!("{base}/latest/api/token"))
                     };
                     let reply = api.ask(&request).await?;
-                    let token = String::from_utf8_lossy(&reply.body).trim().to_owned();
+                    let token = read_text(&reply);
                     let told = reply.header("x-aws-ec2-metadata-token-ttl-seconds");
                     let life =
                         told.and_then(|told| told.parse().ok()).map_or(TOKEN_LIFE, Duration::from_secs);
@@ -138,7 +128,7 @@ impl Aws {
         };
         let region = field("/region")?;
         let domain = self.metadata(api, "meta-data/services/domain").await.ok().flatten();
-        let domain = domain.map(|reply| String::from_utf8_lossy(&reply.body).trim().to_owned());
+        let domain = domain.map(|reply| read_text(&reply));
         let domain = domain.unwrap_or_else(|| aws_domain(&region).to_owned());
         // Both become part of the name of the server that gets the role's credentials.
         if !is_host_part(&region) || !is_host_part(&domain) {
@@ -154,28 +144,26 @@ impl Aws {
         Ok(identity)
     }
 
-    async fn credentials(&mut self, api: &Api) -> Result<AwsCredentials, Failure> {
+    async fn role(&mut self, api: &Api) -> Result<InstanceRole, Failure> {
+        let AwsInstance { region, domain, .. } = self.identity(api).await?;
         let place = "meta-data/iam/security-credentials/";
-        let role = self
-            .metadata(api, place)
-            .await?
-            .map(|reply| String::from_utf8_lossy(&reply.body).trim().to_owned());
+        let role = self.metadata(api, place).await?.map(|reply| read_text(&reply));
         let role = role.filter(|role| !role.is_empty() && !role.contains(['/', '\n', '?', '#']));
         let role = role
             .ok_or_else(|| Failure::new("this instance has no role: give it one, see docs/discovery.md"))?;
         let reply = self.metadata(api, &format!("{place}{role}")).await?;
-        let json: Value = read_json(
-            "role credentials",
-            &reply.ok_or_else(|| Failure::new("the role has no credentials"))?,
-        )?;
+        let reply = reply.ok_or_else(|| Failure::new("the role has no credentials"))?;
+        let json = read_json("role credentials", &reply)?;
         let field = |name: &str| {
             let found = text(&json, name).map(str::to_owned);
             found.ok_or_else(|| Failure::new(format!("role credentials: no {name}")))
         };
-        Ok(AwsCredentials {
+        Ok(InstanceRole {
             key_id: field("/AccessKeyId")?,
             secret: Secret::new(field("/SecretAccessKey")?),
             session: Secret::new(field("/Token")?),
+            region,
+            domain,
         })
     }
 
@@ -199,10 +187,9 @@ impl Aws {
         action: &str,
         parameters: &[(&str, String)],
     ) -> Result<HttpResponse, Failure> {
-        let identity = self.identity(api).await?;
-        let credentials = self.credentials(api).await?;
-        let region = self.settings.region.clone().unwrap_or(identity.region);
-        let usual = format!("https://{service}.{region}.{}", identity.domain);
+        let InstanceRole { key_id, secret, session, region, domain } = self.role(api).await?;
+        let region = self.settings.region.clone().unwrap_or(region);
+        let usual = format!("https://{service}.{region}.{domain}");
         let url = format!("{}/", of_service(base(&self.settings.endpoint, &usual), service));
         let host = url.split_once("://").map_or("", |(_, rest)| rest);
         let (host, path) =
@@ -219,15 +206,9 @@ impl Aws {
             ("content-type", form),
             ("host", host),
             ("x-amz-date", &date),
-            ("x-amz-security-token", credentials.session.expose()),
+            ("x-amz-security-token", session.expose()),
         ];
-        let signer = RequestSigner {
-            key_id: &credentials.key_id,
-            secret: &credentials.secret,
-            region: &region,
-            service,
-            unix,
-        };
+        let signer = RequestSigner { key_id: &key_id, secret: &secret, region: &region, service, unix };
         let request = SignedRequest {
             method: "POST",
             path: &path,
@@ -241,7 +222,7 @@ impl Aws {
             method: Method::POST,
             url: url.clone(),
             headers: vec![("content-type", form), ("x-amz-date", &date)],
-            secrets: vec![("x-amz-security-token", &credentials.session), ("authorization", &authorization)],
+            secrets: vec![("x-amz-security-token", &session), ("authorization", &authorization)],
             body: Some(body.clone().into_bytes()),
         })
         .await
@@ -264,17 +245,12 @@ impl Aws {
         let parameters = [("AutoScalingGroupNames.member.1", name.to_owned())];
         let said = self.query(api, "autoscaling", what, &parameters).await?;
         let document = parse(what, &said)?;
-        let of = |node: Node<'_, '_>, name: &str| {
-            let found = node.children().find(|child| child.tag_name().name() == name)?;
-            found.text().map(|text| text.trim().to_owned())
-        };
-        let instances = document.descendants().filter(|node| node.tag_name().name() == "member");
+        let members = document.descendants().filter(|node| node.tag_name().name() == "member");
+        let instance = |node| Some((child_text(node, "AvailabilityZone")?, child_text(node, "InstanceId")?));
         Ok(AwsGroup {
             name: name.to_owned(),
             max: find_text(&document, "MaxSize").and_then(|max| max.parse().ok()),
-            instances: instances
-                .filter_map(|node| Some((of(node, "AvailabilityZone")?, of(node, "InstanceId")?)))
-                .collect(),
+            instances: members.filter_map(instance).collect(),
         })
     }
 
@@ -409,6 +385,10 @@ fn named<'a, 'b>(node: Node<'a, 'b>, name: &'a str) -> impl Iterator<Item = Node
     node.children().filter(move |child| child.tag_name().name() == name)
 }
 
+fn child_text(node: Node<'_, '_>, name: &str) -> Option<String> {
+    named(node, name).next()?.text().map(|text| text.trim().to_owned())
+}
+
 fn find_text(document: &Document<'_>, name: &str) -> Option<String> {
     let node = document.descendants().find(|node| node.tag_name().name() == name)?;
     node.text().map(|text| text.trim().to_owned())
@@ -418,19 +398,14 @@ fn machines(document: &Document<'_>) -> Vec<CloudMachine> {
     let sets = document.descendants().filter(|node| node.tag_name().name() == "instancesSet");
     sets.flat_map(|set| named(set, "item"))
         .filter_map(|item| {
-            let child = |name: &str| {
-                named(item, "instanceId").chain(item.children()).find(|node| node.tag_name().name() == name)
-            };
-            let id = child("instanceId")?.text()?.trim().to_owned();
-            let state =
-                child("instanceState")?.children().find(|node| node.tag_name().name() == "name")?.text()?;
-            let state = match state.trim() {
+            let id = child_text(item, "instanceId")?;
+            let state = match child_text(named(item, "instanceState").next()?, "name")?.as_str() {
                 "pending" | "running" => InstanceState::Running,
                 // A machine in `shutting-down` still runs its programs.
                 "terminated" => InstanceState::Gone,
                 _ => InstanceState::Other,
             };
-            let four = child("privateIpAddress").and_then(|node| node.text()?.trim().parse().ok());
+            let four = child_text(item, "privateIpAddress").and_then(|ip| ip.parse().ok());
             let six = item
                 .descendants()
                 .filter(|node| node.tag_name().name() == "ipv6Address")

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::{
     Api, CachedToken, CloudMachine, CloudRequest, Failure, InstanceState, Listing, METADATA, MOST_PAGES,
-    OwnInstance, Provider, accept, base, bearer, endless, ip, items, next_page, read_json, text,
+    OwnInstance, Provider, accept, accept_json, base, bearer, endless, ip, items, next_page, read_json, text,
 };
 use crate::config::{CloudSettings, Find};
 use crate::edge::http::HttpResponse;
@@ -77,23 +77,19 @@ impl Azure {
     }
 
     async fn get(&mut self, api: &Api, what: &str, url: &str) -> Result<HttpResponse, Failure> {
-        let mut again = true;
-        loop {
-            let token = self.token(api).await?;
-            let reply = api.get_with(("authorization", &token), what, url.to_owned()).await?;
-            if reply.status != 401 || !again {
-                return Ok(reply);
-            }
-            self.token.forget();
-            again = false;
+        let reply = api.get_with(("authorization", &self.token(api).await?), what, url.to_owned()).await?;
+        if reply.status != 401 {
+            return Ok(reply);
         }
+        self.token.forget();
+        api.get_with(("authorization", &self.token(api).await?), what, url.to_owned()).await
     }
 
     /// The largest size that an autoscale setting allows the scale set.
     async fn group_max(&mut self, api: &Api, top: &str, scale_set: &str) -> Result<Option<u32>, Failure> {
         let url = format!("{top}/providers/Microsoft.Insights/autoscalesettings?api-version=2022-10-01");
         let what = "autoscale settings";
-        let json = read_json(what, &accept(what, self.get(api, what, &url).await?)?)?;
+        let json = accept_json(what, self.get(api, what, &url).await?)?;
         let end = format!("/virtualmachinescalesets/{}", scale_set.to_ascii_lowercase());
         let ours = items(&json, "/value").filter(|setting| {
             let target = text(setting, "/properties/targetResourceUri").unwrap_or_default();
@@ -157,7 +153,7 @@ impl Provider for Azure {
         };
         let what = "network interfaces";
         for _ in 0..MOST_PAGES {
-            let json = read_json(what, &accept(what, self.get(api, what, &url).await?)?)?;
+            let json = accept_json(what, self.get(api, what, &url).await?)?;
             for card in items(&json, "/value") {
                 let tags = card.pointer("/tags");
                 let wanted = tag.as_ref().is_none_or(|(key, value)| {

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::{
     Api, CloudMachine, CloudRequest, Failure, InstanceState, Listing, METADATA, MOST_PAGES, OwnInstance,
-    Provider, accept, base, bearer, endless, ip, items, read_json, secret_file, text,
+    Provider, accept, accept_json, base, bearer, endless, ip, items, read_json, secret_file, text,
 };
 use crate::config::{CloudSettings, Find};
 use crate::edge::http::HttpResponse;
@@ -15,14 +15,10 @@ use crate::types::url_encoded;
 const API: &str = "https://api.digitalocean.com";
 
 pub(super) struct DigitalOcean {
-    settings: CloudSettings,
+    pub(super) settings: CloudSettings,
 }
 
 impl DigitalOcean {
-    pub(super) fn new(settings: CloudSettings) -> Self {
-        Self { settings }
-    }
-
     async fn get(&self, api: &Api, what: &str, url: String) -> Result<HttpResponse, Failure> {
         let token = bearer(&secret_file(&self.settings).await?);
         api.get_with(("authorization", &token), what, url).await
@@ -48,7 +44,7 @@ impl Provider for DigitalOcean {
                 let Some(page) = pages.next() else { return Err(endless(what)) };
                 let tag = url_encoded(&tag);
                 let url = format!("{base}/v2/droplets?tag_name={tag}&type={kind}&per_page=200&page={page}");
-                let json = read_json(what, &accept(what, self.get(api, what, url).await?)?)?;
+                let json = accept_json(what, self.get(api, what, url).await?)?;
                 for machine in items(&json, "/droplets").filter_map(machine) {
                     if !listing.machines.iter().any(|known| known.id == machine.id) {
                         listing.machines.push(machine);

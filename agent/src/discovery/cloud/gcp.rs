@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::{
     Api, CachedToken, CloudMachine, CloudRequest, Failure, InstanceState, Listing, METADATA, MOST_PAGES,
-    OwnInstance, Provider, accept, base, bearer, endless, ip, items, read_json, text,
+    OwnInstance, Provider, accept_json, base, bearer, endless, ip, items, read_json, read_text, text,
 };
 use crate::config::{CloudSettings, Find};
 use crate::edge::http::HttpResponse;
@@ -42,7 +42,7 @@ impl Gcp {
         }
         match serde_json::from_slice(&reply.body) {
             Ok(json) => Ok(json),
-            Err(_) => Ok(Value::String(String::from_utf8_lossy(&reply.body).trim().to_owned())),
+            Err(_) => Ok(Value::String(read_text(&reply))),
         }
     }
 
@@ -59,16 +59,12 @@ impl Gcp {
 
     async fn get(&mut self, api: &Api, what: &str, path: &str) -> Result<HttpResponse, Failure> {
         let url = format!("{}/compute/v1/{path}", base(&self.settings.endpoint, API));
-        let mut again = true;
-        loop {
-            let token = self.token(api).await?;
-            let reply = api.get_with(("authorization", &token), what, url.clone()).await?;
-            if reply.status != 401 || !again {
-                return Ok(reply);
-            }
-            self.token.forget();
-            again = false;
+        let reply = api.get_with(("authorization", &self.token(api).await?), what, url.clone()).await?;
+        if reply.status != 401 {
+            return Ok(reply);
         }
+        self.token.forget();
+        api.get_with(("authorization", &self.token(api).await?), what, url).await
     }
 
     async fn project(&self, api: &Api) -> Result<String, Failure> {
@@ -87,7 +83,7 @@ impl Gcp {
         };
         let path = format!("projects/{}/{kind}/{}/autoscalers", url_encoded(project), url_encoded(place));
         let what = "autoscalers.list";
-        let json = read_json(what, &accept(what, self.get(api, what, &path).await?)?)?;
+        let json = accept_json(what, self.get(api, what, &path).await?)?;
         let end = format!("/instanceGroupManagers/{name}");
         let ours = items(&json, "/items")
             .find(|item| text(item, "/target").is_some_and(|target| target.ends_with(&end)));
@@ -148,8 +144,7 @@ impl Provider for Gcp {
                 path.push_str(&format!("&pageToken={}", url_encoded(&page)));
             }
             let what = "instances.list";
-            let reply = accept(what, self.get(api, what, &path).await?)?;
-            let json = read_json(what, &reply)?;
+            let json = accept_json(what, self.get(api, what, &path).await?)?;
             let zones = json.pointer("/items").and_then(Value::as_object).into_iter().flatten();
             for instance in zones.flat_map(|(_, zone)| items(zone, "/instances")) {
                 let by =
@@ -183,7 +178,7 @@ impl Provider for Gcp {
             return read_json(what, &reply).map(|json| json.pointer("/error/code").is_some());
         }
         // A group gives the name of a machine to the one that replaces it.
-        let json = read_json(what, &accept(what, reply)?)?;
+        let json = accept_json(what, reply)?;
         Ok(text(&json, "/id").is_some_and(|now| now != number))
     }
 }

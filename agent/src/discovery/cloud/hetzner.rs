@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::{
     Api, CloudMachine, CloudRequest, Failure, InstanceState, Listing, METADATA, MOST_PAGES, OwnInstance,
-    Provider, accept, base, bearer, endless, ip, items, read_json, secret_file, text,
+    Provider, accept, accept_json, base, bearer, endless, ip, items, read_json, read_text, secret_file, text,
 };
 use crate::config::{CloudSettings, Find};
 use crate::edge::http::HttpResponse;
@@ -17,14 +17,10 @@ use crate::types::url_encoded;
 const API: &str = "https://api.hetzner.cloud";
 
 pub(super) struct Hetzner {
-    settings: CloudSettings,
+    pub(super) settings: CloudSettings,
 }
 
 impl Hetzner {
-    pub(super) fn new(settings: CloudSettings) -> Self {
-        Self { settings }
-    }
-
     async fn get(&self, api: &Api, what: &str, path: &str) -> Result<HttpResponse, Failure> {
         let token = bearer(&secret_file(&self.settings).await?);
         let url = format!("{}/v1/{path}", base(&self.settings.endpoint, API));
@@ -38,7 +34,7 @@ impl Provider for Hetzner {
         let base = base(&self.settings.metadata, METADATA);
         let url = format!("{base}/hetzner/v1/metadata/availability-zone");
         let reply = api.ask(&CloudRequest::get("metadata", url)).await?;
-        let zone = String::from_utf8_lossy(&reply.body).trim().to_owned();
+        let zone = read_text(&reply);
         let plain = zone.len() <= 64 && zone.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
         Ok(OwnInstance::of((plain && !zone.is_empty()).then_some(zone)))
     }
@@ -49,7 +45,7 @@ impl Provider for Hetzner {
         let (what, mut listing, mut page) = ("servers", Listing::new(), 1_u64);
         for _ in 0..MOST_PAGES {
             let path = format!("servers?label_selector={selector}&per_page=50&page={page}");
-            let json = read_json(what, &accept(what, self.get(api, what, &path).await?)?)?;
+            let json = accept_json(what, self.get(api, what, &path).await?)?;
             listing.machines.extend(items(&json, "/servers").filter_map(machine));
             match json.pointer("/meta/pagination/next_page").and_then(Value::as_u64) {
                 Some(next) if next > page => page = next,

@@ -22,17 +22,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::{
-    Api, CachedToken, CloudRequest, METADATA, MOST_PAGES, accept, base, bearer, endless, error_text, ip,
-    is_host_part, items, next_page, read_json, secret_file, text,
+    Api, CachedToken, CloudRequest, METADATA, MOST_PAGES, accept, accept_json, base, bearer, endless,
+    error_text, ip, is_host_part, items, next_page, read_json, read_text, secret_file, text,
 };
 use async_trait::async_trait;
 use machines::Machines;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::pace::Pace;
-use super::{Facts, Failure, Found, LookupContext, MOST_OF_ONE, Origin, Source};
+use super::{Facts, Failure, Found, LookupContext, MOST_OF_ONE, Origin, Source, SourceKind};
 use crate::config::{CloudKind, CloudSettings, Find};
-use crate::edge::clock;
 use crate::edge::http::web::Web;
 
 /// Time limits: for a lookup, for the metadata service within it, and the part reserved for the work after
@@ -62,10 +61,6 @@ pub(crate) use aws::role as aws_role;
 
 /// Seconds since 1970: signatures carry them.
 pub type Wall = dyn Fn() -> i64 + Send + Sync;
-
-pub fn wall() -> i64 {
-    clock::wall_seconds()
-}
 
 /// The state of a machine in a cloud.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -141,7 +136,7 @@ impl<T: Clone> CachedFact<T> {
 pub(super) struct Cloud {
     settings: CloudSettings,
     port: u16,
-    api: Result<Api, String>,
+    api: Result<Api, Failure>,
     provider: Box<dyn Provider>,
     zone: Option<String>,
     ending: CachedFact<String>,
@@ -180,16 +175,16 @@ impl Cloud {
     pub(super) fn new(
         settings: CloudSettings,
         port: u16,
-        web: Result<Arc<Web>, String>,
+        web: Result<Arc<Web>, Failure>,
         wall: Arc<Wall>,
     ) -> Self {
         let provider: Box<dyn Provider> = match settings.kind {
             CloudKind::Aws => Box::new(aws::Aws::new(settings.clone())),
             CloudKind::Gcp => Box::new(gcp::Gcp::new(settings.clone())),
             CloudKind::Azure => Box::new(azure::Azure::new(settings.clone())),
-            CloudKind::Hetzner => Box::new(hetzner::Hetzner::new(settings.clone())),
+            CloudKind::Hetzner => Box::new(hetzner::Hetzner { settings: settings.clone() }),
             CloudKind::OpenStack => Box::new(openstack::OpenStack::new(settings.clone())),
-            CloudKind::DigitalOcean => Box::new(digitalocean::DigitalOcean::new(settings.clone())),
+            CloudKind::DigitalOcean => Box::new(digitalocean::DigitalOcean { settings: settings.clone() }),
         };
         let api = web.map(|web| Api { web, wall });
         let machines = Machines::of(settings.kind.word());
@@ -237,24 +232,14 @@ impl Cloud {
 
 #[async_trait]
 impl Source for Cloud {
-    fn name(&self) -> String {
-        self.settings.kind.word().to_owned()
-    }
-
-    fn origin(&self) -> Origin {
-        Origin::Cloud
-    }
-
-    fn pace(&self) -> Pace {
+    fn kind(&self) -> SourceKind {
         // A notice comes two minutes ahead at best, on Google 30 seconds. The API has its own pace.
-        Pace { deadline: DEADLINE, ..Pace::of(0, 2_000, 10, 10) }
+        let pace = Pace { deadline: DEADLINE, ..Pace::of(0, 2_000, 10, 10) };
+        SourceKind { name: self.settings.kind.word(), origin: Origin::Cloud, pace }
     }
 
     async fn lookup(&mut self, context: &LookupContext) -> Result<Found, Failure> {
-        let api = match &self.api {
-            Ok(api) => api.clone(),
-            Err(cause) => return Err(Failure::new(format!("no web client: {cause}"))),
-        };
+        let api = self.api.clone().map_err(|cause| Failure::new(format!("no web client: {cause}")))?;
         let (began, settled) = (Instant::now(), *context.enough.borrow());
         let here = timeout(NEAR, self.provider.own_instance(&api)).await;
         let here = here.unwrap_or_else(|_| {

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::{
     Api, CachedToken, CloudMachine, CloudRequest, Failure, InstanceState, Listing, METADATA, MOST_PAGES,
-    OwnInstance, Provider, accept, base, endless, ip, items, read_json, secret_file, text,
+    OwnInstance, Provider, accept_json, base, endless, ip, items, read_json, secret_file, text,
 };
 use crate::config::{CloudSettings, Find};
 use crate::edge::http::HttpResponse;
@@ -72,16 +72,12 @@ impl OpenStack {
         what: &str,
         url: impl Fn(&str) -> String,
     ) -> Result<HttpResponse, Failure> {
-        let mut again = true;
-        loop {
-            let token = self.token(api).await?;
-            let reply = api.get_with(("x-auth-token", &token), what, url(&self.nova)).await?;
-            if reply.status != 401 || !again {
-                return Ok(reply);
-            }
-            self.token.forget();
-            again = false;
+        let reply = api.get_with(("x-auth-token", &self.token(api).await?), what, url(&self.nova)).await?;
+        if reply.status != 401 {
+            return Ok(reply);
         }
+        self.token.forget();
+        api.get_with(("x-auth-token", &self.token(api).await?), what, url(&self.nova)).await
     }
 }
 
@@ -99,7 +95,7 @@ impl Provider for OpenStack {
         let mut marker = String::new();
         for _ in 0..MOST_PAGES {
             let url = |nova: &str| format!("{nova}/servers/detail?limit=500{marker}");
-            let json = read_json(what, &accept(what, self.get(api, what, url).await?)?)?;
+            let json = accept_json(what, self.get(api, what, url).await?)?;
             for server in items(&json, "/servers") {
                 let held =
                     server.get("metadata").and_then(|metadata| metadata.get(&key)).and_then(Value::as_str);
@@ -123,7 +119,7 @@ impl Provider for OpenStack {
         if reply.status == 404 {
             return read_json("server", &reply).map(|json| json.pointer("/itemNotFound").is_some());
         }
-        let json = read_json("server", &accept("server", reply)?)?;
+        let json = accept_json("server", reply)?;
         Ok(text(&json, "/server/status") == Some("DELETED"))
     }
 }

@@ -3,6 +3,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use async_trait::async_trait;
 
 use super::*;
+use crate::discovery::SourceKind;
 use crate::discovery::pace::Pace;
 
 /// A source that returns scripted answers in order, and then repeats the last one. `None` hangs.
@@ -14,14 +15,8 @@ struct Told {
 
 #[async_trait]
 impl Source for Told {
-    fn name(&self) -> String {
-        self.name.to_owned()
-    }
-    fn origin(&self) -> Origin {
-        Origin::Maintained
-    }
-    fn pace(&self) -> Pace {
-        Pace::of(2_000, 1_000, 8, 60)
+    fn kind(&self) -> SourceKind {
+        SourceKind { name: self.name, origin: Origin::Maintained, pace: Pace::of(2_000, 1_000, 8, 60) }
     }
     async fn lookup(&mut self, _context: &LookupContext) -> Result<Found, Failure> {
         let at = self.asked.fetch_add(1, Ordering::SeqCst).min(self.answers.len() - 1);

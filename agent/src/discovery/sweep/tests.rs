@@ -14,7 +14,7 @@ fn network(text: &str, prefix: u8) -> Cidr {
 struct Loopback;
 
 impl Routes for Loopback {
-    fn local(&self, _own: IpAddr) -> Result<(Cidr, u32), String> {
+    fn local(&self, _own: IpAddr) -> Result<(Cidr, u32), Failure> {
         Ok((network("10.0.0.1", 8), 1))
     }
     fn source(&self, _to: SocketAddr) -> Option<IpAddr> {
