@@ -24,7 +24,6 @@ pub struct DiscardedDir {
 /// The summary for the status.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Discarded {
-    /// How many directories there are.
     pub count: usize,
     /// Their size on the disk, in bytes.
     pub bytes: u64,
@@ -33,7 +32,6 @@ pub struct Discarded {
 }
 
 impl Discarded {
-    /// Whether there is no such data.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }

@@ -1,12 +1,14 @@
 //! The problems of the cluster as seen from one machine, each with its duration and its advice.
 
+mod vitals;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::Serialize;
 
 use super::headline::{Cluster, Silent};
-use super::{Status, span, vitals};
+use super::{Status, span};
 use crate::gossip::Role;
 use crate::profile::{Blocks, row};
 use crate::types::{Phase, ResolvedBy, Rule, Why};
@@ -35,7 +37,6 @@ pub enum FixedBy {
 }
 
 impl FixedBy {
-    /// The label for display.
     pub fn word(self) -> &'static str {
         match self {
             Self::You => "you",
@@ -87,7 +88,7 @@ pub fn findings(status: &Status, context: &FindingContext) -> Vec<Finding> {
     found
 }
 
-pub(super) fn finding(fixed_by: FixedBy, since_seconds: Option<u64>, why: Why) -> Finding {
+fn finding(fixed_by: FixedBy, since_seconds: Option<u64>, why: Why) -> Finding {
     Finding { why, since_seconds, fixed_by }
 }
 
@@ -172,11 +173,8 @@ fn machines(status: &Status, context: &FindingContext, found: &mut Vec<Finding>)
             Some(left) if left > 0 => (FixedBy::Muster, format!("it is replaced in {}", span(left))),
             _ => (FixedBy::Muster, "it is being replaced".to_owned()),
         };
-        found.push(finding(
-            fixed_by,
-            *seconds,
-            Why::new(Rule::ServerSilent, format!("{name} does not answer"), next),
-        ));
+        let why = Why::new(Rule::ServerSilent, format!("{name} does not answer"), next);
+        found.push(finding(fixed_by, *seconds, why));
     }
     for silent in cluster.agents_away.iter().filter(|one| !cluster.reboots(**one)) {
         found.push(away(*silent));
@@ -341,11 +339,8 @@ fn backups(status: &Status, context: &FindingContext, found: &mut Vec<Finding>) 
     let Some(backup) = &status.backup else {
         if served > late {
             let detail = "no backup of this cluster is known";
-            found.push(finding(
-                FixedBy::You,
-                Some(served.as_secs()),
-                Why::new(Rule::BackupMissing, detail, next),
-            ));
+            let why = Why::new(Rule::BackupMissing, detail, next);
+            found.push(finding(FixedBy::You, Some(served.as_secs()), why));
         }
         return;
     };
@@ -361,11 +356,8 @@ fn backups(status: &Status, context: &FindingContext, found: &mut Vec<Finding>) 
         let detail =
             format!("only {} has the newest backup", backup.on.first().map_or("one machine", |on| on));
         let next = "open TCP 7846 between the machines, or keep backups in a store";
-        found.push(finding(
-            FixedBy::You,
-            Some(taken.as_secs()),
-            Why::new(Rule::BackupOnOneMachine, detail, next),
-        ));
+        let why = Why::new(Rule::BackupOnOneMachine, detail, next);
+        found.push(finding(FixedBy::You, Some(taken.as_secs()), why));
     }
     if status.vitals.datastore.is_some() {
         // Files alone need no drill.

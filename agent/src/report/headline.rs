@@ -86,21 +86,14 @@ pub(super) struct Cluster<'a> {
 impl<'a> Cluster<'a> {
     pub(super) fn of(status: &'a Status) -> Self {
         let is_server = status.node.role == Role::Server;
+        let (own, votes) = (status.node.name.as_str(), status.k3s.voter == Some(true));
         let mut cluster = Self {
             status,
-            vote: usize::from(is_server && status.k3s.voter == Some(true)),
-            voteless: if is_server && status.k3s.voter != Some(true) {
-                vec![status.node.name.as_str()]
-            } else {
-                Vec::new()
-            },
+            vote: usize::from(is_server && votes),
+            voteless: Vec::from_iter((is_server && !votes).then_some(own)),
             agents: usize::from(status.node.role == Role::Agent),
             balancers: usize::from(status.node.balances),
-            not_ready: if status.k3s.ready == Some(false) {
-                vec![status.node.name.as_str()]
-            } else {
-                Vec::new()
-            },
+            not_ready: Vec::from_iter((status.k3s.ready == Some(false)).then_some(own)),
             joining: Vec::new(),
             servers_away: Vec::new(),
             agents_away: Vec::new(),

@@ -33,78 +33,43 @@ const PHASES: [Phase; 8] = [
 
 pub fn text(status: &Status) -> String {
     let mut page = MetricsText(String::new());
-    let k3s = &status.k3s;
+    let (node, k3s) = (&status.node, &status.k3s);
     page.head("muster_info", "gauge", "The agent: always 1.");
-    page.labelled(
-        "muster_info",
-        &[
-            ("version", &status.version),
-            ("cluster", &status.cluster),
-            ("node", &status.node.name),
-            ("id", &status.node.id),
-        ],
-        1,
-    );
-    page.head("muster_phase", "gauge", "1 for the phase of this node, 0 for the others.");
-    for phase in PHASES {
-        page.labelled("muster_phase", &[("phase", phase.word())], u8::from(phase == status.phase));
-    }
-    page.head(
-        "muster_why",
-        "gauge",
-        "1 with the rule that muster why names first; absent when there is \
-                                      none.",
-    );
-    if let Some(why) = status.why.first() {
-        page.labelled("muster_why", &[("rule", &rule(&why.rule))], 1);
-    }
+    let labels =
+        [("version", &*status.version), ("cluster", &status.cluster), ("node", &node.name), ("id", &node.id)];
+    page.labelled("muster_info", &labels, 1);
+    let phases = PHASES.map(|phase| (phase.word(), u8::from(phase == status.phase)));
+    page.gauges("muster_phase", "1 for the phase of this node, 0 for the others.", "phase", phases);
+    let help = "1 with the rule that muster why names first; absent when there is none.";
+    page.gauges("muster_why", help, "rule", status.why.first().map(|why| (rule(&why.rule), 1)));
     let frozen = status.why.iter().any(|why| why.is_any(&FROZEN));
-    page.gauge(
-        "muster_frozen",
-        "1 while nothing is done because there may be two clusters.",
-        u8::from(frozen),
-    );
+    let help = "1 while nothing is done because there may be two clusters.";
+    page.gauge("muster_frozen", help, u8::from(frozen));
     page.gauge("muster_era", "The era: the number of the attempt to create the cluster.", status.node.era);
     page.gauge("muster_generation", "Starts of gossip under this identity.", status.node.generation);
-    page.gauge(
-        "muster_certificate",
-        "1 when a birth certificate is known.",
-        u8::from(status.certificate.is_some()),
-    );
-    page.head("muster_peers", "gauge", "Other nodes ever heard since the agent started.");
+    let help = "1 when a birth certificate is known.";
+    page.gauge("muster_certificate", help, u8::from(status.certificate.is_some()));
     let live = status.peers.iter().filter(|peer| peer.live).count();
-    page.labelled("muster_peers", &[("state", "live")], live);
-    page.labelled("muster_peers", &[("state", "silent")], status.peers.len() - live);
+    let peers = [("live", live), ("silent", status.peers.len() - live)];
+    page.gauges("muster_peers", "Other nodes ever heard since the agent started.", "state", peers);
+    let help = "Whether the own etcd member votes; absent when unknown or no server.";
+    page.known("muster_voter", help, k3s.voter.map(u8::from));
+    let help = "Whether the own API is ready; absent when unknown or no server.";
+    page.known("muster_api_ready", help, k3s.api.map(u8::from));
     page.known(
-        "muster_voter",
-        "Whether the own etcd member votes; absent when unknown or no server.",
-        k3s.voter,
+        "muster_node_ready",
+        "Whether the own node is Ready; absent when unknown.",
+        k3s.ready.map(u8::from),
     );
-    page.known(
-        "muster_api_ready",
-        "Whether the own API is ready; absent when unknown or no server.",
-        k3s.api,
-    );
-    page.known("muster_node_ready", "Whether the own node is Ready; absent when unknown.", k3s.ready);
-    page.gauge(
-        "muster_status_written_seconds",
-        "Wall clock of this status, seconds since 1970.",
-        status.written_unix,
-    );
+    let help = "Wall clock of this status, seconds since 1970.";
+    page.gauge("muster_status_written_seconds", help, status.written_unix);
     if let Some(backup) = &status.backup {
-        page.gauge(
-            "muster_backup_timestamp_seconds",
-            "When the newest backup that is known was made, seconds since 1970; absent while there is none.",
-            backup.taken_unix,
-        );
+        let help =
+            "When the newest backup that is known was made, seconds since 1970; absent while there is none.";
+        page.gauge("muster_backup_timestamp_seconds", help, backup.taken_unix);
         page.gauge("muster_backup_copies", "Machines that have it.", backup.on.len());
-        if let Some(drilled) = backup.drilled_unix {
-            page.gauge(
-                "muster_restore_drill_success_timestamp_seconds",
-                "When a backup was last tested in a sandbox, seconds since 1970; absent if none was.",
-                drilled,
-            );
-        }
+        let help = "When a backup was last tested in a sandbox, seconds since 1970; absent if none was.";
+        page.known("muster_restore_drill_success_timestamp_seconds", help, backup.drilled_unix);
         page.gauge("muster_backup_stored", "Whether it is in the store.", u8::from(backup.stored));
     }
     vitals(&mut page, &status.vitals);
@@ -116,41 +81,26 @@ pub fn text(status: &Status) -> String {
 
 /// The health of k3s. Unknown values are left out.
 fn vitals(page: &mut MetricsText, seen: &StatusVitals) {
-    if let Some(answers) = seen.datastore.as_ref().and_then(|datastore| datastore.answers) {
+    if let Some(datastore) = &seen.datastore {
         let help = "Whether the external database that keeps the cluster answers.";
-        page.gauge("muster_datastore_answers", help, u8::from(answers));
-    }
-    if let Some(at) = seen.datastore.as_ref().and_then(|datastore| datastore.backed_up_unix) {
+        page.known("muster_datastore_answers", help, datastore.answers.map(u8::from));
         let help = "When a backup of the external database was last reported, seconds since 1970.";
-        page.gauge("muster_datastore_backup_timestamp_seconds", help, at);
+        page.known("muster_datastore_backup_timestamp_seconds", help, datastore.backed_up_unix);
     }
     if let Some(etcd) = &seen.etcd {
-        for (name, help, value) in [
-            ("muster_etcd_size_bytes", "The database of etcd on the disk.", etcd.bytes),
-            ("muster_etcd_in_use_bytes", "The part of it that holds data.", etcd.in_use_bytes),
-            ("muster_etcd_quota_bytes", "What it may grow to.", etcd.quota_bytes),
-        ] {
-            if let Some(value) = value {
-                page.gauge(name, help, value);
-            }
-        }
-        if let Some(seconds) = etcd.write_p99_seconds {
-            let help = "In what time 99 of 100 writes of the last minutes were on the disk.";
-            page.gauge("muster_etcd_write_p99_seconds", help, seconds);
-        }
+        page.known("muster_etcd_size_bytes", "The database of etcd on the disk.", etcd.bytes);
+        page.known("muster_etcd_in_use_bytes", "The part of it that holds data.", etcd.in_use_bytes);
+        page.known("muster_etcd_quota_bytes", "What it may grow to.", etcd.quota_bytes);
+        let help = "In what time 99 of 100 writes of the last minutes were on the disk.";
+        page.known("muster_etcd_write_p99_seconds", help, etcd.write_p99_seconds);
         if !etcd.alarms.is_empty() {
-            page.head("muster_etcd_alarm", "gauge", "1 for each alarm that etcd has raised.");
-            for alarm in &etcd.alarms {
-                page.labelled("muster_etcd_alarm", &[("alarm", alarm)], 1);
-            }
+            let alarms = etcd.alarms.iter().map(|alarm| (alarm, 1));
+            page.gauges("muster_etcd_alarm", "1 for each alarm that etcd has raised.", "alarm", alarms);
         }
     }
     if !seen.certificates.is_empty() {
-        let name = "muster_certificate_expires_timestamp_seconds";
-        page.head(name, "gauge", "When a certificate of k3s ends, seconds since 1970.");
-        for (file, ends) in &seen.certificates {
-            page.labelled(name, &[("file", file)], ends);
-        }
+        let help = "When a certificate of k3s ends, seconds since 1970.";
+        page.gauges("muster_certificate_expires_timestamp_seconds", help, "file", &seen.certificates);
     }
 }
 
@@ -234,31 +184,37 @@ impl MetricsText {
         let _ = writeln!(self.0, "{name} {value}");
     }
 
+    /// A gauge with one series for each value of a label.
+    fn gauges<L: AsRef<str>, V: Display>(
+        &mut self,
+        name: &str,
+        help: &str,
+        label: &str,
+        series: impl IntoIterator<Item = (L, V)>,
+    ) {
+        self.head(name, "gauge", help);
+        for (text, value) in series {
+            self.labelled(name, &[(label, text.as_ref())], value);
+        }
+    }
+
     fn counter(&mut self, name: &str, help: &str, value: u64) {
         self.head(name, "counter", help);
         let _ = writeln!(self.0, "{name} {value}");
     }
 
     /// An unknown value is left out: an absent series is neither yes nor no.
-    fn known(&mut self, name: &str, help: &str, value: Option<bool>) {
+    fn known(&mut self, name: &str, help: &str, value: Option<impl Display>) {
         if let Some(value) = value {
-            self.gauge(name, help, u8::from(value));
+            self.gauge(name, help, value);
         }
     }
 }
 
 /// Escapes a value for the format, and shortens it.
 fn escaped(value: &str) -> String {
-    let mut text = String::new();
-    for c in value.chars().take(128) {
-        match c {
-            '\\' => text.push_str("\\\\"),
-            '"' => text.push_str("\\\""),
-            '\n' => text.push_str("\\n"),
-            c => text.push(c),
-        }
-    }
-    text
+    let short: String = value.chars().take(128).collect();
+    short.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
 }
 
 #[cfg(test)]

@@ -56,12 +56,12 @@ impl HealthLevel {
         }
     }
 
-    /// The level's class in the style sheet, its sign, and its meaning.
-    fn shown(self) -> (&'static str, &'static str, &'static str) {
+    /// The level's class in the style sheet, its sign, its meaning, and the colour of its icon.
+    fn shown(self) -> (&'static str, &'static str, &'static str, &'static str) {
         match self {
-            Self::Well => ("well", "✓", "Healthy"),
-            Self::Fixed => ("coming", "…", "Muster is at work"),
-            Self::You => ("unwell", "!", "Needs you"),
+            Self::Well => ("well", "✓", "Healthy", "%23226e49"),
+            Self::Fixed => ("coming", "…", "Muster is at work", "%238a5a00"),
+            Self::You => ("unwell", "!", "Needs you", "%23b3322a"),
         }
     }
 }
@@ -69,8 +69,7 @@ impl HealthLevel {
 /// The page at a wall clock, in seconds since 1970. The decisions are in their order, the newest last.
 pub fn page(status: &Status, findings: &[Finding], decisions: &[Entry], now: i64) -> String {
     let age = now.saturating_sub(status.written_unix);
-    let level = HealthLevel::of(status, findings, age);
-    let (class, sign, word) = level.shown();
+    let (class, sign, word, colour) = HealthLevel::of(status, findings, age).shown();
     let line = if age > OLD {
         let ago = span(age.unsigned_abs());
         format!(
@@ -79,11 +78,6 @@ pub fn page(status: &Status, findings: &[Finding], decisions: &[Entry], now: i64
         )
     } else {
         headline(status)
-    };
-    let colour = match level {
-        HealthLevel::Well => "%23226e49",
-        HealthLevel::Fixed => "%238a5a00",
-        HealthLevel::You => "%23b3322a",
     };
     let icon = format!(
         "data:image/svg+xml,%3Csvg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 16 16'%3E%3Crect \

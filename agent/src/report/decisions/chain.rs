@@ -1,7 +1,5 @@
 //! The chain of hashes: writes entries as lines, reads lines, and finds faults. Pure.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
 use super::{Decision, Kind};
@@ -131,17 +129,12 @@ pub fn tail(bytes: &[u8]) -> Tail {
 }
 
 /// One thing that is wrong with a chain.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, thiserror::Error)]
+#[error("line {line} of {file} {what}")]
 pub struct ChainFault {
     pub file: String,
     pub line: usize,
     pub what: String,
-}
-
-impl fmt::Display for ChainFault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "line {} of {} {}", self.line, self.file, self.what)
-    }
 }
 
 /// The result of checking a chain.

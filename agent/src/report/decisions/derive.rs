@@ -305,10 +305,12 @@ fn key(act: &Act) -> String {
 
 /// Subject, rule and text of an irreversible step; none for others.
 fn description(act: &Act) -> Option<(String, &'static str, String)> {
+    let step =
+        |subject: &str, rule: &'static str, detail: &str| Some((subject.to_owned(), rule, detail.to_owned()));
+    let k3s = |of: &Role| format!("k3s {}", role(*of));
     match act {
         Act::Discard { number } => {
-            let detail = format!("stop k3s and move its data aside as number {number}");
-            Some(("k3s data".to_owned(), "discard", detail))
+            step("k3s data", "discard", &format!("stop k3s and move its data aside as number {number}"))
         }
         Act::RemoveNode { name, address, by, seen_dead } => {
             let seen = if *seen_dead { "was seen dead" } else { "is not remembered by anybody" };
@@ -316,62 +318,51 @@ fn description(act: &Act) -> Option<(String, &'static str, String)> {
                 "delete the Node {name} at {address}: {} asks for its name and the old identity {seen}",
                 by.short()
             );
-            Some((name.clone(), "remove-node", detail))
+            step(name, "remove-node", &detail)
         }
-        Act::Stop { role: as_what } => {
+        Act::Stop { role } => {
             let detail = "stop a k3s that is still joining, so that it starts with another configuration";
-            Some((format!("k3s {}", role(*as_what)), "stop-k3s", detail.to_owned()))
+            step(&k3s(role), "stop-k3s", detail)
         }
-        Act::Retire { role: old } => {
-            let detail = "stop the k3s of the role that this machine gives up".to_owned();
-            Some((format!("k3s {}", role(*old)), "retire-k3s", detail))
+        Act::Retire { role } => {
+            step(&k3s(role), "retire-k3s", "stop the k3s of the role that this machine gives up")
         }
         Act::ResetEtcd { number, attempt } => {
             let detail = format!("reset etcd to this server alone, recovery {number}, attempt {attempt}");
-            Some(("k3s data".to_owned(), "reset-etcd", detail))
+            step("k3s data", "reset-etcd", &detail)
         }
         Act::Restore { backup, ballot } => {
             let detail = format!("begin a provisional cluster with backup {backup}, ballot {ballot}");
-            Some(("k3s data".to_owned(), "restore", detail))
+            step("k3s data", "restore", &detail)
         }
-        Act::Restart { role: as_what, .. } => {
-            let detail = "restart k3s, as muster why says".to_owned();
-            Some((format!("k3s {}", role(*as_what)), "restart-k3s", detail))
-        }
-        Act::Reboot { .. } => {
-            Some(("machine".to_owned(), "reboot", "reboot this machine in its turn".to_owned()))
-        }
-        Act::ChangeKeys { step } => {
-            Some(("k3s server".to_owned(), "change-keys", format!("change the keys for Secrets: {step:?}")))
+        Act::Restart { role, .. } => step(&k3s(role), "restart-k3s", "restart k3s, as muster why says"),
+        Act::Reboot { .. } => step("machine", "reboot", "reboot this machine in its turn"),
+        Act::ChangeKeys { step: change } => {
+            step("k3s server", "change-keys", &format!("change the keys for Secrets: {change:?}"))
         }
         Act::PromoteLearner { .. } => {
-            let detail = "ask etcd to let this server vote: its k3s has started".to_owned();
-            Some(("k3s server".to_owned(), "promote-learner", detail))
+            step("k3s server", "promote-learner", "ask etcd to let this server vote: its k3s has started")
         }
-        Act::TryMuster => {
-            Some(("muster".to_owned(), "try-muster", "restart, and try the new Muster".to_owned()))
-        }
-        Act::Pause { .. } => Some(("k3s server".to_owned(), "pause-k3s", "stop k3s for a drill".to_owned())),
+        Act::TryMuster => step("muster", "try-muster", "restart, and try the new Muster"),
+        Act::Pause { .. } => step("k3s server", "pause-k3s", "stop k3s for a drill"),
         Act::Heal { remedy, why } => {
             let (name, rule) = remedy.subject();
-            Some((name.to_owned(), rule, format!("{}: {}", why.rule, why.detail)))
+            step(name, rule, &format!("{}: {}", why.rule, why.detail))
         }
         Act::Halt => {
-            let detail = "stop k3s: the database does not hold this machine's cluster as it was".to_owned();
-            Some(("k3s server".to_owned(), "halt-k3s", detail))
+            let detail = "stop k3s: the database does not hold this machine's cluster as it was";
+            step("k3s server", "halt-k3s", detail)
         }
         Act::RaiseDatabase => {
-            let detail =
-                "raise the revision of the restored database, so that no client misses a change".to_owned();
-            Some(("database".to_owned(), "raise-database", detail))
+            let detail = "raise the revision of the restored database, so that no client misses a change";
+            step("database", "raise-database", detail)
         }
         Act::HoldDatabase { .. } => {
-            let detail = "ask the database whether this machine may create the cluster in it".to_owned();
-            Some(("database".to_owned(), "hold-database", detail))
+            let detail = "ask the database whether this machine may create the cluster in it";
+            step("database", "hold-database", detail)
         }
         Act::FreeDatabase => {
-            let detail = "let another machine create the cluster in the database".to_owned();
-            Some(("database".to_owned(), "free-database", detail))
+            step("database", "free-database", "let another machine create the cluster in the database")
         }
         Act::PrepareHost
         | Act::HoldAddress { .. }

@@ -92,14 +92,13 @@ impl DecisionLog {
         if !fs::known_there(&older).is_absent() {
             before = chain::tail(&LineFile::open(&older, MODE)?.tail(WINDOW)?).head;
         }
-        let mut log = Self { directory: state_dir.to_owned(), file, head: Head::default(), limit };
+        let continues = before.as_ref().map(|head| rotated(head.n));
+        let mut log = Self { directory: state_dir.to_owned(), file, head: before.unwrap_or_default(), limit };
         let mut lines = String::new();
-        if let Some(before) = before {
-            log.head = before;
-            lines += &log.line(&rotated(log.head.n))?;
-        }
-        if let Some(note) = note {
-            lines += &log.line(&note)?;
+        for decision in continues.iter().chain(&note) {
+            let (line, head) = log.line(decision)?;
+            lines += &line;
+            log.head = head;
         }
         if !lines.is_empty() {
             log.file.replace_end(0, lines.as_bytes())?;
@@ -126,15 +125,12 @@ impl DecisionLog {
     /// When it is not in the log, or possibly not on the disk. The log can be written to again later.
     pub fn append(&mut self, decision: &Decision, sync: bool) -> Result<(), DecisionError> {
         self.file.settle()?;
-        let head = self.head.clone();
-        let length = self.line(decision)?.len() as u64;
-        self.head = head;
+        let length = self.line(decision)?.0.len() as u64;
         if self.file.length() > 0 && self.file.length() + length > self.limit {
             self.rotate()?;
         }
         if self.file.length() == 0 && self.head.n > 0 {
-            let begins = rotated(self.head.n);
-            self.put(&begins)?;
+            self.put(&rotated(self.head.n))?;
         }
         self.put(decision)?;
         if sync {
@@ -144,17 +140,14 @@ impl DecisionLog {
     }
 
     fn put(&mut self, decision: &Decision) -> Result<(), DecisionError> {
-        let before = self.head.clone();
-        let line = self.line(decision)?;
-        if let Err(error) = self.file.append(line.as_bytes()) {
-            self.head = before;
-            return Err(error.into());
-        }
+        let (line, head) = self.line(decision)?;
+        self.file.append(line.as_bytes())?;
+        self.head = head;
         Ok(())
     }
 
-    /// The next line, which becomes the end of the chain.
-    fn line(&mut self, decision: &Decision) -> Result<String, DecisionError> {
+    /// The next line, and the end of the chain after it.
+    fn line(&self, decision: &Decision) -> Result<(String, Head), DecisionError> {
         let entry = Entry {
             previous: self.head.hash.clone(),
             n: self.head.n + 1,
@@ -162,9 +155,7 @@ impl DecisionLog {
             boot_seconds: (clock::since_boot().as_secs_f64() * 1_000.0).round() / 1_000.0,
             decision: decision.bounded(),
         };
-        let (line, head) = chain::line(&entry)?;
-        self.head = head;
-        Ok(line)
+        Ok(chain::line(&entry)?)
     }
 
     /// Replaces the older file with this one, and starts a new one. It is synced first, so that only the
@@ -184,7 +175,8 @@ impl DecisionLog {
     fn put_apart(&mut self, end: &[u8]) -> Result<(), DecisionError> {
         keep_torn(&self.directory, end)?;
         let from = self.file.length() - end.len() as u64;
-        let line = self.line(&torn(end.len()))?;
+        let (line, head) = self.line(&torn(end.len()))?;
+        self.head = head;
         self.file.replace_end(from, line.as_bytes())?;
         Ok(())
     }

@@ -1,0 +1,205 @@
+//! Findings about a running k3s.
+
+use super::{Finding, FixedBy, finding};
+use crate::gossip::Role;
+use crate::report::discarded::mebibytes;
+use crate::report::{Status, StatusEtcd, span};
+use crate::types::{Rule, Why};
+
+/// Muster renews certificates 30 days before they expire. After half of that time the renewal has failed.
+const CERTIFICATE_WARNING_SECONDS: i64 = 15 * 86_400;
+/// Pods are missing for a moment whenever a machine is restarted.
+const MISSING_POD_GRACE_SECONDS: u64 = 300;
+/// How many minor releases an agent may be older than the servers.
+const MAX_MINOR_SKEW: u32 = 3;
+
+pub(super) fn findings(status: &Status, now_unix: i64, found: &mut Vec<Finding>) {
+    let seen = &status.vitals;
+    if let Some(etcd) = &seen.etcd {
+        of_etcd(etcd, found);
+    }
+    for one in seen.lacking.iter().filter(|one| one.seconds >= MISSING_POD_GRACE_SECONDS) {
+        let detail = format!("{} lacks {} of its pods", one.name, one.pods);
+        let next = format!("run kubectl -n kube-system describe {}", one.name);
+        found.push(finding(FixedBy::You, Some(one.seconds), Why::new(Rule::SystemPodsMissing, detail, next)));
+    }
+    for (part, seconds) in &seen.idle {
+        let detail = format!("{part} has stopped working");
+        let next = format!(
+            "run kubectl -n kube-system delete lease {part}: a server that works takes it; if none does, restart k3s on the servers, one after the other"
+        );
+        found.push(finding(FixedBy::You, Some(*seconds), Why::new(Rule::KubernetesIdle, detail, next)));
+    }
+    if let Some((file, ends)) = seen.certificates.iter().min_by_key(|(_, ends)| **ends) {
+        let left = ends - now_unix;
+        if now_unix > 0 && left < CERTIFICATE_WARNING_SECONDS {
+            let when = if left <= 0 {
+                format!("ended {} ago", span(left.unsigned_abs()))
+            } else {
+                format!("ends in {}", span(left.unsigned_abs()))
+            };
+            let next = "restart k3s here, which renews it: systemctl restart k3s, or k3s-agent on an agent";
+            let why = Why::new(Rule::CertificateEnds, format!("{file} {when}"), next);
+            found.push(finding(FixedBy::You, None, why));
+        }
+    }
+    versions(status, found);
+}
+
+fn of_etcd(etcd: &StatusEtcd, found: &mut Vec<Finding>) {
+    let mut put = |fixed_by, why| found.push(finding(fixed_by, None, why));
+    let room = etcd.bytes.zip(etcd.quota_bytes);
+    let size = room.map_or_else(String::new, |(bytes, quota)| {
+        format!(" ({} of {})", mebibytes(bytes), mebibytes(quota))
+    });
+    let (full, damaged): (Vec<&String>, Vec<&String>) =
+        etcd.alarms.iter().partition(|alarm| *alarm == "NOSPACE");
+    if !full.is_empty() {
+        let detail = format!("the database of etcd is full{size}: the cluster takes no changes");
+        let next = "give it more room: docs/troubleshooting.md#a-full-database";
+        put(FixedBy::You, Why::new(Rule::EtcdFull, detail, next));
+    } else if let Some((bytes, quota)) = room.filter(|(bytes, quota)| *bytes > quota / 5 * 4) {
+        let free = etcd.in_use_bytes.is_some_and(|in_use| in_use < bytes / 2);
+        let next = if free {
+            "most of it is free: restart k3s on one server after the other, and etcd gives it back"
+        } else {
+            "at its limit the cluster takes no changes: docs/troubleshooting.md#a-full-database"
+        };
+        let (bytes, quota) = (mebibytes(bytes), mebibytes(quota));
+        put(FixedBy::You, Why::new(Rule::EtcdNearlyFull, format!("etcd uses {bytes} of {quota}"), next));
+    }
+    if let Some(alarm) = damaged.first() {
+        let (of, next) = match etcd.damaged.first() {
+            // One at a time, because two at once may break the quorum.
+            Some(server) => (
+                etcd.damaged.join(", "),
+                format!(
+                    "while the other servers are healthy, make {server} a new node, and no other machine: run muster reset there"
+                ),
+            ),
+            None => ("a server".to_owned(), "change no server before it is known which one it is".to_owned()),
+        };
+        let detail = format!("etcd raised the alarm {alarm}: the data of {of} are damaged");
+        put(FixedBy::You, Why::new(Rule::EtcdDamaged, detail, next));
+    }
+    if let Some((took, limit)) = etcd.write_p99_seconds.zip(etcd.write_limit_seconds)
+        && took > limit
+    {
+        let detail = format!(
+            "one in 100 writes of etcd takes {:.0} ms or more; {:.0} ms are good",
+            took * 1e3,
+            limit * 1e3
+        );
+        let next = "move /var/lib/rancher to a faster disk, or let a machine with a better one be the server";
+        put(FixedBy::Nobody, Why::new(Rule::EtcdDiskSlow, detail, next));
+    }
+}
+
+/// The minor release in a version such as `v1.36.3+k3s1`.
+fn minor(version: &str) -> Option<u32> {
+    version.strip_prefix("v1.")?.split('.').next()?.parse().ok()
+}
+
+/// Releases that Kubernetes does not support in one cluster.
+fn versions(status: &Status, found: &mut Vec<Finding>) {
+    let own = (status.node.name.as_str(), status.node.role, status.k3s.version.as_str());
+    let peers = status.peers.iter().filter(|peer| peer.live);
+    let peers = peers.filter_map(|peer| Some((peer.name.as_str(), peer.role, peer.k3s_version.as_deref()?)));
+    let all =
+        peers.chain([own]).filter_map(|(name, role, version)| Some((minor(version)?, name, role, version)));
+    let (servers, agents): (Vec<_>, Vec<_>) = all.partition(|(_, _, role, _)| *role == Role::Server);
+    let (Some(oldest), Some(newest)) = (servers.iter().min(), servers.iter().max()) else { return };
+    let apart = if newest.0 > oldest.0 + 1 {
+        Some((newest, oldest))
+    } else {
+        let newer = agents.iter().filter(|(_, _, role, _)| *role == Role::Agent).max();
+        let older = agents.iter().filter(|(_, _, role, _)| *role == Role::Agent).min();
+        newer.filter(|agent| agent.0 > oldest.0).map(|agent| (agent, oldest)).or_else(|| {
+            older.filter(|agent| agent.0 + MAX_MINOR_SKEW < newest.0).map(|agent| (newest, agent))
+        })
+    };
+    if let Some(((_, newer, _, its), (_, older, _, theirs))) = apart {
+        let detail =
+            format!("{newer} runs k3s {its}, and {older} runs {theirs}: Kubernetes does not support that");
+        let next = format!(
+            "set k3s.version everywhere; servers first, one minor release at a time. {older} is behind"
+        );
+        found.push(finding(FixedBy::You, None, Why::new(Rule::K3sVersionsApart, detail, next)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    const NOW: i64 = 2_000_000_000;
+
+    fn rules(vitals: serde_json::Value) -> Vec<String> {
+        let mut status = crate::report::status::stuck("lab", "node1", Vec::new(), NOW);
+        status.vitals = serde_json::from_value(vitals).unwrap();
+        let mut found = Vec::new();
+        findings(&status, NOW, &mut found);
+        found.into_iter().map(|one| one.why.rule.into_owned()).collect()
+    }
+
+    #[test]
+    fn each_fault_of_k3s_has_a_rule_and_what_is_well_or_unknown_has_none() {
+        let etcd = |bytes: u64, in_use: u64, alarms: &[&str]| json!({"etcd": {"bytes": bytes, "in_use_bytes": in_use, "quota_bytes": 1_000, "alarms": alarms}});
+        for (vitals, expected) in [
+            (json!({}), None),
+            (json!({"etcd": {"leader": "node2"}}), None),
+            (etcd(700, 700, &[]), None),
+            (etcd(900, 800, &[]), Some("etcd-nearly-full")),
+            (etcd(1_000, 800, &["NOSPACE"]), Some("etcd-full")),
+            (etcd(100, 80, &["CORRUPT"]), Some("etcd-damaged")),
+            (json!({"etcd": {"write_p99_seconds": 0.016, "write_limit_seconds": 0.03}}), None),
+            (
+                json!({"etcd": {"write_p99_seconds": 0.064, "write_limit_seconds": 0.03}}),
+                Some("etcd-disk-slow"),
+            ),
+            (json!({"lacking": [{"name": "deployment/coredns", "pods": 1, "seconds": 200}]}), None),
+            (
+                json!({"lacking": [{"name": "deployment/coredns", "pods": 1, "seconds": 400}]}),
+                Some("system-pods-missing"),
+            ),
+            (json!({"idle": {"kube-scheduler": 90}}), Some("kubernetes-idle")),
+            (json!({"certificates": {"a.crt": NOW + 31 * 86_400, "b.crt": NOW + 20 * 86_400}}), None),
+            (
+                json!({"certificates": {"a.crt": NOW + 31 * 86_400, "b.crt": NOW + 86_400}}),
+                Some("certificate-ends"),
+            ),
+            (json!({"certificates": {"a.crt": NOW - 60}}), Some("certificate-ends")),
+        ] {
+            let text = vitals.to_string();
+            assert_eq!(rules(vitals), expected.map(str::to_owned).into_iter().collect::<Vec<_>>(), "{text}");
+        }
+    }
+
+    #[test]
+    fn releases_that_do_not_go_together_are_named() {
+        for (own, peers, apart) in [
+            ("v1.36.3+k3s1", vec![("server", "v1.35.1+k3s1"), ("agent", "v1.33.9+k3s1")], false),
+            ("v1.36.3+k3s1", vec![("server", "v1.34.1+k3s1")], true),
+            ("v1.36.3+k3s1", vec![("agent", "v1.37.0+k3s1")], true),
+            ("v1.36.3+k3s1", vec![("agent", "v1.32.0+k3s1")], true),
+            ("v1.36.3+k3s1", vec![("agent", "something else"), ("undecided", "v1.20.1+k3s1")], false),
+            ("", vec![("agent", "v1.32.0+k3s1")], false),
+        ] {
+            let mut status = crate::report::status::stuck("lab", "node1", Vec::new(), NOW);
+            (status.node.role, status.k3s.version) = (Role::Server, own.to_owned());
+            let peer = |(role, version): &(&str, &str)| {
+                serde_json::from_value(json!({
+                    "id": "2", "name": "node2", "address": "10.0.0.2", "role": role, "phase": "serving",
+                    "voter": null, "ready": true, "live": true, "why": "", "k3s_version": version,
+                }))
+                .unwrap()
+            };
+            status.peers = peers.iter().map(peer).collect();
+            let mut found = Vec::new();
+            findings(&status, NOW, &mut found);
+            assert_eq!(found.len(), usize::from(apart), "{own} {peers:?}: {found:?}");
+        }
+    }
+}
