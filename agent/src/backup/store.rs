@@ -295,9 +295,6 @@ impl Store {
     }
 
     /// Makes the right permanent, before the vote for the restored cluster begins.
-    ///
-    /// # Errors
-    /// As [`Store::claim`].
     pub async fn seal(&self, cluster: &str, me: &Restorer) -> Result<ClaimResult, StoreError> {
         let key = self.mark(cluster);
         let (now, tag) = self.read(&key).await?.ok_or_else(|| failed("its mark is gone"))?;

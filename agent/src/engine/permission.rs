@@ -18,9 +18,6 @@ pub(crate) const REQUEST_LIFETIME: Duration = Duration::from_secs(3_600);
 const FIRST_DAY: &str = "2026-11-28";
 
 /// Leaves a request for the local agent to allow a founding.
-///
-/// # Errors
-/// If the file cannot be written.
 pub(crate) fn request_opening(
     run_dir: &Path,
     era: u64,

@@ -52,9 +52,6 @@ pub(crate) fn path<R: Request>(directory: &Path) -> PathBuf {
 }
 
 /// Saves a request in the state directory, where it outlasts a reboot.
-///
-/// # Errors
-/// If the file cannot be written.
 pub(crate) fn leave<R: Request>(state_dir: &Path, request: &R) -> anyhow::Result<()> {
     Ok(fs::write_atomic(&path::<R>(state_dir), &serde_json::to_vec(request)?, 0o600)?)
 }

@@ -168,9 +168,6 @@ fn no_address(error: &AddressError) -> StartFailure {
 
 /// The node's address under these settings, as `muster run` and `muster doctor` choose it. Waits some seconds
 /// at most for names to resolve.
-///
-/// # Errors
-/// As [`netif::node_address`].
 pub fn node_address(settings: &Settings) -> Result<netif::Choice, AddressError> {
     address_at(settings, false)
 }

@@ -8,9 +8,8 @@
 //! would be under both. That keeps a member of a running cluster alive when only Muster's own ledger is
 //! damaged.
 
-use std::path::Path;
-
 use std::borrow::Cow;
+use std::path::Path;
 
 use crate::k3s::facts::ForeignKind;
 use crate::k3s::gate::{GateFacts, GateLedger};
@@ -63,6 +62,10 @@ fn possible(fact: &Known<()>) -> Vec<bool> {
 
 fn refuse(rule: Rule, detail: impl Into<Cow<'static, str>>, next: &'static str) -> Result<(), Why> {
     Err(Why::new(rule, detail, next))
+}
+
+fn no_record() -> Result<(), Why> {
+    refuse(Rule::GateNoWord, "Muster has no record of a cluster", MUSTER_WRITES)
 }
 
 /// Refuses keys that Muster never writes, whatever the role and the data.
@@ -138,9 +141,7 @@ fn server(config: &ConfigFile, facts: &GateFacts, wal: bool, tombstone: bool) ->
             let detail = "there is k3s data here, and Muster has no record of its cluster";
             return refuse(Rule::GateDataWithoutCertificate, detail, UNRECORDED);
         }
-        Known::Absent => {
-            return refuse(Rule::GateNoWord, "Muster has no record of a cluster", MUSTER_WRITES);
-        }
+        Known::Absent => return no_record(),
         Known::Unknown(unread) => return unreadable_ledger(facts, config, wal, unread),
     };
     if let Some(cause) = &ledger.fenced {
@@ -200,9 +201,7 @@ fn on_a_database(config: &ConfigFile, facts: &GateFacts) -> Result<(), Why> {
     }
     let ledger = match &facts.ledger {
         Known::Yes(ledger) => ledger,
-        Known::Absent => {
-            return refuse(Rule::GateNoWord, "Muster has no record of a cluster", MUSTER_WRITES);
-        }
+        Known::Absent => return no_record(),
         Known::Unknown(unread) => {
             let next = "no cluster is created or joined while the ledger cannot be read";
             return refuse(Rule::GateLedgerUnreadable, unread.to_string(), next);
@@ -369,9 +368,7 @@ fn agent(config: &ConfigFile, facts: &GateFacts) -> Result<(), Why> {
         // The pinned token came from a certificate, and k3s checks it against the server that answers.
         Known::Unknown(_) if pins_something(facts) => return Ok(()),
         Known::Unknown(unread) => return refuse(Rule::GateLedgerUnreadable, unread.to_string(), PARKED),
-        Known::Absent => {
-            return refuse(Rule::GateNoWord, "Muster has no record of a cluster", MUSTER_WRITES);
-        }
+        Known::Absent => return no_record(),
     };
     if ledger.role == Some(K3sRole::Server) {
         return refuse(Rule::GateOtherRole, "the ledger says that this node is a server", MUSTER_WRITES);
@@ -387,7 +384,7 @@ fn agent(config: &ConfigFile, facts: &GateFacts) -> Result<(), Why> {
             "Muster takes part in creating the next cluster",
         ),
         Some(ca) => check_pinned(ca, facts, "node"),
-        None => refuse(Rule::GateNoWord, "Muster has no record of a cluster", MUSTER_WRITES),
+        None => no_record(),
     }
 }
 

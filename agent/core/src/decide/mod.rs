@@ -20,8 +20,6 @@ mod late_disk;
 mod leaves;
 mod member;
 mod observed;
-#[cfg(test)]
-mod operator_tests;
 mod parked;
 mod plan;
 mod progress;

@@ -879,6 +879,7 @@ fn the_gate_lets_the_next_era_be_founded_and_the_annulled_one_rest() {
     assert!(word.provisional_armed && !word.annulled);
 }
 
+mod operator;
 mod recovery;
 
 /// [`super::decide`] after the servers were judged, as in a tick. The ages stay as the test has set them.

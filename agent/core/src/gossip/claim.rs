@@ -349,7 +349,7 @@ pub struct Claim {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub asks: Option<Ask>,
     /// For display: the rule of its first reason, or of its request; empty if nothing blocks.
-    #[serde(default, skip_serializing_if = "is_blank")]
+    #[serde(default, skip_serializing_if = "str::is_empty")]
     pub why: Cow<'static, str>,
 }
 
@@ -446,10 +446,6 @@ impl Claim {
     pub fn takes_requests(&self) -> bool {
         self.role == Role::Server && self.voter != Some(false) && self.api == Some(true)
     }
-}
-
-fn is_blank(text: &str) -> bool {
-    text.is_empty()
 }
 
 #[cfg(test)]

@@ -8,9 +8,9 @@ use std::fmt;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use ring::digest::{SHA256, digest};
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 
+use crate::identity::id_of;
 use crate::types::NodeId;
 
 const PUBLIC_KEY_CHARS: usize = 43;
@@ -36,7 +36,7 @@ pub struct Signer {
 impl Signer {
     /// A signer with the node's own key pair; its node id is the hash of the public half.
     pub fn new(key: Ed25519KeyPair) -> Self {
-        let node = owner(key.public_key().as_ref());
+        let node = id_of(key.public_key().as_ref());
         Self { key, node }
     }
 
@@ -84,7 +84,7 @@ pub fn open<'a>(cluster: &str, key: &str, value: &'a str) -> Result<(NodeId, &'a
     UnparsedPublicKey::new(&ED25519, &public)
         .verify(&statement(cluster, key, text), &signature)
         .map_err(|_| SignatureError::Wrong)?;
-    Ok((owner(&public), text))
+    Ok((id_of(&public), text))
 }
 
 /// The encodings of the small-order points on the Ed25519 curve, without the sign bit: 0 and 1, the two of
@@ -121,11 +121,6 @@ const fn ends(first: u8, between: u8, last: u8) -> [u8; 32] {
 fn is_weak(public: &[u8]) -> bool {
     let Some((last, rest)) = public.split_last() else { return false };
     SMALL_ORDER.iter().any(|point| *rest == point[..31] && last & 0x7f == point[31])
-}
-
-/// The node id that belongs to a public key.
-pub fn owner(public_key: &[u8]) -> NodeId {
-    NodeId::from_digest(digest(&SHA256, public_key).as_ref())
 }
 
 /// The bytes that are signed. Each part has a length prefix, so that no two triples give the same bytes.

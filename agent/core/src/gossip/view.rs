@@ -62,23 +62,18 @@ pub struct GossipCounters {
     /// Challenges sent to unknown sessions.
     pub challenged: u64,
     /// Messages that were partly resent because a peer had lost a part.
-    #[serde(default)]
     pub said_again: u64,
     /// Values ignored: unsigned, foreign, malformed or older than the known one.
     pub ignored_claims: u64,
     /// Restarts of the gossip task after it died.
     pub restarts: u64,
     /// Dropped after opening: not a message that this version understands.
-    #[serde(default)]
     pub dropped_undecoded: u64,
     /// Messages dropped because they list more than 600 members: such a group does not gossip.
-    #[serde(default)]
     pub dropped_crowded: u64,
     /// Datagrams or messages that could not be sent.
-    #[serde(default)]
     pub send_failed: u64,
     /// Probes from other nodes that opened successfully.
-    #[serde(default)]
     pub probed: u64,
 }
 

@@ -20,7 +20,6 @@ pub struct KeyError(&'static str);
 /// The node's key pair and the identity derived from it.
 pub struct NodeKey {
     pkcs8: Zeroizing<Vec<u8>>,
-    pair: Ed25519KeyPair,
     id: NodeId,
 }
 
@@ -48,7 +47,7 @@ impl NodeKey {
     pub fn from_pkcs8(bytes: &[u8]) -> Result<Self, KeyError> {
         let pair = Ed25519KeyPair::from_pkcs8(bytes).map_err(|_| KeyError("the node key is damaged"))?;
         let id = id_of(pair.public_key().as_ref());
-        Ok(Self { pkcs8: Zeroizing::new(bytes.to_vec()), pair, id })
+        Ok(Self { pkcs8: Zeroizing::new(bytes.to_vec()), id })
     }
 
     pub fn id(&self) -> &NodeId {
@@ -58,10 +57,6 @@ impl NodeKey {
     /// The private key. Use it only for the ledger and for signing claims.
     pub fn pkcs8(&self) -> &[u8] {
         &self.pkcs8
-    }
-
-    pub fn pair(&self) -> &Ed25519KeyPair {
-        &self.pair
     }
 }
 

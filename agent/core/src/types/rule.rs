@@ -73,9 +73,7 @@ impl Rule {
             Some((*rule, section))
         })
     }
-}
 
-impl Rule {
     /// The action that an operator must take; `None` if Muster, k3s or time resolves it.
     pub fn advice(self) -> Option<&'static str> {
         self.texts().get(1..)?.last().copied().filter(|_| self.resolved_by() != ResolvedBy::Muster)

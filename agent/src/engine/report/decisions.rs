@@ -15,9 +15,6 @@ use crate::report::decisions::derive::DecisionFilter;
 use crate::report::decisions::{Decision, DecisionError, DecisionLog, Kind, files};
 use crate::types::{Rule, Why, chain};
 
-/// The rule that the status shows when the log cannot be written.
-const UNWRITABLE_RULE: Rule = Rule::DecisionLogUnwritable;
-
 /// The decision log, and the state that keeps a decision from being written twice.
 pub(crate) struct Decisions {
     directory: PathBuf,
@@ -140,7 +137,7 @@ impl Decisions {
             "make {} writable; tried again with the next one",
             self.directory.join(files::NEWER).display()
         );
-        Some(Why::new(UNWRITABLE_RULE, detail, next))
+        Some(Why::new(Rule::DecisionLogUnwritable, detail, next))
     }
 }
 

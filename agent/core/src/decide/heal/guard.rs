@@ -2,7 +2,6 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
-use std::fmt;
 use std::net::IpAddr;
 
 use super::quorum::{self, MemberChange};
@@ -38,11 +37,13 @@ impl Quorum {
 }
 
 /// Why a step is not done.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// The step must not be done now.
+    #[error("{0}")]
     No(Cow<'static, str>),
     /// A fact that the guard needs is unknown.
+    #[error("cannot tell {}: {}", .0.what, .0.cause)]
     Unknown(Unread),
 }
 
@@ -52,19 +53,7 @@ impl Refusal {
     }
 }
 
-impl fmt::Display for Refusal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Refusal::No(why) => f.write_str(why),
-            Refusal::Unknown(Unread { what, cause }) => write!(f, "cannot tell {what}: {cause}"),
-        }
-    }
-}
-
 /// Returns the value of a required fact.
-///
-/// # Errors
-/// Fails if the fact is absent or unknown.
 pub fn needed<'a, T>(fact: &'a Known<T>, what: &'static str) -> Result<&'a T, Refusal> {
     match fact {
         Known::Yes(value) => Ok(value),

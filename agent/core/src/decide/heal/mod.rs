@@ -24,8 +24,6 @@ mod quorum_lost;
 mod reboot;
 mod remedy;
 mod restart;
-#[cfg(test)]
-mod restart_tests;
 mod secrets;
 mod seen;
 mod self_upgrade;
@@ -41,8 +39,6 @@ pub(super) use choose::heals;
 pub(super) use healer::{keeps_place, on_their_way};
 pub use hold::{Hold, Off};
 pub(super) use nodeless::{NODELESS_ALONE, registers};
-#[cfg(test)]
-pub(super) use own::tests as own_tests;
 #[cfg(test)]
 pub(super) use own::tests;
 pub(super) use own::{frees, is_one_server_too_many, marks, split, voters_changed, was_promoted};

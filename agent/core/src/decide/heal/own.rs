@@ -133,5 +133,4 @@ pub(in crate::decide) fn marks(seen: &Observed) -> Option<Act> {
 }
 
 #[cfg(test)]
-#[path = "own_tests.rs"]
 pub(in crate::decide) mod tests;

@@ -4,7 +4,6 @@
 //! change.
 
 use std::collections::BTreeSet;
-use std::fmt;
 
 use crate::types::{Datastore, MemberSeen};
 
@@ -26,46 +25,19 @@ impl MemberChange<'_> {
 }
 
 /// Why a change is refused.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum QuorumRefusal {
-    /// The member is the last voter.
+    #[error("it is the last voter")]
     Last,
-    /// The live voters are not a majority now.
-    NoMajorityNow {
-        /// Live voters.
-        alive: usize,
-        /// All voters.
-        voters: usize,
-    },
-    /// The live voters would not be a majority afterwards.
-    NoMajorityAfter {
-        /// Live voters after the change.
-        alive: usize,
-        /// All voters after the change.
-        voters: usize,
-    },
-    /// A learner is joining, and only one change may run at a time.
+    #[error("{alive} of {voters} voters are alive, which is not a majority")]
+    NoMajorityNow { alive: usize, voters: usize },
+    #[error("{alive} of {voters} voters would be alive afterwards, which is not a majority")]
+    NoMajorityAfter { alive: usize, voters: usize },
+    #[error("{0} is still a learner, and one change is made at a time")]
     Learner(String),
     /// The member should be removed as dead, but counts as live.
+    #[error("{0} lives")]
     Alive(String),
-}
-
-impl fmt::Display for QuorumRefusal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            QuorumRefusal::Last => write!(f, "it is the last voter"),
-            QuorumRefusal::NoMajorityNow { alive, voters } => {
-                write!(f, "{alive} of {voters} voters are alive, which is not a majority")
-            }
-            QuorumRefusal::NoMajorityAfter { alive, voters } => {
-                write!(f, "{alive} of {voters} voters would be alive afterwards, which is not a majority")
-            }
-            QuorumRefusal::Learner(name) => {
-                write!(f, "{name} is still a learner, and one change is made at a time")
-            }
-            QuorumRefusal::Alive(name) => write!(f, "{name} lives"),
-        }
-    }
 }
 
 /// The number of voters that a write needs.

@@ -203,3 +203,6 @@ fn settings_changed(seen: &Observed, role: Role) -> Option<Due> {
     // Never advise a restart that would do harm.
     .map(|due| Due { hold: is_barred(seen).or(due.hold), ..due })
 }
+
+#[cfg(test)]
+mod tests;

@@ -217,13 +217,13 @@ pub(super) fn keys_change(seen: &Observed, role: Role) -> Option<Due> {
         act: step.map(|step| Act::ChangeKeys { step }),
     };
     if let Some(since) = seen.heal.since.keys_behind {
-        let annulled_but_live = restart.restarted.is_some_and(|at| at > since);
+        let has_restarted = restart.restarted.is_some_and(|at| at > since);
         let hold = "k3s has restarted, and still has the old ones. See journalctl -u k3s, then: systemctl restart k3s";
         let unset = restart.keys.count == Some(0) && !restart.keys.wanted;
         let hold = if unset {
             Some("set secrets-encryption on this server, too")
         } else {
-            annulled_but_live.then_some(hold)
+            has_restarted.then_some(hold)
         };
         return Some(due("another server has newer keys for Secrets", hold.map(Cow::Borrowed), None));
     }

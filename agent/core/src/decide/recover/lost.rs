@@ -1,7 +1,6 @@
 //! Decides from the live machines whether the quorum is lost.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -123,83 +122,50 @@ pub struct Lost {
 }
 
 /// Why there is nothing to recover, or not here.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "kebab-case")]
 pub enum NotLost {
-    /// This server's own member votes.
+    #[error("this server's etcd member votes: the quorum is not lost")]
     OwnVotes,
-    /// A live server claims that it votes.
+    #[error("{0} is live and its etcd member votes: the quorum is not lost")]
     Serves(String),
-    /// etcd has removed this server, so its log ends there and the others may have continued.
+    /// Its log ends at the removal, and the others may have continued.
+    #[error(
+        "etcd has removed this server: run this on another one. If none is left: muster recover --from latest"
+    )]
     Removed,
-    /// This machine is not a voter.
+    #[error("this machine is not one of the voters: {}", .0.join(", "))]
     NotAVoter(Vec<String>),
-    /// Enough voters are live, and k3s only needs to be started on them.
-    Startable {
-        /// The live voters, including this one.
-        live: Vec<String>,
-        /// The total number of voters.
-        voters: usize,
-    },
-    /// Another live voter has newer data.
-    Newer {
-        name: String,
-        /// The end of its log.
-        theirs: LogEnd,
-        /// The end of this server's log.
-        own: LogEnd,
-    },
-    /// Other voters are silent, and the operator has not declared them destroyed or accepted that they may
-    /// return.
+    /// `live` includes this server.
+    #[error(
+        "{} of {voters} voters live ({}), which is a majority: start k3s on them: systemctl start k3s, then muster why",
+        .live.len(),
+        .live.join(", ")
+    )]
+    Startable { live: Vec<String>, voters: usize },
+    #[error(
+        "{name} has newer data: its etcd's log ends with {theirs}, the one here with {own}. Run it there: muster recover \
+         --survivor {name} --yes. If {name} cannot be used, switch it off first"
+    )]
+    Newer { name: String, theirs: LogEnd, own: LogEnd },
+    /// The operator has not declared these voters destroyed, or accepted that they may return.
+    #[error(
+        "{} {} silent, and may still have their data. Start enough of them. If they are destroyed, add \
+         --destroyed {}. If nobody knows that, add --although-they-may-return, and risk two clusters",
+        .0.join(", "),
+        is_or_are(.0),
+        .0.join(",")
+    )]
     Unconfirmed(Vec<String>),
-    /// The voters were never listed here, and the operator has not accepted that others may return.
+    #[error(
+        "the voters were never listed on this machine: run this on a server that knows them, or read about \
+         --although-they-may-return in muster recover --help"
+    )]
     VotersUnknown,
 }
 
-impl fmt::Display for NotLost {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            NotLost::OwnVotes => write!(f, "this server's etcd member votes: the quorum is not lost"),
-            NotLost::Serves(name) => {
-                write!(f, "{name} is live and its etcd member votes: the quorum is not lost")
-            }
-            NotLost::Removed => write!(
-                f,
-                "etcd has removed this server: run this on another one. If none is left: muster recover --from \
-                 latest"
-            ),
-            NotLost::NotAVoter(voters) => {
-                write!(f, "this machine is not one of the voters: {}", voters.join(", "))
-            }
-            NotLost::Startable { live, voters } => write!(
-                f,
-                "{} of {voters} voters live ({}), which is a majority: start k3s on them: systemctl start \
-                 k3s, then muster why",
-                live.len(),
-                live.join(", ")
-            ),
-            NotLost::Newer { name, theirs, own } => write!(
-                f,
-                "{name} has newer data: its etcd's log ends with {theirs}, the one here with {own}. Run it there: muster recover \
-                 --survivor {name} --yes. If {name} cannot be used, switch it off first"
-            ),
-            NotLost::Unconfirmed(names) => write!(
-                f,
-                "{} silent, and may still have their data. Start enough of them. If they are destroyed, add \
-                 --destroyed {}. If nobody knows that, add --although-they-may-return, and risk two clusters",
-                match names.as_slice() {
-                    [one] => format!("{one} is"),
-                    many => format!("{} are", many.join(", ")),
-                },
-                names.join(",")
-            ),
-            NotLost::VotersUnknown => write!(
-                f,
-                "the voters were never listed on this machine: run this on a server that knows them, or read \
-                 about --although-they-may-return in muster recover --help"
-            ),
-        }
-    }
+fn is_or_are(names: &[String]) -> &'static str {
+    if names.len() == 1 { "is" } else { "are" }
 }
 
 /// The agent's judgement of a recovery on this server, for the status. It does not yet include what the
@@ -248,9 +214,6 @@ impl Outlook {
 
 /// Checks that the quorum is lost and that this server may be the survivor. Returns the voters to give up.
 /// `voters` is the last known list, with the address under which each one votes.
-///
-/// # Errors
-/// Returns the reason why there is nothing to recover, or not here.
 pub fn lost(
     own: &Witness,
     voters: &BTreeMap<String, IpAddr>,

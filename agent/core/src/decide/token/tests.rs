@@ -1,7 +1,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::decide::heal::own_tests::healer;
+use crate::decide::heal::tests::healer;
 use crate::decide::tests::{decide, heal_of, settings, view};
 use crate::founding::testing::id;
 use crate::gossip::TokenClaim;

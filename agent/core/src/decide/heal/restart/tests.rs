@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::tests::{healer, node};
-use super::{
-    HealSeen, Holder, KeysRequest, KeysSeen, NodeSeen, Order, RebootHeld, RebootOrder, Remedy,
+use crate::decide::heal::tests::{healer, node};
+use crate::decide::heal::{
+    HealSeen, Holder, KeysRequest, KeysSeen, NodeSeen, Order, PastReboots, RebootHeld, RebootOrder, Remedy,
     keys_are_rotated,
 };
 use crate::decide::tests::{decide, heal_of, hears, record, server, settings, view};
@@ -102,11 +102,11 @@ fn reboot_waits(times: Known<Vec<i64>>, now_unix: i64) -> Option<String> {
     let mut seen = in_its_turn();
     heal_of(&mut seen).restart.reboot = true;
     heal_of(&mut seen).since.reboot = RebootOrder::Since(seen.now);
-    let past = crate::decide::heal::PastReboots { file: "reboots.json".into(), times, now_unix };
+    let past = PastReboots { file: "reboots.json".into(), times, now_unix };
     heal_of(&mut seen).restart.past_reboots = Some(past);
     let plan = decide(&seen, &settings(&[]));
     let next = plan.why.iter().find(|why| why.rule == Rule::RebootDue).unwrap().next.to_string();
-    (!plan.acts.contains(&Act::Reboot { role: crate::gossip::Role::Server })).then_some(next)
+    (!plan.acts.contains(&Act::Reboot { role: Role::Server })).then_some(next)
 }
 
 #[test]

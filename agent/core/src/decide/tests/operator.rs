@@ -1,10 +1,6 @@
 //! Tests that ordinary events on a running cluster lose no data and do not repeat endlessly.
 
-use std::time::Duration;
-
-use super::tests::{address, certified, hears, record, rule, server, settings};
 use super::*;
-use crate::types::{Datastore, Known, MemberSeen, Rule, Why};
 
 /// Node 1, a server that has served, with its data. Its k3s does not run, and node 2 serves.
 fn stopped_server(ours: &Settings) -> Observed {
