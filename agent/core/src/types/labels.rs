@@ -60,12 +60,17 @@ pub fn missing(
     })
 }
 
+/// Why Kubernetes would refuse a label.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct LabelError(&'static str);
+
 /// Reads `key=value`, as Kubernetes allows it.
-pub fn parse(text: &str) -> Result<(String, String), String> {
-    let (key, value) = text.split_once('=').ok_or("a label is written as key=value")?;
+pub fn parse(text: &str) -> Result<(String, String), LabelError> {
+    let (key, value) = text.split_once('=').ok_or(LabelError("a label is written as key=value"))?;
     let (prefix, name) = key.split_once('/').map_or((None, key), |(prefix, name)| (Some(prefix), name));
     if prefix.is_some_and(|prefix| prefix == "muster.internal") {
-        return Err("labels of muster.internal are Muster's own".to_owned());
+        return Err(LabelError("labels of muster.internal are Muster's own"));
     }
     let word = |text: &str| {
         let edge = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
@@ -82,19 +87,23 @@ pub fn parse(text: &str) -> Result<(String, String), String> {
             })
     };
     if !word(name) || !prefix.is_none_or(domain) {
-        return Err("a label's key is a name of at most 63 letters, digits, -, _ and ., optionally after a domain and a /".into());
+        return Err(LabelError(
+            "a label's key is a name of at most 63 letters, digits, -, _ and ., optionally after a domain and a /",
+        ));
     }
     if !value.is_empty() && !word(value) {
-        return Err("a label's value has at most 63 letters, digits, -, _ and .".into());
+        return Err(LabelError("a label's value has at most 63 letters, digits, -, _ and ."));
     }
     Ok((key.to_owned(), value.to_owned()))
 }
 
 /// Reads a failure domain: it becomes the value of a label.
-pub fn zone(text: &str) -> Result<String, String> {
+pub fn zone(text: &str) -> Result<String, LabelError> {
     match parse(&format!("{LABEL}={text}")) {
         Ok((_, value)) if !value.is_empty() => Ok(value),
-        _ => Err("a zone has 1 to 63 letters, digits, -, _ and ., a letter or a digit first and last".into()),
+        _ => Err(LabelError(
+            "a zone has 1 to 63 letters, digits, -, _ and ., a letter or a digit first and last",
+        )),
     }
 }
 
